@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from growing_cluster import GrowingCluster
@@ -21,9 +22,8 @@ def test_a_batch_that_is_copied_costs_nothing_until_it_is_sealed(
             replica = cluster.storage["storage-1-0"]._life.replica
             assert replica is not None
             handover, now = replica.handover, asyncio.get_running_loop().time
-            comparisons: list[int] = []
-            previewed = handover.previewed
-            monkeypatch.setattr(handover, "previewed", lambda *of: (comparisons.append(1), previewed(*of)))
+            compared = Mock(wraps=handover.previewed)
+            monkeypatch.setattr(handover, "previewed", compared)
             mover = Mover(cluster.fresh_view())
             await cluster.move(2, batches=0)
             growth = await drive(mover.read(), cluster.client)
@@ -32,10 +32,10 @@ def test_a_batch_that_is_copied_costs_nothing_until_it_is_sealed(
             assert copying is not None
             assert copying.batch
             await drive(mover.tell(copying), cluster.client)
-            await wait_for(lambda: bool(comparisons), "the batch to be copied", 30)
+            await wait_for(lambda: compared.called, "the batch to be copied", 30)
             await asyncio.sleep(FRESH_S + 0.2)
-            assert len(comparisons) == 1
+            assert compared.call_count == 1
             await wait_for(lambda: handover.behind_now(now()) == 0, "another comparison", 30)
-            assert len(comparisons) >= 2
+            assert compared.call_count >= 2
 
     asyncio.run(body())
