@@ -56,6 +56,13 @@ _PATIENCE = {
     "RAY_gcs_rpc_server_reconnect_timeout_s": "600",
     "RAY_health_check_failure_threshold": "60",  # checks, 10 s apart
 }
+_THRIFT = {
+    # An idle Ray takes a tenth of two cores, and as much when other programs leave the cluster little more than that.
+    # These are defaults: the user's environment overrides them.
+    "RAY_event_stats": "0",  # timing of each of its handlers, which run a hundred times a second in every actor
+    "RAY_LOG_MONITOR_MANY_FILES_THRESHOLD": "0",  # look for new log files twice a second, not ten times
+    "METRICS_RECORD_INTERVAL_S": "60",  # memory of its dashboard's processes, which takes 50 ms to add up
+}
 
 
 class LocalRay(msgspec.Struct, frozen=True):
@@ -307,6 +314,7 @@ def settings_of_local_ray(data_dir: Path) -> dict[str, str]:
 def _child_environment(data_dir: Path, temp_dir: str) -> dict[str, str]:
     mine = {k: v for k, v in os.environ.items() if k not in {"RAY_ADDRESS", "RAY_AUTH_TOKEN"}}
     return {
+        **_THRIFT,
         **mine,
         **settings_of_local_ray(data_dir),
         "TMPDIR": str(_inner_tmp(temp_dir)),  # removed when the Ray is stopped, with the files of killed processes
