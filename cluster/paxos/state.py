@@ -292,12 +292,12 @@ class ReplicaState:
 
         Too low where a mark was lost in a crash and the timeline has not been loaded since; see `journal.py`.
         """
-        absent = [key for key in keys if key not in self._timelines]
-        rows = dict(zip(absent, self.engine.get_many([meta_key(key) for key in absent]), strict=True))
-        found: list[int] = []
-        for key in keys:
-            row = rows.get(key)
-            found.append(self._timelines[key].chosen if key not in rows else Meta.decode(row).chosen if row else 0)
+        found = [-1 if timeline is None else timeline.chosen for timeline in map(self._timelines.get, keys)]
+        if -1 in found:
+            absent = [index for index, chosen in enumerate(found) if chosen < 0]
+            rows = self.engine.get_many([meta_key(keys[index]) for index in absent])
+            for index, row in zip(absent, rows, strict=True):
+                found[index] = Meta.decode(row).chosen if row else 0
         return found
 
     def owned_timeline(self, key: bytes) -> Timeline:
