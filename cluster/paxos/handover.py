@@ -26,9 +26,9 @@ from __future__ import annotations
 
 import math
 import struct
-from bisect import bisect_left
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
+from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from itertools import islice
+from typing import NamedTuple
 
 import msgspec
 import numpy as np
@@ -36,7 +36,7 @@ import numpy as np
 from ..bucket_set import BucketSet
 from ..errors import InvalidRequest, Unavailable
 from ..growth import GroupShare, Growth
-from ..keys import bucket_of, bucket_prefix, is_system
+from ..keys import bucket_of
 from ..messages import (
     NO_BALLOT,
     AskMoving,
@@ -57,25 +57,22 @@ from ..messages import (
     pack_u32,
 )
 from .acceptor import Acceptor
+from .bucket_rows import all_marks, marks_from, walk, whole_timelines
 from .catchup import CatchUp
 from .chores import Chores
 from .core import Core
 from .native import quick_set
 from .peer_messages import weight
 from .proposer import Proposer
-from .rows import LEARNING_KEY, VERSION_BYTES, Meta, log_key, prefix_end, version_of
+from .rows import LEARNING_KEY, Meta, log_key
 
 PLACEMENT_KEY = b"Nplacement"
 REMAINS_KEY = b"Nremains"
-TIMELINES_PER_SLICE = 200  # in a step of about a millisecond, as the following: hot reads wait for it
-TIMELINES_PER_ANSWER = 200
-WHOLE_PER_ANSWER = 25  # timelines with all of their rows
-ROWS_PER_ANSWER = 100  # of each kind
 COPY_BYTES = 8 << 20
-ROWS_OF_ONE = 16 << 10  # bytes of a timeline whose rows are copied as they are; so an answer fits in a frame
+LISTS_KEPT = 256  # slices of final lists, of 30 KB or so
+LEAVING_PER_SLICE = 100  # in a step of about a millisecond, as the following: hot reads wait for it
 ROWS_PER_SLICE = 200
 FRESH_S = 1.0  # for so long a comparison tells how much is missing
-OTHER_ROWS = 16  # so many rows of other buckets are read before a new scan begins, which costs as much
 OLD_BALLOT: Ballot = (-1, (0, 0, 0))
 """Ballot of what was accepted in the group that had the bucket before: below round 0, and above none."""
 
@@ -98,6 +95,15 @@ class Placement(msgspec.Struct, array_like=True, frozen=True):
     since: int = 0
     lost: list[int] = []
     absent: list[int] = []
+
+
+class _Listed(NamedTuple):
+    """A slice of the timelines of some buckets. `chosen`: by their marks. `beyond`: indices of those with more."""
+
+    keys: list[bytes]
+    chosen: list[int]
+    beyond: list[int]
+    following: bytes
 
 
 _encoder = msgspec.msgpack.Encoder()
@@ -125,6 +131,7 @@ class Handover:
         self._remains: list[int] = []  # buckets whose rows are to be deleted
         self._deleted_to = (0, b"")  # which kind of rows, and up to where
         self._left: tuple[Set[int], BucketSet] | None = None  # by `leave`: what is confirmed since, and what is not
+        self._final: dict[tuple[bytes, bytes], _Listed] = {}  # by buckets and cursor, for the present placement
         row = core.engine.get(REMAINS_KEY)
         if row is not None:
             self._remains = np.frombuffer(row, dtype=">u4").tolist()
@@ -170,18 +177,13 @@ class Handover:
             return
         served = quick_set(core.owned - leaving)
         core.versions.serve(served)
-        buckets, cursor = list(leaving), b""
-        while True:
-            keys = [name[1:] for name, _ in _first(self._rows_of(b"M", buckets, cursor), TIMELINES_PER_SLICE + 1)]
-            cursor = keys.pop() if len(keys) > TIMELINES_PER_SLICE else b""
+        for keys in all_marks(core.engine, list(leaving), LEAVING_PER_SLICE):
             core.versions.forget(keys)
             for timeline in filter(None, map(core.peek, keys)):
                 if not timeline.busy and timeline.dirty <= core.durable:
                     core.evict(timeline)
-            if not cursor:
-                self._left = served, leaving
-                return
             yield
+        self._left = served, leaving
 
     def place(self, growth: Growth, share: GroupShare, *, learns: bool = False) -> int:
         """Apply a state of the growth, unless a later one is known.
@@ -233,6 +235,7 @@ class Handover:
 
     def _keep(self, placement: Placement) -> None:
         self.placement = placement
+        self._final.clear()
         self._core.engine.put(PLACEMENT_KEY, _encoder.encode(placement))
         self.noted_in = self._core.engine.sequence
 
@@ -273,39 +276,11 @@ class Handover:
         ]
         # Nothing in these buckets was recorded as clean since `leave`, unless another state came in between.
         if self._left is None or self._left[0] is not core.versions.served or not buckets <= self._left[1]:
-            core.versions.forget([name[1:] for name, _ in self._rows_of(b"M", list(buckets))])
+            for keys in all_marks(core.engine, list(buckets)):
+                core.versions.forget(keys)
         self._left = None
         self._own(core.owned - buckets)
         self._chores.leave(prefixes)
-
-    def _rows_of(self, kind: bytes, buckets: Sequence[int], cursor: bytes = b"") -> Iterator[tuple[bytes, bytes]]:
-        """Yield the rows of one kind in buckets (ascending), from a timeline on. Empty buckets cost nothing."""
-        return ((name, row) for is_wanted, name, row in self._walk(kind, buckets, cursor) if is_wanted)
-
-    def _walk(self, kind: bytes, buckets: Sequence[int], cursor: bytes) -> Iterator[tuple[bool, bytes, bytes]]:
-        """Do the same, and also yield the rows of other buckets that it looks at. First: whether a row is wanted."""
-        if not buckets:
-            return
-        low = kind + (cursor or bucket_prefix(buckets[0]))
-        end = kind + prefix_end(bucket_prefix(buckets[-1]))
-        while low < end:
-            others = 0
-            prefix = None
-            for name, row in self._core.engine.scan(low, end):
-                if name[1:5] != prefix:
-                    bucket = bucket_of(name[1:])
-                    following = buckets[bisect_left(buckets, bucket)]
-                    if following != bucket:
-                        yield False, name, row
-                        others += 1
-                        if others < OTHER_ROWS:
-                            continue
-                        low = kind + bucket_prefix(following)
-                        break
-                    prefix, others = name[1:5], 0
-                yield True, name, row
-            else:
-                return
 
     # ---- the old group's side
 
@@ -317,9 +292,9 @@ class Handover:
         core = self._core
         column = np.frombuffer(message.buckets, dtype="<u4")
         buckets: list[int] = column.tolist()
-        if not buckets or not (column[1:] > column[:-1]).all():
-            raise InvalidRequest("an AskMoving without buckets, or not in their order")
-        if message.sealed and (self.version < message.version or not core.owned.isdisjoint(buckets)):
+        if not buckets or buckets[-1] >= core.buckets or not (column[1:] > column[:-1]).all():
+            raise InvalidRequest("an AskMoving without buckets, with unknown ones, or not in their order")
+        if message.sealed and (self.version < message.version or core.owned & column):
             raise Unavailable(f"replica {core.replica} still serves these buckets", retry_after_s=0.01)
         if self._remains and not set(self._remains).isdisjoint(buckets):
             raise Unavailable(f"replica {core.replica} deletes what is left of these buckets", retry_after_s=0.5)
@@ -327,87 +302,42 @@ class Handover:
         absent = set(placement.absent).intersection(buckets)
         if not {*placement.lost, *placement.missing}.isdisjoint(buckets) or (absent and not message.sealed):
             raise Unavailable(f"replica {core.replica} does not have all of these buckets", retry_after_s=0.5)
-        core.mark_all()
-        told = [bucket for bucket in buckets if bucket not in absent]
-        rows = list(_first(self._rows_of(b"M", told, message.cursor), TIMELINES_PER_ANSWER + 1))
-        following = rows.pop()[0][1:] if len(rows) > TIMELINES_PER_ANSWER else b""
-        keys = [name[1:] for name, _ in rows]
-        chosen = [Meta.decode(row).chosen for _, row in rows]
+        told = [bucket for bucket in buckets if bucket not in absent] if absent else buckets
+        keys, marked, beyond, following = self._listed(message, told)
+        chosen = list(marked)
         opens: list[OpenValue] = []
-        if message.sealed:
-            # After its mark a timeline may have an open entry or, after a crash, some more that are chosen.
-            records = core.engine.get_many([log_key(key, at + 1) for key, at in zip(keys, chosen, strict=True)])
-            for index in [index for index, record in enumerate(records) if record is not None]:
-                timeline = core.glance(keys[index])
-                chosen[index] = timeline.chosen
-                value = self._acceptor.accepted_value(timeline)
-                if value is not None:
-                    opens.append(OpenValue(index, timeline.accepted, value))
+        for index in beyond:
+            timeline = core.glance(keys[index])
+            chosen[index] = timeline.chosen
+            value = self._acceptor.accepted_value(timeline)
+            if value is not None:
+                opens.append(OpenValue(index, timeline.accepted, value))
         answer = MovingList(
             keys, pack_i64(chosen), opens, following, core.life, core.incarnations(), pack_u32(sorted(absent))
         )
         return answer, self.noted_in if message.sealed else 0
 
+    def _listed(self, message: AskMoving, buckets: list[int]) -> _Listed:
+        """Read a slice of a list. A final one is read once: all replicas of the new group ask, while callers wait."""
+        core, name = self._core, (message.buckets, message.cursor)
+        if message.sealed and name in self._final:
+            return self._final[name]
+        core.mark_all()
+        marks, following = marks_from(core.engine, buckets, message.cursor)
+        listed = _Listed(list(marks), [Meta.decode(row).chosen for row in marks.values()], [], following)
+        if message.sealed:
+            # After its mark a timeline may have an open entry or, after a crash, some more that are chosen.
+            records = core.engine.get_many([log_key(key, at + 1) for key, at in zip(marks, listed.chosen, strict=True)])
+            listed.beyond.extend(index for index, record in enumerate(records) if record is not None)
+            if not core.coming and len(self._final) < LISTS_KEPT:  # what is copied back changes
+                self._final[name] = listed
+        return listed
+
     def rows(self, message: AskRows) -> tuple[EngineRows, int]:
         """Return the engine rows of many timelines: much cheaper than entries, for a group that has nothing yet."""
         buckets: list[int] = np.frombuffer(message.buckets, dtype="<u4").tolist()
-        core = self._core
-        core.mark_all()
-        marks = list(_first(self._rows_of(b"M", buckets, message.cursor), WHOLE_PER_ANSWER + 1)) if buckets else []
-        following = marks.pop()[0][1:] if len(marks) > WHOLE_PER_ANSWER else b""
-        chosen = {name[1:]: Meta.decode(row) for name, row in marks}
-        whole = {
-            key: mark.chosen
-            for key, mark in chosen.items()
-            if mark.chosen and not (mark.wiped or mark.erasures or is_system(key))
-        }
-        found: dict[bytes, list[tuple[bytes, bytes]]] = {key: [] for key in whole}
-        if whole:
-            for kind, timeline_of in ((b"L", _timeline_of_entry), (b"R", _timeline_of_row)):
-                following = self._gather(kind, timeline_of, buckets, whole, found, following)
-        answer = EngineRows([], [], following)
-        for key, rows in found.items():
-            if (not following or key < following) and sum(len(name) + len(row) for name, row in rows) < ROWS_OF_ONE:
-                answer.names += [name for name, _ in rows]
-                answer.rows += [row for _, row in rows]
-                answer.names.append(b"M" + key)
-                answer.rows.append(msgspec.structs.replace(chosen[key], promised=NO_BALLOT, promised_entry=0).encode())
-        return answer, 0
-
-    def _gather(
-        self,
-        kind: bytes,
-        timeline_of: Callable[[bytes], bytes],
-        buckets: Sequence[int],
-        whole: dict[bytes, int],
-        found: dict[bytes, list[tuple[bytes, bytes]]],
-        end: bytes,
-    ) -> bytes:
-        """Add the rows of one kind to `found`, up to the timeline `end`, b"" for all that are in `whole`.
-
-        `whole`: the timelines, with the last version of each. Return the timeline before which the rows are complete:
-        a step reads only so many. Of a large timeline it reads no more than shows that.
-        """
-        first, last = next(iter(whole)), next(reversed(whole))
-        cursor, count, size = first, 0, 0
-        key = b""
-        while cursor:
-            rows, cursor = self._rows_of(kind, buckets, cursor), b""
-            for name, row in rows:
-                if not key or not name.startswith(key, 1):
-                    key, size = timeline_of(name), 0
-                    if key > last or (end and key >= end):
-                        return end
-                    if count >= ROWS_PER_ANSWER and key > first:
-                        return key
-                count += 1
-                if key in whole and version_of(name) <= whole[key]:
-                    found[key].append((name, row))
-                    size += len(name) + len(row)
-                if key not in whole or size >= ROWS_OF_ONE:
-                    cursor = prefix_end(key)
-                    break
-        return end
+        self._core.mark_all()
+        return whole_timelines(self._core.engine, buckets, message.cursor), 0
 
     def copy(self, message: CopyEntries) -> tuple[CopiedEntries, int]:
         """Answer the requests of another group for chosen entries, as far as there is room in a message."""
@@ -457,7 +387,7 @@ class Handover:
 
     def holds_none_of(self, buckets: Iterable[int]) -> bool:
         """Return whether this replica has no timeline in some buckets that it is to copy."""
-        return next(self._rows_of(b"M", sorted(buckets)), None) is None
+        return not any(all_marks(self._core.engine, sorted(buckets)))
 
     def put_rows(self, message: EngineRows) -> None:
         """Store the rows of timelines that this replica did not have."""
@@ -530,9 +460,8 @@ class Handover:
         `kept`: timelines whose open entry has just been copied.
         """
         core = self._core
-        rows = self._rows_of(b"M", sorted(buckets))
-        while part := list(_first(rows, TIMELINES_PER_ANSWER)):
-            marks = {name[1:]: Meta.decode(row) for name, row in part if name[1:] not in kept}
+        for part in all_marks(core.engine, sorted(buckets)):
+            marks = {key: Meta.decode(row) for key, row in part.items() if key not in kept}
             records = core.engine.get_many([log_key(key, mark.chosen + 1) for key, mark in marks.items()])
             for (key, mark), record in zip(marks.items(), records, strict=True):
                 if record is not None or mark.promised != NO_BALLOT:
@@ -579,7 +508,7 @@ class Handover:
         core = self._core
         kind, cursor = self._deleted_to
         # From where the last slice has ended: what lies before would be read as tombstones, each time more of them.
-        rows = list(islice(self._walk(_KINDS[kind], self._remains, cursor), ROWS_PER_SLICE))
+        rows = list(islice(walk(core.engine, _KINDS[kind], self._remains, cursor), ROWS_PER_SLICE))
         names = [name for is_wanted, name, _ in rows if is_wanted]
         for name in names:
             core.engine.delete(name)
@@ -602,19 +531,3 @@ def stored_growth(row: bytes | None) -> Growth | None:
 def _column_of(buckets: BucketSet) -> bytes:
     """Return the prefixes of buckets (`bucket_prefix`), ascending, as one column."""
     return np.flatnonzero(buckets.mask).astype(">u4").tobytes()
-
-
-def _timeline_of_entry(name: bytes) -> bytes:
-    """Return the timeline of a log row."""
-    return name[1:-VERSION_BYTES]
-
-
-def _timeline_of_row(name: bytes) -> bytes:
-    """Return the timeline of a row with one version of an item."""
-    table_end = 6 + name[5]
-    return name[1 : table_end + 1 + name[table_end]]
-
-
-def _first(rows: Iterator[tuple[bytes, bytes]], count: int) -> Iterator[tuple[bytes, bytes]]:
-    for _, row in zip(range(count), rows, strict=False):
-        yield row

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator
+from unittest.mock import Mock
 
 import pytest
 from growing_groups import MOVING, GrowingGroups, moving_key
-from timetier.cluster.messages import AskRows, pack_u32
-from timetier.cluster.paxos.handover import ROWS_OF_ONE, ROWS_PER_ANSWER, WHOLE_PER_ANSWER
+from timetier.cluster.keys import bucket_prefix
+from timetier.cluster.messages import AskMoving, AskRows, pack_u32, unpack_i64
+from timetier.cluster.paxos.bucket_rows import ROWS_OF_ONE, ROWS_PER_ANSWER, WHOLE_PER_ANSWER, all_marks
 
 LARGE = 3
 
@@ -44,3 +46,35 @@ def test_each_answer_takes_few_rows_and_all_together_every_timeline_but_large_on
         assert answer.next_cursor == b"" or answer.next_cursor > cursor
         cursor, answers = answer.next_cursor, answers + 1
     assert found == Counter(key for key in keys if key != keys[LARGE])
+
+
+def test_a_slice_ends_also_among_marks_of_buckets_that_stay() -> None:
+    engine = GrowingGroups().replica((0, 0)).core.engine
+    wanted = list(range(0, 1_000, 2))
+    for bucket in [*range(1, 1_000, 2), 500, 998]:
+        engine.put(b"M" + bucket_prefix(bucket) + b"name", b"%d" % bucket)
+    slices = list(all_marks(engine, wanted, 50))
+    assert len(slices) >= 10
+    assert [row for marks in slices for row in marks.values()] == [b"500", b"998"]
+
+
+def test_a_final_list_is_read_once_for_each_seal(monkeypatch: pytest.MonkeyPatch) -> None:
+    groups, key = GrowingGroups(), moving_key(0)
+    replica = groups.replica((0, 0))
+
+    def listed() -> list[int]:
+        answer, _ = replica.handover.moving_list(AskMoving(groups.growth.version, True, pack_u32(MOVING)))
+        return unpack_i64(answer.chosen)
+
+    groups.write((0, 0), key, b"first")
+    groups.move()
+    assert listed() == [1]
+    with monkeypatch.context() as patch:
+        patch.setattr(replica.core.engine, "scan", Mock(side_effect=AssertionError("read again")))
+        assert listed() == [1]
+    groups.turn()
+    groups.move()
+    groups.write((0, 0), key, b"second", seen=1)
+    groups.turn()
+    groups.seal()
+    assert listed() == [2]
