@@ -209,7 +209,8 @@ class NodeActor:
         )
         self.carrier.update(self.topology.addresses)
         await self._listen()
-        self._keep(self._router.follow(self.topology.epoch, self._take, self._register))
+        can_wait = self.tier != "cache"  # storage nodes hear from the mover itself
+        self._keep(self._router.follow(self.topology.epoch, self._take, self._register, can_wait=can_wait))
         self._keep(export_metrics(self._metrics(), self.measure))
         if self.keeps_identity:
             await self._open_folder()

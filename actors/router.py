@@ -44,6 +44,7 @@ from .sink_runs import SinkRuns
 NAME = ROUTER
 MAX_POLL_S = 60.0
 REMOVAL_S = 90.0  # at most, until nodes are admitted again
+SPREAD_S = 0.4  # over which those who can wait are told that buckets have moved
 MAX_POLLS = 5_000  # concurrent long polls: half of the calls that the actor accepts
 
 logger = logging.getLogger(__name__)
@@ -58,6 +59,7 @@ class Router:
         self._state: RouterState | None = None
         self._reason = ""
         self._polls = 0
+        self._moved_in = 0  # the last epoch in which buckets moved
         self._removals: dict[str, float] = {}
         self._counters = Counters()
         self._background: set[asyncio.Task[None]] = set()
@@ -82,11 +84,14 @@ class Router:
         """Return the cluster's configuration, as JSON."""
         return self._open().config.to_json()
 
-    async def topology(self, known_epoch: int, timeout_s: float) -> bytes | None:
+    async def topology(self, known_epoch: int, timeout_s: float, can_wait: bool = False) -> bytes | None:
         """Return the encoded `Topology` once its epoch exceeds `known_epoch`; None after about `timeout_s` seconds.
 
         Time-outs are randomized, so that clients do not all poll again at the same time. Raises Unavailable when there
         are too many long polls.
+
+        `can_wait`: no call waits for this caller to learn that buckets have moved. Telling all at once would keep the
+        processors busy just when the calls to these buckets go on.
         """
         state = self._open()
         if known_epoch > state.epoch:
@@ -99,6 +104,8 @@ class Router:
             try:
                 async with asyncio.timeout(wait_s), self._changed:
                     await self._changed.wait_for(lambda: state.epoch > known_epoch)
+                if can_wait and state.epoch == self._moved_in == known_epoch + 1:
+                    await asyncio.sleep(random.uniform(0, SPREAD_S))
             except TimeoutError:
                 return None
             finally:
@@ -310,6 +317,8 @@ class Router:
 
     async def _publish_growth(self, growth: Growth) -> None:
         if self._open().publish_growth(growth):
+            if growth.batch:
+                self._moved_in = self._open().epoch
             self._look_after_moves()
             await self._tell()
 

@@ -120,9 +120,17 @@ class RouterLink:
         return decode_topology(await self.call("topology", -1, 1.0))
 
     async def follow(
-        self, known_epoch: int, take: Callable[[Topology], None], greet: Callable[[], Awaitable[None]] | None = None
+        self,
+        known_epoch: int,
+        take: Callable[[Topology], None],
+        greet: Callable[[], Awaitable[None]] | None = None,
+        *,
+        can_wait: bool = False,
     ) -> None:
-        """Pass each newer topology to `take`, forever. `greet` runs at the start and after each loss of the Router."""
+        """Pass each newer topology to `take`, forever. `greet` runs at the start and after each loss of the Router.
+
+        `can_wait`: see `Router.topology`.
+        """
         pauses = Pauses()
         present = False
         while True:
@@ -130,7 +138,7 @@ class RouterLink:
                 if not present and greet is not None:
                     await greet()
                 present = True
-                data = await self.call("topology", known_epoch, _POLL_S, timeout_s=_POLL_S + _SLACK_S)
+                data = await self.call("topology", known_epoch, _POLL_S, can_wait, timeout_s=_POLL_S + _SLACK_S)
                 pauses.reset()
                 if data is not None:
                     topology = decode_topology(data)

@@ -27,6 +27,7 @@ from .placement_log import read_growth, write_growth
 CALL_S = 1.0  # all questions are answered at once, and may be repeated
 QUIET_S = 0.1
 SILENCE_S = 0.3
+LONGEST_POLL_S = 0.2
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,13 +35,13 @@ class MoveSettings:
     """Settings of a mover.
 
     `sealed_s`: how long a batch should be sealed; its size follows from that. `first_batch`, `most_buckets`: bounds of
-    that size. `few`: number of missing timelines from which on a batch may be sealed, at first. `poll_s`: pause between
-    two questions for progress. `late_s`: how long the last replica of a group may delay a batch that a majority has.
+    that size. `few`: number of missing timelines from which on a batch may be sealed, at first. `poll_s`: first pause
+    between looks at progress. `late_s`: how long the last replica of a group may delay a batch that a majority has.
     `rest`: how many times as long as the last batch was sealed a pause is, but no longer than `longest_rest_s`: a step
     makes all nodes work at once, and hot reads wait for it. There are no pauses if an operator has set a rate.
     """
 
-    sealed_s: float = 0.05
+    sealed_s: float = 0.15
     first_batch: int = 8
     most_buckets: int = 4_096
     few: int = 100
@@ -83,9 +84,15 @@ class Mover:
 
     def tell(self, growth: Growth) -> Script[None]:
         """Tell all storage nodes of a state, until a majority of each group has applied it."""
-        self._note_time(growth)
         present = min(growth.high, self._view.routing.topology.storage_groups)  # at the end, empty groups are removed
-        yield from self._ask_groups(range(present), Place(growth), lambda answer: isinstance(answer, Pong))
+        groups = list(range(present))
+        if growth.sealed:
+            # The owners first: until they are sealed, the others would ask them in vain, and then pause.
+            targets = self._targets(growth)
+            yield from self._ask_groups([group for group in groups if group not in targets], Place(growth), _is_pong)
+            groups = [group for group in groups if group in targets]
+        self._note_time(growth)
+        yield from self._ask_groups(groups, Place(growth), _is_pong)
 
     def advance(self, growth: Growth) -> Script[Growth | None]:
         """Do what a state asks for, and write the next one. Return the last one, None if there is nothing left to do.
@@ -100,9 +107,9 @@ class Mover:
             yield from self._wait(growth, lambda answer: answer.ready)
             following = self._moved(growth, left - growth.batch)
         elif growth.batch:
-            began_s = self._view.now()
             if not growth.mb_per_s:
-                yield Sleep(max(0.0, self._rests_until - began_s))
+                yield Sleep(max(0.0, self._rests_until - self._view.now()))
+            began_s = self._view.now()
 
             def is_near(answer: Arrived) -> bool:
                 # Beside many writes a copy is never that close: with each second more may be missing.
@@ -143,7 +150,8 @@ class Mover:
             if sealed_s > max(2 * self._settings.sealed_s, 3 * least_s):
                 self._buckets = max(1, self._buckets // 2)
             elif sealed_s < max(self._settings.sealed_s, 1.5 * least_s):
-                self._buckets = min(self._settings.most_buckets, 4 * self._buckets)
+                factor = 4 if sealed_s < self._settings.sealed_s / 2 else 2
+                self._buckets = min(self._settings.most_buckets, factor * self._buckets)
 
     # ------------------------------------------------------------ waiting
 
@@ -196,6 +204,7 @@ class Mover:
         majority = shape.storage_replicas // 2 + 1
         good: set[str] = set()
         enough_at: float | None = None
+        began_s = self._view.now()
         while True:
             short = [group for group in groups if len(good.intersection(nodes[group])) < majority]
             waiting = [node for group in groups for node in nodes[group] if node not in good]
@@ -216,8 +225,14 @@ class Mover:
                     self._view.suspicion.blame(node, answer)
                     continue
                 self._view.trust(node)
-            yield Sleep(self._settings.poll_s if len(good) < sum(map(len, nodes.values())) else 0)
+            # Copying takes seconds, and each question costs a node as much as a read.
+            poll_s = max(self._settings.poll_s, min((self._view.now() - began_s) / 4, LONGEST_POLL_S))
+            yield Sleep(poll_s if len(good) < sum(map(len, nodes.values())) else 0)
         self.reason = ""
+
+
+def _is_pong(answer: object) -> bool:
+    return isinstance(answer, Pong)
 
 
 def _are_enough(nodes: Collection[str], good: Collection[str], able: Collection[str], majority: int) -> bool:

@@ -37,10 +37,10 @@ CALL_S = 3.0
 QUIET_S = 0.1
 SILENCE_S = 0.4
 FETCHES_AT_ONCE = 200
-COMPARED_AT_ONCE = 500  # timelines, in a step of a millisecond
+COMPARED_AT_ONCE = 200  # timelines, in a step of a millisecond
 GUESTS_IN_MEMORY = 20_000
 POLL_S = 0.005
-_LONGEST_REST_S = 0.5
+_LONGEST_REST_S = 0.5  # after one answer with rows, and during a whole comparison
 
 
 class _List(NamedTuple):
@@ -65,13 +65,17 @@ class BucketCopy:
         bytes_per_s: float = math.inf,
         rest: float = 0.0,
     ) -> None:
-        """`bytes_per_s`: maximum rate of `preview`. `rest`: when it copies all timelines of a bucket, it pauses so many
-        times as long as each request took; not later, else it would never catch up with many writes."""
+        """`bytes_per_s`: maximum rate of `preview`. `rest`: it pauses so many times as long as each request took.
+
+        That holds while it copies all timelines of a bucket. A comparison has only a little time for pauses, else it
+        would never catch up with many writes.
+        """
         self._step = step
         self._clock = clock
         self._nodes = nodes
         self._bytes_per_s = bytes_per_s
         self._rest = rest
+        self._spare_s = _LONGEST_REST_S
         self._groups: dict[int, list[int]] = {}
         for bucket, group in sorted(wanted.items()):
             self._groups.setdefault(group, []).append(bucket)
@@ -94,8 +98,9 @@ class BucketCopy:
             newest: dict[bytes, int] = {}
             for found in lists.values():
                 newest |= {key: at for key, at in found.chosen.items() if at > newest.get(key, 0)}
+            left = dict(newest)  # each timeline is compared once, with the first replica that has all of it
             ahead = {
-                node: {key: at for key, at in found.chosen.items() if at == newest.get(key)}
+                node: {key: left.pop(key) for key, at in found.chosen.items() if at == left.get(key)}
                 for node, found in lists.items()
             }
             yield from self._catch_up(ahead)
@@ -168,6 +173,7 @@ class BucketCopy:
         """Return what a replica knows of all timelines in some buckets. Raises Unavailable."""
         found = _List({}, {})
         while True:
+            began_s = self._clock()
             answer = yield from self._ask(node, question)
             if not isinstance(answer, MovingList):
                 raise Unavailable(f"{node}: {reason_of(answer)}")
@@ -179,6 +185,14 @@ class BucketCopy:
             if not answer.next_cursor:
                 return found, answer
             question = AskMoving(question.version, question.sealed, question.buckets, answer.next_cursor)
+            if self._rest:
+                yield self._pause(began_s)
+
+    def _pause(self, began_s: float) -> Sleep:
+        """Return the pause after a step of a comparison, in which others are answered."""
+        pause_s = min(self._spare_s, self._rest * (self._clock() - began_s))
+        self._spare_s -= pause_s
+        return Sleep(pause_s)
 
     # ---- entries
 
@@ -188,6 +202,7 @@ class BucketCopy:
         for node, versions in ahead.items():
             keys = list(versions)
             for start in range(0, len(keys), COMPARED_AT_ONCE):
+                began_s = self._clock()
                 part = keys[start : start + COMPARED_AT_ONCE]
                 behind = partial(_behind, part, [versions[key] for key in part])
                 fetches = self._step(behind)
@@ -198,7 +213,7 @@ class BucketCopy:
                 if (start + COMPARED_AT_ONCE) % GUESTS_IN_MEMORY == 0:
                     self._step(lambda replica: replica.handover.relieve())
                 if len(keys) > start + COMPARED_AT_ONCE:
-                    yield Sleep(0)  # others are answered
+                    yield self._pause(began_s)
         return total
 
     def _fetch(self, node: str, fetches: Sequence[Fetch]) -> Script[None]:

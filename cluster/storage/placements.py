@@ -29,7 +29,9 @@ LONGEST_ROUND_S = 0.5
 FEW = 100  # with at most so many timelines behind, the next round waits until the batch is about to be sealed
 ASKED_S = 0.1  # between two looks whether it is
 RETRY_S = 0.1
-REST = 9.0  # pauses of copying, in proportion to the time that requests take: hot reads come first
+REST = 15.0  # pauses of copying, in proportion to the time that requests take: hot reads come first
+LEAVE_PAUSE_S = 0.015  # between two steps before a seal, which all old nodes take at the same time
+LEAVE_S = 0.3  # after that without pauses: the mover waits, and reads of the batch take the longer way
 
 _OVER = object()
 
@@ -90,8 +92,9 @@ class Placements:
                 return
             step = self._steps.of(replica)
             slices = replica.handover.leave(self._share(growth, replica.handover.growth))
+            rests_until = self._node.now() + (0.0 if growth.mb_per_s else LEAVE_S)
             for _ in iter(lambda: step(lambda _: next(slices, _OVER)), _OVER):
-                await asyncio.sleep(0)
+                await asyncio.sleep(LEAVE_PAUSE_S if self._node.now() < rests_until else 0)
 
     def place(self, replica: Replica, growth: Growth) -> int:
         """Do the same as `hear` within a step; return the engine batch that must be durable before it is confirmed."""
@@ -164,7 +167,9 @@ class Placements:
         """Return the maximum bytes per second, and the `rest` of copying; an operator's limit replaces both."""
         if growth is not None and growth.mb_per_s:
             return growth.mb_per_s * (1 << 20), 0.0
-        return self._node.config.rejoin_mb_per_s * (1 << 20), REST
+        # A replica is asked by one of each group that gets buckets.
+        takers = 1 if growth is None else growth.low if growth.back else growth.high - growth.low
+        return self._node.config.rejoin_mb_per_s * (1 << 20), REST * takers
 
     async def _pause(self, seconds: float | None) -> None:
         """Wait for news of the growth, but no longer than this."""

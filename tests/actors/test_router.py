@@ -24,6 +24,7 @@ from timetier.cluster.carriers.base import Address
 from timetier.cluster.config.model import Config, load_config
 from timetier.cluster.config.placement import NodePlace
 from timetier.cluster.errors import ConfigError, InvalidRequest, TimeTierError, Unavailable
+from timetier.cluster.growth import Growth
 from timetier.cluster.identity import Refused, open_identity
 from timetier.cluster.static_map import load_map
 from timetier.cluster.topology import Topology
@@ -330,6 +331,29 @@ def test_what_a_full_disk_refused_is_not_taken_for_done_and_is_done_when_there_i
         assert state.register(Address("cache-0-0", tcp_port=1))
         assert open_state(disk.folder).topology() == state.topology()
         assert open_state(disk.folder).folders == {"storage-0-1": "formatted"}
+
+
+def test_moved_buckets_are_told_first_to_those_who_can_not_wait(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def body() -> None:
+        monkeypatch.setattr(router_module, "ray_session", lambda: "session")  # no Ray is needed
+        monkeypatch.setattr(router_module, "SPREAD_S", 1e9)
+        router = Router("ns", str(tmp_path), None)
+        epoch = (await router.status())["epoch"]
+        node, client = (asyncio.create_task(router.topology(epoch, 30.0, can_wait)) for can_wait in (True, False))
+        await asyncio.sleep(0)
+        epoch = await router.publish_growth(msgspec.msgpack.encode(Growth(1, 1, 2, batch=8, paused=True)))
+        assert await client
+        assert not node.done()
+        node.cancel()
+        node = asyncio.create_task(router.topology(epoch, 30.0, True))
+        await asyncio.sleep(0)
+        await router.register(msgspec.msgpack.encode(Address("cache-0-0", tcp_port=1)))
+        assert await asyncio.wait_for(node, 30), "a new address is urgent for all"
+        await router.stop()
+
+    asyncio.run(body())
 
 
 def test_a_router_with_too_many_long_polls_answers_everything_else(

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from random import Random
 
 import pytest
 from timetier.cluster.effects import Sleep
 from timetier.cluster.growth import Growth, moving_buckets
-from timetier.cluster.messages import Arrived, AskArrived, Write, unpack_i64
+from timetier.cluster.messages import Arrived, AskArrived, Pong, Write, unpack_i64
 from timetier.cluster.scaling.mover import Mover, MoveSettings
 from timetier.cluster.scaling.placement_log import write_growth
 from timetier.cluster.view import View
@@ -19,6 +20,51 @@ BUCKETS = 128  # the minimum for two groups
 
 def make_view(now: Callable[[], float] = lambda: 0.0) -> View:
     return View(small_topology(buckets=BUCKETS, storage_groups=2, cache_nodes=1), now=now, random=Random(1))
+
+
+def tell(mover: Mover, growth: Growth) -> list[str]:
+    """Have a state told to nodes that all confirm it. Return them in the order of the calls."""
+    told: list[str] = []
+    script = mover.tell(growth)
+    with suppress(StopIteration):
+        step = next(script)
+        while True:
+            told += [] if isinstance(step, Sleep) else [" ".join(call.node[-3:] for call in step)]
+            step = script.send(0.0 if isinstance(step, Sleep) else [Pong() for _ in step])
+    return told
+
+
+def test_new_owners_hear_of_a_seal_when_the_old_ones_have_applied_it() -> None:
+    mover, groups = Mover(make_view()), ["0-0 0-1 0-2", "1-0 1-1 1-2"]
+    assert tell(mover, Growth(7, 1, 2, batch=8, sealed=True)) == groups
+    assert tell(mover, Growth(8, 1, 2, moved=8)) == [" ".join(groups)]
+    assert tell(mover, Growth(9, 1, 2, moved=8, batch=8, sealed=True, back=True)) == groups[::-1]
+
+
+def test_nodes_that_copy_for_long_are_seldom_asked() -> None:
+    now_s, rounds = 0.0, 0
+    script = Mover(make_view(lambda: now_s)).advance(Growth(7, 1, 2, batch=8))
+    step = next(script)
+    while now_s < 10:
+        if isinstance(step, Sleep):
+            now_s += step.seconds
+            step = script.send(now_s)
+        else:
+            rounds += 1
+            step = script.send([Arrived(7, -1, False, 0) for _ in step])
+    assert rounds < 100
+
+
+def test_after_a_rest_a_batch_is_not_sealed_while_much_is_missing() -> None:
+    now_s = 0.0
+    script = Mover(make_view(lambda: now_s)).advance(Growth(7, 1, 2, batch=8))
+    assert isinstance(next(script), Sleep)
+    now_s += 10
+    for _ in range(2):
+        calls = script.send(now_s)
+        assert isinstance(calls, list)
+        assert calls[0].message == AskArrived()
+        script.send([Arrived(7, 5_000, False, 0) for _ in calls])
 
 
 def test_a_move_ends_only_when_no_replica_lacks_anything() -> None:
@@ -59,7 +105,7 @@ def test_a_batch_is_sealed_however_much_is_written_meanwhile() -> None:
 def test_after_each_batch_the_mover_rests_unless_there_is_a_rate(mb_per_s: float) -> None:
     now_s = 100.0
     mover = Mover(make_view(lambda: now_s), MoveSettings(rest=20.0, longest_rest_s=5.0))
-    next(mover.tell(Growth(7, 1, 2, batch=8, sealed=True)))
+    tell(mover, Growth(7, 1, 2, batch=8, sealed=True))
     now_s += 0.1
     following = Growth(8, 1, 2, moved=8, batch=8, mb_per_s=mb_per_s)
     next(mover.tell(following))
