@@ -125,6 +125,7 @@ class Running(Generic[T]):
         self._calls = calls
         self._left = len(calls) + 1
         begin = self._carrier.begin
+        watched: dict[float, list[int]] = {}  # by `quiet_s`: a timer costs as much as sending a call
         for index, call in enumerate(calls):
             then = partial(self._answered, results, index, call)
             try:
@@ -132,7 +133,9 @@ class Running(Generic[T]):
             except Exception as error:
                 then(error)
             if call.quiet_s and results[index] is None:
-                self._watch(results, index, call)
+                watched.setdefault(call.quiet_s, []).append(index)
+        for quiet_s, indices in watched.items():
+            self._watch(results, indices, quiet_s)
         self._left -= 1
 
     def _answered(self, results: list[_Result], index: int, call: Call, outcome: Message | Exception) -> None:
@@ -159,12 +162,16 @@ class Running(Generic[T]):
                 if not self._left:
                     self._resume(*self._gathered())
 
-    def _watch(self, results: list[_Result], index: int, call: Call) -> None:
-        """Schedule a ping to the node of a call that may take long."""
+    def _watch(self, results: list[_Result], indices: list[int], quiet_s: float) -> None:
+        """Schedule pings to the nodes of calls that may take long."""
         loop = asyncio.get_running_loop()
         if not self._watches:
             self._began = loop.time()
-        self._watches.append(loop.call_later(call.quiet_s, self._ask_for_life, results, index, call))
+        self._watches.append(loop.call_later(quiet_s, self._were_quiet, results, self._calls, indices))
+
+    def _were_quiet(self, results: list[_Result], calls: list[Call], indices: list[int]) -> None:
+        for index in indices:
+            self._ask_for_life(results, index, calls[index])
 
     def _ask_for_life(self, results: list[_Result], index: int, call: Call) -> None:
         if results is not self._results or results[index] is not None:
@@ -178,7 +185,7 @@ class Running(Generic[T]):
             if not is_watched and results is self._results and results[index] is None:
                 is_watched = True
                 self._alive.add(index)
-                self._watch(results, index, call)
+                self._watch(results, [index], call.quiet_s)
 
         def give_up() -> None:
             if results is self._results and results[index] is None:
@@ -212,7 +219,10 @@ class Running(Generic[T]):
         """Return the results of the calls, and the first error to be raised."""
         if self._watches:
             self._end_watches()
-        return self._results, next((one for one in self._results if isinstance(one, Exception)), None)
+        for one in self._results:
+            if isinstance(one, Exception):
+                return self._results, one
+        return self._results, None
 
     def _end(self, value: T | None, error: Exception | None) -> None:
         self.is_over = True

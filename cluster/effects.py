@@ -15,12 +15,13 @@ from collections.abc import Callable, Generator, Sequence
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
+import msgspec
+
 from .errors import TimeTierError
 from .messages import Failure, Message
 
 
-@dataclass(frozen=True, slots=True)
-class Call:
+class Call(msgspec.Struct, frozen=True):
     """Send `message` to `node` (by name) and wait at most `timeout_s` seconds for its response.
 
     `quiet_s`: the node is pinged after each `quiet_s` seconds without a response; if it does not answer the ping within

@@ -178,6 +178,16 @@ class FrameConnection(asyncio.Protocol):
         self._corked.append(payload)
         self._corked_bytes += HEADER.size + len(payload)
 
+    def send_frame(self, call_id: int, kind: int, payload: bytes) -> None:
+        """Send a frame at once, behind those that wait: that saves a turn of the loop."""
+        if self._corked or len(payload) >= _ALONE_BYTES or self.transport.get_write_buffer_size():
+            self.write_frame(call_id, kind, payload)
+            self.flush()
+            return
+        if self._silence is not None:
+            self._silence.sent()
+        self.transport.write(HEADER.pack(len(payload), call_id, kind) + payload)
+
     def flush(self, *, everything: bool = False) -> None:
         """Give the transport as much as it has room for; it calls `resume_writing` when it has more."""
         if self._silence is not None:

@@ -320,7 +320,10 @@ class ClientConnection(FrameConnection):
         self._last_id = call_id = self._last_id + 1
         deadline_s = self.loop.time() + timeout_s
         self._calls[call_id] = _InFlight(then, deadline_s, timeout_s)
-        self.write_frame(call_id, REQUEST, frame)
+        if len(self._calls) == 1:  # the peer is idle, and can begin while the caller goes on
+            self.send_frame(call_id, REQUEST, frame)
+        else:
+            self.write_frame(call_id, REQUEST, frame)
         if self._timer is None or deadline_s < self._timer.when():
             self._wake_at(deadline_s)
         return call_id
@@ -333,8 +336,7 @@ class ClientConnection(FrameConnection):
         """Send a one-way frame. Return False if the queue is full."""
         if self.closing or self.queued_bytes() >= self._max_queue_bytes:
             return False
-        self.write_frame(0, ONE_WAY, frame)
-        self.flush()  # senders batch their messages themselves, and use their disk while this is on its way
+        self.send_frame(0, ONE_WAY, frame)  # senders batch their messages themselves, and use their disk meanwhile
         return True
 
     def is_at_work(self) -> bool:

@@ -369,12 +369,14 @@ class ServerConnection(FrameConnection):
         if self.closing:
             self.counters.add("dropped_frames")
         else:
-            unread = self.queued_bytes()
-            large = len(reply) > SMALL_REPLY_BYTES and unread > PAUSE_REPLY_BYTES
-            if large and self._server.reply_bytes() > self._server.max_reply_bytes:
+            unread = self.queued_bytes() if len(reply) > SMALL_REPLY_BYTES else 0
+            if unread > PAUSE_REPLY_BYTES and self._server.reply_bytes() > self._server.max_reply_bytes:
                 self.counters.add("overload_refusals")
                 reply = encode(failure(overloaded(f"{unread} bytes of replies are unread by this peer")))
-            self.write_frame(call_id, REPLY, reply)
+            if self._in_flight or self.parser.held_bytes:  # more replies may follow in this turn
+                self.write_frame(call_id, REPLY, reply)
+            else:
+                self.send_frame(call_id, REPLY, reply)
 
     def _go_on(self) -> None:
         try:
