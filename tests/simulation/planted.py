@@ -359,6 +359,7 @@ BUGS = [
         "unknown outcome told as unavailable",
         "Unavailable means surely not applied",
         ("paxos.proposer:Proposer._expire", "UNKNOWN if waiter.sent else UNAVAILABLE", "UNAVAILABLE"),
+        scripts=("paxos/test_replica:test_without_a_majority_a_write_ends_with_unknown_and_is_settled_later",),
     ),
     # ---- reads and caches
     _bug(
@@ -467,6 +468,7 @@ BUGS = [
         "a state transfer replaces what is there",
         ("paxos.catchup:CatchUp._install", "for name in old:", "for name in ():"),
         plans="transfers",
+        scripts=("paxos/test_busy_transfer:test_a_state_leaves_nothing_of_an_entry_that_was_not_chosen",),
     ),
     _bug(
         "state before its links",

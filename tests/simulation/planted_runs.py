@@ -24,6 +24,7 @@ from .planting import Bug
 from .runner import run_plan
 
 MAX_SEEDS = 200
+SEEDS_BEFORE_SCHEDULE = 5  # for a bug with a directed schedule, which it has because seeds seldom find it
 HANG_S = 60.0  # of processor time, per run; a healthy one takes about a second
 TESTS = Path(__file__).parents[1]
 SCRIPTS = TESTS / "cluster" / "paxos" / "testdata"
@@ -53,6 +54,8 @@ class Hangs(BaseException):
 def find(bug: Bug, *, max_seeds: int = MAX_SEEDS, base_seed: int = 0) -> Finding:
     """Run seeds with the bug until a check fails that passes without it; otherwise try its directed schedules."""
     began = time.perf_counter()
+    if bug.scripts:
+        max_seeds = min(max_seeds, SEEDS_BEFORE_SCHEDULE)
     finding = Finding(bug.name, bug.rule, bug.plans, max_seeds, "", "", 0.0)
     for seed in range(base_seed, base_seed + max_seeds):
         plan = PLANS[bug.plans](seed)

@@ -8,7 +8,6 @@ import pytest
 
 from .biased import PLANS
 from .planted import BUGS
-from .planted_growth import GROWTH_BUGS
 from .planted_runs import SCRIPTS, find, plays_as_written, run_planted
 from .planting import Bug, Edit, NotPlanted
 from .runner import run_plan
@@ -30,20 +29,11 @@ def test_a_planted_bug_is_found_by_the_check_of_its_rule(name: str) -> None:
     assert not finding.schedule
 
 
-def test_a_rule_that_seeds_seldom_meet_has_a_directed_schedule() -> None:
-    bug = BY_NAME["promise forgotten in a restart"]
+@pytest.mark.parametrize("bug", [bug for bug in BUGS if bug.scripts], ids=lambda bug: bug.name)
+def test_a_rule_that_seeds_seldom_meet_has_a_directed_schedule(bug: Bug) -> None:
     assert all(plays_as_written(script) for script in bug.scripts)
     with bug.planted():
         assert not all(plays_as_written(script) for script in bug.scripts)
-
-
-@pytest.mark.parametrize("bug", [bug for bug in GROWTH_BUGS if bug.scripts], ids=lambda bug: bug.name)
-def test_each_rule_of_moving_buckets_has_a_directed_schedule(bug: Bug) -> None:
-    """Most need several rare events at once, which seeds seldom meet."""
-    (schedule,) = bug.scripts
-    assert plays_as_written(schedule)
-    with bug.planted():
-        assert not plays_as_written(schedule)
 
 
 def test_every_bug_can_be_planted_and_is_taken_back() -> None:

@@ -160,3 +160,26 @@ def test_a_large_timeline_is_mended_also_while_it_is_written(writing: bool) -> N
     group.start(THIRD)
     group.run_until(lambda: group.votes(THIRD))
     assert busy.rows_of(THIRD) == busy.rows_of(FIRST)
+
+
+def test_a_state_leaves_nothing_of_an_entry_that_was_not_chosen() -> None:
+    busy = BusyGroup(1)
+    group = busy.group
+    busy.fill(1)
+    group.crash(SECOND)
+    group.crash(THIRD)
+    group.put(FIRST, ALICE, rid(1_000), [(1_000, b"", b"accepted by one")], seen=1, timeout_ms=100)
+    group.crash(FIRST)
+    group.run(1.0)
+    group.start(SECOND)
+    group.start(THIRD)
+    group.run_until(lambda: group.votes(SECOND) and group.votes(THIRD))
+    for entry in range(2, 3 * SETTINGS.log_keep_entries):
+        group.put(SECOND, ALICE, rid(entry), [(entry, b"", b"chosen")], seen=entry - 1)
+    group.start(FIRST)
+    group.run_until(lambda: group.votes(FIRST))
+    group.replica(FIRST).note_behind(group.now, SECOND, ALICE, entry)
+    group.pump(FIRST)
+    group.run(2.0)
+    assert group.replica(FIRST).core.counters.totals["states_installed"] == 1
+    assert busy.rows_of(FIRST) == busy.rows_of(SECOND)
