@@ -1,7 +1,7 @@
 """Processes that only compute, at normal priority: other load on a store's machine.
 
-Each is in a session of its own. Linux divides its cores among sessions first (autogroups), so each takes as much as all
-nodes of a system together; where it only divides them among processes, as much as one node.
+Each is in a session of its own. Linux divides its cores among sessions first (autogroups), so each takes as much as one
+node of a system.
 """
 
 from __future__ import annotations

@@ -8,7 +8,8 @@ the load is constant. The phases of a step: the new nodes start, the buckets mov
 all are at rest.
 
 `moved / least`: buckets that have changed groups, compared with the fewest that give each group its share. MB are the
-keys and values of the items in those buckets.
+keys and values of the items in those buckets. `read_p99_to_rest`: p99 of reads while buckets move, compared with that
+of the reads at rest before and after the step.
 """
 
 from __future__ import annotations
@@ -121,7 +122,8 @@ class Growing:
 
     async def run(self) -> dict[str, Any]:
         """Return the report."""
-        self._enter("1 group")
+        await self._warm_up()
+        before = self._enter("1 group")
         callers = [self._call_on(self._read, writes=False, seed=n) for n in range(self._plan.readers)]
         callers += [self._call_on(self._write, writes=True, seed=100 + n) for n in range(self._plan.writers)]
         load = asyncio.gather(*callers)
@@ -131,10 +133,14 @@ class Growing:
         for groups in self._plan.steps:
             steps.append(await self._step(present, groups))
             present = groups
+            moving = self._phases[-1]
             self._enter(f"{groups} delete")
             await self._until_deleted()
-            self._enter(f"{groups} groups")
+            after = self._enter(f"{groups} groups")
             await asyncio.sleep(self._plan.still_s)
+            quiet_ms = quantile_ms(before.reads + after.reads, 0.99)
+            steps[-1]["read_p99_to_rest"] = round(quantile_ms(moving.reads, 0.99) / quiet_ms, 2) if quiet_ms else 0.0
+            before = after
         self._ended = True
         await load
         return {
@@ -146,8 +152,14 @@ class Growing:
             "errors": dict(self._errors.most_common(_ERRORS)),
         }
 
-    def _enter(self, phase: str) -> None:
+    async def _warm_up(self) -> None:
+        """Fill the cache, and let the nodes finish what loading has left: else rest would look slower than it is."""
+        await self._table.timelines(self._data.names[:_HOT], limit=_PAGE)
+        await asyncio.sleep(self._plan.still_s / 3)
+
+    def _enter(self, phase: str) -> Phase:
         self._phases.append(Phase(phase))
+        return self._phases[-1]
 
     async def _step(self, present: int, groups: int) -> dict[str, Any]:
         from timetier.actors.scale import scale_storage
@@ -264,7 +276,7 @@ def measure(plan: Plan) -> dict[str, Any]:
 
 def in_words(report: dict[str, Any]) -> str:
     """Format the report as two tables."""
-    steps = ["seconds", "mb", "mb_per_s", "buckets", "buckets_per_s", "moved_to_least", "nodes_started_in_s"]
+    steps = ["seconds", "mb", "mb_per_s", "buckets", "moved_to_least", "read_p99_to_rest", "nodes_started_in_s"]
     lines = [" ".join([f"{'groups':<10}", *(f"{name:>18}" for name in steps)])]
     for step in report["steps"]:
         name = f"{step['from_groups']} -> {step['storage_groups']}"

@@ -42,6 +42,7 @@ _MAKE_S = 60.0
 _LOAD_S = 600.0
 _SLACK_S = 20.0  # for the response of a client that gets no processor time
 _LONGEST_S = 20.0  # of a cell, in addition to its seconds: longer calls are given up
+_LOOK_S, _IDLE_CORES = 0.5, 0.3  # a system that uses fewer cores for this long is idle
 _PRESSED_S = 1.0  # duration of the pressure in a workload that measures the time to full speed
 
 
@@ -51,7 +52,7 @@ class Options:
 
     `busy`: numbers of processes beside the systems. `seconds`: of each cell, before calls in flight may end. `owners`:
     number of owners whose items are read; `known`: number whose timelines are written. `after_s`: how long a system is
-    observed after the pressure has ended.
+    observed after the pressure has ended. `settle_s`: longest wait for its background work before a cell.
     """
 
     systems: tuple[str, ...] = tuple(SYSTEMS)
@@ -62,6 +63,7 @@ class Options:
     owners: int = 2_000
     known: int = 10_000
     after_s: float = 6.0
+    settle_s: float = 30.0
 
     def data(self) -> dict[str, dict[str, Any]]:
         """Return the arguments of the data sets by name: items to read, and one-item timelines to write to."""
@@ -115,8 +117,10 @@ class Pressure:
 
     def _steps(self, system: System) -> None:
         try:
-            for busy in self._options.busy:
-                self._step(busy)
+            # A workload's cells follow each other, so that they meet about the same amount of data.
+            for name in self._options.workloads:
+                for busy in self._options.busy:
+                    self._step(name, busy)
             self._recover(max(self._options.busy))
         except WorkerError as error:
             self._report["missing"][system.name] = f"not fully measured: {error}"
@@ -158,16 +162,25 @@ class Pressure:
         if self._busy is not None:
             self._busy.end()
 
-    def _step(self, busy: int) -> None:
-        """Run every workload beside `busy` busy processes."""
-        for name in self._options.workloads:
-            self._order("make", _MAKE_S, work=name, seconds=self._options.seconds)
+    def _step(self, name: str, busy: int) -> None:
+        """Run a workload beside `busy` busy processes."""
+        self._order("make", _MAKE_S, work=name, seconds=self._options.seconds)
+        self._settle()
         self._press(busy)
         try:
-            for name in self._options.workloads:
-                self._cell(name, busy)
+            self._cell(name, busy)
         finally:
             self._relieve()
+
+    def _settle(self) -> None:
+        """Wait until the system is idle. What a quiet cell has put off would take most of the time of a busy one."""
+        assert self._running is not None, "it has been started"
+        ends = time.monotonic() + self._options.settle_s
+        while time.monotonic() < ends:
+            before = self._running.cpu()
+            time.sleep(_LOOK_S)
+            if self._running.cpu() - before < _IDLE_CORES * _LOOK_S:
+                return
 
     def _cell(self, name: str, busy: int) -> None:
         assert self._system is not None, "it has been started"
@@ -252,7 +265,7 @@ class Pressure:
             self._running.open()
 
 
-QUICK = {"busy": (0, 2), "seconds": 0.2, "owners": 100, "after_s": 1.0}
+QUICK = {"busy": (0, 2), "seconds": 0.2, "owners": 100, "after_s": 1.0, "settle_s": 0.1}
 
 
 @click.command(help=__doc__)

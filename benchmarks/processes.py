@@ -41,8 +41,7 @@ def start_module(module: str, arguments: Iterable[str], log_file: Path) -> subpr
 class Processes:
     """The servers of one system. Ctrl-C does not reach them: the process that started them stops them.
 
-    They stay in the session of that process: Linux divides its cores among sessions first, and the nodes of a TimeTier
-    cluster are in one session, too.
+    Each leads a session, as the nodes of a TimeTier cluster do: Linux divides its cores among sessions first.
     """
 
     def __init__(self, folder: Path) -> None:
@@ -63,7 +62,7 @@ class Processes:
                     stdin=subprocess.DEVNULL,
                     stdout=log,
                     stderr=subprocess.STDOUT,
-                    process_group=0,
+                    start_new_session=True,
                     cwd=self._folder,
                 )
             except OSError as error:

@@ -22,5 +22,6 @@ def test_a_small_run_moves_half_of_the_buckets_and_fails_no_call(local_ray: Loca
     (step,) = report["steps"]
     assert (step["buckets"], step["moved_to_least"]) == (512, 1.0)
     assert step["mb"] > 0
+    assert step["read_p99_to_rest"] > 0
     assert [phase["phase"] for phase in report["phases"]] == ["1 group", "2 start", "1 -> 2", "2 delete", "2 groups"]
     assert "1 -> 2" in in_words(report)

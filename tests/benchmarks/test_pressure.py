@@ -344,7 +344,7 @@ def test_a_small_run_measures_workloads_beside_nothing_and_beside_busy_processes
         report = quick_report("pressure", *options, *chosen, ray_folder=ray_folder)
     finally:
         stop_cluster(NAMESPACE)
-    assert [(one["busy"], one["workload"]) for one in report["cells"]] == [(n, work) for n in (0, 2) for work in works]
+    assert [(one["busy"], one["workload"]) for one in report["cells"]] == [(n, work) for work in works for n in (0, 2)]
     assert [one["workload"] for one in report["recoveries"]] == ["known"]
     assert all(one["calls"] > 0 for one in report["cells"])
     assert all(0 < one["processor_share"] <= 1.05 for one in report["cells"])
