@@ -23,6 +23,7 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
+import ray
 
 from .. import __version__
 from ..cluster.carriers.base import Address
@@ -36,6 +37,7 @@ from ..cluster.growth import Growth
 from ..cluster.identity import Refused
 from .jobs_client import SinkOptions
 from .metrics import MetricsExport, export_metrics
+from .processes import lead_session
 from .ray_nodes import ray_session
 from .router_link import ROUTER
 from .router_state import RouterState
@@ -54,6 +56,8 @@ class Router:
     """The actor `router` in the cluster's namespace: detached, and always restarted by Ray, with its saved state."""
 
     def __init__(self, namespace: str, data_dir: str, config: str | None, machines: Sequence[NodePlace] = ()) -> None:
+        if ray.is_initialized() and ray.get_runtime_context().get_actor_id():
+            lead_session()  # calls to moved buckets wait for this actor, just when Ray is busy starting nodes
         self._namespace = namespace
         self._changed = asyncio.Condition()
         self._state: RouterState | None = None

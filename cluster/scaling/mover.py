@@ -27,6 +27,7 @@ from .placement_log import read_growth, write_growth
 CALL_S = 1.0  # all questions are answered at once, and may be repeated
 QUIET_S = 0.1
 SILENCE_S = 0.3
+HASTY_S = 0.075  # in place of both at first: calls to a sealed batch wait, and a majority is enough
 LONGEST_POLL_S = 0.2
 
 
@@ -204,7 +205,7 @@ class Mover:
         majority = shape.storage_replicas // 2 + 1
         good: set[str] = set()
         enough_at: float | None = None
-        began_s = self._view.now()
+        began_s, quiet_s, silence_s = self._view.now(), HASTY_S, HASTY_S
         while True:
             short = [group for group in groups if len(good.intersection(nodes[group])) < majority]
             waiting = [node for group in groups for node in nodes[group] if node not in good]
@@ -214,7 +215,7 @@ class Mover:
                 if not able or self._view.now() >= enough_at + self._settings.late_s:
                     break
             asked = able if not short or all(_are_enough(nodes[g], good, able, majority) for g in short) else waiting
-            answers = yield [Call(node, question, CALL_S, QUIET_S, SILENCE_S) for node in asked]
+            answers = yield [Call(node, question, CALL_S, quiet_s, silence_s) for node in asked]
             for node, answer in zip(asked, answers, strict=True):
                 if isinstance(answer, Arrived):
                     self._copied[node] = answer.copied_bytes
@@ -223,6 +224,7 @@ class Mover:
                 elif not isinstance(answer, Arrived):
                     self.reason = f"{node}: {reason_of(answer)}"
                     self._view.suspicion.blame(node, answer)
+                    quiet_s, silence_s = QUIET_S, SILENCE_S
                     continue
                 self._view.trust(node)
             # Copying takes seconds, and each question costs a node as much as a read.

@@ -36,6 +36,7 @@ from .rejoin import ReplicaStep
 CALL_S = 3.0
 QUIET_S = 0.1
 SILENCE_S = 0.4
+HASTY_S = 0.075  # in place of both while a batch is sealed, as long as another replica can be asked instead
 FETCHES_AT_ONCE = 200
 COMPARED_AT_ONCE = 200  # timelines, in a step of a millisecond
 GUESTS_IN_MEMORY = 20_000
@@ -152,11 +153,15 @@ class BucketCopy:
         seen = [0] * len(nodes)
         unknown: set[int] | None = None  # buckets that none of them has served
         reason = ""
-        for number, node in enumerate(nodes):
+        queue, is_hasty = deque(enumerate(nodes)), len(nodes) > 1
+        while queue:
+            number, node = queue.popleft()
             try:
-                found, answer = yield from self._list(node, question)
+                found, answer = yield from self._list(node, question, is_hasty=is_hasty)
             except Unavailable as error:
-                reason = error.message
+                if is_hasty:
+                    queue.append((number, node))  # it may only be slow
+                reason, is_hasty = error.message, False
                 continue
             lists[node], lives[number] = found, answer.life[1]
             seen = [max(pair) for pair in zip(seen, answer.incarnations, strict=True)]
@@ -169,12 +174,12 @@ class BucketCopy:
             reason = f"no replica that has served buckets {sorted(unknown)[:3]} responded"
         raise Unavailable(reason)
 
-    def _list(self, node: str, question: AskMoving) -> Script[tuple[_List, MovingList]]:
+    def _list(self, node: str, question: AskMoving, *, is_hasty: bool = False) -> Script[tuple[_List, MovingList]]:
         """Return what a replica knows of all timelines in some buckets. Raises Unavailable."""
         found = _List({}, {})
         while True:
             began_s = self._clock()
-            answer = yield from self._ask(node, question)
+            answer = yield from self._ask(node, question, is_hasty=is_hasty)
             if not isinstance(answer, MovingList):
                 raise Unavailable(f"{node}: {reason_of(answer)}")
             chosen = unpack_i64(answer.chosen)
@@ -229,8 +234,9 @@ class BucketCopy:
             copied = sum(map(weight, answer.messages))
             yield Sleep(copied / self._bytes_per_s if answered else POLL_S)
 
-    def _ask(self, node: str, question: Message) -> Script[object]:
-        (answer,) = yield [Call(node, question, CALL_S, QUIET_S, SILENCE_S)]
+    def _ask(self, node: str, question: Message, *, is_hasty: bool = False) -> Script[object]:
+        quiet_s, silence_s = (HASTY_S, HASTY_S) if is_hasty else (QUIET_S, SILENCE_S)
+        (answer,) = yield [Call(node, question, CALL_S, quiet_s, silence_s)]
         return answer
 
 

@@ -8,8 +8,9 @@ from unittest.mock import Mock
 
 import pytest
 from growing_groups import MOVING, GrowingGroups, moving_key
+from timetier.cluster.effects import CallFailed
 from timetier.cluster.keys import bucket_prefix
-from timetier.cluster.messages import AskMoving, AskRows, pack_u32, unpack_i64
+from timetier.cluster.messages import AskMoving, AskRows, Message, pack_u32, unpack_i64
 from timetier.cluster.paxos.bucket_rows import ROWS_OF_ONE, ROWS_PER_ANSWER, WHOLE_PER_ANSWER, all_marks
 
 LARGE = 3
@@ -78,3 +79,17 @@ def test_a_final_list_is_read_once_for_each_seal(monkeypatch: pytest.MonkeyPatch
     groups.turn()
     groups.seal()
     assert listed() == [2]
+
+
+def test_a_slow_replica_is_asked_for_its_final_list_again_if_it_is_needed(monkeypatch: pytest.MonkeyPatch) -> None:
+    groups, key = GrowingGroups(), moving_key(0)
+    groups.write((0, 0), key, b"first")
+    groups.seal()
+    ask, silent = groups.ask, ["0-0", "0-1"]
+
+    def late_once(node: str, message: Message) -> Message | CallFailed:
+        return CallFailed(silent.pop(0), "silent", sent=True) if node in silent else ask(node, message)
+
+    monkeypatch.setattr(groups, "ask", late_once)
+    groups.copy((1, 0))
+    assert groups.replica((1, 0)).core.chosen_of([key]) == [1]

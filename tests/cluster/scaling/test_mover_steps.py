@@ -7,7 +7,7 @@ from contextlib import suppress
 from random import Random
 
 import pytest
-from timetier.cluster.effects import Sleep
+from timetier.cluster.effects import CallFailed, Sleep
 from timetier.cluster.growth import Growth, moving_buckets
 from timetier.cluster.messages import Arrived, AskArrived, Pong, Write, unpack_i64
 from timetier.cluster.scaling.mover import Mover, MoveSettings
@@ -39,6 +39,17 @@ def test_new_owners_hear_of_a_seal_when_the_old_ones_have_applied_it() -> None:
     assert tell(mover, Growth(7, 1, 2, batch=8, sealed=True)) == groups
     assert tell(mover, Growth(8, 1, 2, moved=8)) == [" ".join(groups)]
     assert tell(mover, Growth(9, 1, 2, moved=8, batch=8, sealed=True, back=True)) == groups[::-1]
+
+
+def test_a_silent_node_is_not_waited_for_unless_it_is_needed() -> None:
+    script = Mover(make_view()).tell(Growth(7, 1, 2, batch=8, sealed=True))
+    first = next(script)
+    assert isinstance(first, list)
+    assert all(call.quiet_s + call.silence_s < 0.2 for call in first)
+    script.send([Pong(), *(CallFailed(call.node, "silent", sent=True) for call in first[1:])])
+    second = script.send(0.0)
+    assert isinstance(second, list)
+    assert [call.node for call in second if call.silence_s > 0.2] == [call.node for call in first[1:]]
 
 
 def test_nodes_that_copy_for_long_are_seldom_asked() -> None:
