@@ -30,6 +30,7 @@ def temporary_cluster(config: Config, namespace: str, *, timeout_s: float) -> It
             start_local_ray(folder, num_cpus=2)
             os.chdir(folder)  # Ray's workers look for modules in the folder of the program that starts them
             connect_ray(data_dir=folder)
+            import ray
             from timetier.actors.launch import start_cluster, stop_cluster
 
             start_cluster(config, namespace=namespace, data_dir=folder, timeout_s=timeout_s)
@@ -37,6 +38,7 @@ def temporary_cluster(config: Config, namespace: str, *, timeout_s: float) -> It
                 yield folder
             finally:
                 stop_cluster(namespace)
+                ray.shutdown()  # prints the warnings that it has held back
         finally:
             os.chdir(_ROOT)
             stop_local_ray(folder)
