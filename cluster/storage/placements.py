@@ -29,7 +29,7 @@ LONGEST_ROUND_S = 0.5
 FEW = 100  # with at most so many timelines behind, the next round waits until the batch is about to be sealed
 ASKED_S = 0.1  # between two looks whether it is
 RETRY_S = 0.1
-REST = 15.0  # pauses of copying, in proportion to the time that requests take: hot reads come first
+REST = 24.0  # pauses of copying, in proportion to the time that requests take: hot reads come first
 LEAVE_PAUSE_S = 0.015  # between two steps before a seal, which all old nodes take at the same time
 LEAVE_S = 0.3  # after that without pauses: the mover waits, and reads of the batch take the longer way
 

@@ -74,7 +74,7 @@ logger = logging.getLogger(__name__)
 CHORE_SLICE_S = 0.001
 CHORE_PAUSE_S = 0.003  # after a slice, at least: chores are not urgent, and reads need the processor
 CHORE_REST = 3.0  # pauses, in proportion to what a slice took
-REMAINS_REST = 15.0  # while what has moved to other groups is deleted: all nodes of all old groups begin at once
+REMAINS_REST = 30.0  # while what has moved to other groups is deleted: all nodes of all old groups begin at once
 
 
 def wall_us() -> int:
