@@ -61,7 +61,7 @@ _THRIFT = {
     # These are defaults: the user's environment overrides them.
     "RAY_event_stats": "0",  # timing of each of its handlers, which run a hundred times a second in every actor
     "RAY_LOG_MONITOR_MANY_FILES_THRESHOLD": "0",  # look for new log files twice a second, not ten times
-    "METRICS_RECORD_INTERVAL_S": "60",  # memory of its dashboard's processes, which takes 50 ms to add up
+    "METRICS_RECORD_INTERVAL_S": "60",  # memory of its dashboard's processes, which is slow to add up
 }
 
 
