@@ -276,7 +276,7 @@ class Replica:
 
     def lives(self) -> Lives:
         """Return this replica's life and the lives of its peers. Works in any state; includes only what is durable."""
-        if max(self._life_noted_in, self.handover.noted_in) > self.core.durable:
+        if self._has_unflushed_records:
             return Lives(self.core.life, False, [])
         return Lives(self.core.life, self.state == VOTING, list(self.core.lives.values()), self.handover.growth)
 
@@ -493,14 +493,19 @@ class Replica:
 
     @property
     def waits_for_disk(self) -> bool:
-        """Whether anything in the outbox, or a vote of this replica, waits for the engine's log to be flushed."""
+        """Whether the outbox, a vote of this replica or `lives` waits for the engine's log to be flushed."""
         durable = self.core.durable
-        if self.proposer.waits_for_disk or self._life_noted_in > durable:
+        if self.proposer.waits_for_disk or self._has_unflushed_records:
             return True
         for after, _, _ in self.core.messages:
             if after > durable:
                 return True
         return any(after > durable for after, _, _ in self.core.replies)
+
+    @property
+    def _has_unflushed_records(self) -> bool:
+        """Whether a peer's life or the state of the growth is not durable. No peer can rejoin until both are."""
+        return self._life_noted_in > self.core.durable or self.handover.noted_in > self.core.durable
 
     def answers(self) -> list[tuple[int, Message]]:
         """Remove and return the responses that wait for no fsync; they need not wait for the step's end either."""

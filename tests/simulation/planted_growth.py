@@ -18,6 +18,12 @@ GROWTH_BUGS = [
         test="paxos/test_late_replicas:test_a_replica_that_still_serves_a_bucket_gives_no_final_list",
     ),
     _bug(
+        "state of the growth never flushed",
+        "an idle replica flushes what a rejoin waits for",
+        ("paxos.replica:Replica.waits_for_disk", "self._has_unflushed_records", "self._life_noted_in > durable"),
+        test="paxos/test_late_replicas:test_an_idle_replica_flushes_a_state_that_nobody_asks_it_to_confirm",
+    ),
+    _bug(
         "one sealed replica suffices",
         "what was chosen is known by a majority of sealed replicas only",
         ("storage.bucket_copies:BucketCopy._majority_lists", "if len(lists) > len(nodes) // 2 and", "if lists and"),

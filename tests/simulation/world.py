@@ -402,6 +402,8 @@ class World:
                 found = self.replica(name)
                 if found is None or found[0].state != VOTING:
                     return f"{name} does not vote: {node.service.status()['reason']}"
+                if not found[0].lives().votes:
+                    return f"{name} would tell a peer that has lost its data to wait"
             if node.tier == "cold" and any(disk["state"] != "serving" for disk in node.service.keeper.tell()):
                 return f"{name}: {node.service.status()['reason']}"
         return ""

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 
 import pytest
-from growing_groups import BUCKETS, MOVING, GrowingGroups, moving_key
+from growing_groups import BUCKETS, MAP, MOVING, GrowingGroups, moving_key
 from replica_group import write_message
 from timetier.cluster.errors import Unavailable
 from timetier.cluster.growth import GroupShare, Growth, moving_buckets, share_of
@@ -66,6 +66,19 @@ def check_first_value(groups: GrowingGroups, group: int) -> None:
 
 
 # ---- replicas
+
+
+def test_an_idle_replica_flushes_a_state_that_nobody_asks_it_to_confirm() -> None:
+    """It hears so of the growth when it starts. A peer that has lost its data waits until the state is on disk."""
+    groups = GrowingGroups()
+    groups.groups[1].run(1.0)
+    replica = groups.replica((1, 0))
+    replica.handover.place(groups.growth, share_of(MAP, groups.growth, 1))
+    assert not replica.lives().votes
+    groups.groups[1].pump(0)
+    groups.groups[1].run(1.0)
+    assert replica.lives().votes
+    assert replica.lives().growth == groups.growth
 
 
 def test_a_replica_that_has_not_copied_a_bucket_proposes_nothing_in_it() -> None:
