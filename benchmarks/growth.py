@@ -47,7 +47,7 @@ _HOT = 1_000  # timelines
 _PAGE = 20
 _ERRORS = 5
 _POLL_S = 0.05
-_DELETED_S = 3.0  # without a deleted row: all are
+_DELETED_S = 5.0  # without a deleted row: all are. Asked no more often, since a status of all nodes delays reads
 _DELETE_S = 600.0
 
 
@@ -202,14 +202,15 @@ class Growing:
 
     async def _until_deleted(self) -> None:
         """Wait until no node deletes rows of buckets that have moved."""
-        began_s = changed_s = time.monotonic()
+        deadline = time.monotonic() + _DELETE_S
         before = -1
-        while time.monotonic() < min(changed_s + _DELETED_S, began_s + _DELETE_S):
+        while time.monotonic() < deadline:
             nodes = (await self._store.status())["nodes"].values()
             deleted = sum(node.get("figures", {}).get("remains_deleted", 0) for node in nodes)
-            if deleted != before:
-                before, changed_s = deleted, time.monotonic()
-            await asyncio.sleep(0.5)
+            if deleted == before:
+                return
+            before = deleted
+            await asyncio.sleep(_DELETED_S)
 
     def _is_done(self, groups: int) -> bool:
         growth = self._store.view.routing.topology.growth
