@@ -236,9 +236,11 @@ class _WriteBatch(Batch[WriteRequest, int]):
         if self._tried or not self.view.all_well:
             return super().plan()
         timelines = [self.requests[index].timeline for index in self.pending]
+        nodes = self.view.routing.first_storage_nodes(timelines)
         by_node: dict[str, list[int]] = {}
-        for index, node in zip(self.pending, self.view.routing.first_storage_nodes(timelines), strict=True):
-            by_node.setdefault(node, []).append(index)
+        # Replicas keep this order, and RocksDB inserts ascending keys faster: one sort here serves all of them.
+        for place in sorted(range(len(timelines)), key=timelines.__getitem__):
+            by_node.setdefault(nodes[place], []).append(self.pending[place])
         return by_node
 
     def cost(self, index: int) -> tuple[int, int]:

@@ -449,7 +449,8 @@ class ReplicaState:
 
     def mark_all(self) -> None:
         """Write the marks of all timelines that have changed since their last one."""
-        self._mark_many(list(self.unmarked.values()))
+        unmarked = self.unmarked
+        self._mark_many([unmarked[key] for key in sorted(unmarked)])  # RocksDB inserts ascending keys faster
         self.on_marked()
 
     def _mark_many(self, timelines: list[Timeline]) -> None:

@@ -153,6 +153,19 @@ def test_a_write_goes_to_the_replica_of_first_priority_and_its_version_is_rememb
     assert all(len(request_id) == 16 for message in hand.writes for request_id in message.request_ids)
 
 
+def test_writes_are_sent_in_the_order_of_their_timelines_and_each_gets_its_own_result() -> None:
+    def values_as_versions(call: Call) -> Written:
+        assert isinstance(call.message, Write)
+        return written(*[(OK, int(value)) for value in call.message.values])
+
+    hand = Hand()
+    requests = [put(b"owner-%d" % (number % 30), b"%d" % number) for number in range(1, 100)]
+    assert hand.run(write(hand.view, requests, 10.0), values_as_versions) == list(range(1, 100))
+    for message in hand.writes:
+        sent = list(zip(message.timelines, map(int, message.values), strict=True))
+        assert sent == sorted(sent)
+
+
 @pytest.mark.parametrize("first", [unsent, cut_off, written((UNKNOWN, 0)), written((UNAVAILABLE, 0)), Pong()])
 def test_a_repeated_write_keeps_its_request_id_and_seen_version_and_goes_to_the_next_replica(first: Any) -> None:
     hand = Hand()
