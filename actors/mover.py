@@ -19,6 +19,7 @@ import ray
 from ..cluster.drive import drive
 from ..cluster.errors import TimeTierError
 from ..cluster.growth import Growth, describe, moving_buckets
+from ..cluster.routing import Routing
 from ..cluster.scaling.mover import Mover, move_buckets
 from ..cluster.scaling.placement_log import change, paused, resumed, to_groups, turned_back
 from ..cluster.scaling.unfinished_steps import finish_steps
@@ -62,13 +63,7 @@ class BucketMover:
         InvalidRequest if that is impossible, Unavailable.
         """
         store = await self._connected()
-        if what == "scale":
-            shape = await store.router_topology()
-            growing = shape.growth is not None and not shape.growth.done
-            present = shape.growth.low if growing and shape.growth is not None else shape.storage_groups
-            to = to_groups(store.view.routing.static_map, present, groups, mb_per_s)
-        else:
-            to = _ORDERS[what]
+        to = to_groups(Routing(await store.router_topology()), groups, mb_per_s) if what == "scale" else _ORDERS[what]
         growth = await drive(change(store.view, to), store.carrier)
         self._began = None  # the rate is that of this direction, without pauses
         await self._publish(growth)

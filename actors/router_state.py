@@ -488,7 +488,7 @@ class RouterState:
     def _goal(self, present: int) -> int:
         """Return the number of storage groups at the end of a change, or `present` if there is none."""
         growth = self._state.growth
-        return present if growth is None or growth.done else growth.low if growth.back else growth.high
+        return present if growth is None or growth.done else growth.goal
 
     def _shape(self) -> Topology:
         state = self._state

@@ -55,6 +55,11 @@ class Growth(msgspec.Struct, frozen=True):
         return slice(self.moved - self.batch, self.moved) if self.back else slice(self.moved, self.moved + self.batch)
 
     @property
+    def goal(self) -> int:
+        """Number of groups that own buckets when the change is done."""
+        return self.low if self.back else self.high
+
+    @property
     def is_under_way(self) -> bool:
         """Whether buckets are to move. Before the first state is decided, a topology only names the new groups."""
         return not self.done and self.turns[0][0] <= self.version
@@ -147,7 +152,7 @@ def share_of(static_map: StaticMap, growth: Growth, group: int, known: Growth | 
     owners = owners_during(static_map, growth)
     moving = _moving(static_map, growth.low, growth.high)
     exchanged, others = _exchanged(static_map, growth.low, growth.high, group)
-    after = static_map.owners(growth.low if growth.back else growth.high)
+    after = static_map.owners(growth.goal)
     batch = moving[growth.span]
     owned = BucketSet(owners == group)
     if growth.sealed:
@@ -173,12 +178,11 @@ def _pairs(buckets: npt.NDArray[np.uint32], owners: npt.NDArray[np.uint16]) -> d
 
 def describe(growth: Growth, moving: int) -> dict[str, Any]:
     """Return a state of the growth as a JSON object for users. `moving`: number of buckets that change groups."""
-    goal = growth.low if growth.back else growth.high
     state = "done" if growth.done else "paused" if growth.paused else "moving"
     moved = moving - growth.left_of(moving)
     return {
         "state": state,
-        "storage_groups": goal,
+        "storage_groups": growth.goal,
         "from_groups": growth.high if growth.back else growth.low,
         "buckets_moved": moved,
         "buckets": moving,

@@ -160,7 +160,7 @@ class Mover:
         """Return the groups that the batch moves to."""
         static_map = self._view.routing.static_map
         batch = moving_buckets(static_map, growth.low, growth.high)[growth.span]
-        owners = static_map.owners(growth.low if growth.back else growth.high)
+        owners = static_map.owners(growth.goal)
         return sorted({int(group) for group in owners[batch]})
 
     def _wait(self, growth: Growth, is_done: Callable[[Arrived], bool]) -> Script[None]:

@@ -20,6 +20,7 @@ from ..errors import InvalidRequest, OutcomeUnknown, ProtocolError, TimeTierErro
 from ..growth import Growth, moving_buckets
 from ..keys import bucket_of, item_key, timeline_key
 from ..messages import PUT
+from ..routing import Routing
 from ..static_map.map import StaticMap
 from ..view import View
 
@@ -96,13 +97,12 @@ def change(view: View, to: Callable[[Growth | None], Growth]) -> Script[Growth]:
 # ---------------------------------------------------------------- changes
 
 
-def to_groups(
-    static_map: StaticMap, present: int, wanted: int, mb_per_s: float = 0.0
-) -> Callable[[Growth | None], Growth]:
-    """Return the change that begins to move from `present` to `wanted` groups, or continues or turns such a move.
+def to_groups(routing: Routing, wanted: int, mb_per_s: float = 0.0) -> Callable[[Growth | None], Growth]:
+    """Return the change that begins to move buckets to `wanted` groups, or continues or turns such a move.
 
-    `present`: number of groups that own buckets, if nothing moves. `mb_per_s`: see `Growth`. Raises InvalidRequest.
+    `routing`: of the Router's topology, which may be behind the log. `mb_per_s`: see `Growth`. Raises InvalidRequest.
     """
+    static_map, topology = routing.static_map, routing.topology
     static_map.owners(wanted)  # raises InvalidRequest for an impossible number
 
     def to(last: Growth | None) -> Growth:
@@ -116,8 +116,18 @@ def to_groups(
             if not mb_per_s or following.mb_per_s == mb_per_s:
                 return following
             return msgspec.structs.replace(following, version=last.version + 1, mb_per_s=mb_per_s)
+        # Only the log knows where the buckets are. A change that began with any other number would give them to groups
+        # that don't have them.
+        known = topology.growth
+        first = topology.storage_groups if known is None else known.low
+        present = first if last is None else last.goal
         if wanted == present:
-            raise InvalidRequest(f"the cluster already has {present} storage groups")
+            if last is None:
+                raise InvalidRequest(f"the cluster already has {present} storage groups")
+            return last
+        has_just_ended = last is not None and (known is None or known.version < last.version)
+        if has_just_ended or wanted > topology.storage_groups:  # nodes that it needs may be about to stop
+            raise InvalidRequest(f"the cluster has just changed to {present} storage groups: repeat the command")
         low, high = sorted((present, wanted))
         back = wanted < present
         moved = len(moving_buckets(static_map, low, high)) if back else 0

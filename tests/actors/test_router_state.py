@@ -170,7 +170,7 @@ def test_the_end_of_a_shrink_removes_the_emptied_group_and_its_addresses(state: 
 
 def test_groups_that_grew_in_vain_are_removed_after_a_roll_back(state: RouterState) -> None:
     state.admit_storage_groups(2, [])
-    begun = to_groups(MAP, 1, 2)(None)
+    begun = to_groups(Routing(state.topology()), 2)(None)
     state.publish_growth(begun)
     back = turned_back(begun)
     state.publish_growth(back)

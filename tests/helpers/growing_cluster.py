@@ -13,6 +13,7 @@ from timetier.cluster.carriers.memory import MemoryCarrier
 from timetier.cluster.drive import drive
 from timetier.cluster.growth import Growth, moving_buckets
 from timetier.cluster.messages import Message
+from timetier.cluster.routing import Routing
 from timetier.cluster.scaling.mover import Mover, MoveSettings
 from timetier.cluster.scaling.placement_log import change, to_groups
 from timetier.cluster.topology import Topology
@@ -74,7 +75,7 @@ class GrowingCluster(Cluster):
         mover, carrier = Mover(self._mover, settings), self.network.carrier("mover")
         growth = await drive(mover.read(), carrier)
         if growth is None or not growth.sealed:  # else that batch has to arrive first
-            await drive(change(self._mover, to_groups(self._mover.routing.static_map, 3 - groups, groups)), carrier)
+            await drive(change(self._mover, to_groups(Routing(self.topology), groups)), carrier)
             growth = await drive(mover.read(), carrier)
         assert growth is not None
         begun = growth.moved

@@ -119,11 +119,11 @@ class Faults:
         self._workload.jobs.run_sink(f"sink-{fault.number}", killed_after_s=fault.lasts_s)
 
     def _scale(self, fault: Fault) -> None:
-        to = to_groups(self._world.routing.static_map, 1, int(fault.amount))
+        to = to_groups(self._world.routing, int(fault.amount))
         self._workload.jobs.move_buckets(f"mover-{fault.number}", to, killed_after_s=fault.lasts_s)
 
     def _dying_mover(self, fault: Fault) -> None:
-        to = to_groups(self._world.routing.static_map, 1, 2)
+        to = to_groups(self._world.routing, 2)
         self._workload.jobs.move_buckets(f"mover-{fault.number}", to, killed_at=int(fault.amount))
 
     def _move(self, fault: Fault) -> None:

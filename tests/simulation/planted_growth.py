@@ -24,6 +24,13 @@ GROWTH_BUGS = [
         test="paxos/test_late_replicas:test_an_idle_replica_flushes_a_state_that_nobody_asks_it_to_confirm",
     ),
     _bug(
+        "change begins by an old topology",
+        "a change begins where the placement log says that the buckets are",
+        ("scaling.placement_log:to_groups", "first if last is None else last.goal", "first"),
+        ("scaling.placement_log:to_groups", "if has_just_ended or ", "if "),
+        test="scaling/test_orders:test_an_order_that_is_repeated_as_the_change_ends_changes_nothing",
+    ),
+    _bug(
         "one sealed replica suffices",
         "what was chosen is known by a majority of sealed replicas only",
         ("storage.bucket_copies:BucketCopy._majority_lists", "if len(lists) > len(nodes) // 2 and", "if lists and"),
