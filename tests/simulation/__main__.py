@@ -2,12 +2,13 @@
 
     python -m tests.simulation --seeds 2000 --jobs 2        a line for each failure, last one line of JSON
     python -m tests.simulation --seconds 150 --jobs 2       as many seeds as fit
+    python -m tests.simulation --plans moves                only plans that are biased towards one kind of trouble
     python -m tests.simulation --replay SEED [--log FILE]   repeat a run, and log each event
     python -m tests.simulation --shrink SEED [--log FILE]   find the fewest faults and operations that still fail
     python -m tests.simulation --planted [--only NAME]      count the seeds needed to find each planted bug
 
 Exit status 1 on any violation, and if a planted bug is not found. A seed determines a run completely, given the same
-`--operations`.
+`--operations` or `--plans`.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ import argparse
 import itertools
 import json
 import os
+import shlex
 import sys
 import time
 from collections import Counter
@@ -23,6 +25,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from .biased import PLANS, Planner
 from .campaign import run_seeds
 from .plan import DEFAULT_OPERATIONS, Plan, make_plan
 from .planted_runs import MAX_SEEDS, run_planted
@@ -86,12 +89,12 @@ def main(arguments: Sequence[str]) -> int:
     """Run the command given by the arguments. Return the exit status."""
     options = _parser().parse_args(arguments)
     if options.replay is not None:
-        return _replay(make_plan(options.replay, options.operations), options.log)
+        return _replay(_planner(options)(options.replay), options.log)
     if options.planted:
         base_seed = options.base_seed or 0
         return run_planted(options.only, max_seeds=options.max_seeds, base_seed=base_seed, jobs=options.jobs)
     if options.shrink is not None:
-        return _shrink(make_plan(options.shrink, options.operations), options.seconds or 60.0, options.log)
+        return _shrink(_planner(options)(options.shrink), options.seconds or 60.0, options.log)
     return _campaign(options)
 
 
@@ -104,6 +107,7 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--jobs", type=_positive, default=1, help="processes")
     parser.add_argument("--base-seed", type=int, help="first seed (default: one from the clock, printed)")
     parser.add_argument("--operations", type=_positive, default=DEFAULT_OPERATIONS, help="client operations of a run")
+    parser.add_argument("--plans", choices=list(PLANS), help="plans of one kind, with their own number of operations")
     parser.add_argument("--replay", type=int, metavar="SEED", help="run one seed and write its log")
     parser.add_argument("--shrink", type=int, metavar="SEED", help="reduce a failing seed")
     parser.add_argument("--planted", action="store_true", help="find planted bugs (--base-seed: 0 if not given)")
@@ -111,6 +115,10 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--max-seeds", type=_positive, default=MAX_SEEDS, help="runs for each planted bug")
     parser.add_argument("--log", type=Path, help="file for the log (default: standard output)")
     return parser
+
+
+def _planner(options: argparse.Namespace) -> Planner:
+    return PLANS[options.plans] if options.plans else lambda seed: make_plan(seed, options.operations)
 
 
 def _positive(text: str) -> int:
@@ -131,7 +139,7 @@ def _campaign(options: argparse.Namespace) -> int:
     counters: Counter[str] = Counter()
     seeds = itertools.count(base_seed)
     chosen = iter(range(base_seed, base_seed + count)) if count else seeds
-    for outcome in run_seeds(chosen, operations=options.operations, jobs=options.jobs, seconds=options.seconds):
+    for outcome in run_seeds(chosen, _planner(options), jobs=options.jobs, seconds=options.seconds):
         runs += 1
         failed += bool(outcome.violations)
         totals.update({name: getattr(outcome, name) for name in _SUMMED})
@@ -139,7 +147,7 @@ def _campaign(options: argparse.Namespace) -> int:
         cpu_s += outcome.cpu_s
         counters.update({name: outcome.counters.get(name, 0) for name in COVERAGE})
         if outcome.violations:
-            _print_failure(outcome, options.operations)
+            _print_failure(outcome, options)
         elif outcome.undecided:
             print(f"seed {outcome.seed}: the checker gave up on {outcome.undecided} timelines", flush=True)
         if failed == MAX_FAILURES:
@@ -151,9 +159,11 @@ def _campaign(options: argparse.Namespace) -> int:
     return 1 if failed else 0
 
 
-def _print_failure(outcome: Outcome, operations: int) -> None:
+def _print_failure(outcome: Outcome, options: argparse.Namespace) -> None:
     first = " ".join(str(outcome.violations[0]).split())[:400]
-    more = "" if operations == DEFAULT_OPERATIONS else f" --operations {operations}"
+    more = "" if options.operations == DEFAULT_OPERATIONS else f" --operations {options.operations}"
+    if options.plans:
+        more = f" --plans {shlex.quote(options.plans)}"
     replay = f"python -m tests.simulation --replay {outcome.seed}{more}"
     print(f"seed {outcome.seed} violates {first} | replay: {replay}", flush=True)
 

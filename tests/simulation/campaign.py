@@ -8,7 +8,8 @@ import time
 from collections.abc import Callable, Iterator
 from itertools import islice
 
-from .plan import make_plan
+from .biased import Planner
+from .plan import Plan, make_plan
 from .runner import Outcome, run_plan
 
 Patch = Callable[[], None]
@@ -19,7 +20,7 @@ _CHUNK = 4
 
 
 def run_seeds(
-    seeds: Iterator[int], *, operations: int, jobs: int, seconds: float | None, patch: Patch | None = None
+    seeds: Iterator[int], planner: Planner, *, jobs: int, seconds: float | None, patch: Patch | None = None
 ) -> Iterator[Outcome]:
     """Yield the outcomes of the seeds as they finish; no further seed is started after `seconds`.
 
@@ -31,10 +32,10 @@ def run_seeds(
         if patch is not None:
             patch()
         for seed in in_time:
-            yield _one(seed, operations)
+            yield _one(planner(seed))
         return
     context = multiprocessing.get_context("fork")
-    with context.Pool(jobs, _begin, (patch, operations, ends)) as pool:
+    with context.Pool(jobs, _begin, (patch, planner, ends)) as pool:
         while chunk := list(islice(in_time, jobs * _CHUNK)):
             for outcome in pool.imap_unordered(_run, chunk):
                 if outcome is not None:
@@ -48,13 +49,13 @@ def _until(seeds: Iterator[int], ends: float | None) -> Iterator[int]:
         yield seed
 
 
-_operations = 0
+_planner: Planner = make_plan
 _ends: float | None = None
 
 
-def _begin(patch: Patch | None, operations: int, ends: float | None) -> None:
-    global _operations, _ends
-    _operations, _ends = operations, ends
+def _begin(patch: Patch | None, planner: Planner, ends: float | None) -> None:
+    global _planner, _ends
+    _planner, _ends = planner, ends
     if patch is not None:
         patch()
 
@@ -62,14 +63,14 @@ def _begin(patch: Patch | None, operations: int, ends: float | None) -> None:
 def _run(seed: int) -> Outcome | None:
     if _ends is not None and time.monotonic() >= _ends:
         return None
-    return _one(seed, _operations)
+    return _one(_planner(seed))
 
 
 class Hangs(BaseException):
     """A run does not end: one of the processes is in an infinite loop."""
 
 
-def _one(seed: int, operations: int) -> Outcome:
+def _one(plan: Plan) -> Outcome:
     """Execute one run, and abort it if one of its steps does not end; the loop records that as an error."""
 
     def stop(*_: object) -> None:
@@ -78,7 +79,7 @@ def _one(seed: int, operations: int) -> Outcome:
     before = signal.signal(signal.SIGALRM, stop)
     signal.alarm(HANG_S)
     try:
-        return run_plan(make_plan(seed, operations))
+        return run_plan(plan)
     finally:
         signal.alarm(0)
         signal.signal(signal.SIGALRM, before)
