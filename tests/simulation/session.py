@@ -208,12 +208,13 @@ class Session:
         self._wrote(operation, owner, mutations, outcomes[0].version)
 
     def _check_places(self, owner: str, version: int, times: Sequence[int | None], keys: Sequence[Key]) -> None:
-        """Check that items are at the time that was asked for, or behind all others."""
+        """Check that items are at the time that was asked for, or behind all others that have not sunk."""
         timeline = timeline_key(TABLE.encode(), owner.encode(), BUCKETS)
         history = self._world.watch.truth.of(timeline)
         before = history.items(version - 1) if version <= history.version else {}
         expired = timestamp_floor(self._world.watch.expiry.horizon_of(timeline))
-        newest = max((key for key in before if key >= expired), default=b"")
+        hot = (key for key, row in before.items() if not self._world.watch.has_sunk(timeline, key, row.version))
+        newest = max((key for key in hot if key >= expired), default=b"")
         for time, key in zip(times, keys, strict=True):
             is_right = item_key(key[0], key[1].encode("latin-1")) > newest if time is None else key[0] == time
             if not is_right:

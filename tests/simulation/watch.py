@@ -320,6 +320,15 @@ class Watch:
                     found.update(((key, version), value) for key, version, value in rows)
         return found
 
+    def has_sunk(self, timeline: bytes, key: bytes, version: int) -> bool:
+        """Return whether a chosen link covers a version of an item."""
+        system, timestamp = system_timeline(bucket_of(timeline)), split_item_key(key)[0]
+        return any(
+            version <= rule.version and link.window_start <= timestamp < min(link.window_end, rule.event_before)
+            for link in self.links(system, self.truth.of(system).version)
+            for rule in link.rules_of(timeline_hash(*split_timeline(timeline)[1:]))
+        )
+
     def links(self, system: bytes, version: int) -> list[Link]:
         """Return the links of a bucket as of a version of its system timeline."""
         history = self.truth.of(system)
