@@ -11,7 +11,9 @@ from collections.abc import Iterator, Sequence
 from itertools import islice
 
 import msgspec
+import numpy as np
 
+from ..bucket_set import BucketSet
 from ..keys import bucket_of, bucket_prefix, is_system
 from ..messages import NO_BALLOT, EngineRows
 from .engine import Engine
@@ -121,3 +123,8 @@ def _gather(engine: Engine, kind: bytes, whole: dict[bytes, int], found: dict[by
                 size += len(row[0]) + len(row[1])
             row = next(rows, None)
     return end
+
+
+def prefixes_of(buckets: BucketSet) -> bytes:
+    """Return the prefixes of buckets (`bucket_prefix`), ascending, as one column."""
+    return np.flatnonzero(buckets.mask).astype(">u4").tobytes()

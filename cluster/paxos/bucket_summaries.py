@@ -95,6 +95,12 @@ class Standings:
             for table, horizon, _ in tables:
                 self._expiry.moved(place_in(bucket_prefix(bucket), table), horizon)
 
+    def forget(self, bucket: int) -> None:
+        """Process that the row of a bucket was deleted, because another group serves it."""
+        for table in self.tables_of(bucket):
+            self._expiry.forget(place_in(bucket_prefix(bucket), table))
+        self._keep(bucket, [])
+
     def _keep(self, bucket: int, tables: list[tuple[bytes, int, int]]) -> None:
         prefix = bucket_prefix(bucket)
         for table in self._tables.pop(bucket, []):

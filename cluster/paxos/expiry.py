@@ -92,6 +92,10 @@ class Expiry:
         """Forget the work on a bucket that another group serves; it stays recorded on disk."""
         self._due.pop(place, None)
 
+    def forget(self, place: bytes) -> None:
+        """Forget the horizon in a bucket that was deleted here: if it returns, its rows have to be looked at anew."""
+        self._floors.pop(place, None)
+
     def enter(self, buckets: Set[int]) -> None:
         """Resume the recorded work on buckets that this replica serves again."""
         for name, _ in self._core.engine.scan(_PREFIX, b"Y"):

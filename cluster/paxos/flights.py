@@ -25,6 +25,7 @@ from itertools import accumulate, groupby
 from typing import NamedTuple, cast
 
 from ..errors import InvalidRequest
+from ..keys import bucket_of
 from ..messages import (
     NO_BALLOT,
     Accept,
@@ -407,6 +408,8 @@ class Arrivals:
         self._entries_kept -= len(heard.entries)
         ballot = 0, message.life
         for index in self.acceptor.choose_all(heard.found, heard.entries, ballot):
+            if bucket_of(heard.timelines[index]) not in self.core.owned:
+                continue  # it has moved to another group since: a new mark could outlast the deletion of its rows
             # It may have been evicted from memory since, and loaded again.
             timeline, entry = self.core.timeline(heard.timelines[index]), heard.entries[index]
             if timeline.accepted == ballot and entry == timeline.chosen + 1:

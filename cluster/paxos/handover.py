@@ -27,7 +27,6 @@ from __future__ import annotations
 import math
 import struct
 from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
-from itertools import islice
 from typing import NamedTuple
 
 import msgspec
@@ -57,28 +56,26 @@ from ..messages import (
     pack_u32,
 )
 from .acceptor import Acceptor
-from .bucket_rows import all_marks, marks_from, walk, whole_timelines
+from .bucket_rows import all_marks, marks_from, prefixes_of, whole_timelines
 from .catchup import CatchUp
 from .chores import Chores
 from .core import Core
 from .native import quick_set
 from .peer_messages import weight
 from .proposer import Proposer
+from .remains import Remains
 from .rows import LEARNING_KEY, Meta, log_key
 
 PLACEMENT_KEY = b"Nplacement"
-REMAINS_KEY = b"Nremains"
 COPY_BYTES = 8 << 20
 LISTS_KEPT = 256  # slices of final lists, of 30 KB or so
-LEAVING_PER_SLICE = 100  # in a step of about a millisecond, as the following: hot reads wait for it
-ROWS_PER_SLICE = 200
+LEAVING_PER_SLICE = 100  # in a step of about a millisecond: hot reads wait for it
 FRESH_S = 1.0  # for so long a comparison tells how much is missing
 OLD_BALLOT: Ballot = (-1, (0, 0, 0))
 """Ballot of what was accepted in the group that had the bucket before: below round 0, and above none."""
 
 _OUTSIDE = -1  # peer number under which messages for another group are queued
 _PREFIX = struct.Struct("4s")
-_KINDS = (b"L", b"R", b"C", b"Q", b"B", b"V", b"W", b"X", b"M")  # marks last: they show that there is more to delete
 
 
 class Placement(msgspec.Struct, array_like=True, frozen=True):
@@ -128,13 +125,9 @@ class Handover:
         self.is_compared_soon = False  # whoever moves the batch waits for a new comparison
         self._behind = -1  # number of timelines that the last comparison of the batch found behind, -1 before it
         self._compared_at = -math.inf
-        self._remains: list[int] = []  # buckets whose rows are to be deleted
-        self._deleted_to = (0, b"")  # which kind of rows, and up to where
+        self._remains = Remains(core)
         self._left: tuple[Set[int], BucketSet] | None = None  # by `leave`: what is confirmed since, and what is not
         self._final: dict[tuple[bytes, bytes], _Listed] = {}  # by buckets and cursor, for the present placement
-        row = core.engine.get(REMAINS_KEY)
-        if row is not None:
-            self._remains = np.frombuffer(row, dtype=">u4").tolist()
 
     @property
     def version(self) -> int:
@@ -213,11 +206,8 @@ class Handover:
         if arriving - missing:
             self._chores.recover()
             core.expiry.enter(arriving - missing)
-        if share.remains and not growth.sealed:
-            earlier = BucketSet.of(self._remains, core.buckets)  # an earlier growth may have left some
-            remains = (earlier | share.remains) - share.owned
-            self._remains, self._deleted_to = list(remains), (0, b"")
-            core.engine.put(REMAINS_KEY, _column_of(remains))
+        if share.remains or (self._remains and arriving - missing):  # a learner may serve buckets without copying them
+            self._remains.update(share.remains)
         return self.noted_in
 
     @staticmethod
@@ -263,7 +253,7 @@ class Handover:
         if not buckets:
             return
         core = self._core
-        prefixes = {prefix for (prefix,) in _PREFIX.iter_unpack(_column_of(buckets))}
+        prefixes = {prefix for (prefix,) in _PREFIX.iter_unpack(prefixes_of(buckets))}
         for timeline in core.in_buckets(prefixes):
             self._proposer.leave(timeline)
             self._catch_up.abandon(timeline)
@@ -296,8 +286,7 @@ class Handover:
             raise InvalidRequest("an AskMoving without buckets, with unknown ones, or not in their order")
         if message.sealed and (self.version < message.version or core.owned & column):
             raise Unavailable(f"replica {core.replica} still serves these buckets", retry_after_s=0.01)
-        if self._remains and not set(self._remains).isdisjoint(buckets):
-            raise Unavailable(f"replica {core.replica} deletes what is left of these buckets", retry_after_s=0.5)
+        self._require_whole(buckets)
         placement = self.placement or Placement(Growth(0, 1, 1))
         absent = set(placement.absent).intersection(buckets)
         if not {*placement.lost, *placement.missing}.isdisjoint(buckets) or (absent and not message.sealed):
@@ -316,6 +305,11 @@ class Handover:
             keys, pack_i64(chosen), opens, following, core.life, core.incarnations(), pack_u32(sorted(absent))
         )
         return answer, self.noted_in if message.sealed else 0
+
+    def _require_whole(self, buckets: list[int]) -> None:
+        """Raise Unavailable if rows of these buckets may be deleted, and their marks not yet."""
+        if self._remains.has_any_of(buckets):
+            raise Unavailable(f"replica {self._core.replica} deletes what is left of these buckets", retry_after_s=0.5)
 
     def _listed(self, message: AskMoving, buckets: list[int]) -> _Listed:
         """Read a slice of a list. A final one is read once: all replicas of the new group ask, while callers wait."""
@@ -336,6 +330,7 @@ class Handover:
     def rows(self, message: AskRows) -> tuple[EngineRows, int]:
         """Return the engine rows of many timelines: much cheaper than entries, for a group that has nothing yet."""
         buckets: list[int] = np.frombuffer(message.buckets, dtype="<u4").tolist()
+        self._require_whole(buckets)
         self._core.mark_all()
         return whole_timelines(self._core.engine, buckets, message.cursor), 0
 
@@ -389,12 +384,20 @@ class Handover:
         """Return whether this replica has no timeline in some buckets that it is to copy."""
         return not any(all_marks(self._core.engine, sorted(buckets)))
 
+    def _takes(self, key: bytes) -> bool:
+        """Return whether a copy of a timeline may be stored: it may have been requested in an earlier change."""
+        return bucket_of(key) in self._core.coming and not self._remains
+
     def put_rows(self, message: EngineRows) -> None:
         """Store the rows of timelines that this replica did not have."""
-        if message.names and bucket_of(message.names[0][1:]) in self._core.coming:
+        if message.names and self._takes(message.names[0][1:]):
             self.relieve()
             self._core.engine.put_all(message.names, message.rows)
             self._core.counters.add("moved_bytes", sum(map(len, message.rows)))
+            if self._core.quiet.watches:  # what scans found during an earlier stay does not hold for these rows
+                for name in message.names:
+                    if name.startswith(b"M"):
+                        self._core.quiet.forget(name[1:])
 
     def previewed(self, version: int, behind: int, now: float) -> None:
         """Record how many timelines of the batch were behind, while the old group still serves them."""
@@ -421,7 +424,7 @@ class Handover:
         """Return the requests for what this replica lacks, given the versions of a replica that has it."""
         core = self._core
         rows = zip(timelines, core.chosen_of(timelines), chosen, strict=True)
-        seem_behind = [(key, at) for key, has, at in rows if has < at and bucket_of(key) in core.coming]
+        seem_behind = [(key, at) for key, has, at in rows if has < at and self._takes(key)]
         found = [(core.timeline(key), at) for key, at in seem_behind]  # marks may lag after a crash
         return [Fetch(timeline.key, timeline.chosen + 1) for timeline, at in found if timeline.chosen < at]
 
@@ -429,7 +432,7 @@ class Handover:
         """Apply copied entries, and return the requests for what follows them."""
         core = self._core
         for answer in message.messages:
-            if bucket_of(answer.timeline) not in core.coming:
+            if not self._takes(answer.timeline):
                 continue  # the growth has gone on meanwhile
             timeline = core.timeline(answer.timeline)
             core.counters.add("moved_bytes", weight(answer))
@@ -448,8 +451,10 @@ class Handover:
         """
         adopted = set()
         for key, (chosen, value) in opens.items():
+            if not self._takes(key):
+                continue
             timeline = self._core.timeline(key)
-            if timeline.chosen == chosen and bucket_of(key) in self._core.coming:
+            if timeline.chosen == chosen:
                 self._acceptor.learn(timeline, OLD_BALLOT, value)
                 adopted.add(key)
         return adopted
@@ -499,35 +504,10 @@ class Handover:
         return bool(self._remains)
 
     def delete_remains(self) -> bool:
-        """Delete a slice of what other groups serve. True if there is more.
-
-        A slice looks at so many rows, whether they go or stay: there may be millions that stay, and few that go.
-        """
-        if not self._remains:
-            return False
-        core = self._core
-        kind, cursor = self._deleted_to
-        # From where the last slice has ended: what lies before would be read as tombstones, each time more of them.
-        rows = list(islice(walk(core.engine, _KINDS[kind], self._remains, cursor), ROWS_PER_SLICE))
-        names = [name for is_wanted, name, _ in rows if is_wanted]
-        for name in names:
-            core.engine.delete(name)
-        core.counters.add("remains_deleted", len(names))
-        if len(rows) == ROWS_PER_SLICE:
-            self._deleted_to = kind, rows[-1][1][1:]
-        elif kind + 1 < len(_KINDS):
-            self._deleted_to = kind + 1, b""
-        else:
-            self._remains, self._deleted_to = [], (0, b"")
-            core.engine.delete(REMAINS_KEY)
-        return bool(self._remains)
+        """Delete a slice of what other groups serve. True if there is more."""
+        return self._remains.delete()
 
 
 def stored_growth(row: bytes | None) -> Growth | None:
     """Return the state of the growth in a row `PLACEMENT_KEY`, None without one."""
     return None if row is None else _decoder.decode(row).growth
-
-
-def _column_of(buckets: BucketSet) -> bytes:
-    """Return the prefixes of buckets (`bucket_prefix`), ascending, as one column."""
-    return np.flatnonzero(buckets.mask).astype(">u4").tobytes()

@@ -71,6 +71,8 @@ class LinkIndex:
     def of_bucket(self, bucket: int) -> BucketLinks:
         """Return all links of a bucket, as of what this replica has applied."""
         system = self.core.timeline(system_timeline(bucket))
+        if bucket not in self.core.owned:
+            return self._read(system)  # its rows may be partly deleted, and return later with the same version
         known = self._buckets.get(bucket)
         if known is None or known.version != system.chosen:
             known = self._buckets[bucket] = self._read(system)

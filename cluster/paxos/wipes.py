@@ -62,6 +62,10 @@ class Wipes:
             at = part[-1][0] + b"\x00"
             yield True
 
+    def forget(self, timeline: bytes) -> None:
+        """Process that the `W` row of a timeline was deleted, because another group serves it."""
+        self._count(window_place(timeline), -1)
+
     def tables_of(self, bucket_bytes: bytes) -> list[bytes]:
         """Return the tables with `W` rows in a bucket, by the bucket as a timeline's key begins with it."""
         tables = []

@@ -285,6 +285,30 @@ def moves(seed: int) -> Plan:
     return Plan(seed, shape, operations, faults + stand_ins(seed, shape, len(faults)))
 
 
+def returns(seed: int) -> Plan:
+    """A group is added and removed, with time to delete what has moved, while items sink, expire and are deleted."""
+    random = stream(seed, "returns")
+    shape = replace(_small(seed, random), grows=True, owners=_movers(random), duration_s=4.0, timeout_s=2.0)
+    shape = replace(shape, cold_after_us=100_000, retention_us=random.choice([0, 3_000_000]), dropped=0.0)
+    kinds = {
+        "put": 10,
+        "put_many": 3,
+        "append": 2,
+        "delete": 3,
+        "wipe": 0.5,
+        "erase": 1,
+        "get": 4,
+        "page": 6,
+        "walk": 2,
+    }
+    operations = _operations(random, shape, 80, kinds)
+    trouble = random.sample(["crash", "crash at disk", "isolate", "pause", "wipe"], 2)
+    faults = _faults_and_sinks(random, 12, ["sink", "sink", *trouble], shape)
+    for turn in range(random.choice([2, 3, 4])):
+        faults.append(Fault(len(faults), turn + random.uniform(0.3, 0.9), "scale", amount=2.0 - turn % 2))
+    return Plan(seed, shape, operations, faults)
+
+
 def dead_movers(seed: int) -> Plan:
     """Whoever moves buckets dies, at any step, and nothing else fails: so no call may fail."""
     random = stream(seed, "dead movers")
@@ -404,6 +428,7 @@ PLANS: dict[str, Planner] = {
     "power cuts": power_cuts,
     "complaints": complaints,
     "moves": moves,
+    "returns": returns,
     "cold moves": cold_moves,
     "dead movers": dead_movers,
 }

@@ -45,7 +45,7 @@ GROWTH_BUGS = [
     _bug(
         "open entries left behind",
         "what may have been chosen in the old group is proposed in the new one",
-        ("paxos.handover:Handover.adopt", "if timeline.chosen == chosen and", "if False and"),
+        ("paxos.handover:Handover.adopt", "if timeline.chosen == chosen:", "if False:"),
         test="paxos/test_late_replicas:test_a_replica_that_has_not_copied_a_bucket_proposes_nothing_in_it",
     ),
     _bug(
@@ -149,6 +149,18 @@ GROWTH_BUGS = [
         "what was copied is copied again after the buckets have turned back",
         ("paxos.handover:Handover.place", "if growth.turns[-1][0] <= self.version else set()", ""),
         test="paxos/test_late_replicas:test_what_was_copied_before_a_turn_is_copied_again",
+    ),
+    _bug(
+        "mark outlasts its rows",
+        "nothing is applied to a timeline that has left",
+        ("paxos.flights:Arrivals.on_chosen_all", "not in self.core.owned", "< 0"),
+        test="paxos/test_returning_buckets:test_news_of_a_decision_that_come_after_the_seal_leave_no_mark_behind",
+    ),
+    _bug(
+        "deleted records stay in memory",
+        "a replica keeps nothing of buckets that it has deleted",
+        ("paxos.remains:Remains.delete", "self._forget(KINDS[kind], names)", "pass"),
+        plans="returns",
     ),
     _bug(
         "copied over remains",

@@ -175,6 +175,7 @@ class _Run:
         world.watch.all_links()
         world.watch.replicas_are_equal()
         world.watch.all_with_state_have_marks()
+        world.watch.nothing_is_left_over()
         world.watch.expired_and_wiped_rows_are_gone(sunk=False)
         if not self._given_up() and any(fault.kind == "sink" for fault in self.plan.faults):
             self._read_dataset()

@@ -58,6 +58,7 @@ from .dataset_watch import DatasetWatch
 from .disk import SimDisk, SimEngine
 from .expiry_watch import ExpiryWatch
 from .plan import BUCKETS
+from .remains_watch import left_over
 from .sink_watch import SinkWatch
 from .trace import show_key, show_timeline
 from .truth import Entry, History, Truth
@@ -359,6 +360,13 @@ class Watch:
     def _rows_written(self, link: Link, block: Block) -> DecodedBlock | None:
         """Return a block as it was when its link was chosen, even if its file has changed or is gone."""
         return self._decoded.get((block.file, block.offset, block.length)) or self._block(link, block)[0]
+
+    def nothing_is_left_over(self) -> None:
+        """Check that no replica keeps anything of buckets that it has deleted."""
+        for name, node in self._world.nodes.items():
+            found = self._world.replica(name) if node.tier == "storage" else None
+            if found is not None and (left := left_over(*found)):
+                self._report("what has moved leaves nothing behind", f"{name} has {left}")
 
     def all_with_state_have_marks(self) -> None:
         """Check that each replica has a mark for each timeline with a record: without, it takes it for a new one."""

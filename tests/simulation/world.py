@@ -360,7 +360,18 @@ class World:
                 found = self.replica(other)
                 if found is None or found[0].state != VOTING or node.disk.is_hurt():  # perhaps not yet detected
                     return False
-        return self.loop.now > self.lost_at + LOSS_S
+        return self.loop.now > self.lost_at + LOSS_S and not self._hands_over_after_loss()
+
+    def _hands_over_after_loss(self) -> bool:
+        """Return whether buckets that a replica has lost may still have to be copied from its group.
+
+        A learner copies only what its group serves, so for these buckets the loss is not over.
+        """
+        found = [self.replica(name) for name, node in self.nodes.items() if node.tier == "storage"]
+        handovers = [one[0].handover for one in found if one is not None]
+        lost = {bucket for one in handovers if one.placement is not None for bucket in one.placement.lost}
+        latest = max(one.version for one in handovers)
+        return bool(lost) and any(one.version < latest or one.is_sealed or lost & one.missing for one in handovers)
 
     def life_is_noted(self, name: str) -> bool:
         """Return whether both peers of a storage node have recorded its current life on their disks."""

@@ -18,7 +18,7 @@ from timetier.cluster.errors import Unavailable
 from timetier.cluster.growth import GroupShare, Growth, moving_buckets, share_of
 from timetier.cluster.keys import bucket_prefix, priority
 from timetier.cluster.messages import Accept, AskVersions, PeerBatch, PeerMessage, Versions, decode, unpack_i64
-from timetier.cluster.paxos.handover import ROWS_PER_SLICE
+from timetier.cluster.paxos.remains import ROWS_PER_SLICE
 from timetier.cluster.paxos.version_cache import DIRTY
 from timetier.cluster.static_map import load_map
 from timetier.cluster.storage.catch_up import catch_up

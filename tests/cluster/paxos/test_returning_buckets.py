@@ -1,0 +1,133 @@
+"""Buckets return to a group that has deleted them at the end of a change, as when a group is added and removed."""
+
+from __future__ import annotations
+
+import struct
+
+import pytest
+from growing_groups import BUCKETS, MOVING, GrowingGroups, moving_key
+from replica_group import write_message
+from timetier.cluster.keys import MAX_TIMESTAMP, bucket_of, item_key, priority, system_timeline
+from timetier.cluster.messages import (
+    NO_BALLOT,
+    PUT,
+    Accepts,
+    AskRows,
+    ChosenAll,
+    EngineRows,
+    PeerBatch,
+    pack_i64,
+    pack_u32,
+)
+from timetier.cluster.paxos.rows import rows_prefix
+from timetier.cluster.paxos.sink_horizons import window_place
+from timetier.cluster.sink.calls import horizon_key
+
+KEY = moving_key()
+FIRST, SECOND, _ = priority(KEY, 3)
+
+
+def delete_remains(groups: GrowingGroups) -> None:
+    for number in range(3):
+        while groups.replica((0, number)).handover.delete_remains():
+            pass
+
+
+def begin_return(groups: GrowingGroups) -> None:
+    groups.next(done=False, back=True, turns=((groups.growth.version + 1, len(MOVING)),))
+
+
+def values_in(groups: GrowingGroups, number: int) -> list[bytes]:
+    """Return the last byte of each item's row at a replica of the first group."""
+    prefix = rows_prefix(KEY)
+    return [row[-1:] for _, row in groups.replica((0, number)).core.engine.scan(prefix, prefix + b"\xff")]
+
+
+def test_news_of_a_decision_that_come_after_the_seal_leave_no_mark_behind() -> None:
+    """With a mark but no rows, the replica would not copy the timeline when it returns."""
+    groups = GrowingGroups()
+    life, replica, one = groups.replica((0, FIRST)).core.life, groups.replica((0, SECOND)), pack_u32([1])
+
+    def tell(message: Accepts | ChosenAll) -> None:
+        replica.peer(groups.groups[0].now, FIRST, PeerBatch(life, *replica.core.life[1:], [message]))
+
+    columns = [KEY], pack_i64([1]), pack_i64([1]), one, bytes(16), one, bytes((PUT,)), [item_key(1)], [b"a"]
+    tell(Accepts(1, life, NO_BALLOT, *columns))
+    assert values_in(groups, SECOND) == [b"a"]
+    groups.move()
+    tell(ChosenAll(1, life))
+    groups.next(done=True)
+    delete_remains(groups)
+    replica.core.mark_all()
+    assert replica.handover.holds_none_of(MOVING)
+
+
+def test_a_horizon_that_has_returned_is_known_after_a_restart() -> None:
+    groups, bucket = GrowingGroups(), bucket_of(KEY)
+    message = write_message(system_timeline(bucket), bytes(16), [(0, b"", struct.pack("<q", 45))])
+    message.keys[0] = horizon_key(b"t")
+    group = groups.groups[0]
+    group.call(0, message)
+    group.run(1.0)
+    groups.move()
+    groups.next(done=True)
+    delete_remains(groups)
+    begin_return(groups)
+    groups.move()
+    group.run(1.0)
+    group.members[0].engine.sync()
+    group.crash(0)
+    group.start(0)
+    assert group.replica(0).links.standing(bucket, b"t").horizon == 45
+
+
+@pytest.mark.parametrize("is_finished", [True, False])
+def test_rows_that_were_written_elsewhere_may_sink_after_the_return(is_finished: bool) -> None:
+    groups, place = GrowingGroups(), window_place(KEY)
+    quiet = groups.replica((0, 0)).core.quiet
+    quiet.end(place, quiet.begin(place), MAX_TIMESTAMP, MAX_TIMESTAMP, MAX_TIMESTAMP)  # the sink has found nothing
+    groups.move()
+    groups.write((1, 0), KEY, b"a")
+    if is_finished:
+        groups.next(done=True)
+        delete_remains(groups)
+        begin_return(groups)
+    else:
+        groups.turn()
+    groups.next(batch=len(MOVING))
+    groups.preview((0, 0))
+    assert values_in(groups, 0) == [b"a"]
+    assert not quiet.covers(place, 100, MAX_TIMESTAMP)
+
+
+def test_a_late_copy_is_not_stored_among_rows_that_are_being_deleted() -> None:
+    groups = GrowingGroups()
+    groups.move()
+    groups.write((1, 0), KEY, b"a")
+    late = groups.ask("1-0", AskRows(pack_u32(MOVING)))
+    assert isinstance(late, EngineRows) and late.names
+    groups.next(done=True)
+    begin_return(groups)
+    groups.next(batch=len(MOVING))
+    handover = groups.replica((0, 0)).handover
+    assert handover.has_remains
+    handover.put_rows(late)
+    assert not values_in(groups, 0)
+
+
+def test_a_learner_does_not_delete_what_has_returned_before_it_began_to_copy() -> None:
+    groups = GrowingGroups()
+    groups.move()
+    groups.next(done=True)
+    delete_remains(groups)
+    groups.lose((0, 0))
+    groups.away.add((0, 0))
+    begin_return(groups)
+    groups.move()
+    replica = groups.replica((0, 0))
+    assert replica.handover.has_remains
+    groups.apply((0, 0), learns=True)
+    assert len(replica.owned) == BUCKETS
+    groups.write((0, 0), KEY, b"a")
+    delete_remains(groups)
+    assert values_in(groups, 0) == [b"a"]
