@@ -233,7 +233,8 @@ def complaints(seed: int) -> Plan:
         fault = _fault(random, number, kind, shape, clients)
         amount = random.randrange(3) if kind == "complaint" else 0
         seems_damaged = kind == "complaint" and not amount  # this is taken for real damage after five seconds
-        other = random.choice([name for name in shape.storage_nodes() if name != fault.node])
+        group = fault.node.rpartition("-")[0]
+        other = random.choice([name for name in shape.storage_nodes() if name != fault.node and name.startswith(group)])
         lasts_s = random.uniform(0.5, 3.0) if seems_damaged else 8.0 if "complaint" in kind else fault.lasts_s
         faults.append(replace(fault, other=other, lasts_s=lasts_s, amount=float(amount)))
     faults.append(

@@ -52,9 +52,9 @@ class Faults:
         self._over = True
         world = self._world
         world.trace.note("faults", "are over")
-        world.network.heal()
         for end in list(self._ends.values()):
             end()
+        world.network.heal()  # after them: the end of a storm brings back the plan's usual weather
         for node in world.nodes.values():
             node.disk.crash_after = node.disk.crash_behind = None
             node.disk.full = node.disk.failing = False
