@@ -75,13 +75,14 @@ class Link(msgspec.Struct, array_like=True, frozen=True):
     [window_start, window_end) whose timestamp is < `event_before` and that was written < `written_before`, and
     all rows of the previous generation that were not replaced since. Those rows, and the versions that they
     supersede, may be evicted once this link is chosen, according to `rules_of` and `evict_up_to`. A replica does so for
-    an owner only after it has itself applied that timeline up to the rule's version; before that it may not know
+    an owner only after it has itself applied that timeline up to `needed_version`; before that it may not know
     which version of an item is the newest.
 
     `owners`: sorted uint64 hashes (`keys.timeline_hash`) of all owners in the blocks. `versions`: int64,
     parallel: the chosen version of that timeline at which this run read it, 0 if it did not (then the owner is
     in `carried`). `written_before`: microseconds since 1970. `cold_group`: the one with the blocks; links of earlier
-    versions don't name it.
+    versions don't name it. `later`: owners' hashes, each with the version at which a part of its rows was read, where
+    that is above its rules: a large timeline may be written between two parts.
     """
 
     format: int
@@ -100,6 +101,7 @@ class Link(msgspec.Struct, array_like=True, frozen=True):
     blocks: list[Block]
     carried: list[Carried] = []
     cold_group: int = BY_THE_MAP
+    later: list[tuple[int, int]] = []
 
     @property
     def key(self) -> bytes:
@@ -126,6 +128,14 @@ class Link(msgspec.Struct, array_like=True, frozen=True):
             if version > 0:
                 rules.append(Rule(version, part.event_before, part.written_before))
         return rules
+
+    def needed_version(self, owner_hash: int) -> int:
+        """Return the version of an owner's timeline that a replica must have to evict or to answer by this link.
+
+        The blocks lack what was replaced or deleted up to that version.
+        """
+        versions = [rule.version for rule in self.rules_of(owner_hash)]
+        return max(versions + [version for owner, version in self.later if owner == owner_hash], default=0)
 
     def holds_wiped(self, owner_hash: int, wiped: int) -> bool:
         """Return whether the blocks may have rows of an owner whose timeline was wiped up to version `wiped`.

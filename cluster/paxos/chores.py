@@ -243,7 +243,8 @@ class Chores:
             key = first[0][1 : len(place) + 1 + first[0][len(place)]]
             owner_hash = timeline_hash(links[0].table, split_timeline(key)[2])
             held = [_Held(rows_prefix(key), link, rule) for link in links for rule in link.rules_of(owner_hash)]
-            if held and self._is_behind(self.core.timeline(key), max(one.version for one in held), now):
+            later = [link.needed_version(owner_hash) for link in links if link.later]
+            if held and self._is_behind(self.core.timeline(key), max([one.version for one in held] + later), now):
                 complete = False
             elif held:
                 low, high = min(one.low for one in held), max(one.high for one in held)

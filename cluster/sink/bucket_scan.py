@@ -42,13 +42,14 @@ class ScanPlace(NamedTuple):
     """Where a scan resumes.
 
     `timeline`: the timeline that it resumes within, b"" for none. `version`: the lowest version at which that
-    timeline's earlier rows were read, -1 if some were left out.
+    timeline's earlier rows were read, -1 if some were left out. `latest`: the highest.
     """
 
     bucket: int
     cursor: bytes = b""
     timeline: bytes = b""
     version: int = 0
+    latest: int = 0
 
 
 @dataclass(slots=True)
@@ -134,7 +135,8 @@ def _continued(timelines: list[ScannedTimeline], place: ScanPlace) -> list[Scann
         return timelines
     if place.version < 0:
         return timelines[1:]
-    return [timelines[0]._replace(version=min(timelines[0].version, place.version)), *timelines[1:]]
+    first, *others = timelines
+    return [first._replace(version=min(first.version, place.version), latest=max(first.version, place.latest)), *others]
 
 
 def _place_after(page: Scanned, usable: list[ScannedTimeline]) -> ScanPlace:
@@ -142,8 +144,10 @@ def _place_after(page: Scanned, usable: list[ScannedTimeline]) -> ScanPlace:
     last = page.timelines[-1] if page.timelines else b""
     if not last or not page.next_cursor.startswith(last):
         return ScanPlace(page.next_bucket, page.next_cursor)
-    version = usable[-1].version if usable and usable[-1].key == last else -1
-    return ScanPlace(page.next_bucket, page.next_cursor, last, version)
+    if not usable or usable[-1].key != last:
+        return ScanPlace(page.next_bucket, page.next_cursor, last, -1)
+    part = usable[-1]
+    return ScanPlace(page.next_bucket, page.next_cursor, last, part.version, max(part.version, part.latest))
 
 
 def _scan_order(view: View, group: int) -> list[str]:

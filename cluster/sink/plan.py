@@ -23,6 +23,7 @@ was written < W (microseconds). This is safe because of one invariant, for every
   least as great. When this run's cut-offs are lower, it is kept beside the owner's new rule: each is true by itself.
 - An owner of which this run has read only the beginning so far, up to a timestamp T, gets the rule (C, T, W). When the
   rest arrives, C is the lowest version at which any part was read, because the rule covers the earlier parts too.
+  What was replaced or deleted between the parts is not in the blocks, so replicas wait for the highest (`Link.later`).
 - A link has at most `MAX_CARRIED` sets of cut-offs. Beyond that the oldest two are merged into one with the lower
   cut-offs of both. Lower is always safe: it evicts less. What a rule does not evict is stored twice, in storage and in
   a block, with one version, until a later run reads it.
@@ -67,7 +68,8 @@ class CutOffs(NamedTuple):
 class ScannedTimeline(NamedTuple):
     """Eligible rows of one timeline, oldest first, as one replica had them at `version`.
 
-    `until`: for a timeline that is too large for one response, the timestamp up to which this part has its rows.
+    `until`: for a timeline that is too large for one response, the timestamp up to which this part has its rows. Then
+    `version` is the lowest at which it or an earlier part was read, and `latest` the highest.
     """
 
     key: bytes
@@ -81,6 +83,7 @@ class ScannedTimeline(NamedTuple):
     written: list[int]
     until: int = MAX_TIMESTAMP
     erasures: Erasures = ()
+    latest: int = 0
 
 
 @dataclass(slots=True)
@@ -307,7 +310,18 @@ def make_link(
         blocks=blocks,
         carried=[Carried(event, written, *_columns(owners)) for event, written, owners in _folded(carried)],
         cold_group=cold_group,
+        later=_later(window, table, own),
     )
+
+
+def _later(window: WindowPlan, table: bytes, versions: dict[int, int]) -> list[tuple[int, int]]:
+    """Return the owners of which any generation has read a part above the version that the next link has for them."""
+    found = dict(window.old.later) if window.old is not None else {}
+    for timeline, _, _ in window.parts:
+        if timeline.latest > timeline.version:
+            owner_hash = timeline_hash(table, timeline.owner)
+            found[owner_hash] = max(timeline.latest, found.get(owner_hash, 0))
+    return sorted((owner, version) for owner, version in found.items() if version > versions.get(owner, 0))
 
 
 def _rules(link: Link) -> list[Carried]:

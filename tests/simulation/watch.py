@@ -297,10 +297,10 @@ class Watch:
         timestamp = split_item_key(key)[0]
         for link in self.links(system, self.truth.of(system).version):
             if link.table == table and link.window_start <= timestamp < link.window_end:
-                for rule in link.rules_of(timeline_hash(table, owner)):
-                    later = history.items(min(rule.version, history.version)).get(key)
-                    if rule.version > version and (later is None or later.version > item_version):
-                        return True
+                needed = link.needed_version(timeline_hash(table, owner))
+                later = history.items(min(needed, history.version)).get(key)
+                if needed > version and (later is None or later.version > item_version):
+                    return True
         return False
 
     def _cold_rows(self, replica: Replica, engine: SimEngine, timeline: bytes) -> dict[tuple[bytes, int], bytes]:

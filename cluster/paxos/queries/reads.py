@@ -297,8 +297,8 @@ class Reads:
         if timeline.linked_at != links.version:
             owner_hash = timeline_hash(table, owner)
             known = links.tables.get(table, NO_LINKS).links
-            rules = [rule.version for link in known for rule in link.rules_of(owner_hash)]
-            timeline.linked, timeline.linked_at = max(rules, default=0), links.version
+            needed = [link.needed_version(owner_hash) for link in known]
+            timeline.linked, timeline.linked_at = max(needed, default=0), links.version
         if timeline.linked <= timeline.chosen:
             return False
         for peer in self.core.peers:

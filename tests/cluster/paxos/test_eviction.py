@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from dataclasses import replace
 
+import msgspec
 import pytest
 from cold_links import (
     ALICE,
@@ -21,7 +22,7 @@ from cold_links import (
     rid,
 )
 from replica_group import BUCKETS, Group
-from timetier.cluster.blocks.link import RECORDS_AT, Link
+from timetier.cluster.blocks.link import RECORDS_AT, Link, decode_link, encode_link
 from timetier.cluster.keys import item_key, timeline_hash, timeline_key
 from timetier.cluster.messages import (
     DELETE,
@@ -84,6 +85,31 @@ def test_a_replica_that_is_behind_evicts_only_after_it_has_caught_up() -> None:
     for number in range(3):
         assert look(group, number) == ({}, ["f"])
         assert group.replica(number).core.timeline(ALICE).chosen == 2
+
+
+def test_a_replica_keeps_its_rows_until_it_has_what_was_written_between_the_parts_of_a_scan() -> None:
+    """The block lacks an item that was replaced meanwhile: a replica without the new one would show neither."""
+    group = Group(2)
+    group.put(FIRST, ALICE, rid(1), [(1, b"", b"a")])
+    group.run(0.1)
+    group.cut = {frozenset((THIRD, FIRST)), frozenset((THIRD, SECOND))}
+    group.put(FIRST, ALICE, rid(2), [(1, b"", b"b")], seen=1)
+    group.run(1.0)
+    group.cut.clear()
+    link = link_of(1)
+    commit(group, FIRST, msgspec.structs.replace(link, later=[(int(link.owner_hashes()[0]), 2)]), 3, 0)
+    group.run(2)
+    group.run_until(lambda: idle(group))
+    assert group.replica(THIRD).core.timeline(ALICE).chosen == 2
+    assert look(group, THIRD) == look(group, FIRST)
+
+
+def test_a_link_without_later_versions_needs_that_of_its_rule() -> None:
+    """Earlier releases wrote such links."""
+    link = link_of(7)
+    stored = msgspec.msgpack.encode(msgspec.msgpack.decode(encode_link(link))[:-1])
+    assert decode_link(stored) == link
+    assert link.needed_version(int(link.owner_hashes()[0])) == 7
 
 
 def test_an_eviction_that_a_crash_cut_short_is_finished_by_the_next_life() -> None:

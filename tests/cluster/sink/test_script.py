@@ -354,6 +354,10 @@ def test_a_timeline_too_large_for_one_answer_sinks_in_parts_while_it_is_written(
         report = await world.run(settings=settings)
         assert report.errors == []
         assert report.rows >= 120
+        later = [(link, *one) for link in world.storage.all_links() for one in link.later]
+        assert later
+        for link, owner_hash, version in later:
+            assert link.needed_version(owner_hash) == version > link.version_of(owner_hash)
         world.check()
         setattr(world.storage, "answer", honest)  # noqa: B010
         for _ in range(2):
