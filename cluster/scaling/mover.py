@@ -121,7 +121,8 @@ class Mover:
         elif left:
             following = msgspec.structs.replace(growth, version=growth.version + 1, batch=min(left, self._buckets))
         else:
-            yield from self._wait_for_all(growth)
+            if not (yield from self._wait_for_all(growth)):
+                return (yield from self.read())
             following = msgspec.structs.replace(growth, version=growth.version + 1, done=True)
         version = yield from write_growth(self._view, following, self._log_version)
         if version:
@@ -174,12 +175,18 @@ class Mover:
 
         yield from self._ask_groups(targets, AskArrived(), is_good)
 
-    def _wait_for_all(self, growth: Growth) -> Script[None]:
-        """Wait until no replica lacks anything, since the old groups delete it after that."""
+    def _wait_for_all(self, growth: Growth) -> Script[bool]:
+        """Wait until no replica lacks anything, since the old groups delete it after that.
+
+        That lasts as long as a node is down. Return False if the change is paused or turned meanwhile.
+        """
         shape = self._view.routing.topology
         nodes = [shape.storage_node(g, r) for g in range(growth.high) for r in range(shape.storage_replicas)]
         while nodes:
             answers = yield [Call(node, AskArrived(), CALL_S, QUIET_S, SILENCE_S) for node in nodes]
+            states = [self._view.routing.topology.growth, *answers]
+            if any(isinstance(one, Growth | Arrived) and one.version > growth.version for one in states):
+                return False
             late = []
             for node, answer in zip(nodes, answers, strict=True):
                 if not isinstance(answer, Arrived):
@@ -192,6 +199,7 @@ class Mover:
             if nodes:
                 yield Sleep(10 * self._settings.poll_s)
         self.reason = ""
+        return True
 
     def _ask_groups(
         self, groups: Collection[int], question: Message, is_good: Callable[[object], bool]

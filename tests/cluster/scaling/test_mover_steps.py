@@ -6,12 +6,14 @@ from collections.abc import Callable
 from contextlib import suppress
 from random import Random
 
+import msgspec
 import pytest
 from timetier.cluster.effects import CallFailed, Sleep
 from timetier.cluster.growth import Growth, moving_buckets
-from timetier.cluster.messages import Arrived, AskArrived, Pong, Write, unpack_i64
+from timetier.cluster.messages import Arrived, AskArrived, Pong, ReadItems, Write, unpack_i64
+from timetier.cluster.routing import Routing
 from timetier.cluster.scaling.mover import Mover, MoveSettings
-from timetier.cluster.scaling.placement_log import write_growth
+from timetier.cluster.scaling.placement_log import turned_back, write_growth
 from timetier.cluster.view import View
 from topologies import small_topology
 
@@ -126,3 +128,20 @@ def test_after_each_batch_the_mover_rests_unless_there_is_a_rate(mb_per_s: float
     else:
         assert isinstance(step, Sleep)
         assert step.seconds == pytest.approx(2.0)
+
+
+@pytest.mark.parametrize("told_by", ["node", "router"])
+def test_a_mover_that_waits_for_the_last_replica_notices_a_roll_back(told_by: str) -> None:
+    view = make_view()
+    last = Growth(7, 1, 2, moved=len(moving_buckets(view.routing.static_map, 1, 2)))
+    script = Mover(view).advance(last)
+    step = next(script)
+    if told_by == "router":
+        view.routing = Routing(msgspec.structs.replace(view.routing.topology, growth=turned_back(last)))
+    for _ in range(10):
+        if isinstance(step, Sleep):
+            step = script.send(0.0)
+        elif isinstance(step[0].message, AskArrived):
+            step = script.send([Arrived(8 if told_by == "node" else 7, -1, True, 5) for _ in step])
+    assert isinstance(step, list)
+    assert isinstance(step[0].message, ReadItems), "it reads the log, and does not end the change"
