@@ -441,6 +441,9 @@ class World:
                             return f"{name} has version {has} of {show_timeline(timeline)}, not {version}"
                 if replica.chores.pending:
                     return f"{name} has {replica.chores.pending} chores"
+                growth = self.topology.growth
+                if replica.handover.has_remains or (growth is not None and replica.handover.version < growth.version):
+                    return f"{name} has not deleted what has moved to other groups"
             elif node.tier == "cold" and len(node.service.repairs):
                 return f"{name} has {len(node.service.repairs)} repairs"
         return ""
