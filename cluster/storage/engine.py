@@ -144,6 +144,8 @@ class RocksEngine:
         except Exception:
             self._db.close()
             raise
+        self._buffer_bytes = write_buffer_mb << 20
+        self._large_bytes = 0  # of large batches since the memtables were last flushed for them
         self._unsynced = WriteOptions()
         self._unsynced.sync = False
         self._batch = WriteBatch(raw_mode=True)
@@ -162,13 +164,26 @@ class RocksEngine:
     def commit(self) -> int:
         self.before_commit()
         if not self._batch.is_empty():
+            size = self._batch.size_in_bytes()
             try:
                 self._db.write(self._batch, self._unsynced)
+                if 2 * _PIECES * size > self._buffer_bytes:
+                    self._bound_memtables(size)
             except Exception as error:
                 raise self._refusal(f"RocksDB failed to write: {error}", str(error)) from None
             self._batch = WriteBatch(raw_mode=True)
             self.sequence += 1
         return self.sequence - 1
+
+    def _bound_memtables(self, size: int) -> None:
+        """Flush the memtables when large batches have filled the write buffer; wait if the disk does not keep up.
+
+        RocksDB counts memtables, not their bytes, and one memtable takes a whole batch, however large that is.
+        """
+        self._large_bytes += size
+        if self._large_bytes >= self._buffer_bytes:
+            self._large_bytes = 0
+            self._db.flush(wait=self.buffered_bytes() > 3 * self._buffer_bytes)
 
     def sync(self) -> None:
         """Make all committed batches durable.
@@ -276,8 +291,11 @@ class RocksEngine:
 
     def size_bytes(self) -> int:
         """Return RocksDB's estimate of the bytes of live rows on disk and in write buffers."""
-        names = ("rocksdb.total-sst-files-size", "rocksdb.cur-size-all-mem-tables")
-        return sum(self._db.property_int_value(name) or 0 for name in names)
+        return (self._db.property_int_value("rocksdb.total-sst-files-size") or 0) + self.buffered_bytes()
+
+    def buffered_bytes(self) -> int:
+        """Return the bytes of memory that write buffers take."""
+        return self._db.property_int_value("rocksdb.cur-size-all-mem-tables") or 0
 
     def abandon(self) -> None:
         """Close without writing the pending batch; for an engine that has failed. It can't be used again.

@@ -259,3 +259,18 @@ def test_a_scan_that_an_ended_life_has_left_in_a_cycle_keeps_no_later_one_out(tm
         again.close()
     finally:
         gc.enable()
+
+
+@pytest.mark.parametrize("batch_kib", [100, 250, 2_000])
+def test_write_buffers_stay_within_their_budget_whatever_the_size_of_batches(tmp_path: Path, batch_kib: int) -> None:
+    engine = engine_in(tmp_path)
+    value, most = random.Random(1).randbytes(batch_kib << 10), 0
+    for number in range(40_000 // batch_kib):
+        engine.put(b"%06d" % number, value)
+        engine.commit()
+        most = max(most, engine.buffered_bytes())
+    assert most <= 4 * (4 << 20) + len(value)
+    engine.close()
+    engine = engine_in(tmp_path, create=False)
+    assert [row for _, row in engine.scan(b"0", b"1")] == [value] * (number + 1)
+    engine.close()
