@@ -25,14 +25,18 @@ OpenEngine = Callable[[Path, bool], DurableEngine]
 """Opens the engine in a folder; True to create it. Raises Corrupt when it is damaged or missing."""
 
 
-def rocks_opener(config: StorageConfig) -> OpenEngine:
-    """Return a function that opens RocksDB with the settings in `config`."""
+def rocks_opener(config: StorageConfig, replica: int = 0) -> OpenEngine:
+    """Return a function that opens RocksDB with the settings in `config`, for a replica by its number."""
 
     def open_rocks(folder: Path, create: bool) -> DurableEngine:
         if create:
             _make_private(folder)
         return RocksEngine(
-            folder, create=create, cache_mb=config.engine_cache_mb, write_buffer_mb=config.engine_write_buffer_mb
+            folder,
+            create=create,
+            cache_mb=config.engine_cache_mb,
+            write_buffer_mb=config.engine_write_buffer_mb,
+            replica=replica,
         )
 
     return open_rocks

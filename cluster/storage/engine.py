@@ -57,6 +57,10 @@ _PIECES = 16
 # default, merging takes as much processor time as writing the rows, with 16 a third of that. Reads search each file,
 # which makes a scan a quarter slower. Writes are slowed down, or stopped, when merging falls far behind.
 _FILES_TO_MERGE, _FILES_THAT_SLOW, _FILES_THAT_STOP = 16, 40, 64
+_FILE_BYTES = 16 << 20  # files are also merged when they are as large as that many of this size
+
+# Replicas get the same writes, so all would merge at the same moment, and no majority would have a free disk.
+_MORE_FILES = (0, 3, -3)  # by replica
 
 
 class EngineFailed(Unavailable):
@@ -97,7 +101,7 @@ class RocksEngine:
     version of RocksDB has written the folder.
     """
 
-    def __init__(self, folder: Path, *, create: bool, cache_mb: int, write_buffer_mb: int) -> None:
+    def __init__(self, folder: Path, *, create: bool, cache_mb: int, write_buffer_mb: int, replica: int = 0) -> None:
         self.folder = folder
         with _passing(f"can't open the database in {folder}"):
             flushed = _prepare(folder, create=create)
@@ -115,7 +119,9 @@ class RocksEngine:
         options.set_memtable_prefix_bloom_ratio(0.1)
         options.set_compression_type(DBCompressionType.lz4())
         options.set_max_background_jobs(2)
-        options.set_level_zero_file_num_compaction_trigger(_FILES_TO_MERGE)
+        files = _FILES_TO_MERGE + _MORE_FILES[replica % len(_MORE_FILES)]
+        options.set_level_zero_file_num_compaction_trigger(files)
+        options.set_max_bytes_for_level_base(files * _FILE_BYTES)
         options.set_level_zero_slowdown_writes_trigger(_FILES_THAT_SLOW)
         options.set_level_zero_stop_writes_trigger(_FILES_THAT_STOP)
         options.set_keep_log_file_num(2)

@@ -163,7 +163,7 @@ class StorageService:
         self._standstill = Standstill(carrier, clock)
         self._disk_unread = False  # whether the last attempt to read its free space failed
         self._disk = DiskRoom(name, folder, config.disk_reserve_mb << 20, free_bytes)
-        home = EngineHome(folder, identity, open_engine or rocks_opener(config), remove_engine)
+        home = EngineHome(folder, identity, open_engine or rocks_opener(config, replica), remove_engine)
         self._life = LifeCycle(node, home, self._make_replica, self._life_began)
         self._steps = Steps(node, self._life, self._send)
         self._comparisons = Comparisons(node, self._life, self._steps)

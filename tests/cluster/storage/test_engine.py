@@ -274,3 +274,13 @@ def test_write_buffers_stay_within_their_budget_whatever_the_size_of_batches(tmp
     engine = engine_in(tmp_path, create=False)
     assert [row for _, row in engine.scan(b"0", b"1")] == [value] * (number + 1)
     engine.close()
+
+
+def test_replicas_merge_their_files_at_different_moments(tmp_path: Path) -> None:
+    found = []
+    for replica in range(3):
+        engine = RocksEngine(tmp_path / str(replica), create=True, cache_mb=8, write_buffer_mb=4, replica=replica)
+        found.append(reported(engine)[1])
+        engine.close()
+    for name in ("level0_file_num_compaction_trigger", "max_bytes_for_level_base"):
+        assert len({options[name] for options in found}) == 3
