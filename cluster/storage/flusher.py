@@ -3,8 +3,9 @@
 Passing a flush to a thread, and its result back, takes a large part of a write's processor time: the thread has to be
 woken, then the loop, and the two compete for the interpreter. So flushes run in place as long as half of them take less
 than `in_place_s`; the node responds to nobody during that time. With a slower disk, all flushes run in the thread, and
-the node meanwhile answers requests that need no disk. From time to time, a flush to such a disk is tried in place
-again.
+the node meanwhile answers requests that need no disk. Flushes are timed there too, so they return to the loop soon
+after a burst of large writes. But that time includes the wait for the interpreter, which a busy loop prolongs: so from
+time to time a flush is tried in place in any case.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ IN_PLACE_S = 0.001
 FLUSHES_BY_THREAD = 256  # before a flush to a slow disk is tried in place again
 _STALLS = 100  # a single flush that takes this many times the limit moves the next ones to the thread
 _STEP = 1 / 32
+QUICK_IN_A_ROW = 4  # so many flushes of the thread within the limit return the next ones to the loop
 
 Done = Callable[[BaseException | None], None]
 """Called once when a flush has ended, with the error if it failed."""
@@ -36,6 +38,8 @@ class Flusher:
         self._limit_s = in_place_s
         self._median_s = in_place_s / 2
         self._by_thread = 0  # how many of the next flushes run in the thread
+        self._quick = 0  # how many of the last flushes in the thread were within the limit
+        self._has_stalled = False  # then quick flushes prove nothing: the next one may stall again
         self._at_work = 0  # unfinished work items of the thread
         self._executor = ThreadPoolExecutor(1, thread_name_prefix=f"{name}-flush")
 
@@ -47,7 +51,7 @@ class Flusher:
             return
         self._by_thread = max(0, self._by_thread - 1)
         self.busy = True
-        self._hand_over(sync).add_done_callback(lambda ended: self._ended(ended, done))
+        self._hand_over(lambda: self._flush_by_thread(sync)).add_done_callback(lambda ended: self._ended(ended, done))
 
     async def after(self, work: Callable[[], None]) -> None:
         """Run `work` in the flusher's thread, after any flush that is running there."""
@@ -68,10 +72,16 @@ class Flusher:
         step = 1 + _STEP if took > self._median_s else 1 - _STEP
         self._median_s = max(self._median_s * step, self._limit_s / 100)
         if self._median_s > self._limit_s or took > _STALLS * self._limit_s:
-            self._by_thread = FLUSHES_BY_THREAD
+            self._by_thread, self._quick = FLUSHES_BY_THREAD, 0
+            self._has_stalled = took > _STALLS * self._limit_s
             self._median_s = self._limit_s  # the next try decides
         self.in_place += 1
         done(None)
+
+    def _flush_by_thread(self, sync: Callable[[], None]) -> None:
+        began = self._now()
+        sync()
+        self._quick = self._quick + 1 if self._now() - began < self._limit_s else 0
 
     def _hand_over(self, work: Callable[[], None]) -> asyncio.Future[None]:
         self._at_work += 1
@@ -84,5 +94,7 @@ class Flusher:
 
     def _ended(self, ended: asyncio.Future[None], done: Done) -> None:
         self.busy = False
+        if self._quick >= QUICK_IN_A_ROW and not self._has_stalled:
+            self._by_thread, self._median_s = 0, self._limit_s / 2
         if not ended.cancelled():
             done(ended.exception())

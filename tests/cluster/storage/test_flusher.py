@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 from timetier.cluster.errors import Unavailable
-from timetier.cluster.storage.flusher import FLUSHES_BY_THREAD, Flusher
+from timetier.cluster.storage.flusher import FLUSHES_BY_THREAD, QUICK_IN_A_ROW, Flusher
 
 LIMIT_S = 0.001
 
@@ -90,6 +90,18 @@ def test_a_disk_whose_flushes_all_take_longer_than_the_limit_is_left_to_the_thre
         for _ in range(30):
             await flush(flusher, disk.sync)
         assert disk.threads[0] == threading.get_ident() != disk.threads[-1]
+
+    run(body)
+
+
+@pytest.mark.parametrize(("slow_s", "returns"), [(3 * LIMIT_S, True), (200 * LIMIT_S, False)])
+def test_flushes_return_to_the_loop_soon_after_large_writes_but_not_after_a_stall(slow_s: float, returns: bool) -> None:
+    async def body(flusher: Flusher, disk: Disk) -> None:
+        for takes_s in [slow_s] * 30 + [LIMIT_S / 10] * (QUICK_IN_A_ROW + 1):
+            disk.takes_s = takes_s
+            await flush(flusher, disk.sync)
+        assert disk.threads[-2] != threading.get_ident()
+        assert (disk.threads[-1] == threading.get_ident()) == returns
 
     run(body)
 
