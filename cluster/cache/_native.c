@@ -116,6 +116,28 @@ static Py_ssize_t place_of(PyObject *keys, PyObject *key) {
 
 /* ------------------------------------------------------------ finding pages and items */
 
+/* Fetch the objects that a page refers to. */
+static inline void fetch_columns(const Loops *self, PyObject *page) {
+    for (int slot = 0; slot < SLOTS && Py_TYPE(page) == self->page_type; slot++) {
+        uintptr_t object = (uintptr_t)*slot_of(self, page, slot);
+        FETCH((void *)object);
+        FETCH((void *)(object + (slot == LABEL ? sizeof(PyBytesObject) + ORDER - 1 : 48)));
+    }
+}
+
+/* Fetch where the items [first, end) of a page begin and end; `part_of` finds out what is wrong with the column. */
+static void fetch_starts(const Loops *self, PyObject *page, Py_ssize_t first, Py_ssize_t end) {
+    PyObject *starts = *slot_of(self, page, STARTS);
+    Py_buffer column;
+    if (starts == NULL || PyObject_GetBuffer(starts, &column, PyBUF_SIMPLE) < 0) {
+        PyErr_Clear();
+        return;
+    }
+    FETCH((void *)((uintptr_t)column.buf + 8 * (size_t)first));
+    FETCH((void *)((uintptr_t)column.buf + 8 * (size_t)end));
+    PyBuffer_Release(&column);
+}
+
 /* Return a new list with the page of each timeline, `NO_PAGE` without one, flagged as used; its memory is fetched. */
 static PyObject *pages_of(const Loops *self, PyObject *cached, PyObject *timelines) {
     if (!PyDict_Check(cached) || !PyList_Check(timelines)) {
@@ -138,9 +160,12 @@ static PyObject *pages_of(const Loops *self, PyObject *cached, PyObject *timelin
         if (page == NULL)
             page = self->no_page;
         FETCH((char *)page + 64);
+        FETCH((char *)page + self->page_type->tp_basicsize - 1);
         PyList_SET_ITEM(pages, index, Py_NewRef(page));
     }
-    for (Py_ssize_t index = 0; index < count; index++) {
+    for (Py_ssize_t index = 0, ahead = 0; index < count; index++) {
+        for (; ahead < count && ahead <= index + AHEAD; ahead++)
+            fetch_columns(self, PyList_GET_ITEM(pages, ahead));
         PyObject *page = PyList_GET_ITEM(pages, index);
         if (check_page(self, page) < 0) {
             Py_DECREF(pages);
@@ -163,8 +188,15 @@ static int append(PyObject *list, Py_ssize_t number) {
 static inline void fetch_keys(const Loops *self, PyObject *page) {
     PyObject *keys = *slot_of(self, page, KEYS);
     Py_ssize_t count = PyList_GET_SIZE(keys);
-    for (int part = 1; part < 4 && count; part++)
-        FETCH(PyList_GET_ITEM(keys, count * part / 4));
+    for (int part = 1; part < 8 && count; part++)
+        FETCH((char *)PyList_GET_ITEM(keys, count * part / 8) + sizeof(PyObject));
+}
+
+/* Fetch the list of them. */
+static inline void fetch_key_list(const Loops *self, PyObject *page) {
+    PyListObject *keys = (PyListObject *)*slot_of(self, page, KEYS);
+    for (int part = 1; part < 8 && Py_SIZE(keys); part++)
+        FETCH(keys->ob_item + Py_SIZE(keys) * part / 8);
 }
 
 static PyObject *find_items(Loops *self, PyObject *const *given, Py_ssize_t arguments) {
@@ -180,7 +212,9 @@ static PyObject *find_items(Loops *self, PyObject *const *given, Py_ssize_t argu
         goto failed;
     for (Py_ssize_t index = 0; index < count; index++) {
         if (index + AHEAD < count)
-            fetch_keys(self, PyList_GET_ITEM(pages, index + AHEAD));
+            fetch_key_list(self, PyList_GET_ITEM(pages, index + AHEAD));
+        if (index + AHEAD / 2 < count)
+            fetch_keys(self, PyList_GET_ITEM(pages, index + AHEAD / 2));
         PyObject *page = PyList_GET_ITEM(pages, index), *key = PyList_GET_ITEM(keys, index);
         if (!PyBytes_Check(key)) {
             wrong("keys must be bytes");
@@ -196,6 +230,7 @@ static PyObject *find_items(Loops *self, PyObject *const *given, Py_ssize_t argu
             if (place < PyList_GET_SIZE(known) && PyBytes_Check(PyList_GET_ITEM(known, place)) &&
                 !compare(PyList_GET_ITEM(known, place), wanted, size)) {
                 found = place;
+                fetch_starts(self, page, place, place + 1);
             } else {
                 PyObject *low = *slot_of(self, page, LOW), *high = *slot_of(self, page, HIGH);
                 int covered = compare(low, wanted, size) <= 0 &&

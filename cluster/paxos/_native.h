@@ -11,6 +11,14 @@
 #define DIRTY (-1)
 #define FAST(function) (PyCFunction)(void (*)(void))(function)
 
+/* Timelines and their versions are spread over much memory: while one is processed, the CPU fetches later ones. */
+#define AHEAD 6
+#ifdef __GNUC__
+#define FETCH(address) __builtin_prefetch(address)
+#else
+#define FETCH(address) ((void)(address))
+#endif
+
 extern PyType_Spec versions_spec, loops_spec;
 
 #endif

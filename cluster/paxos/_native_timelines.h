@@ -60,7 +60,21 @@ static inline PyObject *element(PyObject *list, Py_ssize_t index) {
     return NULL;
 }
 
+/* Fetch a timeline far behind `index`, and what a nearer one refers to. */
+static inline void fetch_later(const Loops *self, PyObject *list, Py_ssize_t index) {
+    static const int own[] = {CHOSEN, DIGEST, DIRTIED, IDS, LOG_BYTES, OPEN_BYTES, SETTLES, WAITING};
+    if (index + 2 * AHEAD < PyList_GET_SIZE(list)) {
+        uintptr_t far = (uintptr_t)PyList_GET_ITEM(list, index + 2 * AHEAD);
+        for (Py_ssize_t at = 0; at < self->type->tp_basicsize + 63; at += 64)
+            FETCH((void *)(far + (size_t)at));
+    }
+    PyObject *near = index + AHEAD < PyList_GET_SIZE(list) ? PyList_GET_ITEM(list, index + AHEAD) : Py_None;
+    for (size_t slot = 0; Py_IS_TYPE(near, self->type) && slot < sizeof(own) / sizeof(own[0]); slot++)
+        FETCH((void *)(*(uintptr_t *)((char *)near + self->offsets[own[slot]]) + sizeof(PyObject)));
+}
+
 static inline PyObject *timeline_at(const Loops *self, PyObject *list, Py_ssize_t index) {
+    fetch_later(self, list, index);
     PyObject *timeline = element(list, index);
     if (timeline == NULL || Py_IS_TYPE(timeline, self->type))
         return timeline;

@@ -24,6 +24,16 @@ static uint64_t first_of_row(const Versions *self, uint64_t low) {
     return ((low >> 32) * self->rows >> 32) * WAYS;
 }
 
+/* Fetch the row of a later digest of a column. */
+static inline void fetch_later(const Versions *self, const char *column, Py_ssize_t index, Py_ssize_t count) {
+    if (index + AHEAD < count) {
+        uint64_t first = first_of_row(self, word_at(column, 2 * (index + AHEAD)));
+        FETCH(self->low + first);
+        FETCH(self->high + first);
+        FETCH(self->versions + first);
+    }
+}
+
 /* Return which entry of a row has this low half, WAYS if none has. */
 static int way_of(const Versions *self, uint64_t first, uint64_t low) {
     int way = 0;
@@ -93,6 +103,7 @@ static PyObject *versions_look_up(Versions *self, PyObject *digests) {
         return NULL;
     const char *column = PyBytes_AS_STRING(digests);
     for (Py_ssize_t index = 0; index < count; index++) {
+        fetch_later(self, column, index, count);
         int64_t version = look_at(self, word_at(column, 2 * index), word_at(column, 2 * index + 1));
         memcpy(PyBytes_AS_STRING(found) + 8 * index, &version, 8);
     }
@@ -106,6 +117,7 @@ static PyObject *versions_differing(Versions *self, PyObject *const *arguments, 
         return NULL;
     const char *column = PyBytes_AS_STRING(arguments[0]), *wanted = PyBytes_AS_STRING(arguments[1]);
     for (Py_ssize_t index = 0; index < count; index++) {
+        fetch_later(self, column, index, count);
         int64_t version = look_at(self, word_at(column, 2 * index), word_at(column, 2 * index + 1));
         if (version >= 0 && version == (int64_t)word_at(wanted, index))
             continue;
@@ -126,6 +138,7 @@ static PyObject *versions_note(Versions *self, PyObject *const *arguments, Py_ss
         return NULL;
     const char *column = PyBytes_AS_STRING(arguments[0]), *versions = PyBytes_AS_STRING(arguments[1]);
     for (Py_ssize_t index = 0; index < count; index++) {
+        fetch_later(self, column, index, count);
         uint64_t low = word_at(column, 2 * index), high = word_at(column, 2 * index + 1);
         int64_t version = (int64_t)word_at(versions, index);
         uint64_t first = first_of_row(self, low);
@@ -148,6 +161,7 @@ static PyObject *versions_mark_dirty(Versions *self, PyObject *digests) {
         return NULL;
     const char *column = PyBytes_AS_STRING(digests);
     for (Py_ssize_t index = 0; index < count; index++) {
+        fetch_later(self, column, index, count);
         uint64_t low = word_at(column, 2 * index), first = first_of_row(self, low);
         int way = way_of(self, first, low);
         if (way < WAYS && self->high[first + way] == word_at(column, 2 * index + 1))
