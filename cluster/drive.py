@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import threading
 from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any, Generic, TypeVar
 
+import msgspec
+
 from .carriers.base import CallError, Carrier, is_at_work
 from .effects import Call, CallFailed, Script, Sleep
 from .errors import InvalidRequest
 from .messages import Message, Ping
+from .shared_timer import SharedTimer
 
 T = TypeVar("T")
 
@@ -25,53 +29,32 @@ _LATE = 8.0  # times `silence_s`: a ping's answer is still reported up to then
 _Result = Message | CallFailed | Exception | None
 
 
-class Running(Generic[T]):
+class Running(msgspec.Struct, Generic[T], eq=False):
     """A running script. It has no task of its own: each response resumes it directly, in the callback that delivers it.
 
     A turn of the event loop costs as much as a small step of a script, so responses don't wait for one.
 
     An error other than CallError (a message beyond the frame limit, say) is raised inside the script, at its yield.
+
+    `_done` is called once, when the script has ended, possibly before `start` returns; not after `cancel`.
+    `_shared`: watches the calls until the first ping, for an owner of many short scripts.
     """
 
-    __slots__ = (
-        "_alive",
-        "_began",
-        "_calls",
-        "_carrier",
-        "_done",
-        "_heard",
-        "_left",
-        "_results",
-        "_script",
-        "_timer",
-        "_watches",
-        "error",
-        "is_over",
-        "value",
-    )
-
-    def __init__(
-        self,
-        script: Script[T],
-        carrier: Carrier,
-        done: Callable[[Running[T]], None],
-        heard: Heard | None = None,
-    ) -> None:
-        """`done` is called once, when the script has ended, possibly before `start` returns; not after `cancel`."""
-        self.is_over = False
-        self.value: T | None = None
-        self.error: Exception | None = None
-        self._script = script
-        self._carrier = carrier
-        self._done = done
-        self._heard = heard
-        self._left = 0  # outstanding responses, plus one while calls are being sent
-        self._calls: list[Call] = []
-        self._results: list[_Result] = []  # of the current calls
-        self._timer: asyncio.TimerHandle | None = None
-        self._watches: list[asyncio.TimerHandle] = []  # timers that watch the current calls
-        self._alive: set[int] = set()  # calls whose nodes have answered a ping
-        self._began = 0.0  # when the current calls were sent, if they are watched
+    _script: Script[T]
+    _carrier: Carrier
+    _done: Callable[[Running[T]], None]
+    _heard: Heard | None = None
+    _shared: SharedTimer | None = None
+    is_over: bool = False
+    value: T | None = None
+    error: Exception | None = None
+    _left: int = 0  # outstanding responses, plus one while calls are being sent
+    _calls: list[Call] = []
+    _results: list[_Result] = []  # of the current calls
+    _timer: asyncio.TimerHandle | None = None
+    _watches: list[asyncio.TimerHandle] = []  # timers that watch the current calls
+    _alive: frozenset[int] = frozenset()  # calls whose nodes have answered a ping
+    _began: float = 0.0  # when the current calls were sent, if they are watched
 
     def start(self) -> None:
         """Run the script until it waits."""
@@ -125,18 +108,23 @@ class Running(Generic[T]):
         self._calls = calls
         self._left = len(calls) + 1
         begin = self._carrier.begin
-        watched: dict[float, list[int]] = {}  # by `quiet_s`: a timer costs as much as sending a call
+        quiet_s = math.inf
         for index, call in enumerate(calls):
             then = partial(self._answered, results, index, call)
             try:
                 begin(call.node, call.message, call.timeout_s, then)
             except Exception as error:
                 then(error)
-            if call.quiet_s and results[index] is None:
-                watched.setdefault(call.quiet_s, []).append(index)
-        for quiet_s, indices in watched.items():
-            self._watch(results, indices, quiet_s)
+            if 0.0 < call.quiet_s < quiet_s:
+                quiet_s = call.quiet_s
         self._left -= 1
+        if self._left and quiet_s < math.inf:
+            loop = asyncio.get_running_loop()
+            self._began = loop.time()
+            if self._shared is None:
+                self._watches.append(loop.call_later(quiet_s, self.wake))
+            else:
+                self._shared.set(self, self._began + quiet_s)
 
     def _answered(self, results: list[_Result], index: int, call: Call, outcome: Message | Exception) -> None:
         if results is not self._results or results[index] is not None:  # cancelled, or timed out
@@ -150,7 +138,8 @@ class Running(Generic[T]):
             results[index] = outcome
         self._left -= 1
         if not self._left:
-            self._resume(*self._gathered())
+            results, error = self._gathered()
+            self._resume(results, error)
 
     def _need_no_more(self) -> None:
         """Complete the other current calls: a late response has made them unnecessary."""
@@ -162,16 +151,19 @@ class Running(Generic[T]):
                 if not self._left:
                     self._resume(*self._gathered())
 
-    def _watch(self, results: list[_Result], indices: list[int], quiet_s: float) -> None:
-        """Schedule pings to the nodes of calls that may take long."""
-        loop = asyncio.get_running_loop()
-        if not self._watches:
-            self._began = loop.time()
-        self._watches.append(loop.call_later(quiet_s, self._were_quiet, results, self._calls, indices))
+    def wake(self) -> None:
+        """Ping the nodes of the calls with the shortest `quiet_s`, which has passed, and the others in their time."""
+        results, calls = self._results, self._calls
+        passed_s = min([call.quiet_s for call in calls if call.quiet_s])
+        for index, call in enumerate(calls):
+            if call.quiet_s == passed_s:
+                self._ask_for_life(results, index, call)
+            elif call.quiet_s:
+                self._watch(results, index, call, call.quiet_s - passed_s)
 
-    def _were_quiet(self, results: list[_Result], calls: list[Call], indices: list[int]) -> None:
-        for index in indices:
-            self._ask_for_life(results, index, calls[index])
+    def _watch(self, results: list[_Result], index: int, call: Call, quiet_s: float) -> None:
+        """Schedule a ping to the node of a call that takes long."""
+        self._watches.append(asyncio.get_running_loop().call_later(quiet_s, self._ask_for_life, results, index, call))
 
     def _ask_for_life(self, results: list[_Result], index: int, call: Call) -> None:
         if results is not self._results or results[index] is not None:
@@ -184,8 +176,8 @@ class Running(Generic[T]):
             nonlocal is_watched
             if not is_watched and results is self._results and results[index] is None:
                 is_watched = True
-                self._alive.add(index)
-                self._watch(results, [index], call.quiet_s)
+                self._alive |= {index}
+                self._watch(results, index, call, call.quiet_s)
 
         def give_up() -> None:
             if results is self._results and results[index] is None:
@@ -210,15 +202,17 @@ class Running(Generic[T]):
         self._carrier.begin(call.node, Ping(), _LATE * call.silence_s, then)
 
     def _end_watches(self) -> None:
-        for watch in self._watches:
-            watch.cancel()
-        self._watches.clear()
-        self._alive.clear()
+        if self._shared is not None:
+            self._shared.due.pop(self, None)
+        if self._watches:
+            for watch in self._watches:
+                watch.cancel()
+            self._watches.clear()
+            self._alive = frozenset()
 
     def _gathered(self) -> tuple[list[_Result], Exception | None]:
         """Return the results of the calls, and the first error to be raised."""
-        if self._watches:
-            self._end_watches()
+        self._end_watches()
         for one in self._results:
             if isinstance(one, Exception):
                 return self._results, one
@@ -251,10 +245,10 @@ def run_from_thread(
     return asyncio.run_coroutine_threadsafe(coroutine, loop).result()
 
 
-async def drive(script: Script[T], carrier: Carrier, heard: Heard | None = None) -> T:
+async def drive(script: Script[T], carrier: Carrier, heard: Heard | None = None, timer: SharedTimer | None = None) -> T:
     """Run a script whose calls go over `carrier` and return its result. Cancelling the driver closes the script.
 
-    `heard`: see `Heard`.
+    `heard`: see `Heard`. `timer`: makes a short script cheaper.
     """
     future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
@@ -262,7 +256,7 @@ async def drive(script: Script[T], carrier: Carrier, heard: Heard | None = None)
         if not future.done():
             future.set_result(None)
 
-    running = Running(script, carrier, done, heard)
+    running = Running(script, carrier, done, heard, timer)
     running.start()
     try:
         if not running.is_over:

@@ -28,4 +28,6 @@ class Pace:
 
     def patience_s(self, now: float, least_s: float, most_s: float) -> float:
         """Return how long to wait for a response: at least `least_s`, longer after slow responses, at most `most_s`."""
+        if _FACTOR * self._slowest_s <= least_s:  # as mostly, and it only decays
+            return least_s
         return max(least_s, min(_FACTOR * self.slowest_s(now), most_s))

@@ -97,7 +97,9 @@ class Suspicion:
 
     def __bool__(self) -> bool:
         """Return whether any node is suspected or rests."""
-        return bool(self._resting) or any(record.suspected for record in self._records.values())
+        if self._records and any(record.suspected for record in self._records.values()):
+            return True
+        return bool(self._resting)
 
     @property
     def remembers(self) -> bool:
@@ -105,7 +107,7 @@ class Suspicion:
         if self._resting:
             for node in list(self._resting):
                 self._rests(node)
-        return bool(self._records) or bool(self._resting)
+        return bool(self._records or self._resting)
 
     def names(self) -> list[str]:
         """Return the suspected nodes."""
@@ -123,7 +125,7 @@ class Suspicion:
 
     def is_clean(self, node: str) -> bool:
         """Return whether a node has no record: it is not suspected, was not recently, and does not rest."""
-        return node not in self._records and not self._rests(node)
+        return node not in self._records and not (self._resting and self._rests(node))
 
     def on_probation(self, node: str) -> bool:
         """Return whether the node was suspected recently, but is not any more."""

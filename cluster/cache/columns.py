@@ -63,8 +63,7 @@ class ItemGlance(Glance):
     """Reads of items. `places`: by read, index of the item in the columns of its page, -1 if there is none."""
 
     def __init__(self, cache: PageCache, timelines: Sequence[bytes], keys: Sequence[bytes]) -> None:
-        pages, self.places, rest = find_items(cache.pages, timelines, keys)
-        super().__init__(pages, rest)
+        self.pages, self.places, self.rest = find_items(cache.pages, timelines, keys)
 
     def drop(self, unproven: Iterable[CachedPage]) -> int:
         before = len(self.rest)
@@ -88,7 +87,7 @@ class ItemGlance(Glance):
         versions, items, fitting = item_columns(self.pages, self.places, found, MAX_ANSWER_BYTES)
         if fitting < len(outcomes):
             outcomes[fitting:] = bytes((UNAVAILABLE,)) * (len(outcomes) - fitting)
-        return FoundItems(bytes(outcomes), versions, raw(items), damages_of(reads))
+        return FoundItems(bytes(outcomes), versions, raw(items), damages_of(reads) if reads else [])
 
 
 class PageGlance(Glance):

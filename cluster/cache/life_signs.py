@@ -6,7 +6,6 @@ responds to anything, it is working, and its requests are not moved to another n
 
 from __future__ import annotations
 
-import asyncio
 from functools import partial
 
 from ..carriers.base import Carrier, Then
@@ -26,6 +25,7 @@ class LifeSigns(CarrierLayer):
     def __init__(self, carrier: Carrier, patience: Patience) -> None:
         super().__init__(carrier)
         self._patience = patience
+        self._now = patience.clock
         self._pinged: set[str] = set()  # nodes with an outstanding ping
         self._waiting: dict[str, list[Then]] = {}  # by node, callbacks that wait for the ping
 
@@ -38,7 +38,7 @@ class LifeSigns(CarrierLayer):
         if isinstance(message, Ping):
             self._ping(node, message, timeout_s, then)
             return
-        began = asyncio.get_running_loop().time()
+        began = self._now()
         self._carrier.begin(node, message, timeout_s, partial(self._answered, node, began, then))
 
     def _ping(self, node: str, message: Ping, timeout_s: float, then: Then) -> None:
@@ -46,7 +46,7 @@ class LifeSigns(CarrierLayer):
         self._waiting.setdefault(node, []).append(then)
         if node not in self._pinged:
             self._pinged.add(node)
-            began = asyncio.get_running_loop().time()
+            began = self._now()
             self._carrier.begin(node, message, timeout_s, partial(self._told, node, began))
 
     def _told(self, node: str, began: float, outcome: Message | Exception) -> None:
@@ -64,7 +64,7 @@ class LifeSigns(CarrierLayer):
 
     def _lives(self, node: str, began: float) -> None:
         """Record that a node responded to a request of time `began`."""
-        self._patience.note(node, asyncio.get_running_loop().time() - began)
+        self._patience.note(node, self._now() - began)
         if node in self._waiting:
             for then in self._waiting.pop(node):
                 then(_PONG)

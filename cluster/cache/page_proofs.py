@@ -8,7 +8,6 @@ microsecond per timeline. Pages that can't be proven this way are read by `stron
 
 from __future__ import annotations
 
-import math
 from collections.abc import Sequence
 
 from ..counters import Counters
@@ -45,22 +44,24 @@ class Glances:
         """Return the indices of the pages that could not be proven current. `names`: nodes by replica number."""
         generation = self._incarnations.generation
         pages = list(pages)
-        voters = self._voters(names)
-        asked = {
-            replica: question for replica, question in enumerate(questions(pages, voters, len(names))) if question[0]
-        }
-        replies = yield [self._call(names[replica], *question) for replica, question in asked.items()]
+        voters = self._voters(names) if self._suspicion.remembers else _FIRST_VOTERS[len(names)]
+        calls: list[Call] = []
+        asked: list[tuple[int, int]] = []  # replica, number of pages
+        for replica, (digests, versions) in enumerate(questions(pages, voters, len(names))):
+            if digests:
+                calls.append(self._patience.first_call(names[replica], AskSame(digests, versions)))
+                asked.append((replica, len(versions) // 8))
+        self._counters.add("version_checks", len(pages) * (len(names) // 2 + 1))
+        replies = yield calls
         votes: list[Vote | None] = [None] * len(names)
-        for (replica, (_, versions)), reply in zip(asked.items(), replies, strict=True):
-            votes[replica] = self._take(names[replica], len(versions) // 8, reply)
+        for at, (replica, count) in enumerate(asked):
+            votes[replica] = self._take(names[replica], count, replies[at])
         if generation != self._incarnations.generation:
             return list(range(len(pages)))  # one of the votes may be from a replaced incarnation
         return unproven(pages, voters, votes)
 
     def _voters(self, names: Sequence[str]) -> bytes:
         """Return for each order of priority as many replicas as make a majority, by bits, suspected ones last."""
-        if not self._suspicion.remembers:
-            return _FIRST_VOTERS[len(names)]
         last = self._suspicion.last
         return bytes(
             [
@@ -68,10 +69,6 @@ class Glances:
                 for order in PERMUTATIONS[len(names)]
             ]
         )
-
-    def _call(self, name: str, digests: bytes, versions: bytes) -> Call:
-        self._counters.add("version_checks", len(versions) // 8)
-        return self._patience.call(name, AskSame(digests, versions), math.inf)
 
     def _take(self, node: str, count: int, reply: Message | CallFailed) -> Vote | None:
         """Return the vote of a node on `count` pages, None if it gave no valid response."""

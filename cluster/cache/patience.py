@@ -29,11 +29,11 @@ class Patience:
         self.usual_s = settings.attempt_timeout_s
         self._settings = settings
         self._suspicion = suspicion
-        self._clock = clock
+        self.clock = clock
         self._slowest: dict[str, float] = {}  # slowest response by node, in seconds, in the current span
         self._before: dict[str, float] = {}  # the same for the previous span
         self._span_ends = 0.0
-        self._middle_s = 0.0
+        self._slow_s = 0.0  # how long the median node may take
 
     def note(self, node: str, took_s: float) -> None:
         """Record a node's response time, even if the caller had already given up."""
@@ -44,7 +44,7 @@ class Patience:
     def _find_middle(self) -> None:
         both = {node: max(took_s, self._slowest.get(node, 0.0)) for node, took_s in self._before.items()}
         times = sorted({**self._slowest, **both}.values())
-        self._middle_s = times[(len(times) - 1) // 2] if times else 0.0
+        self._slow_s = min(_TIMES * times[(len(times) - 1) // 2], _MOST_S) if times else 0.0
 
     def call(self, node: str, message: Message, left_s: float, rounds: int = 0) -> Call:
         """Create a request to a node. `left_s`: how long the response is of use.
@@ -56,13 +56,20 @@ class Patience:
         quiet_s = min(self.quiet_s(node) * times, _MOST_S)
         return Call(node, message, max(0.001, min(at_work_s, left_s)), quiet_s, quiet_s)
 
+    def first_call(self, node: str, message: Message) -> Call:
+        """Do the same as `call` for a first attempt without a deadline."""
+        quiet_s = self.quiet_s(node)
+        if quiet_s > _MOST_S:
+            quiet_s = _MOST_S
+        return Call(node, message, self._settings.work_timeout_s, quiet_s, quiet_s)
+
     def quiet_s(self, node: str) -> float:
         """Return after how long a node is pinged; it has the same time to answer the ping."""
-        now = self._clock()
+        now = self.clock()
         if now >= self._span_ends:
             self._before, self._slowest, self._span_ends = self._slowest, {}, now + _SPAN_S
             self._find_middle()
         usual_s = self.usual_s
         if self._suspicion.remembers:
             usual_s = self._suspicion.timeout_s(node, usual_s, self._settings.probation_timeout_s)
-        return max(usual_s / 2, min(_TIMES * self._middle_s, _MOST_S))
+        return usual_s / 2 if usual_s / 2 > self._slow_s else self._slow_s

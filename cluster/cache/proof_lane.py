@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable, Collection
-from dataclasses import dataclass
 from functools import partial
 from typing import Protocol
+
+import msgspec
 
 from .pages import CachedPage
 
@@ -22,8 +23,7 @@ class Cancellable(Protocol):
         """Cancel it, without calling its callback."""
 
 
-@dataclass(slots=True, eq=False)
-class _Proof:
+class _Proof(msgspec.Struct, eq=False):
     """One proof in progress, and its callback. `holds`: whether the next one waits for it."""
 
     pages: list[CachedPage]
@@ -104,7 +104,8 @@ class ProofLane:
     def _landed(self, proof: _Proof, unproven: Collection[CachedPage]) -> None:
         self._land(proof)
         proof.running = None  # breaks a reference cycle, which would cost too much for each read
-        self._start_waiting()  # first, so that replicas work on the next proof while this result is processed
+        if self._queue:
+            self._start_waiting()  # first, so that replicas work on the next proof while this result is processed
         proof.tell(unproven)
 
     def _land(self, proof: _Proof) -> None:

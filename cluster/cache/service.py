@@ -46,6 +46,7 @@ from ..messages import (
     unpack_u32,
 )
 from ..routing import Routing
+from ..shared_timer import SharedTimer
 from ..topology import TablePolicy, Topology
 from . import native
 from .columns import (
@@ -130,8 +131,10 @@ class CacheService:
         )
         self._looks = Looks(self._cache, self._policy, clock=clock, wall_us=wall_us, random=random.Random(seed))
         self._limits = limits or ReadLimits()
+        self._timer = SharedTimer()
+        self._signs = LifeSigns(carrier, self._reader.patience)
         self._carrier = SharedBlockReads(
-            LifeSigns(carrier, self._reader.patience),
+            self._signs,
             most=self._limits.block_reads,
             counters=self.counters,
             named=self._reader.early.named,
@@ -294,22 +297,27 @@ class CacheService:
     def _begin_items(self, message: ReadItems, reply: Reply) -> None:
         timelines, keys = message.timelines, message.keys
         self._check_columns(timelines, keys)
-        deadline = self._deadline(message.timeout_ms)
         glance = ItemGlance(self._cache, timelines, keys)
-        wanted = still_wanted(reply)
-
-        def proven() -> None:
-            reads: dict[int, Read] = {}
-            outcomes = self._place(timelines, glance.rest)
-            for index in glance.rest:
-                if outcomes[index] == OK and not MIN_ITEM_KEY_BYTES <= len(keys[index]) <= MAX_KEY_BYTES:
-                    outcomes[index] = INVALID
-                if outcomes[index] == OK:
-                    reads[index] = Read(timelines[index], keys[index], 0, deadline)
-            self._read_all(reads, deadline, reply, lambda: reply(glance.answer(outcomes, reads)), wanted)
-
-        self._prove(glance, reply, proven)
+        self._prove(glance, reply, partial(self._answer_items, message, reply, glance, self._clock()))
         self._looks.see_items(timelines, keys)  # while the proof is in progress
+
+    def _answer_items(self, message: ReadItems, reply: Reply, glance: ItemGlance, began: float) -> None:
+        """Answer from the pages that are proven, after reading all other items."""
+        if glance.rest:
+            self._read_items(message, reply, glance, began + _timeout_s(message.timeout_ms))
+        else:
+            reply(glance.answer(bytearray(len(message.keys)), {}))
+
+    def _read_items(self, message: ReadItems, reply: Reply, glance: ItemGlance, deadline: float) -> None:
+        timelines, keys = message.timelines, message.keys
+        reads: dict[int, Read] = {}
+        outcomes = self._place(timelines, glance.rest)
+        for index in glance.rest:
+            if outcomes[index] == OK and not MIN_ITEM_KEY_BYTES <= len(keys[index]) <= MAX_KEY_BYTES:
+                outcomes[index] = INVALID
+            if outcomes[index] == OK:
+                reads[index] = Read(timelines[index], keys[index], 0, deadline)
+        self._read_all(reads, deadline, reply, lambda: reply(glance.answer(outcomes, reads)), still_wanted(reply))
 
     def _begin_feed(self, message: ReadFeed, reply: Reply) -> None:
         timelines = message.timelines
@@ -365,8 +373,9 @@ class CacheService:
         count = len(timelines)
         if count > MAX_BATCH_ITEMS:
             raise TooLarge(f"{count} requests in a message, the limit is {MAX_BATCH_ITEMS}", limit=MAX_BATCH_ITEMS)
-        if any(len(column) != count for column in columns):
-            raise InvalidRequest(f"the columns of the message differ in length: {count}, {[len(c) for c in columns]}")
+        for column in columns:
+            if len(column) != count:
+                raise InvalidRequest(f"the columns of the message differ in length: {count}, {[*map(len, columns)]}")
         return count
 
     def _place(self, timelines: list[bytes], indices: list[int]) -> bytearray:
@@ -390,7 +399,7 @@ class CacheService:
         return outcomes
 
     def _deadline(self, timeout_ms: int) -> float:
-        return self._clock() + min(max(timeout_ms, 1) / 1000, MAX_TIMEOUT_S)
+        return self._clock() + _timeout_s(timeout_ms)
 
     def _prove(self, glance: Glance, reply: Reply, then: Callable[[], None]) -> None:
         """Prove the pages that cover reads of a message, then call `then`; the other reads need a strong read."""
@@ -413,7 +422,7 @@ class CacheService:
 
         def told(unproven: Collection[CachedPage]) -> None:
             self._open -= count
-            self.counters.add("hits", covered - glance.drop(unproven))
+            self.counters.add("hits", covered - glance.drop(unproven) if unproven else covered)
             try:
                 then()
             except Exception as error:
@@ -434,9 +443,9 @@ class CacheService:
             if self._reader.suspicion:
                 self._jobs.extend(self._reader.probes())
                 self._start_jobs()
-            tell([pages[index] for index in indices])
+            tell([pages[index] for index in indices] if indices else ())
 
-        running = Running(self._reader.prove(pages, self.group), self._carrier, done)
+        running = Running(self._reader.prove(pages, self.group), self._signs, done, None, self._timer)
         running.start()
         return running
 
@@ -509,7 +518,7 @@ class CacheService:
         `counted`: answers take their own memory, in addition to the cached pages.
         """
         try:
-            step = await drive(script, self._carrier)
+            step = await drive(script, self._carrier, None, self._timer)
         except asyncio.CancelledError:
             self._give_up(reads, Unavailable(f"{self.name} is stopping"))
             raise
@@ -596,7 +605,7 @@ class CacheService:
                 self._take(step, counted=True)
             self._start_jobs()
 
-        script = Running(job.script, self._carrier, done)
+        script = Running(job.script, self._carrier, done, None, self._timer)
         running[script] = job
         script.start()
 
@@ -611,6 +620,10 @@ def _check_limits(budget_bytes: int, block_cache_bytes: int, max_queued_requests
             f"max_queued_requests={max_queued_requests}, page_items={page_items}: pass 1 or more, "
             f"and at most {MAX_BATCH_ITEMS} page_items"
         )
+
+
+def _timeout_s(timeout_ms: int) -> float:
+    return min(max(timeout_ms, 1) / 1000, MAX_TIMEOUT_S)
 
 
 def _is_timeline(key: bytes) -> bool:

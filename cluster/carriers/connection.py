@@ -6,7 +6,6 @@ import asyncio
 import logging
 import socket
 from collections import deque
-from collections.abc import Callable
 from pathlib import Path
 from typing import ClassVar, cast
 from weakref import WeakKeyDictionary
@@ -22,6 +21,7 @@ LOG_WINDOW_S = 10.0
 MAX_LINE_LENGTH = 400
 SOCKET_BYTES = 1 << 20  # send buffer for a local peer, so that a whole block is written at once
 _ALONE_BYTES = 64 << 10  # larger frames are not copied and joined with others
+_AT_ONCE_BYTES = 256 << 10  # but one copy costs less than waking the peer for the header alone
 WRITE_BYTES = 1 << 20  # given to the transport at a time, since it copies its whole buffer whenever data is added
 
 
@@ -63,8 +63,8 @@ class Cork:
     _by_loop: ClassVar[WeakKeyDictionary[asyncio.AbstractEventLoop, Cork]] = WeakKeyDictionary()
 
     def __init__(self) -> None:
-        self._waiting: list[FrameConnection] = []
-        self._receiving = False
+        self.waiting: list[FrameConnection] = []
+        self.receiving = False  # whoever sets it flushes afterwards
 
     @classmethod
     def of(cls, loop: asyncio.AbstractEventLoop) -> Cork:
@@ -76,28 +76,19 @@ class Cork:
 
     def add(self, connection: FrameConnection) -> None:
         """Schedule a flush of a connection that has just got frames."""
-        if not self._waiting and not self._receiving:
+        if not self.waiting and not self.receiving:
             connection.loop.call_soon(self.flush)
-        self._waiting.append(connection)
-
-    def received(self, take: Callable[[], None]) -> None:
-        """Process received data, and then send all frames that were written meanwhile."""
-        self._receiving = True
-        try:
-            take()
-        finally:
-            self._receiving = False
-            self.flush()
+        self.waiting.append(connection)
 
     def flush(self) -> None:
         """Flush all connections."""
-        waiting, self._waiting = self._waiting, []
+        waiting, self.waiting = self.waiting, []
         for connection in waiting:
             connection.flush()
 
 
 class FrameConnection(asyncio.Protocol):
-    """One connection. Subclasses implement its opening (`opened`), its frames (`take_frames`) and its end (`lost`)."""
+    """One connection. Subclasses implement its opening (`opened`), its frames (`take_frame`) and its end (`lost`)."""
 
     def __init__(
         self, handshake: ServerHandshake | ClientHandshake, counters: Counters, log: BoundedLog, max_frame_bytes: int
@@ -105,6 +96,7 @@ class FrameConnection(asyncio.Protocol):
         self.loop = asyncio.get_running_loop()
         self.counters = counters
         self.closing = False  # no more reads or writes
+        self.reading = True  # frames are taken as they arrive
         self.end_reason = ""  # reason, if this side ended it
         self.ended: asyncio.Future[None] = self.loop.create_future()
         self.parser = FrameParser(max_frame_bytes)
@@ -121,8 +113,13 @@ class FrameConnection(asyncio.Protocol):
     def opened(self) -> None:
         """Called when the peer has proven that it knows the secret."""
 
+    def take_frame(self, call_id: int, kind: int, payload: bytes | memoryview) -> None:
+        """Process a frame. A FrameError ends the connection."""
+
     def take_frames(self) -> None:
-        """Process complete frames from the parser. A FrameError ends the connection."""
+        """Process complete frames from the parser."""
+        while (frame := self.parser.next()) is not None:
+            self.take_frame(*frame)
 
     def lost(self, reason: str) -> None:
         """Called once, when the connection has ended."""
@@ -140,17 +137,31 @@ class FrameConnection(asyncio.Protocol):
         if self.closing:
             return
         try:
-            if self.handshake.done:
-                self.parser.feed(data)
-                self._cork.received(self.take_frames)
+            if not self.handshake.done:
+                self._shake_hands(data)
                 return
-            answer = self.handshake.receive(data)
-            if self.handshake.done:
-                self.opened()
-            if answer and not self.closing:
-                self.transport.write(answer)
+            cork = self._cork
+            cork.receiving = True
+            try:
+                if self.reading and (frame := self.parser.sole(data)) is not None:
+                    call_id, kind, payload = frame
+                    self.take_frame(call_id, kind, payload)
+                else:
+                    self.parser.feed(data)
+                    self.take_frames()
+            finally:
+                cork.receiving = False
+                if cork.waiting:
+                    cork.flush()
         except FrameError as error:
             self.drop(error.counter, str(error))
+
+    def _shake_hands(self, data: bytes) -> None:
+        answer = self.handshake.receive(data)
+        if self.handshake.done:
+            self.opened()
+        if answer and not self.closing:
+            self.transport.write(answer)
 
     def resume_writing(self) -> None:
         self.flush()
@@ -180,7 +191,7 @@ class FrameConnection(asyncio.Protocol):
 
     def send_frame(self, call_id: int, kind: int, payload: bytes) -> None:
         """Send a frame at once, behind those that wait: that saves a turn of the loop."""
-        if self._corked or len(payload) >= _ALONE_BYTES or self.transport.get_write_buffer_size():
+        if self._corked or len(payload) >= _AT_ONCE_BYTES or self.transport.get_write_buffer_size():
             self.write_frame(call_id, kind, payload)
             self.flush()
             return

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import os
 import random
 import ssl
@@ -12,9 +13,11 @@ from collections.abc import Mapping
 from functools import partial
 from typing import NamedTuple
 
+import msgspec
+
 from ..counters import Counters
 from ..errors import ProtocolError
-from ..messages import MAX_FRAME_BYTES, Message, encode
+from ..messages import MAX_FRAME_BYTES, Message, decode, encode
 from .base import Address, CallError, Then, begin_task, decode_answer, resolve
 from .connection import BoundedLog, FrameConnection
 from .framing import HEADER, ONE_WAY, REPLY, REQUEST, FrameError
@@ -282,7 +285,7 @@ class Peer:
         return connection
 
 
-class _InFlight(NamedTuple):
+class _InFlight(msgspec.Struct):
     """A call that waits for its response."""
 
     then: Then
@@ -303,6 +306,7 @@ class ClientConnection(FrameConnection):
         self._calls: dict[int, _InFlight] = {}
         self._last_id = 0
         self._timer: asyncio.TimerHandle | None = None  # one for all calls, since few of them time out
+        self._wakes_s = math.inf  # when it fires
         self._looked_s = float("-inf")  # when the peer's process was last checked, and the result
         self._is_at_work = False
 
@@ -324,7 +328,7 @@ class ClientConnection(FrameConnection):
             self.send_frame(call_id, REQUEST, frame)
         else:
             self.write_frame(call_id, REQUEST, frame)
-        if self._timer is None or deadline_s < self._timer.when():
+        if deadline_s < self._wakes_s:
             self._wake_at(deadline_s)
         return call_id
 
@@ -356,21 +360,19 @@ class ClientConnection(FrameConnection):
         if not self.ready.done():
             self.ready.set_result(None)
 
-    def take_frames(self) -> None:
-        while (frame := self.parser.next()) is not None:
-            call_id, kind, payload = frame
-            if kind != REPLY or call_id > self._last_id:
-                raise FrameError("malformed_frames", "a reply without a request")
-            call = self._calls.pop(call_id, None)
-            if call is None:
-                self.counters.add("late_replies")
-                continue
-            try:
-                answer = decode_answer(payload)
-            except ProtocolError as error:
-                self._calls[call_id] = call  # so that it fails with the others
-                raise FrameError("malformed_frames", str(error)) from None
-            self._tell(call, answer)
+    def take_frame(self, call_id: int, kind: int, payload: bytes | memoryview) -> None:
+        if kind != REPLY or call_id > self._last_id:
+            raise FrameError("malformed_frames", "a reply without a request")
+        call = self._calls.pop(call_id, None)
+        if call is None:
+            self.counters.add("late_replies")
+            return
+        try:
+            answer = decode(payload) if payload else decode_answer(payload)
+        except ProtocolError as error:
+            self._calls[call_id] = call  # so that it fails with the others
+            raise FrameError("malformed_frames", str(error)) from None
+        self._tell(call, answer)
 
     def lost(self, reason: str) -> None:
         if not self.ready.done():
@@ -397,11 +399,11 @@ class ClientConnection(FrameConnection):
     def _wake_at(self, deadline_s: float) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        self._timer = self.loop.call_at(deadline_s, self._expire)
+        self._timer, self._wakes_s = self.loop.call_at(deadline_s, self._expire), deadline_s
 
     def _expire(self) -> None:
         """Fail the calls that have timed out."""
-        self._timer = None
+        self._timer, self._wakes_s = None, math.inf
         now_s = self.loop.time()
         over = [number for number, call in self._calls.items() if call.deadline_s <= now_s]
         calls = [self._calls.pop(number) for number in over]

@@ -11,6 +11,8 @@ import ssl
 from pathlib import Path
 from time import perf_counter
 
+import msgspec
+
 from ..counters import Counters
 from ..errors import InvalidRequest, ProtocolError
 from ..gate import overloaded
@@ -31,6 +33,7 @@ PAUSE_REPLY_BYTES = WRITE_BYTES  # unread replies above which no more requests o
 MAX_UNIX_PATH_BYTES = 107  # limit of the operating system
 BACKLOG = 1024
 _BIND_ATTEMPTS = 10
+_FAILED = (Exception, Failure)
 
 logger = logging.getLogger(__name__)
 
@@ -95,7 +98,7 @@ class DirectServer:
         self.strangers: dict[ServerConnection, None] = {}  # oldest first
         self.members: set[ServerConnection] = set()
         self.tasks: set[asyncio.Task[None]] = set()
-        self.begun = 0  # unanswered requests that `begin` has accepted
+        self.at_work = 0  # requests in progress
         self.stopping = False
         self._tls = tls
         self._listeners: list[asyncio.Server] = []
@@ -151,10 +154,6 @@ class DirectServer:
         await asyncio.gather(*tasks, return_exceptions=True)
         self.tasks.clear()
         await asyncio.gather(*(connection.ended for connection in connections))
-
-    def at_work(self) -> int:
-        """Return the number of requests in progress."""
-        return len(self.tasks) + self.begun
 
     def reply_bytes(self) -> int:
         """Return the size of the replies that peers have not read."""
@@ -223,8 +222,6 @@ class ServerConnection(FrameConnection):
         super().__init__(handshake, server.counters, server.log, server.max_frame_bytes)
         self._server = server
         self._in_flight = 0
-        self._timed: dict[int, tuple[str, float]] = {}  # calls in flight whose duration counts: kind, start
-        self._reading = True
         self._taking = False  # `take_frames` is running
         self._peer_reads = True
         self._deadline: asyncio.TimerHandle
@@ -247,7 +244,7 @@ class ServerConnection(FrameConnection):
         server = self._server
         if len(server.members) >= server.max_connections:
             raise FrameError("refused_handshakes", f"the limit of {server.max_connections} connections is reached")
-        if server.at_work() >= server.max_handlers:
+        if server.at_work >= server.max_handlers:
             raise FrameError("refused_handshakes", "too many handlers of closed connections are still running")
         self._deadline.cancel()
         server.strangers.pop(self, None)
@@ -280,30 +277,40 @@ class ServerConnection(FrameConnection):
             frame = self.parser.next()
             if frame is None:
                 break
-            call_id, kind, payload = frame
-            if kind == REQUEST:
-                self.counters.add("calls")
-            elif kind == ONE_WAY:
-                self.counters.add("one_way_frames")
-            else:
-                raise FrameError("malformed_frames", "a reply instead of a request")
-            if kind == REQUEST and server.at_work() >= server.max_handlers:
-                self.counters.add("overload_refusals")
-                refusal = failure(
-                    overloaded(f"{server.name} is overloaded: {server.at_work()} requests are in progress")
-                )
-                self._reply(call_id, encode(refusal))
-                continue
-            try:
-                message = decode(payload)
-            except ProtocolError as error:
-                raise FrameError("malformed_frames", str(error)) from None
-            self._in_flight += 1
-            if (timed := server.latencies.kinds.get(type(message))) is not None:
-                self._timed[call_id] = timed, perf_counter()
-            if not self._begin(call_id, message):
-                server.tasks.add(self.loop.create_task(self._answer(call_id, message)))
+            self.take_frame(*frame)
         return True
+
+    def take_frame(self, call_id: int, kind: int, payload: bytes | memoryview) -> None:
+        server = self._server
+        if kind == REQUEST:
+            self.counters.add("calls")
+            if server.at_work >= server.max_handlers:
+                self._refuse(call_id)
+                return
+        elif kind == ONE_WAY:
+            self.counters.add("one_way_frames")
+        else:
+            raise FrameError("malformed_frames", "a reply instead of a request")
+        try:
+            message = decode(payload)
+        except ProtocolError as error:
+            raise FrameError("malformed_frames", str(error)) from None
+        self._in_flight += 1
+        server.at_work += 1
+        reply = _ServerReply(self, call_id, server.latencies.kinds.get(type(message)), perf_counter())
+        try:
+            if not server.begin(message, reply):
+                server.tasks.add(self.loop.create_task(self._answer(message, reply)))
+        except Exception as error:
+            reply(error)
+        if self._in_flight >= server.max_in_flight:
+            self._read(False)
+
+    def _refuse(self, call_id: int) -> None:
+        server = self._server
+        self.counters.add("overload_refusals")
+        refusal = overloaded(f"{server.name} is overloaded: {server.at_work} requests are in progress")
+        self._reply(call_id, encode(failure(refusal)))
 
     def pause_writing(self) -> None:
         self._peer_reads = False
@@ -319,50 +326,34 @@ class ServerConnection(FrameConnection):
         if self._peer_reads:
             self._go_on()
 
-    def _begin(self, call_id: int, message: Message) -> bool:
-        """Pass a message to the fast path. Return whether it was accepted."""
-        server = self._server
-        server.begun += 1
-        reply = _ServerReply(self, call_id)
-        try:
-            if server.begin(message, reply):
-                return True
-        except Exception as error:
-            reply(error)
-            return True
-        server.begun -= 1
-        return False
-
-    def end_call(self, call_id: int, answer: Message | Exception | None) -> None:
-        """Send the response to a message that the fast path accepted."""
-        self._server.begun -= 1
-        self._answered(call_id, answer)
-
-    async def _answer(self, call_id: int, message: Message) -> None:
+    async def _answer(self, message: Message, reply: _ServerReply) -> None:
         answer: Message | Exception | None
         try:
             answer = await self._server.handler(message)
         except Exception as error:
             answer = error
+        except asyncio.CancelledError:
+            self._server.at_work -= 1
+            raise
         finally:
             task = asyncio.current_task()
             if task is not None:
                 self._server.tasks.discard(task)
-        self._answered(call_id, answer)
+        reply(answer)
 
-    def _answered(self, call_id: int, answer: Message | Exception | None) -> None:
+    def end_call(self, call: _ServerReply, answer: Message | Exception | None) -> None:
         """Send the response to a request, and continue reading if the peer had too many requests."""
+        self._server.at_work -= 1
         self._in_flight -= 1
-        if (timed := self._timed.pop(call_id, None)) is not None:
-            failed = isinstance(answer, Exception | Failure)
-            self._server.latencies.add(timed[0], perf_counter() - timed[1], failed=failed)
+        if call.kind is not None:
+            self._server.latencies.add(call.kind, perf_counter() - call.began, failed=isinstance(answer, _FAILED))
         try:
-            if call_id:  # 0 for a one-way frame
-                self._reply(call_id, encode_reply(answer))
+            if call.call_id:  # 0 for a one-way frame
+                self._reply(call.call_id, encode_reply(answer))
         except Exception as error:
             logger.exception("can't send a reply")
             self.drop("dropped_frames", f"can't send a reply: {error}")
-        if not self._reading and not self._taking and self._in_flight <= self._server.max_in_flight // 2:
+        if not self.reading and not self._taking and self._in_flight <= self._server.max_in_flight // 2:
             self._go_on()
 
     def _reply(self, call_id: int, reply: bytes) -> None:
@@ -385,8 +376,8 @@ class ServerConnection(FrameConnection):
             self.drop(error.counter, str(error))
 
     def _read(self, reading: bool) -> None:
-        if reading != self._reading and not self.closing:
-            self._reading = reading
+        if reading != self.reading and not self.closing:
+            self.reading = reading
             if reading:
                 self.transport.resume_reading()
             else:
@@ -399,21 +390,20 @@ class ServerConnection(FrameConnection):
         self.counters.set("open_connections", len(self._server.strangers) + len(self._server.members))
 
 
-class _ServerReply:
-    """The `Reply` to one request of a connection; only its first call has an effect."""
+class _ServerReply(msgspec.Struct, eq=False):
+    """The `Reply` to one request of a connection; only its first call has an effect. `kind`: see `Latencies`."""
 
-    __slots__ = ("_call_id", "_connection", "_is_open")
-
-    def __init__(self, connection: ServerConnection, call_id: int) -> None:
-        self._connection = connection
-        self._call_id = call_id
-        self._is_open = True
+    connection: ServerConnection
+    call_id: int
+    kind: str | None
+    began: float
+    is_open: bool = True
 
     def __call__(self, answer: Message | Exception | None) -> None:
-        if self._is_open:
-            self._is_open = False
-            self._connection.end_call(self._call_id, answer)
+        if self.is_open:
+            self.is_open = False
+            self.connection.end_call(self, answer)
 
     def is_wanted(self) -> bool:
         """Return whether the peer is still connected and waiting."""
-        return self._is_open and not self._connection.closing
+        return self.is_open and not self.connection.closing

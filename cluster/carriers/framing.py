@@ -12,6 +12,7 @@ import struct
 from ..messages import MAX_FRAME_BYTES
 
 HEADER = struct.Struct("<IQB")
+HEADER_BYTES = HEADER.size
 
 _VIEW_BYTES = 64 << 10  # larger payloads are not copied before decoding
 
@@ -35,19 +36,27 @@ class FrameParser:
     """
 
     def __init__(self, max_frame_bytes: int = MAX_FRAME_BYTES) -> None:
+        self.held_bytes = 0  # fed and not yet taken
         self._max_frame_bytes = max_frame_bytes
+        self._small_bytes = min(max_frame_bytes, _VIEW_BYTES)
         self._buffer: bytes | bytearray = b""  # parsed up to `_at`; it never changes
         self._at = 0
         self._tail = bytearray()  # an incomplete frame and the data after it: the next `_buffer`
-        self._wanted = HEADER.size  # bytes after `_at` that are needed to continue parsing
+        self._wanted = HEADER_BYTES  # bytes after `_at` that are needed to continue parsing
 
-    @property
-    def held_bytes(self) -> int:
-        """Number of bytes fed and not yet taken."""
-        return len(self._buffer) - self._at + len(self._tail)
+    def sole(self, data: bytes) -> tuple[int, int, bytes] | None:
+        """Return the next piece of the stream as a frame if it is just one small frame, as most are. Else `feed` it."""
+        size = len(data) - HEADER_BYTES
+        if self.held_bytes or not 0 <= size <= self._small_bytes:
+            return None
+        length, call_id, kind = HEADER.unpack_from(data)
+        if length == size and (kind < ONE_WAY if call_id else kind == ONE_WAY):
+            return call_id, kind, data[HEADER_BYTES:]
+        return None
 
     def feed(self, data: bytes) -> None:
         """Append a piece of the stream."""
+        self.held_bytes += len(data)
         if not self._tail:
             if self._at == len(self._buffer):
                 self._buffer, self._at = data, 0
@@ -70,11 +79,12 @@ class FrameParser:
             raise FrameError("malformed_frames", f"malformed frame header (kind {kind}, call id {call_id})")
         if length > self._max_frame_bytes:
             raise FrameError("oversized_frames", f"frame of {length} bytes exceeds {self._max_frame_bytes}")
-        start = self._at + HEADER.size
+        start = self._at + HEADER_BYTES
         if start + length > len(self._buffer):
-            self._wanted = HEADER.size + length
+            self._wanted = HEADER_BYTES + length
             return None
-        self._wanted = HEADER.size
+        self._wanted = HEADER_BYTES
         self._at = start + length
+        self.held_bytes -= HEADER_BYTES + length
         payload = memoryview(self._buffer)[start : self._at]
         return call_id, kind, payload if length >= _VIEW_BYTES else bytes(payload)

@@ -179,8 +179,7 @@ class Lane(Generic[Q, R]):
         self._queue: deque[_Waiting[Q, R]] = deque()
         self._tasks: set[asyncio.Task[None]] = set()
         self._timer: asyncio.TimerHandle | None = None
-        self._idle = asyncio.Event()
-        self._idle.set()
+        self._idle = asyncio.Event()  # set when the last batch of a closed lane has ended
         self._closed = False
         self._gathering = False
 
@@ -191,21 +190,23 @@ class Lane(Generic[Q, R]):
         """
         if self._closed:
             raise InvalidRequest("the store is closed: connect again")
+        count = len(requests)
         if (
             not self._queue
             and not self._gathering
-            and len(requests) <= self.limits.piece_items
-            and self._may_start(len(requests), size_bytes)
+            and count <= self.limits.piece_items
+            and (not self.flying or self._may_start(count, size_bytes))
         ):
-            cost = cost_of(len(requests), size_bytes)
+            cost = cost_of(count, size_bytes)
             self._took_off(cost)
             try:
                 return await self._run(requests, cost, self._max_wait_s())
             finally:
                 self._landed(cost)
-                self._start_waiting()
+                if self._queue:
+                    self._start_waiting()
         limits = self.limits
-        items = self.queued_items + len(requests)
+        items = self.queued_items + count
         if items > limits.queued_items or self.queued_bytes + size_bytes > limits.queued_bytes:
             raise Unavailable(
                 f"the client's queue is full ({self.queued_items} requests, {self.queued_bytes} bytes): "
@@ -216,7 +217,7 @@ class Lane(Generic[Q, R]):
         waiting: _Waiting[Q, R] = _Waiting(requests, size_bytes, loop.time(), loop.create_future())
         self._queue.append(waiting)
         self.queued_items, self.queued_bytes = items, self.queued_bytes + size_bytes
-        if len(requests) >= limits.big_items and not self._gathering:
+        if count >= limits.big_items and not self._gathering:
             self._start_waiting()
         if self._queue and self._timer is None:
             self._timer = loop.call_later(limits.patience_s, self._tick)
@@ -230,6 +231,8 @@ class Lane(Generic[Q, R]):
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
+        if not self.flying:
+            return
         try:
             await asyncio.wait_for(self._idle.wait(), grace_s)
         except TimeoutError:
@@ -260,12 +263,11 @@ class Lane(Generic[Q, R]):
     def _took_off(self, cost: int) -> None:
         self.flying += 1
         self._flying_cost += cost
-        self._idle.clear()
 
     def _landed(self, cost: int) -> None:
         self.flying -= 1
         self._flying_cost -= cost
-        if not self.flying:
+        if self._closed and not self.flying:
             self._idle.set()
 
     def _gather(self, landed: int) -> None:

@@ -11,7 +11,7 @@ import contextlib
 import json
 import logging
 import time
-from collections.abc import Callable, Sequence, Sized
+from collections.abc import Awaitable, Callable, Sequence, Sized
 from dataclasses import replace
 from functools import partial
 from importlib import import_module
@@ -23,10 +23,11 @@ from ..admin.explanation import Explanation, SinkOutlook
 from ..carriers.base import Carrier
 from ..datasets.access import TableAccess
 from ..drive import drive, run_from_thread
-from ..effects import CallFailed
+from ..effects import CallFailed, Script
 from ..errors import Corrupt, InvalidRequest, TimeTierError
 from ..keys import check_id, owner_bytes
 from ..messages import Failure, Message, Status
+from ..shared_timer import SharedTimer
 from ..topology import TablePolicy, Topology
 from ..view import ClientSettings, View
 from . import items as shapes
@@ -100,12 +101,16 @@ class AsyncStore:
             max_wait_s=known.timeout_s,
         )
         writes = replace(limits, piece_items=known.batch_items, window_high=_WRITES_IN_FLIGHT)
-        self._writes = Lanes(self._write_batch, _write_bytes, writes)
-        self._pages = Lanes(self._page_batch, _query_bytes, limits, shape=PageColumns())
-        self._items = Lanes(self._item_batch, _query_bytes, limits, shape=ItemColumns())
+        self._writes: Lanes[Sequence[WriteRequest], list[int | TimeTierError]]
+        self._pages: Lanes[PageQueries, PageResults]
+        self._items: Lanes[ItemQueries, ItemResults]
+        self._writes = Lanes(partial(self._batch, write), _write_bytes, writes)
+        self._pages = Lanes(partial(self._batch, read_pages), _query_bytes, limits, shape=PageColumns())
+        self._items = Lanes(partial(self._batch, read_items), _query_bytes, limits, shape=ItemColumns())
         self._follower = Follower(source, self.view, carrier)
         self._prober = Prober(self.view, carrier)
         self._loop = loop
+        self._timer = SharedTimer()
         self._looked_at: dict[str, asyncio.Task[None] | None] = {}  # tables that are not configured
         self._closed = False
 
@@ -132,7 +137,7 @@ class AsyncStore:
         seconds in a cluster with tens of thousands.
         """
         self._check_open()
-        return await drive(list_tables(self.view), self.carrier, self._patient(lambda _: None))
+        return await drive(list_tables(self.view), self.carrier, partial(self._heard, lambda _: None))
 
     async def status(self, *, timeout_s: float = 2.0) -> dict[str, Any]:
         """Return the state of the cluster as this client sees it, ready for JSON.
@@ -255,25 +260,15 @@ class AsyncStore:
         if self._closed:
             raise InvalidRequest("the store is closed: connect again")
 
-    def _patient(self, heard: Heard) -> Callable[[float], None]:
-        """Wrap `heard` so that time-outs of later calls follow the response times of pings too."""
+    def _heard(self, heard: Heard, took_s: float) -> None:
+        """Call `heard`; time-outs of later calls follow the response times of pings too."""
+        self.view.pace.note(self.view.now(), took_s)
+        heard(took_s)
 
-        def told(took_s: float) -> None:
-            self.view.pace.note(self.view.now(), took_s)
-            heard(took_s)
-
-        return told
-
-    async def _write_batch(
-        self, requests: list[WriteRequest], timeout_s: float, heard: Heard
-    ) -> list[int | TimeTierError]:
-        return await drive(write(self.view, requests, timeout_s), self.carrier, self._patient(heard))
-
-    async def _page_batch(self, queries: PageQueries, timeout_s: float, heard: Heard) -> PageResults:
-        return await drive(read_pages(self.view, queries, timeout_s), self.carrier, self._patient(heard))
-
-    async def _item_batch(self, queries: ItemQueries, timeout_s: float, heard: Heard) -> ItemResults:
-        return await drive(read_items(self.view, queries, timeout_s), self.carrier, self._patient(heard))
+    def _batch(
+        self, script: Callable[[View, Any, float], Script[Any]], requests: Sized, timeout_s: float, heard: Heard
+    ) -> Awaitable[Any]:
+        return drive(script(self.view, requests, timeout_s), self.carrier, partial(self._heard, heard), self._timer)
 
 
 class AsyncTable(AsyncWrites, AsyncReads, AsyncChanges, AsyncOwners):

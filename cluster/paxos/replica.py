@@ -190,7 +190,7 @@ class Replica:
         for peer in self.core.peers:
             row = engine.get(life_key(peer))
             if row is not None:
-                self.core.lives[peer] = decode_life(row)
+                self.core.know_life(decode_life(row))
         self.chores.recover()
 
     @property
@@ -378,7 +378,7 @@ class Replica:
         """Record the greatest life of a peer. Nothing is sent to any peer before the record is durable."""
         if life[1] != self.core.lives.get(life[0], NO_LIFE)[1]:
             self.confirmed.discard(life[0])  # the confirmation came from an incarnation that no longer exists
-        self.core.lives[life[0]] = life
+        self.core.know_life(life)
         self.core.engine.put(life_key(life[0]), encode_life(life))
         self._life_noted_in = self.core.engine.sequence
         self._hello = True  # it may be waiting for our confirmation

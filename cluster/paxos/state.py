@@ -76,6 +76,7 @@ class ReplicaState:
         self.pace = Pace()  # times of proposals, from the first sending to the majority
         self.versions = VersionTracker(versions, life)
         self.lives: dict[int, Life] = {}
+        self._incarnations = [life[1] if number == replica else 0 for number in range(replicas)]
         self.owned = BucketSet.of((), buckets)  # those that this replica serves
         self.coming: Set[int] = frozenset()  # buckets that are being copied from another group
         self.copied_in = 0  # engine batch that makes the last buckets durable that were copied from another group
@@ -100,10 +101,12 @@ class ReplicaState:
 
     def incarnations(self) -> list[int]:
         """Return the greatest incarnation that this replica has seen of each replica, by number; 0 for none."""
-        return [
-            self.life[1] if replica == self.replica else self.lives[replica][1] if replica in self.lives else 0
-            for replica in range(self.replicas)
-        ]
+        return self._incarnations.copy()
+
+    def know_life(self, life: Life) -> None:
+        """Set the greatest life of a peer."""
+        self.lives[life[0]] = life
+        self._incarnations[life[0]] = life[1]
 
     # ---- outbox
 

@@ -105,7 +105,8 @@ class VersionTracker:
             raise InvalidRequest(
                 f"the columns differ in length: {len(digests)} bytes of digests, {len(versions)} bytes of versions"
             )
-        self.flush()
+        if self.changed:
+            self.flush()
         others = self.cache.differing(digests, versions)
         count = len(versions) // 8
         self.asked += count

@@ -150,10 +150,11 @@ class Reads:
 
     def same(self, message: AskSame) -> tuple[Same, int]:
         """Answer from the version cache alone; its contents are durable, so there is no engine batch to wait for."""
-        others = self.core.versions.others(message.digests, message.versions)
-        self.core.counters.add("same_questions", len(message.versions) // 8)
-        self.core.counters.add("same_others", len(others))
-        return Same(pack_u32(others), self.core.versions.mark, self.core.incarnations()), 0
+        core = self.core
+        others = core.versions.others(message.digests, message.versions)
+        core.counters.add("same_questions", len(message.versions) // 8)
+        core.counters.add("same_others", len(others))
+        return Same(pack_u32(others) if others else b"", core.versions.mark, core.incarnations()), 0
 
     def versions(self, message: AskVersions, foreign: Set[int] = frozenset()) -> tuple[Versions, int]:
         """Return the answer, and the engine batch that must be durable before it is sent.

@@ -47,13 +47,13 @@ def test_answers_at_once_later_by_the_handler_and_as_errors(listen: dict[str, An
             assert conflict.value.version == 7
             later = [asyncio.create_task(carrier.call(NODE, FileList(gate), 5)) for gate in "ab"]
             await until(lambda: len(door.waiting) == 2)
-            assert server.at_work() == 2
+            assert server.at_work == 2
             door.open("b")
             assert await later[1] == Files(["b"], b"", b"", False)
             door.waiting.pop("a")(Unavailable("it failed later"))
             with pytest.raises(Unavailable, match="it failed later"):
                 raise_failure(await later[0])
-            assert server.at_work() == 0
+            assert server.at_work == 0
 
     run(body())
 
@@ -69,7 +69,7 @@ def test_a_second_answer_to_a_request_goes_nowhere(listen: dict[str, Any]) -> No
             reply(BlockBytes(b"twice"))
             assert await call == Pong()
             assert await carrier.call(NODE, BlockBytes(b"xy"), 5) == BlockBytes(b"yx")
-            assert server.at_work() == 0 and figure(carrier, "late_replies") == 0
+            assert server.at_work == 0 and figure(carrier, "late_replies") == 0
 
     run(body())
 

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import itertools
 import random
 
 import pytest
-from timetier.cluster.carriers.framing import HEADER, REPLY, FrameParser
+from timetier.cluster.carriers.framing import HEADER, REPLY, FrameError, FrameParser
 
 
 @pytest.mark.parametrize("seed", range(20))
@@ -42,3 +43,24 @@ def test_an_incomplete_frame_is_all_that_a_parser_holds() -> None:
     frame = parser.next()
     assert frame is not None and frame[0] == 2 and len(frame[2]) == 500_000
     assert parser.held_bytes == 0
+
+
+def test_a_piece_is_taken_as_a_sole_frame_only_if_the_parser_would_find_just_that() -> None:
+    for length, size, call_id, kind in itertools.product((0, 5, 6), (0, 5, 6), (0, 7), range(4)):
+        piece = HEADER.pack(length, call_id, kind) + bytes(size)
+        parser = FrameParser(max_frame_bytes=5)
+        sole = parser.sole(piece)
+        parser.feed(piece)
+        try:
+            frame = parser.next()
+        except FrameError:
+            frame = None
+        assert sole == (None if parser.held_bytes else frame)
+
+
+def test_a_part_of_a_payload_that_looks_like_a_frame_is_none() -> None:
+    parser, inner = FrameParser(), HEADER.pack(1, 2, REPLY) + b"x"
+    assert parser.sole(inner[:3]) is None
+    parser.feed(HEADER.pack(len(inner), 1, REPLY))
+    assert parser.next() is None
+    assert parser.sole(inner) is None
