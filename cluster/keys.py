@@ -168,8 +168,8 @@ def item_keys(timestamps: npt.NDArray[np.int64]) -> list[bytes]:
     keys = np.empty((len(timestamps), width), dtype=np.uint8)
     keys[:, :8] = (timestamps ^ MIN_TIMESTAMP).astype(">i8").view(np.uint8).reshape(-1, 8)
     keys[:, 8:] = np.frombuffer(_END, dtype=np.uint8)
-    data = keys.tobytes()
-    return [data[at : at + width] for at in range(0, len(data), width)]
+    found: list[bytes] = keys.view(f"V{width}").ravel().tolist()
+    return found
 
 
 def split_item_key(key: bytes) -> tuple[int, bytes]:

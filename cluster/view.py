@@ -6,10 +6,12 @@ learns it from the first conflict, and suspicion only changes the order in which
 
 from __future__ import annotations
 
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
+from itertools import repeat
 from random import Random
+from struct import Struct
 from typing import TYPE_CHECKING
 
 from .pace import Pace
@@ -22,6 +24,7 @@ if TYPE_CHECKING:
 
 _JOINING_S = 10.0  # a node that a new topology has added may need this long to become reachable
 _JOIN_PAUSE_S = 0.2
+_REQUEST_ID = Struct(">8sQ")
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,8 +128,7 @@ class View:
     def next_request_ids(self, count: int) -> list[bytes]:
         """Return `count` request ids."""
         first, self._id_counter = self._id_counter + 1, self._id_counter + count
-        prefix = self._id_prefix
-        return [prefix + number.to_bytes(8, "big") for number in range(first, first + count)]
+        return list(map(_REQUEST_ID.pack, repeat(self._id_prefix), range(first, first + count)))
 
     @property
     def all_well(self) -> bool:
@@ -200,15 +202,14 @@ class View:
         for timeline, version in zip(timelines, versions, strict=True):
             if version > seen.get(timeline, 0):
                 seen[timeline] = version
-            if timeline in seen:
-                seen.move_to_end(timeline)
+        if 2 * len(seen) > self.settings.seen_timelines:  # the order of use matters only near the limit
+            deque(map(seen.move_to_end, filter(seen.__contains__, timelines)), maxlen=0)
         while len(seen) > self.settings.seen_timelines:
             seen.popitem(last=False)
 
     def all_seen(self, timelines: Sequence[bytes]) -> list[int]:
         """Return the greatest known version of each timeline, 0 for none."""
-        seen = self._seen
-        return [seen.get(timeline, 0) for timeline in timelines]
+        return list(map(self._seen.get, timelines, repeat(0)))
 
     def seen(self, timeline: bytes) -> int:
         """Return the greatest known version of the timeline, 0 for none."""

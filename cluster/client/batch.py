@@ -81,10 +81,6 @@ class Batch(ABC, Generic[Q, R]):
         """Run the batch. `first`: a node that was already sent all requests, and its response."""
         view = self.view
         while self.pending:
-            if first is None:  # responses to earlier attempts may have arrived meanwhile
-                self.pending = [index for index in self.pending if self.results[index] is None]
-                if not self.pending:
-                    break
             left_s = self._left_s()
             if left_s <= 0 or view.closing:
                 self._give_up()
@@ -95,16 +91,19 @@ class Batch(ABC, Generic[Q, R]):
             else:
                 plan, answers, first = [(first[0], self.pending)], [first[1]], None
             self.must_wait, self._busy_s, self._is_moving = False, 0.0, False
-            self._late_rounds += any(isinstance(answer, CallFailed) and answer.alive for answer in answers)
-            self._silent_rounds += any(
-                isinstance(answer, CallFailed) and answer.sent and not answer.alive for answer in answers
-            )
             for (node, indices), answer in zip(plan, answers, strict=True):
                 if not isinstance(answer, CallFailed) or any(self.results[index] is None for index in indices):
                     self._take(node, indices, answer)
+            if None not in self.results:
+                self.pending = []
+                break
             waited = len(self.pending)
             self.pending = [index for index in self.pending if self.results[index] is None]
             at_work = any(isinstance(answer, CallFailed) and answer.alive for answer in answers)
+            self._late_rounds += at_work
+            self._silent_rounds += any(
+                isinstance(answer, CallFailed) and answer.sent and not answer.alive for answer in answers
+            )
             if at_work or len(self.pending) < waited:
                 self.since = view.now()
             if self.pending and self.must_wait:
@@ -115,6 +114,8 @@ class Batch(ABC, Generic[Q, R]):
                     self._move_rounds += 1
                 pause_s += self._hinted_pause_s()
                 yield Sleep(max(0.0, min(pause_s, self._left_s())))
+                # Responses to earlier attempts may have arrived meanwhile.
+                self.pending = [index for index in self.pending if self.results[index] is None]
         return cast("list[R | TimeTierError]", self.results)
 
     def _left_s(self) -> float:

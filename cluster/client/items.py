@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import datetime
 import operator
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import chain, islice
 from typing import Any, NamedTuple, TypeVar
@@ -45,7 +45,7 @@ from ..packed_items import Item as Item
 from .columns import are_plain, item_columns, page_tokens, timelines_of
 from .item_reads import ItemQueries
 from .page_reads import PageQueries, PageResults
-from .scripts import REQUEST_BYTES, WriteRequest
+from .write_requests import REQUEST_BYTES, PlainPuts, WriteRequest
 
 T = TypeVar("T")
 
@@ -107,20 +107,22 @@ class ManyWrites(NamedTuple):
     `span`: least and greatest timestamp, if they are known.
     """
 
-    requests: list[WriteRequest]
+    requests: Sequence[WriteRequest]
     places: list[int]
     span: tuple[int, int] | None = None
 
-    def set_condition(self, if_version: int) -> None:
-        """Apply the writes only if this is the timeline's version. Raises InvalidRequest if there are several."""
+    def conditional(self, if_version: int) -> list[WriteRequest]:
+        """Return the request, if any, with a condition on the version. Raises InvalidRequest if there are several."""
         version = checked_if_version(if_version)
         if len(self.requests) > 1:
             raise InvalidRequest(
                 f"if_version={if_version!r} with items of {len(self.requests)} timelines: each has its own versions, "
                 "so make one call for each"
             )
-        for request in self.requests:
+        requests = list(self.requests)
+        for request in requests:
             request.if_version = version
+        return requests
 
 
 def table_bytes(name: str) -> bytes:
@@ -345,7 +347,8 @@ def _plain_puts(table: bytes, buckets: int, items: list[Any]) -> ManyWrites | No
     kinds = set(map(type, items))
     if not 0 < count <= MAX_BATCH_ITEMS or not (kinds == {Put} or (kinds == {tuple} and set(map(len, items)) == {3})):
         return None
-    owners, timestamps, values, *ids = zip(*items, strict=True)
+    # Not by `zip(*items)`: its iterator for each item would start the garbage collector.
+    owners, timestamps, values, *ids = [list(map(operator.itemgetter(at), items)) for at in range(len(items[0]))]
     if not are_plain(owners, timestamps) or set(map(type, values)) != {bytes}:
         return None
     if ids and (set(map(type, ids[0])) != {bytes} or any(ids[0])):
@@ -361,14 +364,7 @@ def _plain_puts(table: bytes, buckets: int, items: list[Any]) -> ManyWrites | No
     if len(set(timelines)) < count:
         return None
     column = np.array(timestamps, dtype=np.int64)
-    keys = item_keys(column)
-    kind = bytes((PUT,))
-    fixed = REQUEST_BYTES + MIN_ITEM_KEY_BYTES
-    columns = zip(timelines, keys, values, sizes, strict=True)
-    requests = [
-        WriteRequest(timeline, kind, [key], [value], -1, b"", fixed + len(timeline) + size)
-        for timeline, key, value, size in columns
-    ]
+    requests = PlainPuts(timelines, item_keys(column), values)
     return ManyWrites(requests, list(range(count)), (int(column.min()), int(column.max())))
 
 

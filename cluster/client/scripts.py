@@ -24,10 +24,9 @@ that time. At the deadline a write with an unknown outcome ends as OutcomeUnknow
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Sequence
 from typing import TypeVar
-
-import msgspec
 
 from ..effects import Call, CallFailed, Script
 from ..erasures import MAX_ERASURES
@@ -58,6 +57,7 @@ from ..view import ClientSettings, View
 from .batch import ANSWER_SHARE, LONGEST, MAX_MESSAGE_BYTES, MAX_MESSAGE_ITEMS, WORK, Batch, describe
 from .item_reads import ItemQueries, ItemQuery, ItemResult, ItemResults
 from .page_reads import PageQueries, PageQuery, PageResult, PageResults
+from .write_requests import PlainPuts, WriteRequest, bytes_in, mutations_in, picked, timelines_in
 
 __all__ = [
     "ClientSettings",
@@ -77,37 +77,9 @@ __all__ = [
     "write",
 ]
 
-REQUEST_BYTES = 50  # size of the fixed columns
 _STATUS_CALLS = 64  # concurrent status requests
 _SLOW_BYTES_PER_S = 2 << 20  # minimum write speed: the time-out of a large request grows accordingly
 _READ_SLACK_S = 0.001  # additional time-out for each read in a message
-
-
-class WriteRequest(msgspec.Struct, gc=False):
-    """One atomic write. `kinds[i]` is the operation on `keys[i]` and `values[i]` (see `messages/base.py`).
-
-    `if_version`: apply only if this is the timeline's version, -1 = unconditional. `request_id`: 16 bytes; if empty,
-    the client assigns one. `known_size_bytes`: cached value of `size_bytes`. `appended`: the item keys that appends
-    got, once the request is applied; b"" for one that the store no longer knows.
-    """
-
-    timeline: bytes
-    kinds: bytes
-    keys: list[bytes]
-    values: list[bytes]
-    if_version: int = -1
-    request_id: bytes = b""
-    known_size_bytes: int = -1
-    appended: list[bytes] | None = None
-
-    @property
-    def size_bytes(self) -> int:
-        """Approximate size of the request in a message."""
-        if self.known_size_bytes < 0:
-            self.known_size_bytes = (
-                REQUEST_BYTES + len(self.timeline) + sum(map(len, self.keys)) + sum(map(len, self.values))
-            )
-        return self.known_size_bytes
 
 
 Q = TypeVar("Q", PageQuery, ItemQuery)
@@ -221,26 +193,33 @@ class _WriteBatch(Batch[WriteRequest, int]):
     stays = True
 
     def __init__(self, view: View, requests: Sequence[WriteRequest], timeout_s: float) -> None:
-        size_bytes = sum([request.size_bytes for request in requests])
-        super().__init__(view, requests, timeout_s + size_bytes / _SLOW_BYTES_PER_S)
-        fresh = view.next_request_ids(len(requests))
-        self.ids = [request.request_id or own for request, own in zip(requests, fresh, strict=True)]
-        known = view.all_seen([request.timeline for request in requests])
-        self.seen = [max(seen, request.if_version) for request, seen in zip(requests, known, strict=True)]
+        self.size_bytes = bytes_in(requests)
+        super().__init__(view, requests, timeout_s + self.size_bytes / _SLOW_BYTES_PER_S)
+        self.timelines = timelines_in(requests)
+        self.ids = view.next_request_ids(len(requests))
+        self.seen = view.all_seen(self.timelines)
+        self.items = len(requests)
         self.doubtful: set[int] = set()
+        for index, request in enumerate(() if type(requests) is PlainPuts else requests):
+            self.items += len(request.keys) - 1
+            if request.request_id:
+                self.ids[index] = request.request_id
+            if request.if_version > self.seen[index]:
+                self.seen[index] = request.if_version
 
     def candidates(self, index: int) -> list[str]:
-        return self.view.routing.storage_order(self.requests[index].timeline)
+        return self.view.routing.storage_order(self.timelines[index])
 
     def plan(self) -> dict[str, list[int]]:
         if self._tried or not self.view.all_well:
             return super().plan()
-        timelines = [self.requests[index].timeline for index in self.pending]
-        nodes = self.view.routing.first_storage_nodes(timelines)
-        by_node: dict[str, list[int]] = {}
+        nodes = self.view.routing.first_storage_nodes(self.timelines)
+        by_node: defaultdict[str, list[int]] = defaultdict(list)
+        for index in self.pending:
+            by_node[nodes[index]].append(index)
         # Replicas keep this order, and RocksDB inserts ascending keys faster: one sort here serves all of them.
-        for place in sorted(range(len(timelines)), key=timelines.__getitem__):
-            by_node.setdefault(nodes[place], []).append(self.pending[place])
+        for indices in by_node.values():
+            indices.sort(key=self.timelines.__getitem__)
         return by_node
 
     def cost(self, index: int) -> tuple[int, int]:
@@ -248,28 +227,18 @@ class _WriteBatch(Batch[WriteRequest, int]):
         return len(request.keys), request.size_bytes
 
     def split(self, indices: list[int]) -> list[list[int]]:
-        requests = self.requests
-        if (
-            len(indices) <= self.max_requests
-            and sum([requests[index].size_bytes for index in indices]) <= (MAX_MESSAGE_BYTES)
-            and sum([len(requests[index].keys) for index in indices]) <= MAX_MESSAGE_ITEMS
-        ):
+        if self.items <= self.max_requests and self.size_bytes <= MAX_MESSAGE_BYTES:
             return [indices]
         return super().split(indices)
 
     def message(self, indices: list[int], timeout_ms: int) -> Write:
-        requests = [self.requests[index] for index in indices]
         return Write(
-            epoch=self.view.routing.topology.epoch,
-            timelines=[request.timeline for request in requests],
-            request_ids=[self.ids[index] for index in indices],
-            seen=pack_i64([self.seen[index] for index in indices]),
-            if_version=pack_i64([request.if_version for request in requests]),
-            counts=pack_u32([len(request.keys) for request in requests]),
-            kinds=b"".join([request.kinds for request in requests]),
-            keys=[key for request in requests for key in request.keys],
-            values=[value for request in requests for value in request.values],
-            timeout_ms=timeout_ms,
+            self.view.routing.topology.epoch,
+            picked(self.timelines, indices),
+            picked(self.ids, indices),
+            pack_i64(picked(self.seen, indices)),
+            *mutations_in(self.requests, indices),
+            timeout_ms,
         )
 
     def doubt(self, indices: Sequence[int]) -> None:
@@ -296,16 +265,18 @@ class _WriteBatch(Batch[WriteRequest, int]):
             return False
         versions = unpack_i64(answer.versions)
         self._take_keys(indices, answer)
-        good: list[bytes] = []
-        reached: list[int] = []
+        results = self.results
+        if answer.outcomes.count(OK) == len(indices):
+            for index, version in zip(indices, versions, strict=True):
+                results[index] = version
+            self.view.remember_all(picked(self.timelines, indices), versions)
+            return True
         for index, outcome, version in zip(indices, answer.outcomes, versions, strict=True):
             if outcome == OK:
-                self.results[index] = version
-                good.append(self.requests[index].timeline)
-                reached.append(version)
+                results[index] = version
+                self.view.remember(self.timelines[index], version)
             else:
                 self._not_ok(node, index, outcome, version)
-        self.view.remember_all(good, reached)
         return True
 
     def take_late(self, indices: list[int], answer: Message) -> bool:

@@ -50,6 +50,7 @@ from .table_owners import AsyncOwners
 from .table_reads import AsyncReads
 from .table_writes import AsyncWrites
 from .topology_updates import Follower, TopologySource
+from .write_requests import WriteShape, bytes_in, timelines_in
 
 if TYPE_CHECKING:
     import pyarrow.dataset as ds
@@ -104,7 +105,7 @@ class AsyncStore:
         self._writes: Lanes[Sequence[WriteRequest], list[int | TimeTierError]]
         self._pages: Lanes[PageQueries, PageResults]
         self._items: Lanes[ItemQueries, ItemResults]
-        self._writes = Lanes(partial(self._batch, write), _write_bytes, writes)
+        self._writes = Lanes(partial(self._batch, write), bytes_in, writes, shape=WriteShape())
         self._pages = Lanes(partial(self._batch, read_pages), _query_bytes, limits, shape=PageColumns())
         self._items = Lanes(partial(self._batch, read_items), _query_bytes, limits, shape=ItemColumns())
         self._follower = Follower(source, self.view, carrier)
@@ -194,9 +195,9 @@ class AsyncStore:
 
     # ------------------------------------------------------------ used by the tables
 
-    async def write_all(self, requests: list[WriteRequest]) -> list[int | TimeTierError]:
+    async def write_all(self, requests: Sequence[WriteRequest]) -> list[int | TimeTierError]:
         """Send write requests. Returns the version or the error of each."""
-        return await self._writes.submit(self._groups([request.timeline for request in requests]), requests)
+        return await self._writes.submit(self._groups(timelines_in(requests)), requests)
 
     async def write_one(self, request: WriteRequest) -> int:
         """Send one write request and return its version. Raises its error."""
@@ -379,10 +380,6 @@ def _first_error(errors: dict[int, TimeTierError], count: int, found: Callable[[
         results = [errors.get(index, answer) for index, answer in enumerate(found())]
         return Corrupt(error.message, **error.fields, results=results)
     return error
-
-
-def _write_bytes(requests: list[WriteRequest]) -> int:
-    return sum([request.size_bytes for request in requests])
 
 
 def _query_bytes(requests: Sized) -> int:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Protocol, TypeVar
 from weakref import WeakKeyDictionary
 
@@ -28,7 +28,7 @@ class TableStore(Protocol):
     view: View
     carrier: Carrier
 
-    async def write_all(self, requests: list[WriteRequest]) -> list[int | TimeTierError]: ...
+    async def write_all(self, requests: Sequence[WriteRequest]) -> list[int | TimeTierError]: ...
 
     async def write_one(self, request: WriteRequest) -> int: ...
 

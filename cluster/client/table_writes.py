@@ -186,17 +186,13 @@ class AsyncWrites(AsyncPart):
 
     async def _write_many(self, writes: ManyWrites, if_version: int | None) -> list[int]:
         outcomes = await self._outcomes(writes, if_version)
-        versions = [outcome for outcome in outcomes if not isinstance(outcome, TimeTierError)]
+        versions = [outcome for outcome in outcomes if type(outcome) is int]
         if len(versions) < len(outcomes):
             raise WriteManyError.of([outcomes[place] for place in writes.places])
-        return [versions[place] for place in writes.places]
+        return versions if len(versions) == len(writes.places) else [versions[place] for place in writes.places]
 
     async def _outcomes(self, writes: ManyWrites, if_version: int | None) -> list[int | TimeTierError]:
         """Return the version or error of each request. With `if_version` there is only one, and its error is raised."""
         if if_version is not None:
-            writes.set_condition(if_version)
-        if not writes.requests:
-            return []
-        if if_version is not None:
-            return [await self._write_one(writes.requests[0])]
-        return await self.store.write_all(writes.requests)
+            return [await self._write_one(request) for request in writes.conditional(if_version)]
+        return await self.store.write_all(writes.requests) if writes.requests else []

@@ -1,0 +1,126 @@
+"""Write requests, one by one and in columns (*pure*).
+
+Most large calls put one item into each of many timelines. These stay in columns from the arguments to the messages.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from operator import itemgetter
+from typing import Any, TypeVar, overload
+
+import msgspec
+
+from ..messages import PUT, pack_i64, pack_u32
+from .lanes import ListShape
+
+T = TypeVar("T")
+
+REQUEST_BYTES = 50  # size of the fixed columns
+_PUT, _ONE, _ALWAYS = bytes((PUT,)), pack_u32([1]), pack_i64([-1])
+
+Mutations = tuple[bytes, bytes, bytes, list[bytes], list[bytes]]
+"""Columns of a `Write`: `if_version`, `counts`, `kinds`, `keys`, `values`."""
+
+
+class WriteRequest(msgspec.Struct, gc=False):
+    """One atomic write. `kinds[i]` is the operation on `keys[i]` and `values[i]` (see `messages/base.py`).
+
+    `if_version`: apply only if this is the timeline's version, -1 = unconditional. `request_id`: 16 bytes; if empty,
+    the client assigns one. `known_size_bytes`: cached value of `size_bytes`. `appended`: the item keys that appends
+    got, once the request is applied; b"" for one that the store no longer knows.
+    """
+
+    timeline: bytes
+    kinds: bytes
+    keys: list[bytes]
+    values: list[bytes]
+    if_version: int = -1
+    request_id: bytes = b""
+    known_size_bytes: int = -1
+    appended: list[bytes] | None = None
+
+    @property
+    def size_bytes(self) -> int:
+        """Approximate size of the request in a message."""
+        if self.known_size_bytes < 0:
+            self.known_size_bytes = (
+                REQUEST_BYTES + len(self.timeline) + sum(map(len, self.keys)) + sum(map(len, self.values))
+            )
+        return self.known_size_bytes
+
+
+class PlainPuts(Sequence[WriteRequest]):
+    """Requests without a condition, each of which puts one item."""
+
+    __slots__ = ("keys", "size_bytes", "timelines", "values")
+
+    def __init__(self, timelines: list[bytes], keys: list[bytes], values: list[bytes]) -> None:
+        self.timelines = timelines
+        self.keys = keys
+        self.values = values
+        self.size_bytes = REQUEST_BYTES * len(keys) + sum(map(len, timelines + keys + values))
+
+    def __len__(self) -> int:
+        return len(self.keys)
+
+    def __iter__(self) -> Iterator[WriteRequest]:
+        return map(_put, self.timelines, self.keys, self.values)
+
+    @overload
+    def __getitem__(self, index: int) -> WriteRequest: ...
+    @overload
+    def __getitem__(self, index: slice) -> PlainPuts: ...
+    def __getitem__(self, index: int | slice) -> WriteRequest | PlainPuts:
+        """Return a copy."""
+        if isinstance(index, slice):
+            return PlainPuts(self.timelines[index], self.keys[index], self.values[index])
+        return _put(self.timelines[index], self.keys[index], self.values[index])
+
+
+def _put(timeline: bytes, key: bytes, value: bytes) -> WriteRequest:
+    return WriteRequest(timeline, _PUT, [key], [value])
+
+
+def picked(column: Sequence[T], indices: Sequence[int]) -> list[T]:
+    """Return the elements at these indices, of which there is at least one."""
+    return list(itemgetter(*indices)(column)) if len(indices) > 1 else [column[indices[0]]]
+
+
+def timelines_in(requests: Sequence[WriteRequest]) -> list[bytes]:
+    """Return the timeline of each request."""
+    return requests.timelines if type(requests) is PlainPuts else [request.timeline for request in requests]
+
+
+def bytes_in(requests: Sequence[WriteRequest]) -> int:
+    """Return the approximate size of requests in a message."""
+    return requests.size_bytes if type(requests) is PlainPuts else sum([request.size_bytes for request in requests])
+
+
+def mutations_in(requests: Sequence[WriteRequest], indices: Sequence[int]) -> Mutations:
+    """Return the columns of the requests at these indices."""
+    count = len(indices)
+    if type(requests) is PlainPuts:
+        keys, values = picked(requests.keys, indices), picked(requests.values, indices)
+        return _ALWAYS * count, _ONE * count, _PUT * count, keys, values
+    conditions, counts, kinds, keys, values = [], [], [], [], []
+    for request in picked(requests, indices):
+        conditions.append(request.if_version)
+        counts.append(len(request.keys))
+        kinds.append(request.kinds)
+        keys += request.keys
+        values += request.values
+    return pack_i64(conditions), pack_u32(counts), b"".join(kinds), keys, values
+
+
+class WriteShape(ListShape):
+    """Merges and splits calls that write (see `lanes.BatchShape`); pieces of `PlainPuts` stay in columns."""
+
+    def taken(self, requests: Sequence[WriteRequest], indices: Sequence[int]) -> Any:
+        if type(requests) is PlainPuts:
+            columns = requests.timelines, requests.keys, requests.values
+            return PlainPuts(*[picked(column, indices) for column in columns])
+        return picked(requests, indices)
+
+    def errors(self, results: list[Any]) -> list[Any]:
+        return [result for result in results if type(result) is not int]
