@@ -24,6 +24,9 @@ from dataclasses import dataclass, field
 from itertools import accumulate, groupby
 from typing import NamedTuple, cast
 
+import msgspec
+import numpy as np
+
 from ..errors import InvalidRequest
 from ..keys import bucket_of
 from ..messages import (
@@ -52,6 +55,7 @@ from .timeline import ACCEPT, FLIGHT, Proposal, Timeline
 MAX_FLIGHTS = 1_024
 MAX_ENTRIES_KEPT = 50_000  # of flights that are decided, or that were received from peers: 5 MB
 ID_BYTES = 16
+_ID = np.dtype(f"V{ID_BYTES}")
 MOST_WEIGHT = 1_024  # of an entry in a message, without its item's key and value
 _ONE_EACH, _ID_EACH = range(1 << 32), range(0, ID_BYTES << 32, ID_BYTES)  # where items and ids begin if all have one
 
@@ -60,8 +64,7 @@ Leaving = tuple[Timeline, Proposal, Ballot, int]
 replica's acceptance."""
 
 
-@dataclass(slots=True)
-class Together:
+class Together(msgspec.Struct):
     """Proposals of round 0 in columns, each of one item for one request.
 
     `before`, `batch`: as in `Leaving`. `names`: keys of the timelines. `size`: bytes of all items' keys and values.
@@ -182,6 +185,8 @@ class Departures:
                 return [self._send_together(columns, entries, now)]
             step = columns.leaving()
         self.core.counters.add("fast_accepts", len(step))
+        if len(step) == 1 < self.core.settings.flight_entries and step[0][1].entry > 1:
+            return self._send_single(*step[0], 0, now)
         alike: dict[tuple[bool, Ballot], list[Leaving]] = {}
         for like, members in groupby(step, lambda one: (one[1].entry == 1, one[2])):
             alike.setdefault(like, []).extend(members)
@@ -208,7 +213,7 @@ class Departures:
         )
 
     def _send_together(self, step: Together, entries: list[int], now: float) -> OwnVote:
-        one_each = pack_u32([1] * len(entries))
+        one_each = pack_u32([1]) * len(entries)
         self._number += 1
         message = Accepts(
             self._number,
@@ -447,7 +452,7 @@ class _Columns:
         """Return the columns of timelines that have one item and one request each, as `accept_all` takes them."""
         message, ids = self.message, self.message.request_ids
         if len(indices) == len(found):
-            request_ids = [ids[low : low + ID_BYTES] for low in range(0, len(ids), ID_BYTES)]
+            request_ids = np.frombuffer(ids, _ID).tolist()
             rows = self.written, request_ids, message.kinds, message.keys, message.values
             return cast(list[Timeline], found), message.timelines, *rows
         lows = [self.lows[index] for index in indices]

@@ -8,9 +8,10 @@ applies to any other request. Whatever is not clearly one of them is passed to t
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
 from itertools import accumulate
 from typing import cast
+
+import msgspec
 
 from ..erasures import is_span_key
 from ..errors import InvalidRequest
@@ -49,8 +50,7 @@ _Rows = tuple[list[bytes], bytes, list[bytes], list[bytes]]
 """Columns: request ids, kinds, item keys and values."""
 
 
-@dataclass(slots=True)
-class _Columns:
+class _Columns(msgspec.Struct):
     """A `Write` message, unpacked. `lows`: where the items of each request begin in the flat columns."""
 
     message: Write
@@ -155,7 +155,7 @@ class Intake:
         claimed: tuple[list[int], list[int]] = loops.claim_all(found, *items, rights, core.first_ballot, *requests)
         usual, others = claimed
         if usual:
-            timelines = [cast(Timeline, found[index]) for index in usual]
+            timelines = cast("list[Timeline]", [found[index] for index in usual] if others else found)
             proposals = self._propose(timelines, usual, columns.rows(usual, kinds, keys), columns, job, due)
             if appends:
                 self._note_appends(timelines, usual, proposals, columns, appends)

@@ -14,7 +14,7 @@ A row is in the same batch as the records that it describes, and positions grow 
 crash is reported: a change that is on disk has a row on disk, and a position that a peer holds is never used for
 another row. A timeline is listed once per *generation*, which ends when a peer has received it, or after a few seconds.
 
-What was chosen is marked (`M`) half a second later, so after a crash some marks lag behind the log. They belong to
+What was chosen is marked (`M`) within two seconds, so after a crash some marks lag behind the log. They belong to
 timelines with a row after `settled`; those are read back before the first answer, a slice at each request.
 
 Rows are deleted when every peer has compared itself beyond them, and the oldest ones when they exceed `journal_bytes`.

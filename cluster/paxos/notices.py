@@ -6,18 +6,22 @@ They are sent with the next message to each peer, at the latest after `Settings.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+import math
+
+import msgspec
 
 from ..messages import Ballot, Chosen, ChosenAll, PeerMessage
 from .core import Core
 
 
-@dataclass(slots=True)
-class _Untold:
+class _Untold(msgspec.Struct):
     """Notifications that one peer has not been sent yet: the last entry of each timeline, and numbers of flights."""
 
-    entries: dict[bytes, tuple[int, Ballot]] = field(default_factory=dict)
-    flights: list[int] = field(default_factory=list)
+    entries: dict[bytes, tuple[int, Ballot]] = {}
+    flights: list[int] = []
+
+
+_NOTHING = _Untold()
 
 
 class Telling:
@@ -26,7 +30,7 @@ class Telling:
     def __init__(self, core: Core) -> None:
         self.core = core
         self._untold = {peer: _Untold() for peer in core.peers}
-        self._due: float | None = None
+        self.due = math.inf  # when `send` has something to do
 
     def note_entry(self, timeline: bytes, entry: int, ballot: Ballot, now: float) -> None:
         """Queue the notification that an entry was chosen."""
@@ -58,22 +62,21 @@ class Telling:
         if not (untold.entries or untold.flights):
             return []
         told: list[PeerMessage] = [Chosen(key, entry, ballot) for key, (entry, ballot) in untold.entries.items()]
-        told += [ChosenAll(number, self.core.life) for number in untold.flights]
+        for number in untold.flights:
+            told.append(ChosenAll(number, self.core.life))
         untold.entries.clear()
         untold.flights.clear()
+        if all(map(_NOTHING.__eq__, self._untold.values())):
+            self.due = math.inf
         return told
 
     def send(self, now: float) -> None:
         """Send all pending notifications when the delay is over."""
-        if self._due is not None and now >= self._due:
-            self._due = None
+        if now >= self.due:
+            self.due = math.inf
             for peer in self._untold:
                 self.core.messages += [(0, peer, message) for message in self.take(peer)]
 
-    def next_due(self) -> float | None:
-        """Return when `send` has something to do."""
-        return self._due
-
     def _plan(self, now: float) -> None:
-        if self._due is None:
-            self._due = now + self.core.settings.chosen_delay_s
+        if self.due == math.inf:
+            self.due = now + self.core.settings.chosen_delay_s

@@ -5,9 +5,12 @@ from __future__ import annotations
 from ..messages import (
     NO_BALLOT,
     Accept,
+    Accepted,
     AcceptedAll,
     Accepts,
     Ballot,
+    Chosen,
+    ChosenAll,
     Entries,
     Nack,
     PeerMessage,
@@ -18,14 +21,19 @@ from ..messages import (
 from .flights import is_sound as flights_fit
 from .state import MAX_ENTRY
 
+_PLAIN = frozenset({Accepted, Chosen, ChosenAll})  # most messages: small, and without columns
+
 
 def is_sound(message: PeerMessage) -> bool:
     """Return whether a peer's message is valid: its columns are consistent, and the disk can hold its numbers."""
+    if type(message) in _PLAIN:
+        return True
     match message:
+        case Accept():
+            proposed = message.value
+            return _is_real(message.ballot) and len(proposed.kinds) == len(proposed.keys) == len(proposed.values)
         case Prepare(ballot=ballot) | Nack(promised=ballot):
             return _is_real(ballot)
-        case Accept(value=value, ballot=ballot):
-            return _is_real(ballot) and len(value.kinds) == len(value.keys) == len(value.values)
         case Promise(value=value, accepted=accepted):
             if value is None:
                 return accepted == NO_BALLOT
@@ -64,6 +72,8 @@ def parts_of(messages: list[PeerMessage], max_bytes: int) -> list[list[PeerMessa
 
 def weight(message: PeerMessage) -> int:
     """Return the approximate size of a message, in bytes."""
+    if type(message) in _PLAIN:
+        return 64
     match message:
         case Accept(value=value) | Promise(value=value) if value is not None:
             return 64 + sum(map(len, value.values)) + sum(map(len, value.keys))

@@ -369,6 +369,8 @@ class Proposer:
     def durable(self, now: float) -> None:
         """Count the votes of this replica whose records are on disk."""
         self.close_step(now)
+        if not self._own_votes:
+            return
         ready = [vote for vote in self._own_votes if vote[0] <= self.core.durable]
         if not ready:
             return
@@ -442,7 +444,12 @@ class Proposer:
             size += waiter.size
             if waiter.times is not None:
                 self.appends.tell(timeline, waiter, entry)
-            answers.answer(waiter, OK, entry, timeline.dirty)
+            job, place = waiter.jobs[0]
+            if job.open > 1 and job.after >= timeline.dirty and len(waiter.jobs) == 1:  # what `answer` does then
+                job.outcomes[place], job.versions[place] = OK, entry
+                job.open -= 1
+            else:
+                answers.answer(waiter, OK, entry, timeline.dirty)
             flight = proposal.flight
             if flight is not None and flight.open > 1:
                 flight.open -= 1

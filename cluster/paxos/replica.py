@@ -25,7 +25,8 @@ from __future__ import annotations
 import math
 import random
 from collections.abc import Callable, Sequence, Set
-from dataclasses import dataclass, field
+
+import msgspec
 
 from ..bucket_set import BucketSet
 from ..counters import Counters
@@ -100,17 +101,17 @@ from .version_cache import VersionCache
 JOINING, VOTING, FENCED, LEARNING = "joining", "voting", "fenced", "learning"
 _FOR_LEARNERS = (Entries, State)
 _OF_FLIGHTS = (Accepts, AcceptedAll, ChosenAll, Unheard)
+_FEW_MESSAGES = 4  # their timelines are mostly in memory, and not worth loading together
 HELLO_S = 0.2
 JOIN_S = 1.0  # how long to wait for the other peer once one has confirmed this life
 ALONE_S = 10.0  # without a message from a majority for this long, a replica may lack what others have chosen
 
 
-@dataclass(slots=True)
-class Output:
+class Output(msgspec.Struct):
     """What may leave this replica: responses by the caller's token, and message batches by peer."""
 
-    replies: list[tuple[int, Message]] = field(default_factory=list)
-    peers: list[tuple[int, PeerBatch]] = field(default_factory=list)
+    replies: list[tuple[int, Message]] = []
+    peers: list[tuple[int, PeerBatch]] = []
 
 
 class Replica:
@@ -172,6 +173,7 @@ class Replica:
         self.followers = Followers(self.core)
         self.past = list(past)
         self.confirmed: set[int] = set()  # peers that have recorded this life
+        self._usual: dict[int, tuple[Life, int, int]] = {}  # lives in a batch of each peer that tell nothing new
         if learner:
             self.state, self.reason = LEARNING, "copying lost data from its peers"
         elif self.core.peers:
@@ -183,7 +185,7 @@ class Replica:
         self._join_at = math.inf
         self._hello = False
         self._life_noted_in = 0  # engine batch that holds the last change of a peer's life
-        self._mark_at: float | None = None
+        self._mark_at = math.inf
         self._heard_at = dict.fromkeys(self.core.peers, -math.inf)
         self.core.on_chosen = self.core.skips_idle = self._on_chosen
         self.core.on_all_chosen = self._on_all_chosen
@@ -309,8 +311,31 @@ class Replica:
     def peer(self, now: float, sender: int, batch: PeerBatch) -> None:
         """Process a batch from a peer. The peer's life is recorded durably before anything is answered."""
         self._now = now
-        if sender not in self.core.peers or batch.life[0] != sender or min(batch.life) < 0:
+        if self._usual.get(sender) == (batch.life, batch.incarnation_seen, batch.boot_seen):
+            self._heard_at[sender] = now
+        elif not self._take_lives(now, sender, batch):
             return
+        if self.state not in (VOTING, LEARNING) or batch.placed < self.handover.since:
+            return
+        if len(batch.messages) > _FEW_MESSAGES:
+            self.core.load([message.timeline for message in batch.messages if isinstance(message, SingleMessage)])
+        for message in batch.messages:
+            if self.state == LEARNING and not isinstance(message, _FOR_LEARNERS):
+                continue
+            try:
+                if not is_sound(message):
+                    raise InvalidRequest("its columns differ in length")
+                if isinstance(message, _OF_FLIGHTS):
+                    self._peer_flight(now, sender, batch.life[1], message)
+                elif int.from_bytes(message.timeline[:4], "big") in self.core.owned:
+                    self._peer_message(now, sender, batch.life[1], message)
+            except InvalidRequest:
+                self.core.counters.add("malformed_peer_messages")
+
+    def _take_lives(self, now: float, sender: int, batch: PeerBatch) -> bool:
+        """Check and record the lives that a batch names. Return whether its messages count."""
+        if sender not in self.core.peers or batch.life[0] != sender or min(batch.life) < 0:
+            return False
         self._heard_at[sender] = now
         mine = self.core.life
         if self._is_foreign(batch.incarnation_seen, batch.boot_seen):
@@ -322,34 +347,21 @@ class Replica:
                 f"{batch.incarnation_seen}, boot {batch.boot_seen}; this one is {mine[1]}, {mine[2]}): the folder is "
                 "an old copy"
             )
-            return
+            return False
         known = self.core.lives.get(sender)
         if known is not None and not follows(batch, known):
             self.core.counters.add("outdated_lives_refused")
             self._hello_at = min(self._hello_at, now + HELLO_S)  # our hello informs it that there was another life
-            return
+            return False
         if batch.life != known:
             self._note_life(batch.life)
         if (batch.incarnation_seen, batch.boot_seen) == mine[1:]:
             self.confirmed.add(sender)
             if self.state == JOINING:
                 self._join(now)
-        if self.state not in (VOTING, LEARNING) or batch.placed < self.handover.since:
-            return
-        if len(batch.messages) > 1:
-            self.core.load([message.timeline for message in batch.messages if isinstance(message, SingleMessage)])
-        for message in batch.messages:
-            if self.state == LEARNING and not isinstance(message, _FOR_LEARNERS):
-                continue
-            try:
-                if not is_sound(message):
-                    raise InvalidRequest("its columns differ in length")
-                if isinstance(message, _OF_FLIGHTS):
-                    self._peer_flight(now, sender, batch.life[1], message)
-                elif int.from_bytes(message.timeline[:4], "big") in self.owned_set:
-                    self._peer_message(now, sender, batch.life[1], message)
-            except InvalidRequest:
-                self.core.counters.add("malformed_peer_messages")
+            else:
+                self._usual[sender] = batch.life, *mine[1:]
+        return True
 
     def settle_doubts(self, now: float) -> None:
         """Settle the system timelines that made the last answers uncertain."""
@@ -379,6 +391,7 @@ class Replica:
         if life[1] != self.core.lives.get(life[0], NO_LIFE)[1]:
             self.confirmed.discard(life[0])  # the confirmation came from an incarnation that no longer exists
         self.core.know_life(life)
+        self._usual.pop(life[0], None)
         self.core.engine.put(life_key(life[0]), encode_life(life))
         self._life_noted_in = self.core.engine.sequence
         self._hello = True  # it may be waiting for our confirmation
@@ -437,11 +450,11 @@ class Replica:
         for timeline in self.core.due(now):
             self.proposer.wake(timeline, now)
         self.proposer.telling.send(now)
-        if self.core.unmarked and self._mark_at is None:
-            self._mark_at = now + self.core.settings.mark_delay_s
-        elif self._mark_at is not None and now >= self._mark_at:
+        if now >= self._mark_at or len(self.core.unmarked) >= self.core.settings.most_unmarked:
             self.core.mark_all()
-            self._mark_at = None
+            self._mark_at = math.inf
+        elif self._mark_at == math.inf and self.core.unmarked:
+            self._mark_at = now + self.core.settings.mark_delay_s
         if self.core.peers and now >= self._hello_at:
             waits = self.state == JOINING or (self.state == LEARNING and len(self.confirmed) < len(self.core.peers))
             self._hello_at = now + (HELLO_S if waits else 10 * HELLO_S)
@@ -456,11 +469,8 @@ class Replica:
 
     def next_due(self) -> float:
         """Return when `tick` next has something to do (monotonic seconds)."""
-        due = self._hello_at if self.core.peers else math.inf
-        for time in (self.core.next_due(), self.proposer.telling.next_due(), self._mark_at, self.followers.due):
-            if time is not None and time < due:
-                due = time
-        return due
+        hello_at = self._hello_at if self.core.peers else math.inf
+        return min(hello_at, self.core.next_due(), self.proposer.telling.due, self._mark_at, self.followers.due)
 
     def durable(self, now: float, batch: int) -> None:
         """Process that all engine batches up to `batch` are on disk."""
@@ -500,7 +510,7 @@ class Replica:
         for after, _, _ in self.core.messages:
             if after > durable:
                 return True
-        return any(after > durable for after, _, _ in self.core.replies)
+        return bool(self.core.replies) and any(after > durable for after, _, _ in self.core.replies)
 
     @property
     def _has_unflushed_records(self) -> bool:
@@ -528,9 +538,11 @@ class Replica:
             self.proposer.wake(timeline, now)
         if self.followers.is_stirred:
             self.followers.tell(now)
-        output = Output(self.answers())
+        output = Output(self.answers() if core.replies else [])
         core.forget_sent()
         self.proposer.close_step(now)
+        if not (core.messages or self._hello):
+            return output
         if self._life_noted_in > core.durable:
             return output  # a peer's life must be on disk before we send it anything
         leaving: dict[int, list[PeerMessage]] = {peer: [] for peer in core.peers} if self._hello else {}
@@ -547,20 +559,19 @@ class Replica:
             if messages:
                 # First in the batch, so that a Prepare for the next entry behind it finds its receiver up to date.
                 messages[:0] = self.proposer.telling.take(peer)
-            output.peers += [(peer, batch) for batch in self._batches(peer, messages)]
+            for part in parts_of(messages, core.settings.message_bytes):
+                output.peers.append((peer, self._batch(peer, part)))
         return output
 
-    def _batches(self, peer: int, messages: list[PeerMessage]) -> list[PeerBatch]:
-        """Return the messages for one peer as frames of bounded size; normally one."""
+    def _batch(self, peer: int, messages: list[PeerMessage]) -> PeerBatch:
+        """Return a frame with messages for one peer."""
         # A learner has lost the lives that it knew, so it can't confirm any other replica's life.
         known = NO_LIFE if self.state == LEARNING else self.core.lives.get(peer, NO_LIFE)
         _, incarnation, boot = known
-        batches = parts_of(messages, self.core.settings.message_bytes)
-        self.core.counters.add("peer_batches", len(batches))
+        self.core.counters.add("peer_batches")
         self.core.counters.add("peer_messages", len(messages))
         past = [] if peer in self.confirmed else self.past
-        placed = self.handover.version
-        return [PeerBatch(self.core.life, incarnation, boot, batch, past, placed=placed) for batch in batches]
+        return PeerBatch(self.core.life, incarnation, boot, messages, past, placed=self.handover.version)
 
     def _on_all_chosen(self, timelines: list[Timeline], request_ids: list[bytes], busy: list[int]) -> list[int]:
         if self.followers.watched:

@@ -15,6 +15,7 @@ import random
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence, Set
 from itertools import compress
+from operator import attrgetter
 
 from ..bucket_set import BucketSet
 from ..counters import Counters
@@ -87,7 +88,7 @@ class ReplicaState:
         self.on_all_chosen: Callable[[list[Timeline], list[bytes], list[int]], list[int]] = lambda _t, _r, busy: busy
         self._timelines = Timelines()
         self.unmarked: dict[bytes, Timeline] = {}
-        self._timers: list[tuple[float, int, list[bytes]]] = []
+        self._timers: list[tuple[float, int, list[Timeline]]] = []
         self._timer_number = 0
         self.messages: list[tuple[int, int, PeerMessage]] = []  # (after, peer, message)
         self.replies: list[tuple[int, int, Message]] = []  # (after, token, message)
@@ -174,48 +175,44 @@ class ReplicaState:
         if due < timeline.wakes_at:
             timeline.wakes_at = due
             self._timer_number += 1
-            heapq.heappush(self._timers, (due, self._timer_number, [timeline.key]))
+            heapq.heappush(self._timers, (due, self._timer_number, [timeline]))
 
     def wake_all_at(self, due: float, timelines: list[Timeline]) -> None:
         """Do the same as `wake_at` for many timelines, with one timer."""
-        keys = []
+        later = []
         for timeline in timelines:
             if due < timeline.wakes_at:
                 timeline.wakes_at = due
-                keys.append(timeline.key)
-        if keys:
+                later.append(timeline)
+        if later:
             self._timer_number += 1
-            heapq.heappush(self._timers, (due, self._timer_number, keys))
+            heapq.heappush(self._timers, (due, self._timer_number, later))
 
-    def due(self, now: float) -> list[Timeline]:
+    def due(self, now: float) -> Sequence[Timeline]:
         """Return the timelines whose timer has expired and that have pending work, each once."""
-        ready: dict[bytes, Timeline] = {}
+        if not self._timers or self._timers[0][0] > now:
+            return ()
+        ready: dict[Timeline, None] = {}
         while self._timers and self._timers[0][0] <= now:
-            due, _, keys = heapq.heappop(self._timers)
-            for key in keys:
-                timeline = self._timelines.get(key)
-                if timeline is None:
-                    continue  # a timeline that was evicted from memory had no pending work
+            due, _, timelines = heapq.heappop(self._timers)
+            for timeline in timelines:
                 if timeline.wakes_at == due:
                     timeline.wakes_at = math.inf
                 if timeline.proposal is not None or timeline.waiting or timeline.settles:
-                    ready[key] = timeline
-        return list(ready.values())
+                    ready[timeline] = None
+        return [timeline for timeline in ready if self._timelines.get(timeline.key) is timeline]
 
-    def next_due(self) -> float | None:
+    def next_due(self) -> float:
         """Return the time of the earliest timer that anything waits for, and drop the timers before it."""
         while self._timers:
-            due, _, keys = self._timers[0]
-            for key in keys:
-                timeline = self._timelines.get(key)
-                if timeline is None:
-                    continue
+            due, _, timelines = self._timers[0]
+            for timeline in timelines:
                 if timeline.proposal is not None or timeline.waiting or timeline.settles:
                     return due
                 if timeline.wakes_at == due:
                     timeline.wakes_at = math.inf
             heapq.heappop(self._timers)
-        return None
+        return math.inf
 
     # ---- timelines in memory
 
@@ -452,13 +449,15 @@ class ReplicaState:
 
     def mark_all(self) -> None:
         """Write the marks of all timelines that have changed since their last one."""
-        unmarked = self.unmarked
-        self._mark_many([unmarked[key] for key in sorted(unmarked)])  # RocksDB inserts ascending keys faster
+        self._mark_many(sorted(self.unmarked.values(), key=attrgetter("key")))  # RocksDB inserts ascending keys faster
         self.on_marked()
 
     def _mark_many(self, timelines: list[Timeline]) -> None:
         """Do the same as `mark` for timelines that are all unmarked."""
         self.engine.put_all(*loops.marks(timelines))
+        if len(timelines) == len(self.unmarked):
+            self.unmarked.clear()
+            return
         for timeline in timelines:
             del self.unmarked[timeline.key]
 

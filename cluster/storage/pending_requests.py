@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
+import msgspec
 
 from ..carriers.base import Reply
 from ..counters import Counters
@@ -11,7 +11,7 @@ from ..gate import ITEM_BYTES, REQUEST_BYTES, Gate
 from ..messages import AskVersions, Check, Message, Settle, Write
 
 
-class _Request(NamedTuple):
+class _Request(msgspec.Struct):
     reply: Reply
     gate: Gate
     requests: int

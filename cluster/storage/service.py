@@ -126,6 +126,7 @@ class StorageService:
         self.group = group
         self.number = replica
         self.counters = counters
+        self._names = [topology.storage_node(group, number) for number in range(topology.storage_replicas)]
         self._node = node = NodeContext(
             name=name,
             group=group,
@@ -395,7 +396,7 @@ class StorageService:
 
     def _send(self, peer: int, batch: PeerBatch) -> None:
         batch.full = self._disk.full
-        self._node.carrier.send(self._node.topology.storage_node(self.group, peer), batch)
+        self._node.carrier.send(self._names[peer], batch)
 
     # ------------------------------------------------------------ questions
 

@@ -480,7 +480,7 @@ BUGS = [
     _bug(
         "old lives are heard",
         "messages of a replaced life are refused",
-        ("paxos.replica:Replica.peer", "if known is not None and not follows(batch, known):", "if False:"),
+        ("paxos.replica:Replica._take_lives", "if known is not None and not follows(batch, known):", "if False:"),
         plans="losses",
         scripts=("old_life",),
     ),
