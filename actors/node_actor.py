@@ -25,6 +25,7 @@ from typing import Any, ClassVar
 import msgspec
 
 from .. import __version__
+from ..cluster.busy_time import loop_times
 from ..cluster.carriers.base import Address, Reply, answer_frame
 from ..cluster.carriers.direct import DirectCarrier, DirectServer, host_id
 from ..cluster.config.budget import budget_mb, queued_mb, resident_mb, sends_mb
@@ -49,7 +50,6 @@ from ..cluster.messages import (
 )
 from ..cluster.service import Service
 from ..cluster.topology import Topology
-from .busy_time import loop_times
 from .metrics import Export, LatencyExport, MetricsExport, export_metrics
 from .processes import lead_session
 from .ray_nodes import own_host, ray_session

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any
 
+from ..busy_time import waited_s
 from ..carriers.base import Carrier
 from ..counters import Counters
 from ..identity import Identity
@@ -48,7 +49,8 @@ class NodeContext:
         self.counters = counters
         self.now = now
         self.routing = Routing(topology)
-        self.flusher = Flusher(name, now, flush_in_place_s)
+        # A wait for the processor says nothing about the disk, and a thread would only add two more of them.
+        self.flusher = Flusher(name, lambda: now() - waited_s(), flush_in_place_s)
         self.pending = PendingRequests(
             name, counters, max_requests=config.max_queued_requests, max_bytes=config.max_queued_mb << 20
         )
