@@ -51,7 +51,7 @@ class Glances:
             if digests:
                 calls.append(self._patience.first_call(names[replica], AskSame(digests, versions)))
                 asked.append((replica, len(versions) // 8))
-        self._counters.add("version_checks", len(pages) * (len(names) // 2 + 1))
+        self._counters.totals["version_checks"] += len(pages) * (len(names) // 2 + 1)
         replies = yield calls
         votes: list[Vote | None] = [None] * len(names)
         for at, (replica, count) in enumerate(asked):

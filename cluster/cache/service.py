@@ -404,8 +404,8 @@ class CacheService:
     def _prove(self, glance: Glance, reply: Reply, then: Callable[[], None]) -> None:
         """Prove the pages that cover reads of a message, then call `then`; the other reads need a strong read."""
         count = len(glance.pages)
-        self.counters.add("requests")
-        self.counters.add("items", count)
+        self.counters.totals["requests"] += 1
+        self.counters.totals["items"] += count
         if not self._serving:
             raise Unavailable(f"{self.name} is stopping")
         if self._open + count > self._max_queued_requests:
@@ -422,7 +422,7 @@ class CacheService:
 
         def told(unproven: Collection[CachedPage]) -> None:
             self._open -= count
-            self.counters.add("hits", covered - glance.drop(unproven) if unproven else covered)
+            self.counters.totals["hits"] += covered - glance.drop(unproven) if unproven else covered
             try:
                 then()
             except Exception as error:

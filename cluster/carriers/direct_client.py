@@ -82,7 +82,7 @@ class DirectCarrier:
     async def call(self, node: str, message: Message, timeout_s: float) -> Message:
         """Return the response of `node`. Raises CallError without one in time, TooLarge above the frame limit."""
         frame = encode(message)
-        self.counters.add("calls")
+        self.counters.totals["calls"] += 1
         peer = self._peers.get(node)
         if peer is None:
             raise CallError(self._stranger(node), sent=False)
@@ -105,7 +105,7 @@ class DirectCarrier:
             begin_task(self.call(node, message, timeout_s), then)
             return
         frame = encode(message)
-        self.counters.add("calls")
+        self.counters.totals["calls"] += 1
         try:
             peer.connection.begin(frame, timeout_s, then)
         except CallError as error:

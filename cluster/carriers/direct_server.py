@@ -283,12 +283,12 @@ class ServerConnection(FrameConnection):
     def take_frame(self, call_id: int, kind: int, payload: bytes | memoryview) -> None:
         server = self._server
         if kind == REQUEST:
-            self.counters.add("calls")
+            self.counters.totals["calls"] += 1
             if server.at_work >= server.max_handlers:
                 self._refuse(call_id)
                 return
         elif kind == ONE_WAY:
-            self.counters.add("one_way_frames")
+            self.counters.totals["one_way_frames"] += 1
         else:
             raise FrameError("malformed_frames", "a reply instead of a request")
         try:

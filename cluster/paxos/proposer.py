@@ -14,6 +14,8 @@ whether an earlier life has sent a value, so there this replica's acceptance is 
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 from ..keys import priority
 from ..messages import (
     MISPLACED,
@@ -43,6 +45,7 @@ from .timeline import (
     BACKOFF,
     CATCH_UP,
     FLIGHT,
+    NO_VOTES,
     PREPARE,
     Proposal,
     SettleWaiter,
@@ -167,8 +170,7 @@ class Proposer:
         proposal.ballot = (number, self.core.life)
         proposal.phase = PREPARE
         self.departures.leave(proposal)
-        proposal.promises.clear()
-        proposal.votes.clear()
+        proposal.promises = proposal.votes = NO_VOTES
         proposal.resends = 0
         for asking in timeline.all_waiters():
             asking.prepared = proposal.ballot
@@ -186,7 +188,7 @@ class Proposer:
             return
         proposal.phase = ACCEPT
         proposal.value = value
-        proposal.votes.clear()
+        proposal.votes = NO_VOTES
         proposal.resends = 0
         for request_id in value.request_ids:
             waiter = timeline.waiting.get(request_id)
@@ -228,7 +230,7 @@ class Proposer:
         if not self._is_about(proposal, message.entry, message.ballot, PREPARE):
             return
         assert proposal is not None
-        proposal.promises[sender] = (message.accepted, message.value, incarnation)
+        proposal.promises = {**proposal.promises, sender: (message.accepted, message.value, incarnation)}
         if len(self._current(proposal.promises)) < self.core.majority:
             return
         accepted, value, _ = max(proposal.promises.values(), key=lambda p: p[0])
@@ -259,7 +261,7 @@ class Proposer:
         if not self._is_about(proposal, message.entry, message.ballot, ACCEPT):
             return
         assert proposal is not None
-        proposal.votes[sender] = incarnation
+        proposal.votes = {**proposal.votes, sender: incarnation}
         if proposal.flight is not None:
             proposal.flight.mixed = True
         if len(self._current(self._votes_of(proposal))) < self.core.majority:
@@ -270,7 +272,7 @@ class Proposer:
         self._choose(timeline, proposal)
 
     @staticmethod
-    def _votes_of(proposal: Proposal) -> dict[int, int]:
+    def _votes_of(proposal: Proposal) -> Mapping[int, int]:
         return proposal.votes if proposal.flight is None else {**proposal.flight.votes, **proposal.votes}
 
     def _choose(self, timeline: Timeline, proposal: Proposal) -> None:
@@ -346,7 +348,7 @@ class Proposer:
             proposal is not None and proposal.entry == entry and proposal.ballot == ballot and proposal.phase == phase
         )
 
-    def _current(self, votes: dict[int, int] | dict[int, tuple[Ballot, Value | None, int]]) -> list[int]:
+    def _current(self, votes: Mapping[int, int] | Mapping[int, tuple[Ballot, Value | None, int]]) -> list[int]:
         """Return the replicas whose vote was given by their present incarnation, as far as known here."""
         lives = self.core.lives
         return [

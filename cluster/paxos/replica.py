@@ -568,8 +568,8 @@ class Replica:
         # A learner has lost the lives that it knew, so it can't confirm any other replica's life.
         known = NO_LIFE if self.state == LEARNING else self.core.lives.get(peer, NO_LIFE)
         _, incarnation, boot = known
-        self.core.counters.add("peer_batches")
-        self.core.counters.add("peer_messages", len(messages))
+        self.core.counters.totals["peer_batches"] += 1
+        self.core.counters.totals["peer_messages"] += len(messages)
         past = [] if peer in self.confirmed else self.past
         return PeerBatch(self.core.life, incarnation, boot, messages, past, placed=self.handover.version)
 

@@ -6,7 +6,9 @@ Data only: `acceptor.py`, `proposer.py` and `catchup.py` change it, `state.py` l
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping
 from dataclasses import dataclass, field
+from types import MappingProxyType
 from typing import Any, cast
 
 import msgspec
@@ -16,6 +18,7 @@ from ..messages import ERASE, NO_BALLOT, NO_LIFE, WIPE, Accept, Ballot, Life, Pr
 from .rows import Meta, Record
 
 NOT_NOTED = -2  # of a timeline that was just loaded into memory
+NO_VOTES: Mapping[int, Any] = MappingProxyType({})  # shared: most proposals get all their votes through a flight
 PREPARE, ACCEPT, BACKOFF, CATCH_UP = "prepare", "accept", "backoff", "catch-up"
 FLIGHT = "flight"  # phase of a vote of this replica for all entries of a flight
 
@@ -94,8 +97,8 @@ class Proposal(msgspec.Struct, eq=False):
     due: float
     made: Value | Waiter | None = None
     written: int = 0
-    votes: dict[int, int] = {}
-    promises: dict[int, tuple[Ballot, Value | None, int]] = {}
+    votes: Mapping[int, int] = NO_VOTES
+    promises: Mapping[int, tuple[Ballot, Value | None, int]] = NO_VOTES
     attempts: int = 0
     resends: int = 0
     flight: Any = None  # Flight | None

@@ -7,7 +7,8 @@ reports what it has: `chosen`, whether entry chosen+1 is open here, and data as 
 
 from __future__ import annotations
 
-from collections.abc import Set
+from collections.abc import Iterable, Set
+from itertools import islice
 
 from ...blocks.link import Link
 from ...errors import InvalidRequest, TooLarge
@@ -152,8 +153,8 @@ class Reads:
         """Answer from the version cache alone; its contents are durable, so there is no engine batch to wait for."""
         core = self.core
         others = core.versions.others(message.digests, message.versions)
-        core.counters.add("same_questions", len(message.versions) // 8)
-        core.counters.add("same_others", len(others))
+        core.counters.totals["same_questions"] += len(message.versions) // 8
+        core.counters.totals["same_others"] += len(others)
         return Same(pack_u32(others) if others else b"", core.versions.mark, core.incarnations()), 0
 
     def versions(self, message: AskVersions, foreign: Set[int] = frozenset()) -> tuple[Versions, int]:
@@ -535,12 +536,21 @@ class Reads:
             if block.high > floor and (not before or block.low < before)
         ]
 
+    def _versions_of(self, prefix: bytes) -> Iterable[tuple[bytes, bytes]]:
+        """Return the rows of one item, newest first.
+
+        Most items have one or none, and scanning upwards is quicker: it never meets the evicted rows of other items.
+        """
+        end = prefix + b"\xff" * VERSION_BYTES
+        oldest = list(islice(self.core.engine.scan(prefix, end), 2))
+        return oldest if len(oldest) < 2 else self.core.engine.scan(prefix, end, reverse=True)
+
     def _point(
         self, answer: _Answer, index: int, timeline: Timeline, links: TableLinks, owner: bytes, key: bytes
     ) -> None:
         """Append the newest chosen row of one item; if there is none, list the blocks that may hold it."""
         prefix = rows_prefix(timeline.key) + key
-        for name, row in self.core.engine.scan(prefix, prefix + b"\xff" * VERSION_BYTES, reverse=True):
+        for name, row in self._versions_of(prefix):
             version = version_of(name)
             if len(name) != len(prefix) + VERSION_BYTES or version > timeline.chosen:
                 continue
