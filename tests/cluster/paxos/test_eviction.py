@@ -104,6 +104,16 @@ def test_a_replica_keeps_its_rows_until_it_has_what_was_written_between_the_part
     assert look(group, THIRD) == look(group, FIRST)
 
 
+def test_a_replica_answers_no_reader_until_it_has_what_was_written_between_the_parts_of_a_scan() -> None:
+    group = Group(2)
+    group.put(FIRST, ALICE, rid(1), [(1, b"", b"a")])
+    link = link_of(1)
+    commit(group, FIRST, msgspec.structs.replace(link, later=[(int(link.owner_hashes()[0]), 2)]), 2, 0)
+    assert look(group, FIRST) == ({}, [])
+    group.put(FIRST, ALICE, rid(3), [(1, b"", b"b")], seen=1)
+    assert look(group, FIRST) == ({item_key(1): (PUT, b"b")}, ["f"])
+
+
 def test_a_link_without_later_versions_needs_that_of_its_rule() -> None:
     """Earlier releases wrote such links."""
     link = link_of(7)

@@ -7,6 +7,7 @@ import struct
 import pytest
 from growing_groups import BUCKETS, MOVING, GrowingGroups, moving_key
 from replica_group import write_message
+from timetier.cluster.errors import Unavailable
 from timetier.cluster.keys import MAX_TIMESTAMP, bucket_of, item_key, priority, system_timeline
 from timetier.cluster.messages import (
     NO_BALLOT,
@@ -19,6 +20,7 @@ from timetier.cluster.messages import (
     pack_i64,
     pack_u32,
 )
+from timetier.cluster.paxos.links import BucketLinks, LinkIndex
 from timetier.cluster.paxos.rows import rows_prefix
 from timetier.cluster.paxos.sink_horizons import window_place
 from timetier.cluster.sink.calls import horizon_key
@@ -113,6 +115,35 @@ def test_a_late_copy_is_not_stored_among_rows_that_are_being_deleted() -> None:
     assert handover.has_remains
     handover.put_rows(late)
     assert not values_in(groups, 0)
+
+
+def test_rows_that_are_being_deleted_are_given_to_nobody() -> None:
+    """Marks go last: a copy would have them without their items."""
+    groups = GrowingGroups()
+    groups.write((0, 0), KEY, b"a")
+    groups.move()
+    groups.next(done=True)
+    with pytest.raises(Unavailable, match="deletes what is left"):
+        groups.replica((0, 0)).handover.rows(AskRows(pack_u32(MOVING)))
+
+
+def test_links_that_were_read_while_half_deleted_are_not_remembered() -> None:
+    groups, bucket = GrowingGroups(), bucket_of(KEY)
+    message = write_message(system_timeline(bucket), bytes(16), [(0, b"", struct.pack("<q", 45))])
+    message.keys[0] = horizon_key(b"t")
+    groups.groups[0].call(0, message)
+    groups.groups[0].run(1.0)
+    groups.move()
+    groups.next(done=True)
+    replica, prefix = groups.replica((0, 0)), rows_prefix(system_timeline(bucket))
+    while list(replica.core.engine.scan(prefix, prefix + b"\xff")):
+        assert replica.handover.delete_remains()
+    links = LinkIndex(replica.core)  # empty, as after a restart
+    assert links.of_bucket(bucket) == BucketLinks(1)
+    delete_remains(groups)
+    begin_return(groups)
+    groups.move()
+    assert links.of_table(bucket, b"t").horizon == 45
 
 
 def test_a_learner_does_not_delete_what_has_returned_before_it_began_to_copy() -> None:
