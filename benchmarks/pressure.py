@@ -135,6 +135,7 @@ class Pressure:
             remote = self._running.remote
             loaded = {name: remote.call("load", name=name, timeout_s=_LOAD_S) for name in self._options.data()}
             remote.call("prepare_pages", timeout_s=_LOAD_S)
+            remote.call("warm_up", timeout_s=_LOAD_S)
         except (StartError, WorkerError, TimeTierError) as error:
             return str(error)
         self._report["loading"][system.name] = loaded

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable
+from statistics import median
 from typing import Any, NamedTuple
 
 from timetier.jobs.commands.common import table_of
@@ -204,6 +205,10 @@ def _errors(found: Iterable[Cell]) -> Iterable[str]:
 def _notes(report: Report, found: list[Cell]) -> Iterable[str]:
     """Yield notes on how to read the table, and limits of the peers."""
     yield "- speed, time: what was done, and the processor time of all processes of a system, to those of 0 busy"
+    for system in dict.fromkeys(cell.system for cell in found):
+        ratios = [c.speed / c.time for c in found if c.system == system and c.busy and c.speed is not None and c.time]
+        if ratios:
+            yield f"- {TITLES[system]}, speed to time: median {median(ratios):.2f}, worst {min(ratios):.2f}"
     others = max(cell.found["others_share"] for cell in found)
     yield f"- other programs and other machines of the host took up to {others:.0%} of the processor time"
     cut = {(cell.system, cell.workload): cell.found["parts"] for cell in found if cell.found["parts"] > 1}

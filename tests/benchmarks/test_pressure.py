@@ -275,6 +275,7 @@ def test_aims_are_judged_by_the_worst_cell() -> None:
     etcd = cell("etcd", 0, 500, 0.8), cell("etcd", 8, 100, 0.2)
     good = made_report(cell("timetier", 0, 1_000, 0.8), cell("timetier", 8, 300, 0.2), *etcd)
     assert [(aim["worst"], aim["met"]) for aim in good["aims"]] == [(0, True), (1.2, True), (1.5, True), (0.5, True)]
+    assert "- etcd, speed to time: median 0.80, worst 0.80" in markdown(good)
     bad = made_report(
         cell("timetier", 0, 1_000, 0.8), cell("timetier", 8, 100, 0.2, failed=3), *etcd, full_speed_s=None
     )
