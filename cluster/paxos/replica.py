@@ -102,6 +102,7 @@ JOINING, VOTING, FENCED, LEARNING = "joining", "voting", "fenced", "learning"
 _FOR_LEARNERS = (Entries, State)
 _OF_FLIGHTS = (Accepts, AcceptedAll, ChosenAll, Unheard)
 _FEW_MESSAGES = 4  # their timelines are mostly in memory, and not worth loading together
+MARK_DELAYS = 4
 HELLO_S = 0.2
 JOIN_S = 1.0  # how long to wait for the other peer once one has confirmed this life
 ALONE_S = 10.0  # without a message from a majority for this long, a replica may lack what others have chosen
@@ -186,6 +187,7 @@ class Replica:
         self._hello = False
         self._life_noted_in = 0  # engine batch that holds the last change of a peer's life
         self._mark_at = math.inf
+        self._mark_delays = 1  # how many will have passed by then
         self._heard_at = dict.fromkeys(self.core.peers, -math.inf)
         self.core.on_chosen = self.core.skips_idle = self._on_chosen
         self.core.on_all_chosen = self._on_all_chosen
@@ -450,9 +452,8 @@ class Replica:
         for timeline in self.core.due(now):
             self.proposer.wake(timeline, now)
         self.proposer.telling.send(now)
-        if now >= self._mark_at or len(self.core.unmarked) >= self.core.settings.most_unmarked:
-            self.core.mark_all()
-            self._mark_at = math.inf
+        if now >= self._mark_at:
+            self._mark(now)
         elif self._mark_at == math.inf and self.core.unmarked:
             self._mark_at = now + self.core.settings.mark_delay_s
         if self.core.peers and now >= self._hello_at:
@@ -461,6 +462,15 @@ class Replica:
             self._hello = True
         if self.followers.due < math.inf:
             self.followers.tick(now, is_alone=self._is_alone(now))
+
+    def _mark(self, now: float) -> None:
+        """Write the marks that are due, or put them off under load, when timelines will soon change again."""
+        core = self.core
+        if self._mark_delays < MARK_DELAYS and len(core.unmarked) in core.settings.many_unmarked:
+            self._mark_at, self._mark_delays = now + core.settings.mark_delay_s, self._mark_delays + 1
+        else:
+            core.mark_all()
+            self._mark_at, self._mark_delays = math.inf, 1
 
     def _is_alone(self, now: float) -> bool:
         """Return whether too few peers for a majority have sent anything for a while."""

@@ -206,4 +206,5 @@ def test_items_of_an_iterable_are_written_as_those_of_a_list() -> None:
         rows = [(f"owner{n}", n, b"v") for n in range(count)]
         kinds: list[list[Any]] = [rows, [*rows, ("bob", 1, b"v", "id")], [list(row) for row in rows]]
         for items in kinds:
-            assert shapes.put_requests(TABLE, BUCKETS, iter(items)) == shapes.put_requests(TABLE, BUCKETS, items)
+            one, other = (shapes.put_requests(TABLE, BUCKETS, given) for given in (iter(items), items))
+            assert (list(one.requests), one[1:]) == (list(other.requests), other[1:])

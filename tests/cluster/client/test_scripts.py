@@ -18,6 +18,7 @@ from timetier.cluster.client.scripts import (
     read_pages,
     write,
 )
+from timetier.cluster.client.write_requests import PlainPuts, WriteShape, bytes_in
 from timetier.cluster.effects import Call, CallFailed, Script, Sleep
 from timetier.cluster.errors import (
     Corrupt,
@@ -442,6 +443,27 @@ def test_calls_end_at_their_next_step_when_the_store_closes() -> None:
     error = hand.write(answer)
     assert isinstance(error, OutcomeUnknown) and "closed" in str(error)
     assert len(hand.calls) == 1
+
+
+@pytest.mark.parametrize(("count", "size"), [(1, 1), (2, 0), (300, 20), (40, 1 << 20)])
+def test_puts_in_columns_are_sent_and_retried_like_single_requests(count: int, size: int) -> None:
+    rows = [put(b"%d" % number, bytes([number % 256]) * size) for number in range(count)]
+    columns = PlainPuts([r.timeline for r in rows], [r.keys[0] for r in rows], [r.values[0] for r in rows])
+    assert list(columns) == rows and list(columns[1:]) == rows[1:]
+    assert list(WriteShape().taken(columns, range(0, count, 2))) == rows[::2]
+    assert bytes_in(columns) == bytes_in(rows)
+
+    def run(requests: Any) -> tuple[Any, ...]:
+        hand, rng = Hand(), Random(count)
+
+        def answer(call: Call) -> Message | CallFailed:
+            assert isinstance(call.message, Write)
+            outcomes = rng.choices([OK, OK, OK, STALE, UNAVAILABLE, INVALID], k=len(call.message.timelines))
+            return unsent(call) if rng.random() < 0.2 else written(*[(one, rng.randrange(99)) for one in outcomes])
+
+        return repr(hand.run(write(hand.view, requests, 10.0), answer)), hand.nodes, hand.writes
+
+    assert run(columns) == run(rows)
 
 
 def test_versions_are_remembered_in_a_bounded_number_least_recent_first_out() -> None:
