@@ -466,7 +466,8 @@ class Replica:
     def _mark(self, now: float) -> None:
         """Write the marks that are due, or put them off under load, when timelines will soon change again."""
         core = self.core
-        if self._mark_delays < MARK_DELAYS and len(core.unmarked) in core.settings.many_unmarked:
+        are_many = core.settings.many_unmarked <= len(core.unmarked) < core.settings.most_unmarked
+        if are_many and self._mark_delays < MARK_DELAYS:
             self._mark_at, self._mark_delays = now + core.settings.mark_delay_s, self._mark_delays + 1
         else:
             core.mark_all()

@@ -22,7 +22,8 @@ class Settings:
     * `backoff_s`: first bound of the random back-off after losing to a competing proposer; doubles up to
       `backoff_max_s`.
     * `mark_delay_s`: how far timelines are chosen is written after this time, one row for all entries meanwhile.
-    * `many_unmarked`: so many timelines wait up to four times as long: fewer cost little, more would take a long step.
+    * `many_unmarked`, `most_unmarked`: between these numbers of timelines, marks wait up to four times as long. Fewer
+      cost little, and more would take a long step.
     * `flight_entries`: minimum number of entries of one step that are sent as one message.
     * `chore_rows`: rows that one slice of background work, or of a long answer, looks at.
     * `expire_rest_s`: how long rows that are written below a retention horizon wait for others, to be freed together.
@@ -41,7 +42,8 @@ class Settings:
     backoff_max_s: float = 0.5
     chosen_delay_s: float = 0.003
     mark_delay_s: float = 0.5
-    many_unmarked: range = range(500, 10_000)
+    many_unmarked: int = 500
+    most_unmarked: int = 10_000
     fetch_timeout_s: float = 1.0
     entry_items: int = 10_000
     entry_bytes: int = 8 << 20

@@ -9,7 +9,7 @@ from timetier.cluster.paxos.settings import Settings
 
 @pytest.mark.parametrize(("timelines", "waits"), [(2, False), (4, True), (6, False)])
 def test_marks_of_many_timelines_wait_for_further_entries_but_not_for_ever(timelines: int, waits: bool) -> None:
-    group = Group(1, settings=Settings(mark_delay_s=5.0, many_unmarked=range(3, 6)))
+    group = Group(1, settings=Settings(mark_delay_s=5.0, many_unmarked=3, most_unmarked=6))
     for number in range(timelines):
         group.put(0, key_of(f"o{number}"), bytes([number]) * 16, [(1, b"", b"v")])
     group.run(9.0)
