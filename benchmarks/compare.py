@@ -202,6 +202,8 @@ class Comparison:
             if any(workload in FEEDS for workload in self._options.workloads_of(name)):
                 self._fill(running, "feeds")
             running.remote.call("prepare_pages", timeout_s=_LOAD_S)
+            if self._options.more_than_feeds(name):
+                running.remote.call("warm_up", timeout_s=_LOAD_S)
             wrong = running.remote.call("check", timeout_s=_LOAD_S)
             if wrong:
                 raise StartError(f"{running.system.title} returned {wrong} items or pages that had not been written")

@@ -5,13 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from timetier.jobs.bench.workloads import done
-
-from .patience import Patient
 from .pressure_work import SLOT_S, WORKS, Call, Maker, press
 from .worker import Client, Orders, main
-
-_OWNERS_A_CALL = 50
 
 
 class Presser(Orders):
@@ -22,12 +17,6 @@ class Presser(Orders):
         self._subject = list(client.faces.values())[-1]  # the one for asyncio: its calls can be cancelled
         self._maker = Maker(self._subject, self._data["reads"], self._data["known"], self._rng)
         self._made: dict[str, Iterator[Call]] = {}
-
-    async def do_warm_up(self) -> None:
-        """Read every owner once. Else the quiet cell would fill the caches, and flatter all that are relative to it."""
-        data, subject = self._data["reads"], Patient(self._first)
-        for low in range(0, len(data.names), _OWNERS_A_CALL):
-            await done(subject.pages(data.names[low : low + _OWNERS_A_CALL], data.per_owner), subject)
 
     async def do_make(self, work: str, seconds: float, most_per_s: float | None = None) -> None:
         """Prepare the calls of a workload."""

@@ -22,7 +22,7 @@ from timetier.actors.ray_session import connect_ray
 from timetier.jobs.bench.data import Dataset
 from timetier.jobs.bench.report import merging, storage_counters
 from timetier.jobs.bench.run import TimeTierSubject
-from timetier.jobs.bench.workloads import PAGE, Subject, Workload, check, check_pages, client_cpu, load
+from timetier.jobs.bench.workloads import PAGE, Subject, Workload, check, check_pages, client_cpu, done, load
 from timetier.jobs.commands.sink import follow_sink
 
 from .cold_reads import ColdReads
@@ -35,6 +35,7 @@ TABLE = "bench"
 _TRIAL_S = 0.3
 _FEWER_CALLERS = 8
 _CHECKED = 2_000
+_OWNERS_A_CALL = 50
 _LOAD_ITEMS = 2_000
 _START_S = 600.0  # of a cluster, on a slow machine
 
@@ -141,6 +142,12 @@ class Orders:
 
     async def do_prepare_pages(self) -> None:
         await self._client.prepare_pages(self._data["reads"] if "reads" in self._loaded else None)
+
+    async def do_warm_up(self) -> None:
+        """Read every owner once. Else figures would depend on how far earlier workloads have filled the caches."""
+        data, subject = self._data["reads"], Patient(self._first)
+        for low in range(0, len(data.names), _OWNERS_A_CALL):
+            await done(subject.pages(data.names[low : low + _OWNERS_A_CALL], data.per_owner), subject)
 
     @property
     def _first(self) -> Subject:
