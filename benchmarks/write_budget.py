@@ -30,8 +30,9 @@ from timetier.cluster.config.model import Config
 from timetier.cluster.counters import Counters
 from timetier.cluster.garbage_collector import collect_rarely
 from timetier.cluster.messages import Accepts, Message, PeerBatch, decode, encode
+from timetier.cluster.paxos.member import JOIN_S, VOTING
 from timetier.cluster.paxos.native import open_cache
-from timetier.cluster.paxos.replica import JOIN_S, VOTING, Replica
+from timetier.cluster.paxos.replica import Replica
 from timetier.cluster.paxos.settings import Settings
 from timetier.cluster.paxos.version_cache import CacheOwner
 from timetier.cluster.storage.engine import RocksEngine

@@ -10,14 +10,6 @@
 
 For safety, each step must run in this order: hand in the inputs, `take` and send, `engine.commit()`, `engine.sync()`,
 `durable`, `take` and send. Anything that depends on a write stays in the outbox until `durable` has named its batch.
-
-States:
-
-* `joining`: answers nothing until its peers confirm that they have recorded this life. One confirmation is enough if
-  the other peer does not answer for a while. This detects a data folder restored from an old copy.
-* `voting`: takes part in quorums.
-* `fenced`: a peer has seen another life of this replica that this folder does not know. It must not vote again.
-* `learning`: its data was lost. It accepts entries and states, and is in no quorum.
 """
 
 from __future__ import annotations
@@ -33,9 +25,7 @@ from ..counters import Counters
 from ..errors import InvalidRequest, Unavailable
 from ..gate import overloaded
 from ..keys import is_system
-from ..lives import decode_life, encode_life, follows, is_of_past
 from ..messages import (
-    NO_LIFE,
     UNAVAILABLE,
     Accept,
     Accepted,
@@ -80,6 +70,7 @@ from .flights import Arrivals
 from .handover import Handover
 from .intake import MAX_TIMEOUT_MS, Intake
 from .links import LinkIndex
+from .member import HELLO_S, JOINING, LEARNING, VOTING, Member
 from .native import quick_set
 from .peer_messages import is_sound, parts_of
 from .proposer import Proposer
@@ -93,19 +84,14 @@ from .queries.sink_scans import Scans
 from .queries.timeline_facts import TimelineLooks
 from .rejoin import Learning
 from .restores import Restores
-from .rows import life_key
 from .settings import Settings
 from .timeline import SettleWaiter, Timeline, WaitingMessage
 from .version_cache import VersionCache
 
-JOINING, VOTING, FENCED, LEARNING = "joining", "voting", "fenced", "learning"
 _FOR_LEARNERS = (Entries, State)
 _OF_FLIGHTS = (Accepts, AcceptedAll, ChosenAll, Unheard)
 _FEW_MESSAGES = 4  # their timelines are mostly in memory, and not worth loading together
 MARK_DELAYS = 4
-HELLO_S = 0.2
-JOIN_S = 1.0  # how long to wait for the other peer once one has confirmed this life
-ALONE_S = 10.0  # without a message from a majority for this long, a replica may lack what others have chosen
 
 
 class Output(msgspec.Struct):
@@ -115,7 +101,7 @@ class Output(msgspec.Struct):
     peers: list[tuple[int, PeerBatch]] = []
 
 
-class Replica:
+class Replica(Member):
     """A replica of one storage group; see the module's docstring.
 
     `owned`: buckets of this group, ascending. `buckets`: number of buckets in the whole cluster. `past`: boots of
@@ -172,29 +158,12 @@ class Replica:
         self.looks = TimelineLooks(self.core, self.links)
         self.ages = AgeScans(self.core, self.links)
         self.followers = Followers(self.core)
-        self.past = list(past)
-        self.confirmed: set[int] = set()  # peers that have recorded this life
-        self._usual: dict[int, tuple[Life, int, int]] = {}  # lives in a batch of each peer that tell nothing new
-        if learner:
-            self.state, self.reason = LEARNING, "copying lost data from its peers"
-        elif self.core.peers:
-            self.state, self.reason = JOINING, "waiting for a peer to confirm this life"
-        else:
-            self.state, self.reason = VOTING, ""
+        super().__init__(self.core, past, learner=learner, close_step=self.proposer.close_step)
         self._now = 0.0
-        self._hello_at = 0.0
-        self._join_at = math.inf
-        self._hello = False
-        self._life_noted_in = 0  # engine batch that holds the last change of a peer's life
         self._mark_at = math.inf
         self._mark_delays = 1  # how many will have passed by then
-        self._heard_at = dict.fromkeys(self.core.peers, -math.inf)
         self.core.on_chosen = self.core.skips_idle = self._on_chosen
         self.core.on_all_chosen = self._on_all_chosen
-        for peer in self.core.peers:
-            row = engine.get(life_key(peer))
-            if row is not None:
-                self.core.know_life(decode_life(row))
         self.chores.recover()
 
     @property
@@ -210,12 +179,6 @@ class Replica:
         return self._owned[1]
 
     # ---- requests
-
-    def require_voting(self) -> None:
-        """Check that this replica takes part in quorums. Raises Unavailable otherwise."""
-        if self.state != VOTING:
-            reason = f"storage replica {self.core.replica} is {self.state}: {self.reason}"
-            raise Unavailable(reason, retry_after_s=HELLO_S)
 
     def enter(self, now: float) -> None:
         """Begin a request. Raises Unavailable unless this replica takes part in quorums."""
@@ -284,12 +247,6 @@ class Replica:
             return Lives(self.core.life, False, [])
         return Lives(self.core.life, self.state == VOTING, list(self.core.lives.values()), self.handover.growth)
 
-    def note_lives(self, lives: Sequence[Life]) -> None:
-        """Record the lives that a peer has recorded, so that a learner fences the same lives as that peer."""
-        for life in lives:
-            if life[0] in self.core.peers and life > self.core.lives.get(life[0], NO_LIFE):
-                self._note_life(life)
-
     def begin_voting(self) -> None:
         """Start taking part in quorums, after everything was copied, verified and made durable."""
         assert self.state == LEARNING, "only a learner can begin to vote this way"
@@ -334,37 +291,6 @@ class Replica:
             except InvalidRequest:
                 self.core.counters.add("malformed_peer_messages")
 
-    def _take_lives(self, now: float, sender: int, batch: PeerBatch) -> bool:
-        """Check and record the lives that a batch names. Return whether its messages count."""
-        if sender not in self.core.peers or batch.life[0] != sender or min(batch.life) < 0:
-            return False
-        self._heard_at[sender] = now
-        mine = self.core.life
-        if self._is_foreign(batch.incarnation_seen, batch.boot_seen):
-            self.state = FENCED
-            self.proposer.close_step(now)
-            self.core.messages.clear()  # votes too
-            self.reason = (
-                f"replica {sender} knows a life of this replica that is missing in its data folder (incarnation "
-                f"{batch.incarnation_seen}, boot {batch.boot_seen}; this one is {mine[1]}, {mine[2]}): the folder is "
-                "an old copy"
-            )
-            return False
-        known = self.core.lives.get(sender)
-        if known is not None and not follows(batch, known):
-            self.core.counters.add("outdated_lives_refused")
-            self._hello_at = min(self._hello_at, now + HELLO_S)  # our hello informs it that there was another life
-            return False
-        if batch.life != known:
-            self._note_life(batch.life)
-        if (batch.incarnation_seen, batch.boot_seen) == mine[1:]:
-            self.confirmed.add(sender)
-            if self.state == JOINING:
-                self._join(now)
-            else:
-                self._usual[sender] = batch.life, *mine[1:]
-        return True
-
     def settle_doubts(self, now: float) -> None:
         """Settle the system timelines that made the last answers uncertain."""
         for system in self.reads.doubts(now):
@@ -374,29 +300,6 @@ class Replica:
         """Settle for a chore. Not while learning: this replica's promise would predate what is copied after it."""
         if self.state == VOTING:
             self.proposer.settle_quietly(timeline, now)
-
-    def _join(self, now: float) -> None:
-        """Start voting once every peer has confirmed this life, or one has and the other had `JOIN_S` to object."""
-        everybody = len(self.confirmed) == len(self.core.peers)
-        if self.state == JOINING and (everybody or (self.confirmed and now >= self._join_at)):
-            self.state, self.reason = VOTING, ""
-
-    def _is_foreign(self, incarnation: int, boot: int) -> bool:
-        """Return whether a life of this replica that a peer has seen is neither the present one nor one of its past."""
-        mine = self.core.life
-        if (incarnation, boot) > mine[1:]:
-            return True
-        return incarnation == mine[1] and boot != mine[2] and not is_of_past(boot, self.past)
-
-    def _note_life(self, life: Life) -> None:
-        """Record the greatest life of a peer. Nothing is sent to any peer before the record is durable."""
-        if life[1] != self.core.lives.get(life[0], NO_LIFE)[1]:
-            self.confirmed.discard(life[0])  # the confirmation came from an incarnation that no longer exists
-        self.core.know_life(life)
-        self._usual.pop(life[0], None)
-        self.core.engine.put(life_key(life[0]), encode_life(life))
-        self._life_noted_in = self.core.engine.sequence
-        self._hello = True  # it may be waiting for our confirmation
 
     def _peer_flight(
         self, now: float, sender: int, incarnation: int, message: Accepts | AcceptedAll | ChosenAll | Unheard
@@ -447,8 +350,7 @@ class Replica:
         """Process due deadlines, resends and delayed notifications."""
         self._now = now
         if self.state == JOINING:
-            self._join_at = min(self._join_at, now + JOIN_S)
-            self._join(now)
+            self._wait_to_join(now)
         for timeline in self.core.due(now):
             self.proposer.wake(timeline, now)
         self.proposer.telling.send(now)
@@ -457,9 +359,7 @@ class Replica:
         elif self._mark_at == math.inf and self.core.unmarked:
             self._mark_at = now + self.core.settings.mark_delay_s
         if self.core.peers and now >= self._hello_at:
-            waits = self.state == JOINING or (self.state == LEARNING and len(self.confirmed) < len(self.core.peers))
-            self._hello_at = now + (HELLO_S if waits else 10 * HELLO_S)
-            self._hello = True
+            self._greet(now)
         if self.followers.due < math.inf:
             self.followers.tick(now, is_alone=self._is_alone(now))
 
@@ -472,11 +372,6 @@ class Replica:
         else:
             core.mark_all()
             self._mark_at, self._mark_delays = math.inf, 1
-
-    def _is_alone(self, now: float) -> bool:
-        """Return whether too few peers for a majority have sent anything for a while."""
-        heard = sum([at > now - ALONE_S for at in self._heard_at.values()])
-        return heard + 1 < self.core.majority
 
     def next_due(self) -> float:
         """Return when `tick` next has something to do (monotonic seconds)."""
@@ -571,18 +466,8 @@ class Replica:
                 # First in the batch, so that a Prepare for the next entry behind it finds its receiver up to date.
                 messages[:0] = self.proposer.telling.take(peer)
             for part in parts_of(messages, core.settings.message_bytes):
-                output.peers.append((peer, self._batch(peer, part)))
+                output.peers.append((peer, self._batch(peer, part, self.handover.version)))
         return output
-
-    def _batch(self, peer: int, messages: list[PeerMessage]) -> PeerBatch:
-        """Return a frame with messages for one peer."""
-        # A learner has lost the lives that it knew, so it can't confirm any other replica's life.
-        known = NO_LIFE if self.state == LEARNING else self.core.lives.get(peer, NO_LIFE)
-        _, incarnation, boot = known
-        self.core.counters.totals["peer_batches"] += 1
-        self.core.counters.totals["peer_messages"] += len(messages)
-        past = [] if peer in self.confirmed else self.past
-        return PeerBatch(self.core.life, incarnation, boot, messages, past, placed=self.handover.version)
 
     def _on_all_chosen(self, timelines: list[Timeline], request_ids: list[bytes], busy: list[int]) -> list[int]:
         if self.followers.watched:

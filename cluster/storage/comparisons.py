@@ -7,7 +7,7 @@ from typing import Any
 
 from ..drive import drive
 from ..errors import TimeTierError
-from ..paxos.replica import VOTING
+from ..paxos.member import VOTING
 from .catch_up import catch_up
 from .context import NodeContext
 from .life_cycle import LifeCycle

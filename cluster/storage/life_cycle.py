@@ -20,7 +20,8 @@ from collections.abc import Callable
 from ..drive import drive
 from ..errors import Corrupt
 from ..growth import Growth
-from ..paxos.replica import FENCED, Replica
+from ..paxos.member import FENCED
+from ..paxos.replica import Replica
 from .context import NodeContext
 from .data_folder import EngineHome
 from .engine import DurableEngine, EngineDamaged, EngineFailed

@@ -18,7 +18,8 @@ from ..errors import TimeTierError
 from ..growth import GroupShare, Growth, moving_buckets, share_of
 from ..paxos.engine import Engine
 from ..paxos.handover import PLACEMENT_KEY, stored_growth
-from ..paxos.replica import VOTING, Replica
+from ..paxos.member import VOTING
+from ..paxos.replica import Replica
 from .bucket_copies import BucketCopy
 from .context import NodeContext
 from .life_cycle import LifeCycle

@@ -46,9 +46,10 @@ from ..messages import (
     Write,
 )
 from ..paxos import native
+from ..paxos.member import LEARNING
 from ..paxos.questions import QUESTIONS, ask
 from ..paxos.questions import slices as slices_of
-from ..paxos.replica import LEARNING, Replica
+from ..paxos.replica import Replica
 from ..paxos.settings import Settings
 from ..routing import Routing
 from ..topology import Topology

@@ -20,7 +20,8 @@ from memory_engine import MemoryEngine
 from timetier.cluster.counters import Counters
 from timetier.cluster.messages import NO_BALLOT, Accepts, Life, Message, PeerBatch, PeerMessage, decode, encode
 from timetier.cluster.paxos.flights import singles
-from timetier.cluster.paxos.replica import FENCED, JOIN_S, JOINING, VOTING, Replica
+from timetier.cluster.paxos.member import FENCED, JOIN_S, JOINING, VOTING
+from timetier.cluster.paxos.replica import Replica
 from timetier.cluster.paxos.rows import log_entry, log_key
 from timetier.cluster.paxos.settings import Settings
 from timetier.cluster.paxos.timeline import Timeline

@@ -480,7 +480,7 @@ BUGS = [
     _bug(
         "old lives are heard",
         "messages of a replaced life are refused",
-        ("paxos.replica:Replica._take_lives", "if known is not None and not follows(batch, known):", "if False:"),
+        ("paxos.member:Member._take_lives", "if known is not None and not follows(batch, known):", "if False:"),
         plans="losses",
         scripts=("old_life",),
     ),
@@ -499,7 +499,7 @@ BUGS = [
     _bug(
         "learner votes",
         "a replica that lost data is in no quorum until it has copied all",
-        ("paxos.replica:Replica.__init__", 'LEARNING, "copying', 'VOTING, "copying'),
+        ("paxos.member:Member.__init__", 'LEARNING, "copying', 'VOTING, "copying'),
         plans="losses",
         scripts=("learner",),
     ),

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
-from timetier.cluster.paxos.replica import LEARNING
+from timetier.cluster.paxos.member import LEARNING
 
 from .plan import Plan, make_plan
 from .workload import Workload

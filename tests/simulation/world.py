@@ -30,7 +30,8 @@ from timetier.cluster.counters import Counters
 from timetier.cluster.errors import InvalidRequest, TimeTierError
 from timetier.cluster.growth import Growth
 from timetier.cluster.keys import bucket_of
-from timetier.cluster.paxos.replica import VOTING, Replica
+from timetier.cluster.paxos.member import VOTING
+from timetier.cluster.paxos.replica import Replica
 from timetier.cluster.routing import Routing
 from timetier.cluster.storage import service as storage_module
 from timetier.cluster.topology import TablePolicy, Topology

@@ -16,7 +16,7 @@ from timetier.cluster.gate import RETRY_AFTER_S, overloaded
 from timetier.cluster.keys import item_key, timeline_key
 from timetier.cluster.messages import OK, PUT, Failure, FoundItems, Message, Written, decode, encode, failure, pack_i64
 from timetier.cluster.packed_items import Item
-from timetier.cluster.paxos.replica import LEARNING
+from timetier.cluster.paxos.member import LEARNING
 from timetier.cluster.view import View
 
 ALICE = timeline_key(b"moments", b"alice", 1024)

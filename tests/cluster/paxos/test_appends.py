@@ -22,7 +22,7 @@ from timetier.cluster.messages import (
     unpack_i64,
 )
 from timetier.cluster.paxos.appends import append_id, id_behind
-from timetier.cluster.paxos.replica import VOTING
+from timetier.cluster.paxos.member import VOTING
 from timetier.cluster.paxos.settings import Settings
 
 LATER = 10**15

@@ -27,7 +27,7 @@ from timetier.cluster.messages import (
     unpack_i64,
 )
 from timetier.cluster.paxos.appends import UNIT_BYTES, append_id
-from timetier.cluster.paxos.replica import VOTING
+from timetier.cluster.paxos.member import VOTING
 from timetier.cluster.paxos.settings import Settings
 
 OWNERS = [key_of(f"owner{n}") for n in range(2)]

@@ -47,8 +47,8 @@ from timetier.cluster.messages import (
     pack_u32,
     unpack_i64,
 )
+from timetier.cluster.paxos.member import VOTING
 from timetier.cluster.paxos.queries import reads
-from timetier.cluster.paxos.replica import VOTING
 from timetier.cluster.paxos.settings import Settings
 
 # ---------------------------------------------------------------- bad input

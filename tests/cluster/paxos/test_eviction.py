@@ -40,7 +40,7 @@ from timetier.cluster.messages import (
     unpack_i64,
     unpack_u32,
 )
-from timetier.cluster.paxos.replica import VOTING
+from timetier.cluster.paxos.member import VOTING
 from timetier.cluster.paxos.settings import Settings
 
 

@@ -24,8 +24,8 @@ from timetier.cluster.messages import (
     pack_u32,
     unpack_i64,
 )
+from timetier.cluster.paxos.member import FENCED, VOTING
 from timetier.cluster.paxos.queries.reads import MAX_HIDDEN_ROWS
-from timetier.cluster.paxos.replica import FENCED, VOTING
 from timetier.cluster.paxos.settings import Settings
 
 ALICE = key_of("alice")

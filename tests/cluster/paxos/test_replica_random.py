@@ -42,7 +42,8 @@ from timetier.cluster.messages import (
     pack_u32,
     unpack_i64,
 )
-from timetier.cluster.paxos.replica import VOTING, Replica
+from timetier.cluster.paxos.member import VOTING
+from timetier.cluster.paxos.replica import Replica
 from timetier.cluster.paxos.settings import Settings
 from timetier.cluster.paxos.timeline import Timeline
 

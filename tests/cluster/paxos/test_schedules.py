@@ -49,7 +49,7 @@ from timetier.cluster.messages import (
     pack_u32,
     unpack_i64,
 )
-from timetier.cluster.paxos.replica import FENCED, VOTING
+from timetier.cluster.paxos.member import FENCED, VOTING
 from timetier.cluster.paxos.rows import prefix_end, rows_prefix, version_of
 from timetier.cluster.paxos.settings import Settings
 
