@@ -1,21 +1,17 @@
 """The memory tier's node: serves the reads of one storage group in merged batches, by strong reads.
 
 Reads that a cached page covers are answered from it once the page is proven current: one proof at a time, for
-all reads that arrived meanwhile. Changed pages get their deltas through the fast lane; missing ones go through the
-fill lane, which fetches pages. Reads that need more than one round trip (a crashed replica, an open entry, cold
-blocks) continue as separate jobs, a bounded number at a time. A node with a budget of 0 caches no pages and
-serves the same reads; so do storage nodes while no cache node is available.
+all reads that arrived meanwhile. The others take a strong read (`read_work.py`). A node with a budget of 0 caches no
+pages and serves the same reads; so do storage nodes while no cache node is available.
 """
 
 from __future__ import annotations
 
-import asyncio
 import json
 import logging
 import random
 import time
-from collections import deque
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from typing import Any
 
@@ -23,9 +19,8 @@ from ..blocks.block import DecodedBlock
 from ..blocks.block_cache import BlockCache
 from ..carriers.base import Carrier, Reply, at_fast_door, still_wanted
 from ..counters import Counters
-from ..drive import Running, drive
-from ..effects import Script
-from ..errors import InvalidRequest, TimeTierError, TooLarge, Unavailable
+from ..drive import Running
+from ..errors import InvalidRequest, TooLarge, Unavailable
 from ..gate import overloaded
 from ..keys import MAX_BATCH_ITEMS, MIN_ITEM_KEY_BYTES
 from ..messages import (
@@ -56,7 +51,6 @@ from .columns import (
     Glance,
     ItemGlance,
     PageGlance,
-    answer_bytes,
     is_page_read,
 )
 from .feeds import FeedRead
@@ -65,22 +59,20 @@ from .life_signs import LifeSigns
 from .page_cache import PageCache
 from .pages import CachedPage
 from .proof_lane import ProofLane, Told
-from .read_lanes import ReadLane, ReadLimits
+from .read_lanes import ReadLimits
+from .read_work import ReadWork
 from .requests import Read
-from .settings import ReaderSettings, ReadJob, StepResult
+from .settings import ReaderSettings
 from .shared_reads import SharedBlockReads
 from .spans import SpanRead
 from .strong_reads import Reader
-from .tickets import Ticket
 
 _log = logging.getLogger(__name__)
 
 MAX_TIMEOUT_S = 60.0
 _MIN_PAGE_BYTES = 256 << 10
 _MAX_PAGE_BYTES = 4 << 20  # limit of a page in a response: a slow node has to send it before its caller times out
-_FILL_BATCHES = 4
-_MAX_BATCHES = 16
-_MAX_JOBS = 128
+_MAX_PROOFS = 16
 
 
 class CacheService:
@@ -141,19 +133,12 @@ class CacheService:
             accept=self._reader.early.accept,
         )
         self._max_queued_requests = max_queued_requests
-        self._max_queued_bytes = max_queued_bytes
-        self._open = 0  # unanswered reads
-        self._answer_bytes = 0  # size of answers that are not from cached pages
+        self._proving = 0  # reads that wait for a proof
         self._serving = True
-        self._tickets: set[Ticket] = set()
         self._proofs = self._proof_lane()
-        self._fast = self._fast_lane()
-        self._fill = self._fill_lane()
-        self._jobs: deque[ReadJob] = deque()
-        self._heavy_jobs: deque[ReadJob] = deque()
-        self._job_tasks: dict[Running[StepResult], ReadJob] = {}  # jobs in progress
-        self._heavy_tasks: dict[Running[StepResult], ReadJob] = {}
-        self._starting = False  # `_start_jobs` is running
+        self._work = ReadWork(
+            name, self._reader, self._carrier, self._timer, self._limits, max_queued_bytes, clock, self._measure
+        )
 
     def _policy(self, table: str) -> TablePolicy | None:
         return self._topology.policy(table)
@@ -163,28 +148,8 @@ class CacheService:
             self._begin_proof,
             parallel=1,
             batch_pages=self._limits.batch_reads,
-            max_batches=_MAX_BATCHES,
+            max_batches=_MAX_PROOFS,
             stall_s=self._limits.stall_s,
-        )
-
-    def _fast_lane(self) -> ReadLane:
-        return ReadLane(
-            self._run_fast_batch,
-            parallel=1,
-            batch_reads=self._limits.batch_reads,
-            max_batches=_MAX_BATCHES,
-            stall_s=self._limits.stall_s,
-            one_per_timeline=False,
-        )
-
-    def _fill_lane(self) -> ReadLane:
-        return ReadLane(
-            self._run_fill_batch,
-            parallel=_FILL_BATCHES,
-            batch_reads=self._limits.fetch_reads,
-            max_batches=self._limits.max_fetches,
-            stall_s=self._limits.stall_s,
-            one_per_timeline=True,
         )
 
     # ------------------------------------------------------------ interface `Service`
@@ -248,18 +213,9 @@ class CacheService:
     async def stop(self) -> None:
         """Cancel all reads; their callers get Unavailable."""
         self._serving = False
-        self._jobs.clear()
-        self._heavy_jobs.clear()
+        self._work.refuse()
         self._proofs.stop()
-        for ticket in list(self._tickets):
-            ticket.end()
-        for running, job in [*self._job_tasks.items(), *self._heavy_tasks.items()]:
-            running.cancel()
-            self._give_up(job.reads, Unavailable(f"{self.name} is stopping"))
-        self._job_tasks.clear()
-        self._heavy_tasks.clear()
-        await self._fast.stop()
-        await self._fill.stop()
+        await self._work.stop()
         await self._carrier.close()
 
     def _measure(self) -> None:
@@ -268,8 +224,8 @@ class CacheService:
         gauges["entries"] = len(self._cache)
         gauges["block_bytes"] = self._blocks.nbytes
         gauges["evictions"] = self._cache.evictions
-        gauges["queue"] = self._open
-        gauges["answer_bytes"] = self._answer_bytes
+        gauges["queue"] = self._proving + self._work.open
+        gauges["answer_bytes"] = self._work.answer_bytes
 
     # ------------------------------------------------------------ requests
 
@@ -290,7 +246,9 @@ class CacheService:
                     outcomes[index] = INVALID
                 if outcomes[index] == OK:
                     reads[index] = Read(timelines[index], bounds[index], limits[index], deadline, max_bytes)
-            self._read_all(reads, deadline, reply, lambda: reply(glance.answer(outcomes, reads, max_bytes)), wanted)
+            self._work.read_all(
+                reads, deadline, reply, lambda: reply(glance.answer(outcomes, reads, max_bytes)), wanted
+            )
 
         self._prove(glance, reply, proven)
 
@@ -317,7 +275,7 @@ class CacheService:
                 outcomes[index] = INVALID
             if outcomes[index] == OK:
                 reads[index] = Read(timelines[index], keys[index], 0, deadline)
-        self._read_all(reads, deadline, reply, lambda: reply(glance.answer(outcomes, reads)), still_wanted(reply))
+        self._work.read_all(reads, deadline, reply, lambda: reply(glance.answer(outcomes, reads)), still_wanted(reply))
 
     def _begin_feed(self, message: ReadFeed, reply: Reply) -> None:
         timelines = message.timelines
@@ -339,7 +297,7 @@ class CacheService:
                 go_on()
 
             if reads:
-                self._read_all(reads, deadline, reply, done, wanted)
+                self._work.read_all(reads, deadline, reply, done, wanted)
             else:
                 reply(feed.answer())
                 self._looks.see_found(timelines, *feed.found())
@@ -364,7 +322,7 @@ class CacheService:
         def proven() -> None:
             (outcome,) = self._place(timelines, glance.rest)
             reads = {0: span.read} if glance.rest and outcome == OK else {}
-            self._read_all(reads, deadline, reply, partial(answer, outcome), wanted)
+            self._work.read_all(reads, deadline, reply, partial(answer, outcome), wanted)
 
         self._prove(glance, reply, proven)
 
@@ -408,20 +366,21 @@ class CacheService:
         self.counters.totals["items"] += count
         if not self._serving:
             raise Unavailable(f"{self.name} is stopping")
-        if self._open + count > self._max_queued_requests:
+        unanswered = self._proving + self._work.open
+        if unanswered + count > self._max_queued_requests:
             self.counters.add("refused", count)
             raise overloaded(
-                f"{self.name} is overloaded: {self._open} reads are in progress, the limit is "
+                f"{self.name} is overloaded: {unanswered} reads are in progress, the limit is "
                 f"{self._max_queued_requests}"
             )
         covered = count - len(glance.rest)
         if not covered:
             then()
             return
-        self._open += count
+        self._proving += count
 
         def told(unproven: Collection[CachedPage]) -> None:
-            self._open -= count
+            self._proving -= count
             self.counters.totals["hits"] += covered - glance.drop(unproven) if unproven else covered
             try:
                 then()
@@ -441,173 +400,12 @@ class CacheService:
                 tell(pages)
                 return
             if self._reader.suspicion:
-                self._jobs.extend(self._reader.probes())
-                self._start_jobs()
+                self._work.probe()
             tell([pages[index] for index in indices] if indices else ())
 
         running = Running(self._reader.prove(pages, self.group), self._signs, done, None, self._timer)
         running.start()
         return running
-
-    def _read_all(
-        self,
-        reads: Mapping[int, Read],
-        deadline: float,
-        reply: Reply,
-        then: Callable[[], None],
-        wanted: Callable[[], bool],
-    ) -> None:
-        """Process the reads of a message until all are answered or the deadline has passed; then call `then`.
-
-        `reply` gets errors instead. `wanted`: returns whether the caller still waits.
-        """
-        if not reads:
-            then()
-            return
-        if not self._serving:
-            reply(Unavailable(f"{self.name} is stopping"))
-            return
-
-        def over(ticket: Ticket) -> None:
-            self._tickets.discard(ticket)
-            if ticket.left:
-                self.counters.add("timeouts", ticket.left)
-            try:
-                then()
-            except Exception as error:
-                reply(error)
-            self._answer_bytes -= ticket.nbytes
-
-        self._open += len(reads)
-        self._tickets.add(Ticket(list(reads.values()), over, deadline - self._clock(), wanted))
-        is_resident = self._reader.is_resident
-        fast: list[Read] = []
-        fill: list[Read] = []
-        for read in reads.values():
-            (fast if is_resident(read) else fill).append(read)
-        if fast:
-            self._fast.put(fast)
-        if fill:
-            self._fill.put(fill)
-
-    # ------------------------------------------------------------ batches and jobs
-
-    async def _run_fast_batch(self, reads: list[Read]) -> None:
-        await self._run(self._reader.batch(reads), reads, counted=False)
-
-    async def _run_fill_batch(self, reads: list[Read]) -> None:
-        wanted = [read for read in reads if self._is_wanted(read)]
-        if wanted:
-            self._carrier.begin_early(self._reader.early.likely(wanted))
-            await self._run(self._reader.batch(wanted), wanted, counted=True)
-
-    def _is_wanted(self, read: Read) -> bool:
-        """Return whether a caller still waits for a read; if not, fail it.
-
-        In a long queue its deadline may have passed, and fetching data that nobody needs would delay the next ones.
-        """
-        if read.wanted():
-            return True
-        self.counters.add("abandoned")
-        self._give_up([read], Unavailable("the deadline of the read has passed"))
-        return False
-
-    async def _run(self, script: Script[StepResult], reads: list[Read], *, counted: bool) -> None:
-        """Run a script for `reads`. Raises nothing but cancellation; every read gets an answer or continues in a job.
-
-        `counted`: answers take their own memory, in addition to the cached pages.
-        """
-        try:
-            step = await drive(script, self._carrier, None, self._timer)
-        except asyncio.CancelledError:
-            self._give_up(reads, Unavailable(f"{self.name} is stopping"))
-            raise
-        except Exception as error:
-            self._failed(reads, error)
-        else:
-            self._take(step, counted=counted)
-
-    def _failed(self, reads: list[Read], error: Exception) -> None:
-        """Fail the reads of a script that has raised an error."""
-        if not isinstance(error, TimeTierError):
-            _log.error("%s: a read failed with an unexpected error", self.name, exc_info=error)
-            error = Unavailable(f"internal error: {error!r}")
-        self._give_up(reads, error)
-
-    def _take(self, step: StepResult, *, counted: bool) -> None:
-        """Pass on the answers of a script, and start the scripts that continue it."""
-        for read in step.done:
-            if counted:
-                self._count_answer(read)
-            self._done(read)
-        for job in step.then:
-            (self._heavy_jobs if job.heavy else self._jobs).append(job)
-        self._start_jobs()
-        self._measure()
-
-    def _give_up(self, reads: list[Read], error: TimeTierError) -> None:
-        for read in reads:
-            if read.answer is None:
-                read.answer = error
-            self._done(read)
-
-    def _count_answer(self, read: Read) -> None:
-        """Count an answer's memory until its message is answered, or reject the answer if it exceeds a limit."""
-        ticket, size = read.ticket, answer_bytes(read)
-        if not isinstance(ticket, Ticket) or ticket.is_over or not size:
-            return
-        if ticket.nbytes + size > MAX_ANSWER_BYTES or self._answer_bytes + size > self._max_queued_bytes:
-            self.counters.add("refused")
-            read.answer = overloaded(
-                f"{self.name} is overloaded: it holds {self._answer_bytes} bytes of unsent responses"
-            )
-            return
-        ticket.nbytes += size
-        self._answer_bytes += size
-
-    def _done(self, read: Read) -> None:
-        ticket = read.ticket
-        if isinstance(ticket, Ticket):
-            read.ticket = None
-            self._open -= 1
-            ticket.one_done()
-
-    def _start_jobs(self) -> None:
-        """Start queued jobs as far as the limits allow. They need no tasks: see `drive.Running`."""
-        if self._starting:
-            return  # a job ended at once: the loop below continues with the next one
-        self._starting = True
-        try:
-            while self._serving:
-                if self._jobs and len(self._job_tasks) < _MAX_JOBS:
-                    self._start_job(self._jobs.popleft(), self._job_tasks)
-                elif self._heavy_jobs and len(self._heavy_tasks) < self._limits.max_heavy_jobs:
-                    self._start_job(self._heavy_jobs.popleft(), self._heavy_tasks)
-                else:
-                    return
-        finally:
-            self._starting = False
-
-    def _start_job(self, job: ReadJob, running: dict[Running[StepResult], ReadJob]) -> None:
-        if job.reads and not any(read.wanted() for read in job.reads):
-            self.counters.add("abandoned", len(job.reads))
-            job.script.close()
-            self._give_up(job.reads, Unavailable("no caller waits for this read any more"))
-            return
-
-        def done(script: Running[StepResult]) -> None:
-            del running[script]
-            try:
-                step = script.result()
-            except Exception as error:
-                self._failed(job.reads, error)
-            else:
-                self._take(step, counted=True)
-            self._start_jobs()
-
-        script = Running(job.script, self._carrier, done, None, self._timer)
-        running[script] = job
-        script.start()
 
 
 def _check_limits(budget_bytes: int, block_cache_bytes: int, max_queued_requests: int, page_items: int) -> None:

@@ -385,7 +385,7 @@ BUGS = [
         "late read shares the batch",
         "a read is answered by what was asked after it came",
         Swap("cache.read_lanes:ReadLane.put", _share_late),
-        Swap("cache.service:CacheService._done", _answer_followers),
+        Swap("cache.read_work:ReadWork._done", _answer_followers),
         plans="crowds",
     ),
     _bug(

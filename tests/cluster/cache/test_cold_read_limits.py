@@ -288,7 +288,7 @@ def test_a_reader_that_gave_up_or_went_away_begins_no_further_block_reads(tmp_pa
             if end == "disconnect":
                 await carrier.close()
             await asyncio.gather(waiting, return_exceptions=True)
-            await wait_for(lambda: not cache._heavy_tasks and not cache._heavy_jobs, "the end of its reads")
+            await wait_for(lambda: not (cache._work._heavy_tasks or cache._work._heavy_jobs), "the end of its reads")
             began, known = time.monotonic(), seen[0]
             gate.set()
             await wait_for(lambda: time.monotonic() > began + 0.3, "some time")
