@@ -27,7 +27,7 @@ from .command import chosen_options, run_benchmark
 from .machine import describe_machine, versions
 from .pressure_plot import draw
 from .pressure_report import judge, markdown, text
-from .pressure_speed import full_speed_after, speeds
+from .pressure_speed import full_speed_after, speed_before, speeds
 from .pressure_work import WORKS, lost
 from .processes import Spinners, StartError, cpu_seconds, machine_cpu_seconds, undisturbed
 from .remote import WorkerError
@@ -43,7 +43,7 @@ _LOAD_S = 600.0
 _SLACK_S = 20.0  # for the response of a client that gets no processor time
 _LONGEST_S = 20.0  # of a cell, in addition to its seconds: longer calls are given up
 _LOOK_S, _IDLE_CORES = 0.5, 0.3  # a system that uses fewer cores for this long is idle
-_PRESSED_S = 1.0  # duration of the pressure in a workload that measures the time to full speed
+_BEGINS_S = 1.0  # time for busy processes to start, in a workload that measures the time to full speed
 
 
 @dataclass(frozen=True)
@@ -208,7 +208,10 @@ class Pressure:
         return machine_cpu_seconds() - busy - self._spinners.cpu()
 
     def _recover(self, busy: int) -> None:
-        """End the pressure during each workload with short calls, and measure how soon it is at full speed."""
+        """Begin and end a pressure during each workload with short calls, and measure how soon it is at full speed.
+
+        That is its speed right before the pressure: its quiet cell ran minutes ago, on a fraction of the data.
+        """
         assert self._running is not None and self._system is not None, "it has been started"
         name = self._system.name
         quiet = {
@@ -216,14 +219,18 @@ class Pressure:
             for cell in self._report["cells"]
             if (cell["system"], cell["busy"]) == (name, 0) and cell["per_s"] and WORKS[cell["workload"]].steady
         }
-        seconds = _PRESSED_S + self._options.after_s
-        for work, per_s in quiet.items() if busy else ():
-            remote, relieved_at = self._running.remote, 0.0
+        cell_s = self._options.seconds
+        seconds = 2 * cell_s + _BEGINS_S + self._options.after_s
+        for work, cell_per_s in quiet.items() if busy else ():
+            remote, pressed_at, relieved_at = self._running.remote, 0.0, 0.0
             try:
-                remote.call("make", work=work, seconds=seconds, most_per_s=2 * per_s, timeout_s=_MAKE_S)
-                self._press(busy)
+                remote.call("make", work=work, seconds=seconds, most_per_s=1.2 * cell_per_s, timeout_s=_MAKE_S)
+                self._settle()
                 remote.ask("press", work=work, seconds=seconds, longest_s=seconds + _LONGEST_S, slots=True)
-                time.sleep(_PRESSED_S)
+                time.sleep(cell_s)
+                pressed_at = time.monotonic()
+                self._press(busy)
+                time.sleep(cell_s)
                 self._relieve()
                 relieved_at = time.monotonic()
                 found = remote.answer("press", timeout_s=seconds + _LONGEST_S + _SLACK_S)
@@ -234,7 +241,8 @@ class Pressure:
                 self._relieve()
             self._replace_client()
             slots = [(at - relieved_at, items) for at, items in found["slots"]]
-            recovery = {"system": name, "workload": work, "busy": busy, "failed": found["failed"]}
+            per_s = speed_before(slots, pressed_at - relieved_at) or cell_per_s
+            recovery = {"system": name, "workload": work, "busy": busy, "failed": found["failed"], "per_s": per_s}
             recovery |= {"errors": found["errors"], "full_speed_s": full_speed_after(slots, per_s)}
             recovery["curve"] = speeds(slots, per_s)
             self._report["recoveries"].append(recovery)

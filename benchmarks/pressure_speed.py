@@ -13,6 +13,14 @@ Slots = Sequence[tuple[float, int]]
 """(seconds after the end of the pressure, items done): negative before it, ordered by time."""
 
 
+def speed_before(slots: Slots, pressed_at: float) -> float | None:
+    """Return the items a second before the pressure began; None if too few calls had ended by then."""
+    quiet = [slot for slot in slots if slot[0] < pressed_at]
+    if len(quiet) < 2:
+        return None
+    return sum(items for _, items in quiet[1:]) / (quiet[-1][0] - quiet[0][0])
+
+
 def full_speed_after(slots: Slots, quiet_per_s: float) -> float | None:
     """Return the seconds until the first half second at full speed began; None if there was none."""
     last = slots[-1][0] if slots else 0.0

@@ -20,7 +20,7 @@ from timetier.benchmarks.busy import Busy
 from timetier.benchmarks.patience import Patient
 from timetier.benchmarks.pressure_plot import draw
 from timetier.benchmarks.pressure_report import judge, markdown
-from timetier.benchmarks.pressure_speed import full_speed_after, speeds
+from timetier.benchmarks.pressure_speed import full_speed_after, speed_before, speeds
 from timetier.benchmarks.pressure_work import LARGE_ITEMS, WORKS, Call, Maker, Tally, lost, press
 from timetier.benchmarks.processes import cpu_seconds
 from timetier.benchmarks.remote import Remote, WorkerError
@@ -236,6 +236,12 @@ def running(pid: str) -> bool:
 
 
 # ---------------------------------------------------------------- figures
+
+
+def test_the_quiet_speed_is_that_right_before_the_pressure() -> None:
+    slots = [(-6.0, 7), (-5.5, 500), (-5.0, 500), (-3.0, 10), (-1.0, 10), (0.5, 9_000)]
+    assert speed_before(slots, -4.0) == 1_000
+    assert speed_before(slots, -5.7) is None
 
 
 def test_full_speed_begins_with_the_first_half_second_at_nine_tenths_of_the_quiet_speed() -> None:
