@@ -21,6 +21,7 @@ enum { KEYS, LABEL, LOW, HIGH, PACKED, STARTS, USED, PAGE_VERSION, SLOTS };
 static const char *const slot_names[SLOTS] = {"keys", "label", "low", "high", "packed", "starts", "used", "version"};
 
 #define AHEAD 8
+#define SEARCHES 32 /* that advance together */
 
 typedef struct {
     PyObject_HEAD
@@ -31,7 +32,8 @@ typedef struct {
 } Loops;
 
 #ifdef __GNUC__
-#define FETCH(address) __builtin_prefetch(address)
+/* Without the `asm`, GCC takes a function that only fetches for one without any effect, and drops its calls. */
+#define FETCH(address) do { __builtin_prefetch(address); __asm__ __volatile__(""); } while (0)
 #else
 #define FETCH(address) ((void)(address))
 #endif
@@ -90,9 +92,21 @@ static int part_of(const Loops *self, PyObject *page, Py_ssize_t first, Py_ssize
     return 0;
 }
 
+/* Return the first eight bytes as a big-endian number; compilers make one load of it. */
+static inline uint64_t head_of(const char *text) {
+    const unsigned char *at = (const unsigned char *)text;
+    return (uint64_t)at[0] << 56 | (uint64_t)at[1] << 48 | (uint64_t)at[2] << 40 | (uint64_t)at[3] << 32 |
+           (uint64_t)at[4] << 24 | (uint64_t)at[5] << 16 | (uint64_t)at[6] << 8 | at[7];
+}
+
 /* Compare byte strings as Python does. */
 static inline int compare(PyObject *one, const char *other, Py_ssize_t size) {
     Py_ssize_t own = PyBytes_GET_SIZE(one);
+    if (own >= 8 && size >= 8) { /* most keys differ in their timestamps */
+        uint64_t first = head_of(PyBytes_AS_STRING(one)), second = head_of(other);
+        if (first != second)
+            return first < second ? -1 : 1;
+    }
     int order = memcmp(PyBytes_AS_STRING(one), other, (size_t)(own < size ? own : size));
     return order ? order : (own > size) - (own < size);
 }
@@ -116,6 +130,16 @@ static Py_ssize_t place_of(PyObject *keys, PyObject *key) {
 
 /* ------------------------------------------------------------ finding pages and items */
 
+/* Fetch an element of a list, if it has so many, as a page. */
+static inline void fetch_page(const Loops *self, PyObject *pages, Py_ssize_t index) {
+    if (index < PyList_GET_SIZE(pages)) {
+        uintptr_t page = (uintptr_t)PyList_GET_ITEM(pages, index);
+        FETCH((void *)page);
+        FETCH((void *)(page + 64));
+        FETCH((void *)(page + (size_t)self->page_type->tp_basicsize - 1));
+    }
+}
+
 /* Fetch the objects that a page refers to. */
 static inline void fetch_columns(const Loops *self, PyObject *page) {
     for (int slot = 0; slot < SLOTS && Py_TYPE(page) == self->page_type; slot++) {
@@ -127,7 +151,7 @@ static inline void fetch_columns(const Loops *self, PyObject *page) {
 
 /* Fetch where the items [first, end) of a page begin and end; `part_of` finds out what is wrong with the column. */
 static void fetch_starts(const Loops *self, PyObject *page, Py_ssize_t first, Py_ssize_t end) {
-    PyObject *starts = *slot_of(self, page, STARTS);
+    PyObject *starts = Py_TYPE(page) == self->page_type ? *slot_of(self, page, STARTS) : NULL;
     Py_buffer column;
     if (starts == NULL || PyObject_GetBuffer(starts, &column, PyBUF_SIMPLE) < 0) {
         PyErr_Clear();
@@ -148,6 +172,9 @@ static PyObject *pages_of(const Loops *self, PyObject *cached, PyObject *timelin
     PyObject *pages = PyList_New(count);
     if (pages == NULL)
         return NULL;
+    /* Bytes keep their hash. Without it a look-up is so short that the CPU waits for the memory of several at once. */
+    for (Py_ssize_t index = 0; index < count && PyBytes_CheckExact(PyList_GET_ITEM(timelines, index)); index++)
+        PyObject_Hash(PyList_GET_ITEM(timelines, index));
     for (Py_ssize_t index = 0; index < count; index++) {
         PyObject *timeline = PyList_GET_ITEM(timelines, index);
         PyObject *page = PyBytes_CheckExact(timeline) ? PyDict_GetItemWithError(cached, timeline) : NULL;
@@ -184,19 +211,42 @@ static int append(PyObject *list, Py_ssize_t number) {
     return failed ? -1 : 0;
 }
 
-/* Fetch the keys of a page that a search looks at first. */
-static inline void fetch_keys(const Loops *self, PyObject *page) {
-    PyObject *keys = *slot_of(self, page, KEYS);
-    Py_ssize_t count = PyList_GET_SIZE(keys);
-    for (int part = 1; part < 8 && count; part++)
-        FETCH((char *)PyList_GET_ITEM(keys, count * part / 8) + sizeof(PyObject));
-}
-
-/* Fetch the list of them. */
-static inline void fetch_key_list(const Loops *self, PyObject *page) {
-    PyListObject *keys = (PyListObject *)*slot_of(self, page, KEYS);
-    for (int part = 1; part < 8 && Py_SIZE(keys); part++)
-        FETCH(keys->ob_item + Py_SIZE(keys) * part / 8);
+/* Do `place_of` for up to `SEARCHES` keys, each in its checked page; -1 with an exception.
+ *
+ * Each step of a search waits for memory, so all take one step before any takes the next. */
+static int places_of(const Loops *self, PyObject *const *pages, PyObject *const *keys, int count, Py_ssize_t *low) {
+    PyObject **known[SEARCHES];
+    Py_ssize_t high[SEARCHES];
+    for (int at = 0; at < count; at++) {
+        PyListObject *list = (PyListObject *)*slot_of(self, pages[at], KEYS);
+        if (!PyBytes_Check(keys[at]))
+            return wrong("keys must be bytes");
+        known[at] = list->ob_item;
+        low[at] = 0;
+        high[at] = Py_SIZE(list);
+    }
+    for (int open = count; open;) {
+        open = 0;
+        for (int at = 0; at < count; at++) {
+            if (low[at] < high[at]) {
+                uintptr_t middle = (uintptr_t)known[at][(low[at] + high[at]) / 2];
+                FETCH((void *)middle);
+                FETCH((void *)(middle + sizeof(PyBytesObject)));
+            }
+        }
+        for (int at = 0; at < count; at++) {
+            if (low[at] == high[at])
+                continue;
+            Py_ssize_t middle = (low[at] + high[at]) / 2;
+            if (!PyBytes_Check(known[at][middle]))
+                return wrong("the keys of a page must be bytes");
+            int order = compare(known[at][middle], PyBytes_AS_STRING(keys[at]), PyBytes_GET_SIZE(keys[at]));
+            low[at] = order > 0 ? low[at] : middle + (order < 0); /* a page has each key once */
+            high[at] = order < 0 ? high[at] : middle;
+            open += low[at] < high[at];
+        }
+    }
+    return 0;
 }
 
 static PyObject *find_items(Loops *self, PyObject *const *given, Py_ssize_t arguments) {
@@ -206,31 +256,24 @@ static PyObject *find_items(Loops *self, PyObject *const *given, Py_ssize_t argu
         return NULL;
     }
     PyObject *keys = given[2], *pages = pages_of(self, given[0], given[1]);
-    Py_ssize_t count = PyList_GET_SIZE(keys);
+    Py_ssize_t count = PyList_GET_SIZE(keys), searched[SEARCHES];
     PyObject *places = pages == NULL ? NULL : PyList_New(count), *rest = places == NULL ? NULL : PyList_New(0);
     if (rest == NULL || PyList_GET_SIZE(pages) != count)
         goto failed;
     for (Py_ssize_t index = 0; index < count; index++) {
-        if (index + AHEAD < count)
-            fetch_key_list(self, PyList_GET_ITEM(pages, index + AHEAD));
-        if (index + AHEAD / 2 < count)
-            fetch_keys(self, PyList_GET_ITEM(pages, index + AHEAD / 2));
-        PyObject *page = PyList_GET_ITEM(pages, index), *key = PyList_GET_ITEM(keys, index);
-        if (!PyBytes_Check(key)) {
-            wrong("keys must be bytes");
+        int left = count - index < SEARCHES ? (int)(count - index) : SEARCHES;
+        if (index % SEARCHES == 0 && places_of(self, PySequence_Fast_ITEMS(pages) + index,
+                                               PySequence_Fast_ITEMS(keys) + index, left, searched) < 0)
             goto failed;
-        }
+        PyObject *page = PyList_GET_ITEM(pages, index), *key = PyList_GET_ITEM(keys, index);
         Py_ssize_t found = -1;
         if (page != self->no_page) {
             PyObject *known = *slot_of(self, page, KEYS);
-            Py_ssize_t place = place_of(known, key), size = PyBytes_GET_SIZE(key);
+            Py_ssize_t place = searched[index % SEARCHES], size = PyBytes_GET_SIZE(key);
             const char *wanted = PyBytes_AS_STRING(key);
-            if (place < 0)
-                goto failed;
             if (place < PyList_GET_SIZE(known) && PyBytes_Check(PyList_GET_ITEM(known, place)) &&
                 !compare(PyList_GET_ITEM(known, place), wanted, size)) {
                 found = place;
-                fetch_starts(self, page, place, place + 1);
             } else {
                 PyObject *low = *slot_of(self, page, LOW), *high = *slot_of(self, page, HIGH);
                 int covered = compare(low, wanted, size) <= 0 &&
@@ -334,6 +377,19 @@ static char *copied(char *at, const Part *parts, Py_ssize_t index, Py_ssize_t co
     return at + parts[index].size;
 }
 
+/* Fetch what later items need: a far page, the columns of a nearer one, and the place of an item in the nearest. */
+static void fetch_items(const Loops *self, PyObject *pages, PyObject *places, Py_ssize_t index) {
+    fetch_page(self, pages, index + 2 * AHEAD);
+    if (index + AHEAD >= PyList_GET_SIZE(pages))
+        return;
+    fetch_columns(self, PyList_GET_ITEM(pages, index + AHEAD));
+    PyObject *number = PyList_GET_ITEM(places, index + AHEAD / 2);
+    int overflow;
+    long place = PyLong_CheckExact(number) ? PyLong_AsLongAndOverflow(number, &overflow) : -1;
+    if (place >= 0 && place < INT_MAX)
+        fetch_starts(self, PyList_GET_ITEM(pages, index + AHEAD / 2), place, place + 1);
+}
+
 static PyObject *item_columns(Loops *self, PyObject *const *given, Py_ssize_t arguments) {
     static const char nil[] = "\xc0";
     if (arguments != 4 || !PyList_Check(given[0]) || !PyList_Check(given[1]) || !PyDict_Check(given[2]) ||
@@ -354,6 +410,7 @@ static PyObject *item_columns(Loops *self, PyObject *const *given, Py_ssize_t ar
     }
     char *column = PyBytes_AS_STRING(versions);
     for (Py_ssize_t index = 0; index < count; index++) {
+        fetch_items(self, given[0], given[1], index);
         PyObject *page = PyList_GET_ITEM(given[0], index), *number = PyList_GET_ITEM(given[1], index);
         if (check_page(self, page) < 0)
             goto done;
@@ -676,10 +733,12 @@ static const char *label_of(const Loops *self, PyObject *page, PyObject *voters,
 }
 
 static inline void fetch_label(const Loops *self, PyObject *pages, Py_ssize_t index) {
-    if (index + AHEAD < PyList_GET_SIZE(pages)) {
-        PyObject *page = PyList_GET_ITEM(pages, index + AHEAD);
-        if (Py_TYPE(page) == self->page_type)
-            FETCH((char *)*slot_of(self, page, LABEL) + 32);
+    fetch_page(self, pages, index + 2 * AHEAD);
+    PyObject *page = index + AHEAD < PyList_GET_SIZE(pages) ? PyList_GET_ITEM(pages, index + AHEAD) : Py_None;
+    if (Py_TYPE(page) == self->page_type) {
+        uintptr_t label = (uintptr_t)*slot_of(self, page, LABEL);
+        FETCH((void *)label);
+        FETCH((void *)(label + sizeof(PyBytesObject) + ORDER - 1));
     }
 }
 
