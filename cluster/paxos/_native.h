@@ -14,7 +14,8 @@
 /* Timelines and their versions are spread over much memory: while one is processed, the CPU fetches later ones. */
 #define AHEAD 6
 #ifdef __GNUC__
-#define FETCH(address) __builtin_prefetch(address)
+/* Without the `asm`, GCC takes a function that only fetches for one without any effect, and drops its calls. */
+#define FETCH(address) do { __builtin_prefetch(address); __asm__ __volatile__(""); } while (0)
 #else
 #define FETCH(address) ((void)(address))
 #endif

@@ -105,6 +105,7 @@ static int are_columns(PyObject *const *given, Py_ssize_t count, Py_ssize_t expe
 
 static int is_ready(const Loops *self, PyObject *const *given, Py_ssize_t index, PyObject *timeline, long long chosen) {
     long long seen, condition, window = PyLong_AsLongLong(given[WINDOW]);
+    fetch_requests(self, given[TIMELINES], index);
     PyObject *ids = get(self, timeline, IDS);
     if ((window == -1 && PyErr_Occurred()) || ids == NULL || number_at(given[SEEN], index, &seen) < 0 ||
         number_at(given[CONDITIONS], index, &condition) < 0)

@@ -34,8 +34,10 @@ static PyObject *joined(const Piece *pieces, int count) {
 enum { TIMELINES, REQUEST_IDS, KINDS, ITEMS, CONTENTS, WRITTEN, BATCH, HEADS, ACCEPT_ARGUMENTS };
 enum { RECORD_HEAD, PUT_HEAD, DELETE_HEAD, MARK, HEADS_COUNT };
 
+enum { LOG_NAMES, LOG_ROWS, MARK_NAMES, MARK_ROWS, ITEM_NAMES, ITEM_ROWS, ROW_LISTS };
+
 static int accept_one(const Loops *self, PyObject *const *given, PyObject *timeline, PyObject *request_id, int kind,
-                      PyObject *item, PyObject *content, PyObject *names, PyObject *rows) {
+                      PyObject *item, PyObject *content, PyObject *const *lists) {
     PyObject *key = get_bytes(self, timeline, KEY);
     long long chosen;
     if (key == NULL || get_number(self, timeline, CHOSEN, &chosen) < 0)
@@ -56,12 +58,15 @@ static int accept_one(const Loops *self, PyObject *const *given, PyObject *timel
     Py_ssize_t size = PyBytes_GET_SIZE(content);
     for (int piece = 0; piece < 5; piece++)
         size += record[piece].size;
-    if (append_and_release(names, joined(log_name, 3)) < 0 || append_and_release(rows, joined(record, 5)) < 0 ||
-        append_and_release(names, joined(row_name, 4)) < 0 || append_and_release(rows, joined(row, 2)) < 0)
+    if (append_and_release(lists[LOG_NAMES], joined(log_name, 3)) < 0 ||
+        append_and_release(lists[LOG_ROWS], joined(record, 5)) < 0 ||
+        append_and_release(lists[ITEM_NAMES], joined(row_name, 4)) < 0 ||
+        append_and_release(lists[ITEM_ROWS], joined(row, 2)) < 0)
         return -1;
     if (!chosen) {
         Piece mark[] = {{"M", 1}, piece_of(key)};
-        if (append_and_release(names, joined(mark, 2)) < 0 || PyList_Append(rows, heads[MARK]) < 0)
+        if (append_and_release(lists[MARK_NAMES], joined(mark, 2)) < 0 ||
+            PyList_Append(lists[MARK_ROWS], heads[MARK]) < 0)
             return -1;
     }
     PyObject *number = PyLong_FromLong(kind);
@@ -93,15 +98,18 @@ static PyObject *loops_accept_all(Loops *self, PyObject *const *given, Py_ssize_
         PyErr_SetString(PyExc_ValueError, "the columns differ in length");
         return NULL;
     }
-    PyObject *names = PyList_New(0), *rows = PyList_New(0), *both = NULL;
-    for (Py_ssize_t index = 0; names != NULL && rows != NULL && index < size; index++) {
+    PyObject *lists[ROW_LISTS] = {NULL}, *both = NULL;
+    for (int list = 0; list < ROW_LISTS; list++) {
+        if ((lists[list] = PyList_New(0)) == NULL)
+            goto done;
+    }
+    for (Py_ssize_t index = 0; index < size; index++) {
         PyObject *timeline = timeline_at(self, given[TIMELINES], index);
         PyObject *request_id = timeline == NULL ? NULL : bytes_at(given[REQUEST_IDS], index);
         PyObject *item = request_id == NULL ? NULL : bytes_at(given[ITEMS], index);
         PyObject *content = item == NULL ? NULL : bytes_at(given[CONTENTS], index);
         int kind = (unsigned char)PyBytes_AS_STRING(given[KINDS])[index];
-        int failed = content == NULL ||
-                     accept_one(self, given, timeline, request_id, kind, item, content, names, rows) < 0;
+        int failed = content == NULL || accept_one(self, given, timeline, request_id, kind, item, content, lists) < 0;
         Py_XDECREF(timeline);
         Py_XDECREF(request_id);
         Py_XDECREF(item);
@@ -109,11 +117,14 @@ static PyObject *loops_accept_all(Loops *self, PyObject *const *given, Py_ssize_
         if (failed)
             goto done;
     }
-    if (names != NULL && rows != NULL)
-        both = PyTuple_Pack(2, names, rows);
+    for (int list = MARK_NAMES; list < ROW_LISTS; list++) { /* names behind names, rows behind rows */
+        if (PyList_SetSlice(lists[list % 2], PY_SSIZE_T_MAX, PY_SSIZE_T_MAX, lists[list]) < 0)
+            goto done;
+    }
+    both = PyTuple_Pack(2, lists[LOG_NAMES], lists[LOG_ROWS]);
 done:
-    Py_XDECREF(names);
-    Py_XDECREF(rows);
+    for (int list = 0; list < ROW_LISTS; list++)
+        Py_XDECREF(lists[list]);
     return both;
 }
 
@@ -212,6 +223,7 @@ static PyObject *loops_choose_all(Loops *self, PyObject *arguments) {
     }
     for (Py_ssize_t index = 0; index < PyList_GET_SIZE(timelines); index++) {
         int done = 0;
+        fetch_requests(self, timelines, index);
         if (PyList_GET_ITEM(timelines, index) != Py_None) {
             PyObject *timeline = timeline_at(self, timelines, index);
             PyObject *entry = timeline == NULL ? NULL : element(entries, index);
@@ -338,6 +350,8 @@ static PyMethodDef loops_methods[] = {
     {"choose_all", (PyCFunction)loops_choose_all, METH_VARARGS, "Apply the accepted entries of timelines."},
     {"claim_all", FAST(loops_claim_all), METH_FASTCALL, "Take the right to the next entry for common requests."},
     {"admit_all", FAST(loops_admit_all), METH_FASTCALL, "Begin to accept common entries of a peer."},
+    {"find", FAST(loops_find), METH_FASTCALL, "Return the timelines in memory that have these keys."},
+    {"chosen_of", (PyCFunction)loops_chosen_of, METH_O, "Return the last chosen entry of each timeline."},
     {"begin", FAST(loops_begin), METH_FASTCALL, "Return timelines without entries."},
     {"marks", (PyCFunction)loops_marks, METH_O, "Return the rows that record how far timelines are chosen."},
     {"changes", (PyCFunction)loops_changes, METH_VARARGS, "Return what the version cache has to record."},

@@ -1,5 +1,53 @@
-/* Timelines that enter the memory, and rows that record them: `loops.py` does the same in Python, and says why. */
+/* Timelines in memory, and rows that record them: `loops.py` does the same in Python, and says why. */
 #include "_native_timelines.h"
+
+/* find(timelines in memory, keys): see `loops.py`. */
+PyObject *loops_find(Loops *self, PyObject *const *given, Py_ssize_t count) {
+    if (count != 2 || !PyDict_Check(given[0]) || !PyList_Check(given[1])) {
+        PyErr_SetString(PyExc_TypeError, "pass a dict of timelines, and a list of keys");
+        return NULL;
+    }
+    PyObject *found = PyList_GetSlice(given[1], 0, PY_SSIZE_T_MAX); /* each key is replaced by its timeline */
+    /* Bytes keep their hash. Without it a look-up is so short that the CPU waits for the memory of several at once. */
+    for (Py_ssize_t index = 0; found != NULL && index < PyList_GET_SIZE(found); index++) {
+        PyObject *key = bytes_at(found, index);
+        if (key == NULL || PyObject_Hash(key) == -1)
+            Py_CLEAR(found);
+        Py_XDECREF(key);
+    }
+    for (Py_ssize_t index = 0; found != NULL && index < PyList_GET_SIZE(found); index++) {
+        PyObject *key = PyList_GET_ITEM(found, index), *timeline = PyDict_GetItemWithError(given[0], key);
+        if (timeline == NULL && PyErr_Occurred()) {
+            Py_DECREF(found);
+            return NULL;
+        }
+        FETCH((void *)((uintptr_t)timeline + (size_t)self->offsets[CHOSEN]));
+        PyList_SET_ITEM(found, index, Py_NewRef(timeline == NULL ? Py_None : timeline));
+        Py_DECREF(key);
+    }
+    return found;
+}
+
+/* chosen_of(timelines): see `loops.py`. */
+PyObject *loops_chosen_of(Loops *self, PyObject *timelines) {
+    if (!PyList_Check(timelines)) {
+        PyErr_SetString(PyExc_TypeError, "pass a list of timelines");
+        return NULL;
+    }
+    PyObject *found = PyList_New(0);
+    for (Py_ssize_t index = 0; found != NULL && index < PyList_GET_SIZE(timelines); index++) {
+        PyObject *timeline = PyList_GET_ITEM(timelines, index), *chosen;
+        if (timeline == Py_None)
+            chosen = PyLong_FromLong(-1);
+        else if (Py_IS_TYPE(timeline, self->type))
+            chosen = Py_XNewRef(get(self, timeline, CHOSEN));
+        else
+            chosen = PyErr_Format(PyExc_TypeError, "element %zd is no timeline", index);
+        if (append_and_release(found, chosen) < 0)
+            Py_CLEAR(found);
+    }
+    return found;
+}
 
 /* Return a copy of a timeline without entries that has another key. */
 static PyObject *copy_of(const Loops *self, PyObject *empty, PyObject *key, PyObject *digest) {

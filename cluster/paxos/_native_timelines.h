@@ -60,17 +60,35 @@ static inline PyObject *element(PyObject *list, Py_ssize_t index) {
     return NULL;
 }
 
+/* Fetch the start of the table of a dict, if the object is one. */
+static inline void fetch_table(PyObject *dict) {
+    for (size_t at = 0; dict != NULL && PyDict_CheckExact(dict) && at < 192; at += 64)
+        FETCH((void *)((uintptr_t)((PyDictObject *)dict)->ma_keys + at));
+}
+
+/* Fetch the requests that a timeline shortly behind `index` remembers, and those that wait for it. */
+static inline void fetch_requests(const Loops *self, PyObject *list, Py_ssize_t index) {
+    PyObject *near = index + AHEAD / 2 < PyList_GET_SIZE(list) ? PyList_GET_ITEM(list, index + AHEAD / 2) : Py_None;
+    if (Py_IS_TYPE(near, self->type)) {
+        fetch_table(*(PyObject **)((char *)near + self->offsets[IDS]));
+        fetch_table(*(PyObject **)((char *)near + self->offsets[WAITING]));
+    }
+}
+
 /* Fetch a timeline far behind `index`, and what a nearer one refers to. */
 static inline void fetch_later(const Loops *self, PyObject *list, Py_ssize_t index) {
-    static const int own[] = {CHOSEN, DIGEST, DIRTIED, IDS, LOG_BYTES, OPEN_BYTES, SETTLES, WAITING};
+    static const int own[] = {CHOSEN, DIGEST, FACTS, IDS, KEY, LOG_BYTES, OPEN_BYTES, PROPOSAL, SETTLES, WAITING};
     if (index + 2 * AHEAD < PyList_GET_SIZE(list)) {
         uintptr_t far = (uintptr_t)PyList_GET_ITEM(list, index + 2 * AHEAD);
         for (Py_ssize_t at = 0; at < self->type->tp_basicsize + 63; at += 64)
             FETCH((void *)(far + (size_t)at));
     }
     PyObject *near = index + AHEAD < PyList_GET_SIZE(list) ? PyList_GET_ITEM(list, index + AHEAD) : Py_None;
-    for (size_t slot = 0; Py_IS_TYPE(near, self->type) && slot < sizeof(own) / sizeof(own[0]); slot++)
-        FETCH((void *)(*(uintptr_t *)((char *)near + self->offsets[own[slot]]) + sizeof(PyObject)));
+    for (size_t slot = 0; Py_IS_TYPE(near, self->type) && slot < sizeof(own) / sizeof(own[0]); slot++) {
+        uintptr_t object = *(uintptr_t *)((char *)near + self->offsets[own[slot]]);
+        FETCH((void *)object);
+        FETCH((void *)(object + 32));
+    }
 }
 
 static inline PyObject *timeline_at(const Loops *self, PyObject *list, Py_ssize_t index) {
@@ -126,6 +144,8 @@ PyObject *loops_admit_all(Loops *self, PyObject *const *given, Py_ssize_t count)
 
 /* Of `_native_memory.c`. */
 PyObject *loops_begin(Loops *self, PyObject *const *given, Py_ssize_t count);
+PyObject *loops_find(Loops *self, PyObject *const *given, Py_ssize_t count);
+PyObject *loops_chosen_of(Loops *self, PyObject *timelines);
 PyObject *loops_marks(Loops *self, PyObject *timelines);
 
 #endif

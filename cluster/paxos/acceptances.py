@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import groupby
+from operator import attrgetter
 
 from ..keys import first_replicas
 from ..messages import Ballot, Life
@@ -19,12 +20,13 @@ from .native import loops
 from .state import FIRST_INCARNATION
 from .timeline import Timeline
 
+_key_of = attrgetter("key")
+
 
 def accept_all(
     core: Core,
     ballot: Ballot,
     timelines: list[Timeline],
-    names: list[bytes],
     written: Sequence[int],
     request_ids: list[bytes],
     kinds: bytes,
@@ -34,8 +36,8 @@ def accept_all(
     """Accept a value for entry chosen+1 of each timeline, at a ballot of round 0 that `accepted` holds already.
 
     Each must be a PUT or DELETE of an item with a key of at most `SHORT_ITEM` bytes. No timeline may be a system
-    timeline, or have accepted anything after its last entry. `names`: the keys of the timelines. Return the number of
-    the engine batch, 0 for no timelines.
+    timeline, or have accepted anything after its last entry. Return the number of the engine batch, 0 for no
+    timelines.
     """
     if not timelines:
         return 0
@@ -51,6 +53,7 @@ def accept_all(
             columns = timelines[part], request_ids[part], kinds[part], items[part], contents[part]
             core.engine.put_all(*loops.accept_all(*columns, time, batch, heads_of(ballot, time)))
     core.versions.changed += timelines
+    names = list(map(_key_of, timelines))  # not those of a message: a set finds the very same objects sooner
     core.journal.note_all(names)
     if core.quiet.watches or core.expiry.watches:
         for name, time, item in zip(names, written, items, strict=True):

@@ -448,17 +448,16 @@ class _Columns:
 
     def of(
         self, indices: list[int], found: list[Timeline | None]
-    ) -> tuple[list[Timeline], list[bytes], list[int], list[bytes], bytes, list[bytes], list[bytes]]:
+    ) -> tuple[list[Timeline], list[int], list[bytes], bytes, list[bytes], list[bytes]]:
         """Return the columns of timelines that have one item and one request each, as `accept_all` takes them."""
         message, ids = self.message, self.message.request_ids
         if len(indices) == len(found):
             request_ids = np.frombuffer(ids, _ID).tolist()
             rows = self.written, request_ids, message.kinds, message.keys, message.values
-            return cast(list[Timeline], found), message.timelines, *rows
+            return cast(list[Timeline], found), *rows
         lows = [self.lows[index] for index in indices]
         return (
             [cast(Timeline, found[index]) for index in indices],
-            [message.timelines[index] for index in indices],
             [self.written[index] for index in indices],
             [ids[low : low + ID_BYTES] for low in map(self.id_lows.__getitem__, indices)],
             bytes([message.kinds[low] for low in lows]),

@@ -148,7 +148,7 @@ class Intake:
         appends: dict[int, Place] = {}
         if APPEND in kinds:
             kinds, keys, appends = self._place_appends(columns, found)
-        is_any_new = 0 in [timeline.chosen for timeline in found if timeline is not None]
+        is_any_new = 0 in loops.chosen_of(found)
         rights = first_of_life(core, core.life, message.timelines) if is_any_new else [False] * len(found)
         requests = message.request_ids, columns.seen, columns.conditions, core.settings.request_id_entries
         items = columns.counts, kinds, keys
@@ -196,7 +196,7 @@ class Intake:
             proposals.append(proposal)
         names, before = [timeline.key for timeline in timelines], [timeline.ballot for timeline in timelines]
         together = [written] * len(timelines), *rows
-        batch = accept_all(core, ballot, timelines, names, *together)
+        batch = accept_all(core, ballot, timelines, *together)
         self.proposer.proposed(Together(timelines, proposals, before, batch, names, *together, size))
         return proposals
 

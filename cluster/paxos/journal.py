@@ -24,6 +24,7 @@ A peer that was away for longer is notified of that, and compares all timelines,
 from __future__ import annotations
 
 import struct
+from itertools import filterfalse
 
 import msgspec
 
@@ -98,9 +99,9 @@ class Journal:
 
     def note_all(self, timelines: list[bytes]) -> None:
         """Do the same as `note` for many timelines, each named once."""
-        if self._noted.issuperset(timelines) or not self._core.peers:
+        fresh = list(filterfalse(self._noted.__contains__, timelines))
+        if not fresh or not self._core.peers:
             return
-        fresh = [timeline for timeline in timelines if timeline not in self._noted]
         if len(self._noted) + len(fresh) > MAX_NOTED:
             self._noted.clear()
         self._noted.update(fresh)

@@ -153,24 +153,25 @@ def accept_all(
 ) -> tuple[list[bytes], list[bytes]]:
     """Accept a value with one item for entry chosen+1 of each timeline; `accepted` holds its ballot already.
 
-    Return the names and the values of the rows to write. `batch`: the engine batch that will hold them.
+    Return the names and the values of the rows to write, one kind after the other: RocksDB inserts ascending keys
+    faster. `batch`: the engine batch that will hold them.
     """
-    names: list[bytes] = []
-    rows: list[bytes] = []
+    log_names, records, mark_names, item_names, rows = [], [], [], [], []
     columns = zip(timelines, request_ids, kinds, items, contents, strict=True)
     for timeline, request_id, kind, item, content in columns:
         key = timeline.key
         version = (timeline.chosen + 1).to_bytes(VERSION_BYTES, "big")
         record = heads.record + request_id + AFTER_ID[kind][len(item)] + item + VOTE
-        names += (b"L" + key + version, b"R" + key + item + version)
-        rows += (record, heads[1 + kind] + content)
+        log_names.append(b"L" + key + version)
+        records.append(record)
+        item_names.append(b"R" + key + item + version)
+        rows.append(heads[1 + kind] + content)
         if not timeline.chosen:  # every timeline with any state has a mark, which peers use to find it
-            names.append(b"M" + key)
-            rows.append(heads.mark)
+            mark_names.append(b"M" + key)
         timeline.facts = written, request_id, kind, item
         timeline.open_bytes = len(record) + len(content)
         timeline.dirty = batch
-    return names, rows
+    return log_names + mark_names + item_names, records + [heads.mark] * len(mark_names) + rows
 
 
 class Applied(NamedTuple):
@@ -233,6 +234,16 @@ def choose_all(
         found.keys.append(timeline.key)
         found.request_ids.append(facts[1])
     return found._replace(more=more)
+
+
+def find(timelines: dict[bytes, Timeline], keys: list[bytes]) -> list[Timeline | None]:
+    """Return the timeline of each key, None if it is not in memory."""
+    return list(map(timelines.get, keys))
+
+
+def chosen_of(timelines: list[Timeline | None]) -> list[int]:
+    """Return the last chosen entry of each timeline, -1 for None."""
+    return [-1 if timeline is None else timeline.chosen for timeline in timelines]
 
 
 def begin(keys: list[bytes], digests: list[bytes], empty: Timeline) -> list[Timeline]:

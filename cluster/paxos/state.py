@@ -274,25 +274,25 @@ class ReplicaState:
         """Do a slice of what `expect_moves` has caused. True if there is more."""
         return self._timelines.sort()
 
-    def find_all(self, keys: Sequence[bytes]) -> list[Timeline | None]:
+    def find_all(self, keys: list[bytes]) -> list[Timeline | None]:
         """Return timelines for a step to work on, loaded if necessary; None for those that `load` skips."""
         timelines = self._timelines
-        found = list(map(timelines.get, keys))
+        found: list[Timeline | None] = loops.find(timelines, keys)
         is_complete = all(found)
         if not is_complete:
             self.load(keys)
-            found = list(map(timelines.get, keys))
+            found = loops.find(timelines, keys)
             is_complete = all(found)
         if 2 * len(timelines) > self.settings.timelines_in_memory:  # the order of use matters only near the limit
             deque(map(timelines.move_to_end, keys if is_complete else filter(timelines.__contains__, keys)), 0)
         return found
 
-    def chosen_of(self, keys: Sequence[bytes]) -> list[int]:
+    def chosen_of(self, keys: list[bytes]) -> list[int]:
         """Return the last chosen entry of each timeline, by memory and marks, without loading any into memory.
 
         Too low where a mark was lost in a crash and the timeline has not been loaded since; see `journal.py`.
         """
-        found = [-1 if timeline is None else timeline.chosen for timeline in map(self._timelines.get, keys)]
+        found: list[int] = loops.chosen_of(loops.find(self._timelines, keys))
         if -1 in found:
             absent = [index for index, chosen in enumerate(found) if chosen < 0]
             rows = self.engine.get_many([meta_key(keys[index]) for index in absent])

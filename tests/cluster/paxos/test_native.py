@@ -17,6 +17,7 @@ from timetier.cluster.paxos.loops import heads_of
 from timetier.cluster.paxos.native import NativeVersionCache
 from timetier.cluster.paxos.rows import Meta, Record
 from timetier.cluster.paxos.timeline import NOT_NOTED, Incoming, Proposal, SettleWaiter, Timeline, WaitingMessage
+from timetier.cluster.paxos.timelines_by_bucket import Timelines
 from timetier.cluster.paxos.version_cache import HEADER_BYTES, ROW_BYTES, CacheOwner, VersionCache
 
 BALLOT: Ballot = (0, (0, 1, 1))
@@ -193,6 +194,36 @@ def test_both_begin_and_record_timelines_alike(seed: int) -> None:
         found.append((state_of(begun), loop.marks(begun + timelines)))
     assert found[0] == found[1]
     assert found[0][1][1] == [timeline.meta().encode() for timeline in begun + timelines]
+
+
+@pytest.mark.parametrize("count", [0, 1, 200])
+def test_both_find_the_same_timelines(count: int) -> None:
+    rng = random.Random(count)
+    timelines = [a_timeline(rng, number) for number in range(50)]
+    memory = Timelines()
+    memory.update({timeline.key: timeline for timeline in timelines[:40]})
+    keys = [bytes(bytearray(timeline.key)) for timeline in rng.choices(timelines, k=count)]
+    found = loops_in_c().find(memory, keys)
+    assert found == loops.find(memory, keys)
+    assert loops_in_c().chosen_of(found) == loops.chosen_of(found)
+    for wrong in (None, [*keys, 1.5], tuple(keys)):
+        with pytest.raises(TypeError):
+            loops_in_c().find(memory, wrong)
+        with pytest.raises(TypeError):
+            loops_in_c().find(wrong, keys)
+        with pytest.raises(TypeError):
+            loops_in_c().chosen_of(wrong)
+
+
+def test_looking_ahead_is_safe_whatever_a_later_timeline_holds() -> None:
+    for slot in Timeline.__slots__:
+        for wrong in (None, 1.5, "absent"):
+            timelines = [Timeline(b"key", Meta(), bytes(16)) for _ in range(30)]
+            setattr(timelines[-1], slot, wrong)
+            if wrong == "absent":
+                delattr(timelines[-1], slot)
+            with pytest.raises(TypeError, match="element 29 is no timeline"):
+                loops_in_c().choose_all([*timelines[:-1], 1.5, timelines[-1]], [1] * 31, BALLOT, 1, 1, 1)
 
 
 def test_memory_that_is_too_small_read_only_or_not_aligned_is_refused() -> None:
