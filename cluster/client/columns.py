@@ -1,6 +1,6 @@
 """Arguments to columns of a request, and results to page tokens (*pure*).
 
-`messages/_native.c` has `item_columns` and `page_tokens` in C, too; this code specifies them.
+`messages/_native.c` has `item_columns`, `put_columns` and `page_tokens` in C, too; this code specifies them.
 """
 
 from __future__ import annotations
@@ -84,6 +84,29 @@ def item_columns_in_python(addresses: list[Any], timelines: Timelines) -> tuple[
     return list(map(timelines.__getitem__, owners)), item_keys(np.array(timestamps, dtype=np.int64))
 
 
+PutColumns = tuple[list[bytes], list[bytes], list[bytes], int, int, tuple[int, int]]
+"""Timelines, keys and values; bytes of all values, and of the largest; the oldest and the newest timestamp."""
+
+
+def put_columns_in_python(items: list[Any], timelines: Timelines, put: type) -> PutColumns | None:
+    """Return the columns of plain tuples of owner, timestamp and value, or of objects of the class `put` without ids.
+
+    None if any is something else. Raises InvalidRequest or TooLarge for an owner.
+    """
+    kinds = set(map(type, items))
+    if not (kinds == {put} or (kinds == {tuple} and set(map(len, items)) == {3})):
+        return None
+    # Not by `zip(*items)`: its iterator for each item would start the garbage collector.
+    owners, timestamps, values, *ids = [list(map(itemgetter(at), items)) for at in range(len(items[0]))]
+    if not are_plain(owners, timestamps) or set(map(type, values)) != {bytes}:
+        return None
+    if ids and (set(map(type, ids[0])) != {bytes} or any(ids[0])):
+        return None
+    sizes, column = list(map(len, values)), np.array(timestamps, dtype=np.int64)
+    span = int(column.min()), int(column.max())
+    return list(map(timelines.__getitem__, owners)), item_keys(column), values, sum(sizes), max(sizes), span
+
+
 def page_tokens_in_python(pages: list[list[Item]], more: bytes) -> list[str | None] | None:
     """Return the token after the last item of each page, None without `more`.
 
@@ -99,7 +122,9 @@ def page_tokens_in_python(pages: list[list[Item]], more: bytes) -> list[str | No
 _timestamp_of, _id_of = itemgetter(0), itemgetter(2)
 
 item_columns = item_columns_in_python
+put_columns = put_columns_in_python
 page_tokens = page_tokens_in_python
 if native.module is not None and native.IN_USE:
     item_columns = native.module.item_columns
+    put_columns = native.module.put_columns
     page_tokens = native.module.page_tokens

@@ -34,7 +34,6 @@ from ..keys import (
     decode_token,
     encode_token,
     item_key,
-    item_keys,
     owner_bytes,
     split_item_key,
     timeline_key,
@@ -42,7 +41,7 @@ from ..keys import (
 )
 from ..messages import APPEND, DELETE, ERASE, PUT, WIPE
 from ..packed_items import Item as Item
-from .columns import are_plain, item_columns, page_tokens, timelines_of
+from .columns import item_columns, page_tokens, put_columns, timelines_of
 from .item_reads import ItemQueries
 from .page_reads import PageQueries, PageResults
 from .write_requests import REQUEST_BYTES, PlainPuts, WriteRequest
@@ -344,28 +343,19 @@ def _plain_puts(table: bytes, buckets: int, items: list[Any]) -> ManyWrites | No
     Return None if any item does not qualify, or if there are more than a call takes.
     """
     count = len(items)
-    kinds = set(map(type, items))
-    if not 0 < count <= MAX_BATCH_ITEMS or not (kinds == {Put} or (kinds == {tuple} and set(map(len, items)) == {3})):
-        return None
-    # Not by `zip(*items)`: its iterator for each item would start the garbage collector.
-    owners, timestamps, values, *ids = [list(map(operator.itemgetter(at), items)) for at in range(len(items[0]))]
-    if not are_plain(owners, timestamps) or set(map(type, values)) != {bytes}:
-        return None
-    if ids and (set(map(type, ids[0])) != {bytes} or any(ids[0])):
-        return None
-    sizes = list(map(len, values))
-    most = sum(sizes) + count * (MIN_ITEM_KEY_BYTES + MAX_OWNER_BYTES)
-    if max(sizes) > MAX_VALUE_BYTES or most > MAX_BATCH_BYTES:
+    if not 0 < count <= MAX_BATCH_ITEMS:
         return None
     try:
-        timelines = list(map(timelines_of(table, buckets).__getitem__, owners))
+        columns = put_columns(items, timelines_of(table, buckets), Put)
     except Rejected:
         return None  # the slower method reports which one it was
-    if len(set(timelines)) < count:
+    if columns is None:
         return None
-    column = np.array(timestamps, dtype=np.int64)
-    requests = PlainPuts(timelines, item_keys(column), values)
-    return ManyWrites(requests, list(range(count)), (int(column.min()), int(column.max())))
+    timelines, keys, values, size, largest, span = columns
+    size += count * MIN_ITEM_KEY_BYTES
+    if largest > MAX_VALUE_BYTES or size + count * MAX_OWNER_BYTES > MAX_BATCH_BYTES or len(set(timelines)) < count:
+        return None
+    return ManyWrites(PlainPuts(timelines, keys, values, size), list(range(count)), span)
 
 
 def delete_requests(table: bytes, buckets: int, addresses: Iterable[AddressLike]) -> ManyWrites:

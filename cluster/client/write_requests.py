@@ -55,11 +55,13 @@ class PlainPuts(Sequence[WriteRequest]):
 
     __slots__ = ("keys", "size_bytes", "timelines", "values")
 
-    def __init__(self, timelines: list[bytes], keys: list[bytes], values: list[bytes]) -> None:
+    def __init__(self, timelines: list[bytes], keys: list[bytes], values: list[bytes], item_bytes: int = 0) -> None:
+        """`item_bytes`: of all keys and values, if that is known."""
         self.timelines = timelines
         self.keys = keys
         self.values = values
-        self.size_bytes = REQUEST_BYTES * len(keys) + sum(map(len, timelines + keys + values))
+        item_bytes = item_bytes or sum(map(len, keys + values))
+        self.size_bytes = REQUEST_BYTES * len(keys) + sum(map(len, timelines)) + item_bytes
 
     def __len__(self) -> int:
         return len(self.keys)

@@ -1,6 +1,6 @@
-/* The innermost loops of reads in a client, for machines with a C compiler.
+/* The innermost loops of a client, for machines with a C compiler.
  *
- * They make the columns of a request for items and the tokens of pages, and decode responses. Each handles the usual case
+ * They make the columns of requests for items and the tokens of pages, and decode responses. Each handles the usual case
  * only and returns None for any other, also for one that is wrong: then Python code does the work, and raises the error.
  * Every size and type is checked here, and nothing is kept of the arguments (tests/cluster/messages/test_native.py).
  */
@@ -12,6 +12,14 @@
 #define KEY_BYTES 10 /* of an item without an id: the timestamp, and the end of an empty id */
 #define TOKEN_LETTERS 14
 #define ITEM_FIELDS 5
+#define AHEAD 8
+
+#ifdef __GNUC__
+/* Without the `asm`, GCC takes a function that only fetches for one without any effect, and drops its calls. */
+#define FETCH(address) do { __builtin_prefetch(address); __asm__ __volatile__(""); } while (0)
+#else
+#define FETCH(address) ((void)(address))
+#endif
 
 typedef struct {
     PyObject_HEAD
@@ -225,6 +233,33 @@ static int put_key(unsigned char *key, PyObject *timestamp) {
     return !overflow;
 }
 
+/* Fetch a far tuple of a list, and the fields of a nearer one: a caller's objects may lie anywhere in memory. */
+static inline void fetch_later(PyObject *addresses, Py_ssize_t index) {
+    if (index + 2 * AHEAD >= PyList_GET_SIZE(addresses))
+        return;
+    FETCH(PyList_GET_ITEM(addresses, index + 2 * AHEAD));
+    PyObject *near = PyList_GET_ITEM(addresses, index + AHEAD);
+    for (int field = 0; field < 3 && PyTuple_Check(near) && field < PyTuple_GET_SIZE(near); field++) {
+        FETCH(PyTuple_GET_ITEM(near, field));
+        FETCH((void *)((uintptr_t)PyTuple_GET_ITEM(near, field) + 32));
+    }
+}
+
+/* Replace each owner of a list that nobody else has by its timeline; -1 with an exception.
+ * In a loop of its own, the CPU waits for the memory of several look-ups at once. */
+static int look_up(PyObject *owners, PyObject *timelines) {
+    for (Py_ssize_t index = 0; index < PyList_GET_SIZE(owners); index++) {
+        PyObject *owner = PyList_GET_ITEM(owners, index), *timeline = PyDict_GetItemWithError(timelines, owner);
+        if (timeline != NULL)
+            Py_INCREF(timeline);
+        else if (PyErr_Occurred() || (timeline = PyObject_GetItem(timelines, owner)) == NULL)
+            return -1;
+        PyList_SET_ITEM(owners, index, timeline);
+        Py_DECREF(owner);
+    }
+    return 0;
+}
+
 /* item_columns(addresses, timelines): columns of timelines and keys, for tuples of owner and timestamp, else None.
  * `timelines` is a dict that knows or makes the timeline of each owner. */
 static PyObject *item_columns(PyObject *module, PyObject *const *given, Py_ssize_t arguments) {
@@ -237,6 +272,7 @@ static PyObject *item_columns(PyObject *module, PyObject *const *given, Py_ssize
     PyObject *timelines = PyList_New(0), *keys = PyList_New(0);
     int usual = 1, failed = timelines == NULL || keys == NULL;
     for (Py_ssize_t index = 0; !failed && usual && index < count && index < PyList_GET_SIZE(given[0]); index++) {
+        fetch_later(given[0], index);
         PyObject *address = PyList_GET_ITEM(given[0], index);
         unsigned char key[KEY_BYTES];
         usual = PyTuple_CheckExact(address) && PyTuple_GET_SIZE(address) == 2 &&
@@ -244,20 +280,65 @@ static PyObject *item_columns(PyObject *module, PyObject *const *given, Py_ssize
                 put_key(key, PyTuple_GET_ITEM(address, 1));
         if (!usual)
             break;
-        PyObject *owner = Py_NewRef(PyTuple_GET_ITEM(address, 0));
-        PyObject *timeline = PyObject_GetItem(given[1], owner);
-        PyObject *packed = timeline == NULL ? NULL : PyBytes_FromStringAndSize((char *)key, KEY_BYTES);
-        failed = packed == NULL || PyList_Append(timelines, timeline) < 0 || PyList_Append(keys, packed) < 0;
-        Py_DECREF(owner);
-        Py_XDECREF(timeline);
+        PyObject *owner = PyTuple_GET_ITEM(address, 0), *packed = PyBytes_FromStringAndSize((char *)key, KEY_BYTES);
+        failed = packed == NULL || PyList_Append(timelines, owner) < 0 || PyList_Append(keys, packed) < 0;
         Py_XDECREF(packed);
     }
+    failed = failed || (usual && look_up(timelines, given[1]) < 0);
     if (failed || !usual) {
         Py_XDECREF(timelines);
         Py_XDECREF(keys);
         return failed ? NULL : Py_NewRef(Py_None);
     }
     return Py_BuildValue("(NN)", timelines, keys);
+}
+
+/* Return whether an object is a tuple of owner, timestamp and value, or a `Put` without an id; write its key. */
+static int is_plain_put(PyObject *item, PyObject *put_type, unsigned char *key) {
+    int is_put = (PyObject *)Py_TYPE(item) == put_type && PyTuple_Check(item);
+    if (!(is_put || PyTuple_CheckExact(item)) || PyTuple_GET_SIZE(item) != 3 + is_put)
+        return 0;
+    PyObject *const *fields = PySequence_Fast_ITEMS(item);
+    return (PyUnicode_CheckExact(fields[0]) || PyBytes_CheckExact(fields[0])) && put_key(key, fields[1]) &&
+           PyBytes_CheckExact(fields[2]) && (!is_put || (PyBytes_CheckExact(fields[3]) && !PyBytes_GET_SIZE(fields[3])));
+}
+
+/* put_columns(items, timelines, the class `Put`): see `client/columns.py`. */
+static PyObject *put_columns(PyObject *module, PyObject *const *given, Py_ssize_t arguments) {
+    (void)module;
+    if (arguments != 3 || !PyList_CheckExact(given[0]) || !PyDict_Check(given[1])) {
+        PyErr_SetString(PyExc_TypeError, "pass a list of items, a dict of timelines, and a class");
+        return NULL;
+    }
+    PyObject *timelines = PyList_New(0), *keys = PyList_New(0), *values = PyList_New(0), *found = NULL;
+    Py_ssize_t size = 0, largest = 0;
+    long long oldest = LLONG_MAX, newest = LLONG_MIN;
+    int usual = PyList_GET_SIZE(given[0]) > 0, failed = timelines == NULL || keys == NULL || values == NULL;
+    for (Py_ssize_t index = 0; !failed && index < PyList_GET_SIZE(given[0]); index++) {
+        fetch_later(given[0], index);
+        PyObject *item = PyList_GET_ITEM(given[0], index);
+        unsigned char key[KEY_BYTES];
+        usual = Py_TYPE(item) == Py_TYPE(PyList_GET_ITEM(given[0], 0)) && is_plain_put(item, given[2], key);
+        if (!usual)
+            break;
+        PyObject *value = PyTuple_GET_ITEM(item, 2), *packed = PyBytes_FromStringAndSize((char *)key, KEY_BYTES);
+        long long timestamp = PyLong_AsLongLong(PyTuple_GET_ITEM(item, 1));
+        oldest = Py_MIN(oldest, timestamp);
+        newest = Py_MAX(newest, timestamp);
+        size += PyBytes_GET_SIZE(value);
+        largest = Py_MAX(largest, PyBytes_GET_SIZE(value));
+        failed = packed == NULL || PyList_Append(timelines, PyTuple_GET_ITEM(item, 0)) < 0 ||
+                 PyList_Append(keys, packed) < 0 || PyList_Append(values, value) < 0;
+        Py_XDECREF(packed);
+    }
+    if (!failed && !usual)
+        found = Py_NewRef(Py_None);
+    else if (!failed && look_up(timelines, given[1]) == 0)
+        found = Py_BuildValue("(OOOnn(LL))", timelines, keys, values, size, largest, oldest, newest);
+    Py_XDECREF(timelines);
+    Py_XDECREF(keys);
+    Py_XDECREF(values);
+    return found;
 }
 
 /* page_tokens(pages, more): the token of the last item of each page, None without `more`; None if one has an id. */
@@ -331,6 +412,7 @@ static int module_exec(PyObject *module) {
 
 static PyMethodDef module_methods[] = {
     {"item_columns", FAST(item_columns), METH_FASTCALL, "Return columns of timelines and keys, None for unusual addresses."},
+    {"put_columns", FAST(put_columns), METH_FASTCALL, "Return the columns of items to write, None for unusual ones."},
     {"page_tokens", FAST(page_tokens), METH_FASTCALL, "Return the tokens of pages, None if an item has an id."},
     {NULL, NULL, 0, NULL},
 };

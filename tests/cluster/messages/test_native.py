@@ -8,7 +8,13 @@ from typing import Any
 
 import msgspec
 import pytest
-from timetier.cluster.client.columns import Timelines, item_columns_in_python, page_tokens_in_python
+from timetier.cluster.client.columns import (
+    Timelines,
+    item_columns_in_python,
+    page_tokens_in_python,
+    put_columns_in_python,
+)
+from timetier.cluster.client.items import Put
 from timetier.cluster.errors import InvalidRequest
 from timetier.cluster.keys import MAX_TIMESTAMP, MIN_TIMESTAMP
 from timetier.cluster.messages import Damage, FoundItems, Message, Pages, Ping, native, pack_i64
@@ -112,6 +118,28 @@ def test_addresses_become_the_same_columns() -> None:
             columns([("a", 1), ("", 1)], timelines)
     with pytest.raises(TypeError):
         module().item_columns(plain, None)
+
+
+@pytest.mark.parametrize("make", [lambda *fields: fields, Put], ids=["tuples", "puts"])
+def test_items_to_write_become_the_same_columns(make) -> None:
+    rng = random.Random(1)
+    timelines = Timelines(b"table", 1024)
+    plain = [make(rng.choice(["a", b"a", "é", str(at)]), rng.choice(INTS), rng.randbytes(at % 90)) for at in range(300)]
+    for count in (1, 2, 17, 300):
+        found = module().put_columns(plain[:count], timelines, Put)
+        assert found == put_columns_in_python(plain[:count], timelines, Put) and found is not None
+    others = [None, (), ("a", 1), ["a", 1, b""], ("a", 1, b"", b""), Put("a", 1, b"", b"id"), Put("a", 1, b"", "")]
+    others += [make(1, 1, b""), make("a", True, b""), make("a", MAX_TIMESTAMP + 1, b""), make("a", 1, bytearray(1))]
+    for columns in (module().put_columns, put_columns_in_python):
+        assert columns([], timelines, Put) is None
+        assert columns([("a", 1, b""), Put("b", 1, b"")], timelines, Put) is None
+        for other in others:
+            assert columns([*plain, other, *plain], timelines, Put) is columns([other], timelines, Put) is None
+        with pytest.raises(InvalidRequest, match="empty"):
+            columns([*plain, make("", 1, b"")], timelines, Put)
+    assert module().put_columns([1], timelines, int) is None
+    with pytest.raises(TypeError):
+        module().put_columns(plain, None, Put)
 
 
 @pytest.mark.parametrize("seed", range(3))
