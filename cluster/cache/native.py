@@ -1,6 +1,6 @@
 """The innermost loops of a cache node: in C, where `pip install` found a compiler, else in Python.
 
-`_native.c` repeats functions of `page_columns.py` and `labels.py`, and nothing else: they specify it, and replace it.
+The files `_native*.c` only repeat functions of `page_columns.py` and `labels.py`, which specify them, and replace them.
 """
 
 from __future__ import annotations
