@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple, overload
 
+import msgspec
+
 from ..errors import TimeTierError
 from ..messages import FoundItems, unpack_i64
 from ..packed_items import Item
@@ -56,20 +58,12 @@ class ItemQueries(Sequence[ItemQuery]):
         return ItemQuery(self.timelines[index], self.keys[index])
 
 
-class ItemResults:
+class ItemResults(msgspec.Struct, eq=False):
     """Columns of results. `items[i]` is None if there is no item; `errors` by index, for reads that failed."""
 
-    __slots__ = ("errors", "items", "timeline_versions")
-
-    def __init__(
-        self,
-        timeline_versions: list[int],
-        items: list[Item | None],
-        errors: dict[int, TimeTierError] | None = None,
-    ) -> None:
-        self.timeline_versions = timeline_versions
-        self.items = items
-        self.errors = errors or {}
+    timeline_versions: list[int]
+    items: list[Item | None]
+    errors: dict[int, TimeTierError] = {}
 
     @classmethod
     def of(cls, answer: FoundItems) -> ItemResults:

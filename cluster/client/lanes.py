@@ -20,8 +20,10 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Sequence, Sized
-from dataclasses import dataclass, field
-from typing import Any, Generic, NamedTuple, Protocol, TypeVar
+from dataclasses import dataclass
+from typing import Any, Generic, Protocol, TypeVar
+
+import msgspec
 
 from ..errors import InvalidRequest, OutcomeUnknown, TimeTierError, Unavailable
 from ..gate import RETRY_AFTER_S
@@ -117,33 +119,33 @@ class LaneLimits:
     max_wait_s: float = 10.0
 
 
-@dataclass(slots=True)
-class _Waiting(Generic[Q, R]):
-    """A queued call. `since`: when it was queued, or a piece of it was last sent.
+class _Waiting(msgspec.Struct, Generic[Q, R], eq=False):
+    """A queued call with `count` requests. `since`: when it was queued, or a piece of it was last sent.
 
     `sent`: number of requests sent, in order; `back`: number of requests with results; `parts`: these results.
     """
 
     requests: Q
+    count: int
     size_bytes: int
     since: float
     answer: asyncio.Future[R]
     sent: int = 0
     back: int = 0
-    parts: list[tuple[Sequence[int], R]] = field(default_factory=list)
+    parts: list[tuple[Sequence[int], R]] = []
 
     @property
     def rest(self) -> int:
         """Number of requests not yet sent."""
-        return len(self.requests) - self.sent
+        return self.count - self.sent
 
     @property
     def rest_bytes(self) -> int:
         """Estimated bytes of the requests not yet sent, as if all had the same size."""
-        return self.size_bytes * self.rest // max(1, len(self.requests))
+        return self.size_bytes * self.rest // max(1, self.count)
 
 
-class _Piece(NamedTuple):
+class _Piece(msgspec.Struct, eq=False):
     """Requests `low` to `high` of a call."""
 
     call: _Waiting[Any, Any]
@@ -214,7 +216,7 @@ class Lane(Generic[Q, R]):
                 retry_after_s=RETRY_AFTER_S,
             )
         loop = asyncio.get_running_loop()
-        waiting: _Waiting[Q, R] = _Waiting(requests, size_bytes, loop.time(), loop.create_future())
+        waiting: _Waiting[Q, R] = _Waiting(requests, count, size_bytes, loop.time(), loop.create_future())
         self._queue.append(waiting)
         self.queued_items, self.queued_bytes = items, self.queued_bytes + size_bytes
         if count >= limits.big_items and not self._gathering:
@@ -317,10 +319,9 @@ class Lane(Generic[Q, R]):
         """Form the next batch from the oldest queued calls. The rest of a large call goes back to the queue."""
         limits = self.limits
         now = asyncio.get_running_loop().time()
-        pieces: list[_Piece] = []
-        items = size = 0
-        since = now
-        while self._queue:
+        pieces, items, size = self._take_whole()
+        since = pieces[0].call.since if pieces else now
+        while self._queue and items < limits.batch_items:
             waiting = self._queue[0]
             if waiting.answer.done():  # its caller was cancelled
                 self._forget(self._queue.popleft(), waiting.rest)
@@ -340,8 +341,6 @@ class Lane(Generic[Q, R]):
                 waiting.since = now
                 self._queue.append(waiting)
                 break
-            if items >= limits.batch_items:
-                break
         if pieces:
             cost = cost_of(items, size)
             timeout_s = max(0.0, self._max_wait_s() - (now - max(since, self._alive_at)))
@@ -349,6 +348,29 @@ class Lane(Generic[Q, R]):
             task = asyncio.get_running_loop().create_task(self._fly(pieces, cost, timeout_s))
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
+
+    def _take_whole(self) -> tuple[list[_Piece], int, int]:
+        """Take the oldest calls for as long as they fit whole; return them, their requests and their bytes.
+
+        This is what `_start_next` would do with them, in a fraction of the time: most calls are single requests.
+        """
+        queue, limits, most = self._queue, self.limits, self._piece_cost()
+        most_items = min(limits.batch_items, limits.piece_items)
+        pieces: list[_Piece] = []
+        items = size = 0
+        while queue:
+            call = queue[0]
+            more, larger = items + call.count, size + call.size_bytes
+            if more > most_items or larger > limits.batch_bytes or cost_of(more, larger) > most:
+                break
+            if call.sent or call.answer.done():
+                break
+            call.sent = call.count
+            pieces.append(_Piece(queue.popleft(), 0, call.count))
+            items, size = more, larger
+        self.queued_items -= items
+        self.queued_bytes = self.queued_bytes - size if self.queued_items else 0
+        return pieces, items, size
 
     def _fitting(self, waiting: _Waiting[Q, R], items: int, size: int) -> int:
         """Return how many requests of a call may join a batch that already has `items` of them, of `size` bytes."""
@@ -366,7 +388,7 @@ class Lane(Generic[Q, R]):
     def _forget(self, waiting: _Waiting[Q, R], count: int) -> None:
         """Subtract requests of a call from the queue's totals."""
         self.queued_items -= count
-        self.queued_bytes -= waiting.size_bytes * count // max(1, len(waiting.requests))
+        self.queued_bytes -= waiting.size_bytes * count // max(1, waiting.count)
         if not self.queued_items:
             self.queued_bytes = 0  # remove rounding errors
 
@@ -376,7 +398,7 @@ class Lane(Generic[Q, R]):
         self._forget(waiting, rest)
         error = Unavailable(f"not sent: {reason}", retry_after_s=RETRY_AFTER_S)
         if waiting.sent:
-            low, waiting.sent = waiting.sent, len(waiting.requests)
+            low, waiting.sent = waiting.sent, waiting.count
             self._back(_Piece(waiting, low, low + rest), self._shape.failed(rest, error))
         elif not waiting.answer.done():
             waiting.answer.set_exception(error)
@@ -431,7 +453,7 @@ class Lane(Generic[Q, R]):
 
     def _part(self, piece: _Piece) -> Q:
         requests: Q = piece.call.requests
-        if piece.high - piece.low == len(requests):
+        if piece.high - piece.low == piece.call.count:
             return requests
         part: Q = self._shape.taken(requests, range(piece.low, piece.high))
         return part
@@ -441,12 +463,12 @@ class Lane(Generic[Q, R]):
         call = piece.call
         if call.answer.done():
             return
-        if len(results) == len(call.requests):
+        if piece.high - piece.low == call.count:
             call.answer.set_result(results)
             return
         call.parts.append((range(piece.low, piece.high), results))
         call.back += len(results)
-        if call.back == len(call.requests):
+        if call.back == call.count:
             call.answer.set_result(self._shape.gathered(call.back, call.parts))
 
 

@@ -10,6 +10,8 @@ from collections import deque
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple, overload
 
+import msgspec
+
 from ..errors import TimeTierError
 from ..messages import Pages, unpack_i64
 from ..packed_items import Item
@@ -60,25 +62,16 @@ class PageQueries(Sequence[PageQuery]):
         return PageQuery(self.timelines[index], self.before[index], self.limits[index])
 
 
-class PageResults:
+class PageResults(msgspec.Struct, eq=False):
     """Columns of results; `errors` by index, for reads that failed.
 
     `versions`: of the timelines. `more`: 1 if older items may exist. `items`: newest first.
     """
 
-    __slots__ = ("errors", "items", "more", "versions")
-
-    def __init__(
-        self,
-        versions: list[int],
-        more: bytes | bytearray,
-        items: list[list[Item]],
-        errors: dict[int, TimeTierError] | None = None,
-    ) -> None:
-        self.versions = versions
-        self.more = more
-        self.items = items
-        self.errors = errors or {}
+    versions: list[int]
+    more: bytes | bytearray
+    items: list[list[Item]]
+    errors: dict[int, TimeTierError] = {}
 
     @classmethod
     def of(cls, answer: Pages) -> PageResults:

@@ -25,7 +25,7 @@ from ..datasets.access import TableAccess
 from ..drive import drive, run_from_thread
 from ..effects import CallFailed, Script
 from ..errors import Corrupt, InvalidRequest, TimeTierError
-from ..keys import check_id, owner_bytes
+from ..keys import bucket_of, check_id, owner_bytes
 from ..messages import Failure, Message, Status
 from ..shared_timer import SharedTimer
 from ..topology import TablePolicy, Topology
@@ -201,8 +201,7 @@ class AsyncStore:
 
     async def write_one(self, request: WriteRequest) -> int:
         """Send one write request and return its version. Raises its error."""
-        (group,) = self._groups([request.timeline])
-        (outcome,) = await self._writes.lane(group).submit([request], request.size_bytes)
+        (outcome,) = await self._writes.lane(self._group(request.timeline)).submit([request], request.size_bytes)
         if isinstance(outcome, TimeTierError):
             raise outcome
         version: int = outcome
@@ -224,15 +223,27 @@ class AsyncStore:
 
     async def read_item(self, timeline: bytes, key: bytes) -> ItemResults:
         """Read one item. Raises its error."""
-        (group,) = self._groups([timeline])
-        results = await self._items.lane(group).submit(ItemQueries([timeline], [key]), _QUERY_BYTES)
+        results = await self._items.lane(self._group(timeline)).submit(ItemQueries([timeline], [key]), _QUERY_BYTES)
         if results.errors:
             raise results.errors[0]
         return results
 
+    async def read_page(self, timeline: bytes, bound: bytes, limit: int) -> shapes.Page:
+        """Read one page. Raises its error."""
+        queries = PageQueries([timeline], [bound], [limit])
+        results = await self._pages.lane(self._group(timeline)).submit(queries, _QUERY_BYTES)
+        if results.errors:
+            raise results.errors[0]
+        return shapes.to_pages(results)[0]
+
     async def ray_dataset(self, data: LiveData, parallelism: int) -> Any:
         """Create a `ray.data.Dataset` of live rows, if the store was opened through Ray. Else raises InvalidRequest."""
         raise InvalidRequest("Ray datasets need a store that was opened by timetier.connect()")
+
+    def _group(self, timeline: bytes) -> int:
+        self._check_open()
+        routing = self.view.routing
+        return 0 if routing.topology.storage_groups == 1 else routing.storage_group_of(bucket_of(timeline))
 
     def _groups(self, timelines: list[bytes]) -> list[int]:
         self._check_open()

@@ -14,6 +14,7 @@ from ..errors import InvalidRequest, TimeTierError
 from ..topology import TablePolicy
 from ..view import View
 from .item_reads import ItemQueries, ItemResults
+from .items import Page
 from .page_reads import PageQueries, PageResults
 from .scripts import WriteRequest
 
@@ -37,6 +38,8 @@ class TableStore(Protocol):
     async def read_all_items(self, queries: ItemQueries) -> ItemResults: ...
 
     async def read_item(self, timeline: bytes, key: bytes) -> ItemResults: ...
+
+    async def read_page(self, timeline: bytes, bound: bytes, limit: int) -> Page: ...
 
 
 _reads_of: WeakKeyDictionary[TableStore, asyncio.Semaphore] = WeakKeyDictionary()

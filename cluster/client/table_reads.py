@@ -12,7 +12,6 @@ from . import items as shapes
 from .bounds import Bound, after_key, before_key, feed_position
 from .feeds import Feed, FeedQuery, read_feed, to_feed
 from .items import AddressLike, Item, Page
-from .page_reads import PageQueries
 from .spans import Span, count_span, read_span
 from .table_parts import AsyncPart
 
@@ -56,12 +55,12 @@ class AsyncReads(AsyncPart):
         if after is not None or oldest_first:
             span = Span(timeline, after_key(after, self.policy.per_second), bound, bool(oldest_first))
             return await self._read(lambda view, timeout_s: read_span(view, span, limit, timeout_s))
-        page = await self._page(timeline, bound, limit)
+        page = await self.store.read_page(timeline, bound, limit)
         while page.next is not None and len(page.items) < limit:
             # Large items arrive a few at a time. As long as the version is the same, they form one page.
             if sum([len(item.value) for item in page.items]) >= _PAGE_BYTES:
                 break
-            older = await self._page(timeline, shapes.before_bound(page.next), limit - len(page.items))
+            older = await self.store.read_page(timeline, shapes.before_bound(page.next), limit - len(page.items))
             if older.version != page.version:
                 break
             page = Page(page.items + older.items, page.version, older.next)
@@ -78,9 +77,6 @@ class AsyncReads(AsyncPart):
         timeline = shapes.timeline_of(self._raw, owner, self._buckets)
         span = Span(timeline, after_key(after, per_second), before_key(before, per_second))
         return await self._read(lambda view, timeout_s: count_span(view, span, timeout_s))
-
-    async def _page(self, timeline: bytes, bound: bytes, limit: int) -> Page:
-        return shapes.to_pages(await self.store.read_all_pages(PageQueries([timeline], [bound], [limit])))[0]
 
     async def timelines(
         self, owners: Iterable[str | bytes], *, limit: int = 20, before: Bound | Iterable[Bound | None] | None = None

@@ -36,7 +36,7 @@ class AsyncWrites(AsyncPart):
         """
         request = shapes.put_request(self._raw, self._buckets, (owner, timestamp, value, id), if_version)
         check_timestamp(self, request.keys[0])
-        return await self._write_one(request)
+        return await self.store.write_one(request)
 
     async def put_many(self, items: Iterable[PutLike], *, if_version: int | None = None) -> list[int]:
         """Write many items (`Put`, or equivalent tuples). Returns the version of its timeline for each.
@@ -74,7 +74,7 @@ class AsyncWrites(AsyncPart):
             self._raw, self._buckets, self.policy.per_second, (owner, value, timestamp), if_version
         )
         check_timestamp(self, request.keys[0])
-        version = await self._write_one(request)
+        version = await self.store.write_one(request)
         (appended,) = shapes.appended_items(request, version)
         if isinstance(appended, TimeTierError):
             raise appended
@@ -112,7 +112,7 @@ class AsyncWrites(AsyncPart):
 
         `if_version`: see `put`.
         """
-        return await self._write_one(
+        return await self.store.write_one(
             shapes.delete_request(self._raw, self._buckets, (owner, timestamp, id), if_version)
         )
 
@@ -122,7 +122,7 @@ class AsyncWrites(AsyncPart):
 
     async def delete_timeline(self, owner: str | bytes, *, if_version: int | None = None) -> int:
         """Delete all items of a timeline, atomically. Version numbers continue. `if_version`: see `put`."""
-        return await self._write_one(shapes.wipe_request(self._raw, self._buckets, owner, if_version))
+        return await self.store.write_one(shapes.wipe_request(self._raw, self._buckets, owner, if_version))
 
     async def delete_range(
         self,
@@ -157,13 +157,13 @@ class AsyncWrites(AsyncPart):
         version = shapes.checked_if_version(if_version)
         if keep_last is not None:
             return await self._keep_last(span, shapes.checked_keep_last(keep_last), version)
-        return await self._write_one(shapes.erase_request(span.timeline, span.after, span.before, version))
+        return await self.store.write_one(shapes.erase_request(span.timeline, span.after, span.before, version))
 
     async def _keep_last(self, span: Span, count: int, if_version: int) -> int:
         """Delete all but the newest items of a span. Return the timeline's version."""
         end, version = await self._read(lambda view, timeout_s: end_of_newest(view, span, count, timeout_s))
         if span.after < end:
-            return await self._write_one(shapes.erase_request(span.timeline, span.after, end, if_version))
+            return await self.store.write_one(shapes.erase_request(span.timeline, span.after, end, if_version))
         if if_version not in (-1, version):
             what = describe(span.timeline)
             raise VersionConflict(f"{what} has version {version}, not if_version={if_version}", version=version)
@@ -181,9 +181,6 @@ class AsyncWrites(AsyncPart):
             for timeline in due:
                 shortening.failed(timeline)
 
-    async def _write_one(self, request: WriteRequest) -> int:
-        return await self.store.write_one(request)
-
     async def _write_many(self, writes: ManyWrites, if_version: int | None) -> list[int]:
         outcomes = await self._outcomes(writes, if_version)
         versions = [outcome for outcome in outcomes if type(outcome) is int]
@@ -194,5 +191,5 @@ class AsyncWrites(AsyncPart):
     async def _outcomes(self, writes: ManyWrites, if_version: int | None) -> list[int | TimeTierError]:
         """Return the version or error of each request. With `if_version` there is only one, and its error is raised."""
         if if_version is not None:
-            return [await self._write_one(request) for request in writes.conditional(if_version)]
+            return [await self.store.write_one(request) for request in writes.conditional(if_version)]
         return await self.store.write_all(writes.requests) if writes.requests else []

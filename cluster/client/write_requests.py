@@ -120,8 +120,8 @@ class WriteShape(ListShape):
 
     def taken(self, requests: Sequence[WriteRequest], indices: Sequence[int]) -> Any:
         if type(requests) is PlainPuts:
-            columns = requests.timelines, requests.keys, requests.values
-            return PlainPuts(*[picked(column, indices) for column in columns])
+            keys, values = picked(requests.keys, indices), picked(requests.values, indices)
+            return PlainPuts(picked(requests.timelines, indices), keys, values)
         return picked(requests, indices)
 
     def errors(self, results: list[Any]) -> list[Any]:

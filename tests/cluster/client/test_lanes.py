@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import random
 from collections.abc import Coroutine, Sequence
 from dataclasses import replace
 from typing import Any
@@ -60,6 +61,34 @@ def test_calls_that_come_while_a_batch_is_in_flight_form_the_next_one() -> None:
         await lane.close()
 
     virtual_time.run(scenario())
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_taking_whole_calls_forms_the_same_batches_as_taking_pieces(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario() -> list[Any]:
+        rng, batches = random.Random(seed), []
+
+        async def run(requests: Sequence[int], timeout_s: float, heard: object) -> list[int]:
+            batches.append((list(requests), timeout_s, lane.queued_items, lane.queued_bytes))
+            await asyncio.sleep(0.01)
+            return list(requests)
+
+        sizes = {name: rng.choice([3, 8, 40]) for name in ("batch_items", "piece_items", "big_items", "window_low")}
+        lane = Lane(run, LaneLimits(batch_bytes=rng.choice([5_000, 1 << 20]), window_high=60, **sizes))
+        calls = []
+        for number in range(150):
+            calls.append(call(lane.submit([number] * rng.choice([1, 1, 1, 2, 7, 50]), rng.choice([0, 150, 3_000]))))
+            await asyncio.sleep(rng.choice([0, 0, 0.002]))
+            if rng.random() < 0.1:
+                rng.choice(calls[-5:]).cancel()
+        await asyncio.wait(calls)
+        await lane.close()
+        return [batches, [one.cancelled() or one.result() for one in calls]]
+
+    found = virtual_time.run(scenario())
+    assert any(len(set(batch[0])) > 1 for batch in found[0])
+    monkeypatch.setattr(Lane, "_take_whole", lambda _: ([], 0, 0))
+    assert virtual_time.run(scenario()) == found
 
 
 def test_callers_who_call_again_and_again_share_every_round_trip() -> None:

@@ -9,7 +9,7 @@ import pytest
 from client_model import open_store
 from open_tiers import open_tiers
 from timetier import Item, Page
-from timetier.cluster.client.store import AsyncTable
+from timetier.cluster.client.store import AsyncStore
 from timetier.cluster.keys import encode_token, item_key
 
 VALUE = bytes(1 << 20)
@@ -42,7 +42,7 @@ def test_parts_of_two_versions_are_no_page(monkeypatch: pytest.MonkeyPatch) -> N
     async def part(*_: object) -> Page:
         return parts.pop(0)
 
-    monkeypatch.setattr(AsyncTable, "_page", part)
+    monkeypatch.setattr(AsyncStore, "read_page", part)
     store, _ = open_store()
     with store:
         page = store.table("moments").timeline("alice", limit=10)

@@ -86,7 +86,7 @@ def test_every_method_answers_as_its_asynchronous_twin(world: World) -> None:
 @pytest.mark.parametrize(("face", "twin"), [(Table, AsyncTable), (Store, AsyncStore)])
 def test_both_faces_have_the_same_methods_arguments_and_docstrings(face: type, twin: type) -> None:
     inner = {"carrier", "view", "ray_dataset"}
-    inner |= {"write_all", "write_one", "read_all_pages", "read_all_items", "read_item"}
+    inner |= {"write_all", "write_one", "read_all_pages", "read_all_items", "read_item", "read_page"}
     names = {name for name in vars(twin) if not name.startswith("_")} - inner
     assert names <= set(vars(face))
     for name in names:

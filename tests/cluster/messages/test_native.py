@@ -121,7 +121,7 @@ def test_addresses_become_the_same_columns() -> None:
 
 
 @pytest.mark.parametrize("make", [lambda *fields: fields, Put], ids=["tuples", "puts"])
-def test_items_to_write_become_the_same_columns(make) -> None:
+def test_items_to_write_become_the_same_columns(make: Any) -> None:
     rng = random.Random(1)
     timelines = Timelines(b"table", 1024)
     plain = [make(rng.choice(["a", b"a", "é", str(at)]), rng.choice(INTS), rng.randbytes(at % 90)) for at in range(300)]
