@@ -287,12 +287,12 @@ class ReplicaState:
             deque(map(timelines.move_to_end, keys if is_complete else filter(timelines.__contains__, keys)), 0)
         return found
 
-    def chosen_of(self, keys: list[bytes]) -> list[int]:
+    def chosen_of(self, keys: Sequence[bytes]) -> list[int]:
         """Return the last chosen entry of each timeline, by memory and marks, without loading any into memory.
 
         Too low where a mark was lost in a crash and the timeline has not been loaded since; see `journal.py`.
         """
-        found: list[int] = loops.chosen_of(loops.find(self._timelines, keys))
+        found: list[int] = loops.chosen_of(loops.find(self._timelines, list(keys)))
         if -1 in found:
             absent = [index for index, chosen in enumerate(found) if chosen < 0]
             rows = self.engine.get_many([meta_key(keys[index]) for index in absent])
