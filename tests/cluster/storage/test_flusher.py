@@ -8,7 +8,11 @@ from collections.abc import Callable, Coroutine
 from typing import Any
 
 import pytest
+from client_model import make_topology
+from timetier.cluster.config.model import StorageConfig
+from timetier.cluster.counters import Counters
 from timetier.cluster.errors import Unavailable
+from timetier.cluster.storage import context
 from timetier.cluster.storage.flusher import FLUSHES_BY_THREAD, QUICK_IN_A_ROW, Flusher
 
 LIMIT_S = 0.001
@@ -62,6 +66,34 @@ def test_a_quick_disk_is_flushed_in_place() -> None:
         assert set(disk.threads) == {threading.get_ident()}
 
     run(body)
+
+
+@pytest.mark.parametrize("waits_for_processor", [False, True])
+def test_a_node_takes_no_wait_for_the_processor_for_a_slow_disk(
+    monkeypatch: pytest.MonkeyPatch, waits_for_processor: bool
+) -> None:
+    disk = Disk()
+    disk.takes_s = 200 * LIMIT_S
+    monkeypatch.setattr(context, "waited_s", disk.clock if waits_for_processor else lambda: 0.0)
+    unused: Any = None
+    node = context.NodeContext(
+        name="n",
+        group=0,
+        number=0,
+        identity=unused,
+        topology=make_topology(),
+        carrier=unused,
+        config=StorageConfig(),
+        counters=Counters(),
+        now=disk.clock,
+        flush_in_place_s=LIMIT_S,
+    )
+    try:
+        for _ in range(3):
+            asyncio.run(flush(node.flusher, disk.sync))
+    finally:
+        node.flusher.shutdown()
+    assert node.flusher.in_place == (3 if waits_for_processor else 1)
 
 
 def test_a_disk_that_gets_slow_is_left_to_the_thread_and_tried_again_in_place() -> None:
