@@ -34,6 +34,7 @@ from ..cluster.counters import Counters
 from ..cluster.durable_file import make_folder_durably, write_durably
 from ..cluster.errors import TimeTierError, Unavailable
 from ..cluster.garbage_collector import collect_rarely
+from ..cluster.huge_pages import keep_in_huge_pages
 from ..cluster.identity import FolderGone, FolderLocked, Identity, has_identity, open_identity
 from ..cluster.latencies import Latencies
 from ..cluster.messages import (
@@ -226,6 +227,7 @@ class NodeActor:
                 await asyncio.to_thread(self.identity.mark_formatted)
             self.allow_votes()
         self._state, self._reason = SERVING, ""
+        self._keep(keep_in_huge_pages())
 
     async def _find_topology(self) -> None:
         """Read the topology saved beside the data, or else request it from the Router, however long that takes."""

@@ -27,6 +27,7 @@ from timetier.cluster.config.budget import budget_mb, queued_mb, sends_mb
 from timetier.cluster.config.model import Config
 from timetier.cluster.counters import Counters
 from timetier.cluster.garbage_collector import collect_rarely
+from timetier.cluster.huge_pages import keep_in_huge_pages
 from timetier.cluster.identity import open_identity
 from timetier.cluster.messages import Message, Status, StatusRequest
 from timetier.cluster.storage.service import StorageService
@@ -121,7 +122,9 @@ async def serve(server: DirectServer, service: Any, carrier: DirectCarrier) -> N
     """Serve until standard input is closed, and stop then."""
     await server.start()
     print("ready", flush=True)
+    collapsing = asyncio.create_task(keep_in_huge_pages())
     await asyncio.to_thread(sys.stdin.read)
+    collapsing.cancel()
     await server.stop()
     await service.stop()
     await carrier.close()
