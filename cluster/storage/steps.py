@@ -88,7 +88,7 @@ class Steps:
     def _taken(self, replica: Replica) -> None:
         """Send the responses that wait for nothing; the rest is sent at the end of the step."""
         try:
-            answers = replica.answers()
+            answers = replica.answers() if replica.core.replies else ()
             stirred = replica.is_stirred(self._node.now())
         except Exception as error:
             self._life.break_off(error)
@@ -121,6 +121,8 @@ class Steps:
             batch = engine.commit()
             if not self._node.flusher.busy and replica.waits_for_disk:
                 self._flush(replica, engine, batch)
+                if not self._node.flusher.busy:
+                    return  # it was done in place, and `_flushed` has seen to the rest
         except Exception as error:
             self._life.break_off(error)
             return
