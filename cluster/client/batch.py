@@ -77,15 +77,19 @@ class Batch(ABC, Generic[Q, R]):
         self._late_rounds = 0  # rounds in which a node timed out, but answered pings
         self._silent_rounds = 0  # rounds in which a node did not respond at all
 
-    def run(self, first: tuple[str, Message | CallFailed] | None = None) -> Script[list[R | TimeTierError]]:
-        """Run the batch. `first`: a node that was already sent all requests, and its response."""
+    def run(
+        self, first: tuple[str, Message | CallFailed] | None = None, began: float | None = None
+    ) -> Script[list[R | TimeTierError]]:
+        """Run the batch. `first`: a node that was already sent all requests, and its response; `began`: when."""
         view = self.view
+        if began is not None:
+            self.since, self.end = began, self.end - (self.since - began)
         while self.pending:
-            left_s = self._left_s()
-            if left_s <= 0 or view.closing:
-                self._give_up()
-                break
-            if first is None:
+            if first is None:  # a response counts however late it is: it may tell of a write that was applied
+                left_s = self._left_s()
+                if left_s <= 0 or view.closing:
+                    self._give_up()
+                    break
                 plan = [(node, part) for node, indices in self.plan().items() for part in self.split(indices)]
                 answers = yield [self._call(node, indices, left_s) for node, indices in plan]
             else:
@@ -205,13 +209,10 @@ class Batch(ABC, Generic[Q, R]):
         # If all of them are silent, the store may be slow: retrying faster would only add load.
         patience = 1 << min(self._silent_rounds // _HASTY_ROUNDS, _MAX_DOUBLINGS)
         silence_s = min(view.silence_s(node, stays=self.stays) * patience, left_s)
-        # A node that works on a request has much longer, and twice as long each time. It keeps a write for little
-        # longer than its caller waits: a write that ended as unknown should soon be applied, or never.
+        # A node that works on a request has much longer, and twice as long each time.
         work_s = WORK * view.attempt_timeout_s() * (1 << min(self._late_rounds, _MAX_DOUBLINGS))
-        most_s = self.end - view.now()
-        attempt_s = min(work_s + self.slack_s * len(indices), most_s)
-        node_s = min(2 * attempt_s, most_s) if self.stays else attempt_s
-        node_ms = max(1, int(node_s * 1_000 * ANSWER_SHARE))
+        work_s += self.slack_s * len(indices)
+        attempt_s, node_ms = attempt_times(work_s, self.end - view.now(), stays=self.stays)
         late = partial(self.take_late, indices) if self.stays else None
         return Call(node, self.message(indices, node_ms), attempt_s, view.settings.quiet_s, silence_s, late)
 
@@ -314,6 +315,17 @@ class Batch(ABC, Generic[Q, R]):
             why = "the store was closed" if self.view.closing else f"no answer within {self.timeout_s:g} s"
             hint_s = self._hints.get(index, self.view.settings.back_off_max_s)
             self.results[index] = self.late(index, f"{what}: {why} (last: {last})", hint_s)
+
+
+def attempt_times(work_s: float, most_s: float, *, stays: bool) -> tuple[float, int]:
+    """Return the seconds that an attempt may take, and the milliseconds to send to the node. `stays`: see `Batch`.
+
+    A node keeps a write for little longer than its caller waits: one that ended as unknown should soon be applied, or
+    never.
+    """
+    attempt_s = min(work_s, most_s)
+    node_s = min(2 * attempt_s, most_s) if stays else attempt_s
+    return attempt_s, max(1, int(node_s * 1_000 * ANSWER_SHARE))
 
 
 def describe(timeline: bytes) -> str:

@@ -24,7 +24,7 @@ that time. At the deadline a write with an unknown outcome ends as OutcomeUnknow
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import defaultdict, deque
 from collections.abc import Sequence
 from typing import TypeVar
 
@@ -54,10 +54,10 @@ from ..messages import (
     unpack_i64,
 )
 from ..view import ClientSettings, View
-from .batch import ANSWER_SHARE, LONGEST, MAX_MESSAGE_BYTES, MAX_MESSAGE_ITEMS, WORK, Batch, describe
+from .batch import LONGEST, MAX_MESSAGE_BYTES, MAX_MESSAGE_ITEMS, WORK, Batch, attempt_times, describe
 from .item_reads import ItemQueries, ItemQuery, ItemResult, ItemResults
 from .page_reads import PageQueries, PageQuery, PageResult, PageResults
-from .write_requests import PlainPuts, WriteRequest, bytes_in, mutations_in, picked, timelines_in
+from .write_requests import PlainPuts, WriteRequest, bytes_in, mutations_in, mutations_of, picked, timelines_in
 
 __all__ = [
     "ClientSettings",
@@ -79,6 +79,7 @@ __all__ = [
 
 _STATUS_CALLS = 64  # concurrent status requests
 _SLOW_BYTES_PER_S = 2 << 20  # minimum write speed: the time-out of a large request grows accordingly
+_ALL_OK = bytes((OK,))  # the outcomes of one request
 _READ_SLACK_S = 0.001  # additional time-out for each read in a message
 
 
@@ -91,7 +92,36 @@ def write(view: View, requests: Sequence[WriteRequest], timeout_s: float) -> Scr
 
     Requests of one call to the same timeline are applied in any order.
     """
-    return (yield from _WriteBatch(view, requests, timeout_s).run())
+    if len(requests) == 1 and view.all_well and timeout_s > 0 and not view.closing:
+        return _write_one(view, requests, timeout_s)
+    return _WriteBatch(view, requests, timeout_s).run()
+
+
+def _write_one(view: View, requests: Sequence[WriteRequest], timeout_s: float) -> Script[list[int | TimeTierError]]:
+    """Do the same as a batch of one request. Its first attempt mostly succeeds, and needs none of the bookkeeping."""
+    request, began = requests[0], view.now()
+    timeline = request.timeline
+    node = view.routing.storage_order(timeline)[0]
+    ids = [request.request_id or view.next_request_id()]
+    seen = [max(view.seen(timeline), request.if_version)]
+    allowed_s = timeout_s + request.size_bytes / _SLOW_BYTES_PER_S
+    attempt_s, node_ms = attempt_times(WORK * view.attempt_timeout_s(), LONGEST * allowed_s, stays=True)
+    silence_s = min(view.silence_s(node, stays=True), view.pace.patience_s(began, allowed_s, LONGEST * allowed_s))
+    message = Write(view.routing.topology.epoch, [timeline], ids, pack_i64(seen), *mutations_of(request), node_ms)
+    batch: _WriteBatch | None = None
+
+    def take_late(answer: Message) -> bool:
+        return batch is not None and batch.take_late([0], answer)
+
+    (answer,) = yield [Call(node, message, attempt_s, view.settings.quiet_s, silence_s, take_late)]
+    if type(answer) is Written and answer.outcomes == _ALL_OK and len(answer.versions) == 8 and not answer.appended:
+        version = int.from_bytes(answer.versions, "little", signed=True)
+        view.remember(timeline, version)
+        view.trust(node)
+        return [version]
+    batch = _WriteBatch(view, requests, timeout_s)
+    batch.ids, batch.seen = ids, seen  # every attempt has those of the first
+    return (yield from batch.run((node, answer), began))
 
 
 def read_pages(view: View, requests: PageQueries, timeout_s: float) -> Script[PageResults]:
@@ -138,8 +168,7 @@ def _first_times(view: View, reads: int, timeout_s: float) -> tuple[float, int]:
 
     They are seconds for the call, and milliseconds to send to the node.
     """
-    attempt_s = min(WORK * view.attempt_timeout_s() + _READ_SLACK_S * reads, LONGEST * timeout_s)
-    return attempt_s, max(1, int(attempt_s * 1_000 * ANSWER_SHARE))
+    return attempt_times(WORK * view.attempt_timeout_s() + _READ_SLACK_S * reads, LONGEST * timeout_s, stays=False)
 
 
 def _left_s(view: View, answer: Message | CallFailed, began: float, timeout_s: float) -> float:
@@ -267,8 +296,7 @@ class _WriteBatch(Batch[WriteRequest, int]):
         self._take_keys(indices, answer)
         results = self.results
         if answer.outcomes.count(OK) == len(indices):
-            for index, version in zip(indices, versions, strict=True):
-                results[index] = version
+            deque(map(results.__setitem__, indices, versions), maxlen=0)  # a loop that runs in C
             self.view.remember_all(picked(self.timelines, indices), versions)
             return True
         for index, outcome, version in zip(indices, answer.outcomes, versions, strict=True):

@@ -15,6 +15,7 @@ from .shortening import shorten, shortening_of
 from .spans import Span, end_of_newest
 from .table_parts import AsyncPart
 from .timestamp_units import check_timestamp, check_timestamps
+from .write_requests import are_versions
 
 
 class AsyncWrites(AsyncPart):
@@ -183,9 +184,9 @@ class AsyncWrites(AsyncPart):
 
     async def _write_many(self, writes: ManyWrites, if_version: int | None) -> list[int]:
         outcomes = await self._outcomes(writes, if_version)
-        versions = [outcome for outcome in outcomes if type(outcome) is int]
-        if len(versions) < len(outcomes):
+        if not are_versions(outcomes):
             raise WriteManyError.of([outcomes[place] for place in writes.places])
+        versions = cast("list[int]", outcomes)
         return versions if len(versions) == len(writes.places) else [versions[place] for place in writes.places]
 
     async def _outcomes(self, writes: ManyWrites, if_version: int | None) -> list[int | TimeTierError]:

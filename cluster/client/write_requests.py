@@ -6,7 +6,8 @@ Most large calls put one item into each of many timelines. These stay in columns
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from operator import itemgetter
+from operator import countOf, itemgetter
+from struct import Struct
 from typing import Any, TypeVar, overload
 
 import msgspec
@@ -18,6 +19,7 @@ T = TypeVar("T")
 
 REQUEST_BYTES = 50  # size of the fixed columns
 _PUT, _ONE, _ALWAYS = bytes((PUT,)), pack_u32([1]), pack_i64([-1])
+_I64, _U32 = Struct("<q"), Struct("<I")
 
 Mutations = tuple[bytes, bytes, bytes, list[bytes], list[bytes]]
 """Columns of a `Write`: `if_version`, `counts`, `kinds`, `keys`, `values`."""
@@ -89,6 +91,11 @@ def picked(column: Sequence[T], indices: Sequence[int]) -> list[T]:
     return list(itemgetter(*indices)(column)) if len(indices) > 1 else [column[indices[0]]]
 
 
+def are_versions(results: list[Any]) -> bool:
+    """Return whether no result of a write is an error."""
+    return countOf(map(type, results), int) == len(results)
+
+
 def timelines_in(requests: Sequence[WriteRequest]) -> list[bytes]:
     """Return the timeline of each request."""
     return requests.timelines if type(requests) is PlainPuts else [request.timeline for request in requests]
@@ -115,6 +122,11 @@ def mutations_in(requests: Sequence[WriteRequest], indices: Sequence[int]) -> Mu
     return pack_i64(conditions), pack_u32(counts), b"".join(kinds), keys, values
 
 
+def mutations_of(request: WriteRequest) -> Mutations:
+    """Return the columns of one request."""
+    return _I64.pack(request.if_version), _U32.pack(len(request.keys)), request.kinds, request.keys, request.values
+
+
 class WriteShape(ListShape):
     """Merges and splits calls that write (see `lanes.BatchShape`); pieces of `PlainPuts` stay in columns."""
 
@@ -125,4 +137,4 @@ class WriteShape(ListShape):
         return picked(requests, indices)
 
     def errors(self, results: list[Any]) -> list[Any]:
-        return [result for result in results if type(result) is not int]
+        return [] if are_versions(results) else [result for result in results if type(result) is not int]

@@ -9,7 +9,7 @@ SLOW_BUGS = [
         "write leaves a node that works on it",
         "only silence sends a write elsewhere",
         (
-            Edit("client.batch:Batch._call", "attempt_s = min(work_s", "attempt_s = min(0.3, work_s"),
+            Edit("client.batch:attempt_times", "attempt_s = min(work_s", "attempt_s = min(0.3, work_s"),
             Edit("client.batch:Batch._take", "if answer.alive and self.stays and", "if False and"),
         ),
         "slowness",
