@@ -180,6 +180,11 @@ def split_item_key(key: bytes) -> tuple[int, bytes]:
     return _U64.unpack_from(key)[0] - _SIGN, item_id
 
 
+def split_item_keys(keys: Sequence[bytes]) -> tuple[list[int], list[bytes]]:
+    """Split item keys into their timestamps and their ids."""
+    return [head - _SIGN for (head,) in map(_U64.unpack_from, keys)], item_ids(keys)
+
+
 def timestamp_floor(timestamp: int) -> bytes:
     """Return the least byte string that sorts after all item keys of earlier timestamps: a bound for ranges."""
     if timestamp > MAX_TIMESTAMP:

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from .keys import item_ids, item_keys_timestamps, split_item_key
+from .keys import split_item_keys
 
 
 class Item(NamedTuple):
@@ -30,8 +30,6 @@ class Item(NamedTuple):
 
 NO_ITEM = b"\xc0"  # MessagePack's nil, in place of a missing item
 
-_FEW = 16  # items; array operations are faster above that
-
 _encode = msgspec.msgpack.Encoder().encode
 _decoder = msgspec.msgpack.Decoder(list[Item])
 
@@ -40,12 +38,8 @@ def pack_items(
     keys: Sequence[bytes], values: Sequence[bytes], versions: Sequence[int], written: Sequence[int]
 ) -> list[bytes]:
     """Pack items given as parallel columns. `keys`: item keys."""
-    if len(keys) <= _FEW:
-        parts = [split_item_key(key) for key in keys]
-    else:
-        parts = list(zip(item_keys_timestamps(keys).tolist(), item_ids(keys), strict=True))
-    rows = zip(parts, values, versions, written, strict=True)
-    return [_encode((timestamp, value, id, version, at)) for (timestamp, id), value, version, at in rows]
+    timestamps, ids = split_item_keys(keys)
+    return list(map(_encode, zip(timestamps, values, ids, versions, written, strict=True)))
 
 
 def unpack_items(packed: bytes, count: int) -> list[Item]:

@@ -114,8 +114,9 @@ class CachedPage:
         end = len(rows)
         while end > first and rows.keys[end - 1] < low:
             end -= 1
-        keys = rows.keys[first:end][::-1]
-        items = rows.packed(range(end - 1, first - 1, -1))
+        part = slice(first, end)
+        keys = rows.keys[part][::-1]
+        items = pack_items(keys, rows.values[part][::-1], rows.versions[part][::-1], rows.written[part][::-1])
         starts = array("q", accumulate(map(len, items), initial=0))
         return cls(version, low, high, horizon, keys, b"".join(items), starts)._expire(horizon)
 
