@@ -20,6 +20,7 @@ accepted entry e proves that e-1 is chosen, so what `M` does not record yet is f
 from __future__ import annotations
 
 import struct
+from collections.abc import Callable
 
 import msgspec
 
@@ -152,6 +153,10 @@ def decode_row(row: bytes) -> tuple[int, int, bytes]:
     """Return (written in microseconds, kind, value) of a row."""
     written, kind = _ROW_HEAD.unpack_from(row)
     return written, kind, row[ROW_HEAD_BYTES:]
+
+
+row_head_of: Callable[[bytes], tuple[int, int]] = _ROW_HEAD.unpack_from
+"""Returns (written, kind) of a row, without a call of Python code."""
 
 
 def written_of(row: bytes) -> int:

@@ -405,7 +405,17 @@ BUGS = [
     _bug(
         "accepted rows shown",
         "a row above the chosen version is invisible",
-        ("paxos.queries.reads:Reads._range", "if version > timeline.chosen or key == last:", "if key == last:"),
+        ("paxos.queries.ranges:_other_rows", "if version > timeline.chosen or key == last:", "if key == last:"),
+    ),
+    _bug(
+        "accepted rows taken for plain ones",
+        "a row above the chosen version is invisible",
+        ("paxos.queries.ranges:_plain_rows", "cleared < version <= chosen", "cleared < version"),
+    ),
+    _bug(
+        "tombstones taken for plain rows",
+        "a deleted item is invisible",
+        ("paxos.queries.ranges:_plain_rows", " or kind == DELETE", ""),
     ),
     _bug(
         "wiped rows shown again",

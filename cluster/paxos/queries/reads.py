@@ -8,6 +8,7 @@ reports what it has: `chosen`, whether entry chosen+1 is open here, and data as 
 from __future__ import annotations
 
 from collections.abc import Iterable, Set
+from functools import partial
 from itertools import islice
 
 from ...blocks.link import Link
@@ -54,88 +55,29 @@ from ..acceptor import Acceptor
 from ..bucket_summaries import NO_STANDING
 from ..core import Core
 from ..links import NO_LINKS, LinkIndex, TableLinks
-from ..rows import VERSION_BYTES, Meta, decode_record, decode_row, keys_with_rows, log_key, rows_prefix, version_of
+from ..rows import (
+    VERSION_BYTES,
+    Meta,
+    decode_record,
+    decode_row,
+    keys_with_rows,
+    log_key,
+    rows_prefix,
+    version_of,
+)
 from ..sink_horizons import window_place
 from ..timeline import Timeline
 from ..version_cache import DIRTY
-from .walks import Climb, Walk
+from .check_answer import CheckAnswer
+from .ranges import MAX_HIDDEN_ROWS, RANGE_BYTES, add_newest
+from .walks import Climb
 
 TIMESTAMP_BYTES = 8  # minimum length of an item key, and of a bound between two
 MAX_LINKS = 64  # blocks listed in one answer for one timeline
 MAX_ANSWER_BYTES = 16 << 20  # for one timeline; twice as much for a whole message
-RANGE_BYTES = 4 << 20  # limit of a range, which a slow node must be able to send before the reader times out
-MAX_HIDDEN_ROWS = 2_000  # deleted and superseded rows that a range skips before it ends early
 ROWS_AT_ONCE = 128
 MAX_DELTA_ITEMS = 2_000
 CHOSEN_PER_ANSWER = 5_000
-
-
-class _Answer:
-    """Columns of a `Checked` under construction."""
-
-    def __init__(self) -> None:
-        self.chosen: list[int] = []
-        self.opens: list[Open] = []
-        self.payloads = bytearray()
-        self.counts: list[int] = []
-        self.kinds = bytearray()
-        self.keys: list[bytes] = []
-        self.values: list[bytes] = []
-        self.versions: list[int] = []
-        self.written: list[int] = []
-        self.wiped: list[int] = []
-        self.horizons: list[int] = []
-        self.floors: list[bytes] = []
-        self.links: list[Links] = []
-        self.erased: list[Erased] = []
-        self.size = 0
-        self.after = 0
-
-    def add_row(self, key: bytes, version: int, written: int, kind: int, value: bytes) -> None:
-        self.kinds.append(kind)
-        self.keys.append(key)
-        self.values.append(value)
-        self.versions.append(version)
-        self.written.append(written)
-        self.size += len(key) + len(value) + 32
-
-    def drop_tombstones(self, start: int) -> None:
-        """Remove the tombstones among the rows from index `start` on."""
-        kept = [at for at in range(start, len(self.keys)) if self.kinds[at] != DELETE]
-        self.kinds[start:] = bytes([self.kinds[at] for at in kept])
-        self.keys[start:] = [self.keys[at] for at in kept]
-        self.values[start:] = [self.values[at] for at in kept]
-        self.versions[start:] = [self.versions[at] for at in kept]
-        self.written[start:] = [self.written[at] for at in kept]
-
-    def add_nothing(self, want: int) -> None:
-        """Answer that this replica can provide neither a vote nor data."""
-        self.chosen.append(-1)
-        self.payloads.append(want if want in (POINT, FORWARD) else RANGE)
-        self.counts.append(0)
-        self.wiped.append(0)
-        self.horizons.append(MIN_TIMESTAMP)
-        self.floors.append(b"")
-
-    def message(self, incarnations: list[int], mark: int) -> Checked:
-        return Checked(
-            pack_i64(self.chosen),
-            self.opens,
-            bytes(self.payloads),
-            pack_u32(self.counts),
-            bytes(self.kinds),
-            self.keys,
-            self.values,
-            pack_i64(self.versions),
-            pack_i64(self.written),
-            pack_i64(self.wiped),
-            pack_i64(self.horizons),
-            self.floors,
-            self.links,
-            incarnations,
-            mark,
-            self.erased,
-        )
 
 
 class Reads:
@@ -237,7 +179,7 @@ class Reads:
 
     def check(self, message: Check, now: float, foreign: Set[int] = frozenset()) -> tuple[Checked, int]:
         """Return the answer, and the engine batch that must be durable before it is sent. `foreign`: as above."""
-        answer = _Answer()
+        answer = CheckAnswer()
         have = unpack_i64(message.have)
         limits = unpack_u32(message.limits)
         if not len(message.timelines) == len(have) == len(limits) == len(message.wants) == len(message.bounds):
@@ -309,7 +251,7 @@ class Reads:
 
     def _answer_one(
         self,
-        answer: _Answer,
+        answer: CheckAnswer,
         index: int,
         timeline: Timeline,
         have: int,
@@ -338,7 +280,7 @@ class Reads:
             span = (b"", b"") if want == DELTA else span
             self._range(answer, index, timeline, links, owner, span, max(limit, 1))
 
-    def _delta(self, answer: _Answer, timeline: Timeline, have: int) -> bool:
+    def _delta(self, answer: CheckAnswer, timeline: Timeline, have: int) -> bool:
         """Append the items of entries have+1 .. chosen in log order. Return False if a range is the better answer."""
         key = timeline.key
         entries = []
@@ -386,7 +328,7 @@ class Reads:
 
     def _range(
         self,
-        answer: _Answer,
+        answer: CheckAnswer,
         index: int,
         timeline: Timeline,
         links: TableLinks,
@@ -404,35 +346,12 @@ class Reads:
         """
         before, stop = span
         start = len(answer.keys)
-        last = floor = b""
-        live = 0
-        most = limit + MAX_HIDDEN_ROWS
-        core = self.core
-
-        def is_linked(low: bytes, high: bytes) -> bool:
-            return self._is_linked(links, owner, low, high)
-
-        walk = Walk(core.engine, core.quiet.hidden, timeline, before, is_linked, stop)
-        for seen, (key, version, row) in enumerate(walk.rows()):
-            if version > timeline.chosen or key == last:
-                continue  # not chosen yet, or superseded: a key's versions come newest first
-            if live >= limit or (live and answer.size >= RANGE_BYTES) or (last and seen >= most):
-                floor = last
-                break
-            last = key
-            if timeline.hides(key, version):
-                continue
-            written, kind, value = decode_row(row)
-            answer.add_row(key, version, written, kind, value)
-            if kind != DELETE:
-                live += 1
-                walk.sees(key)
-        walk.end(is_whole=not floor)
+        floor = add_newest(self.core, answer, timeline, partial(self._is_linked, links, owner), span, limit)
         refs, floor = self._link_refs(links, owner, max(floor, stop), before)
         answer.floors.append(floor)
         if refs:
             answer.links.append(Links(index, refs))
-        elif live < len(answer.keys) - start:
+        elif answer.kinds.find(DELETE, start) >= 0:
             answer.drop_tombstones(start)
         while len(answer.keys) > start and answer.keys[-1] < floor:
             for column in (answer.kinds, answer.keys, answer.values, answer.versions, answer.written):
@@ -440,7 +359,7 @@ class Reads:
 
     def _forward(
         self,
-        answer: _Answer,
+        answer: CheckAnswer,
         index: int,
         timeline: Timeline,
         links: TableLinks,
@@ -546,7 +465,7 @@ class Reads:
         return oldest if len(oldest) < 2 else self.core.engine.scan(prefix, end, reverse=True)
 
     def _point(
-        self, answer: _Answer, index: int, timeline: Timeline, links: TableLinks, owner: bytes, key: bytes
+        self, answer: CheckAnswer, index: int, timeline: Timeline, links: TableLinks, owner: bytes, key: bytes
     ) -> None:
         """Append the newest chosen row of one item; if there is none, list the blocks that may hold it."""
         prefix = rows_prefix(timeline.key) + key

@@ -34,7 +34,7 @@ from timetier.cluster.messages import (
     ReadPages,
     pack_u32,
 )
-from timetier.cluster.paxos.queries.reads import MAX_HIDDEN_ROWS
+from timetier.cluster.paxos.queries.ranges import MAX_HIDDEN_ROWS
 
 STEP = POLICY.window // 4
 SECRET = b"secret" * 8

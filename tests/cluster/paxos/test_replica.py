@@ -25,7 +25,7 @@ from timetier.cluster.messages import (
     unpack_i64,
 )
 from timetier.cluster.paxos.member import FENCED, VOTING
-from timetier.cluster.paxos.queries.reads import MAX_HIDDEN_ROWS
+from timetier.cluster.paxos.queries.ranges import MAX_HIDDEN_ROWS
 from timetier.cluster.paxos.settings import Settings
 
 ALICE = key_of("alice")
