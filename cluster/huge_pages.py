@@ -48,13 +48,14 @@ def are_allowed(settings: Path = SETTINGS) -> bool:
 async def keep_in_huge_pages() -> None:
     """Collapse the memory of this process, and again whenever it has grown, until cancelled."""
     collapsed_mb = 0
-    while are_allowed():
+    while True:
         await asyncio.sleep(LOOK_S)
         now_mb = resident_mb()
         collapsed_mb = min(collapsed_mb, now_mb)
         if now_mb - collapsed_mb >= max(GROWTH_MB, collapsed_mb // 32):
             collapsed_mb = now_mb
-            await collapse()
+            if are_allowed():  # each time: the files may be unreadable for a moment
+                await collapse()
 
 
 async def collapse() -> None:

@@ -42,7 +42,7 @@ def library(monkeypatch: pytest.MonkeyPatch) -> Library:
 
 
 class Pieces:
-    """Aligned pieces of new memory, in ordinary pages whatever the system's settings are."""
+    """Aligned pieces of new memory."""
 
     def __init__(self, flags: int = mmap.MAP_PRIVATE) -> None:
         self.memory = mmap.mmap(-1, (PIECES + 1) * HUGE_BYTES, flags)
@@ -114,7 +114,7 @@ def test_the_settings_of_the_system_count(tmp_path: Path, size: int, mode: str, 
     assert are_allowed(tmp_path) is expected
 
 
-def test_memory_is_collapsed_at_the_start_and_after_it_has_grown(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_memory_is_collapsed_at_the_start_and_after_it_has_grown_if_allowed(monkeypatch: pytest.MonkeyPatch) -> None:
     sizes = [100, 100, 99 + GROWTH_MB, 100 + GROWTH_MB, 50, 50 + GROWTH_MB, 3_200, 3_299, 3_300]
     looks: list[int] = []
     collapsed: list[int] = []
@@ -127,10 +127,11 @@ def test_memory_is_collapsed_at_the_start_and_after_it_has_grown(monkeypatch: py
         collapsed.append(looks[-1])
 
     async def scenario() -> None:
-        await asyncio.wait_for(keep_in_huge_pages(), LOOK_S * (len(sizes) + 1))
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(keep_in_huge_pages(), LOOK_S * (len(sizes) + 0.5))
 
-    monkeypatch.setattr(huge_pages, "are_allowed", lambda: len(looks) < len(sizes))
+    monkeypatch.setattr(huge_pages, "are_allowed", lambda: looks[-1] != 3_200)
     monkeypatch.setattr(huge_pages, "resident_mb", resident_mb)
     monkeypatch.setattr(huge_pages, "collapse", record)
     virtual_time.run(scenario())
-    assert collapsed == [100, 100 + GROWTH_MB, 50 + GROWTH_MB, 3_200, 3_300]
+    assert collapsed == [100, 100 + GROWTH_MB, 50 + GROWTH_MB, 3_300]
