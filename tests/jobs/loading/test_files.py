@@ -183,10 +183,21 @@ def test_code_pages_that_agree_at_first_are_told_apart_later(tmp_path: Path) -> 
 
 
 def test_an_encoding_that_is_not_certain_is_left_to_the_user(tmp_path: Path) -> None:
-    path = write(tmp_path / "rows.csv", "u,at\nOù,1\n".encode("cp1252"))
-    with pytest.raises(InvalidRequest, match=r"pass --encoding with .*: cp1252 \('Où'\), .*cp1250 \('Oů'\)"):
-        Read(path)
-    assert Read(path, encoding="cp1252").rows == [{"u": "Où", "at": "1"}]
+    # Which of these is too close to call changes with the language models of `chardet`. None may be misread.
+    words = {"Où": "cp1252", "Tromsø": "cp1252", "août": "cp1252", "Čapek": "cp1250", "Đakovo": "cp1250"}
+    refused = 0
+    for word, encoding in words.items():
+        path = write(tmp_path / "rows.csv", f"u,at\n{word},1\n".encode(encoding))
+        try:
+            rows = Read(path).rows
+        except InvalidRequest as error:
+            refused += 1
+            choices = error.message.partition("pass --encoding with ")[2]
+            assert f" ('{word}')" in choices
+            assert choices.count("('") > 1
+            rows = Read(path, encoding=encoding).rows
+        assert rows == [{"u": word, "at": "1"}]
+    assert refused
 
 
 def test_a_named_encoding_is_taken(tmp_path: Path) -> None:
