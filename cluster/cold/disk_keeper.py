@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
+from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -72,6 +73,7 @@ class DiskKeeper:
         self._kick = asyncio.Event()
         self._background: set[asyncio.Task[Any]] = set()
         self._replacing = asyncio.Lock()
+        self._replaced: Counter[int] = Counter()  # how often, by ordinal
         self._erasing: int | None = None  # ordinal of a disk that is about to be erased
         store.on_failure = lambda: counters.add("disk_failures")
 
@@ -231,21 +233,23 @@ class DiskKeeper:
 
     async def replace(self, message: DiskReplace) -> Pong:
         """Start filling a disk from the peers. Raises InvalidRequest, Unavailable."""
-        disk = self._store.disk(message.disk)
-        if disk.state == DISK_REPLACING and not message.erase:
+        ordinal = message.disk
+        if self._store.disk(ordinal).state == DISK_REPLACING and not message.erase:
             return Pong()  # already in progress
+        before = self._replaced[ordinal]
         async with self._replacing:
+            if self._replaced[ordinal] != before:
+                return Pong()  # done while this order waited: doing it again would remove what was copied since
             try:
                 if message.erase:
-                    self._erasing = disk.ordinal  # set first: two nodes that ask each other must not rely on the answer
-                    await self._require_peer(disk)
-                self._release(disk)
-                await self._writes.run(
-                    lambda: self._store.replace_disk(disk.ordinal, erase=message.erase), disk=disk.ordinal
-                )
+                    self._erasing = ordinal  # set first: two nodes that ask each other must not rely on the answer
+                    await self._require_peer(self._store.disk(ordinal))
+                self._release(self._store.disk(ordinal))  # a retry may have put another object in its place
+                await self._writes.run(lambda: self._store.replace_disk(ordinal, erase=message.erase), disk=ordinal)
+                self._replaced[ordinal] += 1
             finally:
                 self._erasing = None
-        logger.warning("%s: disk %d is replaced and filled from the other replicas", self.name, disk.ordinal)
+        logger.warning("%s: disk %d is replaced and filled from the other replicas", self.name, ordinal)
         self._counters.add("disks_replaced")
         self._kick.set()
         return Pong()

@@ -348,6 +348,8 @@ class Faults:
                 return
             if serves or not disk.readable:
                 message = DiskReplace(ordinal, serves) if empty else DiskRetry(ordinal)
+                if serves:
+                    world.erased_disks.add((node, ordinal))
                 world.loop.spawn(found.life, _order(found.service, message))
         world.later(OPERATOR_S, lambda: self._operate(node, ordinal, name))
 

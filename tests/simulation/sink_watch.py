@@ -104,6 +104,8 @@ class SinkWatch:
 
     def file_removed(self, node: str, path: Path) -> None:
         """Check a file that a cold node removes: no reader may need it."""
+        if self._is_erased(node, path):
+            return  # the order may have waited while files arrived; `all_links` counts the other copies
         if path.name in self._names:
             self._report("G8: every item is hot or behind a link", f"{node} removes {path.name}, which links name")
         since_s = self._world.loop.now - self._unnamed_at.get(path.name, -math.inf)
@@ -112,6 +114,12 @@ class SinkWatch:
                 "files outlive their readers",
                 f"{node} removes {path.name} {since_s:.3f} s after its last block was replaced, not {self.grace_s:g} s",
             )
+
+    def _is_erased(self, node: str, path: Path) -> bool:
+        """Return whether the file's disk is out of service, and being emptied at an operator's order."""
+        service = self._world.nodes[node].service
+        ordinals = [n for its, n in self._world.erased_disks if its == node and path.parent.name == f"disk-{n}"]
+        return any(service is None or not service.keeper.disk(ordinal).readable for ordinal in ordinals)
 
     def no_garbage(self) -> None:
         """Check that after runs without errors each file is referred to by a link."""

@@ -93,6 +93,7 @@ class World:
         self.formatted: set[str] = set()  # nodes that the Router knows to be formatted
         self.skew_us: dict[str, int] = {}
         self.lost_disks: set[str] = set()  # cold nodes with a failed disk: garbage may be left on it
+        self.erased_disks: set[tuple[str, int]] = set()  # (cold node, ordinal) that an operator has ordered erased
         self.cold_copies_needed = self.topology.cold_replicas
         self.counters: Counter[str] = Counter()  # of lives that have ended
         self.losing = ""  # the storage node that lost its data and does not vote yet

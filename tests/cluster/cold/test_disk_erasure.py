@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 from cold_disks import Group, run
-from disk_replacement import fill, replace_disk, whole
+from disk_replacement import fill, handle_with, replace_disk, whole
 from timetier.cluster.cold import disk_keeper
 from timetier.cluster.cold.disk_marks import MARK_FILE
-from timetier.cluster.messages import BlockBytes, DiskReplace, Failure, Pong
+from timetier.cluster.messages import BlockBytes, DiskList, DiskReplace, Failure, Message, Pong
 
 
 def test_a_disk_that_holds_files_or_serves_is_emptied_only_on_demand(tmp_path: Path) -> None:
@@ -62,6 +62,37 @@ def test_two_replicas_that_are_erased_at_once_do_not_count_on_each_other(tmp_pat
         kept = [replica for replica, answer in enumerate(answers) if answer != Pong()]
         assert isinstance(await group.call(kept[0], group.block("f0")), BlockBytes)
         await replace_disk(group, kept[0] ^ 1, erase=True)  # one after the other is well
+
+    run(tmp_path, body)
+
+
+@pytest.mark.parametrize("erase", [True, False])
+def test_an_order_that_is_repeated_while_the_first_waits_does_not_empty_the_disk_again(
+    tmp_path: Path, erase: bool
+) -> None:
+    async def body(group: Group) -> None:
+        await fill(group, 2)
+        asked, answers = asyncio.Event(), asyncio.Event()
+
+        async def hold(message: Message) -> None:
+            if isinstance(message, DiskList):
+                asked.set()
+                await answers.wait()
+
+        handle_with(group, 1, hold)
+        keeper = group.nodes[0].keeper
+        orders = [asyncio.create_task(keeper.replace(DiskReplace(1, True)))]
+        await asked.wait()
+        orders += [asyncio.create_task(keeper.replace(DiskReplace(1, erase))) for _ in range(3)]
+        await asyncio.sleep(0)
+        answers.set()
+        await orders[0]
+        replaced = keeper.disk(1)
+        assert await asyncio.gather(*orders) == [Pong()] * 4
+        await whole(group, 0)
+        assert keeper.disk(1) is replaced
+        await replace_disk(group, 0, erase=True)  # a later order is a new one
+        assert keeper.disk(1) is not replaced
 
     run(tmp_path, body)
 
