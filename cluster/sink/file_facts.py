@@ -7,10 +7,14 @@ does not rule that out, since a process may be paused for any time. So each buck
 has the version at which their rows were scanned, and a file is complete only after its rows were scanned. So once every
 bucket of a complete file is fenced, no further link can ever name it, and what the links show at the fence, or later,
 is final.
+
+A file whose footer is damaged on every node may hold blocks of any bucket, so the links of all buckets decide. Else it
+could never be removed, and would fail every later run.
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
@@ -26,6 +30,8 @@ from .run_record import Fenced
 
 _WRITES_AT_ONCE = 256
 _FILES_AT_ONCE = 16
+_OWN_NAME = re.compile(r".+-[0-9a-f]{8}-[0-9]{5,}\.arrow")  # of files that a run or a restore has written
+_UNKNOWN_BYTES = 1 << 62  # so that the file never counts as fully linked, and its live blocks are rewritten
 
 
 @dataclass(slots=True)
@@ -39,7 +45,10 @@ class Listed:
 
 @dataclass(slots=True)
 class FoundFile:
-    """A file's footer and links. `alive`: bytes of blocks that links name, by bucket."""
+    """A file's footer and links. `alive`: bytes of blocks that links name, by bucket.
+
+    Without a footer `size` is 0, `buckets` are all, and `table` is what the links say.
+    """
 
     table: bytes
     size: int
@@ -130,15 +139,11 @@ def look_at(run: SinkRun, files: Mapping[str, int], *, fenced: bool) -> Script[d
             Call(node, FileInfo(name), run.settings.call_timeout_s) for node, name in zip(firsts, part, strict=True)
         ]
         for name, answer in zip(part, answers, strict=True):
-            if not isinstance(answer, FileFacts):
-                others = run.cold_nodes(files[name])[1:]
-                answer = yield from _facts_of_others(run, name, others, answer)
-            if isinstance(answer, FileFacts):
-                found[name] = FoundFile(answer.table, answer.size, answer.block_bytes, unpack_u32(answer.buckets))
-            elif answer == "":
-                found[name] = None
+            file = yield from _footer(run, name, run.cold_nodes(files[name]), answer)
+            if isinstance(file, str):
+                run.report.add_error(f"{name} is kept: {file}")
             else:
-                run.report.add_error(f"{name} is kept: {answer}")
+                found[name] = file
     present = {name: file for name, file in found.items() if file is not None}
     buckets = sorted({bucket for file in present.values() for bucket in file.buckets})
     links = yield from (_fenced_links(run, buckets) if fenced else _links(run, buckets))
@@ -146,25 +151,30 @@ def look_at(run: SinkRun, files: Mapping[str, int], *, fenced: bool) -> Script[d
         for link in its:
             for block in link.blocks:
                 if block.file in present:
-                    alive = present[block.file].alive
-                    alive[bucket] = alive.get(bucket, 0) + block.length
+                    named = present[block.file]
+                    named.table = named.table or link.table
+                    named.alive[bucket] = named.alive.get(bucket, 0) + block.length
     return {name: file for name, file in found.items() if file is None or links.keys() >= set(file.buckets)}
 
 
-def _facts_of_others(run: SinkRun, name: str, nodes: Sequence[str], answer: object) -> Script[FileFacts | str]:
-    """Return a file's footer from any node that has it; "" if all report it missing, else why none was found."""
-    reasons = [] if _is_missing(answer) else [reason_of(answer)]
-    for node in nodes:
-        (answer,) = yield [Call(node, FileInfo(name), run.settings.call_timeout_s)]
+def _footer(run: SinkRun, name: str, nodes: Sequence[str], answer: object) -> Script[FoundFile | str | None]:
+    """Return a file's footer from any node that has it; None if all report it missing; else why none was found.
+
+    `answer`: that of the first node.
+    """
+    reasons, is_final = [], True
+    for at, node in enumerate(nodes):
+        if at:
+            (answer,) = yield [Call(node, FileInfo(name), run.settings.call_timeout_s)]
         if isinstance(answer, FileFacts):
-            return answer
-        if not _is_missing(answer):
+            return FoundFile(answer.table, answer.size, answer.block_bytes, unpack_u32(answer.buckets))
+        damage = answer.fields.get("reason") if isinstance(answer, Failure) and answer.kind == "Corrupt" else None
+        is_final &= damage is not None
+        if damage != "missing":
             reasons.append(f"{node}: {reason_of(answer)}")
-    return "; ".join(reasons)
-
-
-def _is_missing(answer: object) -> bool:
-    return isinstance(answer, Failure) and answer.kind == "Corrupt" and answer.fields.get("reason") == "missing"
+    if reasons and is_final and _OWN_NAME.fullmatch(name):
+        return FoundFile(b"", 0, _UNKNOWN_BYTES, list(range(run.view.routing.topology.buckets)))
+    return "; ".join(reasons) or None
 
 
 def _links(run: SinkRun, buckets: Sequence[int]) -> Script[dict[int, list[Link]]]:

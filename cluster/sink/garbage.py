@@ -146,11 +146,12 @@ class Garbage:
         """Record the result of judging a file."""
         if found is None:
             del self._lost[file.file]
-        elif not found.live_bytes:
-            dead_us = self._run.time_us()
-            self._lost[file.file] = msgspec.structs.replace(file, dead_us=dead_us, size=found.size, doubtful=False)
+            return
+        file = msgspec.structs.replace(file, size=found.size or file.size, doubtful=False)
+        if not found.live_bytes:
+            self._lost[file.file] = msgspec.structs.replace(file, dead_us=self._run.time_us())
         elif found.live_share < self._run.settings.min_live_share:
-            self._lost[file.file] = msgspec.structs.replace(file, size=found.size, doubtful=False)
+            self._lost[file.file] = file
             self._low[file.file] = found
         else:
             del self._lost[file.file]

@@ -45,8 +45,8 @@ SINK_BUGS = [
         "the time of grace begins when no link names the file any more, not when that is planned",
         (
             "sink.garbage:Garbage._settle",
-            "dead_us = self._run.time_us()",
-            "dead_us = file.noted_us",
+            "dead_us=self._run.time_us()",
+            "dead_us=file.noted_us",
         ),
     ),
     _bug(
