@@ -64,7 +64,7 @@ class LifeSigns(CarrierLayer):
 
     def _lives(self, node: str, began: float) -> None:
         """Record that a node responded to a request of time `began`."""
-        self._patience.note(node, self._now() - began)
+        self._patience.note(node, began)
         if node in self._waiting:
             for then in self._waiting.pop(node):
                 then(_PONG)

@@ -10,6 +10,7 @@ to wait longer for it the next time.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 
 from ..effects import Call
@@ -32,11 +33,14 @@ class Patience:
         self.clock = clock
         self._slowest: dict[str, float] = {}  # slowest response by node, in seconds, in the current span
         self._before: dict[str, float] = {}  # the same for the previous span
+        self._heard: dict[str, float] = {}  # when each node last responded
         self._span_ends = 0.0
         self._slow_s = 0.0  # how long the median node may take
 
-    def note(self, node: str, took_s: float) -> None:
-        """Record a node's response time, even if the caller had already given up."""
+    def note(self, node: str, began: float) -> None:
+        """Record a node's response to a request of time `began`, even if the caller had already given up."""
+        self._heard[node] = now = self.clock()
+        took_s = now - began
         if took_s > self._slowest.get(node, 0.0):
             self._slowest[node] = took_s
             self._find_middle()
@@ -55,6 +59,14 @@ class Patience:
         at_work_s = self._settings.work_timeout_s * times
         quiet_s = min(self.quiet_s(node) * times, _MOST_S)
         return Call(node, message, max(0.001, min(at_work_s, left_s)), quiet_s, quiet_s)
+
+    def was_hurried(self, call: Call) -> bool:
+        """Return whether a call had less time than a response may take, at a node that has just responded to others.
+
+        Reads that have waited long leave their calls little time. That such a call fails says nothing of the node.
+        """
+        fair_s = max(self.usual_s, self._slow_s)
+        return call.timeout_s < fair_s and self.clock() - self._heard.get(call.node, -math.inf) < fair_s
 
     def first_call(self, node: str, message: Message) -> Call:
         """Do the same as `call` for a first attempt without a deadline."""

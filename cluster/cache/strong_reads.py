@@ -170,7 +170,7 @@ class Reader:
             for call in calls:
                 self.early.forget(call.message)
         for call, group, reply in zip(calls, asked, replies, strict=True):
-            self._take(call.node, group, reply)
+            self._take(call, group, reply)
         unsettled = []
         for slot in slots:
             verdict = self._verdict(slot)
@@ -186,8 +186,9 @@ class Reader:
                 step.then.append(ReadJob(self._probe(node, question, urgent=urgent), []))
         return step
 
-    def _take(self, node: str, slots: list[TimelineRead], reply: Message | CallFailed) -> None:
+    def _take(self, call: Call, slots: list[TimelineRead], reply: Message | CallFailed) -> None:
         """Record a node's response, or its failure."""
+        node = call.node
         try:
             if isinstance(reply, Checked | Versions) and not self._incarnations.is_current(node, reply.incarnations):
                 raise ProtocolError(f"{node} responded for an incarnation that was replaced")
@@ -196,7 +197,7 @@ class Reader:
             elif isinstance(reply, Versions):
                 take_versions(node, reply, slots)
             else:
-                self._note_failure(node, slots, reply)
+                self._note_failure(call, slots, reply)
                 return
         except ProtocolError as error:
             for slot in slots:
@@ -207,7 +208,8 @@ class Reader:
         if node in self.suspicion:
             self.suspicion.trust(node, at_once=any(map(self._planner.lacks_nodes, slots)))
 
-    def _note_failure(self, node: str, slots: list[TimelineRead], reply: Message | CallFailed) -> None:
+    def _note_failure(self, call: Call, slots: list[TimelineRead], reply: Message | CallFailed) -> None:
+        node = call.node
         if isinstance(reply, Failure) and reply.kind == "TooLarge":
             for slot in slots:
                 slot.why = f"{node}: {reply.message}"
@@ -224,6 +226,8 @@ class Reader:
         for slot in slots:
             slot.failed.add(node)
             slot.why = why
+        if isinstance(reply, CallFailed) and reply.sent and self.patience.was_hurried(call):
+            return
         self.counters.add("node_failures")
         self.suspicion.blame(node, reply, AskVersions([slots[0].timeline]))
 
@@ -350,7 +354,8 @@ class Reader:
         self.counters.add("settles")
         question = Settle([slot.timeline], pack_i64([entry]), max(1, int(timeout_s * 1000)))
         quiet_s = self.patience.quiet_s(node)
-        (reply,) = yield [Call(node, question, 1.1 * timeout_s + 0.05, quiet_s, quiet_s)]
+        call = Call(node, question, 1.1 * timeout_s + 0.05, quiet_s, quiet_s)
+        (reply,) = yield [call]
         if isinstance(reply, Settled) and len(reply.outcomes) == 1 and len(reply.versions) == 8:
             (version,) = unpack_i64(reply.versions)
             if reply.outcomes[0] == OK and version >= entry - 1:
@@ -360,7 +365,7 @@ class Reader:
             else:
                 slot.why = f"{node} could not settle entry {entry}"
         else:
-            self._note_failure(node, [slot], reply)
+            self._note_failure(call, [slot], reply)
 
     # ------------------------------------------------------------ data
 

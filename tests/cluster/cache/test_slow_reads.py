@@ -62,3 +62,22 @@ def test_a_node_that_is_gone_is_found_out_beside_slow_ones() -> None:
     assert set(answer.outcomes) == {OK}
     assert took_s < 5.0
     assert tier.nodes.asked[Check] <= 3 * len(timelines)
+
+
+@pytest.mark.parametrize("times", [20, 50, 100])
+def test_reads_that_use_up_their_time_in_the_queue_make_no_node_suspect(times: float) -> None:
+    tier, timelines = tier_with(6_000, times)
+    messages = [ReadItems(1, part, [item_key(1)] * len(part), 1_000) for part in parts(timelines)]
+    answers, _ = tier.read(messages, 60.0)
+    assert any(isinstance(answer, FoundItems) and set(answer.outcomes) != {OK} for answer in answers)
+    tier.loop.run(lambda: False, 0.01)
+    assert tier.cache.status()["suspected"] == []
+    assert not tier.cache.counters.read().get("node_failures")
+
+
+def test_a_node_that_is_gone_is_found_out_by_reads_with_very_little_time() -> None:
+    tier, timelines = tier_with(50, 1)
+    tier.nodes.silent.add("storage-0-1")
+    tier.read([ReadItems(1, timelines, [item_key(1)] * len(timelines), 40)], 60.0)
+    tier.loop.run(lambda: False, 0.01)
+    assert tier.cache.status()["suspected"] == ["storage-0-1"]
