@@ -41,6 +41,7 @@ logger = logging.getLogger(__name__)
 
 _MAX_SKIPPED = 64  # deleted rows in sequence, after which a reverse scan gives up
 _INCOMPLETE = "Result incomplete"  # prefix of RocksDB's error in that case
+_SMALL_BLOCK_BYTES = 4 << 10  # pieces of indexes and filters; the block cache has slots for being full of these
 _FAMILY = "default"  # the column family of all rows
 _LOCKED_HERE = "lock hold by current process"  # part of RocksDB's error where this process has a database open
 # A file with 2,048 deletions among any 4,096 rows, or with as many deletions as rows, is compacted soon.
@@ -128,7 +129,9 @@ class RocksEngine:
         options.set_max_open_files(512)
         options.add_compact_on_deletion_collector_factory(*_COMPACT_WHERE_DELETED)
         table = BlockBasedOptions()
-        table.set_block_cache(Cache(cache_mb << 20))
+        # The usual cache has up to 64 shards, and keeps no block that is larger than one. A seek reads the block of the
+        # next row, so each scan near a large value would read that value anew.
+        table.set_block_cache(Cache.new_hyper_clock_cache(cache_mb << 20, _SMALL_BLOCK_BYTES))
         table.set_block_size(8 << 10)
         table.set_cache_index_and_filter_blocks(True)
         table.set_bloom_filter(10, False)

@@ -8,7 +8,7 @@ is chosen between slices, the answer ends before the next timeline.
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from itertools import chain, islice
 
 from ...blocks.link import encode_link
@@ -25,6 +25,8 @@ BUCKETS_PER_ANSWER = 256  # per answer to `AskTables`
 QUIET_PER_ANSWER = 65_536  # buckets that are skipped at the cost of a look-up
 _QUIET_PER_SLICE = 512
 ROWS_PER_ANSWER = 50_000  # rows scanned, which bounds the duration of an answer
+_ANSWER_US = 2_000_000  # on a slow disk time ends an answer instead, well before the sink gives up
+_TABLES_US = 100_000  # the same for `AskTables`, during which readers wait
 _LOOK_ROWS = 8  # cost of examining a bucket, in rows scanned
 MAX_ANSWER_BYTES = 16 << 20  # regardless of the requested limit
 _SEEK_ROWS = 8  # cost of a seek, in rows scanned
@@ -107,7 +109,7 @@ class Scans:
 
     def slices(self, message: Scan, owned: Sequence[int]) -> Slices[tuple[Scanned, int]]:
         """Return the work in the next bucket that has any, and the engine batch that must be durable first."""
-        work = _Work(self.core.settings.chore_rows)
+        work = _Work(self.core.settings.chore_rows, self.core.wall_us)
         at = bisect_left(owned, message.bucket)
         if at == len(owned):
             return self._stop_before(-1)
@@ -125,7 +127,7 @@ class Scans:
                         return self._stop_before(owned[at])
                     yield
                 continue
-            if work.seen >= ROWS_PER_ANSWER:
+            if work.is_enough:
                 self.core.counters.add("quiet_buckets", passed)
                 return self._stop_before(bucket)
             answer, rest = yield from self._scan_bucket(bucket, message, cursor, work)
@@ -143,8 +145,9 @@ class Scans:
         """Return the tables that have rows or links in the next buckets; costs one seek per table of a bucket."""
         names: set[bytes] = set()
         first = bisect_left(owned, message.bucket)
+        ends_us = self.core.wall_us() + _TABLES_US
         for seeks, bucket in enumerate(islice(owned, first, None)):
-            if seeks >= BUCKETS_PER_ANSWER:
+            if seeks >= BUCKETS_PER_ANSWER or (seeks and self.core.wall_us() > ends_us):
                 return Tables(sorted(names), bucket)
             self.links.standing(bucket, b"")
             names.update(self.core.standings.tables_of(bucket))
@@ -201,7 +204,7 @@ class Scans:
                 if not answer.timelines:
                     walk.end()
                 return answer, b"", walk.oldest
-            if answer.timelines and (answer.size >= limit_bytes or work.seen >= ROWS_PER_ANSWER):
+            if answer.timelines and (answer.size >= limit_bytes or work.is_enough):
                 return answer, key, walk.oldest
             timeline = _Timeline(self, key, message, answer.standing.horizon, work)
             timeline.in_parts = bool(cursor or answer.timelines)  # otherwise all is scanned, which gives a bound
@@ -314,14 +317,21 @@ class _Walk:
 class _Work:
     """Counts rows, so that a slice ends after `slice_rows` of them."""
 
-    def __init__(self, slice_rows: int) -> None:
-        self.seen = 0
+    def __init__(self, slice_rows: int, wall_us: Callable[[], int]) -> None:
+        self._seen = 0
         self._slice_rows = slice_rows
         self._since = 0
+        self._wall_us = wall_us
+        self._ends_us = wall_us() + _ANSWER_US
+
+    @property
+    def is_enough(self) -> bool:
+        """Whether the answer should end; never before anything was scanned."""
+        return self._seen >= ROWS_PER_ANSWER or (self._seen > 0 and self._wall_us() > self._ends_us)
 
     def done(self, rows: int) -> bool:
         """Count scanned rows. Return whether the slice should end."""
-        self.seen += rows
+        self._seen += rows
         self._since += rows
         if self._since < self._slice_rows:
             return False

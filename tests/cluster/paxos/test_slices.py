@@ -21,6 +21,7 @@ from timetier.cluster.messages import (
     PUT,
     WIPE,
     AskDigests,
+    AskTables,
     AskVersions,
     Message,
     Scan,
@@ -110,6 +111,37 @@ def test_a_scan_passes_many_timelines_that_are_too_young_in_slices() -> None:
     steps = sum(1 for _ in slices)
     assert len(young) >= 50
     assert steps >= len(young) * scans._SEEK_ROWS // SLICE_ROWS // 2
+
+
+def test_answers_to_the_sink_end_in_time_on_a_slow_disk() -> None:
+    group = Group(1, settings=Settings(chore_rows=SLICE_ROWS, request_id_entries=8, log_keep_entries=8))
+    keys = [key_of(f"owner-{n}") for n in range(1_000)]
+    for at, key in enumerate(keys):
+        group.put(0, key, rid(at), [(500, b"", b"young")])
+    replica, owned = group.replica(0), sorted({bucket_of(key) for key in keys})
+    scan = replica.core.engine.scan
+
+    def slowly(low: bytes, high: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
+        group.now += 0.02
+        return scan(low, high, reverse=reverse)
+
+    replica.core.engine.scan = slowly  # type: ignore[method-assign]
+
+    def tables(bucket: int) -> int:
+        answer = replica.scans.tables(AskTables(bucket), owned)
+        assert answer.names == [b"t"]
+        return answer.next_bucket
+
+    def rows(bucket: int) -> int:
+        return replica.scans.scan(Scan(bucket, b"t", 100, FOREVER[1], b"", 1 << 20), owned)[0].next_bucket
+
+    for ask, most_s in ((tables, 0.5), (rows, 4.0)):
+        bucket = 0
+        while bucket >= 0:
+            began, following = group.now, ask(bucket)
+            assert group.now - began < most_s
+            assert following > bucket or following == -1
+            bucket = following
 
 
 @pytest.mark.parametrize(("limit", "most"), [("ROWS_PER_ANSWER", 200), ("MAX_ANSWER_BYTES", 2_000)])

@@ -21,6 +21,11 @@ def engine_in(folder: Path, *, create: bool = True) -> RocksEngine:
     return RocksEngine(folder / "engine", create=create, cache_mb=8, write_buffer_mb=4)
 
 
+def read_so_far() -> int:
+    """Return the bytes that this process has read from files."""
+    return int(Path("/proc/self/io").read_text().split()[1])
+
+
 def test_scans_keep_to_their_bounds_when_memory_is_reused_meanwhile(tmp_path: Path) -> None:
     """RocksDB holds a bare pointer to the bound; what it points to must live as long as the scan."""
     rng = random.Random(7)
@@ -122,9 +127,6 @@ def test_a_row_that_is_not_there_costs_no_reading_of_a_whole_filter(tmp_path: Pa
         engine.commit()
     engine._db.flush()
     engine._db.compact_range(None, None)
-
-    def read_so_far() -> int:
-        return int(Path("/proc/self/io").read_text().split()[1])
 
     before = read_so_far()
     assert [engine.get(rng.randbytes(12)) for _ in range(200)] == [None] * 200
@@ -284,3 +286,17 @@ def test_replicas_merge_their_files_at_different_moments(tmp_path: Path) -> None
         engine.close()
     for name in ("level0_file_num_compaction_trigger", "max_bytes_for_level_base"):
         assert len({options[name] for options in found}) == 3
+
+
+def test_scans_beside_a_large_value_do_not_read_it_again_and_again(tmp_path: Path) -> None:
+    """A seek reads the block of the next row, whatever the scan's bounds; the cache has to keep a block of any size."""
+    engine = engine_in(tmp_path)
+    engine.put(b"R9", random.Random(1).randbytes(1 << 20))
+    engine.close()
+    engine = engine_in(tmp_path, create=False)
+    engine.put(b"R1", b"small")
+    before = read_so_far()
+    for _ in range(100):
+        assert list(engine.scan(b"R1", b"R2")) == [(b"R1", b"small")]
+    assert read_so_far() - before < 5 << 20
+    engine.close()
