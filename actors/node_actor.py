@@ -1,8 +1,9 @@
 """Base of all node actors: a thin wrapper around a service of `cluster/`.
 
 The actor starts its service, listens, registers its address with the Router, follows the topology, and exports metrics.
-Two rules:
+Three rules:
 
+- The node runs on its own event loop (`cluster/event_loop.py`), in its own thread. Calls through Ray go over to it.
 - It needs the Router only for changes. The topology is saved beside the data, so a node that has served before can
   restart and serve without the Router.
 - A node that must not serve (its data folder is refused, or its disk fails) keeps running and reports this in `status`.
@@ -16,11 +17,13 @@ import errno
 import json
 import logging
 import os
+import threading
 import time
+from collections.abc import Coroutine
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any, ClassVar
+from typing import Any, ClassVar, TypeVar
 
 import msgspec
 
@@ -33,6 +36,7 @@ from ..cluster.config.kept import read_kept
 from ..cluster.counters import Counters
 from ..cluster.durable_file import make_folder_durably, write_durably
 from ..cluster.errors import TimeTierError, Unavailable
+from ..cluster.event_loop import new_event_loop
 from ..cluster.garbage_collector import collect_rarely
 from ..cluster.huge_pages import keep_in_huge_pages
 from ..cluster.identity import FolderGone, FolderLocked, Identity, has_identity, open_identity
@@ -57,6 +61,8 @@ from .ray_nodes import own_host, ray_session
 from .router_link import Pauses, RouterLink, decode_topology, decode_topology_file, encode_topology_file
 from .runtime_folder import remove_folder_of, socket_path
 from .tls import certificate_ends_at, client_tls, server_tls
+
+T = TypeVar("T")
 
 STARTING, SERVING, REFUSED, STOPPED = "starting", "serving", "refused", "stopped"
 SERVES = frozenset({SERVING, "voting"})
@@ -117,7 +123,9 @@ class NodeActor:
         self._started_at = time.monotonic()
         self._router = RouterLink(spec.namespace)
         self._background: set[asyncio.Task[None]] = set()
-        self._keep(self._run())
+        self._loop = new_event_loop()
+        self._loop.call_soon(self._keep, self._run())
+        threading.Thread(target=self._loop.run_forever, name=spec.name, daemon=True).start()
 
     # ------------------------------------------------------------ for a tier
 
@@ -136,37 +144,30 @@ class NodeActor:
 
     async def call(self, frame: bytes) -> bytes:
         """Handle one frame of the Ray carrier; return the response (b"" for none). Raises ProtocolError."""
-        return await answer_frame(partial(_handle, self), frame)
+        return await _on(self._loop, answer_frame(partial(_handle, self), frame))
 
     async def settled(self, timeout_s: float) -> dict[str, str]:
         """Wait for a final state, for up to `timeout_s` seconds; return `state`, `reason`, `version`, `cluster_id`."""
-        loop = asyncio.get_running_loop()
-        deadline = loop.time() + timeout_s
-        status = self._status()
-        while status["state"] not in ENDS and loop.time() < deadline:
+        deadline = time.monotonic() + timeout_s
+        status = await self.status()
+        while status["state"] not in ENDS and time.monotonic() < deadline:
             await asyncio.sleep(_SETTLE_POLL_S)
-            status = self._status()
+            status = await self.status()
         cluster_id = self.topology.cluster_id if hasattr(self, "topology") else ""
         told = {"state": status["state"], "reason": status["reason"]}
         return {**told, "version": __version__, "cluster_id": cluster_id}
 
     async def status(self) -> dict[str, Any]:
         """Return state and metrics as a JSON object."""
-        return self._status()
+
+        async def read() -> dict[str, Any]:
+            return self._status()
+
+        return await _on(self._loop, read())
 
     async def stop(self) -> None:
         """End background work and close the data."""
-        self._state, self._reason = STOPPED, "the cluster was stopped"
-        for task in self._background:
-            task.cancel()
-        if self._server is not None:
-            await self._server.stop()
-            remove_folder_of(Path(self._address.unix_path))
-        if self._service is not None:
-            await self._service.stop()
-            await self.carrier.close()
-        if self.identity is not None:
-            self.identity.close()
+        await _on(self._loop, self._stop())
 
     async def retire(self) -> None:
         """Stop, and rename the data folder, since this node leaves the cluster: if it returns, it begins anew."""
@@ -198,6 +199,19 @@ class NodeActor:
             logger.exception("%s does not serve", self.spec.name)
             if self.identity is not None:
                 self.identity.close()
+
+    async def _stop(self) -> None:
+        self._state, self._reason = STOPPED, "the cluster was stopped"
+        for task in self._background:
+            task.cancel()
+        if self._server is not None:
+            await self._server.stop()
+            remove_folder_of(Path(self._address.unix_path))
+        if self._service is not None:
+            await self._service.stop()
+            await self.carrier.close()
+        if self.identity is not None:
+            self.identity.close()
 
     async def _bring_up(self) -> None:
         await self._find_topology()
@@ -392,6 +406,11 @@ class NodeActor:
         task = asyncio.get_running_loop().create_task(work)
         self._background.add(task)
         task.add_done_callback(self._background.discard)
+
+
+async def _on(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, T]) -> T:
+    """Run a coroutine on the loop of another thread, and return its result."""
+    return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, loop))
 
 
 async def _handle(node: NodeActor, message: Message) -> Message | None:

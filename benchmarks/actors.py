@@ -49,10 +49,14 @@ Call = Callable[[], Awaitable[object]]
 
 @dataclass(frozen=True, slots=True)
 class Cost:
-    """CPU of the nodes: microseconds of a call, and the part of it that they would have used without any calls."""
+    """CPU of the nodes: microseconds of a call, and the part of it that they would have used without any calls.
+
+    `took_us`: how long the caller waited.
+    """
 
     us: float
     idle_us: float
+    took_us: float
 
 
 class Side:
@@ -84,7 +88,7 @@ class Side:
         found: dict[str, Cost] = {}
         for kind, count in CALLS.items():
             used, seconds = await self._used(*self._calls(kind, count))
-            found[kind] = Cost(1e6 * used / count, 1e6 * seconds * idle / _IDLE_S / count)
+            found[kind] = Cost(1e6 * used / count, 1e6 * seconds * idle / _IDLE_S / count, 1e6 * seconds / count)
         return idle / _IDLE_S, found
 
     async def _used(self, *calls: Call) -> tuple[float, float]:
@@ -109,7 +113,7 @@ class Side:
 
 
 async def compare(sides: Mapping[str, Side], repeats: int) -> Iterator[str]:
-    """Return the lines of a table with the medians of `repeats` turns."""
+    """Return the lines of a table with the medians of `repeats` turns. Its ratios are the second side to the first."""
     idle: dict[str, list[float]] = {name: [] for name in sides}
     costs: dict[str, list[dict[str, Cost]]] = {name: [] for name in sides}
     for side in sides.values():
@@ -124,19 +128,20 @@ async def compare(sides: Mapping[str, Side], repeats: int) -> Iterator[str]:
 
 
 def _table(idle: Mapping[str, list[float]], costs: Mapping[str, list[dict[str, Cost]]]) -> Iterator[str]:
-    titles = f"{BARE:>10}{ACTORS:>10}{'ratio':>7}"
-    yield f"{'us of CPU':<14}{titles}   without idle:{titles}"
+    titles = "".join(f"{name:>10}" for name in costs) + f"{'ratio':>7}"
+    yield f"{'us of CPU':<14}{titles}   without idle:{titles}   us of waiting:{titles}"
     for kind in CALLS:
         found = {name: [turn[kind] for turn in turns] for name, turns in costs.items()}
         full = _cells({name: [cost.us for cost in some] for name, some in found.items()})
         own = _cells({name: [cost.us - cost.idle_us for cost in some] for name, some in found.items()})
-        yield f"{kind:<14}{full}{'':16}{own}"
+        took = _cells({name: [cost.took_us for cost in some] for name, some in found.items()})
+        yield f"{kind:<14}{full}{'':16}{own}{'':17}{took}"
     yield f"{'idle second':<14}{_cells({name: [1e6 * rate for rate in rates] for name, rates in idle.items()})}"
 
 
 def _cells(samples: Mapping[str, list[float]]) -> str:
-    bare, actors = (statistics.median(samples[name]) for name in (BARE, ACTORS))
-    return f"{bare:>10,.0f}{actors:>10,.0f}{actors / bare:>7.2f}"
+    first, second = map(statistics.median, samples.values())
+    return f"{first:>10,.0f}{second:>10,.0f}{second / first:>7.2f}"
 
 
 async def _measure(bare: NodeProcesses, ray_folder: Path, repeats: int) -> list[str]:

@@ -6,11 +6,13 @@ import asyncio
 import logging
 import socket
 from collections import deque
+from collections.abc import Callable
 from pathlib import Path
 from typing import ClassVar, cast
 from weakref import WeakKeyDictionary
 
 from ..counters import Counters
+from ..event_loop import QuickLoop
 from .framing import HEADER, FrameError, FrameParser
 from .handshake import ClientHandshake, ServerHandshake
 from .silence import SILENCE_S, SilenceWatch
@@ -107,6 +109,7 @@ class FrameConnection(asyncio.Protocol):
         self._corked: deque[bytes] = deque()  # parts of frames that were not yet given to the transport
         self._corked_bytes = 0
         self._silence: SilenceWatch | None = None  # for a TCP peer
+        self._end_direct_reads: Callable[[], object] | None = None
 
     # ------------------------------------------------------------ implemented by subclasses
 
@@ -130,6 +133,8 @@ class FrameConnection(asyncio.Protocol):
         self.transport = cast(asyncio.Transport, transport)
         self.transport.set_write_buffer_limits(high=WRITE_BYTES)
         self._watch_over(self.transport.get_extra_info("socket"))
+        if isinstance(self.loop, QuickLoop):
+            self._end_direct_reads = self.loop.read_directly(self.transport, self)
         if isinstance(self.handshake, ServerHandshake):
             self.transport.write(self.handshake.greeting)
 
@@ -169,6 +174,8 @@ class FrameConnection(asyncio.Protocol):
     def connection_lost(self, error: Exception | None) -> None:
         self.closing = True
         self._corked.clear()
+        if self._end_direct_reads is not None:
+            self._end_direct_reads()
         if self._silence is not None:
             self._silence.stop()
         if not self.ended.done():

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 from ..admin.explanation import Explanation, SinkOutlook
 from ..errors import InvalidRequest, OutcomeUnknown, TimeTierError
+from ..event_loop import new_event_loop
 from ..topology import TablePolicy
 from .store import AsyncStore, AsyncTable, access_to
 from .sync_changes import Changes
@@ -42,7 +43,7 @@ class LoopThread:
     """An event loop in a daemon thread, with methods to run coroutines on it from other threads."""
 
     def __init__(self) -> None:
-        self._loop = asyncio.new_event_loop()
+        self._loop = new_event_loop()
         self._pid = os.getpid()
         self._lock = threading.Lock()
         self._stopping = False

@@ -81,6 +81,9 @@ async def until(condition: Callable[[], bool], timeout_s: float = 300.0) -> None
             await asyncio.sleep(0.005)
 
 
+new_loop: Callable[[], asyncio.AbstractEventLoop] = asyncio.new_event_loop  # see the fixture `each_loop`
+
+
 def run(body: Awaitable[None], timeout_s: float = 300.0) -> None:
     """Run a test and check that it leaves no task behind."""
 
@@ -90,7 +93,8 @@ def run(body: Awaitable[None], timeout_s: float = 300.0) -> None:
         left = asyncio.all_tasks() - {asyncio.current_task()}
         assert not left
 
-    asyncio.run(bounded())
+    with asyncio.Runner(loop_factory=new_loop) as runner:
+        runner.run(bounded())
 
 
 async def raw(address: Address) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:

@@ -28,6 +28,8 @@ from timetier.cluster.messages import (
     encode,
 )
 
+pytestmark = pytest.mark.usefixtures("each_loop")
+
 # ---------------------------------------------------------------- bounds
 
 

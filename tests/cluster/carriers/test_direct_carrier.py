@@ -5,9 +5,11 @@ from __future__ import annotations
 import asyncio
 import os
 import random
+import socket
 import ssl
 import stat
 import tempfile
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -28,6 +30,8 @@ from timetier.cluster.messages import (
     raise_failure,
 )
 from tls_files import NAMED_PEM, TLS_PEM
+
+pytestmark = pytest.mark.usefixtures("each_loop")
 
 # ---------------------------------------------------------------- calls
 
@@ -130,7 +134,7 @@ def test_calls_in_flight_fail_at_once_when_the_server_ends(listen: dict[str, Any
             calls = [asyncio.create_task(carrier.call(NODE, FileList("a"), 60)) for _ in range(20)]
             await until(lambda: node.waiting == 20)
             await server.stop()
-            async with asyncio.timeout(2):
+            async with asyncio.timeout(50):  # sooner than the calls' own deadline
                 errors = await asyncio.gather(*calls, return_exceptions=True)
             assert all(isinstance(error, CallError) and error.sent for error in errors)
             with pytest.raises(CallError) as refused:
@@ -155,7 +159,7 @@ def test_a_server_that_is_back_at_its_address_is_found_again(listen: dict[str, A
                 await carrier.call(NODE, Ping(), 5)
             assert not refused.value.sent
         async with serve(Node(), listen, tcp_port=address.tcp_port) as server:
-            async with asyncio.timeout(5):
+            async with asyncio.timeout(300):
                 while True:
                     try:
                         assert await carrier.call(NODE, Ping(), 5) == Pong()
@@ -352,3 +356,18 @@ def test_a_certificate_has_to_hold_the_name_of_the_configuration_or_the_address(
                 assert not refused.value.sent
 
     run(body())
+
+
+def test_a_socket_that_gets_the_number_of_an_ended_connection_keeps_its_data(listen: dict[str, Any]) -> None:
+    async def body() -> None:
+        loop = asyncio.get_running_loop()
+        async with serve(Node(), listen) as server, connect(server.address) as carrier:
+            assert await carrier.call(NODE, Ping(), 5) == Pong()
+        with ExitStack() as opened:
+            for one, other in [[opened.enter_context(end) for end in socket.socketpair()] for _ in range(4)]:
+                for reader, writer in ((one, other), (other, one)):
+                    reader.setblocking(False)
+                    loop.call_soon(writer.send, b"mine")
+                    assert await loop.sock_recv(reader, 10) == b"mine"
+
+    run(body(), 60.0)

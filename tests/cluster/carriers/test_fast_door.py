@@ -13,6 +13,8 @@ from timetier.cluster.carriers.base import CallError, Reply
 from timetier.cluster.errors import Unavailable, VersionConflict
 from timetier.cluster.messages import BlockBytes, FileList, Files, Message, Ping, Pong, raise_failure
 
+pytestmark = pytest.mark.usefixtures("each_loop")
+
 
 class Door:
     """Answers `BlockBytes` at once, `FileList` when its gate is opened, and leaves all else to the handler."""
