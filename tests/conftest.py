@@ -8,6 +8,7 @@ same one, and those of a file too. Tests that are named on the command line or c
 from __future__ import annotations
 
 import contextlib
+import gc
 import os
 import shutil
 import signal
@@ -74,6 +75,16 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 def pytest_unconfigure() -> None:
     """Leave no folder behind, whichever tests were run."""
     shutil.rmtree(_FOLDER, ignore_errors=True)
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _short_collections() -> None:
+    """Exclude from garbage collection what pytest and earlier files of tests keep in memory.
+
+    On a busy machine a collection of all that takes seconds, in whichever test it happens to begin.
+    """
+    gc.collect()
+    gc.freeze()
 
 
 @pytest.fixture(scope="session")

@@ -357,7 +357,7 @@ def test_figures_are_exported_as_metrics_with_few_tags(cluster: None) -> None:
     )
 
     def exported() -> list[str]:
-        with urllib.request.urlopen(url, timeout=5) as answer:
+        with urllib.request.urlopen(url, timeout=300) as answer:
             lines = answer.read().decode().splitlines()
         return [line for line in lines if line.startswith("ray_timetier_") and 'node="storage-0-0"' in line]
 

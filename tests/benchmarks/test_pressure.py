@@ -7,13 +7,13 @@ import itertools
 import os
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
+import virtual_time
 from benchmark_run import quick_report
 from timetier.actors.launch import stop_cluster
 from timetier.benchmarks.busy import Busy
@@ -96,10 +96,9 @@ class Shaky:
             raise error
 
 
-def pressed(subject: Shaky, calls: Iterator[Call], callers: int = 1, longest_s: float = 60.0) -> dict[str, Any]:
-    """What comes of all the calls, unless they take too long."""
-    made = press(subject, calls, callers, seconds=longest_s, longest_s=longest_s, cpu=client_cpu)
-    return asyncio.run(made)[0]
+def pressed(subject: Shaky, calls: Iterator[Call]) -> dict[str, Any]:
+    """What comes of all the calls of one caller."""
+    return asyncio.run(press(subject, calls, 1, seconds=300.0, longest_s=300.0, cpu=client_cpu))[0]
 
 
 # ---------------------------------------------------------------- the work
@@ -169,9 +168,13 @@ def test_calls_without_an_answer_are_given_up_in_time() -> None:
     async def never(_: Any) -> None:
         await asyncio.Event().wait()
 
-    began = time.monotonic()
-    found = pressed(Shaky(), itertools.repeat(Call(never, [None], [1], bool)), callers=7, longest_s=0.4)
-    assert time.monotonic() - began < 5.0
+    async def main() -> dict[str, Any]:
+        calls = itertools.repeat(Call(never, [None], [1], bool))
+        found, _ = await press(Shaky(), calls, 7, seconds=10.0, longest_s=40.0, cpu=client_cpu)
+        assert asyncio.get_running_loop().time() == pytest.approx(40.0, abs=0.1)
+        return found
+
+    found = virtual_time.run(main())
     assert (found["calls"], found["failed"]) == (7, 7)
     assert "no answer" in found["errors"][0]["text"]
 

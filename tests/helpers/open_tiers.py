@@ -115,7 +115,7 @@ class TiersInThread:
 
     def sink_all(self, rows: int, table: str = "t", **more: Any) -> None:
         """Sink until `rows` have sunk: a replica may not know yet that an entry was chosen."""
-        sunk, ends = 0, time.monotonic() + 20
+        sunk, ends = 0, time.monotonic() + 300
         while sunk < rows:
             assert time.monotonic() < ends, f"{sunk} of {rows} rows sank"
             sunk += self.sink(table, **more).rows

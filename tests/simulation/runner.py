@@ -13,6 +13,8 @@ from dataclasses import dataclass, field
 from typing import Any
 
 import pytest
+from timetier.cluster.carriers import base as carriers
+from timetier.cluster.client import following
 from timetier.cluster.cold_growth import paused
 from timetier.cluster.scaling.placement_log import resumed
 
@@ -88,9 +90,10 @@ def run_plan(plan: Plan, *, verbose: bool = False, patch: Callable[[], None] | N
     began, cpu_began = time.perf_counter(), time.process_time()
     if patch is not None:
         patch()
-    with _quiet(), pytest.MonkeyPatch.context() as limits:
+    with _quiet(), pytest.MonkeyPatch.context() as patches:
+        _own_registries(patches)
         if plan.shape.follows:
-            tighten(limits)
+            tighten(patches)
         _Run(plan, outcome, verbose).go()
     outcome.seconds = time.perf_counter() - began
     outcome.cpu_s = time.process_time() - cpu_began
@@ -286,6 +289,15 @@ class _Run:
         outcome.lines = list(world.trace.lines)
 
 
+def _own_registries(patches: pytest.MonkeyPatch) -> None:
+    """Replace the process's registries of calls and watches for one run.
+
+    Those of crashed lives never end, and each of them would keep the whole simulated cluster in memory.
+    """
+    patches.setattr(carriers, "_begun", set())
+    patches.setattr(following, "_followings", {})
+
+
 @contextmanager
 def _quiet() -> Iterator[None]:
     """Disable garbage collection of dead lives during a run, and suppress the errors that they cause."""
@@ -305,6 +317,7 @@ def _quiet() -> Iterator[None]:
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")  # from coroutines that were never started because their life ended
             gc.collect()
+            gc.collect()  # what `finally` blocks of those lives have revived; the next run would freeze it
         logger.removeHandler(silent)
         sys.unraisablehook = hook
         logger.propagate = propagates

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import json
 import os
 import subprocess
@@ -13,9 +14,11 @@ import pytest
 from timetier.cluster.paxos.timeline import Timeline
 
 from .__main__ import main
+from .biased import PLANS
 from .plan import make_plan
 from .runner import run_plan
 from .shrink import shrink
+from .world import World
 
 ROOT = Path(__file__).parents[2]
 
@@ -71,6 +74,13 @@ def test_one_seed_is_one_run_also_in_a_process_of_its_own_and_after_others() -> 
         lines += ended.stdout.splitlines()
     assert len(lines) == 5
     assert len(set(lines)) == 2, lines
+
+
+@pytest.mark.parametrize("plans", ["everything", "followers", "feeds"])
+def test_a_simulated_cluster_is_freed_after_its_run(plans: str) -> None:
+    assert run_plan(PLANS[plans](0)).operations > 0
+    # Not by weak references: those are also cleared for garbage that a finalizer revives.
+    assert [one for one in gc.get_objects() if type(one) is World] == []
 
 
 def test_seeds_differ() -> None:

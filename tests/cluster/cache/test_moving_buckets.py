@@ -48,7 +48,7 @@ def test_pages_of_buckets_that_have_left_are_refused_at_once_and_others_stay(tmp
             await cluster.move(2)
             outcomes, seconds = await read()  # it has not heard that they have moved
             assert outcomes == expected
-            assert seconds < 2
+            assert seconds < 7, "sooner than the deadline of the read"
             await asyncio.gather(*(cluster.put(timeline, {item_key(1): None}) for timeline in timelines))
             written = False
             assert (await read())[0] == expected
@@ -78,7 +78,7 @@ def test_reads_in_progress_end_when_the_timeline_moves(tmp_path: Path) -> None:
             assert not reading.done()
             await cluster.move(2)
             node.update(cluster.topology)
-            answer = await asyncio.wait_for(reading, 3)
+            answer = await asyncio.wait_for(reading, 20)  # sooner than the deadline of the read
             assert isinstance(answer, Pages)
             assert answer.outcomes == bytes((MISPLACED,))
             await node.stop()

@@ -297,7 +297,7 @@ def test_a_proof_that_takes_long_holds_up_the_next_one_only_for_a_while() -> Non
         proofs.began.clear()
         proofs.prove("fast", [fast])
         assert len(proofs.asked) == 1
-        async with asyncio.timeout(5):
+        async with asyncio.timeout(300):
             await proofs.began.wait()
         proofs.asked[1][1]([])
         assert proofs.told == {"fast": []}

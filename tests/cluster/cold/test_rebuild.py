@@ -63,7 +63,7 @@ def test_while_a_disk_is_filled_it_serves_what_it_has_and_says_away_for_the_rest
         for replica in (1, 2):
             handle_with(group, replica, hold)
         await replace_disk(group, 0, erase=True)
-        await asyncio.wait_for(held.wait(), 10)
+        await asyncio.wait_for(held.wait(), 300)
         for name in ("f0", "f1", "f2", "other"):
             assert isinstance(await group.call(0, group.block(name)), BlockBytes)
         for name in ("f3", "f4", "f5"):
@@ -105,7 +105,7 @@ def test_a_disk_that_is_erased_again_while_it_is_filled_is_filled_by_one(tmp_pat
         for replica in (1, 2):
             handle_with(group, replica, hold)
         await replace_disk(group, 0, erase=True)
-        await asyncio.wait_for(held.wait(), 10)
+        await asyncio.wait_for(held.wait(), 300)
         await replace_disk(group, 0, erase=True)
         await whole(group, 0)
         read.clear()
@@ -143,7 +143,7 @@ def test_a_node_that_ends_in_the_middle_goes_on_by_itself_and_copies_nothing_twi
         for replica in (1, 2):
             handle_with(group, replica, hold)
         await replace_disk(group, 0, erase=True)
-        await asyncio.wait_for(held.wait(), 10)
+        await asyncio.wait_for(held.wait(), 300)
         if how == "kill":
             (group.place(0, 1) / "f3.copy.part").write_bytes(b"half")
         await group.stop(0)

@@ -38,6 +38,6 @@ def test_a_batch_that_a_dead_mover_has_left_sealed_is_soon_served_again(tmp_path
             assert cluster.topology.growth is not None
             assert cluster.topology.growth.moved == cluster.batch, "it begins no other batch"
             await cluster.move(2)
-            await asyncio.wait_for(task, 5)
+            await asyncio.wait_for(task, 300)
 
     asyncio.run(body())

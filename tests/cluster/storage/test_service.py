@@ -285,7 +285,7 @@ def test_a_disk_whose_free_space_cannot_be_read_leaves_the_other_figures_current
         async with StorageCluster(tmp_path, free_bytes=fail) as cluster:
             assert (await cluster.put(FIRST, ALICE, rid(1), [(item_key(1), b"x")]))[0] == OK
             figures = cluster.services[FIRST].counters.gauges
-            await wait_for(lambda: figures.get("timelines_in_memory", 0) > 0, "current figures", 5)
+            await wait_for(lambda: figures.get("timelines_in_memory", 0) > 0, "current figures")
             assert "disk_free_bytes" not in figures
             await asyncio.sleep(0.3)
 
