@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from .keys import MAX_TIMESTAMP, MIN_TIMESTAMP, item_key, split_item_key
+from .keys import MAX_ID_BYTES, MAX_TIMESTAMP, MIN_TIMESTAMP, item_key, split_item_key
 
 MAX_ERASURES = 1_000  # of a timeline
 MANY_ERASURES = 50  # from here on, those of expired spans are dropped
@@ -25,6 +25,7 @@ MAX_BOUND_BYTES = 8 + 2 * 255 + 3  # an item key of the greatest length, and one
 _TIMESTAMP_BYTES = 8
 _LENGTH_BYTES = 2
 _END = item_key(0)[_TIMESTAMP_BYTES:]
+_LEAST_KEY, _GREATEST_KEY = item_key(MIN_TIMESTAMP), item_key(MAX_TIMESTAMP, b"\xff" * MAX_ID_BYTES)
 
 
 class Erasure(NamedTuple):
@@ -40,10 +41,15 @@ class Erasure(NamedTuple):
 
     @property
     def instants(self) -> tuple[int, int]:
-        """The first and the last timestamp that items of the span can have."""
+        """The first and the last timestamp that items of the span can have; within 64 bits even if it is empty."""
         low, high = place_of(self.low), place_of(self.high)
-        last = MAX_TIMESTAMP if high is None else high[0] if high[1] else high[0] - 1
+        last = MAX_TIMESTAMP if high is None else high[0] if high[1] else max(high[0] - 1, MIN_TIMESTAMP)
         return MIN_TIMESTAMP if low is None else low[0], last
+
+    @property
+    def is_beyond_items(self) -> bool:
+        """Whether the span lies below the least item that there can be, or above the greatest."""
+        return not self.meets(_LEAST_KEY, _GREATEST_KEY + b"\x00")
 
     def covers_all(self, low: bytes, high: bytes) -> bool:
         """Return whether [low, high) lies in the span."""

@@ -171,7 +171,7 @@ def _explain(
         links=[_link_view(link, best.horizon, cold) for link in links],
         links_left_out=left_out,
         items=items,
-        deleted_spans=[_span_view(erasure) for erasure in best.erasures],
+        deleted_spans=[_span_view(erasure) for erasure in best.erasures if not erasure.is_beyond_items],
     )
 
 
