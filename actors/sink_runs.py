@@ -22,6 +22,7 @@ from ..cluster.config.model import SinkConfig
 from ..cluster.config.schedule import Schedule
 from ..cluster.counters import Counters
 from ..cluster.errors import InvalidRequest, TimeTierError, Unavailable
+from ..cluster.iso_times import iso_ns
 from ..cluster.keys import check_timestamp
 from .jobs_client import ENDED, FAILED, JOB, PENDING, RUNNING, SUCCEEDED, RunningSink, SinkOptions, find_job, start_sink
 from .router_state import RouterState
@@ -150,7 +151,10 @@ class SinkRuns:
         if options.table is not None and topology.policy(options.table) is None:
             known = ", ".join(sorted(topology.tables)) or "none"
             raise InvalidRequest(f"table={options.table!r} is not configured; known tables: {known}")
-        if options.before is not None:
+        if isinstance(options.before, str):
+            if iso_ns(options.before, "before") is None:
+                raise InvalidRequest(f"before={options.before!r}: pass a timestamp or an ISO date")
+        elif options.before is not None:
             check_timestamp(options.before)
 
     def _refuse_a_second(self) -> None:

@@ -18,12 +18,17 @@ from typing import Any
 import click
 
 from ..actors.connection import ClusterStore, connect_async
+from ..cluster.client.store import AsyncStore
+from ..cluster.client.times import timestamp_of
+from ..cluster.client.timestamp_units import unit_doubt
 from ..cluster.drive import drive
 from ..cluster.errors import InvalidRequest, TimeTierError, Unavailable
+from ..cluster.keys import MAX_TIMESTAMP, MIN_TIMESTAMP
 from ..cluster.sink.calls import SinkSettings, settings_of, tables_in_use
 from ..cluster.sink.plan import CutOffs, chosen_cut_offs, patience_of
 from ..cluster.sink.script import SinkProgress, SinkReport, TableSink, sink
 from ..cluster.topology import Topology
+from .commands.times import TIME
 
 _NICENESS = 10  # the sink is not urgent, and must not take processor time from readers
 _REPORT_PERIOD_S = 0.5
@@ -49,7 +54,7 @@ def name_for_files(run: str) -> str:
 def tables_to_sink(
     topology: Topology,
     names: tuple[str, ...],
-    before: int | None,
+    before: int | str | None,
     by_event_time: bool,
     now_us: int,
     max_wait_s: float | None = None,
@@ -65,10 +70,35 @@ def tables_to_sink(
         policy = topology.policy(name)
         if policy is None:
             raise InvalidRequest(f"table={name!r} is not configured; known: {', '.join(sorted(topology.tables))}")
-        cut_offs: CutOffs = chosen_cut_offs(policy, now_us, before=before, by_event_time=by_event_time)
+        instant = None if before is None else _instant(before, policy.per_second)
+        cut_offs: CutOffs = chosen_cut_offs(policy, now_us, before=instant, by_event_time=by_event_time)
         patience = patience_of(policy, now_us, max_wait_s) if by_rule and max_wait_s is not None else None
         tasks.append(TableSink(name.encode(), policy, cut_offs, patience))
     return tasks
+
+
+def _instant(before: int | str, per_second: int) -> int:
+    """Return a cut-off in the unit of a table. Raises InvalidRequest."""
+    timestamp = timestamp_of(before, per_second, "before", round_up=True)
+    if timestamp is None:
+        raise InvalidRequest(f"before={before!r}: pass a timestamp or an ISO date")
+    return min(max(timestamp, MIN_TIMESTAMP), MAX_TIMESTAMP)
+
+
+async def doubts_of_run(store: AsyncStore, table: str | None, before: int) -> list[str]:
+    """Say for which tables of a run (None: all with data) a cut-off seems to be in another unit. Raises Unavailable."""
+    topology = store.view.routing.topology
+    if table is not None:
+        return _unit_doubts(topology, (table,), before)
+    policies = [policy for policy in (*topology.tables.values(), topology.default_table) if policy is not None]
+    if not any(unit_doubt("before", before, "", policy.per_second) for policy in policies):
+        return []  # without the search for tables, which looks at every bucket
+    return _unit_doubts(topology, await _tables_with_data(store), before)
+
+
+def _unit_doubts(topology: Topology, names: tuple[str, ...], before: int) -> list[str]:
+    units = {name: policy.per_second for name in names if (policy := topology.policy(name)) is not None}
+    return [doubt for name, unit in units.items() if (doubt := unit_doubt("--before", before, name, unit))]
 
 
 async def run_sink(
@@ -139,7 +169,7 @@ async def _report(store: ClusterStore, report: dict[str, Any]) -> None:
 async def _run(
     namespace: str,
     tables: tuple[str, ...],
-    before: int | None,
+    before: int | str | None,
     by_event_time: bool,
     run: str,
     take_over: bool,
@@ -151,6 +181,8 @@ async def _run(
             return True
         if not tables:
             tables = await _tables_with_data(store)
+        for doubt in _unit_doubts(store.view.routing.topology, tables, before) if isinstance(before, int) else ():
+            print(doubt, file=sys.stderr)
         max_wait_s = store.config.sink.max_wait
         tasks = tables_to_sink(store.view.routing.topology, tables, before, by_event_time, now_us, max_wait_s)
         report = await run_sink(store, tasks, run, now_us, check_files=check_files)
@@ -163,7 +195,7 @@ async def _run(
         return not report.errors
 
 
-async def _tables_with_data(store: ClusterStore) -> tuple[str, ...]:
+async def _tables_with_data(store: AsyncStore) -> tuple[str, ...]:
     """Return the tables that have rows and a policy; tables without a policy do not sink."""
     names = [name.decode() for name in await drive(tables_in_use(store.view, SinkSettings()), store.carrier)]
     known = tuple(name for name in names if store.view.routing.topology.policy(name) is not None)
@@ -175,7 +207,7 @@ async def _tables_with_data(store: ClusterStore) -> tuple[str, ...]:
 @click.command()
 @click.option("--namespace", default="timetier", help="Ray namespace of the cluster.")
 @click.option("--table", "tables", multiple=True, help="Only this table; may be repeated.")
-@click.option("--before", type=int, help="Cut-off that replaces the table's cold_after, in the table's unit.")
+@click.option("--before", type=TIME, help="Cut-off that replaces cold_after: an ISO date, or in the table's unit.")
 @click.option("--by-event-time", is_flag=True, help="Select items by timestamp alone, ignoring when they were written.")
 @click.option("--run", default=None, help="Name of the run in reports, files and links.")
 @click.option("--take-over", is_flag=True, help="Start even if another run is active, which is then fenced.")
@@ -183,7 +215,7 @@ async def _tables_with_data(store: ClusterStore) -> tuple[str, ...]:
 def main(
     namespace: str,
     tables: tuple[str, ...],
-    before: int | None,
+    before: int | str | None,
     by_event_time: bool,
     run: str | None,
     take_over: bool,

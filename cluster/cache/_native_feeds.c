@@ -69,15 +69,35 @@ static inline void fetch_newest(const Loops *self, PyObject *pages, Py_ssize_t i
     }
 }
 
+/* Return whether an item with the very key `after` is left out of a timeline: its name is not above `after_name`. */
+static inline int is_left_out(PyObject *timeline, PyObject *after_name) {
+    Py_ssize_t size = PyBytes_GET_SIZE(timeline), bucket = size < BUCKET_BYTES ? size : BUCKET_BYTES;
+    return compare(after_name, PyBytes_AS_STRING(timeline) + bucket, size - bucket) >= 0;
+}
+
+/* Return whether a timeline may have wanted items below the range of its page, which begins at `low`. */
+static inline int is_open(PyObject *low, PyObject *timeline, PyObject *after, PyObject *after_name) {
+    Py_ssize_t size = PyBytes_GET_SIZE(after);
+    if (!size)
+        return PyBytes_GET_SIZE(low) > 0;
+    if (compare(low, PyBytes_AS_STRING(after), size) <= 0)
+        return 0;
+    int is_next = PyBytes_GET_SIZE(low) == size + 1 && !PyBytes_AS_STRING(low)[size] &&
+                  !memcmp(PyBytes_AS_STRING(low), PyBytes_AS_STRING(after), (size_t)size);
+    return !is_next || !is_left_out(timeline, after_name);
+}
+
 PyObject *loops_newest_of_all(Loops *self, PyObject *const *given, Py_ssize_t arguments) {
     if (arguments != 5 || !PyList_Check(given[0]) || !PyList_Check(given[1]) || !PyTuple_Check(given[2]) ||
-        PyList_GET_SIZE(given[0]) != PyList_GET_SIZE(given[1]) || PyTuple_GET_SIZE(given[2]) != 3) {
+        PyList_GET_SIZE(given[0]) != PyList_GET_SIZE(given[1]) || PyTuple_GET_SIZE(given[2]) != 5) {
         PyErr_SetString(PyExc_ValueError, "pass pages and timelines of the same length, a position, and two limits");
         return NULL;
     }
     PyObject *before = PyTuple_GET_ITEM(given[2], 0), *name = PyTuple_GET_ITEM(given[2], 1);
-    PyObject *floor = PyTuple_GET_ITEM(given[2], 2);
-    if (!PyBytes_Check(before) || !PyBytes_Check(name) || !PyBytes_Check(floor)) {
+    PyObject *after = PyTuple_GET_ITEM(given[2], 2), *after_name = PyTuple_GET_ITEM(given[2], 3);
+    PyObject *floor = PyTuple_GET_ITEM(given[2], 4);
+    if (!PyBytes_Check(before) || !PyBytes_Check(name) || !PyBytes_Check(after) || !PyBytes_Check(after_name) ||
+        !PyBytes_Check(floor)) {
         wrong("a position is made of bytes");
         return NULL;
     }
@@ -117,12 +137,17 @@ PyObject *loops_newest_of_all(Loops *self, PyObject *const *given, Py_ssize_t ar
                    !compare(PyList_GET_ITEM(keys, end), PyBytes_AS_STRING(before), PyBytes_GET_SIZE(before)) &&
                    compare(name, item.name, item.name_size) > 0;
         }
-        more |= PyBytes_GET_SIZE(*slot_of(self, page, LOW)) > 0;
+        more |= is_open(*slot_of(self, page, LOW), timeline, after, after_name);
         for (item.place = end - 1; item.place >= 0; item.place--) {
             item.key = PyList_GET_ITEM(keys, item.place);
             if (!PyBytes_Check(item.key)) {
                 wrong("the keys of a page must be bytes");
                 goto done;
+            }
+            if (PyBytes_GET_SIZE(after)) {
+                int order = compare(item.key, PyBytes_AS_STRING(after), PyBytes_GET_SIZE(after));
+                if (order < 0 || (!order && is_left_out(timeline, after_name)))
+                    break;
             }
             int is_low = compare(item.key, PyBytes_AS_STRING(floor), PyBytes_GET_SIZE(floor)) < 0;
             if (!is_low && count < limit) {
@@ -148,8 +173,8 @@ PyObject *loops_newest_of_all(Loops *self, PyObject *const *given, Py_ssize_t ar
     PyObject *least = count == limit ? heap[0].key : NULL;
     for (Py_ssize_t index = 0; index < pages; index++) {
         PyObject *low = *slot_of(self, PyList_GET_ITEM(given[0], index), LOW);
-        int is_brief = least == NULL ? PyBytes_GET_SIZE(low) > 0
-                                     : compare(low, PyBytes_AS_STRING(least), PyBytes_GET_SIZE(least)) > 0;
+        int is_brief = (least == NULL || compare(low, PyBytes_AS_STRING(least), PyBytes_GET_SIZE(least)) > 0) &&
+                       is_open(low, PyList_GET_ITEM(given[1], index), after, after_name);
         if (is_brief && append(brief, index) < 0)
             goto done;
     }

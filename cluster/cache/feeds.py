@@ -35,12 +35,14 @@ class FeedRead:
 
     def __init__(self, message: ReadFeed, deadline: float) -> None:
         """Raises InvalidRequest for a limit or a position that no client sends."""
-        if not is_page_read(message.before, message.limit) or (message.name and not message.before):
-            raise InvalidRequest(
-                f"malformed ReadFeed: limit {message.limit} (1 to {MAX_BATCH_ITEMS}), position {message.before!r}"
-            )
+        for key, name in ((message.before, message.name), (message.after, message.after_name)):
+            if not is_page_read(key, message.limit) or (name and not key):
+                raise InvalidRequest(
+                    f"malformed ReadFeed: limit {message.limit} (1 to {MAX_BATCH_ITEMS}), position {key!r}"
+                )
         self._timelines = message.timelines
         self._before, self._name, self._limit = message.before, message.name, message.limit
+        self._after, self._after_name = message.after, message.after_name
         self._deadline = deadline
         self._few = max(_FEW, 2 * message.limit // max(1, len(message.timelines)))
         self._held_bytes = 0  # of the parts
@@ -78,7 +80,7 @@ class FeedRead:
         return self._reads(open_ends[: min(deeper, _TOGETHER)], in_part=False)
 
     def _merge(self, floor: bytes = b"") -> list[int]:
-        position = self._before, self._name, floor
+        position = self._before, self._name, self._after, self._after_name, floor
         self._merged = newest_of_all(self._pages, self._timelines, position, self._limit, MAX_FEED_BYTES)
         return self._merged[3]
 
@@ -92,7 +94,10 @@ class FeedRead:
             keys = self._pages[index].keys
             known = bisect_left(keys, bound) if bound else len(keys)
             limit = min(self._limit, known + self._few if in_part else max(self._few, 2 * known))
-            reads[index] = Read(timeline, bound, limit, self._deadline, max_bytes, part=self._limit, in_part=in_part)
+            after = b"" if b"" < bound <= self._after else self._after  # a read can't have an empty span
+            reads[index] = Read(
+                timeline, bound, limit, self._deadline, max_bytes, part=self._limit, in_part=in_part, after=after
+            )
         return reads
 
     def take(self, reads: Mapping[int, Read]) -> None:

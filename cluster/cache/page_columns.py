@@ -120,29 +120,35 @@ def newest_columns(
 def newest_of_all(
     pages: Sequence[CachedPage],
     timelines: Sequence[bytes],
-    position: tuple[bytes, bytes, bytes],
+    position: tuple[bytes, bytes, bytes, bytes, bytes],
     limit: int,
     max_bytes: int,
 ) -> tuple[bytes, bytes, bool, list[int]]:
-    """Merge the newest `limit` items of all pages, in the order and below the position of a `messages.ReadFeed`.
+    """Merge the newest `limit` items of all pages, in the order and between the positions of a `messages.ReadFeed`.
 
-    `position`: (`before`, `name`, `floor`); items of a key below `floor` are left out.
+    `position`: (`before`, `name`, `after`, `after_name`, `floor`); items of a key below `floor` are left out.
 
     Return the page index of each item (uint32 column) and the items as columns of a response, newest first, of at most
     `max_bytes` (but at least one); whether there may be older items; and the indices of the pages that end too early:
     an item below their range might belong to the result.
     """
-    before, name, floor = position
+    before, name, after, after_name, floor = position
     best: list[tuple[bytes, bytes, int, int]] = []  # a heap with the oldest one first
     more = False
+    open_ends = []  # pages below which the timeline may have wanted items
     for index, (page, timeline) in enumerate(zip(pages, timelines, strict=True)):
         keys, own = page.keys, timeline[BUCKET_BYTES:]
         end = len(keys)
         if before:
             end = bisect_left(keys, before)
             end += end < len(keys) and keys[end] == before and own < name
-        more = more or page.low != b""
+        first = after + b"\x00" if after and own <= after_name else after  # the least key that is wanted
+        if page.low > first:
+            more = True
+            open_ends.append(index)
         for place in range(end - 1, -1, -1):
+            if keys[place] < first:
+                break
             item = (keys[place], own, index, place)
             if keys[place] >= floor and len(best) < limit:
                 heappush(best, item)
@@ -152,7 +158,7 @@ def newest_of_all(
                 break
             heapreplace(best, item)
     least = best[0][0] if len(best) == limit else b""
-    short = [index for index, page in enumerate(pages) if page.low > least]
+    short = [index for index in open_ends if pages[index].low > least]
     best.sort(reverse=True)
     items = [pages[index].packed_item(place) for _, _, index, place in best]
     fitting = max(_fitting(items, max_bytes), min(1, len(items)))

@@ -1,77 +1,101 @@
-"""Bounds of reads as callers give them: page tokens, timestamps and datetimes (*pure*).
+"""Bounds of spans as callers give them: times, items and page tokens (*pure*).
 
-`before` and `after` are exclusive. The token of a feed also has the owner of its last item, since items of several
-timelines may have the same key; it begins with `~`, so that it can't be mistaken for the token of a page.
+`before` and `after` are exclusive. A time excludes all items of its instant, an item or a token only itself. The token
+of a feed also has the owner of its last item, since items of several timelines may have the same key; it begins with
+`~`, so that it can't be mistaken for the token of a page.
 """
 
 from __future__ import annotations
 
 import base64
 import binascii
-import datetime
-import operator
-from typing import Any, NamedTuple
+from collections.abc import Iterable
+from typing import Any, NamedTuple, Protocol
 
 from ..errors import InvalidRequest
-from ..keys import MAX_OWNER_BYTES, MAX_TIMESTAMP, MIN_TIMESTAMP, decode_token, timestamp_floor
+from ..keys import (
+    MAX_ID_BYTES,
+    MAX_OWNER_BYTES,
+    MAX_TIMESTAMP,
+    MIN_TIMESTAMP,
+    check_id,
+    decode_token,
+    item_key,
+    owner_bytes,
+    timestamp_floor,
+)
+from .times import TIMES, Time, checked_timestamp, timestamp_of
 
-Bound = str | int | datetime.datetime
-"""A page token, a timestamp in the table's unit, or a datetime with a time zone."""
 
-_EPOCH = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
-_MICROSECOND = datetime.timedelta(microseconds=1)
+class Placed(Protocol):
+    """What has a place in a timeline: an `Item`, `Appended`, a `FeedItem`, the `Change` of one item."""
+
+    @property
+    def timestamp(self) -> Time: ...
+
+    @property
+    def id(self) -> bytes | str: ...
+
+
+Bound = Time | Placed | tuple[Time, bytes | str]
+"""A time, a page token, an item, or its timestamp and id."""
+
+_FIRST_KEY, _LAST_KEY = item_key(MIN_TIMESTAMP), item_key(MAX_TIMESTAMP, b"\xff" * MAX_ID_BYTES)
 _END_OF_KEY = b"\x00\x01"
 _TIMESTAMP_BYTES = 8
 _FEED = "~"
 
 
 class FeedPosition(NamedTuple):
-    """Position in a feed: the key and the owner of an item (see `messages.ReadFeed`); both b"": above the newest."""
+    """Position in a feed: a key and an owner (see `messages.ReadFeed`); both b"": no bound."""
 
     key: bytes
     owner: bytes = b""
 
 
 def before_key(before: Bound | None, per_second: int) -> bytes:
-    """Return the exclusive upper bound of item keys, b"" for None. `per_second`: the table's unit.
+    """Return the exclusive upper bound of item keys, b"" for none. `per_second`: the table's unit.
 
-    Raises InvalidRequest.
+    Raises InvalidRequest or TooLarge.
     """
     if before is None:
         return b""
-    if isinstance(before, str):
-        return decode_token(str.__str__(before))
-    return timestamp_floor(_timestamp("before", before, per_second, round_up=True))
+    place = _place("before", before, per_second, round_up=True)
+    if isinstance(place, bytes):
+        return place
+    return b"" if place > MAX_TIMESTAMP else timestamp_floor(place)
 
 
 def after_key(after: Bound | None, per_second: int) -> bytes:
-    """Return the least item key above a bound, b"" for None: items of a greater timestamp, or newer than a token's.
-
-    Raises InvalidRequest.
-    """
+    """Return the least item key above a bound, b"" for none. Raises InvalidRequest or TooLarge."""
     if after is None:
         return b""
-    if isinstance(after, str):
-        try:
-            return decode_token(str.__str__(after)) + b"\x00"
-        except InvalidRequest:
-            raise _refused("after", after) from None
-    return timestamp_floor(_timestamp("after", after, per_second, round_up=False) + 1)
+    place = _place("after", after, per_second, round_up=False)
+    if isinstance(place, bytes):
+        return place + b"\x00"
+    return b"" if place < MIN_TIMESTAMP else timestamp_floor(place + 1)
+
+
+def lies_outside(after: bytes, before: bytes) -> bool:
+    """Return whether the span after <= item key < before (b"" = no bound) lies below or above all possible items."""
+    return after > _LAST_KEY or b"" < before <= _FIRST_KEY
+
+
+def is_one_bound(bound: Any) -> bool:
+    """Return whether an argument is one bound, not a list of them. Items are tuples, too."""
+    if isinstance(bound, str) or not isinstance(bound, Iterable) or _is_placed(bound):
+        return True
+    return _is_pair(bound) and isinstance(bound[1], bytes)  # a text would be a second bound
 
 
 def feed_position(before: Bound | None, per_second: int) -> FeedPosition:
-    """Return the position below which a feed begins. Raises InvalidRequest."""
-    if not isinstance(before, str) or not before.startswith(_FEED):
-        return FeedPosition(before_key(before, per_second))
-    text = str.__str__(before)[len(_FEED) :]
-    try:
-        raw = base64.b64decode(text + "=" * (-len(text) % 4), altchars=b"-_", validate=True)
-    except (binascii.Error, ValueError):
-        raw = b""
-    end = raw.find(_END_OF_KEY, _TIMESTAMP_BYTES) + len(_END_OF_KEY)
-    if end < _TIMESTAMP_BYTES or not 0 < len(raw) - end <= MAX_OWNER_BYTES:
-        raise InvalidRequest(f"before={before!r} is not a feed's token: pass the `next` of a feed, or a timestamp")
-    return FeedPosition(raw[:end], raw[end:])
+    """Return the position below which a feed begins. Raises InvalidRequest or TooLarge."""
+    return _with_owner("before", before, per_second) or FeedPosition(before_key(before, per_second))
+
+
+def feed_end(after: Bound | None, per_second: int) -> FeedPosition:
+    """Return the position above which a feed ends. Raises InvalidRequest or TooLarge."""
+    return _with_owner("after", after, per_second) or FeedPosition(after_key(after, per_second))
 
 
 def feed_token(key: bytes, owner: bytes) -> str:
@@ -79,28 +103,54 @@ def feed_token(key: bytes, owner: bytes) -> str:
     return _FEED + base64.urlsafe_b64encode(key + owner).decode().rstrip("=")
 
 
-def _timestamp(name: str, bound: Any, per_second: int, *, round_up: bool) -> int:
-    """Return a bound as a timestamp of the table's unit."""
-    if isinstance(bound, datetime.datetime):
-        if bound.utcoffset() is None:
-            raise InvalidRequest(
-                f"{name}={bound!r} has no time zone: pass for example {name}=when.astimezone() for local time, or "
-                "when.replace(tzinfo=datetime.UTC)"
-            )
-        scaled = (bound - _EPOCH) // _MICROSECOND * per_second
-        return -(-scaled // 1_000_000) if round_up else scaled // 1_000_000
+def _with_owner(name: str, bound: Any, per_second: int) -> FeedPosition | None:
+    """Return the position of a feed's token or of an item that names its owner, None for other bounds."""
+    if not isinstance(bound, str):
+        if hasattr(bound, "owner") and _is_placed(bound):
+            return FeedPosition(_key_of_item(name, bound, per_second), owner_bytes(bound.owner))
+        return None
+    if not bound.startswith(_FEED):
+        return None
+    text = str.__str__(bound)[len(_FEED) :]
     try:
-        timestamp = operator.index(bound)
-    except TypeError:
-        raise _refused(name, bound) from None
-    if type(timestamp) is bool or type(bound).__name__ in ("bool", "bool_"):
-        raise _refused(name, bound)
-    if not MIN_TIMESTAMP <= timestamp <= MAX_TIMESTAMP:
-        raise InvalidRequest(f"{name}={timestamp} does not fit in 64 bits")
+        raw = base64.b64decode(text + "=" * (-len(text) % 4), altchars=b"-_", validate=True)
+    except (binascii.Error, ValueError):
+        raw = b""
+    end = raw.find(_END_OF_KEY, _TIMESTAMP_BYTES) + len(_END_OF_KEY)
+    if end < _TIMESTAMP_BYTES or not 0 < len(raw) - end <= MAX_OWNER_BYTES:
+        raise InvalidRequest(f"{name}={bound!r} is not a feed's token: pass the `next` of a feed, or a timestamp")
+    return FeedPosition(raw[:end], raw[end:])
+
+
+def _place(name: str, bound: Any, per_second: int, *, round_up: bool) -> bytes | int:
+    """Return the item key of a token or an item, or the timestamp of a time, which may lie beyond 64 bits."""
+    if type(bound) is int and MIN_TIMESTAMP <= bound <= MAX_TIMESTAMP:
+        return bound
+    if isinstance(bound, str):
+        try:
+            return decode_token(str.__str__(bound))
+        except InvalidRequest:
+            pass  # it may be a time, which never is a valid token: see `iso_times`
+    elif _is_placed(bound):
+        return _key_of_item(name, bound, per_second)
+    elif _is_pair(bound):
+        return item_key(checked_timestamp(bound[0], per_second, name), check_id(bound[1]))
+    timestamp = timestamp_of(bound, per_second, name, round_up=round_up)
+    if timestamp is None:
+        what = " is not a page token or a time" if isinstance(bound, str) else ""
+        raise InvalidRequest(f"{name}={bound!r}{what}: pass the `next` of a page, an item, {TIMES}")
     return timestamp
 
 
-def _refused(name: str, bound: Any) -> InvalidRequest:
-    return InvalidRequest(
-        f"{name}={bound!r}: pass the `next` of a page, a timestamp (int), or a datetime with a time zone"
-    )
+def _key_of_item(name: str, item: Any, per_second: int) -> bytes:
+    if getattr(item, "kind", None) in ("clear", "clear_range", "restart"):
+        raise InvalidRequest(f"{name} is a change of the kind {item.kind!r}, not of one item: pass a put or a delete")
+    return item_key(checked_timestamp(item.timestamp, per_second, name), check_id(item.id))
+
+
+def _is_placed(bound: Any) -> bool:
+    return hasattr(bound, "id") and hasattr(bound, "timestamp")
+
+
+def _is_pair(bound: Any) -> bool:
+    return isinstance(bound, tuple) and len(bound) == 2 and isinstance(bound[1], (bytes, str))

@@ -46,22 +46,29 @@ class Feed(NamedTuple):
 
 
 class FeedQuery(NamedTuple):
-    """Request for the newest `limit` items of different timelines of one table, below a position."""
+    """Request for the newest `limit` items of different timelines of one table, below a position and above `end`."""
 
     timelines: list[bytes]
     position: FeedPosition
     limit: int
+    end: FeedPosition = FeedPosition(b"")
 
-    def name_below(self) -> bytes:
-        """Return the name of the position's timeline (see `messages.ReadFeed`), b"" if it has none."""
-        if not self.position.owner:
+    def name_at(self, position: FeedPosition) -> bytes:
+        """Return the name of a position's timeline (see `messages.ReadFeed`), b"" if it has none."""
+        if not position.owner:
             return b""
         table = split_timeline(self.timelines[0])[1]
-        return _head(table) + _head(self.position.owner)
+        return _head(table) + _head(position.owner)
+
+    def part_of(self, index: int, items: list[Item], more: bool) -> Part:
+        """Return the page of one timeline as a part, without what lies beyond the end."""
+        end, name = (self.end.key, self.name_at(self.end)), self.timelines[index][_BUCKET_BYTES:]
+        rows = [(index, item) for item in items if (item_key(item.timestamp, item.id), name) > end]
+        return Part(rows, more and len(rows) == len(items))
 
     def pages(self, indices: Sequence[int], limit: int) -> PageQueries:
         """Return queries for the newest `limit` items of single timelines."""
-        key, name = self.position.key, self.name_below()
+        key, name = self.position.key, self.name_at(self.position)
         timelines = [self.timelines[index] for index in indices]
         bounds = [key + b"\x00" if timeline[_BUCKET_BYTES:] < name else key for timeline in timelines]
         return PageQueries(timelines, bounds, [limit] * len(timelines))
@@ -133,7 +140,7 @@ def _read_apart(view: View, query: FeedQuery, indices: list[int], timeout_s: flo
         for error in results.errors.values():
             raise error
         for index, items, more in zip(indices, results.items, results.more, strict=True):
-            parts[index] = Part([(index, item) for item in items], bool(more))
+            parts[index] = query.part_of(index, items, bool(more))
         merged, short = merge(list(parts.values()), query)
         known = list(parts)
         indices = [known[number] for number in short]
@@ -197,7 +204,10 @@ class _FeedBatch(_ReadBatch[PageQuery, bool]):
 
 def _question(view: View, query: FeedQuery, timelines: list[bytes], timeout_ms: int) -> ReadFeed:
     epoch = view.routing.topology.epoch
-    return ReadFeed(epoch, timelines, query.position.key, query.name_below(), query.limit, timeout_ms)
+    before, after = query.position, query.end
+    return ReadFeed(
+        epoch, timelines, before.key, query.name_at(before), query.limit, timeout_ms, after.key, query.name_at(after)
+    )
 
 
 def _part_of(answer: FeedPart, indices: Sequence[int]) -> Part | None:

@@ -7,7 +7,6 @@ would fail all of them. An iterable is read only up to the limits of a call, as 
 
 from __future__ import annotations
 
-import datetime
 import operator
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
@@ -29,9 +28,7 @@ from ..keys import (
     MIN_TIMESTAMP,
     TABLE_NAME,
     check_id,
-    check_timestamp,
     check_value,
-    decode_token,
     encode_token,
     item_key,
     owner_bytes,
@@ -44,6 +41,8 @@ from ..packed_items import Item as Item
 from .columns import item_columns, page_tokens, put_columns, timelines_of
 from .item_reads import ItemQueries
 from .page_reads import PageQueries, PageResults
+from .times import MICROSECONDS, Time
+from .times import checked_timestamp as checked_timestamp
 from .write_requests import REQUEST_BYTES, PlainPuts, WriteRequest
 
 T = TypeVar("T")
@@ -72,13 +71,13 @@ class Put(NamedTuple):
     """
 
     owner: str | bytes
-    timestamp: int
+    timestamp: Time
     value: bytes
     id: bytes | str = b""
 
 
 class Appended(NamedTuple):
-    """Where the store has put an appended item, and the version of the timeline that this made."""
+    """Where the store has put an appended item, and the version of the timeline that this made. It is a bound, too."""
 
     timestamp: int
     id: bytes
@@ -89,15 +88,15 @@ class ItemAddress(NamedTuple):
     """Address of an item, for `get_many` and `delete_many`; a plain tuple of two or three works too."""
 
     owner: str | bytes
-    timestamp: int
+    timestamp: Time
     id: bytes | str = b""
 
 
 _new_page: Callable[[tuple[list[Item], int, str | None]], Page] = partial(tuple.__new__, Page)  # like `_make`, but in C
 
-AddressLike = ItemAddress | tuple[str | bytes, int] | tuple[str | bytes, int, bytes | str]
-AppendLike = tuple[str | bytes, bytes] | tuple[str | bytes, bytes, int | None]
-PutLike = Put | tuple[str | bytes, int, bytes] | tuple[str | bytes, int, bytes, bytes | str]
+AddressLike = ItemAddress | tuple[str | bytes, Time] | tuple[str | bytes, Time, bytes | str]
+AppendLike = tuple[str | bytes, bytes] | tuple[str | bytes, bytes, Time | None]
+PutLike = Put | tuple[str | bytes, Time, bytes] | tuple[str | bytes, Time, bytes, bytes | str]
 
 
 class ManyWrites(NamedTuple):
@@ -141,24 +140,10 @@ def table_bytes(name: str) -> bytes:
     return raw
 
 
-def checked_timestamp(timestamp: int) -> int:
-    """Return the timestamp as int64; accepts all types with `__index__` except bool. Raises InvalidRequest."""
-    if type(timestamp) is int and MIN_TIMESTAMP <= timestamp <= MAX_TIMESTAMP:
-        return timestamp
-    if isinstance(timestamp, (bool, np.bool_)):
-        raise InvalidRequest(f"timestamp={timestamp!r} is a bool: pass an int")
-    if isinstance(timestamp, (datetime.date, np.datetime64)):
-        raise InvalidRequest(
-            f"timestamp={timestamp!r} is a {type(timestamp).__name__}: pass an int in the table's unit, for a datetime "
-            "`when` and a table of microseconds int(when.timestamp() * 1_000_000)"
-        )
-    return check_timestamp(timestamp)
-
-
-def checked_key(timestamp: int, item_id: bytes | str) -> bytes:
-    """Return the item key for a timestamp and an id. Raises InvalidRequest or TooLarge."""
+def checked_key(timestamp: Time, item_id: bytes | str, per_second: int) -> bytes:
+    """Return the item key for a time and an id; `per_second`: the table's unit. Raises InvalidRequest or TooLarge."""
     if type(timestamp) is not int or not MIN_TIMESTAMP <= timestamp <= MAX_TIMESTAMP:
-        timestamp = checked_timestamp(timestamp)
+        timestamp = checked_timestamp(timestamp, per_second)
     if type(item_id) is not bytes or item_id:
         return item_key(timestamp, check_id(item_id))
     return item_key(timestamp)
@@ -170,7 +155,7 @@ def checked_if_version(if_version: int | None) -> int:
         return -1
     version = _as_int(if_version)
     if version is None or not 0 <= version <= MAX_TIMESTAMP:
-        raise InvalidRequest(f"if_version={if_version!r}: pass a version (0 for an empty timeline), or None")
+        raise InvalidRequest(f"if_version={if_version!r}: pass a version (0: the timeline was never written), or None")
     return version
 
 
@@ -192,30 +177,19 @@ def checked_keep_last(keep_last: int) -> int:
     return items
 
 
-def before_bound(before: str | int | None) -> bytes:
-    """Return a page's exclusive bound for a page token, a timestamp or None. Raises InvalidRequest."""
-    if before is None:
-        return b""
-    if isinstance(before, str):
-        return decode_token(str.__str__(before))
-    try:
-        return timestamp_floor(checked_timestamp(before))
-    except InvalidRequest:
-        raise InvalidRequest(f"before={before!r}: pass the `next` of a page, or a timestamp (int)") from None
-
-
 def put_request(
     table: bytes,
     buckets: int,
-    item: tuple[str | bytes, int, bytes, bytes | str],
+    item: tuple[str | bytes, Time, bytes, bytes | str],
     if_version: int | None,
+    per_second: int = MICROSECONDS,
 ) -> WriteRequest:
     """Create a request that writes one item. Raises InvalidRequest or TooLarge."""
     owner, timestamp, value, item_id = item
     return WriteRequest(
         timeline_of(table, owner, buckets),
         bytes((PUT,)),
-        [checked_key(timestamp, item_id)],
+        [checked_key(timestamp, item_id, per_second)],
         [check_value(value)],
         checked_if_version(if_version),
     )
@@ -224,11 +198,12 @@ def put_request(
 def delete_request(
     table: bytes,
     buckets: int,
-    address: tuple[str | bytes, int, bytes | str],
+    address: tuple[str | bytes, Time, bytes | str],
     if_version: int | None,
+    per_second: int = MICROSECONDS,
 ) -> WriteRequest:
     """Create a request that deletes one item. Raises InvalidRequest or TooLarge."""
-    timeline, key = item_address(table, buckets, address)
+    timeline, key = item_address(table, buckets, address, per_second)
     return WriteRequest(timeline, bytes((DELETE,)), [key], [b""], checked_if_version(if_version))
 
 
@@ -244,7 +219,7 @@ def erase_request(timeline: bytes, low: bytes, high: bytes, if_version: int) -> 
 
 
 def append_request(
-    table: bytes, buckets: int, per_second: int, item: tuple[str | bytes, bytes, int | None], if_version: int | None
+    table: bytes, buckets: int, per_second: int, item: tuple[str | bytes, bytes, Time | None], if_version: int | None
 ) -> WriteRequest:
     """Create a request that appends one item; `per_second`: the table's unit. Raises InvalidRequest or TooLarge."""
     owner, value, timestamp = item
@@ -273,9 +248,11 @@ def append_requests(table: bytes, buckets: int, per_second: int, items: Iterable
     return grouping.writes()
 
 
-def _append_time(timestamp: int | None, per_second: int) -> bytes:
+def _append_time(timestamp: Time | None, per_second: int) -> bytes:
     """Return what a request says of the time of an appended item: see `messages.Write`."""
-    return per_second.to_bytes(4, "big") if timestamp is None else timestamp_floor(checked_timestamp(timestamp))
+    if timestamp is None:
+        return per_second.to_bytes(4, "big")
+    return timestamp_floor(checked_timestamp(timestamp, per_second))
 
 
 def appended_items(request: WriteRequest, outcome: int | TimeTierError) -> list[Appended | TimeTierError]:
@@ -295,7 +272,7 @@ def _lost_key(version: int) -> OutcomeUnknown:
     )
 
 
-def put_requests(table: bytes, buckets: int, items: Iterable[PutLike]) -> ManyWrites:
+def put_requests(table: bytes, buckets: int, items: Iterable[PutLike], per_second: int = MICROSECONDS) -> ManyWrites:
     """Create requests for many items; of two with one key the later wins. Raises InvalidRequest or TooLarge."""
     each = _each("items", items)
     first = list(islice(each, MAX_BATCH_ITEMS + 1)) if isinstance(items, (list, tuple)) else _read_ahead(each)
@@ -307,10 +284,10 @@ def put_requests(table: bytes, buckets: int, items: Iterable[PutLike]) -> ManyWr
         try:
             if type(item) is tuple and len(item) == 3:
                 owner, timestamp, value = item
-                key = checked_key(timestamp, b"")
+                key = checked_key(timestamp, b"", per_second)
             else:
                 owner, timestamp, value, item_id = item if type(item) is Put else Put(*_parts(item, 4))
-                key = checked_key(timestamp, item_id)
+                key = checked_key(timestamp, item_id, per_second)
             if type(value) is not bytes or len(value) > MAX_VALUE_BYTES:
                 value = check_value(value)
             grouping.add(owner, key, value)
@@ -358,26 +335,32 @@ def _plain_puts(table: bytes, buckets: int, items: list[Any]) -> ManyWrites | No
     return ManyWrites(PlainPuts(timelines, keys, values, size), list(range(count)), span)
 
 
-def delete_requests(table: bytes, buckets: int, addresses: Iterable[AddressLike]) -> ManyWrites:
+def delete_requests(
+    table: bytes, buckets: int, addresses: Iterable[AddressLike], per_second: int = MICROSECONDS
+) -> ManyWrites:
     """Create requests that delete many items. Raises InvalidRequest or TooLarge."""
     grouping = _Grouping(table, buckets, DELETE)
     for address in _each("keys", addresses):
         owner, timestamp, item_id = _unpack(len(grouping.places), address)
         try:
-            grouping.add(owner, checked_key(timestamp, item_id), b"")
+            grouping.add(owner, checked_key(timestamp, item_id, per_second), b"")
         except Rejected as error:
             raise grouping.at(error) from None
     return grouping.writes()
 
 
-def item_address(table: bytes, buckets: int, address: tuple[str | bytes, int, bytes | str]) -> tuple[bytes, bytes]:
+def item_address(
+    table: bytes, buckets: int, address: tuple[str | bytes, Time, bytes | str], per_second: int
+) -> tuple[bytes, bytes]:
     """Return the timeline key and item key of one item. Raises InvalidRequest or TooLarge."""
     owner, timestamp, item_id = address
-    key = checked_key(timestamp, item_id)
+    key = checked_key(timestamp, item_id, per_second)
     return timeline_of(table, owner, buckets), key
 
 
-def item_queries(table: bytes, buckets: int, addresses: Iterable[AddressLike]) -> ItemQueries:
+def item_queries(
+    table: bytes, buckets: int, addresses: Iterable[AddressLike], per_second: int = MICROSECONDS
+) -> ItemQueries:
     """Create queries for many items. Raises InvalidRequest or TooLarge."""
     addresses = list(islice(_each("keys", addresses), MAX_BATCH_ITEMS + 1))
     quick = _plain_addresses(table, buckets, addresses)
@@ -393,7 +376,7 @@ def item_queries(table: bytes, buckets: int, addresses: Iterable[AddressLike]) -
         else:
             owner, timestamp, item_id = _unpack(len(keys), address)
         try:
-            key = checked_key(timestamp, item_id)
+            key = checked_key(timestamp, item_id, per_second)
             if type(owner) is not str and type(owner) is not bytes:
                 owner = owner_bytes(owner)
             timeline = known.get(owner)

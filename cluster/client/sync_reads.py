@@ -9,13 +9,14 @@ from .feeds import Feed
 from .items import AddressLike, Item, Page
 from .store import AsyncTable
 from .sync_parts import Part, documented_by
+from .times import Time
 
 
 class Reads(Part):
     """The methods of `Table` that read items."""
 
     @documented_by(AsyncTable.get)
-    def get(self, owner: str | bytes, timestamp: int, *, id: bytes | str = b"") -> Item | None:
+    def get(self, owner: str | bytes, timestamp: Time, *, id: bytes | str = b"") -> Item | None:
         return self.store.run(self._table.get(owner, timestamp, id=id))
 
     @documented_by(AsyncTable.get_many)
@@ -47,8 +48,10 @@ class Reads(Part):
         return self.store.run(self._table.timelines(owners, limit=limit, before=before))
 
     @documented_by(AsyncTable.feed)
-    def feed(self, owners: Iterable[str | bytes], *, limit: int = 20, before: Bound | None = None) -> Feed:
-        return self.store.run(self._table.feed(owners, limit=limit, before=before))
+    def feed(
+        self, owners: Iterable[str | bytes], *, limit: int = 20, before: Bound | None = None, after: Bound | None = None
+    ) -> Feed:
+        return self.store.run(self._table.feed(owners, limit=limit, before=before, after=after))
 
     @documented_by(AsyncTable.iterate)
     def iterate(

@@ -8,6 +8,7 @@ from .bounds import Bound
 from .items import AddressLike, Appended, AppendLike, PutLike
 from .store import AsyncTable
 from .sync_parts import Part, documented_by
+from .times import Time
 
 
 class Writes(Part):
@@ -17,7 +18,7 @@ class Writes(Part):
     def put(
         self,
         owner: str | bytes,
-        timestamp: int,
+        timestamp: Time,
         value: bytes,
         *,
         id: bytes | str = b"",
@@ -35,7 +36,7 @@ class Writes(Part):
         owner: str | bytes,
         value: bytes,
         *,
-        timestamp: int | None = None,
+        timestamp: Time | None = None,
         if_version: int | None = None,
         keep_last: int | None = None,
     ) -> Appended:
@@ -50,7 +51,7 @@ class Writes(Part):
 
     @documented_by(AsyncTable.delete)
     def delete(
-        self, owner: str | bytes, timestamp: int, *, id: bytes | str = b"", if_version: int | None = None
+        self, owner: str | bytes, timestamp: Time, *, id: bytes | str = b"", if_version: int | None = None
     ) -> int:
         return self.store.run(self._table.delete(owner, timestamp, id=id, if_version=if_version))
 

@@ -7,13 +7,14 @@ from itertools import islice
 from typing import Any
 
 from ..errors import InvalidRequest
-from ..keys import MAX_BATCH_ITEMS
+from ..keys import MAX_BATCH_ITEMS, decode_token
 from . import items as shapes
-from .bounds import Bound, after_key, before_key, feed_position
+from .bounds import Bound, after_key, before_key, feed_end, feed_position, is_one_bound
 from .feeds import Feed, FeedQuery, read_feed, to_feed
 from .items import AddressLike, Item, Page
 from .spans import Span, count_span, read_span
 from .table_parts import AsyncPart
+from .times import Time
 
 _PAGE_BYTES = 16 << 20  # size of values after which `timeline` returns a page short of its limit
 
@@ -21,9 +22,9 @@ _PAGE_BYTES = 16 << 20  # size of values after which `timeline` returns a page s
 class AsyncReads(AsyncPart):
     """The methods of `AsyncTable` that read items."""
 
-    async def get(self, owner: str | bytes, timestamp: int, *, id: bytes | str = b"") -> Item | None:
+    async def get(self, owner: str | bytes, timestamp: Time, *, id: bytes | str = b"") -> Item | None:
         """Return the item with this timestamp and id, None if there is none."""
-        timeline, key = shapes.item_address(self._raw, self._buckets, (owner, timestamp, id))
+        timeline, key = shapes.item_address(self._raw, self._buckets, (owner, timestamp, id), self.policy.per_second)
         return (await self.store.read_item(timeline, key)).items[0]
 
     async def get_many(self, keys: Iterable[AddressLike]) -> list[Item | None]:
@@ -31,7 +32,7 @@ class AsyncReads(AsyncPart):
 
         If an item is damaged in every copy, `Corrupt` is raised with the other items in `results`.
         """
-        queries = shapes.item_queries(self._raw, self._buckets, keys)
+        queries = shapes.item_queries(self._raw, self._buckets, keys, self.policy.per_second)
         return (await self.store.read_all_items(queries)).items if queries else []
 
     async def timeline(
@@ -45,8 +46,10 @@ class AsyncReads(AsyncPart):
     ) -> Page:
         """Return the newest items of a timeline, newest first, across all tiers.
 
-        `before`, `after`: a page token, a timestamp, or a datetime with a time zone: only items strictly older, or
-        strictly newer. `oldest_first`: return the oldest items of that span, oldest first.
+        `before`, `after`: only items strictly older, or strictly newer, than a time (see `put`), a page token, or an
+        item: an `Item`, `Appended`, `FeedItem`, the `Change` of an item, or `(timestamp, id)`. A time leaves out all
+        items of its instant, so pass the item itself to go on behind it.
+        `oldest_first`: return the oldest items of that span, oldest first.
         To go on, pass the `next` of a page as `before`, with `oldest_first` as `after`. A page token never expires.
         `limit`: 1 to 10,000 items. The cost depends on the items returned, not on the length of the timeline.
         """
@@ -60,7 +63,7 @@ class AsyncReads(AsyncPart):
             # Large items arrive a few at a time. As long as the version is the same, they form one page.
             if sum([len(item.value) for item in page.items]) >= _PAGE_BYTES:
                 break
-            older = await self.store.read_page(timeline, shapes.before_bound(page.next), limit - len(page.items))
+            older = await self.store.read_page(timeline, decode_token(page.next), limit - len(page.items))
             if older.version != page.version:
                 break
             page = Page(page.items + older.items, page.version, older.next)
@@ -97,17 +100,20 @@ class AsyncReads(AsyncPart):
     def _bounds(self, before: Any, count: int) -> list[bytes]:
         """Return one upper bound for each of `count` timelines."""
         per_second = self.policy.per_second
-        if isinstance(before, str) or not isinstance(before, Iterable):
+        if is_one_bound(before):
             return [before_key(before, per_second)] * count
         bounds = [before_key(bound, per_second) for bound in islice(before, count + 1)]
         if len(bounds) != count:
             raise InvalidRequest(f"before has another length than owners ({count}): pass one bound for each, or one")
         return bounds
 
-    async def feed(self, owners: Iterable[str | bytes], *, limit: int = 20, before: Bound | None = None) -> Feed:
+    async def feed(
+        self, owners: Iterable[str | bytes], *, limit: int = 20, before: Bound | None = None, after: Bound | None = None
+    ) -> Feed:
         """Return the newest items of many timelines (at most 10,000) together, newest first, across all tiers.
 
-        `before`: the `next` of an earlier page, a timestamp, or a datetime with a time zone: only items strictly older.
+        `before`, `after`: as for `timeline`. A `FeedItem` or the `next` of a feed is an exact place, also among items
+        of other owners with the same timestamp and id. To go on, pass `next` as `before`, with the same `after`.
         A token never expires, and the owners may be others than before. `limit`: 1 to 10,000 items.
 
         The part of each timeline is consistent in itself; two parts may be from different instants. Cache nodes merge
@@ -115,17 +121,18 @@ class AsyncReads(AsyncPart):
         returns. Items of one instant are in a fixed order of their owners.
         """
         position, limit = feed_position(before, self.policy.per_second), shapes.checked_limit(limit)
+        end = feed_end(after, self.policy.per_second)
         if not isinstance(owners, str | bytes | list | tuple) and isinstance(owners, Iterable):
             owners = list(islice(owners, MAX_BATCH_ITEMS + 1))
         timelines = shapes.page_queries(self._raw, self._buckets, owners, limit).timelines
-        if not timelines:
+        if not timelines or b"" < position.key < end.key:
             return Feed([], None)
         names: list[Any] = list(owners)
         if len(set(timelines)) < len(timelines):  # an owner that is named twice
             first = dict(zip(reversed(timelines), reversed(names), strict=True))
             timelines = list(dict.fromkeys(timelines))
             names = [first[timeline] for timeline in timelines]
-        query = FeedQuery(timelines, position, limit)
+        query = FeedQuery(timelines, position, limit, end)
         part = await self._read(lambda view, timeout_s: read_feed(view, query, timeout_s))
         return to_feed(part, query, names)
 

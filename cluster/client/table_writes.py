@@ -5,16 +5,18 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import cast
 
-from ..errors import InvalidRequest, TimeTierError, VersionConflict, WriteManyError
+from ..errors import InvalidRequest, TimeTierError, WriteManyError
+from ..keys import MIN_TIMESTAMP, timestamp_floor
 from . import items as shapes
-from .batch import describe
-from .bounds import Bound, after_key, before_key
+from .bounds import Bound, after_key, before_key, lies_outside
+from .conflicts import version_conflict
 from .items import AddressLike, Appended, AppendLike, ManyWrites, PutLike
 from .scripts import WriteRequest
 from .shortening import shorten, shortening_of
 from .spans import Span, end_of_newest
 from .table_parts import AsyncPart
-from .timestamp_units import check_timestamp, check_timestamps
+from .times import Time
+from .timestamp_units import check_appended, check_bound, check_timestamp, check_timestamps
 from .write_requests import are_versions
 
 
@@ -24,7 +26,7 @@ class AsyncWrites(AsyncPart):
     async def put(
         self,
         owner: str | bytes,
-        timestamp: int,
+        timestamp: Time,
         value: bytes,
         *,
         id: bytes | str = b"",
@@ -32,10 +34,16 @@ class AsyncWrites(AsyncPart):
     ) -> int:
         """Write one item, replacing any with the same timestamp and id. Returns the timeline's version.
 
-        `if_version`: write only if this is the timeline's version (0: it is empty); else `VersionConflict`, whose
-        `version` the timeline has reached (it may have a later one by then: read it to be sure).
+        `timestamp`: here and in all other calls an int in the table's unit, a `datetime` with a time zone, a `date`, or
+        a text in ISO 8601. Dates, and texts without a zone, are of UTC. What is finer than the unit is cut off.
+
+        `if_version`: write only if this is the timeline's version; else `VersionConflict`, whose `version` the timeline
+        has reached (it may have a later one by then: read it to be sure). 0 means that the timeline was never written.
+        A delete is a write, too: for a timeline that may have been emptied pass the `version` of its empty page.
         """
-        request = shapes.put_request(self._raw, self._buckets, (owner, timestamp, value, id), if_version)
+        request = shapes.put_request(
+            self._raw, self._buckets, (owner, timestamp, value, id), if_version, self.policy.per_second
+        )
         check_timestamp(self, request.keys[0])
         return await self.store.write_one(request)
 
@@ -48,7 +56,7 @@ class AsyncWrites(AsyncPart):
 
         `if_version`: see `put`; only for items of one timeline, whose error is then raised itself.
         """
-        writes = shapes.put_requests(self._raw, self._buckets, items)
+        writes = shapes.put_requests(self._raw, self._buckets, items, self.policy.per_second)
         check_timestamps(self, writes)
         return await self._write_many(writes, if_version)
 
@@ -57,15 +65,16 @@ class AsyncWrites(AsyncPart):
         owner: str | bytes,
         value: bytes,
         *,
-        timestamp: int | None = None,
+        timestamp: Time | None = None,
         if_version: int | None = None,
         keep_last: int | None = None,
     ) -> Appended:
         """Write one item behind all others of the timeline. Returns its timestamp and id, and the version.
 
         It never replaces an item: concurrent appends all succeed, and are in the order of their versions. The timestamp
-        is the time of the store in the table's unit, or that of the newest item if that is later. With a `timestamp`,
-        the item comes behind the others of that instant. `if_version`: see `put`.
+        is the time of the store in the table's unit, or that of the newest item if that is later; if that is more than
+        a day ahead, you get a warning. With a `timestamp`, the item comes behind the others of that instant.
+        `if_version`: see `put`.
 
         `keep_last`: delete all but so many of the newest items. That is done from time to time, so up to a tenth more
         may be there; for exactly so many call `delete_range`.
@@ -81,6 +90,7 @@ class AsyncWrites(AsyncPart):
             raise appended
         if most is not None:
             await self._shorten([request], most)
+        check_appended(self, [request])
         return appended
 
     async def append_many(
@@ -100,6 +110,7 @@ class AsyncWrites(AsyncPart):
         if most is not None:
             written = zip(writes.requests, outcomes, strict=True)
             await self._shorten([request for request, outcome in written if isinstance(outcome, int)], most)
+        check_appended(self, writes.requests)
         results = [next(each[place]) for place in writes.places]
         appended = [result for result in results if isinstance(result, Appended)]
         if len(appended) < len(results):
@@ -107,19 +118,20 @@ class AsyncWrites(AsyncPart):
         return appended
 
     async def delete(
-        self, owner: str | bytes, timestamp: int, *, id: bytes | str = b"", if_version: int | None = None
+        self, owner: str | bytes, timestamp: Time, *, id: bytes | str = b"", if_version: int | None = None
     ) -> int:
         """Delete one item, if it exists. Returns the timeline's version.
 
         `if_version`: see `put`.
         """
         return await self.store.write_one(
-            shapes.delete_request(self._raw, self._buckets, (owner, timestamp, id), if_version)
+            shapes.delete_request(self._raw, self._buckets, (owner, timestamp, id), if_version, self.policy.per_second)
         )
 
     async def delete_many(self, keys: Iterable[AddressLike], *, if_version: int | None = None) -> list[int]:
         """Delete many items by `(owner, timestamp)` or `(owner, timestamp, id)`. Rules and errors: see `put_many`."""
-        return await self._write_many(shapes.delete_requests(self._raw, self._buckets, keys), if_version)
+        writes = shapes.delete_requests(self._raw, self._buckets, keys, self.policy.per_second)
+        return await self._write_many(writes, if_version)
 
     async def delete_timeline(self, owner: str | bytes, *, if_version: int | None = None) -> int:
         """Delete all items of a timeline, atomically. Version numbers continue. `if_version`: see `put`."""
@@ -136,8 +148,9 @@ class AsyncWrites(AsyncPart):
     ) -> int:
         """Delete all items of a span, atomically and in every tier at once. Returns the timeline's version.
 
-        `before`, `after`: a page token, a timestamp, or a datetime with a time zone: only items strictly older, or
-        strictly newer. `keep_last`: leave that many items, the newest ones of the span.
+        `before`, `after`: as for `timeline`: only items strictly older, or strictly newer. A timestamp that looks like
+        another unit than the table's gives a warning each time, before anything is deleted.
+        `keep_last`: leave that many items, the newest ones of the span.
 
             await table.delete_range("alice", before=datetime.now(UTC) - timedelta(days=90))
             await table.delete_range("alice", keep_last=100)
@@ -156,6 +169,10 @@ class AsyncWrites(AsyncPart):
         if span.before and span.after >= span.before:
             raise InvalidRequest(f"after={after!r} and before={before!r}: there is nothing between them")
         version = shapes.checked_if_version(if_version)
+        check_bound(self, "after", after)
+        check_bound(self, "before", before)
+        if lies_outside(span.after, span.before):
+            return await self._unchanged(span.timeline, version)
         if keep_last is not None:
             return await self._keep_last(span, shapes.checked_keep_last(keep_last), version)
         return await self.store.write_one(shapes.erase_request(span.timeline, span.after, span.before, version))
@@ -166,8 +183,7 @@ class AsyncWrites(AsyncPart):
         if span.after < end:
             return await self.store.write_one(shapes.erase_request(span.timeline, span.after, end, if_version))
         if if_version not in (-1, version):
-            what = describe(span.timeline)
-            raise VersionConflict(f"{what} has version {version}, not if_version={if_version}", version=version)
+            raise version_conflict(span.timeline, version, if_version)
         return version
 
     async def _shorten(self, requests: list[WriteRequest], keep_last: int) -> None:
@@ -181,6 +197,13 @@ class AsyncWrites(AsyncPart):
         except TimeTierError:
             for timeline in due:
                 shortening.failed(timeline)
+
+    async def _unchanged(self, timeline: bytes, if_version: int) -> int:
+        """Return the version of a timeline, for a call that has nothing to write. Raises VersionConflict."""
+        version = (await self.store.read_page(timeline, timestamp_floor(MIN_TIMESTAMP), 1)).version
+        if if_version not in (-1, version):
+            raise version_conflict(timeline, version, if_version)
+        return version
 
     async def _write_many(self, writes: ManyWrites, if_version: int | None) -> list[int]:
         outcomes = await self._outcomes(writes, if_version)

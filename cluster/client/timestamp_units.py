@@ -1,4 +1,4 @@
-"""Warnings about timestamps that are in another unit than the table's.
+"""Warnings about timestamps that are in another unit than the table's, and about appends that such a one misleads.
 
 A table counts seconds, milliseconds, microseconds or nanoseconds. A timestamp in the wrong one is valid, but its item
 lands decades away: it sinks at once, or never. The present time in these units has ranges that don't overlap, so a
@@ -9,22 +9,30 @@ that count 1, 2, 3, are in none of the ranges.
 from __future__ import annotations
 
 import sys
+import time
 import warnings
+from collections.abc import Iterable
 from datetime import UTC, datetime, timedelta
+from numbers import Integral
 from types import FrameType
 from weakref import WeakKeyDictionary
 
-from ..keys import MIN_TIMESTAMP, timestamp_floor
+from ..keys import MIN_TIMESTAMP, split_item_key, timestamp_floor
 from ..view import View
+from .batch import describe
 from .items import ManyWrites
 from .table_parts import AsyncPart
+from .write_requests import WriteRequest
 
 _FIRST_S, _END_S = 978_307_200, 4_102_444_800  # 2001 and 2100
 _UNITS = {1: "seconds", 1_000: "milliseconds", 1_000_000: "microseconds", 1_000_000_000: "nanoseconds"}
 _KEYS = {unit: (timestamp_floor(_FIRST_S * unit), timestamp_floor(_END_S * unit)) for unit in _UNITS}
 _YEAR_S = 31_556_952
+_AHEAD_S = 86_400  # more than clocks differ, even if one is set to the wrong time zone
+_MOST_AHEAD = 100  # timelines that a client warns of
 
 _warned: WeakKeyDictionary[View, set[str]] = WeakKeyDictionary()  # tables, by client
+_ahead: WeakKeyDictionary[View, set[bytes]] = WeakKeyDictionary()  # timelines, by client
 
 
 def check_timestamp(table: AsyncPart, key: bytes) -> None:
@@ -44,22 +52,66 @@ def check_timestamps(table: AsyncPart, writes: ManyWrites) -> None:
         check_timestamp(table, max([max(request.keys) for request in writes.requests]))
 
 
-def _check(table: AsyncPart, timestamp: int) -> None:
-    own = table.policy.per_second
+def check_bound(table: AsyncPart, name: str, bound: object) -> None:
+    """Warn if a bound of a span that is about to be deleted is a timestamp in another unit.
+
+    It does so every time: if warnings are errors, a second attempt must not delete what the first one has spared.
+    """
+    doubt = unit_doubt(name, int(bound), table.name, table.policy.per_second) if isinstance(bound, Integral) else ""
+    if doubt:
+        # Not by `warn`, which keeps each text that it has shown: these differ with every bound.
+        frame = sys._getframe(_caller_level() - 1)
+        place = frame.f_code.co_filename, frame.f_lineno, frame.f_globals.get("__name__", "")
+        warnings.warn_explicit(f"delete_range: {doubt}", UserWarning, *place)
+
+
+def check_appended(table: AsyncPart, requests: Iterable[WriteRequest]) -> None:
+    """Warn if an item that was appended without a time has got one far in the future; once for each timeline."""
+    per_second = table.policy.per_second
+    far = timestamp_floor((int(time.time()) + _AHEAD_S) * per_second)
+    for request in requests:
+        if not request.appended or max(request.appended) < far:
+            continue
+        warned = _ahead.setdefault(table.store.view, set())
+        taken = [key for given, key in zip(request.keys, request.appended, strict=False) if len(given) < 8]
+        if max(taken, default=b"") >= far and request.timeline not in warned and len(warned) < _MOST_AHEAD:
+            warned.add(request.timeline)
+            timestamp = split_item_key(max(taken))[0]
+            warnings.warn(
+                f"an item was appended to the {describe(request.timeline)} at timestamp={timestamp}, which is "
+                f"{_date(timestamp / per_second)}: appends go behind the newest item, and that lies in the future "
+                "(or a clock is wrong). With now=datetime.now(UTC), read such items by iterate(owner, after=now), "
+                "delete them by delete_range(owner, after=now), and write again those that you need",
+                stacklevel=_caller_level(),
+            )
+            return
+
+
+def unit_doubt(name: str, timestamp: int, table: str, own: int) -> str:
+    """Say why a timestamp seems to be in another unit than `own`, the table's; "" if it does not.
+
+    `name`: of the argument, or of the option of a command.
+    """
     if timestamp < _FIRST_S or _FIRST_S * own <= timestamp < _END_S * own:
-        return
+        return ""
     meant = next((unit for unit in _UNITS if _FIRST_S * unit <= timestamp < _END_S * unit), None)
     if meant is None or own not in _UNITS:
+        return ""
+    factor = f"* {own // meant:_}" if own > meant else f"// {meant // own:_}"
+    remedy = f"{timestamp * own // meant}, or a date" if name.startswith("--") else f"{name} {factor}"
+    return (
+        f"{name}={timestamp} is {_date(timestamp / own)} in table {table!r}, which counts {_UNITS[own]}. "
+        f"If it is in {_UNITS[meant]} ({_date(timestamp / meant)}), pass {remedy}"
+    )
+
+
+def _check(table: AsyncPart, timestamp: int) -> None:
+    if timestamp < _FIRST_S or table.name in _warned.get(table.store.view, ()):
         return
-    warned = _warned.setdefault(table.store.view, set())
-    if table.name not in warned:
-        warned.add(table.name)
-        factor = f"* {own // meant:_}" if own > meant else f"// {meant // own:_}"
-        warnings.warn(
-            f"timestamp={timestamp} is {_date(timestamp / own)} in table {table.name!r}, which counts {_UNITS[own]}. "
-            f"If it is in {_UNITS[meant]} ({_date(timestamp / meant)}), pass timestamp {factor}",
-            stacklevel=_caller_level(),
-        )
+    doubt = unit_doubt("timestamp", timestamp, table.name, table.policy.per_second)
+    if doubt:
+        _warned.setdefault(table.store.view, set()).add(table.name)
+        warnings.warn(doubt, stacklevel=_caller_level())
 
 
 def _date(seconds: float) -> str:

@@ -12,7 +12,8 @@ class ReadFeed(Message):
 
     Items sort by item key, and those with the same key by their timeline's key without the bucket (its *name*). Only
     items below the position (`before`, `name`) are wanted: older ones, and those with the item key `before` whose name
-    is less. `before` b"" = no bound, `name` b"" = only older ones.
+    is less. `before` b"" = no bound, `name` b"" = only older ones. Likewise only items above (`after`, `after_name`):
+    newer ones, and those with the item key `after` whose name is greater, as every name is than b"".
     """
 
     epoch: int
@@ -21,6 +22,8 @@ class ReadFeed(Message):
     name: bytes
     limit: int
     timeout_ms: int
+    after: bytes = b""
+    after_name: bytes = b""
 
 
 class ReadSpan(Message):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import warnings
 from typing import IO, TYPE_CHECKING, Any
 
 import click
@@ -19,19 +20,22 @@ from .common import (
     table_option,
     value_fields,
 )
+from .times import TIME, confirm_units, yes_option
 
 if TYPE_CHECKING:
     from ...cluster.client.items import Item, Page
     from ...cluster.client.sync_store import Table
 
 id_option = click.option("--id", "item_id", default="", help="Id of the item, in addition to its timestamp.")
-if_version_option = click.option("--if-version", type=int, help="Write only if the timeline is at this version.")
+if_version_option = click.option(
+    "--if-version", type=int, help="Write only if the timeline is at this version; 0: if it was never written."
+)
 _PAGE_ITEMS = 1_000
 
 
 @click.command()
 @click.argument("owner")
-@click.argument("timestamp", type=int)
+@click.argument("timestamp", type=TIME)
 @click.argument("value", required=False)
 @click.option("--file", "source", type=click.File("rb"), help="Read the value from a file; - for standard input.")
 @id_option
@@ -40,7 +44,7 @@ _PAGE_ITEMS = 1_000
 @cluster_options
 def put(
     owner: str,
-    timestamp: int,
+    timestamp: int | str,
     value: str | None,
     source: IO[bytes] | None,
     item_id: str,
@@ -48,7 +52,11 @@ def put(
     table: str,
     cluster: ClusterOptions,
 ) -> None:
-    """Write one item. Put `--` before a negative TIMESTAMP."""
+    """Write one item.
+
+    TIMESTAMP, like every time that a command takes, is an integer in the table's unit, or an ISO date or time such as
+    2024-01-15 or 2024-01-15T09:30:00+01:00; without a time zone it is of UTC. Put `--` before a negative one.
+    """
     if (value is None) == (source is None):
         raise click.UsageError("pass the value either as VALUE or by --file")
     from ...cluster.keys import MAX_VALUE_BYTES
@@ -63,14 +71,14 @@ def put(
 
 @click.command()
 @click.argument("owner")
-@click.argument("timestamp", type=int)
+@click.argument("timestamp", type=TIME)
 @click.option("--raw", is_flag=True, help="Print the unchanged bytes of the value, even to a terminal.")
 @id_option
 @table_option
 @cluster_options
 def get(
     owner: str,
-    timestamp: int,
+    timestamp: int | str,
     raw: bool,
     item_id: str,
     table: str,
@@ -100,7 +108,7 @@ def get(
 @click.command()
 @click.argument("owner")
 @click.option("--limit", default=20, show_default=True, type=click.IntRange(1, 10_000), help="Maximum number of items.")
-@click.option("--before", help="Print only older items: the `next` of a page, or a timestamp.")
+@click.option("--before", help="Print only older items: the `next` of a page, a timestamp or an ISO date.")
 @click.option("--all", "everything", is_flag=True, help="Print all items; --limit is ignored.")
 @table_option
 @cluster_options
@@ -133,41 +141,46 @@ def timeline(
 
 @click.command()
 @click.argument("owner")
-@click.argument("timestamp", type=int, required=False)
+@click.argument("timestamp", type=TIME, required=False)
 @click.option("--all", "everything", is_flag=True, help="Delete the whole timeline.")
-@click.option("--after", help="Delete all newer items: the `next` of a page, or a timestamp.")
+@click.option("--after", help="Delete all newer items: the `next` of a page, a timestamp or an ISO date.")
 @click.option("--before", help="Delete all older items; with --after those between the two.")
 @click.option("--keep-last", type=int, help="Delete all but so many of the newest items.")
+@yes_option
 @id_option
 @if_version_option
 @table_option
 @cluster_options
 def delete(
     owner: str,
-    timestamp: int | None,
+    timestamp: int | str | None,
     everything: bool,
     after: str | None,
     before: str | None,
     keep_last: int | None,
+    yes: bool,
     item_id: str,
     if_version: int | None,
     table: str,
     cluster: ClusterOptions,
 ) -> None:
-    """Delete one item, a span, or with --all a whole timeline. It is not an error if there is nothing to delete."""
+    """Delete one item, a span, or with --all a whole timeline. It is not an error if there is nothing to delete.
+
+    It asks first if --after or --before looks like a timestamp in another unit than the table's.
+    """
     is_span = any(option is not None for option in (after, before, keep_last))
     if [timestamp is not None, everything, is_span].count(True) != 1 or (timestamp is None and item_id):
         raise click.UsageError("pass TIMESTAMP (and --id), or --all, or some of --after, --before and --keep-last")
     with cluster.open() as store:
         moments = store.table(table)
         if is_span:
-            version = moments.delete_range(
-                os.fsencode(owner),
-                after=_bound(after),
-                before=_bound(before),
-                keep_last=keep_last,
-                if_version=if_version,
-            )
+            low, high = _bound(after), _bound(before)
+            confirm_units(_doubts(moments, low, high), "delete all the same?", yes=yes, as_json=cluster.as_json)
+            with warnings.catch_warnings():
+                warnings.filterwarnings("ignore", "delete_range: ")  # it has just been told
+                version = moments.delete_range(
+                    os.fsencode(owner), after=low, before=high, keep_last=keep_last, if_version=if_version
+                )
         elif timestamp is None:
             version = moments.delete_timeline(os.fsencode(owner), if_version=if_version)
         else:
@@ -191,7 +204,7 @@ def _cell(value: bytes) -> str:
 
 
 def _bound(before: str | None) -> str | int | None:
-    """Parse `--before` or `--after`: a timestamp or a page token.
+    """Parse `--before` or `--after`: a timestamp, or else an ISO date or a page token, which the client tells apart.
 
     No token looks like a number: each encodes data that ends in the bytes 00 01, so its last character is A, B, E or Q.
     """
@@ -199,6 +212,14 @@ def _bound(before: str | None) -> str | int | None:
         return None if before is None else int(before)
     except ValueError:
         return before
+
+
+def _doubts(moments: Table, after: str | int | None, before: str | int | None) -> list[str]:
+    """Say which bounds seem to be in another unit than the table's."""
+    from ...cluster.client.timestamp_units import unit_doubt
+
+    bounds = [(name, bound) for name, bound in (("--after", after), ("--before", before)) if isinstance(bound, int)]
+    return [doubt for name, at in bounds if (doubt := unit_doubt(name, at, moments.name, moments.policy.per_second))]
 
 
 def _rest(moments: Table, owner: bytes, page: Page) -> Page:

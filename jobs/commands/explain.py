@@ -7,25 +7,26 @@ import os
 import click
 
 from .common import ClusterOptions, cluster_options, show
+from .times import TIME
 
 
 @click.command()
 @click.argument("table")
 @click.argument("owner")
-@click.argument("timestamp", type=int, required=False)
+@click.argument("timestamp", type=TIME, required=False)
 @click.option("--id", "item_id", help="Only the item with this id.  [default: all items at TIMESTAMP]")
 @cluster_options
 def explain(
     table: str,
     owner: str,
-    timestamp: int | None,
+    timestamp: int | str | None,
     item_id: str | None,
     cluster: ClusterOptions,
 ) -> None:
     """Show where the timeline of OWNER is stored and why; with TIMESTAMP, also each item at that instant.
 
-    TIMESTAMP is an integer in the table's unit, as in `timetier put`: microseconds since 1970 by default. Put `--`
-    before a negative one.
+    TIMESTAMP is an ISO date or time, or an integer in the table's unit, as in `timetier put`: microseconds since 1970
+    by default. Put `--` before a negative one.
 
     Shows replicas and their versions, rows of the storage tier by window, and cold links with the copies of their
     blocks; for an item its tier, its versions, and when it may sink.

@@ -10,6 +10,7 @@ import click
 from ...cluster import in_words
 from ...cluster.errors import Unavailable
 from .common import ClusterOptions, cluster_options, note, progress, run_async, show
+from .times import TIME, confirm_units, yes_option
 
 _POLL_S = 0.25
 _PATIENCE_S = 60.0  # maximum time without a response of the Router
@@ -18,29 +19,37 @@ _SAID |= {"started_at", "reported_at", "ended_at", "done", "total", "log"}
 
 
 @click.command()
-@click.option("--before", type=int, help="Sink items older than this timestamp, in the unit of the tables.")
+@click.option(
+    "--before", type=TIME, help="Sink items older than this ISO date, or timestamp in the unit of the tables."
+)
 @click.option("--by-event-time", is_flag=True, help="Select items by timestamp alone, ignoring when they were written.")
 @click.option("--table", help="Only this table.  [default: all]")
 @click.option("--follow", is_flag=True, help="Follow the current run instead of starting one.")
 @click.option("--take-over", is_flag=True, help="Start even if another run is active, which is then fenced and ends.")
 @click.option("--check-files", is_flag=True, help="Compare all cold files with all links, and remove unlinked files.")
+@yes_option
 @cluster_options
 def sink(
-    before: int | None,
+    before: int | str | None,
     by_event_time: bool,
     table: str | None,
     follow: bool,
     take_over: bool,
     check_files: bool,
+    yes: bool,
     cluster: ClusterOptions,
 ) -> int:
     """Move old items to the cold tier, and wait until this is done.
 
-    The sink runs as a Ray job, or as a Ray task if Ray has no dashboard.
+    The sink runs as a Ray job, or as a Ray task if Ray has no dashboard. It asks first if --before looks like a
+    timestamp in another unit than that of a table.
     """
     if follow and (before is not None or by_event_time or table is not None or take_over or check_files):
         raise click.UsageError("--follow starts no run, so it can't be combined with options for a new run")
     cluster.enter()
+    if isinstance(before, int):
+        doubts = run_async(_doubts(cluster, table, before))
+        confirm_units(doubts, "sink all the same?", yes=yes, as_json=cluster.as_json)
     from ...actors.jobs_client import SUCCEEDED, SinkOptions
 
     options = None if follow else SinkOptions(before, by_event_time, table, take_over, check_files)
@@ -55,6 +64,15 @@ def sink(
     if not ok:
         note(f"timetier: the sink failed: {found['reason'].splitlines()[-1] if found['reason'] else 'see its log'}")
     return 0 if ok else 1
+
+
+async def _doubts(cluster: ClusterOptions, table: str | None, before: int) -> list[str]:
+    """Say for which of the tables to sink a cut-off seems to be in another unit."""
+    from ... import connect_async
+    from ..sink import doubts_of_run
+
+    async with await connect_async(cluster.address, namespace=cluster.namespace) as store:
+        return await doubts_of_run(store, table, before)
 
 
 async def follow_sink(namespace: str, options: Any, tell: Callable[[int, int | None], None]) -> dict[str, Any]:

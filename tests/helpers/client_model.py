@@ -220,6 +220,7 @@ class ModelStore:
             for place, name in enumerate(message.timelines if not failed else [])
             for key in self.timelines.get(name, _Timeline()).items
             if not message.before or (key, name[4:]) < (message.before, message.name)
+            if (key, name[4:]) > (message.after, message.after_name)
         ]
         newest = sorted(found, reverse=True)[: message.limit]
         items = [_item(key, self.timelines[message.timelines[place]].items[key]) for key, _, place in newest]

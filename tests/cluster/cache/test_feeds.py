@@ -31,8 +31,10 @@ Place = tuple[bytes, bytes]  # item key, and name of its timeline
 class FeedNode(ModelNode):
     """A cache node that is asked for feeds."""
 
-    async def feed(self, timelines: list[bytes], limit: int, before: bytes = b"", name: bytes = b"") -> FeedPart:
-        reply = await self.service.handle(ReadFeed(1, timelines, before, name, limit, 2_000))
+    async def feed(
+        self, timelines: list[bytes], limit: int, before: bytes = b"", name: bytes = b"", after: Place = (b"", b"")
+    ) -> FeedPart:
+        reply = await self.service.handle(ReadFeed(1, timelines, before, name, limit, 2_000, *after))
         assert isinstance(reply, FeedPart)
         return travelled(reply)
 
@@ -57,12 +59,14 @@ def found_in(part: FeedPart, timelines: list[bytes]) -> list[tuple[Place, bytes]
     ]
 
 
-async def whole_feed(node: FeedNode, timelines: list[bytes], limit: int) -> list[tuple[Place, bytes]]:
+async def whole_feed(
+    node: FeedNode, timelines: list[bytes], limit: int, after: Place = (b"", b"")
+) -> list[tuple[Place, bytes]]:
     """Read a feed page by page to its end."""
     found: list[tuple[Place, bytes]] = []
     before = name = b""
     while True:
-        part = await node.feed(timelines, limit, before, name)
+        part = await node.feed(timelines, limit, before, name, after)
         page = found_in(part, timelines)
         assert len(page) <= limit and (page or not part.more), "a page without items has no position to go on from"
         found += page
@@ -87,6 +91,11 @@ def test_pages_of_a_feed_are_what_sorting_all_items_gives(seed: int) -> None:
                 node.world.write(timeline, [(kind, key, rng.randbytes(rng.choice([2, 200])) if kind == PUT else b"")])
             for window in range(rng.choice([0, 0, 3, 6])):
                 node.world.sink_on_all(timeline, window * WINDOW)
+        everything = node.expected(timelines)
+        for end in rng.sample([place for place, _ in everything], min(2, len(everything))):
+            for after in (end, (end[0], b""), (end[0][:8], b"")):
+                newer = [item for item in everything if item[0] > after]
+                assert await whole_feed(node, timelines, rng.choice([5, 16, 1_000]), after) == newer
         for limit in (1 if len(timelines) < 4 else 5, 16, 1_000):
             assert await whole_feed(node, timelines, limit) == node.expected(timelines)
         writer = rng.choice(timelines)
@@ -111,6 +120,29 @@ def test_a_feed_in_memory_costs_one_version_check_per_replica_and_no_data() -> N
         second = found_in(await node.feed(timelines, 20, *first[-1][0]), timelines)
         assert first + second == node.expected(timelines)[:40]
         assert not node.sent(Check) and len(node.messages) == 6, "each page asks two of three replicas per timeline"
+        await node.service.stop()
+
+    virtual_time.run(main())
+
+
+def test_a_feed_reads_nothing_below_its_end() -> None:
+    async def main() -> None:
+        node = FeedNode()
+        timelines = [key_of(f"author {number}") for number in range(30)]
+        for timeline in timelines:
+            for item in range(6):
+                node.world.put(timeline, WINDOW + item)
+            node.world.sink_on_all(timeline, WINDOW, block_rows=100)
+        node.world.put(timelines[7], 5 * WINDOW)
+        after = timestamp_floor(4 * WINDOW), b""
+        part = await node.feed(timelines, 1_000, after=after)
+        assert found_in(part, timelines) == node.expected(timelines)[:1] and not part.more
+        assert not node.sent(BlockRead)
+        node.messages.clear()
+        assert await node.feed(timelines, 1_000, after=after) == part
+        assert not node.sent(Check) and not node.sent(BlockRead), "asking again costs only the checks of versions"
+        assert await whole_feed(node, timelines, 1_000) == node.expected(timelines)
+        assert node.sent(BlockRead)
         await node.service.stop()
 
     virtual_time.run(main())
@@ -174,6 +206,8 @@ def test_a_timeline_that_cannot_be_read_is_reported_beside_the_others() -> None:
             ReadFeed(1, owners, b"", b"", 10_001, 100),
             ReadFeed(1, owners, b"short", b"", 1, 100),
             ReadFeed(1, owners, b"", b"name", 1, 100),
+            ReadFeed(1, owners, b"", b"", 1, 100, b"short"),
+            ReadFeed(1, owners, b"", b"", 1, 100, b"", b"name"),
         ):
             with pytest.raises(InvalidRequest, match="malformed"):
                 await node.service.handle(message)

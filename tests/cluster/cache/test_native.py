@@ -104,7 +104,9 @@ def test_both_merge_pages_alike(seed: int) -> None:
         timelines = [rng.choice([b"", b"abc", bytes(4) + rng.randbytes(rng.randrange(3))]) for _ in chosen]
         for before in (b"", item_key(5), item_key(0, b"a"), item_key(0, b"a") + b"\0", item_key(60), item_key(-60)):
             for name, floor in ((b"", b""), (rng.randbytes(1), b""), (b"\x80", item_key(-10))):
-                position = before, name, floor
+                key = rng.choice([key for page in pages for key in (page.low, *page.keys[:1], *page.keys[-1:])])
+                after = rng.choice([b"", key, key, key.removesuffix(b"\0"), key[:8]])
+                position = before, name, after, rng.choice([b"", *[one[4:] for one in timelines[:3]]]), floor
                 for limit, most in ((1, 1 << 40), (16, 1 << 40), (70, 1_000), (10_000, 1 << 40), (5, 0)):
                     merged = [
                         code.newest_of_all(chosen, timelines, position, limit, most) for code in (page_columns, loops())
@@ -153,7 +155,7 @@ def test_pages_with_other_columns_are_refused() -> None:
                 ("newest_columns", [[spoilt], [1], 100, 100]),
             ]
             if name != "version":
-                calls.append(("newest_of_all", [[spoilt], [b"bucket"], (b"", b"", b""), 1, 100]))
+                calls.append(("newest_of_all", [[spoilt], [b"bucket"], (b"",) * 5, 1, 100]))
             if name == "keys":
                 calls = [("find_items", [{b"t": spoilt}, [b"t"], [key]])]
             for call, arguments in calls:
@@ -177,11 +179,11 @@ def test_arguments_of_other_types_or_lengths_are_refused() -> None:
         "item_columns": ([pages, [0], {}, 100], [[None, [], [None]], [None, [], texts], [None, []], [None, 1.5]]),
         "newest_columns": ([pages, [1], 100, 100], [[None, [], [None]], [None, [], texts, [-1]], [None], [None, 1.5]]),
         "newest_of_all": (
-            [pages, [b"bucket"], (b"", b"", b""), 1, 100],
+            [pages, [b"bucket"], (b"",) * 5, 1, 100],
             [
                 [None, [], [None]],
                 [None, [], texts],
-                [None, (b"", b""), (b"", b"", None), (b"", 1, b""), ("", b"", b"")],
+                [None, (b"",) * 4, *[(*[b""] * at, None, *[b""] * (4 - at)) for at in range(5)]],
                 [None, 0, -1, 1 << 80, 1 << 62],
                 [None, 1.5],
             ],

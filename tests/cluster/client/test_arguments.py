@@ -12,6 +12,7 @@ import numpy as np
 import pytest
 from client_model import FixedSource, ModelStore, make_topology
 from timetier.cluster.client import items as shapes
+from timetier.cluster.client.bounds import before_key
 from timetier.cluster.client.page_reads import PageQueries
 from timetier.cluster.client.scripts import WriteRequest
 from timetier.cluster.client.store import AsyncStore
@@ -89,7 +90,7 @@ CALLS: list[Callable[[Any, Any, Any], Any]] = [
     lambda name, five, value: shapes.page_queries(TABLE, BUCKETS, [name, "bob"], shapes.checked_limit(five)),
     lambda name, five, value: PageQueries(
         [shapes.timeline_of(shapes.table_bytes("moments"), name, BUCKETS)],
-        [shapes.before_bound(five)],
+        [before_key(five, 1)],
         [shapes.checked_limit(five)],
     ),
 ]
@@ -112,7 +113,7 @@ def test_whatever_is_taken_is_sent_as_the_plain_bytes_and_numbers_that_it_is(cal
 def test_a_table_and_a_page_token_are_what_they_hold_whatever_their_type() -> None:
     token = encode_token(b"\x80" + bytes(7) + b"\0\1")
     for kind in (np.str_, Text):
-        assert shapes.before_bound(kind(token)) == shapes.before_bound(token)
+        assert before_key(kind(token), 1) == before_key(token, 1)
         assert type(shapes.table_bytes(kind("moments"))) is bytes
         assert shapes.table_bytes(kind("moments")) == b"moments"
 

@@ -395,10 +395,10 @@ BAD_CALLS: list[tuple[Callable[[AsyncTable], Awaitable[Any]], type[TimeTierError
     (lambda t: t.put("\ud800", 1, b""), InvalidRequest, "owner="),
     (lambda t: t.put("a", True, b""), InvalidRequest, "timestamp=True is a bool"),
     (lambda t: t.put("a", 1.5, b""), InvalidRequest, "timestamp=1.5"),  # type: ignore[arg-type]
-    (lambda t: t.put("a", "1", b""), InvalidRequest, "timestamp='1'"),  # type: ignore[arg-type]
+    (lambda t: t.put("a", "1", b""), InvalidRequest, "timestamp='1'"),
     (lambda t: t.put("a", np.arange(2), b""), InvalidRequest, "timestamp="),  # type: ignore[arg-type]
-    (lambda t: t.put("a", WHEN, b""), InvalidRequest, r"int\(when.timestamp\(\)"),  # type: ignore[arg-type]
-    (lambda t: t.put("a", np.datetime64("2024"), b""), InvalidRequest, "pass an int"),  # type: ignore[arg-type]
+    (lambda t: t.put("a", WHEN, b""), InvalidRequest, "no time zone"),
+    (lambda t: t.put("a", np.datetime64("NaT", "s"), b""), InvalidRequest, "is NaT"),
     (lambda t: t.put("a", 1 << 63, b""), InvalidRequest, "64 bits"),
     (lambda t: t.put("a", 1, "text"), InvalidRequest, "value is a str"),  # type: ignore[arg-type]
     (lambda t: t.put("a", 1, BIG + b"x"), TooLarge, "limit is 1048576"),
@@ -416,7 +416,7 @@ BAD_CALLS: list[tuple[Callable[[AsyncTable], Awaitable[Any]], type[TimeTierError
     (lambda t: t.put_many(("a", n, BIG) for n in range(17)), TooLarge, "16777216"),
     (lambda t: t.get("a", None), InvalidRequest, "timestamp=None"),  # type: ignore[arg-type]
     (lambda t: t.get_many([("a", 1), ("a",)]), InvalidRequest, "item 1: .*pass .owner"),  # type: ignore[list-item]
-    (lambda t: t.get_many([("a", 1), ("a", "x")]), InvalidRequest, "item 1: timestamp="),  # type: ignore[list-item]
+    (lambda t: t.get_many([("a", 1), ("a", "x")]), InvalidRequest, "item 1: timestamp="),
     (lambda t: t.get_many(("a", n) for n in range(10_001)), TooLarge, "10000"),
     (lambda t: t.timeline("a", limit=0), InvalidRequest, "limit=0"),
     (lambda t: t.timeline("a", limit=True), InvalidRequest, "limit=True"),

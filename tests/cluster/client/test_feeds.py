@@ -146,7 +146,7 @@ def test_bounds_mean_the_same_in_every_form() -> None:
     assert before_key(encode_token(key), 1) == key and after_key(encode_token(key), 1) > key
     assert feed_position(feed_token(key, b"owner"), 1) == (key, b"owner")
     assert feed_position(encode_token(key), 1) == (key, b"")
-    for wrong in (True, 1.5, b"1", "nonsense", datetime.date(2024, 5, 1), 1 << 63, feed_token(key, b"owner")):
+    for wrong in (True, 1.5, b"1", "nonsense", when.replace(tzinfo=None), 1 << 63, feed_token(key, b"owner")):
         for bound in (before_key, after_key):
             with pytest.raises(InvalidRequest):
                 bound(wrong, 1)  # type: ignore[arg-type]

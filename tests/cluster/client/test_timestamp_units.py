@@ -1,4 +1,4 @@
-"""A timestamp in another unit than the table's is warned about, once for each table and client."""
+"""Warnings about timestamps and bounds in another unit than the table's, and about appends that land far ahead."""
 
 from __future__ import annotations
 
@@ -6,12 +6,14 @@ import asyncio
 import itertools
 import warnings
 from collections.abc import Awaitable, Callable
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
 import msgspec
 import pytest
 from client_model import POLICY, FixedSource, ModelStore, make_topology, open_store
+from open_tiers import tiers_in_thread
 from timetier.cluster.client.store import AsyncStore, AsyncTable
 
 NOW_S = 1_766_000_000  # 2025-12-17
@@ -90,3 +92,62 @@ def test_the_synchronous_client_warns_too() -> None:
 )
 def test_every_call_that_writes_timestamps_looks(call: Callable[[AsyncTable], Awaitable[Any]]) -> None:
     assert len(warnings_of(lambda store: call(store.table("moments")))) == 1
+
+
+@pytest.mark.parametrize(("own", "other"), list(itertools.product(UNITS, UNITS)))
+@pytest.mark.parametrize("name", ["after", "before"])
+def test_a_bound_that_deletes_is_warned_about_each_time(name: str, own: str, other: str) -> None:
+    bound: dict[str, Any] = {name: NOW_S * UNITS[other]}
+
+    async def calls(store: AsyncStore) -> None:
+        table = store.table("moments")
+        await table.put("alice", bound[name], b"x")
+        await table.delete_range("alice", **bound)
+        await table.delete_range("alice", **bound)
+
+    found = warnings_of(calls, UNITS[own])
+    assert len(found) == (0 if own == other else 3)
+    for warning in found[1:]:
+        text = str(warning.message)
+        assert text.startswith(f"delete_range: {name}={bound[name]} is ") and f"If it is in {other} " in text
+        assert eval(text.rpartition("pass ")[2], bound) == NOW_S * UNITS[own]
+        assert (warning.category, warning.filename) == (UserWarning, __file__)
+
+
+def test_counters_dates_and_items_as_bounds_are_silent() -> None:
+    async def calls(store: AsyncStore) -> None:
+        for bound in (5, 2**63 - 1, "1970-01-21", (NOW_S, b"")):
+            await store.table("moments").delete_range("alice", before=bound)
+
+    assert not warnings_of(calls)
+
+
+def test_nothing_is_deleted_if_the_warning_is_an_error() -> None:
+    store, model = open_store()
+    with store, warnings.catch_warnings():
+        warnings.simplefilter("error")
+        for _ in range(2):
+            with pytest.raises(UserWarning, match="If it is in nanoseconds"):
+                store.table("moments").delete_range("alice", before=NOW_S * 10**9)
+    assert model.entries() == 0
+
+
+def test_an_append_behind_an_item_of_the_far_future_warns_and_its_advice_helps(tmp_path: Path) -> None:
+    with tiers_in_thread(tmp_path) as tiers, warnings.catch_warnings():
+        warnings.simplefilter("error")
+        table = tiers.table()
+        second = table.policy.per_second
+        now = datetime.now(UTC)
+        table.put_many([("alice", "9000-01-01", b"x"), ("bob", "9000-01-01", b"x")])
+        table.put("carol", (int(now.timestamp()) + 3_600) * second, b"by a clock that is an hour ahead")
+        table.append("carol", b"x")
+        table.append("alice", b"as it was asked for", timestamp="9000-01-01")
+        table.append_many([("carol", b"x"), ("bob", b"x", "9001-01-01")])
+        with pytest.warns(UserWarning, match=r"'alice'.* is 9000-01-01.*delete_range\(owner, after=now\)"):
+            table.append("alice", b"x")
+        table.append("alice", b"once for each timeline")
+        with pytest.warns(UserWarning, match=r"'bob'.* is 9001-01-01") as found:
+            table.append_many([("carol", b"x"), ("bob", b"x"), ("bob", b"x")])
+        assert len(found) == 1
+        table.delete_range("alice", after=now)
+        assert table.append("alice", b"x").timestamp < (now.timestamp() + 86_400) * second

@@ -1,0 +1,85 @@
+"""Times as callers give them, converted to timestamps in the unit of a table (*pure*).
+
+A `datetime` needs a time zone: Python takes one without as local time, pandas as UTC, so either guess would be hours
+off for some callers. Dates, texts and NumPy's times have no such reading of their own, and are of UTC.
+"""
+
+from __future__ import annotations
+
+import datetime
+import operator
+from typing import Any
+
+import numpy as np
+
+from ..errors import InvalidRequest
+from ..iso_times import EXAMPLES, NS_PER_SECOND, datetime_ns, iso_ns
+from ..keys import MAX_TIMESTAMP, MIN_TIMESTAMP
+
+Time = int | str | datetime.date | np.datetime64
+"""A timestamp in the table's unit, a `datetime` with a time zone, a `date`, or a date or time in ISO 8601."""
+
+MICROSECONDS = 1_000_000  # per second: the unit of a table unless it is configured otherwise
+TIMES = f"a timestamp (int), a datetime with a time zone, or an ISO date such as {EXAMPLES}"
+
+_ATTOSECONDS = {"as": 1, "fs": 10**3, "ps": 10**6, "ns": 10**9, "us": 10**12, "ms": 10**15, "s": 10**18}
+_ATTOSECONDS |= {"m": 60 * 10**18, "h": 3_600 * 10**18, "D": 86_400 * 10**18, "W": 7 * 86_400 * 10**18}
+
+
+def checked_timestamp(time: Time, per_second: int = MICROSECONDS, name: str = "timestamp") -> int:
+    """Return the time of an item as int64. What is finer than the table's unit is cut off. Raises InvalidRequest."""
+    if type(time) is int and MIN_TIMESTAMP <= time <= MAX_TIMESTAMP:
+        return time
+    timestamp = timestamp_of(time, per_second, name)
+    if timestamp is None:
+        raise InvalidRequest(f"{name}={time!r} is a {type(time).__name__}: pass {TIMES}")
+    if not MIN_TIMESTAMP <= timestamp <= MAX_TIMESTAMP:
+        raise InvalidRequest(f"{name}={time!r} does not fit in 64 bits in the table's unit")
+    return timestamp
+
+
+def timestamp_of(time: Any, per_second: int, name: str, *, round_up: bool = False) -> int | None:
+    """Return a time in a table's unit, None for what is no time. That of a date may lie beyond 64 bits.
+
+    Takes all types with `__index__` except bool. Raises InvalidRequest.
+    """
+    if isinstance(time, (str, datetime.date, np.datetime64)):
+        time_ns = _time_ns(time, name)
+        if time_ns is None:
+            return None
+        return -(-time_ns * per_second // NS_PER_SECOND) if round_up else time_ns * per_second // NS_PER_SECOND
+    if isinstance(time, (bool, np.bool_)):
+        return None
+    try:
+        timestamp = operator.index(time)
+    except TypeError:
+        return None
+    if not MIN_TIMESTAMP <= timestamp <= MAX_TIMESTAMP:
+        raise InvalidRequest(f"{name}={timestamp} does not fit in 64 bits")
+    return timestamp
+
+
+def _time_ns(time: str | datetime.date | np.datetime64, name: str) -> int | None:
+    """Return a time as nanoseconds since 1970, None for a text that is none."""
+    if isinstance(time, str):
+        return iso_ns(str.__str__(time), name)
+    if time != time:  # NaT, of pandas or NumPy
+        raise InvalidRequest(f"{name} is NaT, a missing time: leave that row out, or give it a time")
+    if isinstance(time, np.datetime64):
+        return _numpy_ns(time)
+    if not isinstance(time, datetime.datetime):
+        return datetime_ns(datetime.datetime(time.year, time.month, time.day, tzinfo=datetime.UTC))
+    of_pandas = getattr(time, "to_datetime64", None)  # with nanoseconds, and years beyond 9999
+    if time.tzinfo is None or (of_pandas is None and time.utcoffset() is None):
+        remedy = "when.astimezone() for local time, or when.replace(tzinfo=datetime.UTC)"
+        remedy = remedy if of_pandas is None else 'when.tz_localize("UTC")'
+        raise InvalidRequest(f"{name}={time!r} has no time zone: pass for example {name}={remedy}")
+    return datetime_ns(time) if of_pandas is None else _numpy_ns(of_pandas())
+
+
+def _numpy_ns(time: np.datetime64) -> int:
+    """Convert by Python's integers: NumPy's own conversion overflows in silence."""
+    unit, step = np.datetime_data(time.dtype)
+    if unit not in _ATTOSECONDS:  # years and months, whose lengths differ
+        return _numpy_ns(time.astype("datetime64[D]"))
+    return int(time.astype(np.int64)) * step * _ATTOSECONDS[unit] // _ATTOSECONDS["ns"]
