@@ -111,6 +111,17 @@ def _is_open(address: str) -> bool:
     return True
 
 
+def _client(dashboard: str) -> Any:
+    """Return a client of the job server that uses no proxy: that is for other networks, and would see Ray's token."""
+    from ray.job_submission import JobSubmissionClient
+
+    class DirectClient(JobSubmissionClient):
+        def _do_request(self, *arguments: Any, **named: Any) -> Any:
+            return super()._do_request(*arguments, proxies=dict.fromkeys(("http", "https", "all")), **named)
+
+    return DirectClient(dashboard)
+
+
 class _Job:
     kind = JOB
 
@@ -118,10 +129,8 @@ class _Job:
         self._run = run
 
     def submit(self, dashboard: str, arguments: list[str]) -> None:
-        from ray.job_submission import JobSubmissionClient
-
         try:
-            JobSubmissionClient(dashboard).submit_job(
+            _client(dashboard).submit_job(
                 entrypoint=f"exec {shlex.join(arguments)}",
                 submission_id=self._run,
                 metadata={"job_name": "timetier sink"},
@@ -130,13 +139,11 @@ class _Job:
             raise Unavailable(f"Ray's job server at {dashboard} did not accept the sink: {error}") from None
 
     def state(self) -> tuple[str, str]:
-        from ray.job_submission import JobSubmissionClient
-
         dashboard = dashboard_url()
         if not dashboard:
             raise Unavailable("Ray has no dashboard, and therefore no job server")
         try:
-            client = JobSubmissionClient(dashboard)
+            client = _client(dashboard)
             status = client.get_job_status(self._run)
             if not status.is_terminal():
                 return (PENDING if status.value == "PENDING" else RUNNING), ""

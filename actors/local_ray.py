@@ -33,6 +33,7 @@ import msgspec
 from ..cluster.durable_file import make_folder_durably, private_opener, write_durably
 from ..cluster.errors import ConfigError, Unavailable
 from .processes import family, send, started, wait_for
+from .proxies import proxy_exceptions
 
 _LONGEST_TEMP_DIR = 38  # bytes: Ray adds about 60 for its sockets, and a socket's path is limited to 107
 _RAY_OWN_PORTS = range(10002, 20000)  # Ray's proxy for `ray://` clients allocates these
@@ -112,7 +113,7 @@ def use_local_ray(data_dir: Path) -> None:
     """
     for name in ("RAY_AUTH_TOKEN", "RAY_ADDRESS"):
         os.environ.pop(name, None)
-    apply_settings(settings_of_local_ray(data_dir))
+    apply_settings(settings_of_local_ray(data_dir) | proxy_exceptions(os.environ))
 
 
 def apply_settings(settings: dict[str, str]) -> None:

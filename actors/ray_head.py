@@ -1,4 +1,7 @@
-"""`ray start` for slow machines: `python -m timetier.actors.ray_head start --head ...`.
+"""`ray start` that calls no other host, also for slow machines: `python -m timetier.actors.ray_head start --head ...`.
+
+Ray asks no cloud about this machine, sends no usage report (`ray_dashboard.py`), and its processes call each other
+without a proxy (`proxies.py`).
 
 Ray has two time limits without a setting:
 
@@ -12,9 +15,13 @@ from __future__ import annotations
 
 import os
 import re
+import sys
 import time
 from collections.abc import Callable
+from pathlib import PurePath
 from typing import Any
+
+from .proxies import proxy_exceptions
 
 _PAUSE_S = 0.5
 _AGENT = "--dashboard_agent_command="
@@ -53,19 +60,31 @@ def with_listen_port(command: list[str]) -> list[str]:
     return [*command, _LISTEN_PORT + port[1]]
 
 
+def without_reports(command: list[str]) -> list[str]:
+    """Return the command of Ray's dashboard so that it sends no usage report, and any other command as it is."""
+    for at, part in enumerate(command):
+        if not part.startswith("-") and PurePath(part).parts[-2:] == ("dashboard", "dashboard.py"):
+            # -P: modules in the current folder must not hide those of Ray.
+            return [*command[:at], "-P", "-m", f"{__package__}.ray_dashboard", *command[at:]]
+    return command
+
+
 def main() -> None:
     """Run Ray's own command line."""
     from ray._private import services
+    from ray._private.accelerators import tpu
     from ray.scripts import scripts
 
     internals: Any = services
+    given = [part.partition("=")[2] for part in sys.argv if part.startswith("--node-ip-address=")]
+    os.environ.update(proxy_exceptions(os.environ, internals.get_node_ip_address(), *given))
+    vars(tpu)["_get_tpu_metadata"] = lambda key: None  # on a machine with TPUs it asks the cloud for their type
     if hasattr(internals, "get_node"):
         internals.get_node = patient(internals.get_node, has_lost_a_child)
-    if hasattr(internals, "start_ray_process"):
-        start = internals.start_ray_process
-        internals.start_ray_process = lambda command, *arguments, **named: start(
-            with_listen_port(command), *arguments, **named
-        )
+    start = internals.start_ray_process
+    internals.start_ray_process = lambda command, *arguments, **named: start(
+        without_reports(with_listen_port(command)), *arguments, **named
+    )
     run: Any = scripts.main
     run()
 

@@ -1,0 +1,61 @@
+"""The life of a real cluster, through the real commands, on a machine with an empty home folder behind a proxy."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+from recording_proxy import recording
+from timetier.actors.local_ray import find_local_ray, stop_local_ray
+from timetier.actors.processes import family
+
+COMMAND_S = 900
+
+
+def test_a_cluster_writes_sinks_survives_a_node_calls_no_other_host_and_leaves_nothing(tmp_path: Path) -> None:
+    home, data = tmp_path / "home", tmp_path / "data"
+    home.mkdir()
+    bare = {
+        name: value
+        for name, value in os.environ.items()
+        if not name.startswith("RAY_") and not name.lower().endswith("_proxy")
+    }
+    with recording() as proxy:
+        environment = (
+            bare | proxy.as_proxy | {"HOME": str(home), "TIMETIER_DATA": str(data), "TIMETIER_TABLE": "moments"}
+        )
+
+        def timetier(*arguments: str) -> Any:
+            command = [sys.executable, "-m", "timetier.jobs.command_line", *arguments, "--json"]
+            done = subprocess.run(command, env=environment, capture_output=True, timeout=COMMAND_S, check=False)
+            assert done.returncode == 0, done.stderr.decode()
+            return json.loads(done.stdout)
+
+        def values() -> list[str]:
+            return [item["value"] for item in timetier("timeline", "alice")["items"]]
+
+        try:
+            nodes = timetier("up")["nodes"]
+            head = find_local_ray(data)
+            assert head is not None
+            timetier("put", "alice", "1700000000000000", "old")
+            assert timetier("sink", "--before", "1700000000000001", "--by-event-time")["rows"] == 1
+            assert len(list(data.glob("cold-0-*/disk-*/*.arrow"))) == 3
+            assert values() == ["old"]
+
+            os.kill(next(node["pid"] for node in nodes if node["node"] == "storage-0-0"), signal.SIGKILL)
+            timetier("put", "alice", "1700000060000000", "new")
+            assert values() == ["new", "old"]
+
+            assert timetier("down")["ray_stopped"]
+            assert family(head.pid, head.started, f"TMPDIR={head.temp_dir}/t") == {}
+            assert not Path(head.temp_dir).exists()
+        finally:
+            stop_local_ray(data)
+    assert proxy.requests == []
+    assert list(home.iterdir()) == []
