@@ -46,6 +46,7 @@ class BlockMover:
         self._moved_bytes = 0  # by earlier runs of this process
         self._reason = "starting"
         self._wake = asyncio.Event()
+        self._is_ending = False
         self._task = asyncio.get_running_loop().create_task(self._run())
 
     async def status(self) -> dict[str, Any]:
@@ -61,9 +62,10 @@ class BlockMover:
             "reason": self._reason,
         }
 
-    async def wake(self) -> None:
-        """Look at the state of the change now, since it has been changed."""
+    async def wake(self) -> bool:
+        """Look at the state of the change now, since it has been changed. Return False if this actor is ending."""
         self._wake.set()
+        return not self._is_ending
 
     async def stop(self) -> None:
         """End all work."""
@@ -81,6 +83,9 @@ class BlockMover:
                         self._report.moved_bytes = 0
                         await self._rest(pause_s)
                 await asyncio.to_thread(remove_surplus, self._namespace)
+                if self._wake.is_set():
+                    continue  # another change has begun meanwhile
+                self._is_ending = True
                 break
             except TimeTierError as error:
                 self._reason = error.message

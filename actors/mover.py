@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import time
 from collections.abc import Awaitable, Callable
 from typing import Any
@@ -17,13 +18,14 @@ import msgspec
 import ray
 
 from ..cluster.drive import drive
-from ..cluster.errors import TimeTierError
+from ..cluster.errors import TimeTierError, Unavailable
 from ..cluster.growth import Growth, describe, moving_buckets
 from ..cluster.routing import Routing
 from ..cluster.scaling.mover import Mover, move_buckets
 from ..cluster.scaling.placement_log import change, paused, resumed, to_groups, turned_back
 from ..cluster.scaling.unfinished_steps import finish_steps
 from .connection import ClusterStore, connect_async
+from .idle_end import IdleEnd
 from .processes import lead_session
 from .scale import remove_surplus
 
@@ -54,20 +56,33 @@ class BucketMover:
         self._reason = "starting"
         self._began: tuple[float, int] | None = None  # when the first batch was seen, and how much had moved then
         self._wanted = asyncio.Event()
+        self._end = IdleEnd()
         self._task = asyncio.get_running_loop().create_task(self._run())
 
-    async def order(self, what: str, groups: int = 0, mb_per_s: float = 0.0) -> dict[str, Any]:
+    async def expect(self, ticket: str, within_s: float) -> bool:
+        """Stay for the order with this ticket, if it comes in time. Return False if this actor is ending."""
+        return self._end.expect(ticket, asyncio.get_running_loop().time() + within_s)
+
+    async def order(self, what: str, groups: int = 0, mb_per_s: float = 0.0, ticket: str = "") -> dict[str, Any]:
         """Begin a change to a number of storage groups ("scale"), or "pause", "resume" or "roll back" the present one.
 
-        `mb_per_s`: limit of copying for each replica, 0 for the configured one. Return the state of the growth. Raises
-        InvalidRequest if that is impossible, Unavailable.
+        `mb_per_s`: limit of copying for each replica, 0 for the configured one. `ticket`: see `expect`. Return the
+        state of the growth. Raises InvalidRequest if that is impossible, Unavailable.
         """
+        if not self._end.expect(ticket, math.inf):
+            raise Unavailable("the mover is ending: try again")
+        try:
+            return await self._carry_out(what, groups, mb_per_s)
+        finally:
+            self._end.forget(ticket)
+            self._wanted.set()  # an order that has failed may have changed the log, too
+
+    async def _carry_out(self, what: str, groups: int, mb_per_s: float) -> dict[str, Any]:
         store = await self._connected()
         to = to_groups(Routing(await store.router_topology()), groups, mb_per_s) if what == "scale" else _ORDERS[what]
         growth = await drive(change(store.view, to), store.carrier)
         self._began = None  # the rate is that of this direction, without pauses
         await self._publish(growth)
-        self._wanted.set()
         return self._state()
 
     async def status(self) -> dict[str, Any]:
@@ -111,13 +126,13 @@ class BucketMover:
         ray.kill(ray.get_runtime_context().current_actor, no_restart=True)
 
     async def _is_idle(self) -> bool:
-        """Wait for another order for a while. Return whether none has come."""
+        """Wait for another order for a while. Return whether none has come, and none is announced."""
         await asyncio.to_thread(remove_surplus, self._namespace)
         try:
             async with asyncio.timeout(IDLE_S):
                 await self._wanted.wait()
         except TimeoutError:
-            return True
+            return not self._wanted.is_set() and self._end.end(asyncio.get_running_loop().time())
         return False
 
     async def _publish(self, growth: Growth) -> None:

@@ -28,6 +28,7 @@ from ..cluster.config.model import Config
 from ..cluster.errors import TimeTierError, Unavailable
 from ..cluster.growth import describe, moving_buckets
 from ..cluster.routing import Routing
+from .idle_end import willing_actor
 from .launch import (
     MOVER,
     Progress,
@@ -180,9 +181,11 @@ def order_mover(
     """
     running_router(namespace, address)
     deadline = time.monotonic() + timeout_s
-    mover = _running_mover(namespace, deadline)
+    ticket, who = secrets.token_hex(8), "the mover"
+    # The order itself is sent once: a second "roll back" would undo the first.
+    mover = willing_actor(lambda: start_mover(namespace), "expect", ticket, timeout_s, deadline=deadline, who=who)
     left_s = max(1.0, deadline - time.monotonic())
-    return dict(ask_router(mover, "order", what, groups, mb_per_s, timeout_s=left_s, who="the mover"))
+    return dict(ask_router(mover, "order", what, groups, mb_per_s, ticket, timeout_s=left_s, who=who))
 
 
 def growth_status(namespace: str = "timetier", *, address: str | None = None) -> dict[str, Any]:
@@ -244,22 +247,6 @@ def running_router(namespace: str, address: str | None) -> Any:
     if router is None:
         raise Unavailable(f"no cluster is running in the Ray namespace {namespace!r}: start one with `timetier up`")
     return router
-
-
-def _running_mover(namespace: str, deadline: float) -> Any:
-    """Start the mover unless it runs, and return it once it responds: it may be restarting, or about to end itself.
-
-    An order must not be sent twice, since "roll back" would then have no effect. Raises Unavailable.
-    """
-    while True:
-        mover = start_mover(namespace)
-        try:
-            ask_router(mover, "status", timeout_s=max(1.0, deadline - time.monotonic()), who="the mover")
-            return mover
-        except Unavailable:
-            if time.monotonic() > deadline:
-                raise
-            time.sleep(_POLL_S)
 
 
 def _drain(namespace: str, names: list[str], deadline: float) -> None:

@@ -13,6 +13,7 @@ from typing import Any
 import ray
 
 from ..cluster.cold_growth import describe_cold
+from .idle_end import willing_actor
 from .launch import (
     BLOCK_MOVER,
     Progress,
@@ -26,6 +27,7 @@ from .router_link import decode_topology
 from .scale import remove_surplus, running_router
 
 _ASK_S = 2.0
+_WAKE_S = 600.0  # includes the start of a process
 
 logger = logging.getLogger(__name__)
 
@@ -85,5 +87,6 @@ def cold_growth_status(namespace: str = "timetier", *, address: str | None = Non
 
 def _order(router: Any, namespace: str, what: str, groups: int = 0, mb_per_s: float = 0.0) -> dict[str, Any]:
     ask_router(router, "change_cold", what, groups, mb_per_s)
-    start_block_mover(namespace).wake.remote()
+    deadline = time.monotonic() + _WAKE_S
+    willing_actor(lambda: start_block_mover(namespace), "wake", deadline=deadline, who="the block mover")
     return cold_growth_status(namespace)
