@@ -85,7 +85,7 @@ def is_one_bound(bound: Any) -> bool:
     """Return whether an argument is one bound, not a list of them. Items are tuples, too."""
     if isinstance(bound, str) or not isinstance(bound, Iterable) or _is_placed(bound):
         return True
-    return _is_pair(bound) and isinstance(bound[1], bytes)  # a text would be a second bound
+    return isinstance(bound, tuple) and len(bound) == 2 and isinstance(bound[1], bytes)  # a text is a second bound
 
 
 def feed_position(before: Bound | None, per_second: int) -> FeedPosition:

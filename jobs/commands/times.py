@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+import contextlib
 
 import click
 
@@ -13,26 +13,20 @@ from .common import note
 yes_option = click.option("--yes", is_flag=True, help="Don't ask if a timestamp looks like another unit.")
 
 
-class _Time(click.ParamType):
-    """A timestamp, or an ISO date or time. That stays a text: its timestamp depends on the unit of the table."""
-
-    name = "time"
-
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int | str:
-        try:
-            return int(value)
-        except ValueError:
-            text = str(value)
-        try:
-            time_ns = iso_ns(text, "time")
-        except InvalidRequest as error:
-            self.fail(error.message.removeprefix("time="), param, ctx)
-        if time_ns is None:
-            self.fail(f"{text!r} is not a timestamp (an integer) or an ISO date such as {EXAMPLES}", param, ctx)
-        return text
+def time(text: str) -> int | str:
+    """Parse a timestamp, or check an ISO date or time. That stays a text: its timestamp depends on the table's unit."""
+    with contextlib.suppress(ValueError):
+        return int(text)
+    try:
+        time_ns = iso_ns(text, "time")
+    except InvalidRequest as error:
+        raise click.BadParameter(error.message.removeprefix("time=")) from None
+    if time_ns is None:
+        raise click.BadParameter(f"{text!r} is not a timestamp (an integer) or an ISO date such as {EXAMPLES}")
+    return text
 
 
-TIME = _Time()
+TIME = click.types.FuncParamType(time)
 
 
 def confirm_units(doubts: list[str], question: str, *, yes: bool, as_json: bool) -> None:

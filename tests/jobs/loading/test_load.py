@@ -302,7 +302,7 @@ def test_a_store_that_stays_away_ends_the_load_and_the_next_goes_on(
     table = MemoryTable()
 
     def fail(items: Sequence[PutLike]) -> None:
-        if any(item[1] >= 5 for item in items):
+        if any(item[1] not in range(5) for item in items):
             raise Unavailable("no majority")
 
     table.before_put = fail
