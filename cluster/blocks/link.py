@@ -83,6 +83,9 @@ class Link(msgspec.Struct, array_like=True, frozen=True):
     in `carried`). `written_before`: microseconds since 1970. `cold_group`: the one with the blocks; links of earlier
     versions don't name it. `later`: owners' hashes, each with the version at which a part of its rows was read, where
     that is above its rules: a large timeline may be written between two parts.
+
+    `emptied`: a bit for each of `owners` (the lowest of each byte first), set if all its rows were deleted, so that it
+    is only listed for its rules; b"" if none is set, None in links of earlier versions, which don't tell.
     """
 
     format: int
@@ -102,6 +105,7 @@ class Link(msgspec.Struct, array_like=True, frozen=True):
     carried: list[Carried] = []
     cold_group: int = BY_THE_MAP
     later: list[tuple[int, int]] = []
+    emptied: bytes | None = None
 
     @property
     def key(self) -> bytes:
@@ -166,16 +170,22 @@ class Link(msgspec.Struct, array_like=True, frozen=True):
 
     def blocks_of(self, owner: bytes) -> list[Block]:
         """Return the blocks that may have items of `owner`."""
-        if self.version_of(timeline_hash(self.table, owner)) < 0:
+        at = _index_of(self.owners, timeline_hash(self.table, owner))
+        if at < 0 or (self.emptied and self.emptied[at // 8] >> at % 8 & 1):
             return []
         return [block for block in self.blocks if block.first_owner <= owner <= block.last_owner]
 
 
-def _version_of(owners: bytes, versions: bytes, owner_hash: int) -> int:
+def _index_of(owners: bytes, owner_hash: int) -> int:
     # Without NumPy, which takes ten times as long: a cold read looks its owner up in all links of a table.
     hashes = memoryview(owners).cast("Q")
     at = bisect_left(hashes, owner_hash)
-    return memoryview(versions).cast("q")[at] if at < len(hashes) and hashes[at] == owner_hash else -1
+    return at if at < len(hashes) and hashes[at] == owner_hash else -1
+
+
+def _version_of(owners: bytes, versions: bytes, owner_hash: int) -> int:
+    at = _index_of(owners, owner_hash)
+    return memoryview(versions).cast("q")[at] if at >= 0 else -1
 
 
 def _versions_of(owners: bytes, versions: bytes, owner_hashes: npt.NDArray[np.uint64]) -> npt.NDArray[np.int64]:

@@ -102,13 +102,20 @@ class Answering:
         refs = {(ref.file, ref.offset): ref for hot_range in self.pending for ref in hot_range.needed()}
         return list(refs.values())
 
+    def resume(self) -> bool:
+        """Let the ranges go on that have paused after many hidden rows. Return whether there are any."""
+        paused = [hot_range for hot_range in self.pending if hot_range.is_paused]
+        for hot_range in paused:
+            hot_range.resume()
+        return bool(paused)
+
     def ahead(self) -> list[LinkRef]:
         """Return blocks that are likely to be needed after these."""
         refs = {(ref.file, ref.offset): ref for hot_range in self.pending for ref in hot_range.ahead()}
         return list(refs.values())
 
     def _complete(self, hot_range: HotRange) -> bool:
-        """Return whether a range needs no further block, after adding blocks that are in memory."""
+        """Return whether a range is complete, after adding blocks that are in memory."""
         while refs := hot_range.needed():
             blocks = [(ref, self._kept(ref, self.owner)) for ref in refs]
             for ref, block in blocks:
@@ -116,7 +123,7 @@ class Answering:
                     hot_range.add(ref, block)
             if any(block is None for _, block in blocks):
                 return False
-        return True
+        return not hot_range.is_paused
 
     def _add_piece(self, hot_range: HotRange) -> None:
         piece = hot_range.page()

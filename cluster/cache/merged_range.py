@@ -8,15 +8,19 @@ consistent result that needs no further check. (If a file is missing, the link i
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from dataclasses import dataclass
 
 from ..blocks.block import DecodedBlock
+from ..blocks.visible import visible_end
 from ..erasures import Erasures
 from ..keys import timestamp_floor
 from ..messages import PUT, LinkRef
-from .pages import CachedPage, TimelineRows, merge
+from .pages import CachedPage, TimelineRows, joined_rows, merge
 
 _CHUNK_ITEMS = 64  # additional rows taken from a block, because some may be hidden
+_MOST_CHUNK_ITEMS = 1_024  # the same after many have turned out to be
+HIDDEN_AT_ONCE = 1_024  # hidden rows after which a range pauses: the event loop serves others meanwhile
 
 
 class StartOver(Exception):
@@ -40,11 +44,31 @@ class _Source:
     block: DecodedBlock | None = None
 
 
+@dataclass(slots=True)
+class _Rows:
+    """Rows, newest first, of which those from index `start` on are not merged yet."""
+
+    rows: TimelineRows
+    start: int = 0
+
+    def take(self, low: bytes) -> TimelineRows:
+        """Remove and return the rows with key >= `low`."""
+        rows, keys = self.rows, self.rows.keys
+        end = len(keys) if keys[-1] >= low else bisect_left(keys, True, self.start, key=low.__gt__)
+        part, self.start = slice(self.start, end), end
+        if part.start == 0 and end == len(keys):
+            return rows
+        return TimelineRows(keys[part], rows.kinds[part], rows.values[part], rows.versions[part], rows.written[part])
+
+
 class HotRange:
     """The range [floor, before) of one timeline at `version`; blocks are read newest first, as far as needed.
 
     `owner`: of the timeline. `limit`: number of visible items wanted, 0 to read no block. Blocks of
     one window overlap in time (they are sorted by owner first), so an item counts only above the edge of every block.
+    Each row is merged once, and the parts of blocks that lie in deleted spans are skipped.
+
+    `is_paused`: `needed` has stopped after many hidden rows, and does nothing until `resume` is called.
     """
 
     def __init__(
@@ -63,36 +87,51 @@ class HotRange:
     ) -> None:
         self.version = version
         self.before = before
+        self.is_paused = False
         self._owner = owner
         self._floor = floor
         self._limit = limit
         self._wiped = wiped
         self._erasures = erasures
         self._horizon = horizon
-        self._hot = hot
-        self._cold: list[TimelineRows] = []
-        self._held = len(hot)  # rows so far, including hidden ones
+        self._hot = _Rows(hot)
+        self._cold: list[_Rows] = []
+        self._visible: list[TimelineRows] = []  # merged, newest first
+        self._found = 0  # rows in `_visible`
+        self._held = len(hot)  # the same, and those that are not merged yet
+        self._pulled = 0  # rows taken from blocks
+        self._hidden = 0  # rows that merging has dropped
+        self._pause_at = HIDDEN_AT_ONCE
         self._windows: set[int] = set()  # windows from which rows were taken
-        self._visible: TimelineRows | None = None
-        low = max(floor, timestamp_floor(horizon))
-        self._sources = [_Source(ref, ref.high) for ref in refs if ref.high > low and (not before or ref.low < before)]
+        self._low = max(floor, timestamp_floor(horizon))
+        self._sources: list[_Source] = []
+        for ref in refs:
+            edge = self._edge(ref, min(ref.high, before) if before else ref.high)
+            if edge:
+                self._sources.append(_Source(ref, edge))
 
     def needed(self) -> list[LinkRef]:
-        """Return the blocks to read next, none if the limit is met.
+        """Return the blocks to read next; none if the limit is met, or if it `is_paused`.
 
         These are the one with the newest items, and those of its window that overlap it in time. Raises StartOver if a
         block holds a version that the replica with the link has not applied yet.
         """
-        while self._sources and self._limit:
+        while self._sources and self._limit and not self.is_paused:
             first = max(self._sources, key=lambda source: source.edge)
-            if self._held >= self._limit:  # below that, merging can wait: its cost grows with the number of rows
-                keys = self._merged().keys
-                if len(keys) >= self._limit and keys[self._limit - 1] >= first.edge:
+            if self._held >= self._limit:  # below that, merging can wait
+                self._merge(first.edge)
+                if self._found >= self._limit:
                     return []
             if first.block is None:
                 return self._beside(first)
-            self._pull(first, first.block)
+            self.is_paused = self._hidden >= self._pause_at
+            if not self.is_paused:
+                self._pull(first, first.block)
         return []
+
+    def resume(self) -> None:
+        """Let a range that `is_paused` go on."""
+        self.is_paused, self._pause_at = False, self._hidden + HIDDEN_AT_ONCE
 
     def ahead(self) -> list[LinkRef]:
         """Return blocks of the windows after the one that is `needed`, as far as they are likely to be needed.
@@ -100,7 +139,7 @@ class HotRange:
         The expected items per window are estimated from the windows so far; at most twice as many windows are read.
         """
         seen = len(self._windows)
-        missing, found = self._limit - self._held, sum(map(len, self._cold))
+        missing, found = self._limit - self._held, self._pulled
         if not seen or missing <= 0:
             return []
         windows = min(2 * seen, -(-missing * seen // found) if found else 2 * seen)
@@ -125,30 +164,41 @@ class HotRange:
     def page(self) -> CachedPage:
         """Return the complete part of the range, from its newer end. Call it when nothing is needed."""
         low = max([self._floor, *[source.edge for source in self._sources]])
-        if self.before:
-            low = min(low, self.before)  # an unread block reaches above the range
-        return CachedPage.of(self._merged(), version=self.version, low=low, high=self.before, horizon=self._horizon)
+        self._merge(low)
+        rows = joined_rows(self._visible)
+        return CachedPage.of(rows, version=self.version, low=low, high=self.before, horizon=self._horizon)
 
-    def _merged(self) -> TimelineRows:
-        if self._visible is None:
-            self._visible = merge(
-                self._hot, self._cold, wiped=self._wiped, horizon=self._horizon, erasures=self._erasures
-            )
-        return self._visible
+    def _merge(self, low: bytes) -> None:
+        """Merge the rows with key >= `low`: no block has further ones."""
+        hot = self._hot.take(low) if self._hot.rows.keys else self._hot.rows
+        cold = [part.take(low) for part in self._cold]
+        self._cold = [part for part in self._cold if part.start < len(part.rows)]
+        visible = merge(hot, cold, wiped=self._wiped, horizon=self._horizon, erasures=self._erasures)
+        hidden = len(hot) + sum(map(len, cold)) - len(visible)
+        self._hidden += hidden
+        self._held -= hidden
+        if visible.keys:
+            self._visible.append(visible)
+            self._found += len(visible)
+
+    def _edge(self, ref: LinkRef, high: bytes) -> bytes:
+        """Return below which key a block may have visible rows below `high`, b"" if it has none in the range."""
+        low = max(self._low, ref.low)
+        if self._erasures and ref.version:
+            high = visible_end(self._erasures, ref.version, low, high)
+        return high if high > low else b""
 
     def _pull(self, source: _Source, block: DecodedBlock) -> None:
         """Take the next rows of a block. A large block of one owner is not converted as a whole."""
-        before = min(source.edge, self.before) if self.before else source.edge
-        want = self._limit + _CHUNK_ITEMS
-        keys, values, versions, written = block.rows_of(self._owner, self._floor, before, want)
+        want = self._limit + min(_CHUNK_ITEMS + self._hidden, _MOST_CHUNK_ITEMS)
+        keys, values, versions, written = block.rows_of(self._owner, self._low, source.edge, want)
         if versions and max(versions) > self.version:
             raise StartOver(f"a block holds version {max(versions)}, but the response is of version {self.version}")
-        if len(keys) < want:
+        source.edge = self._edge(source.ref, keys[-1]) if len(keys) == want else b""
+        if not source.edge:
             self._sources.remove(source)
-        else:
-            source.edge = keys[-1]
         self._windows.add(source.ref.window_start)
         if keys:
             self._held += len(keys)
-            self._cold.append(TimelineRows(keys, bytes((PUT,)) * len(keys), values, versions, written))
-            self._visible = None
+            self._pulled += len(keys)
+            self._cold.append(_Rows(TimelineRows(keys, bytes((PUT,)) * len(keys), values, versions, written)))

@@ -322,7 +322,7 @@ def merge(
     `wiped` is deleted, and so are `erasures`, an item with a timestamp below `horizon` has expired.
     """
     floor = timestamp_floor(horizon)
-    joined = _joined([rows for rows in (hot, *cold) if rows.keys])
+    joined = joined_rows([rows for rows in (hot, *cold) if rows.keys])
     if _is_plain(joined, wiped, floor) and not erases_any(erasures, joined.keys):
         return joined
     best: dict[bytes, tuple[int, int, bytes, int]] = {}
@@ -337,7 +337,7 @@ def merge(
     return _columns((key, *best[key]) for key in sorted(best, reverse=True) if best[key][1] == PUT)
 
 
-def _joined(parts: list[TimelineRows]) -> TimelineRows:
+def joined_rows(parts: list[TimelineRows]) -> TimelineRows:
     """Join the rows of all parts, those with the newest items first: blocks of a long timeline are consecutive."""
     if len(parts) == 1:
         return parts[0]

@@ -436,6 +436,10 @@ class Reader:
         error: Corrupt | Unavailable
         try:
             while work.pending:
+                if work.resume():
+                    yield Sleep(0.0)  # other reads are served between the steps of a long one
+                    if self._clock() >= deadline or not wanted():
+                        raise Unavailable("the deleted items of cold blocks were not passed in time")
                 refs = work.needed()[:_MAX_BLOCKS_HELD]
                 found = yield from self._block_reader.read(refs, work.owner, deadline, wanted, ahead=work.ahead())
                 for hot_range in work.pending:

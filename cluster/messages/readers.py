@@ -34,6 +34,7 @@ class LinkRef(Part):
     low: bytes  # every row of the block has low <= item key < high
     high: bytes
     cold_group: int = BY_THE_MAP  # as in the link
+    version: int = 0  # no row of the timeline in the block has a greater one; 0: unknown
 
 
 FORWARD = 4

@@ -311,7 +311,15 @@ def make_link(
         carried=[Carried(event, written, *_columns(owners)) for event, written, owners in _folded(carried)],
         cold_group=cold_group,
         later=_later(window, table, own),
+        emptied=_emptied(owners_column, table, rows),
     )
+
+
+def _emptied(owners: bytes, table: bytes, rows: Rows) -> bytes:
+    """Return the bits of the owners (hashes) that have none of these rows, b"" if all have some."""
+    present = np.array([timeline_hash(table, owner) for owner in set(rows.owners)], dtype="<u8")
+    absent = ~np.isin(np.frombuffer(owners, "<u8"), present)
+    return np.packbits(absent, bitorder="little").tobytes() if absent.any() else b""
 
 
 def _later(window: WindowPlan, table: bytes, versions: dict[int, int]) -> list[tuple[int, int]]:

@@ -11,14 +11,13 @@ The answer is computed in slices (`slices.py`), and bounded by what is looked at
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Iterator, Sequence, Set
+from collections.abc import Iterator, Set
 from functools import lru_cache
 from typing import NamedTuple
 
 import numpy as np
 import numpy.typing as npt
 
-from ...blocks.link import Link
 from ...bucket_set import BucketSet, Mask
 from ...errors import InvalidRequest, Unavailable
 from ...keys import (
@@ -28,7 +27,6 @@ from ...keys import (
     buckets_of,
     split_item_key,
     split_timeline,
-    timeline_hash,
     timestamp_floor,
 )
 from ...messages import (
@@ -47,6 +45,7 @@ from ..rows import ROW_HEAD_BYTES, VERSION_BYTES, Meta, log_key, prefix_end, row
 from ..sink_horizons import place_in
 from ..timeline import Timeline
 from .slices import Slices
+from .timeline_blocks import TimelineBlocks
 
 MAX_TIMELINES = 10_000  # per answer
 COST_PER_ANSWER = 20_000  # in rows scanned: some 50 ms of work, so that a slow node answers in time, too
@@ -196,7 +195,7 @@ class OwnerLists:
         count = self._count(timeline, standing.horizon)
         flags |= HAS_MORE * count.has_more
         if standing.first != MAX_TIMESTAMP:
-            sunk = _newest_sunk(self._links.of_table(bucket, table).links, owner, timeline, standing.horizon)
+            sunk = TimelineBlocks(self._links.of_table(bucket, table), owner, timeline).newest_timestamp()
             if sunk is not None:
                 flags |= HAS_MORE if count.items and sunk <= split_item_key(count.newest)[0] else HAS_MORE | IS_UNSURE
         if count.has_more and not count.items:
@@ -293,23 +292,3 @@ class _Answer:
             self.next,
             incarnations,
         )
-
-
-def _newest_sunk(links: Sequence[Link], owner: bytes, timeline: Timeline, horizon: int) -> int | None:
-    """Return a timestamp that no visible item of an owner in cold blocks exceeds, None if there is no such item."""
-    owner_hash = timeline_hash(links[0].table, owner) if links else 0
-    for link in reversed(links):
-        if link.window_end <= horizon:
-            return None  # so are all older ones
-        if link.version_of(owner_hash) < 0 or link.holds_wiped(owner_hash, timeline.wiped):
-            continue
-        if any(
-            one.covers_all(timestamp_floor(link.window_start), timestamp_floor(link.window_end))
-            and link.holds_wiped(owner_hash, one.version)
-            for one in timeline.erasures
-        ):
-            continue
-        newest = max([split_item_key(block.high)[0] for block in link.blocks_of(owner)], default=None)
-        if newest is not None and newest >= horizon:
-            return newest
-    return None

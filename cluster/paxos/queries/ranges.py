@@ -13,7 +13,7 @@ from ..core import Core
 from ..rows import ROW_HEAD_BYTES, VERSION_BYTES, decode_row, end_of_rows, row_head_of, rows_prefix
 from ..timeline import Timeline
 from .check_answer import ROW_BYTES, CheckAnswer
-from .walks import Walk
+from .walks import Walk, note_deleted
 
 RANGE_BYTES = 4 << 20  # limit of a range, which a slow node must be able to send before the reader times out
 MAX_HIDDEN_ROWS = 2_000  # deleted and superseded rows that a range skips before it ends early
@@ -90,6 +90,8 @@ def _other_rows(
             continue  # not chosen yet, or superseded: a key's versions come newest first
         if live >= limit or (live and answer.size >= RANGE_BYTES) or (last and seen >= most):
             floor = last
+            if live < limit and timeline.hides(key, version):
+                note_deleted(core.engine, core.quiet.hidden, timeline, key)
             break
         last = key
         if timeline.hides(key, version):

@@ -8,17 +8,13 @@ reports what it has: `chosen`, whether entry chosen+1 is open here, and data as 
 from __future__ import annotations
 
 from collections.abc import Iterable, Set
-from functools import partial
 from itertools import islice
 
-from ...blocks.link import Link
 from ...errors import InvalidRequest, TooLarge
 from ...keys import (
-    MAX_TIMESTAMP,
     MIN_TIMESTAMP,
     bucket_of,
     bucket_prefix,
-    split_item_key,
     split_timeline,
     system_timeline,
     timeline_hash,
@@ -41,7 +37,6 @@ from ...messages import (
     Checked,
     ChosenList,
     Erased,
-    LinkRef,
     Links,
     Open,
     Same,
@@ -54,7 +49,7 @@ from ...messages import (
 from ..acceptor import Acceptor
 from ..bucket_summaries import NO_STANDING
 from ..core import Core
-from ..links import NO_LINKS, LinkIndex, TableLinks
+from ..links import NO_LINKS, LinkIndex
 from ..rows import (
     VERSION_BYTES,
     Meta,
@@ -70,10 +65,10 @@ from ..timeline import Timeline
 from ..version_cache import DIRTY
 from .check_answer import CheckAnswer
 from .ranges import MAX_HIDDEN_ROWS, RANGE_BYTES, add_newest
-from .walks import Climb
+from .timeline_blocks import TimelineBlocks
+from .walks import Climb, note_deleted
 
 TIMESTAMP_BYTES = 8  # minimum length of an item key, and of a bound between two
-MAX_LINKS = 64  # blocks listed in one answer for one timeline
 MAX_ANSWER_BYTES = 16 << 20  # for one timeline; twice as much for a whole message
 ROWS_AT_ONCE = 128
 MAX_DELTA_ITEMS = 2_000
@@ -259,16 +254,17 @@ class Reads:
         span: tuple[bytes, bytes],
         limit: int,
     ) -> None:
-        _, table, owner = split_timeline(timeline.key)
-        links = self.links.of_table(bucket_of(timeline.key), table)
+        bucket, table, owner = split_timeline(timeline.key)
+        links = self.links.of_table(bucket, table)
+        blocks = TimelineBlocks(links, owner, timeline)
         answer.horizons.append(links.horizon)
         if want == POINT:
             answer.payloads.append(POINT)
             answer.floors.append(b"")
-            self._point(answer, index, timeline, links, owner, span[0])
+            self._point(answer, index, timeline, blocks, span[0])
         elif want == FORWARD:
             answer.payloads.append(FORWARD)
-            self._forward(answer, index, timeline, links, owner, span, max(limit, 1))
+            self._forward(answer, index, timeline, blocks, span, max(limit, 1))
         elif want == DELTA and have == timeline.chosen:
             answer.payloads.append(SAME)
             answer.floors.append(b"")
@@ -278,7 +274,7 @@ class Reads:
         else:
             answer.payloads.append(RANGE)
             span = (b"", b"") if want == DELTA else span
-            self._range(answer, index, timeline, links, owner, span, max(limit, 1))
+            self._range(answer, index, timeline, blocks, span, max(limit, 1))
 
     def _delta(self, answer: CheckAnswer, timeline: Timeline, have: int) -> bool:
         """Append the items of entries have+1 .. chosen in log order. Return False if a range is the better answer."""
@@ -331,8 +327,7 @@ class Reads:
         answer: CheckAnswer,
         index: int,
         timeline: Timeline,
-        links: TableLinks,
-        owner: bytes,
+        blocks: TimelineBlocks,
         span: tuple[bytes, bytes],
         limit: int,
     ) -> None:
@@ -346,8 +341,8 @@ class Reads:
         """
         before, stop = span
         start = len(answer.keys)
-        floor = add_newest(self.core, answer, timeline, partial(self._is_linked, links, owner), span, limit)
-        refs, floor = self._link_refs(links, owner, max(floor, stop), before)
+        floor = add_newest(self.core, answer, timeline, blocks.may_hold, span, limit)
+        refs, floor = blocks.newest(max(floor, stop), before)
         answer.floors.append(floor)
         if refs:
             answer.links.append(Links(index, refs))
@@ -362,23 +357,22 @@ class Reads:
         answer: CheckAnswer,
         index: int,
         timeline: Timeline,
-        links: TableLinks,
-        owner: bytes,
+        blocks: TimelineBlocks,
         span: tuple[bytes, bytes],
         limit: int,
     ) -> None:
         """Append the oldest visible rows of a span, until there are `limit` live ones, and the links that overlap them.
 
-        `span`: least item key, and exclusive end (b"" = no bound). The range ends within the first window of the cold
-        tier that has blocks of the owner, and early where many items were deleted: the reader continues from there.
+        `span`: least item key, and exclusive end (b"" = no bound). The range ends with the first block of the cold tier
+        that may have visible items, and early where many items were deleted: the reader continues from there.
         """
         low, high = span
-        if links.horizon > MIN_TIMESTAMP:
-            low = max(low, timestamp_floor(links.horizon))  # older items have expired
+        if blocks.horizon > MIN_TIMESTAMP:
+            low = max(low, timestamp_floor(blocks.horizon))  # older items have expired
         if not high or low < high:
-            high = self._first_end(links, owner, low, high)
+            high = blocks.first_end(low, high)
         climb = Climb(self.core.engine, self.core.quiet.hidden, timeline, low, high)
-        if climb.skipped and self._is_linked(links, owner, low, climb.skipped):
+        if climb.skipped and blocks.may_hold(low, climb.skipped):
             climb.skipped = b""  # blocks may hold items that were deleted there
         found: list[tuple[bytes, int, bytes]] = []
         live = size = 0
@@ -386,6 +380,8 @@ class Reads:
         for key, version, row in climb.items():
             if live >= limit or (live and size >= RANGE_BYTES) or (last and climb.seen >= limit + MAX_HIDDEN_ROWS):
                 high = last + b"\x00"
+                if live < limit and timeline.hides(key, version):
+                    note_deleted(self.core.engine, self.core.quiet.hidden, timeline, key)
                 break
             last = key
             if not timeline.hides(key, version):
@@ -395,7 +391,7 @@ class Reads:
                     live += 1
                     climb.sees(key)
         climb.end(last)
-        refs, _ = self._link_refs(links, owner, low, high)
+        refs = blocks.within(low, high)
         for key, version, row in reversed(found):
             written, kind, value = decode_row(row)
             if refs or kind != DELETE:
@@ -403,57 +399,6 @@ class Reads:
         answer.floors.append(high)
         if refs:
             answer.links.append(Links(index, refs))
-
-    def _first_end(self, links: TableLinks, owner: bytes, low: bytes, high: bytes) -> bytes:
-        """Return where the first block of an owner in a span ends, or the end of the span if there is none."""
-        if links.links:
-            first = split_item_key(low)[0] if low else MIN_TIMESTAMP
-            last = split_item_key(high)[0] if high else MAX_TIMESTAMP
-            for link in reversed(links.overlapping(first, last)):
-                ends = [ref.high for ref in self._refs_of(link, owner, low, high)]
-                if ends:
-                    return min([*ends, high] if high else ends)
-        return high
-
-    def _is_linked(self, links: TableLinks, owner: bytes, low: bytes, high: bytes) -> bool:
-        """Return whether a block may hold items of an owner between two item keys."""
-        if not links.links:
-            return False
-        first = split_item_key(low)[0] if low else MIN_TIMESTAMP
-        return any(self._refs_of(link, owner, low, high) for link in links.overlapping(first, split_item_key(high)[0]))
-
-    def _link_refs(self, links: TableLinks, owner: bytes, floor: bytes, before: bytes) -> tuple[list[LinkRef], bytes]:
-        """Return the blocks between `floor` and `before`, newest window first, and the floor that they reach to."""
-        if not links.links:
-            return [], floor
-        low = split_item_key(floor)[0] if floor else MIN_TIMESTAMP
-        high = split_item_key(before)[0] if before else MAX_TIMESTAMP
-        refs: list[LinkRef] = []
-        for link in links.overlapping(low, high):
-            found = self._refs_of(link, owner, floor, before)
-            if refs and len(refs) + len(found) > MAX_LINKS:
-                return refs, max(floor, timestamp_floor(link.window_end))
-            refs += found
-        return refs, floor
-
-    @staticmethod
-    def _refs_of(link: Link, owner: bytes, floor: bytes, before: bytes) -> list[LinkRef]:
-        return [
-            LinkRef(
-                link.bucket,
-                link.window_start,
-                link.format,
-                block.file,
-                block.offset,
-                block.length,
-                block.crc,
-                block.low,
-                block.high,
-                link.cold_group,
-            )
-            for block in link.blocks_of(owner)
-            if block.high > floor and (not before or block.low < before)
-        ]
 
     def _versions_of(self, prefix: bytes) -> Iterable[tuple[bytes, bytes]]:
         """Return the rows of one item, newest first.
@@ -464,9 +409,7 @@ class Reads:
         oldest = list(islice(self.core.engine.scan(prefix, end), 2))
         return oldest if len(oldest) < 2 else self.core.engine.scan(prefix, end, reverse=True)
 
-    def _point(
-        self, answer: CheckAnswer, index: int, timeline: Timeline, links: TableLinks, owner: bytes, key: bytes
-    ) -> None:
+    def _point(self, answer: CheckAnswer, index: int, timeline: Timeline, blocks: TimelineBlocks, key: bytes) -> None:
         """Append the newest chosen row of one item; if there is none, list the blocks that may hold it."""
         prefix = rows_prefix(timeline.key) + key
         for name, row in self._versions_of(prefix):
@@ -478,15 +421,9 @@ class Reads:
                 answer.add_row(key, version, written, kind, value)
                 return
             break
-        timestamp = split_item_key(key)[0]
-        refs = [
-            ref
-            for link in links.overlapping(timestamp, timestamp)
-            for ref in self._refs_of(link, owner, b"", b"")
-            if ref.low <= key < ref.high
-        ]
+        refs = blocks.within(key, key + b"\x00")
         if refs:
-            answer.links.append(Links(index, refs[:MAX_LINKS]))
+            answer.links.append(Links(index, refs))
 
 
 def _open(index: int, timeline: Timeline) -> Open:

@@ -5,12 +5,45 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from itertools import groupby
 
+from ...erasures import Erasure
+from ...keys import MAX_TIMESTAMP, timestamp_floor
 from ..engine import Engine
 from ..hidden_ranges import ABOVE, HiddenSpans
-from ..rows import TIMESTAMP_BYTES, VERSION_BYTES, end_of_rows, rows_prefix, version_of
+from ..rows import (
+    TIMESTAMP_BYTES,
+    VERSION_BYTES,
+    decode_record,
+    end_of_rows,
+    keys_with_rows,
+    log_key,
+    rows_prefix,
+    version_of,
+)
 from ..timeline import Timeline
 
 LEAST_ROWS = 200  # minimum length of a recorded run: scanning past fewer is cheaper than a new seek
+_MOST_LATER = 10_000  # entries and items since a deletion that are looked up in the log
+
+
+def note_deleted(engine: Engine, hidden: HiddenSpans, timeline: Timeline, key: bytes) -> None:
+    """Record the deleted span around an item as hidden, so that scans need not pass its rows until they are purged.
+
+    What was written into the span later stays out of it. Nothing is recorded if the log does not tell that any more.
+    """
+    span = next((one for one in timeline.erasures if one.covers(key)), Erasure(b"", b"", timeline.wiped))
+    if not span.version or span.version < timeline.floor:
+        return
+    later: list[bytes] = []
+    records = engine.scan(log_key(timeline.key, span.version + 1), log_key(timeline.key, timeline.chosen + 2))
+    for entries, (_, encoded) in enumerate(records):
+        record = decode_record(encoded)
+        later += keys_with_rows(record.kinds, record.keys)
+        if entries + len(later) > _MOST_LATER:
+            return
+    low = end_of_rows(b"", span.low) if span.low else bytes(TIMESTAMP_BYTES)
+    high = end_of_rows(b"", span.high) if span.high else timestamp_floor(MAX_TIMESTAMP + 1)
+    hidden.add(timeline.key, low, high)
+    hidden.cut(timeline.key, later)
 
 
 class Walk:

@@ -1,0 +1,51 @@
+"""Which blocks may hold visible items of a timeline, judged without reading them (*pure*).
+
+A link tells up to which version its blocks have rows of an owner. If a wipe or a deleted span of at least that version
+covers a part of a block, nothing in that part is visible. Neither is anything below the retention horizon.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from operator import attrgetter
+
+from ..erasures import Erasures
+from ..keys import timeline_hash
+from .link import Block, Link
+
+_low_of = attrgetter("low")
+
+
+def visible_end(erasures: Erasures, version: int, low: bytes, high: bytes) -> bytes:
+    """Return where [low, high) ends without the deleted spans at its newer end, `low` if all of it is deleted.
+
+    `version`: no row in question has a greater one. `high` is a bound, not b"".
+    """
+    at = bisect_left(erasures, high, key=_low_of) - 1
+    while at >= 0 and high > low:
+        one = erasures[at]
+        if one.version < version or (one.high and one.high < high):
+            break
+        high, at = one.low, at - 1
+    return max(low, high)
+
+
+def visible_blocks(
+    link: Link, owner: bytes, low: bytes, high: bytes, *, wiped: int, erasures: Erasures
+) -> tuple[list[Block], int]:
+    """Return the blocks that may hold visible items of an owner in [low, high) (b"" = no bound).
+
+    Return also a version that none of the owner's rows in them exceeds.
+    """
+    blocks = [block for block in link.blocks_of(owner) if block.high > low and (not high or block.low < high)]
+    if not blocks:
+        return [], 0
+    version = link.needed_version(timeline_hash(link.table, owner))
+    if 0 < version <= wiped:
+        return [], version
+    if version and erasures:
+        spans = [(max(block.low, low), min(block.high, high or block.high)) for block in blocks]
+        blocks = [
+            block for block, span in zip(blocks, spans, strict=True) if visible_end(erasures, version, *span) > span[0]
+        ]
+    return blocks, version
