@@ -14,14 +14,14 @@ import msgspec
 
 from ..errors import Corrupt
 from ..keys import MAX_BATCH_ITEMS
-from ..messages import CORRUPT, MISPLACED, OK, UNAVAILABLE, Damage, FoundItems, Pages, pack_i64
+from ..messages import CORRUPT, MISPLACED, OK, QUARANTINED, UNAVAILABLE, Damage, FoundItems, Pages, pack_i64
 from ..packed_items import NO_ITEM, array_head, packed_array
 from .native import find_items, find_newest, item_columns, newest_columns
 from .page_cache import PageCache
 from .page_columns import MAX_KEY_BYTES as MAX_KEY_BYTES
 from .page_columns import NO_PAGE as NO_PAGE
 from .pages import CachedPage, PageSlice
-from .requests import ItemAnswer, Moved, PageAnswer, PartAnswer, Read
+from .requests import ItemAnswer, Moved, PageAnswer, PartAnswer, Quarantined, Read
 
 MAX_ANSWER_BYTES = 40 << 20  # items of one response; those beyond it have to be requested again
 MAX_DAMAGES = 1_000  # damage reports in one response; further damaged reads are only marked
@@ -177,6 +177,8 @@ def outcome_of(read: Read) -> int:
     """Return the outcome of a read that failed."""
     if isinstance(read.answer, Moved):
         return MISPLACED
+    if isinstance(read.answer, Quarantined):
+        return QUARANTINED
     return CORRUPT if isinstance(read.answer, Corrupt) else UNAVAILABLE
 
 

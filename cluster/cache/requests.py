@@ -11,6 +11,7 @@ from ..keys import MIN_TIMESTAMP
 from ..messages import (
     DELTA,
     FORWARD,
+    IN_QUARANTINE,
     POINT,
     RANGE,
     SAME,
@@ -36,6 +37,10 @@ _ALL = 1 << 31  # items: more than a range can have
 
 class Moved(Unavailable):
     """The timeline belongs to another storage group by now."""
+
+
+class Quarantined(Unavailable):
+    """So many replicas have the timeline in quarantine that no majority is left."""
 
 
 @dataclass(slots=True)
@@ -154,6 +159,7 @@ class TimelineRead:
     greatest that any replica has reported; each counted vote reported it, or was requested later. `marks`: by node,
     from when it reported its own (see `messages.Same`). `failed`: nodes that gave no valid response to this read.
     `absent`: nodes that have no vote about the timeline. `is_foreign`: one of them says that it does not serve it.
+    `quarantines`: those that have it in quarantine.
     `check_at`, `ask_at`, `known`: which nodes the next round asks, and for what.
     """
 
@@ -175,6 +181,7 @@ class TimelineRead:
         "page",
         "proven",
         "proven_at",
+        "quarantines",
         "reads",
         "restarts",
         "rounds",
@@ -205,6 +212,7 @@ class TimelineRead:
         self.failed: set[str] = set()
         self.absent: set[str] = set()
         self.is_foreign = False
+        self.quarantines: tuple[str, ...] = ()
         self.why = ""
         self.tried: set[tuple[str, int]] = set()  # which node was asked for data of which version
         self.rounds = 0
@@ -309,7 +317,7 @@ def take_versions(node: str, answer: Versions, slots: list[TimelineRead]) -> Non
         raise ProtocolError(f"{node} returned {len(horizons)} horizons for {len(slots)} timelines")
     for index, slot in enumerate(slots):
         sure = chosen[index] if index not in unsure else -1
-        slot.is_foreign |= chosen[index] < 0
+        slot.is_foreign |= chosen[index] == -1
         _vote(node, slot, sure, opens.get(index), horizons[index] if horizons else MIN_TIMESTAMP, answer.mark)
 
 
@@ -339,6 +347,8 @@ def _vote(node: str, slot: TimelineRead, chosen: int, ballot: Ballot | None, hor
         slot.failed.add(node)
         slot.absent.add(node)
         slot.why = f"{node} does not serve this timeline"
+        if chosen == IN_QUARANTINE and node not in slot.quarantines:
+            slot.quarantines += (node,)
     else:
         slot.failed.discard(node)
         slot.absent.discard(node)

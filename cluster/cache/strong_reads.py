@@ -41,7 +41,7 @@ from .page_proofs import MAX_REPLICAS, Glances, Label
 from .pages import CachedPage
 from .patience import Patience
 from .plans import Planner
-from .requests import Moved, Outgoing, Read, TimelineRead, take_checked, take_versions
+from .requests import Moved, Outgoing, Quarantined, Read, TimelineRead, take_checked, take_versions
 from .settings import ReaderSettings, ReadJob, ReadScript, StepResult
 
 _MAX_BLOCKS_HELD = 8  # maximum number of decoded blocks that one script reads at a time
@@ -280,6 +280,10 @@ class Reader:
 
     def _expire(self, slot: TimelineRead, step: StepResult) -> bool:
         """Fail the reads whose deadline has passed, or whose timeline has moved. Return whether others are left."""
+        if len(slot.quarantines) > len(slot.order) // 2:
+            self._fail(slot.reads, Quarantined(f"{', '.join(slot.quarantines)} have it in quarantine"), step)
+            slot.reads = []
+            return False
         if self._has_moved(slot):
             self._fail(slot.reads, Moved("the timeline belongs to another storage group by now"), step)
             slot.reads = []

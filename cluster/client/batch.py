@@ -16,7 +16,7 @@ from .. import errors
 from ..effects import Call, CallFailed, Script, Sleep
 from ..errors import Rejected, TimeTierError, TooLarge, Unavailable
 from ..keys import MAX_BATCH_ITEMS, is_system, owner_text, split_timeline
-from ..messages import MISPLACED, STALE, UNAVAILABLE, Failure, Message
+from ..messages import MISPLACED, QUARANTINED, STALE, UNAVAILABLE, Failure, Message
 from ..suspicion import hint_s
 from ..view import View
 
@@ -74,6 +74,7 @@ class Batch(ABC, Generic[Q, R]):
         self._is_moving = False  # a node of this round has rejected a request as misplaced
         self._move_rounds = 0
         self._stayed: set[int] = set()  # requests sent to a node twice, since it answered pings
+        self._quarantines: dict[int, set[str]] = {}  # nodes that have the timeline of a request in quarantine
         self._late_rounds = 0  # rounds in which a node timed out, but answered pings
         self._silent_rounds = 0  # rounds in which a node did not respond at all
 
@@ -296,6 +297,9 @@ class Batch(ABC, Generic[Q, R]):
 
     def retry_outcome(self, node: str, index: int, outcome: int) -> None:
         """Retry a single request after this outcome."""
+        if outcome == QUARANTINED:
+            self._take_quarantine(node, index)
+            return
         if outcome == MISPLACED:
             self.view.on_stale()
             self._is_moving = True
@@ -307,6 +311,18 @@ class Batch(ABC, Generic[Q, R]):
         else:
             reason = f"outcome {outcome}"
         self.retry(node, [index], reason, wait=True)
+
+    def _take_quarantine(self, node: str, index: int) -> None:
+        """Go to the next replica, or fail at once if no majority is left: the other requests wait for this one."""
+        nodes = self._quarantines.setdefault(index, set())
+        nodes.add(node)
+        # A node that serves a read has asked the replicas itself.
+        if self.stays and len(nodes) <= len(self.candidates(index)) // 2:
+            self.retry(node, [index], "it has the timeline in quarantine")
+            return
+        what = describe(self.requests[index].timeline)
+        why = "is in quarantine after an error, until its storage nodes restart: see `timetier status`"
+        self.results[index] = self.late(index, f"{what} {why}", self.view.settings.back_off_max_s)
 
     def _give_up(self) -> None:
         for index in self.pending:

@@ -15,6 +15,7 @@ All three kinds of batch share the loop of `batch.py`. The rules for one request
 | MISPLACED | fetch the topology, retry after a pause | the same |
 | INVALID | InvalidRequest | InvalidRequest, or OutcomeUnknown if the outcome of an earlier attempt is unknown |
 | FULL | | TooLarge: the timeline has too many deleted spans |
+| QUARANTINED | Unavailable | next node at once; ends as at the deadline when a majority has said so |
 | CORRUPT | Corrupt: every copy is damaged | like UNKNOWN: another replica may succeed |
 
 Every attempt of a write carries the same request id and the same `seen`, and a store applies an id at most once: so
@@ -38,6 +39,7 @@ from ..messages import (
     INVALID,
     MISPLACED,
     OK,
+    QUARANTINED,
     STALE,
     UNAVAILABLE,
     Damage,
@@ -360,7 +362,7 @@ class _WriteBatch(Batch[WriteRequest, int]):
             )
             self.reject(index, TooLarge(message, limit=MAX_ERASURES))
         else:
-            if outcome not in (UNAVAILABLE, MISPLACED):
+            if outcome not in (UNAVAILABLE, MISPLACED, QUARANTINED):
                 self.doubt([index])
             self.retry_outcome(node, index, outcome)
 

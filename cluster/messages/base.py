@@ -21,6 +21,9 @@ INVALID = 5
 MISPLACED = 6  # this group does not own the bucket: the sender's topology is stale
 CORRUPT = 7
 FULL = 8  # the timeline has `MAX_ERASURES` deleted spans
+QUARANTINED = 9  # taken out of service after an error (`paxos/quarantine.py`): surely not applied by this attempt
+
+IN_QUARANTINE = -2  # instead of a replica's version of such a timeline; like all below 0 it is no vote
 
 # Payload of one timeline in `Checked`.
 SAME, DELTA, RANGE, POINT = 0, 1, 2, 3
