@@ -372,6 +372,8 @@ class AsyncTable(AsyncWrites, AsyncReads, AsyncChanges, AsyncOwners):
     async def _lookalikes(self, owner: bytes) -> list[str]:
         """Return other owners with items that look the same, escaped."""
         names = lookalikes(owner)
+        if not names:  # all would be too long
+            return []
         timelines = [shapes.timeline_of(self._raw, name, self._buckets) for name in names]
         queries = PageQueries(timelines, [b""] * len(names), [1] * len(names))
         try:
