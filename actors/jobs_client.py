@@ -29,13 +29,13 @@ _CLIENT_ERRORS = (RuntimeError, ValueError, OSError, ray.exceptions.RayError)
 
 @dataclass(frozen=True, slots=True)
 class SinkOptions:
-    """Options of one run of the sink. `before`: explicit cut-off, in the table's unit; None = by the tables' policies.
+    """Options of one run of the sink. `before`: cut-off, in the table's unit or an ISO date; None = by the policies.
 
     `by_event_time`: apply the cut-off to the items' timestamps alone. `table`: only this one. `take_over`: start even
     if another run is active, which is then fenced. `check_files`: compare all cold files with all links.
     """
 
-    before: int | None = None
+    before: int | str | None = None
     by_event_time: bool = False
     table: str | None = None
     take_over: bool = False

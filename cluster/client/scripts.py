@@ -31,7 +31,7 @@ from typing import TypeVar
 
 from ..effects import Call, CallFailed, Script
 from ..erasures import MAX_ERASURES
-from ..errors import Corrupt, InvalidRequest, OutcomeUnknown, TimeTierError, TooLarge, Unavailable, VersionConflict
+from ..errors import Corrupt, InvalidRequest, OutcomeUnknown, TimeTierError, TooLarge, Unavailable
 from ..messages import (
     CONFLICT,
     CORRUPT,
@@ -57,6 +57,7 @@ from ..messages import (
 )
 from ..view import ClientSettings, View
 from .batch import LONGEST, MAX_MESSAGE_BYTES, MAX_MESSAGE_ITEMS, WORK, Batch, attempt_times, describe
+from .conflicts import version_conflict
 from .item_reads import ItemQueries, ItemQuery, ItemResult, ItemResults
 from .page_reads import PageQueries, PageQuery, PageResult, PageResults
 from .write_requests import PlainPuts, WriteRequest, bytes_in, mutations_in, mutations_of, picked, timelines_in
@@ -332,10 +333,7 @@ class _WriteBatch(Batch[WriteRequest, int]):
         request = self.requests[index]
         if outcome == CONFLICT:
             self.view.remember(request.timeline, version)
-            conflict = VersionConflict(
-                f"{describe(request.timeline)} has version {version}, not if_version={request.if_version}",
-                version=version,
-            )
+            conflict = version_conflict(request.timeline, version, request.if_version)
             # At a later version than `if_version`, the entry that this write could have become is another write's.
             # At an earlier one, a previous attempt may still be applied.
             self.results[index] = conflict

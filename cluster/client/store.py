@@ -49,6 +49,7 @@ from .table_lists import TableFacts, list_tables
 from .table_owners import AsyncOwners
 from .table_reads import AsyncReads
 from .table_writes import AsyncWrites
+from .times import Time
 from .topology_updates import Follower, TopologySource
 from .write_requests import WriteShape, bytes_in, timelines_in
 
@@ -287,7 +288,8 @@ class AsyncTable(AsyncWrites, AsyncReads, AsyncChanges, AsyncOwners):
     """Timelines of one table. Get one by `store.table(name)`; it is usable until the store is closed.
 
     Owners and ids are `str` (UTF-8) or `bytes`, at most 255 bytes; an owner has at least one. Timestamps are ints in
-    the table's unit (`policy.per_second` of them make a second). Values are `bytes`, at most 1 MiB.
+    the table's unit (`policy.per_second` of them make a second), or dates (see `put`). Values are `bytes`, at most
+    1 MiB.
 
     Every read sees every write that was acknowledged before the read began, by any client. A write is durable on a
     majority of the replicas when it returns. All methods raise `InvalidRequest` or `TooLarge` for invalid arguments,
@@ -338,7 +340,7 @@ class AsyncTable(AsyncWrites, AsyncReads, AsyncChanges, AsyncOwners):
         return await self.store.ray_dataset(await live_data_of(access_to(self), text=text, times=times), parallelism)
 
     async def explain(
-        self, owner: str | bytes, timestamp: int | None = None, *, id: bytes | str | None = None
+        self, owner: str | bytes, timestamp: Time | None = None, *, id: bytes | str | None = None
     ) -> Explanation:
         """Explain where a timeline is stored: replicas and versions, windows in the storage tier, cold links.
 
@@ -353,7 +355,7 @@ class AsyncTable(AsyncWrites, AsyncReads, AsyncChanges, AsyncOwners):
         owner = owner_bytes(owner)
         if timestamp is None and id is not None:
             raise InvalidRequest(f"id={id!r} without a timestamp: give both, or neither")
-        at = None if timestamp is None else shapes.checked_timestamp(timestamp)
+        at = None if timestamp is None else shapes.checked_timestamp(timestamp, self.policy.per_second)
         item_id = None if id is None else check_id(id)
         now_us = time.time_ns() // 1_000
         script = explain(self.store.view, self.name, owner, at, item_id, now_us=now_us)

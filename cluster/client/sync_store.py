@@ -29,6 +29,7 @@ from .sync_parts import documented_by
 from .sync_reads import Reads
 from .sync_writes import Writes
 from .table_lists import TableFacts
+from .times import Time
 
 if TYPE_CHECKING:
     import pyarrow.dataset as ds
@@ -279,7 +280,7 @@ class Table(Writes, Reads, Changes, Owners):
 
     @documented_by(AsyncTable.explain)
     def explain(
-        self, owner: str | bytes, timestamp: int | None = None, *, id: bytes | str | None = None
+        self, owner: str | bytes, timestamp: Time | None = None, *, id: bytes | str | None = None
     ) -> Explanation:
         return self.store.run(self._table.explain(owner, timestamp, id=id))
 

@@ -7,12 +7,14 @@ import doctest
 import random
 from datetime import UTC, date, datetime, timedelta, timezone
 from importlib import import_module
+from pathlib import Path
 from typing import Any
 
 import msgspec
 import numpy as np
 import pytest
 from client_model import POLICY, FixedSource, ModelStore, make_topology
+from open_tiers import tiers_in_thread
 from timetier.cluster import iso_times
 from timetier.cluster.client.bounds import after_key, before_key
 from timetier.cluster.client.items import Put
@@ -35,7 +37,7 @@ HALF_PAST_NINE = (DAY_S + 34_200) * NS
         (date(2024, 1, 15), DAY_S * NS),
         (np.datetime64("2024-01-15"), DAY_S * NS),
         (np.datetime64("2024-01"), (DAY_S - 14 * 86_400) * NS),
-        (np.datetime64(3, "10s"), 30 * NS),
+        (np.datetime64(3, ("s", 10)), 30 * NS),
         ("2024-01-15T09", HALF_PAST_NINE - 1_800 * NS),
         ("2024-01-15T09:30", HALF_PAST_NINE),
         ("2024-01-15 09:30:00 UTC", HALF_PAST_NINE),
@@ -138,3 +140,10 @@ def test_every_call_takes_times_in_the_unit_of_its_table(per_second: int) -> Non
                 await table.put_many([("bob", days[0], b""), ("bob", pd.NaT, b"")])
 
     asyncio.run(scenario())
+
+
+def test_explain_takes_a_date(tmp_path: Path) -> None:
+    with tiers_in_thread(tmp_path, tables={"t": msgspec.structs.replace(POLICY, per_second=1_000)}) as tiers:
+        tiers.table().put("alice", DAY_S * 1_000, b"x")
+        (item,) = tiers.table().explain("alice", "2024-01-15").items
+        assert item.timestamp == DAY_S * 1_000 and item.rows
