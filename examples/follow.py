@@ -29,14 +29,14 @@ class Bot:
     def run(self, room: str) -> None:
         """Answer questions, forever."""
         mark = self.marks.get(room, 0)
-        reached = 0 if mark is None else int(mark.value)
+        reached = 0 if mark is None else mark.value.decode()
         for change in self.questions.watch(room, after=reached):
             if change.kind == "put":
                 answer = b"the answer to " + change.value
                 # It has the key of its question: if the bot ends before the mark is written, it writes the same again.
                 self.answers.put(room, change.timestamp, answer, id=change.id)
             if change.is_last:  # of this version, which may have several
-                self.marks.put(room, 0, b"%d" % change.version)
+                self.marks.put(room, 0, self.questions.mark(change.version).encode())
 
 
 def main(store: timetier.Store) -> None:

@@ -11,7 +11,7 @@ from typing import Any
 from ..actors.connection import ClusterStore, connect_async
 from ..cluster.backup.check import CheckReport, check_backup
 from ..cluster.backup.reader import find_backup
-from ..cluster.backup.restore import RestoreReport, RestoreSettings, abandon_restore, restore_backup
+from ..cluster.backup.restore import RestoreReport, RestoreSettings, abandon_restore, restore_backup, trust_versions
 from ..cluster.backup.take import BackupProgress, BackupReport, BackupSettings, backup_name, take_backup
 from ..cluster.backup.target import Target
 
@@ -89,6 +89,12 @@ async def run_abandon(namespace: str) -> str:
     """Reopen a cluster that was closed for a restore which has installed nothing; return its name, "" if none."""
     async with await connect_async(namespace=namespace) as store:
         return await abandon_restore(store.view, store.carrier, RouterControl(store))
+
+
+async def run_trust(namespace: str) -> None:
+    """Let watches of a restored cluster go on after plain versions again."""
+    async with await connect_async(namespace=namespace) as store:
+        await trust_versions(store.view, store.carrier)
 
 
 def run_check(

@@ -24,7 +24,7 @@ MAY_IMPORT = {
     "client": {"datasets", "admin"},
     "dashboard": {"admin"},
     "sink": {"client"},
-    "backup": {"sink", "paxos", "scaling"},
+    "backup": {"client", "sink", "paxos", "scaling"},
     "scaling": {"client"},
 }
 """What a folder of `cluster/` may import besides the ground, `blocks` and itself."""

@@ -1,6 +1,7 @@
 """Restores a backup to an empty cluster, which may have other numbers of storage and cold groups.
 
 1. Check that all parts exist, that the number of buckets is the same, and that every storage replica is empty.
+   Record that versions will be given twice (`client/marks.py`).
 2. The Router closes the cluster durably (`Topology.restoring`). Each replica confirms that it knows this and is still
    empty, and marks that durably. Only then does the phase `COPYING` begin.
 3. Cold files are sent to the cold nodes and verified on their disks. States are sent to *all* replicas of their group,
@@ -20,6 +21,8 @@ from dataclasses import dataclass, field
 from typing import Protocol, TypeVar
 
 from ..carriers.base import CallError, Carrier
+from ..client.marks import doubt_request, trust_request
+from ..client.scripts import WriteRequest, write
 from ..drive import drive
 from ..errors import Corrupt, InvalidRequest, ProtocolError, TimeTierError, Unavailable
 from ..growth import Growth
@@ -143,6 +146,17 @@ async def abandon_restore(view: View, carrier: Carrier, control: Control) -> str
     return restoring.restore
 
 
+async def trust_versions(view: View, carrier: Carrier) -> None:
+    """Let watches go on after plain versions again, which a restore has put in doubt. Raises Unavailable."""
+    await _record(view, carrier, trust_request(view.routing.topology.buckets), view.settings.timeout_s)
+
+
+async def _record(view: View, carrier: Carrier, request: WriteRequest, timeout_s: float) -> None:
+    (outcome,) = await drive(write(view, [request], timeout_s), carrier)
+    if isinstance(outcome, TimeTierError):
+        raise Unavailable(f"the record of the restore can't be written ({outcome.message}): run the command again")
+
+
 class _Restoring:
     def __init__(
         self,
@@ -234,6 +248,8 @@ class _Restoring:
                     )
             now_us = time.time_ns() // 1_000
             await drive(compare_all_next(self.view, self.settings.calls, now_us), self.carrier)
+            doubt = doubt_request(self.manifest.buckets, self.restore)
+            await _record(self.view, self.carrier, doubt, self.settings.patience_s)
         await self.control.set_restoring(self.restore, BEGINNING)
         phase = await self.nodes.wait_for_phase(BEGINNING, COPYING)
         try:

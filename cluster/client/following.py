@@ -21,6 +21,7 @@ from ..carriers.base import Carrier
 from ..drive import Running
 from ..effects import Call, CallFailed, Script, reason_of
 from ..errors import TimeTierError, TooLarge
+from ..keys import MIN_TIMESTAMP, split_timeline
 from ..messages import (
     MISPLACED,
     NOT_FOLLOWED,
@@ -59,17 +60,29 @@ class Line:
     * `is_full`: entries are missing after these, because the watch has no room.
     * `is_lost`: the next entry is no longer in any log.
     * `is_reread`: the watch reads the timeline anew.
+    * `horizon`: items below it have expired, None if nothing is known. `checked`: the position when it was last read
+      (see `horizons.py`).
     """
 
-    __slots__ = ("buffer", "entries", "is_full", "is_lost", "is_reread", "owner", "position", "timeline")
+    __slots__ = (
+        *("buffer", "checked", "entries", "horizon", "is_full", "is_lost", "is_reread", "owner"),
+        *("position", "table", "timeline"),
+    )
 
     def __init__(self, timeline: bytes, owner: str | bytes, buffer: Buffer) -> None:
         self.timeline = timeline
+        self.table = split_timeline(timeline)[1].decode()
         self.owner = owner
         self.buffer = buffer
         self.position = 0
         self.entries: deque[FollowedEntry] = deque()
         self.is_full = self.is_lost = self.is_reread = False
+        self.horizon: int | None = None
+        self.checked = 0
+
+    def learn(self, horizon: int) -> None:
+        """Process that items below a horizon have expired."""
+        self.horizon = horizon if self.horizon is None else max(self.horizon, horizon)
 
     @property
     def wants_more(self) -> bool:
@@ -325,6 +338,8 @@ class Following:
                 continue
             if told.outcome == OK and told.entries:
                 for line in followed.lines:
+                    if told.horizon > MIN_TIMESTAMP:
+                        line.learn(told.horizon)
                     line.take(told.entries)
                 followed.told = told.entries[-1].version
                 followed.left.clear()

@@ -3,23 +3,32 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from typing import NamedTuple
 
 from ..effects import Call, Script
 from ..incarnations import current
-from ..messages import AskVersions, Versions, unpack_i64
+from ..keys import MIN_TIMESTAMP
+from ..messages import AskVersions, Versions, unpack_i64, unpack_u32
 from ..view import View
 from ..votes import PROVEN, Votes
 
 TIMELINES_PER_REQUEST = 1_000
 
 
-def present_versions(view: View, timelines: Sequence[bytes], call_timeout_s: float) -> Script[dict[bytes, int]]:
+class Present(NamedTuple):
+    """By timeline: its version, and the horizon below which its items have expired, unless that is in doubt."""
+
+    versions: dict[bytes, int]
+    horizons: dict[bytes, int]
+
+
+def present_versions(view: View, timelines: Sequence[bytes], call_timeout_s: float) -> Script[Present]:
     """Return the versions that a majority of the replicas proves, by the rule of the strong read (`votes.py`).
 
     Timelines are left out for which the first answers decide nothing: one is being written to, its bucket is moving, or
     a replica does not answer.
     """
-    found: dict[bytes, int] = {}
+    found = Present({}, {})
     replicas = view.routing.topology.storage_replicas
     for group, part in _parts(view, timelines):
         nodes = sorted(view.routing.storage_nodes(group), key=view.is_suspect)[: replicas // 2 + 1]
@@ -33,16 +42,20 @@ def present_versions(view: View, timelines: Sequence[bytes], call_timeout_s: flo
         if len(current(dict(zip(nodes, answers, strict=True)))) < len(nodes):
             continue
         opens = [{one.index: one.ballot for one in answer.opens} for answer in answers]
+        horizons = [unpack_i64(answer.horizons) for answer in answers if answer.horizons]
+        unsure = {index for answer in answers for index in unpack_u32(answer.unsure)}
         columns = zip(part, *[unpack_i64(answer.chosen) for answer in answers], strict=True)
         for index, (timeline, *chosen) in enumerate(columns):
             if min(chosen) < 0:
                 continue  # its bucket belongs to another group
+            if index not in unsure:
+                found.horizons[timeline] = max((told[index] for told in horizons), default=MIN_TIMESTAMP)
             votes = Votes(replicas)
             for node, version, accepted in zip(nodes, chosen, opens, strict=True):
                 votes.add(node, version, accepted.get(index))
             verdict = votes.verdict()
             if verdict.state == PROVEN:
-                found[timeline] = verdict.version
+                found.versions[timeline] = verdict.version
     return found
 
 

@@ -6,8 +6,10 @@ from types import TracebackType
 from typing import Self
 
 from ..errors import InvalidRequest, OutcomeUnknown
-from .sync_parts import Part, Runner
-from .watch import After, AsyncWatch, Change, Owners
+from .marks import After
+from .sync_parts import Part, Runner, documented_by
+from .table_changes import AsyncChanges
+from .watch import AsyncWatch, Change, Owners
 
 
 class Watch:
@@ -18,32 +20,34 @@ class Watch:
         self._watch = watch
 
     @property
-    def versions(self) -> dict[str | bytes, int]:
-        """For each owner the version up to which all changes were returned: pass it as `after` to go on from here.
+    def marks(self) -> dict[str | bytes, str]:
+        """For each owner the mark up to which all changes were returned: pass it as `after` to go on from here.
 
         It includes the change that was returned last, so keep it when that has been processed.
         """
+        return self._watch.marks
+
+    @property
+    def versions(self) -> dict[str | bytes, int]:
+        """The versions of `marks`. They serve as `after` too, but don't say which cluster gave them."""
         return self._watch.versions
 
     def __iter__(self) -> Self:
         return self
 
     def __next__(self) -> Change:
+        while (change := self._watch.take()) is None:
+            if not self._wait():
+                raise StopIteration
+        return change
+
+    def _wait(self) -> bool:
         try:
-            change = self._store.run(self._step())
+            return self._store.run(self._watch.wait())
         except (InvalidRequest, OutcomeUnknown):
             if not self._watch.is_over:
                 raise
-            change = None
-        if change is None:
-            raise StopIteration
-        return change
-
-    async def _step(self) -> Change | None:
-        try:
-            return await anext(self._watch)
-        except StopAsyncIteration:
-            return None
+            return False
 
     def close(self) -> None:
         """End the watch, also while another thread waits for its next change."""
@@ -62,15 +66,20 @@ class Watch:
 class Changes(Part):
     """The methods of `Table` that follow what is written."""
 
-    def watch(self, owners: Owners, *, after: After = None) -> Watch:
+    def watch(self, owners: Owners, *, after: After = None, timeout_s: float | None = None) -> Watch:
         """Return an iterator over the changes of one timeline, or of many (at most 10,000), as they are written.
 
             for change in table.watch("alice"):
                 print(change.version, change.kind, change.value)
 
-        It begins at once. To end it from another thread, close it or the store; Ctrl-C ends it too. All else is as in
-        `AsyncTable.watch`.
+        It begins at once. To end it from another thread, close it or the store; Ctrl-C ends it too. With `timeout_s`,
+        `next` raises `TimeoutError` if no change comes within so many seconds; nothing is lost, and you can go on. All
+        else is as in `AsyncTable.watch`.
         """
-        watch = self._table.watch(owners, after=after)
+        watch = self._table.watch(owners, after=after, timeout_s=timeout_s)
         self.store.run(watch.begin())
         return Watch(self.store, watch)
+
+    @documented_by(AsyncChanges.mark)
+    def mark(self, version: int) -> str:
+        return self._table.mark(version)

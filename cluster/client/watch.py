@@ -11,32 +11,38 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import operator
+import math
+import threading
 from collections import deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from itertools import islice
+from numbers import Real
 from types import TracebackType
-from typing import Literal, NamedTuple, Self
+from typing import Any, Literal, NamedTuple, Self
 
 from ..drive import drive
 from ..erasures import place_of, span_of
-from ..errors import InvalidRequest, TooLarge
-from ..keys import MAX_BATCH_ITEMS, MAX_TIMESTAMP, MIN_TIMESTAMP, item_key, split_item_key, timestamp_floor
+from ..errors import InvalidRequest, TooLarge, Unavailable
+from ..keys import MAX_BATCH_ITEMS, MIN_TIMESTAMP, item_key, split_item_key, timestamp_floor
 from ..messages import DELETE, ERASE, WIPE, FollowedEntry
 from . import items as shapes
 from .batch import WORK
 from .following import Buffer, Following, Line, following_of
+from .horizons import may_expire, read_horizons, waits_for_horizon
+from .marks import NO_CLUSTER, Mark, of_this_cluster
 from .page_reads import PageQueries
-from .present_versions import present_versions
+from .present_versions import Present, present_versions
 from .table_parts import TableStore
 
 PAGE_ITEMS = 1_000
 STEPS_PER_TURN = 50  # of a reader that never waits; then other tasks have their turn
+FRESH_S = 1.0  # then horizons are read again, for entries that a slow reader has not taken yet
+LONGEST_TIMEOUT_S = 1e9  # a longer one is none
+OUTAGE_PAUSE_S = 0.5  # after a read of horizons has failed
 _NO_ITEMS = timestamp_floor(MIN_TIMESTAMP)  # a page below it is empty, but has the timeline's version
 
 Kind = Literal["put", "delete", "clear", "clear_range", "restart"]
 Owners = str | bytes | Iterable[str | bytes]
-After = int | Mapping[str | bytes, int | None] | None
 
 
 class Change(NamedTuple):
@@ -53,7 +59,7 @@ class Change(NamedTuple):
       meanwhile. With the next `is_last` you have all of them. The same goes for the fields.
 
     `written_us`: time at which it was written, microseconds since 1970; 0 for a restart. `is_last`: nothing else has
-    this version, so that it can be kept as a mark.
+    this version, so that a watch can go on after it.
     """
 
     owner: str | bytes
@@ -91,31 +97,50 @@ class AsyncWatch:
     """
 
     def __init__(
-        self, store: TableStore, timelines: Mapping[bytes, str | bytes], starts: Mapping[bytes, int | None]
+        self,
+        store: TableStore,
+        timelines: Mapping[bytes, str | bytes],
+        starts: Mapping[bytes, Mark | None],
+        timeout_s: float | None = None,
     ) -> None:
-        """`timelines`: the owner of each, as the caller wrote it. `starts`: see `starts_of`."""
+        """`timelines`: the owner of each, as the caller wrote it. `starts`: see `marks.starts_of`."""
         self._store = store
         self._owners = timelines
         self._starts = starts
+        self._timeout_s = timeout_s
         self._following: Following | None = None  # once it has begun
         self._loop: asyncio.AbstractEventLoop | None = None
         self._buffer = Buffer()
         self._lines: list[Line] = []
         self._told: dict[bytes, int] = {}  # version up to which all changes were returned
+        self._void: set[bytes] = set()  # timelines of which the reader has no version of this cluster
         self._next: deque[tuple[bytes, Change]] = deque()  # to be returned
         self._rereads: dict[bytes, _Reread] = {}  # by timeline
         self._unread: dict[bytes, _Reread] = {}  # those with pages left to read, in this order
         self._before_page = 0  # lines to look at before the next page is read
         self._steps = 0
+        self._fresh_until = math.inf
+        self._reading: asyncio.Task[None] | None = None
         self._turn = asyncio.Lock()
+        self._telling = threading.Lock()
 
     @property
-    def versions(self) -> dict[str | bytes, int]:
-        """For each owner the version up to which all changes were returned: pass it as `after` to go on from here.
+    def marks(self) -> dict[str | bytes, str]:
+        """For each owner the mark up to which all changes were returned: pass it as `after` to go on from here.
 
         It includes the change that was returned last, so keep it when that has been processed. Empty before the watch
         has begun.
         """
+        cluster = self._store.view.routing.topology.cluster_id
+        with self._telling:
+            return {
+                self._owners[timeline]: str(Mark(version, NO_CLUSTER if timeline in self._void else cluster))
+                for timeline, version in self._told.items()
+            }
+
+    @property
+    def versions(self) -> dict[str | bytes, int]:
+        """The versions of `marks`. They serve as `after` too, but don't say which cluster gave them."""
         return {self._owners[timeline]: version for timeline, version in self._told.items()}
 
     @property
@@ -126,74 +151,121 @@ class AsyncWatch:
     async def begin(self) -> None:
         """Begin, if that has not happened: later changes are returned, those before only if `after` asks for them."""
         async with self._turn:
-            await self._begin()
+            while self._following is None and not self.is_over:
+                await self._read(self._begin, None)
 
     async def _begin(self) -> None:
-        if self._following is not None or self.is_over:
-            return
-        versions = await self._present_versions(list(self._owners))
+        versions, horizons = await self._present(list(self._owners))
+        marks = {timeline: mark for timeline, mark in self._starts.items() if mark is not None}
+        reached = {timeline: mark for timeline, mark in marks.items() if mark.version <= versions[timeline]}
+        self._void = marks.keys() - await of_this_cluster(self._store, reached)
         for timeline, owner in self._owners.items():
-            version = versions[timeline]
             line = Line(timeline, owner, self._buffer)
-            start = self._starts[timeline]
-            line.position = version if start is None else start
-            if line.position > version:  # of a cluster that was restored since, from an older backup
+            line.position = marks[timeline].version if timeline in marks else versions[timeline]
+            line.horizon = horizons.get(timeline)
+            if timeline in self._void:
                 line.is_lost = True
                 self._buffer.wake(line)
             self._lines.append(line)
-            self._told[timeline] = line.position
+        self._told = {line.timeline: line.position for line in self._lines}
         self._loop = asyncio.get_running_loop()
         self._following = following_of(self._store)
         self._following.join(self._lines)
 
-    async def _present_versions(self, timelines: list[bytes]) -> dict[bytes, int]:
+    async def _present(self, timelines: list[bytes]) -> Present:
         """Return versions that are at least those of all writes that were acknowledged before."""
         view = self._store.view
         script = present_versions(view, timelines, WORK * view.attempt_timeout_s())
-        versions = await drive(script, self._store.carrier)
-        others = [timeline for timeline in timelines if timeline not in versions]
+        present = await drive(script, self._store.carrier)
+        others = [timeline for timeline in timelines if timeline not in present.versions]
         if others:
             queries = PageQueries(others, [_NO_ITEMS] * len(others), [1] * len(others))
             found = await self._store.read_all_pages(queries)
-            versions.update(zip(others, found.versions, strict=True))
-        return versions
+            present.versions.update(zip(others, found.versions, strict=True))
+        return present
 
     def __aiter__(self) -> Self:
         return self
 
     async def __anext__(self) -> Change:
-        while not self._next:
-            async with self._turn:
-                if not self._next:
-                    await self._go_on()
-        timeline, change = self._next.popleft()
-        if change.is_last:
-            self._told[timeline] = change.version
+        while (change := self.take()) is None:
+            if not await self.wait():
+                raise StopAsyncIteration
         return change
 
-    async def _go_on(self) -> None:
+    def take(self) -> Change | None:
+        """Return the next change if it is at hand, else None. Any thread may call this.
+
+        Only what was taken counts as told. So a thread that gives up its `wait` loses nothing.
+        """
+        with self._telling:
+            if not self._next or self.is_over:
+                return None
+            timeline, change = self._next.popleft()
+            if change.is_last:
+                self._told[timeline] = change.version
+                self._void.discard(timeline)
+            elif change.kind == "restart":
+                self._void.add(timeline)
+            return change
+
+    async def wait(self) -> bool:
+        """Wait until there is a change to take; return False if the watch is over. Raises TimeoutError."""
+        due = None if self._timeout_s is None else asyncio.get_running_loop().time() + self._timeout_s
+        async with self._turn:
+            while not (self._next or self.is_over):
+                await self._go_on(due)
+        return not self.is_over
+
+    async def _go_on(self, due: float | None) -> None:
         """Take one step towards the next change. Whatever it waits for, it can be cancelled there."""
-        buffer = self._buffer
-        if self.is_over:
-            raise StopAsyncIteration
+        buffer, view = self._buffer, self._store.view
         if buffer.error is not None:
             error, buffer.error = buffer.error, None
             raise error
-        if self._following is None:
-            await self._begin()
+        if self._reading is not None or self._following is None:
+            await self._read(self._begin, due)
         elif self._unread and not self._before_page:
-            await self._read_on(next(iter(self._unread.values())))
-            self._before_page = len(buffer.ready)
+            await self._read(self._read_page, due)
+        elif view.now() > self._fresh_until:
+            self._fresh_until = math.inf
+            for line in buffer.ready:
+                line.checked = 0
+        elif buffer.ready and waits_for_horizon(view, buffer.ready[0]):
+            await self._read(self._read_horizons, due)
         elif buffer.ready:
+            self._before_page = max(0, self._before_page - 1)
+            self._tell(buffer.ready.popleft())
             self._steps += 1
             if self._steps % STEPS_PER_TURN == 0:
                 await asyncio.sleep(0)
-            self._before_page = max(0, self._before_page - 1)
-            self._tell(buffer.ready.popleft())
         else:
             self._before_page = 0
             if not self._unread:
-                await buffer.wait()
+                await self._until(due, buffer.wait())
+
+    async def _read(self, read: Callable[[], Coroutine[Any, Any, None]], due: float | None) -> None:
+        """Wait for the read that is under way, or else for a new one. Raises its error.
+
+        It goes on when the wait ends: with a time-out shorter than a read, the watch would never get further.
+        """
+        if self._reading is None:
+            self._reading = asyncio.get_running_loop().create_task(read())
+            self._reading.add_done_callback(lambda task: task.cancelled() or task.exception())  # nobody may ask again
+        reading = self._reading
+        if not reading.done():
+            await self._until(due, asyncio.wait([reading]))
+        self._reading = None
+        self._fresh_until = self._store.view.now() + FRESH_S
+        if not self.is_over:
+            reading.result()
+
+    async def _until(self, due: float | None, waiting: Awaitable[object]) -> None:
+        try:
+            async with asyncio.timeout_at(due):
+                await waiting
+        except TimeoutError:
+            raise TimeoutError(f"no change within {self._timeout_s:g} s; the watch can go on") from None
 
     # ------------------------------------------------------------ the log
 
@@ -207,10 +279,17 @@ class AsyncWatch:
             reread.held = None if before is None else before.held
             return
         # One entry of each line in turn; but one that is read anew must not fall behind the log meanwhile.
-        for _ in range(len(line.entries) if line.is_reread else min(1, len(line.entries))):
-            for change in _changes_of(line.owner, self._buffer.pop(line)):
+        last = line.checked if may_expire(self._store.view, line) else line.position
+        while line.entries and line.entries[0].version <= last:
+            entry = self._buffer.pop(line)
+            changes = _changes_of(line.owner, entry, MIN_TIMESTAMP if line.horizon is None else line.horizon)
+            for change in changes:
                 self._add(line, change)
+            if not changes:
+                self._pass(line, entry.version)
             self._end_reread(line)
+            if not line.is_reread:
+                break
         if line.entries or line.is_lost:
             self._buffer.wake(line)
         self._following.join(self._buffer.with_room())
@@ -224,7 +303,28 @@ class AsyncWatch:
             self._next.append((line.timeline, reread.held))
         reread.held = change._replace(is_last=False)
 
+    def _pass(self, line: Line, version: int) -> None:
+        """Count a version as told of which everything has expired."""
+        reread = self._rereads.get(line.timeline)
+        if reread is None:
+            with self._telling:
+                self._told[line.timeline] = version
+        elif reread.held is not None:
+            reread.held = reread.held._replace(version=version)
+
+    async def _read_horizons(self) -> None:
+        """Read the horizons that entries wait for. An outage is no error here, as it is none for the log."""
+        lines = [line for line in self._buffer.ready if waits_for_horizon(self._store.view, line)]
+        try:
+            await read_horizons(self._store, lines)
+        except Unavailable:
+            await asyncio.sleep(OUTAGE_PAUSE_S)
+
     # ------------------------------------------------------------ pages
+
+    async def _read_page(self) -> None:
+        await self._read_on(next(iter(self._unread.values())))
+        self._before_page = len(self._buffer.ready)
 
     async def _read_on(self, reread: _Reread) -> None:
         """Read the next page of a timeline.
@@ -267,6 +367,8 @@ class AsyncWatch:
         """End the watch. A step that waits raises StopAsyncIteration."""
         self._next.clear()
         self._buffer.end()
+        if self._reading is not None:
+            self._reading.cancel()
         if self._following is not None:
             self._following.leave(self._lines)
 
@@ -287,8 +389,8 @@ class AsyncWatch:
                 loop.call_soon_threadsafe(following.leave, self._lines)
 
 
-def _changes_of(owner: str | bytes, entry: FollowedEntry) -> list[Change]:
-    """Return the changes of an entry."""
+def _changes_of(owner: str | bytes, entry: FollowedEntry, horizon: int) -> list[Change]:
+    """Return the changes of an entry, without items that have expired."""
     changes = []
     for kind, key, value in zip(entry.kinds, entry.keys, entry.values, strict=True):
         if kind == ERASE:
@@ -298,6 +400,8 @@ def _changes_of(owner: str | bytes, entry: FollowedEntry) -> list[Change]:
             continue
         timestamp, item_id = split_item_key(key) if key else (0, b"")
         name: Kind = "clear" if kind == WIPE else "delete" if kind == DELETE else "put"
+        if name == "put" and timestamp < horizon:
+            continue
         changes.append(Change(owner, entry.version, name, timestamp, item_id, value, entry.written, is_last=False))
     if changes:
         changes[-1] = changes[-1]._replace(is_last=True)
@@ -309,9 +413,10 @@ def watched_timelines(table: bytes, buckets: int, owners: Owners) -> dict[bytes,
     if isinstance(owners, (str, bytes)):
         owners = [owners]
     try:
-        asked = list(islice(owners, MAX_BATCH_ITEMS + 1))
+        each = iter(owners)
     except TypeError:
         raise InvalidRequest(f"owners={owners!r} is a {type(owners).__name__}: pass an owner, or a list") from None
+    asked = list(islice(each, MAX_BATCH_ITEMS + 1))
     if not asked:
         raise InvalidRequest("owners is empty: pass at least one")
     if len(asked) > MAX_BATCH_ITEMS:
@@ -322,23 +427,10 @@ def watched_timelines(table: bytes, buckets: int, owners: Owners) -> dict[bytes,
     return timelines
 
 
-def starts_of(table: bytes, buckets: int, timelines: Iterable[bytes], after: After) -> dict[bytes, int | None]:
-    """Return after which version of each timeline a watch begins, None for the present one. Raises InvalidRequest."""
-    if not isinstance(after, Mapping):
-        return dict.fromkeys(timelines, _checked_version(after))
-    known = {shapes.timeline_of(table, owner, buckets): _checked_version(at) for owner, at in after.items()}
-    return {timeline: known.get(timeline, 0) for timeline in timelines}
-
-
-def _checked_version(after: int | None) -> int | None:
-    if after is None:
+def checked_timeout(timeout_s: float | None) -> float | None:
+    """Return the time-out of a step in seconds, None for none. Raises InvalidRequest."""
+    if timeout_s is None:
         return None
-    try:
-        version = -1 if isinstance(after, bool) else operator.index(after)
-    except TypeError:
-        version = -1
-    if not 0 <= version <= MAX_TIMESTAMP:
-        raise InvalidRequest(
-            f"after={after!r}: pass a version, a mapping from owner to version, or None to begin with the next change"
-        )
-    return version
+    if isinstance(timeout_s, bool) or not isinstance(timeout_s, Real) or not timeout_s >= 0:
+        raise InvalidRequest(f"timeout_s={timeout_s!r}: pass seconds, 0 or more, or None to wait without end")
+    return None if timeout_s > LONGEST_TIMEOUT_S else float(timeout_s)

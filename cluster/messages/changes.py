@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from ..keys import MIN_TIMESTAMP
 from .base import Message, Part
 
 NOT_FOLLOWED = -1  # in place of a version: the timeline is no longer followed
@@ -38,13 +39,14 @@ class FollowedTimeline(Part):
 
     `outcome`: OK: the next entries, in order, maybe not all; STALE: the log begins after version `version`, later than
     the follower needs; MISPLACED: the replica does not serve the timeline. Except for OK, the node no longer counts it
-    among the followed ones.
+    among the followed ones. `horizon`: items below it have expired, and maybe more; the entries still have them.
     """
 
     timeline: bytes
     outcome: int
     version: int
     entries: list[FollowedEntry]
+    horizon: int = MIN_TIMESTAMP
 
 
 class Followed(Message):

@@ -18,6 +18,10 @@ _HALF_DONE = (
     "timetier: the restore is incomplete, and the cluster serves no requests until it is finished: run the same "
     "command again to resume it, or cancel it with `timetier restore --abandon`"
 )
+_IN_DOUBT = (
+    "timetier: a watch that goes on after a plain version now gets its timeline anew, since that version may be of the "
+    "lost cluster; when no program has one of those left, run `timetier restore --trust-versions`"
+)
 
 name_option = click.option(
     "--name", help="Name of the backup.  [default: the current time if new, else the last complete one]"
@@ -98,6 +102,11 @@ def _verify(uri: str, name: str | None, cold_from: str | None, as_json: bool) ->
     is_flag=True,
     help="Cancel a restore: reopen the cluster if nothing was installed yet, else print what to do. Needs no URI.",
 )
+@click.option(
+    "--trust-versions",
+    is_flag=True,
+    help="Let watches go on after plain versions again, once no program has one of the lost cluster. Needs no URI.",
+)
 @name_option
 @cold_from_option
 @rate_option
@@ -105,6 +114,7 @@ def _verify(uri: str, name: str | None, cold_from: str | None, as_json: bool) ->
 def restore(
     uri: str | None,
     abandon: bool,
+    trust_versions: bool,
     name: str | None,
     cold_from: str | None,
     mb_per_s: float | None,
@@ -115,11 +125,11 @@ def restore(
     The cluster serves no requests until every replica holds the data of the backup. If interrupted, run the same
     command again to resume.
     """
-    if abandon == (uri is not None):
-        raise click.UsageError("pass the URI of the backups, or --abandon")
+    if abandon + trust_versions + (uri is not None) != 1:
+        raise click.UsageError("pass the URI of the backups, or --abandon, or --trust-versions")
     if uri is None:
         cluster.enter()
-        return _abandon(cluster.namespace, cluster.as_json)
+        return (_abandon if abandon else _trust)(cluster.namespace, cluster.as_json)
     uri, cold_from = _absolute(uri), None if cold_from is None else _absolute(cold_from)
     cluster.enter()
     from ..backup import report_json, restore_text, run_restore
@@ -149,6 +159,7 @@ def restore(
             raise
     for warning in report.warnings:
         note(f"timetier: {warning}")
+    note(_IN_DOUBT)
     show(report_json(report), restore_text(report), as_json=cluster.as_json)
     return 0
 
@@ -159,6 +170,14 @@ def _abandon(namespace: str, as_json: bool) -> int:
     given_up = run_async(run_abandon(namespace))
     text = f"restore {given_up} cancelled: the cluster is empty and serves" if given_up else "no restore is in progress"
     show({"abandoned": given_up}, text, as_json=as_json)
+    return 0
+
+
+def _trust(namespace: str, as_json: bool) -> int:
+    from ..backup import run_trust
+
+    run_async(run_trust(namespace))
+    show({"versions_trusted": True}, "watches go on after plain versions", as_json=as_json)
     return 0
 
 

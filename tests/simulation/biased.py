@@ -138,6 +138,12 @@ def retention(seed: int) -> Plan:
     return Plan(seed, shape, operations, _faults_and_sinks(random, 20, kinds_of_faults, shape))
 
 
+def expiring_followers(seed: int) -> Plan:
+    """Clients that follow timelines whose items expire, and are told by replicas that may not know that yet."""
+    plan = retention(seed)
+    return replace(plan, shape=replace(plan.shape, follows=True))
+
+
 def datasets(seed: int) -> Plan:
     """Much data sinks early; then it is overwritten, deleted, wiped and expires, while replicas are isolated.
 
@@ -423,6 +429,7 @@ PLANS: dict[str, Planner] = {
     "sinks": sinks,
     "erasures": erasures,
     "retention": retention,
+    "expiring followers": expiring_followers,
     "datasets": datasets,
     "losses": losses,
     "slowness": slowness,

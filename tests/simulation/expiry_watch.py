@@ -18,7 +18,7 @@ from timetier.cluster.keys import (
     timeline_hash,
 )
 from timetier.cluster.messages import ERASE, WIPE
-from timetier.cluster.paxos.rows import VERSION_BYTES, rows_prefix
+from timetier.cluster.paxos.rows import VERSION_BYTES, decode_row, rows_prefix
 from timetier.cluster.sink.calls import horizon_key
 
 from ..helpers.memory_engine import Batch
@@ -46,6 +46,8 @@ class ExpiryWatch:
         self._truth = truth
         self._report = report
         self._accepted_s: dict[bytes, float] = {}  # by the name of the horizon's row: when it was first on a disk
+        self._accepted: dict[int, int] = {}  # by bucket, the greatest horizon that was on any disk
+        self._steps: dict[int, list[tuple[int, dict[bytes, int]]]] = {}  # by bucket: horizons, and the versions then
 
     # ------------------------------------------------------------ horizons
 
@@ -55,6 +57,17 @@ class ExpiryWatch:
             is_system_row = row is not None and name[:1] == b"R" and name[5:7] == b"\x00\x00"
             if is_system_row and name[7:-VERSION_BYTES] == _HORIZON_KEY:
                 self._accepted_s.setdefault(name, self._world.loop.now)
+                bucket, horizon = bucket_of(name[1:]), _decoded(decode_row(row or b"")[2])
+                self._accepted[bucket] = max(horizon, self._accepted.get(bucket, horizon))
+
+    def horizon_before(self, timeline: bytes, version: int) -> int:
+        """Return a horizon that was chosen before anybody could tell of an entry."""
+        steps = self._steps.get(bucket_of(timeline), [])
+        return max((horizon for horizon, last in steps if last.get(timeline, 0) < version), default=MIN_TIMESTAMP)
+
+    def accepted_horizon(self, timeline: bytes) -> int:
+        """Return the greatest horizon that a reader of a timeline can know of."""
+        return self._accepted.get(bucket_of(timeline), MIN_TIMESTAMP)
 
     def chosen(self, system: bytes, known: int) -> None:
         """Check the entries of a system timeline after `known`, which are chosen."""
@@ -66,6 +79,8 @@ class ExpiryWatch:
                 horizon, since_s = _decoded(row.value), self._accepted_s.get(name, 0.0)
                 if horizon < self.horizon(system, version - 1):
                     self._report("horizons never decrease", f"{show_timeline(system)}: {horizon} at version {version}")
+                last = {key: max(one.entries, default=0) for key, one in self._truth.timelines.items()}
+                self._steps.setdefault(bucket_of(system), []).append((horizon, last))
                 self.on_chosen(bucket_of(system), horizon, since_s)
 
     def horizon(self, system: bytes, version: int | None = None) -> int:

@@ -49,6 +49,18 @@ EXPIRY_BUGS = [
         ),
     ),
     _bug(
+        "follower told of expired items",
+        "a watch leaves out the items of the log that have expired",
+        ("client.watch:_changes_of", "timestamp < horizon", "False"),
+        plans="expiring followers",
+    ),
+    _bug(
+        "follower goes by the horizon of one replica",
+        "a watch reads the horizon from a majority, after the entries have come",
+        ("client.horizons:may_expire", "if line.horizon != MIN_TIMESTAMP:", "return False\n    if False:"),
+        plans="expiring followers",
+    ),
+    _bug(
         "wiped timeline not noted",
         "a scan names a wiped timeline as long as blocks hold its rows",
         ("paxos.chores:Chores._note_wipe", "if timeline.cleared:", "if False:"),

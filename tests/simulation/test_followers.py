@@ -2,7 +2,12 @@
 
 from __future__ import annotations
 
+import pytest
+
 from .biased import followers
+from .followers import EXPIRED
+from .planted import BUGS
+from .planted_runs import find
 from .runner import run_plan
 
 
@@ -11,3 +16,10 @@ def test_followers_are_told_each_change_once_and_in_order() -> None:
     assert not [(outcome.seed, str(violation)) for outcome in outcomes for violation in outcome.violations]
     assert sum(outcome.told_changes for outcome in outcomes) > 300
     assert sum(outcome.told_restarts for outcome in outcomes) > 5
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", ["follower told of expired items", "follower goes by the horizon of one replica"])
+def test_a_follower_that_is_told_of_expired_items_is_found(name: str) -> None:
+    (bug,) = [bug for bug in BUGS if bug.name == name]
+    assert find(bug, max_seeds=25).check == EXPIRED

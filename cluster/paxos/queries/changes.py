@@ -31,8 +31,10 @@ from ...messages import (
     FollowedTimeline,
     unpack_i64,
 )
+from ..bucket_summaries import NO_STANDING
 from ..core import Core
 from ..rows import decode_record, decode_row, keys_with_rows, log_key, row_key
+from ..sink_horizons import window_place
 from ..timeline import Timeline
 
 FOLLOWER_BYTES = 16
@@ -267,15 +269,16 @@ class _Step:
             return None
         if version < timeline.floor:
             return FollowedTimeline(key, STALE, timeline.floor, [])
+        horizon = core.standings.known.get(window_place(key), NO_STANDING).horizon
         entries: list[FollowedEntry] = []
         for number in range(version + 1, timeline.chosen + 1):
             entry = self._entry(key, number)
             if entry is None:  # as if the log began later: another replica, or a page, has what is missing
-                return FollowedTimeline(key, OK if entries else STALE, number, entries)
+                return FollowedTimeline(key, OK if entries else STALE, number, entries, horizon)
             entries.append(entry)
             if not self.has_time:
                 break
-        return FollowedTimeline(key, OK, timeline.chosen, entries)
+        return FollowedTimeline(key, OK, timeline.chosen, entries, horizon)
 
     def _entry(self, key: bytes, number: int) -> FollowedEntry | None:
         """Return an entry of the log, None if a part of it is missing."""

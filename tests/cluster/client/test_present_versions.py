@@ -24,7 +24,7 @@ def found(*answers: Versions | CallFailed) -> dict[bytes, int]:
         assert [call.message for call in effect] == [AskVersions(NAMES)] * 2, "two of three are a majority"
         return list(answers)
 
-    return play_script(present_versions(view, NAMES, 1.0), carry_out)
+    return play_script(present_versions(view, NAMES, 1.0), carry_out).versions
 
 
 def test_only_what_both_answers_prove_is_found() -> None:

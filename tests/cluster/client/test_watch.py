@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import json
+import math
 import threading
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
+from datetime import timedelta
 from typing import Any
 
 import pytest
@@ -17,7 +20,8 @@ from timetier.cluster.client.store import AsyncStore, AsyncTable
 from timetier.cluster.client.sync_store import Store
 from timetier.cluster.client.watch import AsyncWatch, Change
 from timetier.cluster.errors import InvalidRequest, TimeTierError, TooLarge, Unavailable
-from timetier.cluster.messages import Follow
+from timetier.cluster.keys import MIN_TIMESTAMP
+from timetier.cluster.messages import Follow, Message, ReadItems, ReadPages
 from virtual_time import run
 
 
@@ -309,9 +313,126 @@ def test_wrong_arguments_are_refused_at_once() -> None:
                     table.watch(owners)  # type: ignore[arg-type]
             with pytest.raises(TooLarge, match="10000"):
                 table.watch(map(str, range(20_000)))
-            for after in (-1, "3", 1.5, True, {"alice": "x"}):
+            texts = ("", "3", "3@", "@c1", "-3@c1", "3@c1\n", "\u0663@c1", f"{1 << 63}@c1", b"3@c1")
+            for after in (-1, 1 << 63, 1.5, True, [3], {"alice": "x"}, {"alice": 1, b"alice": 2}, *texts):
                 with pytest.raises(InvalidRequest, match="after="):
                     table.watch("alice", after=after)  # type: ignore[arg-type]
+            for timeout_s in (-1, math.nan, "1", True, timedelta(seconds=1)):
+                with pytest.raises(InvalidRequest, match="timeout_s="):
+                    table.watch("alice", timeout_s=timeout_s)  # type: ignore[arg-type]
+            for version in (-1, None, "3@c1", 1.0, True):
+                with pytest.raises(InvalidRequest, match="version="):
+                    table.mark(version)  # type: ignore[arg-type]
+            with pytest.raises(TypeError, match="concatenate"):  # the caller's own error stays what it is
+                table.watch("user" + number for number in range(3))  # type: ignore[operator]
+
+    run(main())
+
+
+@pytest.mark.parametrize("after", [4, "4@c1", (1 << 63) - 1, "2@another"])
+def test_a_mark_that_is_ahead_or_of_another_cluster_stays_void_until_the_restart_is_complete(after: int | str) -> None:
+    async def main() -> None:
+        async with opened() as (table, _):
+            for number in range(3):
+                await table.put("alice", number, b"x")
+            async with table.watch("alice", after=after) as changes:
+                kept = [changes.marks]
+                assert [change.kind for change in await take(changes, 3)] == ["restart", "put", "put"]
+                kept.append(changes.marks)
+                assert (await anext(changes)).is_last
+                assert changes.marks == {"alice": table.mark(3)}
+            for number in range(3, 6):  # the timeline passes the mark
+                await table.put("alice", number, b"x")
+            for marks in kept:
+                assert (await anext(table.watch("alice", after=json.loads(json.dumps(marks))))).kind == "restart"
+            assert (await anext(table.watch("alice", after=table.mark(3)))).version == 4
+            assert (await anext(table.watch("alice", after="0@another")))[1:3] == (1, "put")
+
+    run(main())
+
+
+def test_a_store_asks_once_whether_it_may_trust_plain_versions() -> None:
+    async def main() -> None:
+        async with opened() as (table, model):
+            await table.put("alice", 1, b"x")
+            for after, reads in ((None, 0), (0, 0), (table.mark(1), 0), (1, 1), (1, 1)):
+                async with table.watch("alice", after=after):
+                    assert sum(isinstance(message, ReadItems) for _, message in model.log) == reads
+
+    run(main())
+
+
+@pytest.mark.parametrize("timeout_s", [0, 0.01])
+@pytest.mark.parametrize("pause_s", [0.001, 5.0])
+def test_a_time_out_that_is_shorter_than_a_read_loses_nothing_and_gets_on(
+    timeout_s: float, pause_s: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(watch, "PAGE_ITEMS", 2)
+
+    async def slowly(node: str, message: Message) -> None:
+        await asyncio.sleep(0.05)
+
+    async def main() -> None:
+        async with opened() as (table, model):
+            for number in range(5):
+                await table.put_many([("alice", number, b"x"), ("bob", number, b"x")])
+            model.fault = slowly
+            changes = table.watch(["alice", "bob"], after={"alice": 9}, timeout_s=timeout_s)
+            found = []
+            for _ in range(1_000):
+                try:
+                    found.append(await anext(changes))
+                except TimeoutError:
+                    await asyncio.sleep(pause_s)
+                if len(found) == 11:
+                    break
+            assert [change.timestamp for change in found if change.owner == "alice"] == [0, 4, 3, 2, 1, 0]
+            assert [change.version for change in found if change.owner == "bob"] == [1, 2, 3, 4, 5]
+
+    run(main())
+
+
+def test_a_time_out_counts_from_each_step_and_not_while_changes_are_at_hand() -> None:
+    async def main() -> None:
+        now = asyncio.get_running_loop().time
+        async with opened() as (table, _), table.watch("alice", timeout_s=7) as changes:
+            for _ in range(2):
+                began = now()
+                with pytest.raises(TimeoutError, match="no change within 7 s"):
+                    await anext(changes)
+                assert now() - began == pytest.approx(7, abs=0.01)
+            async with table.watch("alice", timeout_s=0) as polled:
+                polled._lines[0].horizon = MIN_TIMESTAMP  # as real replicas tell at the beginning
+                await write_slowly(table, 200)
+                assert [change.version for change in await take(polled, 200)] == list(range(1, 201))
+                with pytest.raises(TimeoutError):
+                    await anext(polled)
+
+    run(main())
+
+
+def test_a_watch_that_is_closed_during_a_read_ends_and_follows_nothing() -> None:
+    async def main() -> None:
+        async with opened() as (table, model):
+            await table.put("alice", 1, b"x")
+            for reads in (0, 1):  # at its beginning, and in a restart
+                gate = asyncio.Event()
+
+                async def held(node: str, message: Message, gate: asyncio.Event = gate) -> None:
+                    if isinstance(message, ReadPages):
+                        await gate.wait()
+
+                changes = table.watch("alice", after=5)
+                if reads:
+                    await changes.begin()
+                model.fault = held
+                step = asyncio.ensure_future(anext(changes, None))
+                await asyncio.sleep(0.1)
+                await changes.aclose()
+                gate.set()
+                assert await step is None
+                await asyncio.sleep(1.0)
+                assert not following.following_of(table.store)._timelines
 
     run(main())
 
@@ -347,3 +468,21 @@ def test_a_synchronous_watch_begins_at_once_and_ends_when_the_store_is_closed_by
     thread.join(30)
     assert not thread.is_alive()
     assert [change.version for change in found] == [1, 2]
+
+
+def test_a_synchronous_watch_goes_on_after_its_time_out() -> None:
+    with open_store() as store:
+        table = store.table("moments")
+        with table.watch("alice", timeout_s=0.001) as changes:
+            with pytest.raises(TimeoutError, match="the watch can go on"):
+                next(changes)
+            found: list[int] = []
+            for number in range(30):
+                table.put("alice", number, b"x")
+                while len(found) <= number:
+                    with suppress(TimeoutError):
+                        found.append(next(changes).version)
+                    assert changes.marks == {"alice": table.mark(len(found))}
+            assert found == list(range(1, 31))
+        for timeout_s in (math.inf, 10**400, 1e9):
+            assert next(table.watch("alice", after=29, timeout_s=timeout_s)).version == 30

@@ -143,6 +143,11 @@ def test_the_drill(ray_session: None, local_ray: LocalRay, tmp_path: Path) -> No
         with pytest.raises(VersionConflict):
             table.put(OWNERS[4], 99, b"no", if_version=version + 1)
         assert table.put(OWNERS[4], 99, b"yes", if_version=version) == version + 1
+        with table.watch(OWNERS[4], after=version) as changes:
+            assert next(changes).kind == "restart", "the version may be of the lost cluster"
+        assert shell.run(NEW, "restore", "--trust-versions") == {"versions_trusted": True}
+        with table.watch(OWNERS[4], after=version) as changes:
+            assert next(changes).value == b"yes"
         assert shell.run(NEW, "sink", "--table", "commits", "--before", "30", "--by-event-time")["errors"] == []
         values = [item.value for item in table.iterate(OWNERS[4])]
         assert values == [b"yes", *(row[2] for row in expected["commits", OWNERS[4]][1])]
