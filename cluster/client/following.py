@@ -338,7 +338,9 @@ class Following:
                 continue
             if told.outcome == OK and told.entries:
                 for line in followed.lines:
-                    if told.horizon > MIN_TIMESTAMP:
+                    if told.horizon is None and line.horizon == MIN_TIMESTAMP:
+                        line.horizon = None
+                    elif told.horizon is not None and told.horizon > MIN_TIMESTAMP:
                         line.learn(told.horizon)
                     line.take(told.entries)
                 followed.told = told.entries[-1].version

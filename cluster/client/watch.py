@@ -213,6 +213,10 @@ class AsyncWatch:
         """Wait until there is a change to take; return False if the watch is over. Raises TimeoutError."""
         due = None if self._timeout_s is None else asyncio.get_running_loop().time() + self._timeout_s
         async with self._turn:
+            if self._reading is None and self._store.view.now() >= self._fresh_until:
+                self._fresh_until = math.inf
+                for line in self._buffer.ready:
+                    line.checked = 0
             while not (self._next or self.is_over):
                 await self._go_on(due)
         return not self.is_over
@@ -227,10 +231,6 @@ class AsyncWatch:
             await self._read(self._begin, due)
         elif self._unread and not self._before_page:
             await self._read(self._read_page, due)
-        elif view.now() > self._fresh_until:
-            self._fresh_until = math.inf
-            for line in buffer.ready:
-                line.checked = 0
         elif buffer.ready and waits_for_horizon(view, buffer.ready[0]):
             await self._read(self._read_horizons, due)
         elif buffer.ready:

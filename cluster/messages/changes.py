@@ -39,14 +39,15 @@ class FollowedTimeline(Part):
 
     `outcome`: OK: the next entries, in order, maybe not all; STALE: the log begins after version `version`, later than
     the follower needs; MISPLACED: the replica does not serve the timeline. Except for OK, the node no longer counts it
-    among the followed ones. `horizon`: items below it have expired, and maybe more; the entries still have them.
+    among the followed ones. `horizon`: items below it have expired, and maybe more; the entries still have them. None:
+    it may be changing.
     """
 
     timeline: bytes
     outcome: int
     version: int
     entries: list[FollowedEntry]
-    horizon: int = MIN_TIMESTAMP
+    horizon: int | None = MIN_TIMESTAMP
 
 
 class Followed(Message):

@@ -269,7 +269,7 @@ class _Step:
             return None
         if version < timeline.floor:
             return FollowedTimeline(key, STALE, timeline.floor, [])
-        horizon = core.standings.known.get(window_place(key), NO_STANDING).horizon
+        horizon = _horizon_of(core, key)
         entries: list[FollowedEntry] = []
         for number in range(version + 1, timeline.chosen + 1):
             entry = self._entry(key, number)
@@ -290,6 +290,13 @@ class _Step:
         if entry is not None:
             self._size += sum(map(len, entry.values)) + ENTRY_BYTES * (1 + len(entry.keys))
         return entry
+
+
+def _horizon_of(core: Core, key: bytes) -> int | None:
+    """Return the horizon of a timeline as far as this replica knows it without a read, None if it may be changing."""
+    if bucket_of(key) in core.standings.stirred:
+        return None
+    return core.standings.known.get(window_place(key), NO_STANDING).horizon
 
 
 def _read_entry(core: Core, key: bytes, number: int) -> FollowedEntry | None:

@@ -21,7 +21,7 @@ OWNERS = ["saved", "not in the backup"]
 
 
 class Followed(NamedTuple):
-    """A follower's copy, the owners that came anew, and all that it may keep to go on from, after a way through JSON."""
+    """A follower's copy, the owners that came anew, and what it may keep to go on from, read back from JSON."""
 
     items: dict[str, set[bytes]]
     restarts: set[str]

@@ -39,6 +39,7 @@ async def up_to(changes: AsyncWatch, version: int) -> list[Change]:
 async def expire(tiers: ThreeTiers) -> None:
     """Let the sink move the horizon, and sink nothing."""
     await tiers.sink(EXPIRED - 1)
+    await tiers.agree()
     assert await tiers.table.get("alice", EXPIRED) is None
 
 
@@ -54,7 +55,7 @@ def test_an_item_that_is_written_with_an_expired_time_does_not_come(
     retention: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if retention != "set unnoticed":  # as if the replica that tells the log had not heard of any horizon
-        monkeypatch.setattr(node_changes, "window_place", lambda key: b"")
+        monkeypatch.setattr(node_changes, "_horizon_of", lambda core, key: MIN_TIMESTAMP)
 
     async def body(tiers: ThreeTiers) -> None:
         table = tiers.table
@@ -169,7 +170,7 @@ def test_an_entry_with_a_span_and_items_gives_a_right_copy(tmp_path: Path) -> No
         found = await up_to(table.watch("alice", after=0), 2)
         assert applied(found) == await stored(tiers, "alice") == {(NOW_US + 1, b""): b"new", (NOW_US + 4, b""): b"old"}
         for count, keep_last in ((1, 2), (5, 2), (2, 2), (1, 1), (3, 9)):
-            await table.append_many("alice", [b"%d" % number for number in range(count)], keep_last=keep_last)
+            await table.append_many([("alice", b"%d" % number) for number in range(count)], keep_last=keep_last)
             found = await up_to(table.watch("alice", after=0), (await table.timeline("alice")).version)
             assert "restart" not in {change.kind for change in found}
             assert applied(found) == await stored(tiers, "alice")
