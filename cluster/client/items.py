@@ -169,8 +169,10 @@ def checked_limit(limit: int) -> int:
     return items
 
 
-def checked_keep_last(keep_last: int) -> int:
-    """Return the number of items to keep. Raises InvalidRequest."""
+def checked_keep_last(keep_last: int | None) -> int:
+    """Return the number of items to keep, 0 for None. Raises InvalidRequest."""
+    if keep_last is None:
+        return 0
     items = _as_int(keep_last)
     if items is None or not 1 <= items <= MAX_TIMESTAMP:
         raise InvalidRequest(f"keep_last={keep_last!r}: pass the number of items to keep, at least 1")
@@ -213,9 +215,12 @@ def wipe_request(table: bytes, buckets: int, owner: str | bytes, if_version: int
     return WriteRequest(timeline, bytes((WIPE,)), [b""], [b""], checked_if_version(if_version))
 
 
-def erase_request(timeline: bytes, low: bytes, high: bytes, if_version: int) -> WriteRequest:
-    """Create a request that deletes the items with low <= item key < high. `if_version`: -1 for none."""
-    return WriteRequest(timeline, bytes((ERASE,)), [span_key(low, high)], [b""], if_version)
+def erase_request(timeline: bytes, low: bytes, high: bytes, if_version: int, keep_last: int = 0) -> WriteRequest:
+    """Create a request that deletes the items with low <= item key < high, but the newest `keep_last`.
+
+    `if_version`: -1 for none.
+    """
+    return WriteRequest(timeline, bytes((ERASE,)), [span_key(low, high)], [b""], if_version, keep_last=keep_last)
 
 
 def append_request(

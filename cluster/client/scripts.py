@@ -16,7 +16,9 @@ All three kinds of batch share the loop of `batch.py`. The rules for one request
 | INVALID | InvalidRequest | InvalidRequest, or OutcomeUnknown if the outcome of an earlier attempt is unknown |
 | FULL | | TooLarge: the timeline has too many deleted spans |
 | QUARANTINED | Unavailable | next node at once; ends as at the deadline when a majority has said so |
-| CORRUPT | Corrupt: every copy is damaged | like UNKNOWN: another replica may succeed |
+| UNCHANGED | | done; sent again, so that its id enters the log, if the outcome of an earlier attempt is unknown |
+| COUNTING | | the same node again, with a new time-out |
+| CORRUPT | Corrupt: every copy is damaged | Corrupt if items to keep can't be counted; else like UNKNOWN |
 
 Every attempt of a write carries the same request id and the same `seen`, and a store applies an id at most once: so
 a write with an unknown outcome is simply sent again. Only STALE ends that: the store no longer remembers the ids of
@@ -35,6 +37,7 @@ from ..errors import Corrupt, InvalidRequest, OutcomeUnknown, TimeTierError, Too
 from ..messages import (
     CONFLICT,
     CORRUPT,
+    COUNTING,
     FULL,
     INVALID,
     MISPLACED,
@@ -42,6 +45,7 @@ from ..messages import (
     QUARANTINED,
     STALE,
     UNAVAILABLE,
+    UNCHANGED,
     Damage,
     FoundItems,
     Message,
@@ -60,7 +64,16 @@ from .batch import LONGEST, MAX_MESSAGE_BYTES, MAX_MESSAGE_ITEMS, WORK, Batch, a
 from .conflicts import version_conflict
 from .item_reads import ItemQueries, ItemQuery, ItemResult, ItemResults
 from .page_reads import PageQueries, PageQuery, PageResult, PageResults
-from .write_requests import PlainPuts, WriteRequest, bytes_in, mutations_in, mutations_of, picked, timelines_in
+from .write_requests import (
+    PlainPuts,
+    WriteRequest,
+    bytes_in,
+    keep_last_in,
+    mutations_in,
+    mutations_of,
+    picked,
+    timelines_in,
+)
 
 __all__ = [
     "ClientSettings",
@@ -111,6 +124,8 @@ def _write_one(view: View, requests: Sequence[WriteRequest], timeout_s: float) -
     attempt_s, node_ms = attempt_times(WORK * view.attempt_timeout_s(), LONGEST * allowed_s, stays=True)
     silence_s = min(view.silence_s(node, stays=True), view.pace.patience_s(began, allowed_s, LONGEST * allowed_s))
     message = Write(view.routing.topology.epoch, [timeline], ids, pack_i64(seen), *mutations_of(request), node_ms)
+    if request.keep_last:
+        message.keep_last = pack_i64([request.keep_last])
     batch: _WriteBatch | None = None
 
     def take_late(answer: Message) -> bool:
@@ -271,6 +286,8 @@ class _WriteBatch(Batch[WriteRequest, int]):
             pack_i64(picked(self.seen, indices)),
             *mutations_in(self.requests, indices),
             timeout_ms,
+            keep_last_in(self.requests, indices),
+            bool(self.doubtful) and not self.doubtful.isdisjoint(indices),
         )
 
     def doubt(self, indices: Sequence[int]) -> None:
@@ -351,6 +368,15 @@ class _WriteBatch(Batch[WriteRequest, int]):
                 self._reasons[index] = f"{node}: it had entries that this client had not seen yet"
             else:
                 self.retry_outcome(node, index, outcome)
+        elif outcome == UNCHANGED:
+            self.view.remember(request.timeline, version)
+            if index not in self.doubtful:
+                self.results[index], request.is_unchanged = version, True
+        elif outcome == COUNTING:
+            self.since = self.view.now()
+            self._reasons[index] = f"{node}: it still counts the items to keep"
+        elif outcome == CORRUPT and request.keep_last:
+            self.reject(index, _corrupt(describe(request.timeline), None))
         elif outcome == INVALID:
             self.reject(index, InvalidRequest(f"{node} rejected the write to {describe(request.timeline)} as invalid"))
         elif outcome == FULL:

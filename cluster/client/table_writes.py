@@ -11,9 +11,7 @@ from . import items as shapes
 from .bounds import Bound, after_key, before_key, lies_outside
 from .conflicts import version_conflict
 from .items import AddressLike, Appended, AppendLike, ManyWrites, PutLike
-from .scripts import WriteRequest
-from .shortening import shorten, shortening_of
-from .spans import Span, end_of_newest
+from .spans import Span
 from .table_parts import AsyncPart
 from .times import Time
 from .timestamp_units import check_appended, check_bound, check_timestamp, check_timestamps
@@ -76,20 +74,18 @@ class AsyncWrites(AsyncPart):
         a day ahead, you get a warning. With a `timestamp`, the item comes behind the others of that instant.
         `if_version`: see `put`.
 
-        `keep_last`: delete all but so many of the newest items. That is done from time to time, so up to a tenth more
-        may be there; for exactly so many call `delete_range`.
+        `keep_last`: in the same write, delete all but so many of the newest items, at the latest when there would be
+        over a tenth more; for exactly so many call `delete_range`. While older items can't be read, they stay.
         """
-        most = None if keep_last is None else shapes.checked_keep_last(keep_last)
         request = shapes.append_request(
             self._raw, self._buckets, self.policy.per_second, (owner, value, timestamp), if_version
         )
+        request.keep_last = shapes.checked_keep_last(keep_last)
         check_timestamp(self, request.keys[0])
         version = await self.store.write_one(request)
         (appended,) = shapes.appended_items(request, version)
         if isinstance(appended, TimeTierError):
             raise appended
-        if most is not None:
-            await self._shorten([request], most)
         check_appended(self, [request])
         return appended
 
@@ -101,15 +97,14 @@ class AsyncWrites(AsyncPart):
         Those of one timeline keep their order. Rules and errors: see `append` and `put_many`; `WriteManyError.results`
         has an `Appended` for each item that was written. `keep_last`: as in `append`, for each timeline.
         """
-        most = None if keep_last is None else shapes.checked_keep_last(keep_last)
+        most = shapes.checked_keep_last(keep_last)
         writes = shapes.append_requests(self._raw, self._buckets, self.policy.per_second, items)
+        for request in writes.requests if most else ():
+            request.keep_last = most
         check_timestamps(self, writes)
         outcomes = await self._outcomes(writes, if_version)
         pairs = zip(writes.requests, outcomes, strict=True)
         each = [iter(shapes.appended_items(request, outcome)) for request, outcome in pairs]
-        if most is not None:
-            written = zip(writes.requests, outcomes, strict=True)
-            await self._shorten([request for request, outcome in written if isinstance(outcome, int)], most)
         check_appended(self, writes.requests)
         results = [next(each[place]) for place in writes.places]
         appended = [result for result in results if isinstance(result, Appended)]
@@ -150,7 +145,7 @@ class AsyncWrites(AsyncPart):
 
         `before`, `after`: as for `timeline`: only items strictly older, or strictly newer. A timestamp that looks like
         another unit than the table's gives a warning each time, before anything is deleted.
-        `keep_last`: leave that many items, the newest ones of the span.
+        `keep_last`: leave that many items, the newest ones of the span; if it has no more, nothing is written.
 
             await table.delete_range("alice", before=datetime.now(UTC) - timedelta(days=90))
             await table.delete_range("alice", keep_last=100)
@@ -168,35 +163,12 @@ class AsyncWrites(AsyncPart):
             raise InvalidRequest("pass after, before or keep_last; delete_timeline deletes a whole timeline")
         if span.before and span.after >= span.before:
             raise InvalidRequest(f"after={after!r} and before={before!r}: there is nothing between them")
-        version = shapes.checked_if_version(if_version)
+        version, most = shapes.checked_if_version(if_version), shapes.checked_keep_last(keep_last)
         check_bound(self, "after", after)
         check_bound(self, "before", before)
         if lies_outside(span.after, span.before):
             return await self._unchanged(span.timeline, version)
-        if keep_last is not None:
-            return await self._keep_last(span, shapes.checked_keep_last(keep_last), version)
-        return await self.store.write_one(shapes.erase_request(span.timeline, span.after, span.before, version))
-
-    async def _keep_last(self, span: Span, count: int, if_version: int) -> int:
-        """Delete all but the newest items of a span. Return the timeline's version."""
-        end, version = await self._read(lambda view, timeout_s: end_of_newest(view, span, count, timeout_s))
-        if span.after < end:
-            return await self.store.write_one(shapes.erase_request(span.timeline, span.after, end, if_version))
-        if if_version not in (-1, version):
-            raise version_conflict(span.timeline, version, if_version)
-        return version
-
-    async def _shorten(self, requests: list[WriteRequest], keep_last: int) -> None:
-        """Delete older items of the timelines that were appended to. An error is left to the next time."""
-        shortening = shortening_of(self.store)
-        due = [one.timeline for one in requests if shortening.is_due(one.timeline, keep_last, len(one.keys))]
-        if not due:
-            return
-        try:
-            await self._read(lambda view, timeout_s: shorten(view, due, keep_last, timeout_s))
-        except TimeTierError:
-            for timeline in due:
-                shortening.failed(timeline)
+        return await self.store.write_one(shapes.erase_request(span.timeline, span.after, span.before, version, most))
 
     async def _unchanged(self, timeline: bytes, if_version: int) -> int:
         """Return the version of a timeline, for a call that has nothing to write. Raises VersionConflict."""

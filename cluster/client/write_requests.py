@@ -30,7 +30,8 @@ class WriteRequest(msgspec.Struct, gc=False):
 
     `if_version`: apply only if this is the timeline's version, -1 = unconditional. `request_id`: 16 bytes; if empty,
     the client assigns one. `known_size_bytes`: cached value of `size_bytes`. `appended`: the item keys that appends
-    got, once the request is applied; b"" for one that the store no longer knows.
+    got, once the request is applied; b"" for one that the store no longer knows. `keep_last`: see
+    `messages.Write`; `is_unchanged`: such a request has found nothing to delete.
     """
 
     timeline: bytes
@@ -41,6 +42,8 @@ class WriteRequest(msgspec.Struct, gc=False):
     request_id: bytes = b""
     known_size_bytes: int = -1
     appended: list[bytes] | None = None
+    keep_last: int = 0
+    is_unchanged: bool = False
 
     @property
     def size_bytes(self) -> int:
@@ -125,6 +128,12 @@ def mutations_in(requests: Sequence[WriteRequest], indices: Sequence[int]) -> Mu
 def mutations_of(request: WriteRequest) -> Mutations:
     """Return the columns of one request."""
     return _I64.pack(request.if_version), _U32.pack(len(request.keys)), request.kinds, request.keys, request.values
+
+
+def keep_last_in(requests: Sequence[WriteRequest], indices: Sequence[int]) -> bytes:
+    """Return the column `keep_last` of the requests at these indices."""
+    column = [] if type(requests) is PlainPuts else [requests[index].keep_last for index in indices]
+    return pack_i64(column) if any(column) else b""
 
 
 class WriteShape(ListShape):

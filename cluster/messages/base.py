@@ -22,6 +22,8 @@ MISPLACED = 6  # this group does not own the bucket: the sender's topology is st
 CORRUPT = 7
 FULL = 8  # the timeline has `MAX_ERASURES` deleted spans
 QUARANTINED = 9  # taken out of service after an error (`paxos/quarantine.py`): surely not applied by this attempt
+UNCHANGED = 10  # there was nothing to delete at the version in `versions`, so no entry was written
+COUNTING = 11  # surely not applied by this attempt: the node still counts the items to keep, so ask it again
 
 IN_QUARANTINE = -2  # instead of a replica's version of such a timeline; like all below 0 it is no vote
 

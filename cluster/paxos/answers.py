@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ..messages import CONFLICT, OK, STALE, Settled, Written, pack_i64
+from ..messages import CONFLICT, OK, STALE, UNCHANGED, Settled, Written, pack_i64
 from .appends import Appends
 from .core import Core
 from .timeline import Timeline, Waiter, WaitingMessage
@@ -30,7 +30,7 @@ class Answers:
         self.queued_bytes -= waiter.size
         if outcome == OK and waiter.times is not None:
             self.appends.tell(timeline, waiter, version)
-        self.answer(waiter, outcome, version, timeline.dirty if outcome in (OK, CONFLICT, STALE) else 0)
+        self.answer(waiter, outcome, version, timeline.dirty if outcome in (OK, CONFLICT, STALE, UNCHANGED) else 0)
 
     def answer(self, waiter: Waiter, outcome: int, version: int, after: int) -> None:
         """Set the outcome of a request in each message that contained it."""

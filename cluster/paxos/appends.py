@@ -2,10 +2,10 @@
 
 An append leaves it to the store where an item goes: behind what the timeline has. The proposer decides that when it
 forms the entry, so concurrent appends get places of their own, in the order of their entries. From then on the entry
-has plain PUTs. An entry with appends has nothing else.
+has plain PUTs. An entry with appends has nothing else, but what they delete (`shortening.py`).
 
 **Time.** An item without a time of its own gets the proposer's clock, or the newest timestamp of the timeline if that
-is later, since clocks differ.
+is later, since clocks differ. Deleted items give no time, however many they are.
 
 **Id.** `~` and the number of the entry; the request's place in the entry and the item's place in the request follow
 unless both are 0. Each number has a letter for its number of digits before it, so that ids sort as numbers do: `~b42`,
@@ -24,7 +24,8 @@ from itertools import chain, islice
 from ..keys import MAX_ID_BYTES, MAX_TIMESTAMP, MIN_TIMESTAMP, item_key, split_item_key, timestamp_floor
 from ..messages import PUT, Ballot
 from .core import Core
-from .rows import VERSION_BYTES, decode_record, decode_row, log_key, rows_prefix, version_of
+from .queries.walks import Walk
+from .rows import VERSION_BYTES, decode_record, log_key, row_head_of, rows_prefix
 from .timeline import Place, Timeline, Waiter
 
 MARK = b"~"
@@ -32,8 +33,12 @@ TIMESTAMP_BYTES, UNIT_BYTES = 8, 4  # length of a time in a request: a timestamp
 MOST_PER_SECOND = 1_000_000_000
 _END = item_key(0)[TIMESTAMP_BYTES:]  # of an item key
 _FEW_INSTANTS, _ROWS_PER_SCAN = 16, 10
-_HIDDEN_ROWS = 100  # after so many deleted items in a row the next one counts as the newest, deleted or not
+_HIDDEN_ROWS = 2_000  # of one slice of a search
 _SEARCHED_ROWS = 10_000  # of a timeline, for items of which only the id is known
+
+
+class StillSearching(Exception):
+    """The newest item lies below more deleted ones than one step looks at. The next search goes on from there."""
 
 
 def is_time(time: bytes) -> bool:
@@ -76,7 +81,10 @@ class Appends:
         self._core = core
 
     def place(self, timeline: Timeline, ballot: Ballot, waiters: Sequence[Waiter]) -> None:
-        """Set the keys of append requests that are about to be proposed, together, for entry chosen+1 at `ballot`."""
+        """Set the keys of append requests that are about to be proposed, together, for entry chosen+1 at `ballot`.
+
+        Raises StillSearching, as do `key_for` and `keys_for`.
+        """
         entry = timeline.chosen + 1
         columns, newest = self.keys_for(timeline, [waiter.times or [] for waiter in waiters])
         timeline.newest = entry, ballot, newest
@@ -145,22 +153,30 @@ class Appends:
     def _last_key(self, timeline: Timeline, first: int, last: int) -> bytes:
         """Return the key of the newest item with a timestamp from `first` to `last`, b"" if there is none.
 
-        Deleted items don't count: after a mistake with a timestamp, deleting the item is enough.
+        Deleted items don't count: after a mistake with a timestamp, deleting the items is enough. Within one instant a
+        long search ends at a deleted item, since only an id depends on it.
         """
-        if not timeline.chosen:
-            return b""
-        scan, prefix = self._core.engine.scan, rows_prefix(timeline.key)
-        low, high = prefix + timestamp_floor(first), prefix + timestamp_floor(last + 1)
-        if next(scan(low, high), None) is None:  # nearly always, and cheaper than a reverse scan
-            return b""
-        hidden = b""
-        for seen, (name, row) in enumerate(scan(low, high, reverse=True)):
-            key, version = name[len(prefix) : -VERSION_BYTES], version_of(name)
-            if key == hidden or version > timeline.chosen:
-                continue
-            if (decode_row(row)[1] == PUT and not timeline.hides(key, version)) or seen >= _HIDDEN_ROWS:
-                return key
-            hidden = key
+        prefix, low, high = rows_prefix(timeline.key), timestamp_floor(first), timestamp_floor(last + 1)
+        if not timeline.chosen or next(self._core.engine.scan(prefix + low, prefix + high), None) is None:
+            return b""  # nearly always, and cheaper than a reverse scan
+        before = high if last < MAX_TIMESTAMP else b""
+        walk = Walk(self._core.engine, self._core.quiet.hidden, timeline, before, lambda _low, _high: False, low)
+        hidden, seen = b"", 0
+        for key, version, row in walk.rows():
+            if version > timeline.chosen:
+                seen = 0  # the walk can't record a run across an open entry
+            elif key != hidden:
+                if row_head_of(row)[1] == PUT and not timeline.hides(key, version):
+                    walk.sees(key)
+                    return key
+                if seen >= _HIDDEN_ROWS:
+                    walk.end(is_whole=False)
+                    if first < last:
+                        raise StillSearching
+                    return key
+                hidden = key
+            seen += 1
+        walk.end(is_whole=True)
         return b""
 
     # ---- keys of requests that were applied

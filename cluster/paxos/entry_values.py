@@ -6,10 +6,13 @@ from ..erasures import MAX_ERASURES, Erasure, span_of, with_erasure
 from ..messages import CONFLICT, DELETE, ERASE, FULL, INVALID, NO_BALLOT, OK, STALE, UNKNOWN, WIPE, Ballot, Value
 from .acceptor import Acceptor
 from .answers import Answers
+from .appends import StillSearching
 from .core import Core
+from .shortening import Shortening
 from .timeline import CATCH_UP, Proposal, Timeline, Waiter
 
 MAX_IDS_PER_ENTRY = 256
+_SEARCH_PAUSE_S = 0.001  # for other work, between two slices of a search
 
 
 class EntryValues:
@@ -19,6 +22,7 @@ class EntryValues:
         self.core = core
         self.acceptor = acceptor
         self.answers = answers
+        self.shortening = Shortening(core, answers)
 
     def form(self, timeline: Timeline, ballot: Ballot, now: float) -> Value | None:
         """Return the next entry's value, made of queued requests, to be proposed at `ballot`; or None.
@@ -47,13 +51,18 @@ class EntryValues:
             size += waiter.size
             if alone:
                 break
-        if not taken:
+        keep = taken[0].keep if taken else None
+        if not taken or (keep is not None and self.shortening.is_behind(timeline, keep)):
             return None
+        if taken[0].times is not None:
+            try:
+                self.answers.appends.place(timeline, ballot, taken)
+            except StillSearching:
+                self._put_off(timeline, now + _SEARCH_PAUSE_S)
+                return None
         self.core.counters.add("entries_proposed")
         self.core.counters.add("requests_proposed", len(taken))
-        if taken[0].times is not None:
-            self.answers.appends.place(timeline, ballot, taken)
-        kinds, keys, values = _merge(taken)
+        kinds, keys, values = _merge(taken) if keep is None else self.shortening.shorten(timeline, keep, _merge(taken))
         ids = [waiter.request_id for waiter in taken]
         return Value(self.core.life, self.core.wall_us(), ids, kinds, keys, values)
 
@@ -63,7 +72,7 @@ class EntryValues:
         A request with a condition on a version that this replica lacks stays eligible until a majority lacks it too.
         """
         ids = self.core.ids.of(timeline)
-        eligible = []
+        eligible, shortens = [], False
         for waiter in list(timeline.waiting.values()):
             applied = ids.get(waiter.request_id)
             if applied is not None:
@@ -80,19 +89,23 @@ class EntryValues:
                 self.answers.drop(timeline, waiter, CONFLICT, timeline.chosen)
             elif not waiter.keys:
                 self.answers.drop(timeline, waiter, INVALID, timeline.chosen)
-            elif ERASE in waiter.kinds and _has_no_room(timeline, waiter):
+            elif ERASE in waiter.kinds and waiter.keep is None and _has_no_room(timeline, waiter):
                 self.answers.drop(timeline, waiter, FULL, timeline.chosen)
             else:
                 eligible.append(waiter)
-        return eligible
+                shortens = shortens or waiter.keep is not None
+        return self.shortening.admit(timeline, eligible, now) if shortens else eligible
 
     def _catch_up_first(self, timeline: Timeline, now: float) -> None:
-        proposal = Proposal(timeline.chosen + 1, NO_BALLOT, CATCH_UP, now + self.core.settings.accept_timeout_s)
-        timeline.proposal = proposal
+        self._put_off(timeline, now + self.core.settings.accept_timeout_s)
         for peer in self.core.peers:
             timeline.asked_until = 0.0  # this request goes to every peer
             self.acceptor.fetch(timeline, peer, now)
-        self.core.wake_at(proposal.due, timeline)
+
+    def _put_off(self, timeline: Timeline, due: float) -> None:
+        """Propose nothing until `due`, or until an entry is chosen."""
+        timeline.proposal = Proposal(timeline.chosen + 1, NO_BALLOT, CATCH_UP, due)
+        self.core.wake_at(due, timeline)
 
 
 def _has_no_room(timeline: Timeline, waiter: Waiter) -> bool:

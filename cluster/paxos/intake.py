@@ -8,12 +8,13 @@ applies to any other request. Whatever is not clearly one of them is passed to t
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from itertools import accumulate
 from typing import cast
 
 import msgspec
 
-from ..erasures import is_span_key
+from ..erasures import is_span_key, span_of
 from ..errors import InvalidRequest
 from ..keys import MAX_ID_BYTES, MIN_ITEM_KEY_BYTES, bucket_of, is_placed_right, is_system
 from ..messages import (
@@ -32,14 +33,14 @@ from ..messages import (
     unpack_u32,
 )
 from .acceptances import accept_all, first_of_life
-from .appends import is_time
+from .appends import StillSearching, is_time
 from .core import Core
 from .flights import Together
 from .links import is_record
 from .native import loops
 from .proposer import LONGEST_PAUSE_S, Proposer
 from .rows import ITEM_KEY_END, REQUEST_ID_BYTES
-from .timeline import ACCEPT, Place, Proposal, Timeline, Waiter, WaitingMessage
+from .timeline import ACCEPT, Keep, Place, Proposal, Timeline, Waiter, WaitingMessage
 
 MAX_TIMEOUT_MS = 300_000
 MAX_REQUEST_BYTES = MAX_FRAME_BYTES // 2  # an Accept or a Promise with it fits in a frame, even next to a State's piece
@@ -51,13 +52,17 @@ _Rows = tuple[list[bytes], bytes, list[bytes], list[bytes]]
 
 
 class _Columns(msgspec.Struct):
-    """A `Write` message, unpacked. `lows`: where the items of each request begin in the flat columns."""
+    """A `Write` message, unpacked. `lows`: where the items of each request begin in the flat columns.
+
+    `keep_last`: [] if no request has one.
+    """
 
     message: Write
     seen: list[int]
     conditions: list[int]
     counts: list[int]
     lows: list[int]
+    keep_last: list[int]
     deadline: float
 
     def waiter(self, index: int, job: WaitingMessage) -> Waiter:
@@ -103,10 +108,11 @@ class Intake:
         core, proposer = self.core, self.proposer
         count = len(message.timelines)
         seen, conditions = unpack_i64(message.seen), unpack_i64(message.if_version)
-        counts = unpack_u32(message.counts)
+        counts, keep_last = unpack_u32(message.counts), unpack_i64(message.keep_last) if message.keep_last else []
         if not (
             count == len(message.request_ids) == len(seen) == len(conditions) == len(counts)
             and sum(counts) == len(message.kinds) == len(message.keys) == len(message.values)
+            and len(keep_last) in (0, count)
         ):
             core.reply(token, Written(bytes((INVALID,)) * count, pack_i64([0] * count)))
             return
@@ -116,13 +122,16 @@ class Intake:
         if not count:
             core.reply(token, Written(b"", b""))
         deadline = now + min(message.timeout_ms, MAX_TIMEOUT_MS) / 1000
-        columns = _Columns(message, seen, conditions, counts, list(accumulate(counts, initial=0)), deadline)
+        columns = _Columns(message, seen, conditions, counts, list(accumulate(counts, initial=0)), keep_last, deadline)
         job = WaitingMessage(token, bytearray(count), [0] * count, count)
         if APPEND in message.kinds:
             job.appended = [[]] * count
         for index in self._take_usual(columns, job, now):
             key, waiter = message.timelines[index], columns.waiter(index, job)
             refusal = self._refusal(key, waiter)
+            if keep_last and keep_last[index] and not refusal:
+                waiter.keep, waiter.is_retry = _keep_of(waiter, keep_last[index]), message.is_retry
+                refusal = INVALID if waiter.keep is None else 0
             if refusal:
                 proposer.answers.refuse(waiter, refusal)
                 continue
@@ -139,6 +148,8 @@ class Intake:
         found = core.find_all(message.timelines)
         if len(found) > 1:
             core.ids.load(found)
+        if columns.keep_last:
+            found = [None if items else timeline for timeline, items in zip(found, columns.keep_last, strict=True)]
         size = sum(map(len, message.values)) + sum(map(len, message.keys))
         pause_s = core.pace.patience_s(now, core.settings.accept_timeout_s, LONGEST_PAUSE_S)
         due = min(now + pause_s, columns.deadline)
@@ -222,8 +233,9 @@ class Intake:
                 and timeline.key not in begun
             ):
                 begun.add(timeline.key)
-                keys[low], places[index] = self.proposer.appends.key_for(timeline, keys[low])
-                kinds[low] = PUT
+                with suppress(StillSearching):  # the proposer goes on with it
+                    keys[low], places[index] = self.proposer.appends.key_for(timeline, keys[low])
+                    kinds[low] = PUT
         return bytes(kinds), keys, places
 
     def _note_appends(
@@ -279,6 +291,15 @@ class Intake:
         if len(waiter.keys) > self.core.settings.entry_items or waiter.size > MAX_REQUEST_BYTES:
             return INVALID
         return 0 if waiter.keys and len(waiter.request_id) == REQUEST_ID_BYTES else INVALID
+
+
+def _keep_of(waiter: Waiter, items: int) -> Keep | None:
+    """Return what a sound request with `keep_last` keeps; None if such a request can't have it."""
+    if items > 0 and waiter.kinds[0] == APPEND:
+        return Keep(b"", b"", items, appends=True)
+    if items > 0 and waiter.kinds == bytes((ERASE,)):
+        return Keep(*span_of(waiter.keys[0]), items, appends=False)
+    return None
 
 
 def is_item_key(key: bytes) -> bool:

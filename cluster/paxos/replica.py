@@ -69,6 +69,7 @@ from .engine import Engine
 from .flights import Arrivals
 from .handover import Handover
 from .intake import MAX_TIMEOUT_MS, Intake
+from .item_counts import Part, PartRead
 from .links import LinkIndex
 from .member import HELLO_S, JOINING, LEARNING, VOTING, Member
 from .native import quick_set
@@ -85,6 +86,7 @@ from .queries.timeline_facts import TimelineLooks
 from .rejoin import Learning
 from .restores import Restores
 from .settings import Settings
+from .shortening import Count
 from .timeline import SettleWaiter, Timeline, WaitingMessage
 from .version_cache import VersionCache
 
@@ -95,10 +97,14 @@ MARK_DELAYS = 4
 
 
 class Output(msgspec.Struct):
-    """What may leave this replica: responses by the caller's token, and message batches by peer."""
+    """What may leave this replica: responses by the caller's token, and message batches by peer.
+
+    `reads`: to be answered with `Replica.counted`.
+    """
 
     replies: list[tuple[int, Message]] = []
     peers: list[tuple[int, PeerBatch]] = []
+    reads: list[tuple[Count, PartRead]] = []
 
 
 class Replica(Member):
@@ -143,6 +149,7 @@ class Replica(Member):
         self.links = LinkIndex(self.core)
         self.acceptor = Acceptor(self.core)
         self.proposer = Proposer(self.core, self.acceptor)
+        self.shortening = self.proposer.values.shortening
         self.intake = Intake(self.core, self.proposer)
         self.arrivals = Arrivals(self.core, self.acceptor)
         self.catch_up = CatchUp(self.core, self.acceptor)
@@ -209,6 +216,11 @@ class Replica(Member):
         self.core.counters.add("settles", len(entries))
         for index, (key, entry) in enumerate(zip(message.timelines, entries, strict=True)):
             self.proposer.settle(self.core.timeline(key), SettleWaiter(entry, deadline, job, index), now)
+
+    def counted(self, now: float, count: Count, found: Part | int) -> None:
+        """Take the answer to one of `Output.reads`: the part, or the outcome of a read that has failed."""
+        self._now = now
+        self.shortening.counted(now, count, found)
 
     def follow(self, now: float, token: int, message: Follow) -> None:
         """Tell a follower of what is chosen; the `Followed` is sent to `token` as soon as there is anything."""
@@ -405,7 +417,7 @@ class Replica(Member):
         core = self.core
         if core.messages or core.replies or self._hello or self.proposer.is_stirred or self.followers.is_stirred:
             return True
-        return self.next_due() <= now
+        return bool(self.shortening.reads) or self.next_due() <= now
 
     @property
     def waits_for_disk(self) -> bool:
@@ -445,6 +457,8 @@ class Replica(Member):
         if self.followers.is_stirred:
             self.followers.tell(now)
         output = Output(self.answers() if core.replies else [])
+        if self.shortening.reads:
+            output.reads, self.shortening.reads = self.shortening.reads, []
         core.forget_sent()
         self.proposer.close_step(now)
         if not (core.messages or self._hello):

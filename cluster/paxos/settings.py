@@ -26,6 +26,7 @@ class Settings:
       cost little, and more would take a long step.
     * `flight_entries`: minimum number of entries of one step that are sent as one message.
     * `chore_rows`: rows that one slice of background work, or of a long answer, looks at.
+    * `count_items`: items that one read counts, for a request that keeps only the newest.
     * `expire_rest_s`: how long rows that are written below a retention horizon wait for others, to be freed together.
     """
 
@@ -53,4 +54,5 @@ class Settings:
     flight_entries: int = 2
     journal_bytes: int = 256 << 20
     chore_rows: int = 250
+    count_items: int = 10_000
     expire_rest_s: float = 60.0

@@ -9,7 +9,7 @@ import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from types import MappingProxyType
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 import msgspec
 
@@ -23,6 +23,15 @@ PREPARE, ACCEPT, BACKOFF, CATCH_UP = "prepare", "accept", "backoff", "catch-up"
 FLIGHT = "flight"  # phase of a vote of this replica for all entries of a flight
 
 
+class Keep(NamedTuple):
+    """Of the items with low <= key < high (b"" = no bound) only the newest `items` are to stay; see `shortening.py`."""
+
+    low: bytes
+    high: bytes
+    items: int
+    appends: bool
+
+
 class Waiter(msgspec.Struct, gc=False, eq=False):
     """One write request that waits for its entry.
 
@@ -32,6 +41,7 @@ class Waiter(msgspec.Struct, gc=False, eq=False):
     * `confirmed`: since it arrived, a majority has reported that it has no entry after ours.
     * `times`: of appended items, as in the request; None if it appends nothing. `placed`: entry and ballot for which
       `keys` were last chosen (`appends.py`).
+    * `keep`, `is_retry`: see `messages.Write`.
     """
 
     request_id: bytes
@@ -49,6 +59,8 @@ class Waiter(msgspec.Struct, gc=False, eq=False):
     confirmed: bool = False
     times: list[bytes] | None = None
     placed: tuple[int, Ballot] = (0, NO_BALLOT)
+    keep: Keep | None = None
+    is_retry: bool = False
 
 
 @dataclass(slots=True)

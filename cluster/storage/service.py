@@ -55,6 +55,7 @@ from ..routing import Routing
 from ..topology import Topology
 from .comparisons import Comparisons
 from .context import NodeContext
+from .count_reads import CountReads
 from .data_folder import EngineHome, OpenEngine, remove_engine, rocks_opener
 from .disk_room import DiskRoom
 from .engine import DurableEngine
@@ -167,7 +168,8 @@ class StorageService:
         self._disk = DiskRoom(name, folder, config.disk_reserve_mb << 20, free_bytes)
         home = EngineHome(folder, identity, open_engine or rocks_opener(config, replica), remove_engine)
         self._life = LifeCycle(node, home, self._make_replica, self._life_began)
-        self._steps = Steps(node, self._life, self._send)
+        self._steps = Steps(node, self._life, self._send, lambda *read: self._count_reads.begin(*read))
+        self._count_reads: CountReads = CountReads(node, self._steps, self._reader)
         self._comparisons = Comparisons(node, self._life, self._steps)
         self._placements = Placements(node, group, self._steps, self._life)
         self._life.hear_growth = self._placements.hear

@@ -13,7 +13,9 @@ from typing import Any, TypeVar
 
 from ..errors import OutcomeUnknown, TimeTierError, Unavailable
 from ..messages import PeerBatch
+from ..paxos.item_counts import PartRead
 from ..paxos.replica import Replica
+from ..paxos.shortening import Count
 from .context import NodeContext
 from .engine import DurableEngine, EngineFailed
 from .life_cycle import LifeCycle
@@ -27,11 +29,18 @@ IDLE_S = 0.5  # a step ends after this time at the latest, even if nothing is du
 class Steps:
     """The steps of one node. All methods are called on its event loop."""
 
-    def __init__(self, node: NodeContext, life: LifeCycle, send: Callable[[int, PeerBatch], None]) -> None:
-        """`send`: sends a message to another replica, by its number."""
+    def __init__(
+        self,
+        node: NodeContext,
+        life: LifeCycle,
+        send: Callable[[int, PeerBatch], None],
+        read: Callable[[Replica, Count, PartRead], None],
+    ) -> None:
+        """`send`: sends a message to another replica, by its number. `read`: starts one of `Output.reads`."""
         self._node = node
         self._life = life
         self._send_to_peer = send
+        self._read = read
         life.step_of = self.of
         self._end_planned = False
         self._timer: asyncio.TimerHandle | None = None
@@ -135,6 +144,8 @@ class Steps:
             self._node.pending.answer(token, answer)
         for peer, batch in output.peers:
             self._send_to_peer(peer, batch)
+        for count, read in output.reads:
+            self._read(replica, count, read)
 
     def _flush(self, replica: Replica, engine: DurableEngine, batch: int) -> None:
         """Make everything written up to `batch` durable."""

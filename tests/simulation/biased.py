@@ -27,6 +27,7 @@ from .plan import (
     make_plan,
     stand_ins,
     stream,
+    with_keep_last,
 )
 
 Planner = Callable[[int], Plan]
@@ -121,6 +122,24 @@ def erasures(seed: int) -> Plan:
     operations = _operations(random, shape, 90, kinds | {"walk": 2, "span": 3, "count": 1, "feed": 1})
     kinds_of_faults = ["crash", "crash at disk", "isolate", "one-way cut", "pause", "sink", "sink", "cold dataset"]
     return Plan(seed, shape, operations, _faults_and_sinks(random, 20, kinds_of_faults, shape))
+
+
+def keep_last(seed: int) -> Plan:
+    """Timelines are shortened, in rows and in blocks, while others write to them through several replicas.
+
+    With every fourth seed the nodes are only slow.
+    """
+    random = stream(seed, "keep last")
+    kinds = {"put": 4, "put_many": 4, "append": 8, "append_many": 3, "delete": 1, "wipe": 0.3, "erase": 6, "page": 6}
+    if seed % 4 == 3:
+        slow = slowness(seed)
+        return with_keep_last(replace(slow, operations=_operations(random, slow.shape, 40, kinds)), 0.7)
+    shape = replace(_small(seed, random), cold_after_us=random.choice([100_000, 1_000_000]), timeout_s=2.0)
+    kinds_of_faults = ["crash", "isolate", "one-way cut", "pause", "slow link", "weather", "sink", "sink"]
+    plan = Plan(
+        seed, shape, _operations(random, shape, 70, kinds), _faults_and_sinks(random, 14, kinds_of_faults, shape)
+    )
+    return with_keep_last(plan, 0.7)
 
 
 def retention(seed: int) -> Plan:
@@ -428,6 +447,7 @@ PLANS: dict[str, Planner] = {
     "transfers": transfers,
     "sinks": sinks,
     "erasures": erasures,
+    "keep last": keep_last,
     "retention": retention,
     "expiring followers": expiring_followers,
     "datasets": datasets,

@@ -52,10 +52,14 @@ class Seen(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Write(msgspec.Struct, frozen=True, tag=True):
-    """Mutations that are applied atomically, in that order; with `if_version`, only at that version of the timeline."""
+    """Mutations that are applied atomically, in that order; with `if_version`, only at that version of the timeline.
+
+    `keep_last`: an erase leaves so many of the newest items of its span; appends leave either all items, or so many.
+    """
 
     mutations: tuple[Mutation, ...]
     if_version: int | None = None
+    keep_last: int = 0
 
 
 class Get(msgspec.Struct, frozen=True, tag=True):

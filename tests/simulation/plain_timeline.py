@@ -5,6 +5,8 @@ version, provided that they overlap, since an entry is chosen at one instant. Th
 visible, so a read *closes* the entry. A conditional write is alone in its entry. A missing version is not checked.
 
 An appended item comes behind all items of its instant, so it replaces none.
+
+A write with `keep_last` is one operation like any other. An erase that finds nothing to delete may be a read.
 """
 
 from __future__ import annotations
@@ -81,7 +83,8 @@ def after(state: State, operation: Operation, gaps: bool = False) -> list[State]
     if isinstance(arguments, Write) and not isinstance(result, Conflict):
         if not _come_last(state.rows, arguments.mutations):
             return []
-        return _after_write(state, operation, arguments, gaps)
+        states = _after_write(state, operation, arguments, gaps)
+        return _shortened(state, states, operation, arguments, gaps) if arguments.keep_last else states
     looked = _look(state, told_version(operation), gaps)
     if looked is None:
         return []
@@ -94,6 +97,20 @@ def after(state: State, operation: Operation, gaps: bool = False) -> list[State]
     else:
         fits = isinstance(result, Page) and _has_page(looked.rows, arguments, result)
     return [looked] if fits else []
+
+
+def _shortened(before: State, states: list[State], operation: Operation, write: Write, gaps: bool) -> list[State]:
+    """Return the states after a write with `keep_last`, given those after the same write without."""
+    if not any(mutation.action == "erase" for mutation in write.mutations):
+        long = [state for state in states if len(state.rows) > write.keep_last]
+        return states + [state._replace(rows=state.rows[-write.keep_last :]) for state in long]
+    span = [row for row in before.rows if write.mutations[0].changes(row.key)]
+    kept = span[-write.keep_last :]
+    states = [state._replace(rows=tuple(sorted([*state.rows, *kept], key=lambda row: row.key))) for state in states]
+    looked = _look(before, told_version(operation), gaps)
+    if kept == span and looked is not None and write.if_version in (None, looked.version):
+        states.append(looked)
+    return states
 
 
 def _come_last(rows: tuple[Row, ...], mutations: tuple[Mutation, ...]) -> bool:

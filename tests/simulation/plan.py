@@ -54,6 +54,7 @@ class Shape:
     grows: bool = False  # buckets move between one and two groups
     cold_grows: bool = False  # blocks move between one and two cold groups
     follows: bool = False  # clients follow the changes of all timelines
+    count_items: int = 10_000  # of one read for `keep_last`
 
     @property
     def most_groups(self) -> int:
@@ -86,6 +87,7 @@ class Planned:
     condition: str = ""
     after: int | None = None
     oldest_first: bool = False
+    keep_last: int = 0
 
 
 @dataclass(frozen=True)
@@ -145,7 +147,22 @@ def make_plan(seed: int, operations: int = DEFAULT_OPERATIONS) -> Plan:
         follows=stream(seed, "followers").random() < 0.2,
     )
     planned = _operations(stream(seed, "operations"), shape, operations)
-    return Plan(seed, shape, _with_others(stream(seed, "other calls"), shape, planned), _faults(seed, shape))
+    plan = Plan(seed, shape, _with_others(stream(seed, "other calls"), shape, planned), _faults(seed, shape))
+    return with_keep_last(plan, stream(seed, "shortens").choice([0.0, 0.3, 0.8]))
+
+
+def with_keep_last(plan: Plan, share: float) -> Plan:
+    """Give `keep_last` to a share of the appends and of the deletions of spans."""
+    random = stream(plan.seed, "keep_last")
+    numbers = random.choice([[1, 2, 3, 5], [4], [10], [2, 12]])
+    operations = []
+    for one in plan.operations:
+        if one.kind in ("append", "append_many", "erase") and random.random() < share:
+            one = replace(one, keep_last=random.choice(numbers))
+            if one.kind == "erase" and random.random() < 0.6:
+                one = replace(one, keys=(), after=None)
+        operations.append(one)
+    return replace(plan, shape=replace(plan.shape, count_items=random.choice([1, 3, 10_000])), operations=operations)
 
 
 def _shape(random: Random, operations: int) -> Shape:

@@ -31,6 +31,25 @@ CALL_BUGS = [
         plans="appends",
     ),
     _bug(
+        "shortening by an outdated count",
+        "a count is used only if no entry has touched its items since they were read",
+        ("paxos.item_counts:Part.is_touched_by", "if WIPE in record.kinds:\n        return True", "return False"),
+        plans="keep last",
+    ),
+    _bug(
+        "shortening by a replica that lags",
+        "a count is used only by a replica that has the entries that it has seen",
+        ("paxos.shortening:Shortening.is_behind", "count is not None and", "False and"),
+        ("paxos.shortening:Shortening._ready", "if count.items.version > timeline.chosen:", "if False:"),
+        plans="keep last",
+    ),
+    _bug(
+        "shortening forgets what it appends",
+        "appended items are among the newest by their keys, not by their age",
+        ("paxos.item_counts:ItemCount.beyond", "sorted(old + added, reverse=True)", "added[::-1] + old"),
+        plans="keep last",
+    ),
+    _bug(
         "feed of an unproven page",
         "a page in memory is part of a feed only if a majority has told that it is current",
         ("cache.service:CacheService._begin_feed", "self._prove(glance, reply, proven)", "proven()"),

@@ -122,7 +122,10 @@ class Session:
             owner,
             (erase(low or LOWEST, high),),
             condition,
-            lambda: self._table.delete_range(owner, after=planned.after, before=before, if_version=condition),
+            lambda: self._table.delete_range(
+                owner, after=planned.after, before=before, if_version=condition, keep_last=planned.keep_last or None
+            ),
+            planned.keep_last,
         )
 
     async def _write(
@@ -132,8 +135,9 @@ class Session:
         mutations: tuple[Mutation, ...],
         condition: int | None,
         call: Callable[[], Coroutine[Any, Any, int]],
+        keep_last: int = 0,
     ) -> None:
-        operation = self._called(owner, kind, Write(mutations, condition))
+        operation = self._called(owner, kind, Write(mutations, condition, keep_last))
         try:
             outcome: int | TimeTierError = await call()
         except TimeTierError as error:
@@ -162,10 +166,12 @@ class Session:
         owner, value = planned.owners[0], planned.values[0]
         condition = self._condition(owner, planned.condition)
         time = planned.keys[0][0] if planned.keys else None
-        operation = self._called(owner, planned.kind, Write((append(value),), condition))
+        operation = self._called(owner, planned.kind, Write((append(value),), condition, planned.keep_last))
         outcome: Any
         try:
-            outcome = await self._table.append(owner, value, timestamp=time, if_version=condition)
+            outcome = await self._table.append(
+                owner, value, timestamp=time, if_version=condition, keep_last=planned.keep_last or None
+            )
         except TimeTierError as error:
             outcome = error
         self._appended(operation, owner, [time], [outcome])
@@ -179,13 +185,19 @@ class Session:
         for place, owner in enumerate(planned.owners):
             places.setdefault(owner, []).append(place)
         operations = {
-            owner: self._called(owner, planned.kind, Write(tuple(append(planned.values[at]) for at in its), condition))
+            owner: self._called(
+                owner,
+                planned.kind,
+                Write(tuple(append(planned.values[at]) for at in its), condition, planned.keep_last),
+            )
             for owner, its in places.items()
         }
         outcomes: Sequence[Any]
         try:
             outcomes = await self._table.append_many(
-                list(zip(planned.owners, planned.values, times, strict=True)), if_version=condition
+                list(zip(planned.owners, planned.values, times, strict=True)),
+                if_version=condition,
+                keep_last=planned.keep_last or None,
             )
         except WriteManyError as error:
             outcomes = error.results
@@ -203,7 +215,7 @@ class Session:
                 return
         keys = [key_of(outcome.timestamp, outcome.id) for outcome in outcomes]
         mutations = tuple(append(m.value, key) for m, key in zip(operation.arguments.mutations, keys, strict=True))
-        operation.arguments = Write(mutations, operation.arguments.if_version)
+        operation.arguments = Write(mutations, operation.arguments.if_version, operation.arguments.keep_last)
         self._check_places(owner, outcomes[0].version, times, keys)
         self._wrote(operation, owner, mutations, outcomes[0].version)
 
@@ -228,6 +240,9 @@ class Session:
         if isinstance(outcome, int):
             result = Done(outcome)
             self._saw(owner, outcome)
+            assert isinstance(operation.arguments, Write)
+            if operation.arguments.keep_last:
+                mutations = self._written_of(owner, outcome, mutations)
             self._check_durable(owner, outcome, mutations)
         elif isinstance(outcome, VersionConflict):
             result = self._conflict(operation, owner, outcome.version)
@@ -236,6 +251,13 @@ class Session:
         else:
             result = self._failed(operation, outcome)
         self._returned(operation, result)
+
+    def _written_of(self, owner: str, version: int, mutations: tuple[Mutation, ...]) -> tuple[Mutation, ...]:
+        """Return what the entry of a write with `keep_last` must have: its items, or deletions of them."""
+        entry = self._world.watch.truth.of(timeline_key(TABLE.encode(), owner.encode(), BUCKETS)).entries.get(version)
+        values = () if entry is None else tuple(map(text_of, entry.values))
+        appends = [mutation for mutation in mutations if mutation.action == "append"]
+        return tuple(one if one.value in values else Mutation("delete", one.key) for one in appends)
 
     def _check_durable(self, owner: str, version: int, mutations: tuple[Mutation, ...]) -> None:
         timeline = timeline_key(TABLE.encode(), owner.encode(), BUCKETS)

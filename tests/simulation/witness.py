@@ -44,7 +44,8 @@ SHOWN = 40  # maximum number of operations in a drawing
 def find_witness(operations: Sequence[Operation], *, effort: int = EFFORT) -> str:
     """Return a drawing of a small part of one timeline's history that is not linearizable by itself."""
     operations = _first_bad_prefix(operations, effort)
-    for keys in _choices_of_keys(operations):
+    shortens = any(isinstance(op.arguments, Write) and op.arguments.keep_last for op in operations)
+    for keys in () if shortens else _choices_of_keys(operations):  # what `keep_last` deletes depends on all items
         projected = [part for operation in operations if (part := _project(operation, keys)) is not None]
         if _is_bad(projected, gaps=True):
             shrunk = _shrink(projected, gaps=True)
@@ -289,7 +290,8 @@ def _show_arguments(operation: Operation) -> str:
         for mutation in arguments.mutations
     )
     condition = f" if version {arguments.if_version}" if arguments.if_version is not None else ""
-    return f"{operation.kind} {changes or 'of other items'}{condition}"
+    keep = f", keep last {arguments.keep_last}" if arguments.keep_last else ""
+    return f"{operation.kind} {changes or 'of other items'}{keep}{condition}"
 
 
 def _show_result(operation: Operation) -> str:

@@ -140,7 +140,7 @@ class Workload:
                     )
                     for m in arguments.mutations
                 )
-                operation.arguments = Write(mutations, arguments.if_version)
+                operation.arguments = Write(mutations, arguments.if_version, arguments.keep_last)
 
     async def _settle_links(self, carrier: Carrier) -> None:
         """Settle the last entries of timelines that only the sink writes.

@@ -204,6 +204,7 @@ class World:
             service._settings,
             transfer_bytes=shape.transfer_bytes,
             chore_rows=shape.chore_rows,
+            count_items=shape.count_items,
             mark_delay_s=0.1,
             flight_entries=shape.flight_entries,
             expire_rest_s=0.5,

@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 import pytest
 from append_requests import MICROSECONDS, SECONDS, appending, merged
 from hypothesis import given
 from hypothesis import strategies as st
 from replica_group import write_message
 from scripted_group import ALICE, FIRST, SECOND, SYSTEM, THIRD, Scripted, rid
+from timetier.cluster.erasures import span_key
 from timetier.cluster.keys import item_key, split_item_key, timestamp_floor
 from timetier.cluster.messages import (
     APPEND,
     CONFLICT,
     DELETE,
+    ERASE,
     INVALID,
     OK,
     PUT,
@@ -22,7 +26,9 @@ from timetier.cluster.messages import (
     unpack_i64,
 )
 from timetier.cluster.paxos.appends import append_id, id_behind
+from timetier.cluster.paxos.chores import Chores
 from timetier.cluster.paxos.member import VOTING
+from timetier.cluster.paxos.queries.walks import Walk
 from timetier.cluster.paxos.settings import Settings
 
 LATER = 10**15
@@ -99,6 +105,36 @@ def test_deleted_items_do_not_hold_the_time() -> None:
     assert group.answers.pop(token)
     assert split_item_key(then[0])[0] < LATER
     assert list(group.shown(FIRST).values()) == [b"z"]
+
+
+@pytest.mark.parametrize("items", [200, 5_000])
+@pytest.mark.parametrize("kind", [DELETE, ERASE, WIPE])
+@pytest.mark.parametrize("replica", [FIRST, SECOND])
+def test_no_number_of_deleted_items_holds_the_time_or_hides_a_live_one(
+    items: int, kind: int, replica: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    group, rows, walk = Scripted(3), [0], Walk.rows
+
+    def counted(self: Walk) -> Iterator[tuple[bytes, int, bytes]]:
+        rows.append(0)
+        for row in walk(self):
+            rows[-1] += 1
+            yield row
+
+    monkeypatch.setattr(Walk, "rows", counted)
+    monkeypatch.setattr(Chores, "run", lambda *_: False)  # they would remove what a span hides
+    wrong = [(2 * LATER + at, b"", b"") for at in range(items)]
+    assert group.put(FIRST, ALICE, rid(1), wrong) == (OK, 1)
+    deleted = wrong if kind == DELETE else wrong[:1]
+    deletion = write_message(ALICE, rid(2), deleted, seen=1, kinds=bytes((kind,)) * len(deleted))
+    deletion.keys = {DELETE: deletion.keys, ERASE: [span_key(timestamp_floor(LATER), b"")], WIPE: [b""]}[kind]
+    group.call(FIRST, deletion)
+    (key,) = keys_of(group, replica, appending(rid(3), b"y", seen=2))
+    assert split_item_key(key)[0] < LATER
+    assert group.put(FIRST, ALICE, rid(4), [(LATER, b"", b"live")], seen=3) == (OK, 4)
+    (key,) = keys_of(group, THIRD, appending(rid(5), b"y", seen=4))
+    assert split_item_key(key)[0] == LATER
+    assert max(rows) < 2_100, "each step is short"
 
 
 def test_explicit_times_are_kept_and_replace_nothing() -> None:

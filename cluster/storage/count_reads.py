@@ -1,0 +1,55 @@
+"""Runs the strong reads by which a replica counts the items of a timeline (`paxos/shortening.py`)."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+
+from ..cache.service import CacheService
+from ..errors import TimeTierError
+from ..keys import item_key
+from ..messages import CORRUPT, OK, UNAVAILABLE, ReadSpan, SpanPart, decode, encode
+from ..paxos.item_counts import Part, PartRead
+from ..paxos.replica import Replica
+from ..paxos.shortening import Count
+from .context import NodeContext
+from .steps import Steps
+
+_AT_ONCE = 1_000  # leaves most of the reader's queue to clients
+_TIMEOUT_MS = 10_000
+
+
+class CountReads:
+    """The reads of one storage node, through its own reader."""
+
+    def __init__(self, node: NodeContext, steps: Steps, reader: CacheService) -> None:
+        self._node = node
+        self._steps = steps
+        self._reader = reader
+        self._room = asyncio.Semaphore(_AT_ONCE)
+
+    def begin(self, replica: Replica, count: Count, read: PartRead) -> None:
+        """Start a read, whose answer goes to the replica."""
+        self._node.keep(self._run(replica, count, read))
+
+    async def _run(self, replica: Replica, count: Count, read: PartRead) -> None:
+        async with self._room:
+            found = await self._read(count.timeline, read)
+        with suppress(TimeTierError):  # the life of the replica has ended, and its requests with it
+            self._steps.of(replica)(lambda _: replica.counted(self._node.now(), count, found))
+
+    async def _read(self, timeline: bytes, read: PartRead) -> Part | int:
+        """Return a part, or the outcome for the requests that wait for it."""
+        epoch, counted = self._node.topology.epoch, not read.with_keys
+        question = ReadSpan(epoch, timeline, read.low, read.high, read.limit, False, counted, _TIMEOUT_MS)
+        try:
+            answer = await self._reader.handle(question)
+        except TimeTierError:
+            return UNAVAILABLE
+        assert answer is not None
+        part = decode(encode(answer))  # its items are packed for the wire
+        assert isinstance(part, SpanPart)
+        if part.outcome != OK:
+            return CORRUPT if part.outcome == CORRUPT else UNAVAILABLE
+        keys = [item_key(item.timestamp, item.id) for item in reversed(part.items)]
+        return Part(part.end or read.low, read.high, part.version, part.count, keys)
