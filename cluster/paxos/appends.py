@@ -64,13 +64,17 @@ def _number(number: int) -> bytes:
 
 
 def id_behind(last: bytes, own: bytes) -> bytes:
-    """Return an id that ends with `own` and sorts behind `last`; `own` itself if such an id would be too long."""
+    """Return an id that ends with `own` and sorts behind `last`; `own` itself if all such ids are too long."""
     if own > last:
         return own
     # What precedes an earlier id of this kind is enough, so ids don't grow with each append.
     found = last.rpartition(MARK)[0] + own
     if found <= last:
         found = last + own
+    if len(found) > MAX_ID_BYTES:
+        at = len(last) - len(last.lstrip(b"\xff"))  # the first byte that can be raised
+        if at < len(last):
+            found = last[:at] + bytes((last[at] + 1,)) + own
     return found if len(found) <= MAX_ID_BYTES else own
 
 
@@ -120,6 +124,8 @@ class Appends:
                 own = append_id(entry, place, number)
                 if timestamp in lasts:
                     own = id_behind(lasts[timestamp], own)
+                    if own <= lasts[timestamp] and len(time) == UNIT_BYTES and timestamp < MAX_TIMESTAMP:
+                        timestamp += 1  # no id is left at the newest instant
                 lasts[timestamp] = own
                 newest = max(newest, timestamp)
                 keys.append(item_key(timestamp, own))
