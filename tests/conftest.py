@@ -1,8 +1,8 @@
-"""One Ray for all tests that need one; each test has a namespace of its own.
+"""Which tests run, with which seeds, in how many processes; one Ray for all that need one.
 
-All of the suite runs in as many processes as the machine has CPUs, at most four. Tests with this Ray are all in the
-same one, and those of a file too. Tests that are named on the command line or chosen with `-k` run in one process;
-`-n` of pytest-xdist says otherwise for both.
+Plain `pytest` leaves out the long tests, `pytest -m long` runs those. Both use as many processes as the machine has
+CPUs, at most four; tests with the shared Ray are all in the same one, and those of a file too. Tests that are named on
+the command line or chosen with `-k` run whether they are long or not, in one process unless `-n` says otherwise.
 """
 
 from __future__ import annotations
@@ -20,11 +20,14 @@ from pathlib import Path
 
 import hypothesis
 import pytest
+from hypothesis.internal.conjecture import providers
 from timetier.actors.local_ray import LocalRay, start_local_ray, stop_local_ray, use_local_ray
 from timetier.actors.processes import family
 
-hypothesis.settings.register_profile("unhurried", deadline=None)  # a busy machine is no failure
-hypothesis.settings.load_profile("unhurried")
+# No deadlines: a busy machine is no failure.
+hypothesis.settings.register_profile("explore", deadline=None, derandomize=False, print_blob=True)
+hypothesis.settings.register_profile("fixed", deadline=None, derandomize=True, database=None)
+hypothesis.settings.load_profile("fixed")
 
 # Ray reads its settings at its first import, which is that of the first test module.
 _FOLDER = Path(tempfile.mkdtemp(prefix="tt"))
@@ -39,31 +42,47 @@ if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:  # by a shell that runs th
     signal.signal(signal.SIGINT, signal.default_int_handler)  # the commands that they start and interrupt
 
 _ZONES = "tests/actors/test_zones.py"  # has a Ray of its own
-_FIRST = ("ray", _ZONES, "tests/simulation/", "tests/cluster/")  # groups of tests: what takes longest begins first
+_LONG = ("browser", "prometheus", "native")
+# Groups of tests: what takes longest begins first.
+_FIRST = ("tests/test_real_cluster.py", "ray", _ZONES, "tests/simulation/", "tests/cluster/")
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_cmdline_main(config: pytest.Config) -> None:
-    """Decide in how many processes the tests run, before pytest-xdist looks at its options."""
+    """Decide which tests run and in how many processes, before pytest-xdist looks at its options."""
     options = config.option
     if hasattr(config, "workerinput") or not config.pluginmanager.hasplugin("xdist"):
         return
     options.loadscopereorder = False  # they are in order already
     everything = config.args_source == pytest.Config.ArgsSource.TESTPATHS and not options.keyword
+    if everything and not options.markexpr:
+        options.markexpr = "not long"
+        os.environ["PYTEST_ADDOPTS"] = f"{os.environ.get('PYTEST_ADDOPTS', '')} -m 'not long'"
     if options.numprocesses is None and everything and not (options.usepdb or options.collectonly):
         options.numprocesses = min(len(os.sched_getaffinity(0)), 4)
     if options.numprocesses:
         options.dist = "loadgroup"
         # Each of them reads its options itself.
         os.environ["PYTEST_ADDOPTS"] = f"{os.environ.get('PYTEST_ADDOPTS', '')} --dist=loadgroup"
+        os.environ.setdefault("PYTHONHASHSEED", "0")  # the order of sets decides what a seed of the simulation does
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    """Keep the examples of property tests the same in every run."""
+    if config.getoption("hypothesis_profile") != "explore":
+        # Hypothesis also draws constants from the modules imported so far, which depends on the order of tests.
+        none = providers._local_constants
+        providers._get_local_constants = lambda: none
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Say which tests must be in one process."""
+    """Say which tests are long, and which must be in one process."""
     order: dict[pytest.Item, int] = {}
     for item in items:
         path = item.nodeid.partition("::")[0]
         with_ray = "local_ray" in getattr(item, "fixturenames", ())
+        if with_ray or any(item.get_closest_marker(name) for name in _LONG):
+            item.add_marker(pytest.mark.long)
         with_ray = with_ray or (path.startswith("tests/actors/") and path != _ZONES)
         group = "ray" if with_ray else path
         order[item] = next((at for at, name in enumerate(_FIRST) if group.startswith(name)), len(_FIRST))

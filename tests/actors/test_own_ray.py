@@ -118,6 +118,8 @@ from timetier.actors.cluster_search import find_cluster
 from timetier.actors.ray_session import get_actor
 from timetier.cluster.errors import Unavailable
 
+pytestmark = pytest.mark.long
+
 find_cluster(None, "shop")
 print(get_actor("router", "shop", object).pid.remote().future().result(), flush=True)
 for line in sys.stdin:

@@ -22,6 +22,8 @@ from timetier.jobs.commands.common import run_command
 
 SLOW = """
 import fcntl, pathlib, signal, sys
+
+pytestmark = pytest.mark.long
 ready, gate, ends = pathlib.Path(sys.argv[1]), sys.argv[2], sys.argv[3]
 if ends:
     sys.exit("the port is taken")

@@ -187,6 +187,7 @@ def test_two_sinks_at_once_and_killed_actors_lose_nothing(table: Table) -> None:
     assert sink(25)["rows"] == 0
 
 
+@pytest.mark.prometheus
 def test_a_real_prometheus_has_all_that_the_board_and_the_alerts_ask_for(
     table: Table, ray_folder: Path, tmp_path: Path
 ) -> None:

@@ -25,6 +25,8 @@ from timetier.cluster.errors import Unavailable
 from timetier.cluster.identity import Refused
 from timetier.jobs.status_text import describe
 
+pytestmark = pytest.mark.long
+
 NAMESPACE = "test-zones"
 MACHINES = {"a1": "a", "a2": "a", "b1": "b", "c1": "c"}
 WAIT = threading.Event()  # never set: its `wait` is the pause between two looks

@@ -8,6 +8,8 @@ import pytest
 from timetier.benchmarks import actors, event_loops
 from timetier.jobs.bench.data import Dataset
 
+pytestmark = pytest.mark.long
+
 
 def test_table_has_each_kind_of_request_and_an_idle_second(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(actors, "DATA", Dataset("own", 1_000, 1_700_000_000_000_000, 1_000_000, per_owner=2))

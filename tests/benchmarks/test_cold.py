@@ -11,6 +11,8 @@ from timetier.benchmarks.cold_encodings import CHOSEN, LAYOUTS, Study, as_it_sin
 from timetier.cluster.blocks.rows import Rows
 from timetier.cluster.keys import item_key
 
+pytestmark = pytest.mark.long
+
 
 def test_a_small_run_tells_the_figures_of_the_sink_of_reads_and_of_idle_runs() -> None:
     parts = ["--part", "sink", "--part", "reads", "--part", "rebuild", "--part", "idle"]

@@ -11,6 +11,7 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
+import pytest
 from benchmark_run import ROOT, quick_report
 from timetier.actors.launch import stop_cluster
 from timetier.actors.processes import family
@@ -19,6 +20,8 @@ from timetier.benchmarks.worker import NAMESPACE
 from timetier.jobs.bench.report import figures
 from timetier.jobs.bench.workloads import Timing
 from waiting import until
+
+pytestmark = pytest.mark.long
 
 
 def without_peers(folder: Path) -> dict[str, str]:

@@ -11,6 +11,8 @@ from timetier.actors.local_ray import LocalRay
 from timetier.benchmarks.festival import Plan
 from timetier.benchmarks.festival_client import due, latency_class, quantile_ms
 
+pytestmark = pytest.mark.long
+
 
 def test_reads_that_are_due_are_the_area_under_the_rate() -> None:
     points = [[0.0, 100.0], [10.0, 100.0], [12.0, 500.0], [20.0, 500.0]]

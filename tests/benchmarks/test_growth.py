@@ -5,9 +5,12 @@ from __future__ import annotations
 from pathlib import Path
 
 import numpy as np
+import pytest
 from benchmark_run import quick_report
 from timetier.actors.local_ray import LocalRay
 from timetier.benchmarks.growth import in_words, least_moves
+
+pytestmark = pytest.mark.long
 
 
 def test_the_least_moves_are_those_that_give_each_group_its_share() -> None:

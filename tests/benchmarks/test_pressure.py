@@ -31,6 +31,8 @@ from timetier.jobs.bench.data import Dataset
 from timetier.jobs.bench.workloads import client_cpu, load
 from waiting import until
 
+pytestmark = pytest.mark.long
+
 ROOT = Path(__file__).resolve().parent.parent.parent
 READS = Dataset("r-", 40, 1_000, 10)
 KNOWN = Dataset("k-", 10_000, 1_000, 10, per_owner=1)

@@ -16,6 +16,8 @@ from timetier.benchmarks.scale import TABLE, Shape, make_config
 from timetier.cluster.admin.verify import VerifySettings, verify
 from timetier.cluster.drive import drive
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture
 def short_folder() -> Iterator[Path]:

@@ -24,6 +24,8 @@ from timetier.cluster.sink.calls import SinkSettings
 from timetier.cluster.sink.plan import chosen_cut_offs
 from timetier.cluster.sink.script import TableSink, sink
 
+pytestmark = pytest.mark.browser
+
 NAMESPACE = "test-browser"
 FLAGS = [
     "--disable-gpu",

@@ -23,6 +23,8 @@ from .run import Options, judge, observe
 from .system import System
 from .workload import ALL, Timing
 
+pytestmark = pytest.mark.long
+
 
 class LocalSystem(System):
     """A cluster in the Ray of the tests."""

@@ -68,6 +68,7 @@ def pieces() -> Iterator[Pieces]:
     found.memory.close()
 
 
+@pytest.mark.long
 def test_only_pieces_that_are_in_use_are_collapsed_and_their_content_stays(library: Library, pieces: Pieces) -> None:
     sizes = [HUGE_BYTES, HUGE_BYTES // 2, HUGE_BYTES - (64 << 10), 0]
     for piece, size in enumerate(sizes):

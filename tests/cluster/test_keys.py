@@ -116,6 +116,7 @@ def test_what_is_no_token_is_refused(token: str) -> None:
         keys.decode_token(token)
 
 
+@pytest.mark.long
 @given(st.text(max_size=30))
 def test_any_text_is_a_token_or_refused(text: str) -> None:
     try:

@@ -6,6 +6,7 @@ import re
 import subprocess
 from pathlib import Path
 
+import pytest
 from prometheus_server import ALERTS, board_queries, panels, program, rule_queries, rules
 from timetier.actors.metric_texts import METRICS
 
@@ -35,6 +36,7 @@ def test_each_alert_says_what_to_do() -> None:
         assert rule["for"]
 
 
+@pytest.mark.prometheus
 def test_alerts_are_raised_when_they_should_be() -> None:
     examples = Path(__file__).parent / "alerts_test.yaml"
     for command in (["check", "rules", str(ALERTS)], ["test", "rules", str(examples)]):

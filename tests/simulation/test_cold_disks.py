@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import replace
 
+import pytest
+
 from .plan import COLD_NODES, Fault, Plan, make_plan
 from .runner import run_plan
 
@@ -24,6 +26,7 @@ def plan_of(seed: int) -> Plan:
     return replace(plan, shape=shape, faults=faults)
 
 
+@pytest.mark.long
 def test_changed_disks_are_filled_again_and_every_item_stays_readable() -> None:
     counters: Counter[str] = Counter()
     for seed in SEEDS:

@@ -11,6 +11,7 @@ from .planted_runs import find
 from .runner import run_plan
 
 
+@pytest.mark.long
 def test_followers_are_told_each_change_once_and_in_order() -> None:
     outcomes = [run_plan(followers(seed)) for seed in range(8)]
     assert not [(outcome.seed, str(violation)) for outcome in outcomes for violation in outcome.violations]

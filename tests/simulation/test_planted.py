@@ -21,6 +21,7 @@ QUICK = {
 BY_NAME = {bug.name: bug for bug in BUGS}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", QUICK)
 def test_a_planted_bug_is_found_by_the_check_of_its_rule(name: str) -> None:
     finding = find(BY_NAME[name], max_seeds=25)
@@ -54,6 +55,7 @@ def test_a_line_that_is_gone_is_an_error() -> None:
         pass
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", [name for name in PLANS if name != "everything"])
 def test_leaning_plans_violate_nothing(name: str) -> None:
     outcomes = [run_plan(PLANS[name](seed)) for seed in range(3)]
@@ -61,6 +63,7 @@ def test_leaning_plans_violate_nothing(name: str) -> None:
     assert sum(outcome.operations for outcome in outcomes) > 100
 
 
+@pytest.mark.long
 def test_a_bug_that_is_not_found_is_a_failure(capsys: pytest.CaptureFixture[str]) -> None:
     assert run_planted(["evicted before the link"], max_seeds=30, base_seed=0, jobs=1) == 0
     assert run_planted(["conditional write shares"], max_seeds=1, base_seed=0, jobs=1) == 1

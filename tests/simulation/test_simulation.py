@@ -21,6 +21,7 @@ from .shrink import shrink
 from .world import World
 
 ROOT = Path(__file__).parents[2]
+FOUND_FAULTS = [("everything", seed) for seed in (501417, 501898, 1001090, 1500664, 173791432039, 471717565000)]
 
 
 @pytest.fixture
@@ -51,6 +52,7 @@ def test_five_seeds_violate_nothing() -> None:
     assert sum(outcome.checked_datasets for outcome in outcomes) > 2
 
 
+@pytest.mark.long
 def test_one_seed_is_one_run_also_in_a_process_of_its_own_and_after_others() -> None:
     script = (
         "import sys\n"
@@ -81,6 +83,12 @@ def test_a_simulated_cluster_is_freed_after_its_run(plans: str) -> None:
     assert run_plan(PLANS[plans](0)).operations > 0
     # Not by weak references: those are also cleared for garbage that a finalizer revives.
     assert [one for one in gc.get_objects() if type(one) is World] == []
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("plans", "seed"), FOUND_FAULTS)
+def test_seeds_that_have_found_a_fault_violate_nothing(plans: str, seed: int) -> None:
+    assert run_plan(PLANS[plans](seed)).violations == []
 
 
 def test_seeds_differ() -> None:

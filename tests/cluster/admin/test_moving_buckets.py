@@ -36,6 +36,7 @@ def moving_before(cluster: GrowingCluster, kind: type[Message], every: int, to: 
     return HookedCarrier(cluster, before)
 
 
+@pytest.mark.long
 def test_verify_compares_every_timeline_and_finds_no_false_difference(tmp_path: Path) -> None:
     async def body() -> None:
         async with GrowingCluster(tmp_path, batch=12) as cluster:
@@ -55,6 +56,7 @@ def test_verify_compares_every_timeline_and_finds_no_false_difference(tmp_path: 
     asyncio.run(body())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("hears", [False, True])
 def test_tiers_counts_every_bucket_once(tmp_path: Path, *, hears: bool) -> None:
     async def body() -> None:
@@ -71,6 +73,7 @@ def test_tiers_counts_every_bucket_once(tmp_path: Path, *, hears: bool) -> None:
     asyncio.run(body())
 
 
+@pytest.mark.long
 def test_explain_names_the_group_that_serves_the_timeline(tmp_path: Path) -> None:
     async def body() -> None:
         async with GrowingCluster(tmp_path) as cluster:

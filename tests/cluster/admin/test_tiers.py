@@ -87,6 +87,7 @@ def test_every_item_that_was_loaded_is_counted_once_in_its_tier_and_at_its_age(t
     run(tmp_path, body)
 
 
+@pytest.mark.long
 def test_deleted_items_are_not_counted_and_late_writes_count_in_both_tiers(tmp_path: Path) -> None:
     async def body(tiers: ThreeTiers) -> None:
         await fill(tiers)
@@ -108,6 +109,7 @@ def test_deleted_items_are_not_counted_and_late_writes_count_in_both_tiers(tmp_p
     run(tmp_path, body)
 
 
+@pytest.mark.long
 def test_a_sample_is_right_within_the_error_that_it_states(tmp_path: Path) -> None:
     async def body(tiers: ThreeTiers) -> None:
         random = Random(7)

@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 from random import Random
 
+import pytest
 from storage_cluster import BUCKETS, POLICY, StorageCluster, wait_for
 from timetier.cluster.admin.compare import BEHIND, DIFFERS
 from timetier.cluster.admin.verify import VerifyReport, VerifySettings, verify
@@ -169,6 +170,7 @@ def test_what_was_changed_or_lost_in_one_replica_is_named_and_mended(tmp_path: P
     asyncio.run(asyncio.wait_for(body(), 600))
 
 
+@pytest.mark.long
 def test_a_timeline_that_is_written_all_the_time_is_mended_too(tmp_path: Path) -> None:
     async def body() -> None:
         async with StorageCluster(tmp_path, CONFIG) as cluster:
@@ -268,6 +270,7 @@ def link_of(timeline: bytes, version: int) -> Link:
     return Link(FORMAT, bucket, table, 0, POLICY.window, 1, *before, owners, versions, 4, 100, "run", [block])
 
 
+@pytest.mark.long
 def test_a_wiped_replica_is_not_compared_while_it_learns_and_equal_when_it_votes_again(tmp_path: Path) -> None:
     async def body() -> None:
         async with StorageCluster(tmp_path, CONFIG) as cluster:

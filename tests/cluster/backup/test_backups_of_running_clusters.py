@@ -112,6 +112,7 @@ async def expect_prefixes(cluster: Cluster, memory: Memory, low: dict[bytes, int
         assert {key: value for key, value, _, _ in rows} == memory.states[timeline][version], named(timeline)
 
 
+@pytest.mark.long
 def test_a_backup_beside_writes_and_sinks_has_each_timeline_as_it_was_at_one_version(tmp_path: Path) -> None:
     async def body() -> None:
         target = Target.of(str(tmp_path / "backups"))
@@ -159,6 +160,7 @@ class KeepsAll(Target):
         raise Unavailable(f"can't remove {name}: access denied")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", [Target, KeepsAll])
 def test_a_bucket_that_sinks_while_it_is_read_is_read_again_with_its_links(tmp_path: Path, kind: type[Target]) -> None:
     async def body() -> None:
@@ -263,6 +265,7 @@ def test_timelines_without_rows_fit_in_messages_with_all_their_request_ids(tmp_p
     asyncio.run(asyncio.wait_for(body(), 600))
 
 
+@pytest.mark.long
 def test_what_a_lagging_replica_lacks_is_in_the_backup(tmp_path: Path) -> None:
     async def body() -> None:
         target = Target.of(str(tmp_path / "backups"))

@@ -63,6 +63,7 @@ async def fill(cluster: Cluster) -> list[bytes]:
     return timelines
 
 
+@pytest.mark.long
 def test_a_backup_needs_rights_on_its_folder_only_and_none_to_remove(tmp_path: Path, store: ObjectStore) -> None:
     async def body() -> None:
         store.denied = {*ON_THE_BUCKET, DELETE}
@@ -84,6 +85,7 @@ def test_a_backup_needs_rights_on_its_folder_only_and_none_to_remove(tmp_path: P
     asyncio.run(asyncio.wait_for(body(), 120))
 
 
+@pytest.mark.long
 def test_without_each_right_in_turn_a_backup_is_whole_or_says_what_was_refused(
     tmp_path: Path, store: ObjectStore
 ) -> None:

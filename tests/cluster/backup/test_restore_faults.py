@@ -172,6 +172,7 @@ def test_a_restore_that_is_stopped_anywhere_goes_on_when_it_is_run_again(
     asyncio.run(asyncio.wait_for(body(), 600))
 
 
+@pytest.mark.long
 def test_a_replica_that_loses_its_data_during_the_restore_has_all_of_it_in_the_end(
     backup: tuple[Path, Pages], tmp_path: Path
 ) -> None:
@@ -193,6 +194,7 @@ def test_a_replica_that_loses_its_data_during_the_restore_has_all_of_it_in_the_e
     asyncio.run(asyncio.wait_for(body(), 600))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("cold_groups", [1, 2])
 def test_a_cold_node_that_is_away_for_a_moment_is_waited_for(
     backup: tuple[Path, Pages], tmp_path: Path, cold_groups: int
@@ -260,6 +262,7 @@ def test_a_replica_with_a_topology_of_before_the_restore_answers_nobody(
     asyncio.run(asyncio.wait_for(body(), 600))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("part", ["timelines-00002.arrow", "items-00003.arrow", "cold", "cold-files.arrow", MANIFEST])
 def test_a_flipped_bit_in_a_backup_is_named_and_nothing_is_served(
     backup: tuple[Path, Pages], tmp_path: Path, part: str

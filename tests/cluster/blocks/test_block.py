@@ -70,7 +70,7 @@ ITEMS = st.dictionaries(
 )
 
 
-@settings(max_examples=50, deadline=None, derandomize=True)
+@settings(max_examples=50)
 @given(ITEMS, st.integers(1, 12), st.binary(max_size=10), st.binary(max_size=10), st.integers(0, 5))
 def test_a_lone_block_gives_back_exactly_the_rows_of_an_owner_in_range(
     items: dict[tuple[bytes, bytes], tuple[bytes, int, int]], block_rows: int, low: bytes, before: bytes, limit: int
@@ -127,7 +127,7 @@ def test_a_block_ends_between_two_owners_where_that_leaves_it_at_least_half() ->
     assert rows_of_all(blocks, data) == alone
 
 
-@settings(max_examples=50, deadline=None, derandomize=True)
+@settings(max_examples=50)
 @given(ITEMS, st.integers(1, 12), st.integers(1, 200))
 def test_blocks_have_all_rows_whatever_their_bounds(
     items: dict[tuple[bytes, bytes], tuple[bytes, int, int]], block_rows: int, block_bytes: int
@@ -139,7 +139,7 @@ def test_blocks_have_all_rows_whatever_their_bounds(
         assert block.rows == 1 or (block.rows <= block_rows and decoded.all_rows().raw_bytes() <= block_bytes)
 
 
-@settings(max_examples=50, deadline=None, derandomize=True)
+@settings(max_examples=50)
 @given(ITEMS)
 def test_the_part_of_an_owner_is_a_block_with_its_rows_alone(
     items: dict[tuple[bytes, bytes], tuple[bytes, int, int]],
@@ -152,7 +152,7 @@ def test_the_part_of_an_owner_is_a_block_with_its_rows_alone(
             assert part.rows == len(part.rows_of(owner)[0])
 
 
-@settings(max_examples=50, deadline=None, derandomize=True)
+@settings(max_examples=50)
 @given(ITEMS, st.integers(0, 5), st.integers(0, 5), st.integers(0, 4))
 def test_plain_columns_of_an_owner_are_read_like_its_block(
     items: dict[tuple[bytes, bytes], tuple[bytes, int, int]], low: int, before: int, limit: int

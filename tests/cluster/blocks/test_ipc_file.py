@@ -97,7 +97,7 @@ def slow_cuts(rows: Rows, block_rows: int, block_bytes: int) -> Iterator[tuple[i
         yield start, len(rows)
 
 
-@settings(max_examples=100, deadline=None, derandomize=True)
+@settings(max_examples=100)
 @given(
     st.lists(st.tuples(st.integers(0, 6), st.integers(0, 40)), max_size=60),
     st.integers(1, 20),
@@ -113,7 +113,7 @@ def test_blocks_end_where_the_rule_says(sizes: list[tuple[int, int]], block_rows
 I64 = st.integers(-(1 << 63), (1 << 63) - 1)
 
 
-@settings(max_examples=50, deadline=None, derandomize=True)
+@settings(max_examples=50)
 @given(st.sets(st.tuples(I64, st.binary(max_size=6)), min_size=1, max_size=20))
 def test_columns_have_the_timestamps_and_ids_of_the_keys(places: set[tuple[int, bytes]]) -> None:
     rows = Rows()

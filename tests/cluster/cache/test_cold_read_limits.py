@@ -242,6 +242,7 @@ def test_a_page_behind_thousands_of_deleted_items_comes_in_steps_that_let_others
     asyncio.run(asyncio.wait_for(main(), 600))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("end", ["deadline", "disconnect"])
 def test_a_reader_that_gave_up_or_went_away_begins_no_further_block_reads(tmp_path: Path, end: str) -> None:
     """Real sockets before the cache node; the cold tier takes its time."""

@@ -75,6 +75,7 @@ async def whole_feed(
         before, name = page[-1][0]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(40))
 def test_pages_of_a_feed_are_what_sorting_all_items_gives(seed: int) -> None:
     """Timelines of all lengths, deletions, blocks in the cold tier, and items of several authors at one instant."""

@@ -15,6 +15,8 @@ from timetier.cluster.keys import MIN_TIMESTAMP, PERMUTATIONS, item_key
 from timetier.cluster.messages import PUT
 from timetier.cluster.packed_items import NO_ITEM
 
+pytestmark = pytest.mark.native
+
 ORDERS = len(PERMUTATIONS[MAX_REPLICAS])
 
 

@@ -22,7 +22,7 @@ from timetier.cluster.messages import AskSame, Same, pack_u32, unpack_i64
 FEW, MANY = 1 << 30, 0
 
 
-@pytest.fixture(params=["few", "many", "native"], autouse=True)
+@pytest.fixture(params=["few", "many", pytest.param("native", marks=pytest.mark.native)], autouse=True)
 def way(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """All ways of asking, by lists, by arrays and in C, keep every rule."""
     code = native.loops if request.param == "native" else labels
@@ -153,6 +153,7 @@ def test_an_answer_that_does_not_fit_proves_nothing(spoil: Callable[[Same], Same
     assert unproven(bench, page) == [0]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(20))
 def test_what_is_proven_is_the_truth_whatever_replicas_accept_learn_or_lose_meanwhile(seed: int) -> None:
     print(f"seed {seed}")

@@ -67,6 +67,7 @@ def test_many_reads_are_estimated_whatever_rhythm_they_have(period: int) -> None
     assert sum(found.values()) == pytest.approx(messages, rel=0.1)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("reads", "a_minute"), [(1, 2_500), (64, 40), (1_000, 3), (1_000, 20), (1_000, 60)])
 def test_an_estimate_is_right_in_total_when_minutes_begin_with_exact_counts(reads: int, a_minute: int) -> None:
     found = []

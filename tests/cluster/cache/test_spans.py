@@ -38,6 +38,7 @@ async def whole(node: ModelNode, after: bytes, before: bytes, limit: int, *, old
     raise AssertionError("the span has no end")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(25))
 def test_a_span_has_the_items_between_its_bounds_from_either_end(seed: int) -> None:
     async def main() -> None:

@@ -15,6 +15,8 @@ from timetier.cluster.carriers.base import CallError
 from timetier.cluster.carriers.framing import HEADER, REQUEST
 from timetier.cluster.messages import BlockBytes, FileList, Ping, Pong, encode
 
+pytestmark = pytest.mark.long
+
 TCP = {"tcp_host": "127.0.0.1"}
 BUSY_S = 5.0  # longer than a machine may be silent
 NOTICED_S = 50.0  # three seconds, and as much more as a slow machine takes for them; TCP itself may take minutes
@@ -28,6 +30,7 @@ def cut_off(sock: Any) -> None:
     sock.setsockopt(socket.SOL_SOCKET, _SO_ATTACH_FILTER, struct.pack("HP", 1, ctypes.addressof(program)))
 
 
+@pytest.mark.long
 def test_a_peer_that_reads_nothing_for_a_while_gets_its_replies_then(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(direct_server, "UNREAD_TIMEOUT_S", 60.0)
 
@@ -49,6 +52,7 @@ def test_a_peer_that_reads_nothing_for_a_while_gets_its_replies_then(monkeypatch
     run(body())
 
 
+@pytest.mark.long
 def test_calls_to_a_server_that_reads_nothing_for_a_while_are_answered_then() -> None:
     async def body() -> None:
         node = Node()
@@ -66,6 +70,7 @@ def test_calls_to_a_server_that_reads_nothing_for_a_while_are_answered_then() ->
     run(body())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("window", ["open", "closed"])
 def test_a_machine_that_is_gone_without_a_word_is_noticed_by_its_silence(window: str) -> None:
     async def body() -> None:

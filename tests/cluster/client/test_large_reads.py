@@ -15,6 +15,7 @@ from timetier.cluster.keys import encode_token, item_key
 VALUE = bytes(1 << 20)
 
 
+@pytest.mark.long
 def test_a_timeline_of_large_values_is_read_in_parts_and_as_a_whole(tmp_path: Path) -> None:
     async def main() -> None:
         async with open_tiers(tmp_path) as tiers:

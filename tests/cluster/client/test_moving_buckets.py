@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
+import pytest
 from growing_cluster import GrowingCluster
 from timetier.cluster.client.scripts import PageQueries, PageQuery, PageResult, WriteRequest, read_pages, write
 from timetier.cluster.drive import drive
@@ -15,6 +16,7 @@ from timetier.cluster.view import View
 NEWS_S = 0.03  # how long the Router takes to tell a client of a later topology
 
 
+@pytest.mark.long
 def test_no_call_fails_while_its_bucket_moves(tmp_path: Path) -> None:
     async def body() -> None:
         async with GrowingCluster(tmp_path, batch=8) as cluster:

@@ -18,6 +18,7 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
+import pytest
 from read_answers import values_of
 from timetier.benchmarks.nodes import SECRET, NodeProcesses, topology_in
 from timetier.cluster.carriers.base import CallError
@@ -176,6 +177,7 @@ class Client:
         return dict(json.loads(answer.body))
 
 
+@pytest.mark.long
 def test_ten_times_what_nodes_can_hold_is_refused_with_a_hint_and_does_no_harm() -> None:
     async def body(folder: Path) -> None:
         topology = topology_in(folder, CONFIG)

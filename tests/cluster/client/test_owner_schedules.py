@@ -80,6 +80,7 @@ class World:
         return CallFailed(call.node, "no answer", sent=True)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(8))
 def test_every_acknowledged_write_is_in_the_next_list(seed: int) -> None:
     world = World(seed)

@@ -129,6 +129,7 @@ def test_an_owner_is_listed_as_soon_as_its_first_write_is_acknowledged(tmp_path:
     run(tmp_path, body)
 
 
+@pytest.mark.long
 def test_each_owner_is_listed_once_while_buckets_move(tmp_path: Path) -> None:
     async def body() -> None:
         async with GrowingCluster(tmp_path, batch=8) as cluster:

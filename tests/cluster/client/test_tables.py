@@ -82,6 +82,7 @@ def test_a_timeline_that_was_counted_in_part_is_no_exact_figure(
     run(tmp_path, body)
 
 
+@pytest.mark.long
 def test_a_new_table_with_a_similar_name_is_noticed(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:

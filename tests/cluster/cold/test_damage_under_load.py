@@ -224,6 +224,7 @@ def damage(paths: list[Path], kind: str, random: Random) -> None:
 KINDS = ("flip", "cut", "delete", "swap")
 
 
+@pytest.mark.long
 def test_reads_stay_right_while_files_of_one_and_two_nodes_are_damaged(tmp_path: Path) -> None:
     seed = 4_711
     print(f"seed={seed}")
@@ -250,6 +251,7 @@ def test_reads_stay_right_while_files_of_one_and_two_nodes_are_damaged(tmp_path:
     asyncio.run(asyncio.wait_for(body(), 600))
 
 
+@pytest.mark.long
 def test_reads_stay_right_while_files_are_damaged_with_a_node_down_and_while_the_sink_runs(tmp_path: Path) -> None:
     seed = 815
     print(f"seed={seed}")
@@ -286,6 +288,7 @@ def test_reads_stay_right_while_files_are_damaged_with_a_node_down_and_while_the
     asyncio.run(asyncio.wait_for(body(), 600))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_block_of_which_all_copies_are_gone_is_corrupt_by_name_and_the_rest_is_still_answered(
     tmp_path: Path, kind: str

@@ -111,6 +111,7 @@ def test_the_last_copy_of_a_file_is_not_erased(tmp_path: Path) -> None:
     run(tmp_path, body)
 
 
+@pytest.mark.long
 def test_a_disk_that_hangs_while_it_is_replaced_is_taken_out_and_may_be_replaced_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

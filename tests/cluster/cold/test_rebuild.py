@@ -206,6 +206,7 @@ def test_a_file_that_is_removed_just_before_its_copy_gets_its_name_does_not_come
     run(tmp_path, body)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("repairs", [False, True])
 def test_copying_keeps_to_its_rate(tmp_path: Path, repairs: bool) -> None:
     async def body(group: Group) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
+import pytest
 from backup_cluster import Items
 from growing_cluster import GrowingCluster, HookedCarrier
 from timetier.cluster.carriers.base import Carrier
@@ -20,6 +21,7 @@ Facts = tuple[int, str, int, list[tuple[bytes, bytes, int]]]
 OWNERS = [b"owner-%d" % number for number in range(60)]
 
 
+@pytest.mark.long
 def test_a_dataset_has_all_blocks_and_what_hides_their_rows_whenever_buckets_move(tmp_path: Path) -> None:
     async def body() -> None:
         async with GrowingCluster(tmp_path, batch=8) as cluster:

@@ -20,6 +20,8 @@ from timetier.cluster.keys import MAX_TIMESTAMP, MIN_TIMESTAMP
 from timetier.cluster.messages import Damage, FoundItems, Message, Pages, Ping, native, pack_i64
 from timetier.cluster.packed_items import Item
 
+pytestmark = pytest.mark.native
+
 INTS = [0, 1, 127, 128, 255, 256, 65_535, 65_536, (1 << 32) - 1, 1 << 32, MAX_TIMESTAMP]
 INTS += [-number - 1 for number in INTS] + [-32, -33]
 

@@ -117,6 +117,7 @@ def test_a_queue_of_which_the_oldest_items_were_deleted_is_read_from_its_present
     assert oldest_first(replica) == [(item_key(7), b"3"), *left]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(12))
 def test_answers_with_notes_are_those_without(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Also while an entry is open, after wipes, and after another replica's state was taken over."""

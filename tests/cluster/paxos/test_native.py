@@ -20,6 +20,8 @@ from timetier.cluster.paxos.timeline import NOT_NOTED, Incoming, Proposal, Settl
 from timetier.cluster.paxos.timelines_by_bucket import Timelines
 from timetier.cluster.paxos.version_cache import HEADER_BYTES, ROW_BYTES, CacheOwner, VersionCache
 
+pytestmark = pytest.mark.native
+
 BALLOT: Ballot = (0, (0, 1, 1))
 OWNER = CacheOwner(b"somebody", life=1, past=None, seed=7)
 

@@ -133,6 +133,7 @@ class Bucket:
         raise AssertionError("no answer as of one version of the links")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("busy", [False, True])
 @pytest.mark.parametrize("seed", range(6))
 def test_all_that_was_acknowledged_is_told_or_in_a_block_whatever_happens_between_slices(seed: int, busy: bool) -> None:

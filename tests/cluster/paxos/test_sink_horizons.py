@@ -123,6 +123,7 @@ def test_an_entry_that_is_chosen_after_a_scan_is_found_by_the_next_one() -> None
     assert scan_all(replica, 500, FOR_EVER, b"moments") == {(owner_key("alice"), item_key(10))}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(10))
 def test_what_is_left_out_is_never_what_a_scan_of_everything_finds(seed: int) -> None:
     print(f"seed {seed}")

@@ -285,6 +285,7 @@ def busy_writer(seed: int) -> Writer:
     return writer
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(6))
 def test_a_scan_is_of_one_version_a_timeline_whatever_happens_between_its_slices(seed: int) -> None:
     writer = busy_writer(seed)
@@ -302,6 +303,7 @@ def test_a_scan_is_of_one_version_a_timeline_whatever_happens_between_its_slices
     assert writer.links, "rows were evicted meanwhile"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(6))
 def test_a_digest_is_that_of_its_version_whatever_happens_between_its_slices(seed: int) -> None:
     writer = busy_writer(seed)

@@ -26,7 +26,7 @@ from timetier.cluster.storage.version_memory import SharedVersions
 OWNER = CacheOwner(b"somebody", life=1, past=None, seed=7)
 
 
-@pytest.fixture(autouse=True, params=["python", "native"])
+@pytest.fixture(autouse=True, params=["python", pytest.param("native", marks=pytest.mark.native)])
 def _kind(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     kind = native.NativeVersionCache if request.param == "native" else version_cache.VersionCache
     monkeypatch.setattr(sys.modules[__name__], "VersionCache", kind)
@@ -72,6 +72,7 @@ class Model:
         row[:] = [(known, DIRTY if known == name else version) for known, version in row]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("rows", [1, 3, 40, 400])
 @pytest.mark.parametrize("seed", range(3))
 def test_batches_do_what_a_plain_lru_does_also_with_two_keys_of_one_row_and_one_key_twice(rows: int, seed: int) -> None:
@@ -226,6 +227,7 @@ while True:
 """
 
 
+@pytest.mark.long
 def test_a_process_killed_at_any_moment_leaves_nothing_older_than_what_it_has_told(tmp_path: Path) -> None:
     seed = random.randrange(1 << 32)
     print(f"seed {seed}")

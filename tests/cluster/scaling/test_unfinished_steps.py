@@ -15,6 +15,7 @@ from timetier.cluster.scaling.mover import Mover, MoveSettings
 from timetier.cluster.scaling.unfinished_steps import finish_steps
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("tells", [True, False])
 def test_a_batch_that_a_dead_mover_has_left_sealed_is_soon_served_again(tmp_path: Path, *, tells: bool) -> None:
     """`tells`: the mover died after it had told the nodes of the seal, or else after they were ready."""

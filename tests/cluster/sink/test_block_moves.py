@@ -60,6 +60,7 @@ async def grown(folder: Path) -> GrowingWorld:
     return world
 
 
+@pytest.mark.long
 def test_blocks_move_to_a_new_group_and_back(tmp_path: Path) -> None:
     async def run() -> None:
         world = await grown(tmp_path)
@@ -111,6 +112,7 @@ def test_a_group_is_kept_until_readers_no_longer_need_its_files(tmp_path: Path) 
     asyncio.run(run())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("steps", range(2, 90, 8))
 def test_a_move_can_end_at_any_step(tmp_path: Path, steps: int) -> None:
     async def run() -> None:

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import pytest
 from crash_kills import KILLS, kill_matrix
 from crash_steps import ACCIDENTS, ENDED, crash_matrix
 
 
+@pytest.mark.long
 def test_after_a_crash_at_any_step_everything_is_readable_and_the_next_run_leaves_no_garbage() -> None:
     rows = list(crash_matrix(every=8))
     assert [row for row in rows if row.wrong] == []
@@ -21,6 +23,7 @@ def test_after_a_crash_at_any_step_everything_is_readable_and_the_next_run_leave
     assert all(row.fenced for row in rows if row.accident == "paused" and row.step > 2)
 
 
+@pytest.mark.long
 def test_a_sink_that_is_killed_at_any_named_step_loses_nothing_and_the_next_one_cleans_up() -> None:
     rows = list(kill_matrix())
     assert [row for row in rows if row.wrong] == []

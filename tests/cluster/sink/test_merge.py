@@ -42,7 +42,7 @@ PLACES = st.tuples(st.sampled_from(OWNERS), st.builds(item_key, st.integers(0, 1
 VERSIONS = st.integers(1, 9)
 
 
-@settings(max_examples=100, deadline=None, derandomize=True)
+@settings(max_examples=100)
 @given(
     st.dictionaries(PLACES, st.tuples(st.just(PUT), st.binary(max_size=2), VERSIONS, st.integers(0, 5)), max_size=20),
     st.dictionaries(

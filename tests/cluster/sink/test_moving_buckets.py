@@ -87,6 +87,7 @@ def test_no_file_is_removed_because_the_links_to_it_have_moved(tmp_path: Path) -
     asyncio.run(body())
 
 
+@pytest.mark.long
 def test_files_are_kept_while_no_group_serves_the_buckets_of_their_links(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -116,6 +117,7 @@ def test_files_are_kept_while_no_group_serves_the_buckets_of_their_links(
     asyncio.run(body())
 
 
+@pytest.mark.long
 def test_buckets_may_move_before_any_step_of_a_run(tmp_path: Path) -> None:
     """Move a batch before every so many messages of a kind, first to the new group, then back."""
 

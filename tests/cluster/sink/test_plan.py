@@ -191,7 +191,7 @@ def play(script: list[tuple[Any, ...]]) -> World:
 
 @pytest.mark.parametrize("max_carried", [1, 8])
 def test_whatever_is_sunk_and_evicted_anywhere_readers_find_the_same(max_carried: int) -> None:
-    @settings(max_examples=100, deadline=None, derandomize=True)
+    @settings(max_examples=100)
     @given(steps)
     def holds(script: list[tuple[Any, ...]]) -> None:
         with pytest.MonkeyPatch.context() as patch:
@@ -219,6 +219,7 @@ def random_script(rng: Random) -> list[tuple[Any, ...]]:
     return script
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("max_carried", [1, 8])
 def test_many_generations_with_cut_offs_that_rise_and_fall_lose_nothing(
     max_carried: int, monkeypatch: pytest.MonkeyPatch

@@ -331,6 +331,7 @@ def test_a_bucket_that_is_too_large_for_memory_sinks_in_parts(tmp_path: Path) ->
     with_world(tmp_path, body)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("bucket_bytes", [1, 200, 1 << 20])
 def test_a_timeline_too_large_for_one_answer_sinks_in_parts_while_it_is_written(
     tmp_path: Path, bucket_bytes: int

@@ -195,6 +195,7 @@ def test_cold_order_is_the_links_order_among_the_nodes_of_the_buckets_cold_group
 # ---------------------------------------------------------------- cache nodes
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("nodes", [1, 2, 3, 4])
 def test_each_cache_node_of_a_group_is_first_for_an_equal_share(nodes: int) -> None:
     routing = Routing(topology(storage_groups=1, cache_nodes=nodes))
@@ -213,6 +214,7 @@ def test_cache_order_names_every_cache_node_of_the_timelines_group_once() -> Non
     assert Routing(topology(cache_nodes=0)).cache_order(timelines(1)[0]) == []
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("few", [1, 2, 3, 6])
 def test_adding_or_removing_a_cache_node_moves_only_the_timelines_that_it_serves(few: int) -> None:
     smaller = Routing(topology(storage_groups=2, cache_nodes=few))

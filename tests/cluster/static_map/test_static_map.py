@@ -71,6 +71,7 @@ def check_every_step(static: StaticMap) -> None:
         before = owners
 
 
+@pytest.mark.long
 def test_shipped_shares_differ_by_one_bucket_and_steps_move_buckets_to_the_added_group_only() -> None:
     check_every_step(load_map(SHIPPED_BUCKETS))
 
@@ -80,6 +81,7 @@ def test_smaller_maps_keep_the_same_promises_at_every_step(buckets: int) -> None
     check_every_step(load_map(buckets))
 
 
+@pytest.mark.long
 def test_growth_from_any_number_of_groups_to_any_other_moves_only_the_share_of_the_added_groups() -> None:
     static = load_map(SHIPPED_BUCKETS)
     seed = 20260101
@@ -93,6 +95,7 @@ def test_growth_from_any_number_of_groups_to_any_other_moves_only_the_share_of_t
         assert abs(moved.sum() - static.buckets * (many - few) / many) <= many - few
 
 
+@pytest.mark.long
 def test_measure_reports_the_worst_of_all_steps_of_the_shipped_file() -> None:
     figures = load_map(SHIPPED_BUCKETS).measure()
     assert figures["buckets"] == SHIPPED_BUCKETS

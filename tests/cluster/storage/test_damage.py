@@ -147,6 +147,7 @@ def with_damaged_block(folder: Path) -> RocksEngine:
     return opened(folder)
 
 
+@pytest.mark.long
 def test_a_block_that_is_found_damaged_while_files_are_merged_is_damage_too(tmp_path: Path) -> None:
     """RocksDB then refuses all writes, again after each restart, though nobody reads the block."""
     engine = with_damaged_block(tmp_path / "engine")

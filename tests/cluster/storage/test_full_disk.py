@@ -156,6 +156,7 @@ def test_one_full_replica_costs_its_group_nothing_and_catches_up_when_there_is_r
     run(body())
 
 
+@pytest.mark.long
 def test_on_full_disks_writes_are_refused_reads_go_on_and_writes_come_back(tmp_path: Path) -> None:
     async def body() -> None:
         with disks(tmp_path, 0, 1, 2) as found:
@@ -198,6 +199,7 @@ def test_on_full_disks_writes_are_refused_reads_go_on_and_writes_come_back(tmp_p
     run(body())
 
 
+@pytest.mark.long
 def test_a_timeline_whose_last_write_met_full_disks_can_be_read_all_the_same(tmp_path: Path) -> None:
     """Its entry is open: one replica has accepted it. With another one down only a Prepare tells what became of it."""
 
@@ -221,6 +223,7 @@ def test_a_timeline_whose_last_write_met_full_disks_can_be_read_all_the_same(tmp
     run(body())
 
 
+@pytest.mark.long
 def test_a_disk_that_somebody_else_fills_to_the_last_byte_ends_a_life_and_nothing_else(tmp_path: Path) -> None:
     async def body() -> None:
         with disks(tmp_path, 0) as found:
@@ -246,6 +249,7 @@ def test_a_disk_that_somebody_else_fills_to_the_last_byte_ends_a_life_and_nothin
     run(body())
 
 
+@pytest.mark.long
 def test_a_group_whose_engines_all_failed_for_room_serves_again_with_all_that_was_acknowledged(tmp_path: Path) -> None:
     async def body() -> None:
         with disks(tmp_path, 0, 1, 2) as found:

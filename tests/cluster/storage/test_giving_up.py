@@ -46,6 +46,7 @@ def rid(number: int) -> bytes:
     return number.to_bytes(16, "big")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "error", [Corrupt("Corruption: checksum mismatch"), EngineFailed("No space left on device (os error 28)")]
 )
@@ -68,6 +69,7 @@ def test_an_error_at_opening_that_passes_costs_no_data(tmp_path: Path, error: Ti
     asyncio.run(run())
 
 
+@pytest.mark.long
 def test_a_start_with_damage_that_passes_costs_no_data(tmp_path: Path) -> None:
     async def run() -> None:
         complaints = Complaints()
@@ -83,6 +85,7 @@ def test_a_start_with_damage_that_passes_costs_no_data(tmp_path: Path) -> None:
     asyncio.run(run())
 
 
+@pytest.mark.long
 def test_data_that_look_damaged_are_kept_while_another_replica_has_lost_its_own(tmp_path: Path) -> None:
     async def run() -> None:
         complaints = Complaints()
@@ -108,6 +111,7 @@ def test_data_that_look_damaged_are_kept_while_another_replica_has_lost_its_own(
     asyncio.run(run())
 
 
+@pytest.mark.long
 def test_damage_that_stays_is_replaced_by_what_the_peers_have(tmp_path: Path) -> None:
     async def run() -> None:
         complaints = Complaints()
@@ -138,6 +142,7 @@ def test_a_row_that_can_be_read_again_costs_a_life_and_no_data(tmp_path: Path) -
     asyncio.run(run())
 
 
+@pytest.mark.long
 def test_an_error_while_peers_are_asked_keeps_damaged_data_and_the_node_reopens(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -202,6 +207,7 @@ def test_an_engine_that_fails_to_close_does_not_keep_the_next_life_from_beginnin
     asyncio.run(run())
 
 
+@pytest.mark.long
 def test_an_unexpected_error_ends_neither_a_rejoin_nor_the_comparisons(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -89,6 +89,7 @@ def lose_pages(recorder: Recorder, folder: Path, random: Random) -> None:
         path.write_bytes(content)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(6))
 def test_any_page_that_was_never_flushed_may_be_missing(tmp_path: Path, seed: int) -> None:
     """What is left is a prefix of what was written, with all that was flushed."""

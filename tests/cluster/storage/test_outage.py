@@ -6,9 +6,11 @@ import asyncio
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+import pytest
 from outage import measure
 
 
+@pytest.mark.long
 def test_a_replica_that_was_killed_is_current_again_and_nobody_is_stopped() -> None:
     # A socket's path is short, so pytest's folder can't be the one.
     with TemporaryDirectory(prefix="tt-outage-") as folder:
@@ -23,6 +25,7 @@ def test_a_replica_that_was_killed_is_current_again_and_nobody_is_stopped() -> N
     assert {"read", "write"} <= found["load"]["catching_up"].keys()
 
 
+@pytest.mark.long
 def test_a_replica_that_was_wiped_learns_everything_and_votes_again() -> None:
     with TemporaryDirectory(prefix="tt-outage-") as folder:
         found = asyncio.run(measure(Path(folder), writes=1_000, timelines=100, long=0, steady_s=0.2, wipe=True))

@@ -138,6 +138,7 @@ def test_a_wiped_replica_copies_everything_from_its_peers_and_votes_again(tmp_pa
     asyncio.run(run())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("further_starts", [0, 1, 3])
 def test_an_old_folder_put_back_is_found_out_and_replaced(tmp_path: Path, further_starts: int) -> None:
     """Also when the copy is started as often as its original was, so that the boot numbers agree."""
@@ -161,6 +162,7 @@ def test_an_old_folder_put_back_is_found_out_and_replaced(tmp_path: Path, furthe
     asyncio.run(run())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["log", "sst"])
 def test_a_damaged_database_is_noticed_and_everything_is_copied(tmp_path: Path, kind: str) -> None:
     async def run() -> None:
@@ -220,6 +222,7 @@ def waits_for_votes(service: StorageService) -> bool:
     return "to vote" in service.status()["reason"]
 
 
+@pytest.mark.long
 def test_two_replicas_that_lost_their_data_do_not_vote(tmp_path: Path) -> None:
     async def run() -> None:
         async with StorageCluster(tmp_path, CONFIG) as cluster:

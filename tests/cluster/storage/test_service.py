@@ -247,6 +247,7 @@ def test_an_error_in_the_middle_of_a_step_ends_the_life_and_nothing_acknowledged
     asyncio.run(run())
 
 
+@pytest.mark.long
 def test_on_a_nearly_full_disk_writes_are_refused_reads_go_on_and_writes_come_back(tmp_path: Path) -> None:
     async def run() -> None:
         async with StorageCluster(tmp_path) as cluster:
@@ -334,6 +335,7 @@ def test_an_engine_that_does_not_even_close_is_let_go_and_the_next_life_opens_it
     asyncio.run(run())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("step", ["sync", "scan"])
 def test_a_life_that_fails_to_begin_keeps_no_later_one_out(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: str

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
+import polars
 import pyarrow as pa
 import pyarrow.ipc
 import pyarrow.parquet
@@ -289,7 +290,6 @@ def test_times_of_spark_keep_their_year(tmp_path: Path) -> None:
 
 
 def test_categories_of_polars_can_be_owners_and_values(tmp_path: Path) -> None:
-    polars = pytest.importorskip("polars")
     frame = polars.DataFrame({"user": ["ada", "ben"], "at": ["2024-01-15", "2024-01-16"], "kind": ["x", "y"]})
     path = tmp_path / "rows.arrow"
     frame.with_columns(polars.col("kind").cast(polars.Categorical)).write_ipc(path)

@@ -110,6 +110,7 @@ def test_fields_of_csv_stay_text_exactly(tmp_path: Path) -> None:
     assert loaded.items == {(b"007", 1, b"01"): b'{"v":""}', (b"8,", 2, b"NULL"): b'{"v":" 1.50"}'}
 
 
+@pytest.mark.long
 def test_an_endless_line_is_rejected_in_bounded_memory(tmp_path: Path) -> None:
     endless = "z" * (40 << 20)
     csv_path, json_path = tmp_path / "rows.csv", tmp_path / "rows.jsonl"
@@ -334,6 +335,7 @@ def test_calls_stay_below_the_limits_of_a_batch(tmp_path: Path) -> None:
 # ---------------------------------------------------------------- the sample
 
 
+@pytest.mark.long
 def test_the_whole_sample_is_loaded_once_and_its_keys_are_unique() -> None:
     table = MemoryTable()
     steps: list[tuple[int, int | None]] = []
