@@ -73,19 +73,6 @@ def count_span(view: View, span: Span, timeout_s: float) -> Script[int]:
     return count
 
 
-def end_of_newest(view: View, span: Span, count: int, timeout_s: float) -> Script[tuple[bytes, int]]:
-    """Return the item key below which a span goes on after its newest `count` items, b"" if it has no more.
-
-    Return also the timeline's version. Raises the error of a read.
-    """
-    while True:
-        part = yield from _read_part(view, span, min(count, _COUNTED), timeout_s, counted=True)
-        count -= part.count
-        span = span.beyond(part.end)
-        if not part.end or not count or span.after >= span.before:
-            return part.end, part.version
-
-
 def _token(items: list[Item], rest: Span) -> str:
     """Return the token to go on with."""
     if items:
