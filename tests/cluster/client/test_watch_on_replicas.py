@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from pathlib import Path
+from typing import Any
 
 import msgspec
 import pytest
@@ -188,7 +189,7 @@ def test_the_edges_of_owners_keys_and_spans_give_a_right_copy(tmp_path: Path) ->
         bounds = [None, *times, MIN_TIMESTAMP + 1, MAX_TIMESTAMP - 1]
         async with table.watch([owner, owner], after={owner: None, "not watched": 7}) as changes:
             found: list[Change] = []
-            spans = [{name: at} for at in bounds[1:] for name in ("after", "before")]
+            spans: list[dict[str, Any]] = [{name: at} for at in bounds[1:] for name in ("after", "before")]
             for span in (*spans, {"keep_last": 1}, {"keep_last": 7}, {"keep_last": 12}):
                 await table.put_many([(owner, at, name, name) for at in times for name in ids])
                 await table.delete_range(owner, **span)
