@@ -10,12 +10,11 @@ from typing import Any
 
 from ..cluster.errors import InvalidRequest, Unavailable
 from .forks import inherits_ray
-from .local_ray import apply_settings, find_local_ray
+from .local_ray import find_local_ray
 from .ray_session import (
     OtherRay,
     RayPlace,
     address_of_ray,
-    connect_ray,
     default_data_dir,
     has_lost_ray,
     is_connected,
@@ -24,12 +23,11 @@ from .ray_session import (
     place_of,
     place_of_local_ray,
     use_other_ray,
+    visit_ray,
     way_back,
 )
 
 _ROUTER = "router"  # name of the actor that each cluster has
-_RECONNECT = "RAY_gcs_rpc_server_reconnect_timeout_s"
-_RECONNECT_S = 86_400  # by default Ray ends a process that has lost its control store for a minute
 
 logger = logging.getLogger(__name__)
 
@@ -46,18 +44,18 @@ def find_cluster(place: RayPlace | None, namespace: str) -> None:
     if known is not None and (place is None or place.address in known.names):
         return  # as for an earlier connection
     if inherits_ray():
-        connect_ray(address)
+        visit_ray(place)
         return
     is_lost = has_lost_ray()
     if not is_connected() and not is_lost:
-        _connect(place)
+        visit_ray(place)
         if not _runs_here(namespace):
             raise Unavailable(_not_found(namespace))
         return
     is_own = not is_lost and (address is None or is_own_ray(address))
     runs_here = not is_lost and _runs_here(namespace)
     if runs_here and is_own:
-        connect_ray(address)
+        visit_ray(place)
     elif runs_here or known is not None:
         used = address_of_ray() if known is None else known.place.address
         raise InvalidRequest(
@@ -72,14 +70,6 @@ def find_cluster(place: RayPlace | None, namespace: str) -> None:
             raise Unavailable(_not_found(namespace))
         also = "" if is_lost or not is_own else f", nor of this program's own at {address_of_ray()}"
         _use(find, namespace, also)
-
-
-def _connect(place: RayPlace | None) -> None:
-    """Connect this process to Ray, with settings by which it outlives Ray."""
-    settings = {} if place is None or place.settings is None else dict(place.settings)
-    settings[_RECONNECT] = str(_RECONNECT_S)
-    apply_settings({name: value for name, value in settings.items() if name not in os.environ})
-    connect_ray(None if place is None else place.address)
 
 
 def _runs_here(namespace: str) -> bool:

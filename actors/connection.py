@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import copyreg
 import importlib
 import os
@@ -24,7 +25,8 @@ from .blocking_calls import in_thread
 from .cluster_search import find_cluster
 from .forks import inherits_ray
 from .pickled_tables import reduce_table
-from .ray_session import RayPlace, ray_place
+from .ray_holds import Holds
+from .ray_session import RayPlace, holds, keep_ray, ray_place
 
 if TYPE_CHECKING:
     from ..cluster.config.model import Config, SinkConfig
@@ -32,6 +34,7 @@ if TYPE_CHECKING:
 
 _SLACK_S = 5.0  # added to the time that the Router itself may wait
 _FIRST_CALL_S = 60.0  # with `ray://` Ray starts a process for each client, which takes long on a busy machine
+_LEAVE_S = 30.0  # how long closing waits for Ray, which may not respond
 
 
 class RouterSource:
@@ -113,18 +116,41 @@ def _begin_anew() -> None:
 os.register_at_fork(after_in_child=_begin_anew)
 
 
+class _Hold:
+    """Keeps this process in Ray for one store."""
+
+    def __init__(self, of: Holds) -> None:
+        self._holds = of
+        self._hold = of.take()
+
+    async def release(self, *, leave: bool, wait_s: float = _LEAVE_S) -> None:
+        """Give up the hold. `leave`: if it is the last one, leave Ray, and wait up to `wait_s` seconds for that."""
+        if self._holds.drop(self._hold, leave=leave):
+            # RuntimeError: no thread can be started while the process exits, and then Ray disconnects by itself.
+            with contextlib.suppress(TimeoutError, RuntimeError):
+                await asyncio.wait_for(in_thread(self._holds.settle), wait_s)
+
+
 class ClusterStore(AsyncStore):
     """An `AsyncStore` of a cluster in Ray that also gives jobs access to the Router.
 
     `config`: the cluster's configuration at the time of connecting. `place`: lets other processes find the cluster.
     """
 
-    def __init__(self, carrier: Carrier, topology: Topology, link: Any, config: Config, ray: RayPlace) -> None:
+    def __init__(
+        self, carrier: Carrier, topology: Topology, link: Any, config: Config, ray: RayPlace, hold: _Hold
+    ) -> None:
         source = RouterSource(link, carrier, topology.cluster_id)
         super().__init__(carrier, topology, source, settings=settings_of(config.client))
         self.config = config
         self.place = ClusterPlace(ray, topology.namespace, topology.cluster_id)
         self._link = link
+        self._hold = hold
+
+    async def _release(self) -> None:
+        self._link.close()
+        # A program that only drops its store, or exits, has not asked to leave Ray.
+        await self._hold.release(leave=not self.is_abandoned)
 
     def __reduce__(self) -> tuple[Any, ...]:
         raise InvalidRequest(
@@ -145,6 +171,7 @@ class ClusterStore(AsyncStore):
             )
         from .cold_ray import ray_dataset
 
+        keep_ray()  # the dataset outlives this store
         return await asyncio.to_thread(ray_dataset, data, self.place, parallelism)
 
     async def router_call(self, method: str, *arguments: Any, timeout_s: float = 10.0) -> Any:
@@ -217,6 +244,15 @@ async def connect_async(
 
 
 async def _open(place: RayPlace | None, namespace: str, carrier: Literal["auto", "direct", "ray"]) -> ClusterStore:
+    hold = _Hold(holds())
+    try:
+        return await _open_held(place, namespace, carrier, hold)
+    except BaseException as error:
+        await hold.release(leave=True, wait_s=_LEAVE_S if isinstance(error, Exception) else 0)
+        raise
+
+
+async def _open_held(place: RayPlace | None, namespace: str, carrier: str, hold: _Hold) -> ClusterStore:
     await in_thread(_prepare, place, namespace)  # takes seconds, and must not block the event loop
     from .client_link import ClientLink
     from .ray_carrier import RayCarrier
@@ -237,12 +273,13 @@ async def _open(place: RayPlace | None, namespace: str, carrier: Literal["auto",
     else:
         secret = bytes.fromhex(topology.secret)
         chosen = DirectCarrier(secret, host_id=host_id(), tls=client_tls(config.network))
-    return ClusterStore(chosen, topology, link, config, ray)
+    return ClusterStore(chosen, topology, link, config, ray, hold)
 
 
 def _prepare(place: RayPlace | None, namespace: str) -> None:
     """Connect to Ray, then import the modules that need it: `find_cluster` must apply Ray's settings first."""
-    find_cluster(place, namespace)
+    with holds().during():
+        find_cluster(place, namespace)
     for module in ("client_link", "ray_carrier", "tls"):
         importlib.import_module(f".{module}", __package__)
 

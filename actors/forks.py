@@ -11,6 +11,7 @@ import sys
 from typing import Any
 
 _inherits_ray = False
+_has_left_ray = False
 
 
 def inherits_ray() -> bool:
@@ -18,11 +19,17 @@ def inherits_ray() -> bool:
     return _inherits_ray
 
 
+def note_left_ray() -> None:
+    """Note that this process was connected to Ray: some of its threads go on, so a child can't start it either."""
+    global _has_left_ray
+    _has_left_ray = True
+
+
 def _look() -> None:
     global _inherits_ray
     ray: Any = sys.modules.get("ray")
     is_initialized = getattr(ray, "is_initialized", None)  # missing while Ray is being imported
-    _inherits_ray = _inherits_ray or (is_initialized is not None and bool(is_initialized()))
+    _inherits_ray = _inherits_ray or _has_left_ray or (is_initialized is not None and bool(is_initialized()))
 
 
 os.register_at_fork(after_in_child=_look)

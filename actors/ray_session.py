@@ -13,13 +13,13 @@ import socket
 import sys
 import threading
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 from ..cluster.errors import InvalidRequest, Unavailable
-from .forks import inherits_ray
+from .forks import inherits_ray, note_left_ray
 from .local_ray import (
     apply_settings,
     find_local_ray,
@@ -27,6 +27,9 @@ from .local_ray import (
     settings_of_local_ray,
     use_local_ray,
 )
+from .proxies import proxy_exceptions
+from .ray_guest import OwnUse, process_kept, quiet_start
+from .ray_holds import Holds
 from .relay import Relay
 
 DATA_DIR_VARIABLE = "TIMETIER_DATA"
@@ -34,6 +37,8 @@ DATA_DIR_VARIABLE = "TIMETIER_DATA"
 _KNOCK_S = 10.0
 _ATTEMPTS = 3  # to open a session of Ray Client
 _SETTINGS = ("RAY_AUTH_MODE", "RAY_AUTH_TOKEN_PATH")  # environment variables needed in addition to the address
+_RECONNECT = "RAY_gcs_rpc_server_reconnect_timeout_s"
+_RECONNECT_S = 86_400  # by default Ray ends a process that has lost its control store for a minute
 
 logger = logging.getLogger(__name__)
 
@@ -87,9 +92,23 @@ class OtherRay:
         return OtherRay(self._find, self.names, self.place)
 
     def close(self) -> None:
-        """End the helper process."""
-        if self._relay is not None:
-            self._relay.close()
+        """End the helper process. The next call starts another one."""
+        relay, self._relay = self._relay, None
+        if relay is not None:
+            relay.close()
+
+
+@dataclass(slots=True)
+class _Visit:
+    """A connection to Ray that `visit_ray` has made.
+
+    `session`: see `_session`. `settings`: as in `RayPlace`. `is_kept`: it stays after the last store, see `keep_ray`.
+    """
+
+    session: object
+    settings: tuple[tuple[str, str], ...] | None
+    own_use: OwnUse = field(default_factory=OwnUse)
+    is_kept: bool = False
 
 
 class _Connecting:
@@ -97,7 +116,7 @@ class _Connecting:
 
     `others`: by Ray namespace, the other Ray in which its cluster runs. `inherited`: the Ray of the process that this
     one was forked from. `way_back`: finds the Ray that this process is connected to again, after it has ended. `names`:
-    addresses of that Ray.
+    addresses of that Ray. `visit`: set if a store has made the connection.
     """
 
     def __init__(self) -> None:
@@ -106,6 +125,8 @@ class _Connecting:
         self.inherited: OtherRay | None = None
         self.way_back: Callable[[], RayPlace] | None = None
         self.names: set[str] = set()
+        self.visit: _Visit | None = None
+        self.holds = Holds(lambda: _leave(), self.lock)  # it is defined below
 
 
 _connecting = _Connecting()
@@ -113,8 +134,9 @@ _connecting = _Connecting()
 
 def _begin_anew() -> None:
     global _connecting
-    others = _connecting.others
+    others, visit = _connecting.others, _connecting.visit
     _connecting = _Connecting()
+    _connecting.visit = visit
     _connecting.others = {namespace: other.for_child() for namespace, other in others.items()}
 
 
@@ -122,7 +144,7 @@ os.register_at_fork(after_in_child=_begin_anew)
 
 
 def connect_ray(address: str | None = None, *, data_dir: Path | None = None) -> None:
-    """Connect this process to Ray, unless it is connected. Blocks, for seconds if Ray is slow.
+    """Connect this process to Ray for good, unless it is connected. Blocks, for seconds if Ray is slow.
 
     `address`: as in `ray.init`; None = `RAY_ADDRESS`, or else the local Ray of `data_dir` (default: see
     `default_data_dir`). Raises Unavailable when there is none, InvalidRequest when this process is connected to
@@ -132,9 +154,98 @@ def connect_ray(address: str | None = None, *, data_dir: Path | None = None) -> 
         raise InvalidRequest(f"address={address!r} is a {type(address).__name__}: pass str, or None")
     with _connecting.lock:  # Ray raises an error on concurrent attempts
         if inherits_ray():
-            _connect_inherited(address)
+            _connect_inherited(None if address is None else RayPlace(address))
         else:
             _connect(address, data_dir or default_data_dir())
+            keep_ray()
+
+
+def visit_ray(place: RayPlace | None) -> None:
+    """Like `connect_ray`, for a store: the program is left as it is, and the connection ends with the last hold."""
+    address = None if place is None else place.address
+    with _connecting.lock:
+        if inherits_ray():
+            _connect_inherited(place)
+        elif is_connected():
+            _connect(address, default_data_dir())
+        else:
+            _begin_visit(address, () if place is None else place.settings or ())
+
+
+def holds() -> Holds:
+    """Return the holds on this process's connection to Ray."""
+    return _connecting.holds
+
+
+def keep_ray() -> None:
+    """Stay connected after the last store is closed, since something else uses Ray."""
+    if _connecting.visit is not None:
+        _connecting.visit.is_kept = True
+
+
+def _begin_visit(address: str | None, given: Iterable[tuple[str, str]]) -> None:
+    _forget_visit()
+    folder, usual = default_data_dir(), _settings_in_environment()
+    try:
+        with process_kept():
+            wanted = {**dict(given), _RECONNECT: str(_RECONNECT_S)}
+            apply_settings({name: value for name, value in wanted.items() if name not in os.environ})
+            _connect(address, folder)
+            used = _settings_in_environment()
+    except BaseException:
+        if not is_connected():
+            apply_settings({})
+        raise
+    _connecting.visit = _Visit(_session(), None if used == usual else used)
+    _connecting.way_back = _way_to(address_of_ray(), folder)
+
+
+def _visit() -> _Visit | None:
+    """Return the visit, unless the program has ended it, and maybe connected to Ray by itself since."""
+    visit = _connecting.visit
+    return visit if visit is not None and visit.session is _session() else None
+
+
+def _forget_visit() -> None:
+    if _connecting.visit is not None:
+        _connecting.visit.own_use.stop()
+        _connecting.visit = None
+
+
+def _session() -> object:
+    """Return an object that stands for the present connection to Ray; None without one."""
+    import ray
+    import ray.util.client
+
+    internals: Any = ray
+    return internals.util.client.ray.get_context().client_worker or internals._private.worker._global_node
+
+
+def _leave() -> None:
+    """End the helper processes, and a visit that nothing but stores has used."""
+    for other in (_connecting.inherited, *_connecting.others.values()):
+        if other is not None:
+            other.close()
+    visit = _visit()
+    if visit is None or visit.is_kept or visit.own_use.is_seen or inherits_ray():
+        return
+    import ray
+
+    _forget_visit()
+    note_left_ray()
+    _connecting.others, _connecting.way_back, _connecting.names = {}, None, set()
+    ray.shutdown()
+    apply_settings({})  # a later `ray.init` must not find our token
+
+
+def _settings_in_environment() -> tuple[tuple[str, str], ...]:
+    return tuple((name, os.environ[name]) for name in _SETTINGS if name in os.environ)
+
+
+def _settings_of_visit() -> tuple[tuple[str, str], ...] | None:
+    """Return the settings by which this process has connected to Ray; None if they are those of its environment."""
+    visit = _visit()
+    return None if visit is None else visit.settings
 
 
 def _connect(address: str | None, folder: Path) -> None:
@@ -158,10 +269,12 @@ def _begin_session(address: str, folder: Path) -> None:
     if place.settings is not None:
         os.environ.pop("RAY_AUTH_TOKEN", None)
         apply_settings(dict(place.settings))
+    os.environ.update(proxy_exceptions(os.environ))
     _knock(address)
     for attempt in range(1, _ATTEMPTS + 1):
         try:
-            ray.init(address, log_to_driver=False, logging_level=logging.ERROR)
+            with quiet_start():
+                ray.init(address, log_to_driver=False, logging_level=logging.CRITICAL)
             return
         except ConnectionAbortedError as error:
             # Ray Client starts a server for each session, which occasionally fails; a retry may succeed.
@@ -172,15 +285,25 @@ def _begin_session(address: str, folder: Path) -> None:
             raise _cannot_connect(address, error) from None
 
 
-def _connect_inherited(address: str | None) -> None:
+def _connect_inherited(place: RayPlace | None) -> None:
     known = _connecting.inherited
     if known is None:
-        place = RayPlace(address or address_of_ray())
-        known = OtherRay(lambda: place)
-    elif address is not None and not _has_port_of(address, known.place.address):
-        raise _can_use_one(address, known.place.address)
+        found = _place_for_child(place)
+        known = OtherRay(lambda: found)
+    elif place is not None and not _has_port_of(place.address, known.place.address):
+        raise _can_use_one(place.address, known.place.address)
     known.relay()
     _connecting.inherited = known
+
+
+def _place_for_child(place: RayPlace | None) -> RayPlace:
+    """Return the Ray for a forked process: that of its parent, or else the one that a new process would take."""
+    if is_connected():
+        return RayPlace(address_of_ray() if place is None else place.address, _settings_of_visit())
+    if place is not None and place.settings:
+        return place
+    address = os.environ.get("RAY_ADDRESS") if place is None else place.address
+    return place_of(address, default_data_dir()) if address else place_of_local_ray(default_data_dir())
 
 
 # ---------------------------------------------------------------- places
@@ -207,8 +330,10 @@ def place_of(address: str, folder: Path) -> RayPlace:
 
 def _way_to(address: str, folder: Path) -> Callable[[], RayPlace]:
     """Return a function that finds a Ray when it runs again. That of a data folder then has another address."""
-    place = place_of(address, folder)
-    return (lambda: place) if place.settings is None else lambda: place_of_local_ray(folder)
+    if place_of(address, folder).settings is not None:
+        return lambda: place_of_local_ray(folder)
+    place = RayPlace(address, _settings_of_visit())
+    return lambda: place
 
 
 def _is_same(address: str, own: str) -> bool:
@@ -232,7 +357,7 @@ def _is_of_this_machine(host: str) -> bool:
 def ray_place(namespace: str) -> RayPlace:
     """Return the location of the Ray in which the actors of a namespace are looked up, for another process."""
     other = _connecting.others.get(namespace) or _connecting.inherited
-    settings = tuple((name, os.environ[name]) for name in _SETTINGS if name in os.environ)
+    settings = _settings_of_visit() or _settings_in_environment()
     if other is None:
         return RayPlace(address_of_ray(), settings)
     return RayPlace(other.place.address, settings if other.place.settings is None else other.place.settings)
@@ -277,6 +402,11 @@ def get_actor(name: str, namespace: str, methods: Callable[[], type]) -> Any:
     `methods`: returns a class that has them. It is called only in a client of `ray://`, and may import the class.
     Blocks. Raises ValueError if there is no such actor, or this process is not connected.
     """
+    with _connecting.holds.during():
+        return _get_actor(name, namespace, methods)
+
+
+def _get_actor(name: str, namespace: str, methods: Callable[[], type]) -> Any:
     other = _connecting.others.get(namespace) or _connecting.inherited
     if other is None and inherits_ray():
         raise ValueError("this process was forked, and has not reconnected since")

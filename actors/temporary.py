@@ -5,13 +5,16 @@ from __future__ import annotations
 import contextlib
 import os
 import shutil
+import signal
 import tempfile
+import threading
 from collections.abc import Iterator
 from pathlib import Path
 
 from ..cluster.client.sync_store import Store
 from ..cluster.errors import Unavailable
-from .local_ray import start_local_ray, stop_local_ray
+from .local_ray import apply_settings, start_local_ray, stop_local_ray
+from .ray_guest import process_kept
 from .ray_session import connect_ray, is_connected
 
 
@@ -26,11 +29,12 @@ def temporary_cluster(*, namespace: str = "timetier", timeout_s: float = 600.0) 
     folder = Path(tempfile.mkdtemp(prefix="timetier-"))
     home = Path.cwd()
     owns_ray = not is_connected()
+    undo = contextlib.ExitStack()
     try:
         if owns_ray:
             start_local_ray(folder, timeout_s=timeout_s)
             os.chdir(folder)  # Ray's workers look for modules in the folder of the program that starts them
-            connect_ray(data_dir=folder)
+            _connect(folder, undo)
         from .. import connect
         from .launch import start_cluster, stop_cluster
 
@@ -48,8 +52,21 @@ def temporary_cluster(*, namespace: str = "timetier", timeout_s: float = 600.0) 
     finally:
         os.chdir(home)
         if owns_ray:
-            _end_ray(folder)
+            with undo:
+                _end_ray(folder)
         shutil.rmtree(folder, ignore_errors=True)
+
+
+def _connect(folder: Path, undo: contextlib.ExitStack) -> None:
+    """Connect to the Ray of a folder. `undo` gets what makes the process as it was."""
+    undo.callback(apply_settings, {})
+    undo.enter_context(process_kept())
+    handler = signal.getsignal(signal.SIGTERM)
+    connect_ray(data_dir=folder)
+    if handler is not None and threading.current_thread() is threading.main_thread():
+        undo.callback(signal.signal, signal.SIGTERM, handler)
+        if handler != signal.SIG_DFL:  # else Ray's handler stays for now: it exits, and so ends the cluster
+            signal.signal(signal.SIGTERM, handler)
 
 
 def _end_ray(folder: Path) -> None:

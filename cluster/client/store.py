@@ -35,6 +35,7 @@ from .item_reads import ItemColumns, ItemQueries, ItemResults
 from .lanes import Heard, LaneLimits, Lanes
 from .lookalikes import escaped, lookalikes
 from .new_tables import names_like_new
+from .one_loop import check_loop
 from .page_reads import PageColumns, PageQueries, PageResults
 from .probes import Prober
 from .scripts import (
@@ -72,8 +73,10 @@ class AsyncStore:
     """A connection to one cluster, for one event loop. Get one by `await timetier.connect_async()`.
 
     Concurrent calls share messages, so many tasks on one store are fast. Close it with
-    `await store.close()`, or use it in `async with`.
+    `await store.close()`, or use it in `async with`. Calls from another event loop raise InvalidRequest.
     """
+
+    is_abandoned = False  # it is closed by the garbage collector or at exit, not by the program
 
     def __init__(
         self,
@@ -116,13 +119,24 @@ class AsyncStore:
         self._looked_at: dict[str, asyncio.Task[None] | None] = {}  # tables that are not configured
         self._closed = False
 
+    @property
+    def carrier(self) -> Carrier:
+        """What carries the messages. Raises InvalidRequest on another event loop than the store's."""
+        check_loop(self._loop)
+        return self._carrier
+
+    @carrier.setter
+    def carrier(self, carrier: Carrier) -> None:
+        self._carrier = carrier
+
     def table(self, name: str) -> AsyncTable:
         """Return the table of that name. Raises InvalidRequest with the known tables if it is not configured.
 
         If the configuration has a `default_table`, any name will do, and a table begins to exist with its first item.
         Then a warning is logged if it is new, and others have a similar name.
         """
-        self._check_open()
+        if self._closed:
+            raise InvalidRequest("the store is closed: connect again")
         raw = shapes.table_bytes(name)
         policy = self.view.routing.policy(name)
         looked_at = self._looked_at
@@ -172,8 +186,20 @@ class AsyncStore:
         """Close the connection. Calls in flight raise Unavailable, or OutcomeUnknown if a write may be applied."""
         if self._closed:
             return
+        if not self._loop.is_closed():
+            check_loop(self._loop)
         self._closed = True
         self.view.closing = True
+        try:
+            if not self._loop.is_closed():  # else its tasks have ended with it
+                await self._stop()
+        finally:
+            await self._release()
+
+    async def _release(self) -> None:
+        """Give up what the store has held in this process, after it is closed."""
+
+    async def _stop(self) -> None:
         await self._follower.stop()
         await self._prober.stop()
         looks = [task for task in self._looked_at.values() if task is not None]
@@ -272,6 +298,7 @@ class AsyncStore:
     def _check_open(self) -> None:
         if self._closed:
             raise InvalidRequest("the store is closed: connect again")
+        check_loop(self._loop)
 
     def _heard(self, heard: Heard, took_s: float) -> None:
         """Call `heard`; time-outs of later calls follow the response times of pings too."""

@@ -151,7 +151,7 @@ class Store:
         """`store` runs on the loop of `thread`; both end with this object."""
         self._store = store
         self._thread = thread
-        self._end = weakref.finalize(self, _shut, store, thread)
+        self._end = weakref.finalize(self, _abandon, store, thread)
 
     @classmethod
     def open(cls, connect: Callable[[], Coroutine[Any, Any, AsyncStore]]) -> Store:
@@ -201,7 +201,12 @@ class Store:
 
     @documented_by(AsyncStore.close)
     def close(self) -> None:
-        self._end()
+        end = self._end
+        if not isinstance(end, weakref.finalize):
+            end()
+        elif end.detach():
+            assert isinstance(self._thread, LoopThread), "it has a finalizer"
+            _shut(self._store, self._thread)
 
     def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine on the store's own event loop and wait for its result."""
@@ -288,8 +293,11 @@ class Table(Writes, Reads, Changes, Owners):
     def cold_dataset(self, *, text: bool = False, times: bool = False) -> ds.Dataset:
         from ..datasets.table_data import dataset_of
 
-        # The dataset reads through this store, and so keeps it alive.
-        return self.store.run(dataset_of(access_to(self._table), text=text, times=times, run=self.store.run))
+        async def read(table: AsyncTable) -> ds.Dataset:
+            # The dataset reads through this store, and so keeps it alive.
+            return await dataset_of(access_to(table), text=text, times=times, run=self.store.run)
+
+        return self.store.run(read(self._table))
 
     @documented_by(AsyncTable.cold_ray_dataset)
     def cold_ray_dataset(self, *, text: bool = False, times: bool = False, parallelism: int = -1) -> Any:
@@ -316,8 +324,14 @@ def _unpickled_table(store: Store, name: str) -> Table:
     return table
 
 
+def _abandon(store: AsyncStore, thread: LoopThread) -> None:
+    """Close a store at process exit, or for the garbage collector."""
+    store.is_abandoned = True
+    _shut(store, thread)
+
+
 def _shut(store: AsyncStore, thread: LoopThread) -> None:
-    """Close a store and its thread; also called at process exit and by the garbage collector."""
+    """Close a store and its thread."""
     try:
         if not thread.is_current():
             thread.run(store.close())

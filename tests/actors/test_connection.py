@@ -19,6 +19,7 @@ from typing import Any
 import pytest
 import ray
 from ray.job_submission import JobStatus, JobSubmissionClient
+from recording_proxy import recording
 from timetier import AsyncStore, AsyncTable, InvalidRequest, Store, Table, connect, connect_async
 from timetier.actors.launch import start_cluster, stop_cluster
 from timetier.actors.local_ray import LocalRay
@@ -202,6 +203,118 @@ def test_a_forked_process_connects_again_and_so_does_its_child(store: Store, loc
 def test_a_forked_process_connects_again_over_ray_client(store: Store, local_ray: LocalRay) -> None:
     # gRPC remarks on the fork.
     assert run_over_ray_client(FORKS, local_ray, NAMESPACE, "1", quiet=False) == "True True True\n"
+
+
+# ---------------------------------------------------------------- the program around the store
+
+
+@pytest.fixture
+def bare(ray_folder: Path) -> dict[str, str | None]:
+    """Settings of a program that knows only the data folder."""
+    unset = [name for name in os.environ if name.startswith("RAY_") or name.lower().startswith("no_")]
+    return {**dict.fromkeys((*unset, "PYTHONBREAKPOINT")), "TIMETIER_DATA": str(ray_folder)}
+
+
+UNCHANGED = """
+import faulthandler, os, signal, sys, time, timetier
+
+def state():
+    handled = int(next(line for line in open("/proc/self/status") if line.startswith("SigCgt")).split()[1], 16)
+    usual = handled & (2**31 - 1)  # the others belong to the C library
+    return dict(os.environ), sys.excepthook, faulthandler.is_enabled(), usual, signal.getsignal(signal.SIGTERM)
+
+told = []
+signal.signal(signal.SIGTERM, lambda *_: told.append("term"))
+before = state()
+for _ in range(2):
+    first, second = (timetier.connect(sys.argv[1] or None, namespace=sys.argv[2]) for _ in range(2))
+    assert state() == before, (state(), before)
+    signal.raise_signal(signal.SIGTERM)
+    first.close()
+    assert sys.modules["ray"].is_initialized()
+    second.table("moments").put("host", 1_700_000_000_000_000, b"x")
+    assert second.sink_outlook().reason == ""
+    second.close()
+    assert not sys.modules["ray"].is_initialized()
+    assert state() == before, (state(), before)
+try:
+    timetier.connect(sys.argv[1] or None, namespace="nowhere")
+except timetier.Unavailable:
+    print(told, sys.modules["ray"].is_initialized(), state() == before)
+"""
+
+
+@pytest.mark.parametrize("over_ray_client", [False, True])
+def test_connecting_leaves_the_program_as_it_is_and_the_last_close_leaves_ray(
+    over_ray_client: bool, store: Store, local_ray: LocalRay, bare: dict[str, str | None]
+) -> None:
+    address = local_ray.client_address if over_ray_client else ""
+    with recording() as proxy:
+        assert run(UNCHANGED, address, NAMESPACE, settings=bare | proxy.as_proxy) == "['term', 'term'] False True\n"
+    assert proxy.requests == []
+
+
+USES_RAY = """
+import gc, sys, ray, timetier
+
+@ray.remote(num_cpus=0)
+def read(table):
+    return table.get("host", 1_700_000_000_000_000).value
+
+connect = lambda: timetier.connect(namespace=sys.argv[1])
+connect().table("moments").put("host", 1_700_000_000_000_000, b"x")
+gc.collect()
+assert ray.is_initialized(), "a store that is only dropped stays in Ray"
+with connect() as store:
+    value = read.remote(store.table("moments"))
+assert ray.is_initialized(), "the program uses Ray"
+print(ray.get(value))
+ray.shutdown()
+
+with connect() as store:
+    ray.shutdown()
+    ray.init(sys.argv[2], log_to_driver=False, logging_level="ERROR")
+assert ray.is_initialized(), "the program has joined Ray by itself"
+connect().close()
+print(ray.is_initialized())
+"""
+
+
+def test_a_program_that_uses_ray_itself_stays_in_it(store: Store, local_ray: LocalRay, ray_folder: Path) -> None:
+    settings = {"TIMETIER_DATA": str(ray_folder)}
+    assert run(USES_RAY, NAMESPACE, local_ray.address, settings=settings) == "b'x'\nTrue\n"
+
+
+WARNED = """
+import sys, threading, timetier
+with timetier.connect(namespace=sys.argv[1]) as store:
+    print([thread.name for thread in threading.enumerate() if thread.name.startswith(("ray_listen", "ray_print"))])
+"""
+
+
+def test_nothing_prints_the_warnings_of_rays_cluster(store: Store, bare: dict[str, str | None]) -> None:
+    assert run(WARNED, NAMESPACE, settings=bare) == "[]\n"
+
+
+FORKS_LATER = """
+import os, sys, timetier
+
+def child_works():
+    if os.fork() == 0:
+        with timetier.connect(namespace=sys.argv[1]) as store:
+            os._exit(len(store.sink_outlook().reason))
+    return os.wait()[1] == 0
+
+with timetier.connect(namespace=sys.argv[1]):
+    during = child_works()
+print(during, child_works())
+"""
+
+
+def test_a_forked_process_finds_the_token_also_after_its_parent_has_left_ray(
+    store: Store, bare: dict[str, str | None]
+) -> None:
+    assert run(FORKS_LATER, NAMESPACE, settings=bare) == "True True\n"
 
 
 # ---------------------------------------------------------------- pickled tables

@@ -118,8 +118,7 @@ from timetier.actors.cluster_search import find_cluster
 from timetier.actors.ray_session import get_actor
 from timetier.cluster.errors import Unavailable
 
-pytestmark = pytest.mark.long
-
+hold = connecting.holds().take()  # as a store does
 find_cluster(None, "shop")
 print(get_actor("router", "shop", object).pid.remote().future().result(), flush=True)
 for line in sys.stdin:
@@ -127,6 +126,9 @@ for line in sys.stdin:
         print(get_actor("router", "shop", object).pid.remote().future().result(), flush=True)
     except Unavailable:
         print("unavailable", flush=True)
+assert connecting.holds().drop(hold, leave=True)
+connecting.holds().settle()
+assert not connecting.is_connected()
 """
 
 

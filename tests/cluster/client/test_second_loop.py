@@ -1,0 +1,82 @@
+"""A store that is used from another event loop than its own refuses at once. Here a call that hangs fails the test."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from collections.abc import Awaitable, Callable, Iterator
+from typing import Any
+
+import pytest
+from client_model import FixedSource, make_topology
+from follow_model import FollowModel
+from timetier import AsyncStore, AsyncTable, InvalidRequest
+from virtual_time import run
+
+AT = 1_700_000_000_000_000
+CALLS: dict[str, Callable[[AsyncTable], Awaitable[Any]]] = {
+    "append": lambda table: table.append("a", b"x"),
+    "append_many": lambda table: table.append_many([("a", b"x")]),
+    "cold_dataset": lambda table: table.cold_dataset(),
+    "cold_ray_dataset": lambda table: table.cold_ray_dataset(),
+    "count": lambda table: table.count("a"),
+    "delete": lambda table: table.delete("a", AT),
+    "delete_many": lambda table: table.delete_many([("a", AT)]),
+    "delete_range": lambda table: table.delete_range("a", keep_last=1),
+    "delete_timeline": lambda table: table.delete_timeline("a"),
+    "explain": lambda table: table.explain("a"),
+    "feed": lambda table: table.feed(["a", "b"]),
+    "get": lambda table: table.get("a", AT),
+    "get_many": lambda table: table.get_many([("a", AT)]),
+    "iterate": lambda table: anext(table.iterate("a")),
+    "owners": lambda table: table.owners(),
+    "put": lambda table: table.put("a", AT, b"x"),
+    "put_many": lambda table: table.put_many([("a", AT, b"x")]),
+    "timeline": lambda table: table.timeline("a"),
+    "timelines": lambda table: table.timelines(["a"]),
+    "watch": lambda table: anext(table.watch("a")),
+    "store.status": lambda table: table.store.status(),
+    "store.tables": lambda table: table.store.tables(),
+    "store.close": lambda table: table.store.close(),
+}
+
+
+async def opened() -> AsyncTable:
+    topology = make_topology()
+    table = AsyncStore(FollowModel(topology).network.carrier("client"), topology, FixedSource()).table("moments")
+    await table.put("a", AT, b"x")
+    return table
+
+
+async def awaited(call: Callable[[], Awaitable[Any]]) -> Any:
+    async with asyncio.timeout(600):
+        return await call()
+
+
+@pytest.fixture
+def first() -> Iterator[asyncio.Runner]:
+    with asyncio.Runner() as runner:
+        yield runner
+
+
+def test_all_calls_of_a_table_are_tried() -> None:
+    assert {name for name, _ in inspect.getmembers(AsyncTable, callable) if not name.startswith("_")} <= CALLS.keys()
+
+
+@pytest.mark.parametrize("name", CALLS)
+def test_a_call_on_another_loop_is_refused_and_the_store_goes_on(name: str, first: asyncio.Runner) -> None:
+    table = first.run(opened())
+    waits_for_a_thread = name in ("cold_dataset", "cold_ray_dataset", "explain")
+    with pytest.raises(InvalidRequest, match="belongs to another event loop: call"):
+        (asyncio.run if waits_for_a_thread else run)(awaited(lambda: CALLS[name](table)))
+    assert first.run(table.put("a", AT, b"y")) == 2
+    first.run(table.store.close())
+
+
+def test_a_store_whose_loop_has_ended_says_so_and_can_be_closed() -> None:
+    table = run(opened())
+    with pytest.raises(InvalidRequest, match="another event loop, which has ended"):
+        run(awaited(lambda: table.get("a", AT)))
+    run(table.store.close())
+    with pytest.raises(InvalidRequest, match="is closed"):
+        run(awaited(lambda: table.get("a", AT)))
