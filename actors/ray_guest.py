@@ -47,9 +47,12 @@ def _variables() -> dict[str, str]:
 
 
 @contextlib.contextmanager
-def quiet_start() -> Iterator[None]:
-    """Have a `ray.init` in the block install no native handler of signals, and print no warnings later."""
-    from ray._private import ray_constants, worker
+def quiet_start(own_ip: str = "") -> Iterator[None]:
+    """Have a `ray.init` in the block install no native handler of signals, and print no warnings.
+
+    `own_ip`: of this machine, if it is known. Else Ray looks for a route to the internet, and warns if there is none.
+    """
+    from ray._private import ray_constants, services, worker
 
     client_log = logging.getLogger("ray.util.client.logsclient")  # the log of the server for `ray://`
     if not client_log.handlers:
@@ -60,6 +63,7 @@ def quiet_start() -> Iterator[None]:
         with (
             _replaced(ray_constants, {"RAY_DISABLE_FAILURE_SIGNAL_HANDLER": True}),
             _replaced(worker, {"listen_error_messages": lambda *_: None}),
+            _replaced(services, {"node_ip_address_from_perspective": lambda *_: own_ip} if own_ip else {}),
         ):
             yield
     finally:

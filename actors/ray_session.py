@@ -271,9 +271,10 @@ def _begin_session(address: str, folder: Path) -> None:
         apply_settings(dict(place.settings))
     os.environ.update(proxy_exceptions(os.environ))
     _knock(address)
+    own_ip = "" if place.settings is None else place_of_local_ray(folder).address.rpartition(":")[0].strip("[]")
     for attempt in range(1, _ATTEMPTS + 1):
         try:
-            with quiet_start():
+            with quiet_start(own_ip):
                 ray.init(address, log_to_driver=False, logging_level=logging.CRITICAL)
             return
         except ConnectionAbortedError as error:

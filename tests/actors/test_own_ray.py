@@ -126,6 +126,7 @@ for line in sys.stdin:
         print(get_actor("router", "shop", object).pid.remote().future().result(), flush=True)
     except Unavailable:
         print("unavailable", flush=True)
+connecting._connecting.visit.own_use.is_seen = False  # the calls above stand for those of a store
 assert connecting.holds().drop(hold, leave=True)
 connecting.holds().settle()
 assert not connecting.is_connected()
