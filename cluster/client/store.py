@@ -76,8 +76,6 @@ class AsyncStore:
     `await store.close()`, or use it in `async with`. Calls from another event loop raise InvalidRequest.
     """
 
-    is_abandoned = False  # it is closed by the garbage collector or at exit, not by the program
-
     def __init__(
         self,
         carrier: Carrier,
@@ -118,6 +116,7 @@ class AsyncStore:
         self._timer = SharedTimer()
         self._looked_at: dict[str, asyncio.Task[None] | None] = {}  # tables that are not configured
         self._closed = False
+        self.is_abandoned = False  # it is closed by the garbage collector or at exit, not by the program
 
     @property
     def carrier(self) -> Carrier:

@@ -18,6 +18,8 @@ from timetier.actors.local_ray import LocalRay, find_local_ray, start_local_ray,
 from timetier.actors.processes import family, wait_for
 from timetier.actors.ray_session import RayPlace, get_actor, place_of, ray_place
 
+pytestmark = pytest.mark.long
+
 PROGRAM_S = 600
 
 

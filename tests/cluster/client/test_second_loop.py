@@ -60,7 +60,8 @@ def first() -> Iterator[asyncio.Runner]:
 
 
 def test_all_calls_of_a_table_are_tried() -> None:
-    assert {name for name, _ in inspect.getmembers(AsyncTable, callable) if not name.startswith("_")} <= CALLS.keys()
+    public = {name for name, _ in inspect.getmembers(AsyncTable, callable) if not name.startswith("_")}
+    assert public - CALLS.keys() == {"mark"}, "only that one sends nothing"
 
 
 @pytest.mark.parametrize("name", CALLS)
