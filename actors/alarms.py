@@ -51,7 +51,7 @@ def alarms_of(router: Status, nodes: Iterable[Status], autoscaler: Status | None
         own = list(node.get("alarms", ()))
         if not own and node["node"] not in explained and (node["state"] not in SERVES or _holds_up(node)):
             own = [_about(node)]
-        told += [(node["node"], alarm) for alarm in own]
+        told += [(node["node"], alarm) for alarm in (*own, *node.get("quarantine", ()))]
     if niced := {node["node"]: f"niceness {node['niceness']}" for node in nodes if node.get("niceness", 0) > 0}:
         told.append(
             (

@@ -127,6 +127,9 @@ _STORAGE = {
     "queued_bytes": "size of the writes that wait for their turn",
     "owners_listed": "timelines that were listed for clients",
     "timelines_in_memory": "timelines whose state is in memory",
+    "item_counts": "timelines whose items were counted for `keep_last`",
+    "appends_not_shortened": "appends with `keep_last` that were written before the items could be counted",
+    "quarantined": "timelines, buckets and chores that are out of service after an error, until the node restarts",
     "chores": "background work left, such as rows to delete",
 }
 

@@ -35,6 +35,16 @@ groups:
             `timetier status` says why. Ray restarts crashed nodes by itself; after the loss of a machine, start Ray
             there again. No data is lost, but a second failure in the same group can stop it.
 
+      - alert: TimeTierQuarantine
+        expr: max by (node) (min_over_time({__name__=~"ray_timetier_quarantined(_1)?"}[2m])) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.node }} has taken {{ $value }} timelines, buckets or chores out of service"
+          description: >-
+            They have met a bug: `timetier status` names them, and the node's log has the traceback. Calls for a
+            timeline fail if most of its replicas have taken it out. A restart of the node tries again.
+
       - alert: TimeTierSinkFailed
         expr: max(min_over_time({__name__=~"ray_timetier_sink_alarm(_1)?"}[2m])) > 0
         for: 5m

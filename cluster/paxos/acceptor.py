@@ -160,18 +160,28 @@ class Acceptor:
         """Write an entry that a peer knows to be chosen, and apply it."""
         self._write_entry(timeline, timeline.chosen + 1, ballot, value)
         timeline.accepted = ballot
+        self.core.is_half_written = ballot == NO_BALLOT  # until `choose` has marked it
         self.choose(timeline)
 
     def _write_entry(self, timeline: Timeline, entry: int, ballot: Ballot, value: Value, *, vote: bool = True) -> None:
         """Write one log record, and one row per item, to the pending batch; delete the rows of a replaced value."""
         engine, key = self.core.engine, timeline.key
+        facts = record_of(ballot, value, vote=vote)
+        record = encode_record(facts)
+        items = keys_with_rows(value.kinds, value.keys)
+        # These come first: they do no harm if the rows don't follow.
+        self.core.quiet.note(key, value.written, items)
+        self.core.expiry.note(key, items)
+        if is_system(key):
+            self.core.standings.stir(bucket_of(key))
+            if horizons_in(value.keys):
+                self.core.versions.horizon_moved()
+        self.core.is_half_written = True
         if timeline.record is not None and timeline.record.keys:
             kept = set(value.keys)
             for old in keys_with_rows(timeline.record.kinds, timeline.record.keys):
                 if old not in kept:
                     engine.delete(row_key(key, old, entry))
-        facts = record_of(ballot, value, vote=vote)
-        record = encode_record(facts)
         engine.put(log_key(key, entry), record)
         open_bytes = len(record)
         prefix, version = rows_prefix(key), entry.to_bytes(VERSION_BYTES, "big")
@@ -181,17 +191,11 @@ class Acceptor:
                 open_bytes += len(content)
         if is_system(key) or WIPE in value.kinds or ERASE in value.kinds:
             engine.put(chore_key(key, entry), b"")
-        if is_system(key):
-            self.core.standings.stir(bucket_of(key))
-            if horizons_in(value.keys):
-                self.core.versions.horizon_moved()
         timeline.record, timeline.open_bytes = facts, open_bytes
         if entry == 1:
             self.core.mark(timeline)  # every timeline with any state has a Meta, which peers use to find it
-        items = keys_with_rows(value.kinds, value.keys)
-        self.core.quiet.note(key, value.written, items)
-        self.core.expiry.note(key, items)
         self.core.touch(timeline)
+        self.core.is_half_written = False
 
     def choose(self, timeline: Timeline) -> None:
         """Apply the open entry, which is known to be chosen."""
@@ -218,6 +222,7 @@ class Acceptor:
             # Fetched without its ballot, the record may have replaced the one with our vote. By itself it proves
             # nothing after a restart, so the mark that it is chosen goes to disk in the same write.
             core.mark(timeline)
+            core.is_half_written = False
         if timeline.ids is not None:
             core.ids.remember(timeline, entry, record.request_ids)
         core.counters.add("entries_chosen")
@@ -243,7 +248,10 @@ class Acceptor:
         if on_chosen is not core.skips_idle:
             rest = range(len(known))
         for index in rest:
-            on_chosen(known[index], known[index].chosen, [request_ids[index]])
+            try:
+                on_chosen(known[index], known[index].chosen, [request_ids[index]])
+            except Exception as error:
+                core.contain(keys[index], error)
         return others
 
     # ---- values, and catching up by log

@@ -90,10 +90,13 @@ class Standings:
             (table, *self.known[place_in(bucket_prefix(bucket), table)]) for table in self._tables.get(bucket, [])
         ]
         if tables != before:
-            self._core.engine.put(_PREFIX + bucket_prefix(bucket), _encoder.encode(tables))
+            row = _encoder.encode(tables)
+            self._core.is_half_written = True  # a horizon that is stored is never taken for new again
+            self._core.engine.put(_PREFIX + bucket_prefix(bucket), row)
             self._keep(bucket, tables)
             for table, horizon, _ in tables:
                 self._expiry.moved(place_in(bucket_prefix(bucket), table), horizon)
+            self._core.is_half_written = False
 
     def forget(self, bucket: int) -> None:
         """Process that the row of a bucket was deleted, because another group serves it."""

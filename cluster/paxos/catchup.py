@@ -28,6 +28,7 @@ from .timeline import Incoming, Timeline
 
 TRANSFER_TAILS = 16  # limit of a tail during a transfer, in multiples of `log_keep_entries` and `log_keep_bytes`
 MAX_SENDING = 1_000
+ROWS_PER_PIECE = 10_000  # that are looked at: millions may be hidden, and add nothing to its size
 
 
 class CatchUp:
@@ -90,8 +91,8 @@ class CatchUp:
         rows: list[bytes] = []
         size = 0
         following = b""
-        for name, row in self.core.engine.scan(prefix + cursor, prefix_end(prefix)):
-            if size >= self.core.settings.transfer_bytes:
+        for seen, (name, row) in enumerate(self.core.engine.scan(prefix + cursor, prefix_end(prefix))):
+            if size >= self.core.settings.transfer_bytes or seen >= ROWS_PER_PIECE:
                 following = name[len(prefix) :]
                 break
             row_version = version_of(name)
@@ -255,6 +256,7 @@ class CatchUp:
         rows = engine.scan(prefix, prefix_end(prefix))
         old = [name for name, _ in rows if version_of(name) < open_entry]
         old += [name for name, _ in engine.scan(log_key(key, 0), log_key(key, open_entry))]
+        self.core.is_half_written = True
         for name in old:
             engine.delete(name)
         for name, row in incoming.rows:
@@ -293,6 +295,7 @@ class CatchUp:
         self.core.ids.forget(timeline)
         self.core.mark(timeline)
         self.core.touch(timeline)
+        self.core.is_half_written = False
         self.core.counters.add("states_installed")
         for entry, request_ids in sorted(ids.items()):
             self.core.on_chosen(timeline, entry, request_ids)
@@ -300,6 +303,8 @@ class CatchUp:
     def on_system_chosen(self, system: Timeline, now: float) -> None:
         """Install the states that waited for this system timeline."""
         for key in list(self._waiting.get(bucket_of(system.key), ())):
+            if self.core.quarantine.covers(key):
+                continue
             timeline = self.core.timeline(key)
             incoming = timeline.incoming
             if incoming is None or not incoming.complete:
@@ -310,9 +315,12 @@ class CatchUp:
                 self._forget(timeline)
             elif system.chosen >= incoming.needs_system:
                 self._waiting[bucket_of(key)].discard(key)
-                self._install(timeline, incoming)
-                self._forget(timeline)
-                self._release(timeline, now)
+                try:
+                    self._install(timeline, incoming)
+                    self._forget(timeline)
+                    self._release(timeline, now)
+                except Exception as error:
+                    self.core.contain(key, error)
         if not self._waiting.get(bucket_of(system.key)):
             self._waiting.pop(bucket_of(system.key), None)
 

@@ -8,6 +8,9 @@
 Evict and purge are recorded on disk when their entry is accepted (`C` rows), so a crash does not lose them. All are
 idempotent. Each deletes rows and raises the timeline's `floor` in the same write, so the log is never asked for a value
 that is gone.
+
+A chore that fails puts its timeline or bucket into quarantine, and its record stays on disk for the next start. So does
+that of a link, if it had to leave out a timeline.
 """
 
 from __future__ import annotations
@@ -20,13 +23,23 @@ from collections.abc import Callable, Generator, Iterable, Iterator, Set
 
 from ..blocks.link import Link, Rule
 from ..errors import ProtocolError
-from ..keys import bucket_of, bucket_prefix, is_system, split_timeline, timeline_hash, timestamp_floor
+from ..keys import (
+    MIN_ITEM_KEY_BYTES,
+    bucket_of,
+    bucket_prefix,
+    is_system,
+    split_timeline,
+    system_timeline,
+    timeline_hash,
+    timestamp_floor,
+)
 from ..messages import NO_BALLOT
 from .acceptor import Acceptor
 from .core import Core
 from .links import LinkIndex
 from .rows import (
     VERSION_BYTES,
+    Record,
     chore_key,
     decode_record,
     end_of_rows,
@@ -46,6 +59,8 @@ logger = logging.getLogger(__name__)
 
 RETRY_S = 0.5
 MAX_IN_MEMORY = 10_000  # number of chores; the others stay on disk until there is room
+TRIM_ITEMS = 1_000  # of the entries that one call trims: some 6 ms
+_LEAST_ITEM_BYTES = MIN_ITEM_KEY_BYTES + 3  # in a log record
 
 _Row = tuple[bytes, bytes]  # name, value
 
@@ -88,6 +103,17 @@ class Chores:
         """Return whether this replica serves the bucket of a chore, or of a place. Other chores stay on disk."""
         return bucket_of(name[1:]) in self.core.owned
 
+    def _subject(self) -> bytes:
+        """Return the timeline that the present chore is for; for a sweep, the system timeline of its bucket."""
+        return self._current[1:-8] if self._current else system_timeline(bucket_of(self._sweeps))
+
+    def _give_up(self) -> None:
+        """End the present chore for this life, and leave its record on disk."""
+        self._running = None
+        self._retried.discard(self._current)
+        if not self._current:
+            self.core.expiry.put_off(self._sweeps)
+
     def leave(self, prefixes: Set[bytes]) -> None:
         """Put off the chores of buckets that this replica has stopped to serve; `recover` finds them again."""
         if self._running is not None and not self._is_served(self._current or b"X" + self._sweeps):
@@ -125,15 +151,20 @@ class Chores:
             else:
                 return False
         try:
+            self.core.quarantine.require_free(self._subject())
             done = next(self._running, None)
         except ProtocolError as error:
             # A link of a later format: the chore waits until this program can read it, and delays no other chore.
             logger.warning("background work %r is postponed: %s", self._current, error)
             done = False
+        except Exception as error:
+            self.core.contain(self._subject(), error)
+            self._give_up()
+            return bool(self._ready)
         if done is None:
             self._running = None
             self._retried.discard(self._current)
-            if self._current:
+            if self._current and not self._has_left_out():
                 self.core.engine.delete(self._current)
         elif not done:
             self._running = None
@@ -142,6 +173,11 @@ class Chores:
             else:
                 self._missed = True
         return self._running is not None or bool(self._ready)
+
+    def _has_left_out(self) -> bool:
+        """Return whether the chore that has ended may have left something undone because of the quarantine."""
+        key, quarantine = self._subject(), self.core.quarantine
+        return quarantine.covers(key) or (is_system(key) and any(one[:4] == key[:4] for one in quarantine.keys))
 
     def _chore(self, name: bytes, now: float) -> Iterator[bool]:
         """Run a chore. Yields True after each slice; False when it must be tried again later."""
@@ -211,10 +247,12 @@ class Chores:
     def _delete(self, timeline: Timeline, names: list[bytes]) -> None:
         if not names:
             return
+        timeline.floor = max(timeline.floor, *map(version_of, names))
+        self.core.mark(timeline)  # first: a floor that is too high does no harm
+        self.core.is_half_written = True  # an older row of an item must not outlast a newer one
         for name in names:
             self.core.engine.delete(name)
-        timeline.floor = max(timeline.floor, *map(version_of, names))
-        self.core.mark(timeline)
+        self.core.is_half_written = False
 
     # ---- evict
 
@@ -241,19 +279,29 @@ class Chores:
             if first is None:
                 return complete
             key = first[0][1 : len(place) + 1 + first[0][len(place)]]
-            owner_hash = timeline_hash(links[0].table, split_timeline(key)[2])
-            held = [_Held(rows_prefix(key), link, rule) for link in links for rule in link.rules_of(owner_hash)]
-            later = [link.needed_version(owner_hash) for link in links if link.later]
-            if held and self._is_behind(self.core.timeline(key), max([one.version for one in held] + later), now):
-                complete = False
-            elif held:
-                low, high = min(one.low for one in held), max(one.high for one in held)
-                rows = itertools.chain([first], rows) if first[0] >= low else self.core.engine.scan(low, high)
-                for part in _whole_items(rows, high, self.core.settings.chore_rows):
-                    self._evict(key, list({name: None for one in held for name in one.names(part)}))
-                    yield True
+            try:
+                complete &= yield from self._evict_timeline(key, links, first, rows, now)
+            except Exception as error:
+                self.core.contain(key, error)
             yield True
             at = prefix_end(rows_prefix(key))
+
+    def _evict_timeline(
+        self, key: bytes, links: list[Link], first: _Row, rows: Iterator[_Row], now: float
+    ) -> Generator[bool, None, bool]:
+        """Do the same as `_evict_table` for one timeline, given its first row and the scan that has found it."""
+        owner_hash = timeline_hash(links[0].table, split_timeline(key)[2])
+        held = [_Held(rows_prefix(key), link, rule) for link in links for rule in link.rules_of(owner_hash)]
+        later = [link.needed_version(owner_hash) for link in links if link.later]
+        if held and self._is_behind(self.core.timeline(key), max([one.version for one in held] + later), now):
+            return False
+        if held:
+            low, high = min(one.low for one in held), max(one.high for one in held)
+            rows = itertools.chain([first], rows) if first[0] >= low else self.core.engine.scan(low, high)
+            for part in _whole_items(rows, high, self.core.settings.chore_rows):
+                self._evict(key, list({name: None for one in held for name in one.names(part)}))
+                yield True
+        return True
 
     def _is_behind(self, timeline: Timeline, version: int, now: float) -> bool:
         """Return whether this replica lacks a version by which rows are to be deleted. If so, fetch it."""
@@ -288,34 +336,45 @@ class Chores:
         keys and values, the older one is emptied and a new part begins. So at least `log_keep_bytes` stay, and at most
         about twice as much, at the cost of two numbers per timeline. Emptied entries keep their request ids until they
         are removed by number.
+
+        A tail may have half a million items, each of which costs a seek. So one call takes only some entries, but at
+        least twice as many items as the last entry has brought, and the following calls go on.
         """
         settings = self.core.settings
+        self.core.quarantine.require_free(timeline.key)
         if timeline.log_bytes >= settings.log_keep_bytes:
-            self._empty(timeline, timeline.log_mark, keep_ids=True)
-            timeline.log_mark, timeline.log_bytes = timeline.chosen + 1, 0
+            if self._empty(timeline, timeline.log_mark, keep_ids=True) == timeline.log_mark:
+                timeline.log_mark, timeline.log_bytes = timeline.chosen + 1, 0
             self.core.mark(timeline)
+            self.core.is_half_written = False
         if timeline.chosen - timeline.log_low >= 2 * settings.log_keep_entries:
             first_kept = timeline.chosen - settings.log_keep_entries + 1
-            self._empty(timeline, first_kept, keep_ids=False)
-            timeline.log_low = first_kept
+            timeline.log_low = self._empty(timeline, first_kept, keep_ids=False)
             self.core.mark(timeline)
+            self.core.is_half_written = False
 
-    def _empty(self, timeline: Timeline, first_kept: int, *, keep_ids: bool) -> None:
+    def _empty(self, timeline: Timeline, first_kept: int, *, keep_ids: bool) -> int:
         """Reduce the entries before `first_kept` to their ids, or delete them; delete the rows superseded by then.
 
-        The caller marks the timeline in the same write.
+        Return the first entry that was left as it is. The caller marks the timeline in the same write.
         """
         engine, key = self.core.engine, timeline.key
-        records = {
-            name: decode_record(encoded)
-            for name, encoded in engine.scan(log_key(key, timeline.log_low), log_key(key, first_kept))
-        }
+        brought = min(timeline.open_bytes // _LEAST_ITEM_BYTES, self.core.settings.entry_items)
+        room = max(TRIM_ITEMS, 2 * brought)
+        records: dict[bytes, Record] = {}
+        for name, encoded in engine.scan(log_key(key, timeline.log_low), log_key(key, first_kept)):
+            if room <= 0:
+                first_kept = log_entry(name)
+                break
+            record = records[name] = decode_record(encoded)
+            room -= len(record.keys)
         # All reads come first: each one would commit what is pending, and a crash between two commits would leave a log
         # with a gap, which looks like a shorter log.
         superseded: dict[bytes, None] = {}
         for record in records.values():
             for item in keys_with_rows(record.kinds, record.keys):
                 superseded.update(dict.fromkeys(self._superseded(timeline, item, first_kept)))
+        self.core.is_half_written = True
         for name, record in records.items():
             if not keep_ids:
                 engine.delete(name)
@@ -326,6 +385,7 @@ class Chores:
         for name in superseded:
             engine.delete(name)
         timeline.floor = max(timeline.floor, first_kept - 1)
+        return first_kept
 
     def _superseded(self, timeline: Timeline, item: bytes, first_kept: int) -> list[bytes]:
         """Return the rows of one item that another row hides at every version from `first_kept` - 1 on.

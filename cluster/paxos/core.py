@@ -27,5 +27,9 @@ class Core(ReplicaState):
         self.engine.before_commit = self._before_commit
 
     def _before_commit(self) -> None:
-        self.versions.flush()
-        self.journal.write_row()
+        try:
+            self.versions.flush()
+            self.journal.write_row()
+        except Exception:
+            self.contains, self.is_half_written = False, True  # any read commits: its timeline is not to blame
+            raise

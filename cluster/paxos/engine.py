@@ -9,6 +9,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Protocol
 
+from ..errors import Unavailable
+
+
+class EngineFailed(Unavailable):
+    """A write or flush failed, or data that was read is damaged: what this process takes for stored may not be."""
+
 
 class Engine(Protocol):
     """Ordered key-value rows. One thread calls all methods but `sync`."""

@@ -89,7 +89,7 @@ class Expiry:
         self._due[place] = self._due.get(place, 0) + 1
 
     def put_off(self, place: bytes) -> None:
-        """Forget the work on a bucket that another group serves; it stays recorded on disk."""
+        """Forget the work on a bucket that is not served here; it stays recorded on disk."""
         self._due.pop(place, None)
 
     def forget(self, place: bytes) -> None:
@@ -110,7 +110,7 @@ class Expiry:
         self._now = now
         while self._queue and self._queue[0][0] <= now:
             place = heapq.heappop(self._queue)[1]
-            if bucket_of(place) not in self._core.owned:
+            if bucket_of(place) not in self._core.owned or self._core.quarantine.covers_bucket(place):
                 self.put_off(place)
             elif place in self._due:
                 return place
@@ -129,7 +129,11 @@ class Expiry:
             key = row[0][1 : len(start) + 1 + row[0][len(start)]]
             prefix = rows_prefix(key)
             if row[0] < prefix + floor:
-                is_complete &= yield from self._free(self._core.timeline(key), prefix + floor, now, delete, settle)
+                try:
+                    is_complete &= yield from self._free(self._core.timeline(key), prefix + floor, now, delete, settle)
+                except Exception as error:
+                    self._core.contain(key, error)
+                    is_complete = False
             at = prefix_end(prefix)
             if seeks % _SEEKS_PER_SLICE == 0:
                 yield True

@@ -363,23 +363,25 @@ class Arrivals:
             key, entry, value = message.timelines[index], columns.entries[index], columns.value(index)
             try:
                 timeline = core.owned_timeline(key)
-            except InvalidRequest:
-                core.counters.add("malformed_peer_messages")
+                if timeline.accepted == before != NO_BALLOT and entry == timeline.chosen + 2:
+                    acceptor.choose(timeline)
+                is_next = entry == timeline.chosen + 1
+                nothing_against = is_next and timeline.promised == NO_BALLOT == timeline.accepted
+                if nothing_against and acceptor.claim_holds(timeline, entry, ballot, life):
+                    after = acceptor.accept(timeline, ballot, value)
+                elif is_next and timeline.accepted == ballot and not timeline.learned:
+                    after = max(after, timeline.dirty)  # the flight was resent
+                elif entry == timeline.chosen and timeline.ballot == ballot:
+                    after = max(after, timeline.dirty)  # it was resent late: the entry is chosen at this very ballot
+                else:
+                    acceptor.on_accept(timeline, sender, Accept(key, entry, ballot, before, value), now)
+                    others.append(index)
+            except Exception as error:
+                if isinstance(error, InvalidRequest) and not core.is_half_written:
+                    core.counters.add("malformed_peer_messages")
+                else:
+                    core.contain(key, error)
                 others.append(index)
-                continue
-            if timeline.accepted == before != NO_BALLOT and entry == timeline.chosen + 2:
-                acceptor.choose(timeline)
-            is_next = entry == timeline.chosen + 1
-            nothing_against = is_next and timeline.promised == NO_BALLOT == timeline.accepted
-            if nothing_against and acceptor.claim_holds(timeline, entry, ballot, life):
-                after = acceptor.accept(timeline, ballot, value)
-            elif is_next and timeline.accepted == ballot and not timeline.learned:
-                after = max(after, timeline.dirty)  # the flight was resent
-            elif entry == timeline.chosen and timeline.ballot == ballot:
-                after = max(after, timeline.dirty)  # it was resent late: the entry is chosen at this very ballot
-            else:
-                others.append(index)
-                acceptor.on_accept(timeline, sender, Accept(key, entry, ballot, before, value), now)
         self._note(message, _Heard(message.timelines, columns.entries, found))
         core.send(sender, AcceptedAll(message.number, life, pack_u32(others)), after)
 
@@ -415,12 +417,17 @@ class Arrivals:
         for index in self.acceptor.choose_all(heard.found, heard.entries, ballot):
             if bucket_of(heard.timelines[index]) not in self.core.owned:
                 continue  # it has moved to another group since: a new mark could outlast the deletion of its rows
-            # It may have been evicted from memory since, and loaded again.
-            timeline, entry = self.core.timeline(heard.timelines[index]), heard.entries[index]
-            if timeline.accepted == ballot and entry == timeline.chosen + 1:
-                self.acceptor.choose(timeline)
-            elif entry > timeline.chosen:
-                self.acceptor.fetch(timeline, sender, now)
+            try:
+                # It may have been evicted from memory since, and loaded again.
+                timeline, entry = self.core.timeline(heard.timelines[index]), heard.entries[index]
+                if timeline.accepted == ballot and entry == timeline.chosen + 1:
+                    self.acceptor.choose(timeline)
+                elif entry > timeline.chosen:
+                    self.acceptor.fetch(timeline, sender, now)
+            except InvalidRequest:
+                self.core.counters.add("malformed_peer_messages")
+            except Exception as error:
+                self.core.contain(heard.timelines[index], error)
 
 
 class _Heard(NamedTuple):

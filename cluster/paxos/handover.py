@@ -296,11 +296,13 @@ class Handover:
         chosen = list(marked)
         opens: list[OpenValue] = []
         for index in beyond:
+            core.turn_to(keys[index])
             timeline = core.glance(keys[index])
             chosen[index] = timeline.chosen
             value = self._acceptor.accepted_value(timeline)
             if value is not None:
                 opens.append(OpenValue(index, timeline.accepted, value))
+        core.subject = b""
         answer = MovingList(
             keys, pack_i64(chosen), opens, following, core.life, core.incarnations(), pack_u32(sorted(absent))
         )
@@ -339,6 +341,7 @@ class Handover:
         copied: list[Entries | State] = []
         size, after = 0, self.noted_in
         for fetch in message.fetches:
+            self._core.turn_to(fetch.timeline)
             self._catch_up.on_fetch(self._core.glance(fetch.timeline), _OUTSIDE, fetch)
             for wait, answer in self._queued():
                 if isinstance(answer, Entries | State):
@@ -434,14 +437,17 @@ class Handover:
         for answer in message.messages:
             if not self._takes(answer.timeline):
                 continue  # the growth has gone on meanwhile
-            timeline = core.timeline(answer.timeline)
             core.counters.add("moved_bytes", weight(answer))
             # The ballots of another group mean nothing here.
             answer.ballot = NO_BALLOT
-            if isinstance(answer, Entries):
-                self._catch_up.on_entries(timeline, _OUTSIDE, answer, now)
-            else:
-                self._catch_up.on_state(timeline, _OUTSIDE, answer, now)
+            try:
+                if isinstance(answer, Entries):
+                    self._catch_up.on_entries(core.timeline(answer.timeline), _OUTSIDE, answer, now)
+                else:
+                    self._catch_up.on_state(core.timeline(answer.timeline), _OUTSIDE, answer, now)
+            except Exception as error:
+                core.contain(answer.timeline, error)
+                core.quarantine.require_free(answer.timeline)  # without it, its bucket must not count as copied
         return [fetch for _, fetch in self._queued() if isinstance(fetch, Fetch)]
 
     def adopt(self, opens: Mapping[bytes, tuple[int, Value]]) -> set[bytes]:

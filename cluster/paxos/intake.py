@@ -25,6 +25,7 @@ from ..messages import (
     MAX_FRAME_BYTES,
     MISPLACED,
     PUT,
+    QUARANTINED,
     WIPE,
     Write,
     Written,
@@ -128,16 +129,25 @@ class Intake:
             job.appended = [[]] * count
         for index in self._take_usual(columns, job, now):
             key, waiter = message.timelines[index], columns.waiter(index, job)
-            refusal = self._refusal(key, waiter)
-            if keep_last and keep_last[index] and not refusal:
-                waiter.keep, waiter.is_retry = _keep_of(waiter, keep_last[index]), message.is_retry
-                refusal = INVALID if waiter.keep is None else 0
-            if refusal:
-                proposer.answers.refuse(waiter, refusal)
-                continue
-            if waiter.kinds[0] == APPEND:
-                waiter.times, waiter.kinds = waiter.keys, bytes((PUT,)) * len(waiter.keys)
-            proposer.enqueue(core.timeline(key), waiter, now)
+            try:
+                self._take_one(key, waiter, keep_last[index] if keep_last else 0, message.is_retry, now)
+            except Exception as error:
+                core.contain(key, error)
+                if not (job.outcomes[index] or job.versions[index]):  # else it was queued, and has its answer
+                    proposer.answers.refuse(waiter, QUARANTINED)
+
+    def _take_one(self, key: bytes, waiter: Waiter, keep_last: int, is_retry: bool, now: float) -> None:
+        """Pass one request to the proposer, or refuse it."""
+        refusal = self._refusal(key, waiter)
+        if keep_last and not refusal:
+            waiter.keep, waiter.is_retry = _keep_of(waiter, keep_last), is_retry
+            refusal = INVALID if waiter.keep is None else 0
+        if refusal:
+            self.proposer.answers.refuse(waiter, refusal)
+            return
+        if waiter.kinds[0] == APPEND:
+            waiter.times, waiter.kinds = waiter.keys, bytes((PUT,)) * len(waiter.keys)
+        self.proposer.enqueue(self.core.timeline(key), waiter, now)
 
     def _take_usual(self, columns: _Columns, job: WaitingMessage, now: float) -> Sequence[int]:
         """Make entries of the common requests (see `loops.claim_all`); return the indices of the others.
@@ -146,8 +156,6 @@ class Intake:
         """
         core, message = self.core, columns.message
         found = core.find_all(message.timelines)
-        if len(found) > 1:
-            core.ids.load(found)
         if columns.keep_last:
             found = [None if items else timeline for timeline, items in zip(found, columns.keep_last, strict=True)]
         size = sum(map(len, message.values)) + sum(map(len, message.keys))
@@ -157,8 +165,17 @@ class Intake:
             return range(len(columns.seen))
         kinds, keys = message.kinds, message.keys
         appends: dict[int, Place] = {}
-        if APPEND in kinds:
-            kinds, keys, appends = self._place_appends(columns, found)
+        try:
+            if len(found) > 1:
+                core.ids.load(found)
+            if APPEND in kinds:
+                kinds, keys, appends = self._place_appends(columns, found)
+        except Exception as error:
+            if not core.can_contain(error):
+                raise
+            for timeline in filter(None, found):
+                core.ids.forget(timeline)  # they may be incomplete
+            return range(len(columns.seen))  # one by one, which shows whose error it is
         is_any_new = 0 in loops.chosen_of(found)
         rights = first_of_life(core, core.life, message.timelines) if is_any_new else [False] * len(found)
         requests = message.request_ids, columns.seen, columns.conditions, core.settings.request_id_entries

@@ -118,7 +118,8 @@ class Journal:
         if self._unread is None:
             self._noted.clear()
             # Not the row that is about to be written: it will also list what is still to be added to this batch.
-            if self._last != self._facts.settled:
+            # What is in quarantine has lost its mark, and has to be read back after a restart.
+            if self._last != self._facts.settled and not self._core.quarantine.keys:
                 self._facts.settled = self._last
                 self._put_facts()
 
@@ -191,7 +192,10 @@ class Journal:
                 break
         for name in names:
             if bucket_of(name) in self._core.owned:
-                self._core.unmarked[name] = self._core.timeline(name)
+                try:
+                    self._core.unmarked[name] = self._core.timeline(name)
+                except Exception as error:
+                    self._core.contain(name, error)
         self._core.counters.add("timelines_read_back", len(names))
         self._core.mark_all()
         return self._unread is not None
@@ -215,6 +219,8 @@ class Journal:
         if position != self._compared[peer]:
             self._core.mark_all()  # a crash could lose that it was chosen here, and no peer would report it again
             self._compared[peer] = position
+            if self._core.quarantine.keys:
+                return  # that was left out, so a restart compares from where the quarantine began
             self._engine.put(compared_key(peer), _encoder.encode(position))
             self._unsafe[peer] = self._engine.sequence, position
 
@@ -234,6 +240,7 @@ class Journal:
             if is_cut := len(rows) == ROWS_AT_ONCE or read >= BYTES_AT_ONCE:
                 break
         doomed = [(key, size) for key, size in rows if over or _place(key) <= bound]
+        self._core.is_half_written = True
         for key, size in doomed:
             self._engine.delete(key)
             self._facts.size -= size
@@ -243,6 +250,7 @@ class Journal:
         more = is_cut and len(doomed) == len(rows)
         self._facts.trimmed = reached if more or over else max(reached, bound)
         self._put_facts()
+        self._core.is_half_written = False
         return more
 
 

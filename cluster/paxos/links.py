@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import OrderedDict
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 
 from ..blocks.link import HORIZON_PREFIX, RECORDS_AT, Link, decode_link
@@ -97,9 +99,25 @@ class LinkIndex:
         if self.core.standings.stirred.get(bucket, -1) != version:
             found = self.of_bucket(bucket).tables
             tables = [(name, table.horizon, min(table.starts, default=MAX_TIMESTAMP)) for name, table in found.items()]
-            self.core.standings.put(bucket, version, sorted(tables))
+            with self._blaming(system_timeline(bucket)):
+                self.core.standings.put(bucket, version, sorted(tables))
 
     def _read(self, system: Timeline) -> BucketLinks:
+        with self._blaming(system.key):
+            return self._parse(system)
+
+    @contextmanager
+    def _blaming(self, system: bytes) -> Iterator[None]:
+        """Put the bucket into quarantine after an error, not the timeline that has asked. Raises Unavailable then."""
+        try:
+            yield
+        except ProtocolError:
+            raise  # a link of a later format
+        except Exception as error:
+            self.core.contain(system, error)
+            self.core.quarantine.require_free(system)
+
+    def _parse(self, system: Timeline) -> BucketLinks:
         found = BucketLinks(system.chosen)
         if not system.chosen:
             return found

@@ -126,10 +126,10 @@ class Proposer:
             job = WaitingMessage(NOBODY, bytearray(1), [0], 1, settle=True)
             self.settle(timeline, SettleWaiter(timeline.chosen + 1, now + QUIET_SETTLE_S, job, 0), now)
 
-    def leave(self, timeline: Timeline) -> None:
-        """End everything in progress on a timeline that another group is about to serve; callers go there."""
+    def leave(self, timeline: Timeline, outcome: int = MISPLACED) -> None:
+        """End everything in progress on a timeline that is served elsewhere. `outcome`: of unsent writes."""
         for waiter in list(timeline.waiting.values()):
-            self.answers.drop(timeline, waiter, UNKNOWN if waiter.sent else MISPLACED, timeline.chosen)
+            self.answers.drop(timeline, waiter, UNKNOWN if waiter.sent else outcome, timeline.chosen)
         for settle in timeline.settles:
             self.answers.finish(settle.job, settle.index, UNAVAILABLE, timeline.chosen, 0)
         timeline.settles.clear()
@@ -294,7 +294,14 @@ class Proposer:
         for index, (timeline, proposal) in enumerate(flight.members()):
             if index not in others and timeline.proposal is proposal:
                 vote = Accepted(timeline.key, proposal.entry, (0, self.core.life))
-                self.on_accepted(timeline, sender, incarnation, vote, now)
+                self._count_one(timeline, sender, incarnation, vote, now)
+
+    def _count_one(self, timeline: Timeline, sender: int, incarnation: int, vote: Accepted, now: float) -> None:
+        """Count a vote for one entry of a flight, whose error is not that of the others."""
+        try:
+            self.on_accepted(timeline, sender, incarnation, vote, now)
+        except Exception as error:
+            self.core.contain(timeline.key, error)
 
     def _count(self, flight: Flight, sender: int, incarnation: int, now: float) -> None:
         """Count a vote for all entries of a flight; with a majority of them all are chosen."""
@@ -315,12 +322,15 @@ class Proposer:
                 timeline = timelines[index]
                 open_one = timeline.proposal
                 if open_one is not None and open_one.flight is flight and open_one.phase == ACCEPT:
-                    self._choose(timeline, open_one)
+                    try:
+                        self._choose(timeline, open_one)
+                    except Exception as error:
+                        self.core.contain(timeline.key, error)
             return
         for timeline, proposal in list(flight.waiting()):
             if proposal.votes:  # the proposal's own votes may make a majority with these
                 vote = Accepted(timeline.key, proposal.entry, proposal.ballot)
-                self.on_accepted(timeline, sender, incarnation, vote, now)
+                self._count_one(timeline, sender, incarnation, vote, now)
 
     def on_nack(self, timeline: Timeline, message: Nack, now: float) -> None:
         """Back off for a random time whose bound doubles, then prepare a higher round."""
@@ -384,13 +394,16 @@ class Proposer:
                 if flight is not None:
                     self._count(flight, self.core.replica, incarnation, now)
                 continue
-            timeline = self.core.timeline(key)
-            if phase == ACCEPT:
-                self.on_accepted(timeline, self.core.replica, incarnation, Accepted(key, entry, ballot), now)
-            elif timeline.chosen + 1 == entry:
-                value = self.acceptor.accepted_value(timeline)
-                promise = Promise(key, entry, ballot, timeline.accepted, value)
-                self.on_promise(timeline, self.core.replica, incarnation, promise, now)
+            try:
+                timeline = self.core.timeline(key)
+                if phase == ACCEPT:
+                    self.on_accepted(timeline, self.core.replica, incarnation, Accepted(key, entry, ballot), now)
+                elif timeline.chosen + 1 == entry:
+                    value = self.acceptor.accepted_value(timeline)
+                    promise = Promise(key, entry, ballot, timeline.accepted, value)
+                    self.on_promise(timeline, self.core.replica, incarnation, promise, now)
+            except Exception as error:
+                self.core.contain(key, error)
 
     # ---- chosen
 
@@ -442,10 +455,15 @@ class Proposer:
                 others.append(index)
                 continue
             waiter = waiting.pop(request_id)
+            if waiter.times is not None:
+                try:
+                    self.appends.tell(timeline, waiter, entry)
+                except Exception as error:
+                    waiting[request_id] = waiter  # so that it gets an answer
+                    self.core.contain(timeline.key, error)
+                    continue
             answered += 1
             size += waiter.size
-            if waiter.times is not None:
-                self.appends.tell(timeline, waiter, entry)
             job, place = waiter.jobs[0]
             if job.open > 1 and job.after >= timeline.dirty and len(waiter.jobs) == 1:  # what `answer` does then
                 job.outcomes[place], job.versions[place] = OK, entry
@@ -469,8 +487,12 @@ class Proposer:
 
     def wake(self, timeline: Timeline, now: float) -> None:
         """Process deadlines, resends, the end of a back-off and waiting requests, then set the next timer."""
-        self._expire(timeline, now)
-        self._go_on(timeline, now)
+        try:
+            self._expire(timeline, now)
+            self._go_on(timeline, now)
+        except Exception as error:
+            self.core.contain(timeline.key, error)
+            return
         dues = [waiter.deadline for waiter in timeline.all_waiters()]
         if timeline.proposal is not None:
             dues.append(timeline.proposal.due)

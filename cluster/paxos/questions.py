@@ -1,15 +1,21 @@
 """Queries that a replica answers: for readers, the sink, backups, its peers and inspection.
 
 `QUESTIONS` has one row for each kind of message: that row and its handler are all that a new kind needs.
+
+A handler names the timeline that it reads (`ReplicaState.turn_to`), and an error then puts that one into quarantine. An
+answer that can't do without it fails with `Unavailable`, and the caller asks another replica. Any other error goes to
+the caller alone: a question changes nothing, and a bad one must not take a whole bucket out of service.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Any, NamedTuple
+from collections.abc import Callable, Sequence, Set
+from typing import Any, NamedTuple, NoReturn, TypeVar
 
-from ..errors import InvalidRequest, Unavailable
+from ..errors import InvalidRequest, TimeTierError, Unavailable
+from ..keys import bucket_of, is_system
 from ..messages import (
+    IN_QUARANTINE,
     Arrived,
     AskAccepted,
     AskAges,
@@ -27,19 +33,27 @@ from ..messages import (
     AskTimeline,
     AskVersions,
     Check,
+    Checked,
     CopyEntries,
     Dump,
     Mend,
     Message,
     Pong,
     Scan,
+    Versions,
+    pack_i64,
+    unpack_i64,
 )
+from .core import Core
 from .queries.owners import OwnerLists
 from .queries.slices import Slices, in_one_slice
 from .replica import Replica
 
 Answer = tuple[Message, int]
 """A response, and the engine batch that must be durable before it is sent (0: none)."""
+
+V = TypeVar("V", Checked, Versions)
+_ATTEMPTS = 8  # at an answer about many timelines, each without one more of them
 
 
 class Question(NamedTuple):
@@ -60,7 +74,11 @@ def ask(replica: Replica, now: float, token: int, message: Message) -> None:
     replica.enter(now)
     question = QUESTIONS[type(message)]
     if question.answer is not None:
-        answer, after = question.answer(replica, message, now)
+        replica.core.subject = b""
+        try:
+            answer, after = question.answer(replica, message, now)
+        except Exception as error:
+            _fail(replica.core, error)
     else:
         answer, after = in_one_slice(slices(replica, message))
     replica.answer(token, answer, after)
@@ -71,7 +89,38 @@ def slices(replica: Replica, message: Message) -> Slices[Answer]:
     replica.require_voting()
     question = QUESTIONS[type(message)]
     assert question.slices is not None, f"a {type(message).__name__} is not answered in slices"
-    return _while_served(replica, question.slices(replica, message))
+    return _while_served(replica, _contained(replica.core, question.slices(replica, message)))
+
+
+def _contain(core: Core, error: Exception) -> None:
+    """Put the subject of a question into quarantine after an error that nobody foresaw; raise any other error."""
+    is_foreseen = isinstance(error, TimeTierError) and not core.quarantine.covers(core.subject)
+    if is_foreseen or not core.subject:
+        raise error
+    core.contain(core.subject, error)
+
+
+def _fail(core: Core, error: Exception) -> NoReturn:
+    """Raise what the caller is told of an error."""
+    _contain(core, error)
+    core.quarantine.require_free(core.subject)
+    raise error
+
+
+def _contained(core: Core, answer: Slices[Answer]) -> Slices[Answer]:
+    """Return an answer, or fail as `ask` does. Other questions have their own subjects between two slices."""
+    subject = b""
+    while True:
+        core.subject = subject
+        try:
+            next(answer)
+        except StopIteration as stop:
+            found: Answer = stop.value
+            return found
+        except Exception as error:
+            _fail(core, error)
+        subject = core.subject
+        yield
 
 
 def _while_served(replica: Replica, answer: Slices[Answer]) -> Slices[Answer]:
@@ -83,14 +132,38 @@ def _while_served(replica: Replica, answer: Slices[Answer]) -> Slices[Answer]:
     return found
 
 
+def _votes(replica: Replica, timelines: list[bytes], answer: Callable[[Set[int]], tuple[V, int]]) -> tuple[V, int]:
+    """Return `answer(indices of the timelines without a vote)`. One in quarantine does not fail the others."""
+    core = replica.core
+    foreign: Set[int] = replica.foreign(timelines)
+    for _ in range(_ATTEMPTS):
+        out: list[int] = []
+        if core.quarantine.keys:
+            out = [at for at, key in enumerate(timelines) if core.quarantine.covers(key)]
+        try:
+            found, after = answer({*foreign, *out} if out else foreign)
+        except Exception as error:
+            _contain(core, error)
+            continue
+        finally:
+            core.subject = b""
+        if out:
+            chosen = unpack_i64(found.chosen)
+            for at in set(out) - foreign:
+                chosen[at] = IN_QUARANTINE
+            found.chosen = pack_i64(chosen)
+        return found, after
+    raise Unavailable(f"storage replica {core.replica} is putting many timelines into quarantine", retry_after_s=0.01)
+
+
 def _check(replica: Replica, message: Check, now: float) -> Answer:
-    answer = replica.reads.check(message, now, replica.foreign(message.timelines))
+    answer = _votes(replica, message.timelines, lambda without: replica.reads.check(message, now, without))
     replica.settle_doubts(now)
     return answer
 
 
 def _versions(replica: Replica, message: AskVersions, now: float) -> Answer:
-    answer = replica.reads.versions(message, replica.foreign(message.timelines))
+    answer = _votes(replica, message.timelines, lambda without: replica.reads.versions(message, without))
     replica.settle_doubts(now)
     return answer
 
@@ -100,13 +173,24 @@ def _mend(replica: Replica, message: Mend, now: float) -> Answer:
     if message.source not in replica.core.peers:
         raise InvalidRequest(f"replica {message.source} is not a peer of replica {replica.core.replica}")
     for key in message.timelines:
+        replica.core.turn_to(key)
         replica.catch_up.mend(replica.core.timeline(key), message.source, now)
     return Pong(), 0
 
 
 def _timeline(replica: Replica, message: AskTimeline) -> Slices[Answer]:
     replica.require_owned([message.timeline])
-    return replica.looks.slices(message)
+    replica.core.turn_to(message.timeline)
+    return (yield from replica.looks.slices(message))
+
+
+def _scan(replica: Replica, message: Scan) -> Slices[Answer]:
+    """Answer the sink without the buckets in quarantine: those behind them have to sink, too."""
+    quarantine = replica.core.quarantine
+    owned: Sequence[int] = replica.owned
+    if out := {bucket_of(key) for key in quarantine.keys if is_system(key)}:
+        owned = [bucket for bucket in owned if bucket not in out]
+    return replica.scans.slices(message, owned)
 
 
 def _digests(replica: Replica, message: AskDigests) -> Slices[Answer]:
@@ -136,7 +220,7 @@ QUESTIONS: dict[type[Message], Question] = {
     Mend: Question(_mend),
     # the sink, and readers of cold data
     AskTables: Question(lambda replica, message, _: (replica.scans.tables(message, replica.owned), 0)),
-    Scan: Question(slices=lambda replica, message: replica.scans.slices(message, replica.owned)),
+    Scan: Question(slices=_scan),
     AskOverlay: Question(slices=lambda replica, message: replica.overlays.slices(message)),
     # other groups, while buckets move
     AskMoving: Question(lambda replica, message, _: replica.handover.moving_list(message)),

@@ -79,6 +79,7 @@ class Learning:
             if len(chosen) >= TIMELINES_PER_ANSWER or size >= BYTES_PER_ANSWER:
                 answer.next_bucket, answer.next_cursor = bucket_of(key), key
                 break
+            self.core.turn_to(key)
             timeline = self.core.timeline(key)
             value = self.acceptor.accepted_value(timeline)
             answer.timelines.append(key)
@@ -88,6 +89,7 @@ class Learning:
             answer.values.append(value)
             size += 100 + (0 if value is None else sum(map(len, value.values)) + sum(map(len, value.keys)))
             after = max(after, timeline.dirty)
+        self.core.subject = b""
         answer.chosen = pack_i64(chosen)
         return answer, after
 

@@ -24,8 +24,9 @@ from ..bucket_set import BucketSet
 from ..counters import Counters
 from ..errors import InvalidRequest, Unavailable
 from ..gate import overloaded
-from ..keys import is_system
+from ..keys import bucket_of, is_placed_right, is_system
 from ..messages import (
+    QUARANTINED,
     UNAVAILABLE,
     Accept,
     Accepted,
@@ -75,6 +76,7 @@ from .member import HELLO_S, JOINING, LEARNING, VOTING, Member
 from .native import quick_set
 from .peer_messages import is_sound, parts_of
 from .proposer import Proposer
+from .quarantine import Quarantine, is_of_the_node
 from .queries.ages import AgeScans
 from .queries.changes import Followers
 from .queries.digests import DigestIndex
@@ -112,7 +114,8 @@ class Replica(Member):
 
     `owned`: buckets of this group, ascending. `buckets`: number of buckets in the whole cluster. `past`: boots of
     earlier lives of this folder in this incarnation, oldest first. `learner`: whether the replica lost its data.
-    `versions`: the version cache of this life; None for a small one in memory.
+    `versions`: the version cache of this life; None for a small one in memory. `quarantine`: that of the node; None to
+    have every error raised.
     """
 
     def __init__(
@@ -131,7 +134,10 @@ class Replica(Member):
         past: Sequence[int] = (),
         learner: bool = False,
         versions: VersionCache | None = None,
+        quarantine: Quarantine | None = None,
     ) -> None:
+        if learner and quarantine is not None:
+            quarantine.clear()  # of data that is gone
         self.core = Core(
             replica=replica,
             replicas=replicas,
@@ -143,7 +149,10 @@ class Replica(Member):
             wall_us=wall_us,
             counters=counters,
             versions=versions,
+            quarantine=quarantine,
         )
+        self._contains = self.core.contains
+        self.core.contains &= not learner  # one that left out a timeline would vote on it after a restart
         self.core.owned = quick_set(BucketSet.of(owned, buckets))
         self._owned = self.core.owned, list(owned)  # the same buckets as a set and in order
         self.links = LinkIndex(self.core)
@@ -171,6 +180,14 @@ class Replica(Member):
         self._mark_delays = 1  # how many will have passed by then
         self.core.on_chosen = self.core.skips_idle = self._on_chosen
         self.core.on_all_chosen = self._on_all_chosen
+        self.core.on_quarantine = self._on_quarantine
+        for key in self.core.quarantine.keys:
+            self._on_quarantine(key, [])
+        self._node_chores = {
+            "trimming the journal": self.core.journal.trim,
+            "deleting what has moved to other groups": self.handover.delete_remains,
+            "preparing the move of buckets": self.core.prepare_moves,
+        }
         self.chores.recover()
 
     @property
@@ -211,16 +228,25 @@ class Replica(Member):
             return
         job = WaitingMessage(token, bytearray(len(entries)), [0] * len(entries), len(entries), settle=True)
         for key in message.timelines:
-            self.core.timeline(key)  # reject an invalid key before any timeline is started
+            if not is_placed_right(key, self.core.buckets):  # before any timeline is started
+                raise InvalidRequest(f"invalid timeline key {key!r}: its bucket does not match its table and owner")
         deadline = now + min(message.timeout_ms, MAX_TIMEOUT_MS) / 1000
         self.core.counters.add("settles", len(entries))
         for index, (key, entry) in enumerate(zip(message.timelines, entries, strict=True)):
-            self.proposer.settle(self.core.timeline(key), SettleWaiter(entry, deadline, job, index), now)
+            try:
+                self.proposer.settle(self.core.timeline(key), SettleWaiter(entry, deadline, job, index), now)
+            except Exception as error:
+                self.core.contain(key, error)
+                if not job.outcomes[index]:  # else it was queued, and has its answer
+                    self.proposer.answers.finish(job, index, UNAVAILABLE, 0, 0)
 
     def counted(self, now: float, count: Count, found: Part | int) -> None:
         """Take the answer to one of `Output.reads`: the part, or the outcome of a read that has failed."""
         self._now = now
-        self.shortening.counted(now, count, found)
+        try:
+            self.shortening.counted(now, count, found)
+        except Exception as error:
+            self.core.contain(count.timeline, error)
 
     def follow(self, now: float, token: int, message: Follow) -> None:
         """Tell a follower of what is chosen; the `Followed` is sent to `token` as soon as there is anything."""
@@ -264,6 +290,7 @@ class Replica(Member):
         assert self.state == LEARNING, "only a learner can begin to vote this way"
         assert not self.proposer.waits_for_disk, "a learner must not propose"
         self.state, self.reason = VOTING, ""
+        self.core.contains = self._contains
 
     def foreign(self, timelines: list[bytes]) -> Set[int]:
         """Return the indices of timelines that this replica does not serve."""
@@ -301,7 +328,13 @@ class Replica(Member):
                 elif int.from_bytes(message.timeline[:4], "big") in self.core.owned:
                     self._peer_message(now, sender, batch.life[1], message)
             except InvalidRequest:
+                if self.core.is_half_written:
+                    raise
                 self.core.counters.add("malformed_peer_messages")
+            except Exception as error:
+                if isinstance(message, _OF_FLIGHTS):
+                    raise  # of work in columns, which no single timeline is to blame for
+                self.core.contain(message.timeline, error)
 
     def settle_doubts(self, now: float) -> None:
         """Settle the system timelines that made the last answers uncertain."""
@@ -311,7 +344,10 @@ class Replica(Member):
     def _settle_quietly(self, timeline: Timeline, now: float) -> None:
         """Settle for a chore. Not while learning: this replica's promise would predate what is copied after it."""
         if self.state == VOTING:
-            self.proposer.settle_quietly(timeline, now)
+            try:
+                self.proposer.settle_quietly(timeline, now)
+            except Exception as error:
+                self.core.contain(timeline.key, error)
 
     def _peer_flight(
         self, now: float, sender: int, incarnation: int, message: Accepts | AcceptedAll | ChosenAll | Unheard
@@ -402,10 +438,16 @@ class Replica(Member):
         self._now = now
         if self.state not in (VOTING, LEARNING):
             return False
-        trims = self.core.journal.trim()
-        deletes = self.handover.delete_remains()
-        prepares = self.core.prepare_moves()
-        return self.chores.run(now) or trims or deletes or prepares
+        core, more = self.core, False
+        for name, run in self._node_chores.items():
+            try:
+                more |= name not in core.quarantine.chores and run()
+            except Exception as error:
+                if core.contains and not is_of_the_node(error):
+                    core.quarantine.add_chore(name, error)
+                if not core.can_contain(error):
+                    raise
+        return self.chores.run(now) or more
 
     # ---- output
 
@@ -482,6 +524,15 @@ class Replica(Member):
             for part in parts_of(messages, core.settings.message_bytes):
                 output.peers.append((peer, self._batch(peer, part, self.handover.version)))
         return output
+
+    def _on_quarantine(self, key: bytes, timelines: list[Timeline]) -> None:
+        for timeline in timelines:
+            self.proposer.leave(timeline, QUARANTINED)
+            self.catch_up.abandon(timeline)
+        if is_system(key):
+            self.core.standings.stirred.pop(bucket_of(key), None)  # nothing may try to read its links
+        for watched in filter(self.core.quarantine.covers, self.followers.watched) if is_system(key) else [key]:
+            self.followers.note(watched)
 
     def _on_all_chosen(self, timelines: list[Timeline], request_ids: list[bytes], busy: list[int]) -> list[int]:
         if self.followers.watched:

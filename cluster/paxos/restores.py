@@ -233,6 +233,7 @@ class Restores:
         prefix = b"M" + bucket_prefix(bucket)
         names = [name[1:] for name, _ in core.engine.scan(prefix, prefix_end(prefix))]
         for key in names:
+            core.turn_to(key)
             timeline = core.timeline(key)
             if not timeline.chosen or _is_own(key):
                 continue
@@ -245,6 +246,7 @@ class Restores:
                 if since >= ROWS_PER_SLICE:
                     since = 0
                     yield
+        core.subject = b""
         return after
 
 

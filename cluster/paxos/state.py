@@ -20,15 +20,16 @@ from operator import attrgetter
 from ..bucket_set import BucketSet
 from ..counters import Counters
 from ..errors import InvalidRequest
-from ..keys import are_placed_right, is_placed_right
-from ..messages import ERASE, NO_BALLOT, WIPE, Accept, Ballot, Life, Message, PeerMessage, Prepare, Value
+from ..keys import are_placed_right, is_placed_right, is_system
+from ..messages import ERASE, NO_BALLOT, NO_LIFE, WIPE, Accept, Ballot, Life, Message, PeerMessage, Prepare, Value
 from ..pace import Pace
 from .engine import Engine
 from .native import loops
+from .quarantine import Quarantine, is_of_the_node
 from .request_ids import RequestIds
 from .rows import Meta, decode_record, log_entry, log_key, meta_key
 from .settings import Settings
-from .timeline import Timeline
+from .timeline import NOT_NOTED, Timeline
 from .timelines_by_bucket import Timelines
 from .version_cache import VersionCache
 from .versions import VersionTracker
@@ -37,6 +38,7 @@ FIRST_INCARNATION = 1
 MAX_ENTRY = (1 << 62) - 1  # of entries, rounds and boots: below the limits of the on-disk formats
 
 _EMPTY = Timeline(b"", Meta())
+_NEVER: Ballot = (1 << 63, NO_LIFE)  # above all that are proposed, and more than a mark can hold
 
 
 class ReplicaState:
@@ -45,6 +47,10 @@ class ReplicaState:
     `on_chosen(timeline, entry, request_ids)` is called after each chosen entry. Many entries that are chosen together
     first go to `on_all_chosen(timelines, request_ids, indices)`, which returns the indices of those that it has left.
     If `on_chosen` is `skips_idle`, it is then only called for those, and for long logs: it would do nothing for others.
+
+    `contains`: whether errors lead to a quarantine (`contain`). `is_half_written`: set between writes that must reach
+    the disk together. `subject`: the timeline that a question is reading, b"" for none. `on_quarantine(key,
+    timelines)`: ends what is in progress on the timelines in memory that go into quarantine with that key.
     """
 
     def __init__(
@@ -60,6 +66,7 @@ class ReplicaState:
         wall_us: Callable[[], int],
         counters: Counters,
         versions: VersionCache | None = None,
+        quarantine: Quarantine | None = None,
     ) -> None:
         self.replica = replica
         self.replicas = replicas
@@ -99,6 +106,11 @@ class ReplicaState:
         self.ids = RequestIds(engine, settings)
         self.on_touched: Callable[[bytes], None] = lambda _timeline: None
         self.on_marked: Callable[[], None] = lambda: None
+        self.quarantine = Quarantine() if quarantine is None else quarantine
+        self.contains = quarantine is not None
+        self.is_half_written = False
+        self.subject = b""
+        self.on_quarantine: Callable[[bytes, list[Timeline]], None] = lambda _key, _timelines: None
 
     def incarnations(self) -> list[int]:
         """Return the greatest incarnation that this replica has seen of each replica, by number; 0 for none."""
@@ -108,6 +120,52 @@ class ReplicaState:
         """Set the greatest life of a peer."""
         self.lives[life[0]] = life
         self._incarnations[life[0]] = life[1]
+
+    # ---- errors
+
+    def can_contain(self, error: Exception) -> bool:
+        """Return whether this life may go on after an error."""
+        return self.contains and not self.is_half_written and not is_of_the_node(error)
+
+    def contain(self, key: bytes, error: Exception) -> None:
+        """Put a timeline into quarantine after an error in work for it; raise the error if this life has to end.
+
+        Callers must not go on with the timeline's object.
+        """
+        if not self.contains or is_of_the_node(error) or not are_placed_right([key], self.buckets)[0]:
+            raise error
+        added = b"" if self.quarantine.covers(key) else self.quarantine.add(key, error)
+        if self.is_half_written:
+            self.contains = False  # the work around this one is not to blame
+            raise error
+        if not added:
+            return
+        self.contains, self.is_half_written = False, True  # an error from here on ends the life
+        if is_system(added):
+            keys = [one for one in itertools.chain(dict.keys(self._timelines), self._guests) if one[:4] == added[:4]]
+        else:
+            keys = [added]
+        found = [timeline for one in keys if (timeline := self._timelines.get(one) or self._guests.get(one))]
+        self.on_quarantine(added, found)
+        for timeline in found:
+            self._drop(timeline)
+        self.unmarked.pop(key, None)  # also if it failed while it was loaded
+        self.contains, self.is_half_written = True, False
+
+    def _drop(self, timeline: Timeline) -> None:
+        """Drop a timeline from memory without a mark. Flights may still hold it, and can do nothing with it."""
+        self.unmarked.pop(timeline.key, None)
+        self.drop_held(timeline)
+        self.ids.forget(timeline)
+        if self._guests.pop(timeline.key, None) is None:
+            del self._timelines[timeline.key]
+        timeline.facts, timeline.promised, timeline.accepted, timeline.noted = None, _NEVER, _NEVER, NOT_NOTED
+        self.versions.changed.append(timeline)  # with something accepted it is dirty in the version cache
+
+    def turn_to(self, key: bytes) -> None:
+        """Make a timeline the `subject` of a question. Raises Unavailable if it is in quarantine."""
+        self.subject = key
+        self.quarantine.require_free(key)
 
     # ---- outbox
 
@@ -220,7 +278,7 @@ class ReplicaState:
         """Return the state of a timeline, from memory or from the engine. Unknown timelines are empty.
 
         Raises InvalidRequest for bytes that are no timeline key of this cluster: their rows would lie among those of
-        other timelines.
+        other timelines. Raises Unavailable for a timeline in quarantine.
         """
         found = self._timelines.get(key)
         if found is None:
@@ -311,20 +369,27 @@ class ReplicaState:
         return self.timeline(key)
 
     def load(self, keys: Sequence[bytes]) -> None:
-        """Load timelines into memory before a step works on them; skip invalid keys and those of other groups.
+        """Load timelines into memory before a step works on them; skip those that `timeline` would not keep.
 
         Loaded one by one, each would make the engine commit what the step has written so far, and read. Every timeline
         with any state has a mark: those without are new.
         """
         owned, known = self.owned, self._timelines
         absent = [key for key in dict.fromkeys(keys) if key not in known and int.from_bytes(key[:4], "big") in owned]
+        if self.quarantine.keys:
+            absent = list(itertools.filterfalse(self.quarantine.covers, absent))
         if len(absent) < 2:
             return
         marks = self.engine.get_many([meta_key(key) for key in absent])
         marked = [(key, mark) for key, mark in zip(absent, marks, strict=True) if mark is not None]
         others = [key for key, mark in zip(absent, marks, strict=True) if mark is None]
         self._begin(list(compress(others, are_placed_right(others, self.buckets))))
-        self._load_marked(marked)
+        try:
+            self._load_marked(marked)
+        except Exception as error:
+            if not self.can_contain(error):
+                raise
+            # The rest is loaded one by one, which shows whose error it is.
 
     def _begin(self, keys: list[bytes]) -> None:
         """Take timelines into memory of which this replica has nothing."""
@@ -370,10 +435,16 @@ class ReplicaState:
 
     def _load(self, key: bytes, *, is_kept: bool = True) -> Timeline:
         """Read a timeline from the engine. `is_kept`: it is about to be the one object for this timeline."""
-        row = self.engine.get(meta_key(key))
-        mark = Meta.decode(row) if row is not None else None
-        rows = self.engine.scan(log_key(key, mark.chosen if mark is not None else 0), log_key(key, MAX_ENTRY))
-        return self._from_rows(key, mark, ((log_entry(name), encoded) for name, encoded in rows), is_kept=is_kept)
+        self.quarantine.require_free(key)
+        try:
+            row = self.engine.get(meta_key(key))
+            mark = Meta.decode(row) if row is not None else None
+            rows = self.engine.scan(log_key(key, mark.chosen if mark is not None else 0), log_key(key, MAX_ENTRY))
+            return self._from_rows(key, mark, ((log_entry(name), encoded) for name, encoded in rows), is_kept=is_kept)
+        except Exception as error:
+            self.contain(key, error)
+            self.quarantine.require_free(key)
+            raise
 
     def _from_rows(
         self, key: bytes, mark: Meta | None, records: Iterable[tuple[int, bytes]], *, is_kept: bool = True
@@ -429,7 +500,8 @@ class ReplicaState:
         leaving = list(itertools.islice(idle, surplus))
         self._mark_many([timeline for timeline in leaving if timeline.key in self.unmarked])
         for timeline in leaving:
-            self.evict(timeline)
+            if timeline.key in self._timelines:  # else its mark has failed
+                self.evict(timeline)
 
     def evict(self, timeline: Timeline) -> None:
         """Drop a timeline from memory. Nothing may be in progress on it."""
@@ -454,12 +526,27 @@ class ReplicaState:
 
     def _mark_many(self, timelines: list[Timeline]) -> None:
         """Do the same as `mark` for timelines that are all unmarked."""
-        self.engine.put_all(*loops.marks(timelines))
+        try:
+            self.engine.put_all(*loops.marks(timelines))
+        except Exception as error:
+            if not self.can_contain(error):
+                raise
+            self._mark_each(timelines)
+            return
         if len(timelines) == len(self.unmarked):
             self.unmarked.clear()
             return
         for timeline in timelines:
             del self.unmarked[timeline.key]
+
+    def _mark_each(self, timelines: list[Timeline]) -> None:
+        """Mark one timeline after the other, which shows whose error it is."""
+        for timeline in timelines:
+            try:
+                if timeline.key in self.unmarked:
+                    self.mark(timeline)
+            except Exception as error:
+                self.contain(timeline.key, error)
 
     def touch(self, timeline: Timeline) -> int:
         """Record that the pending engine batch holds state of this timeline; return the batch's number."""

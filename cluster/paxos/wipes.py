@@ -31,6 +31,7 @@ from .state import ReplicaState
 
 _WIPED, _HELD = b"V", b"W"
 _VERSION_BYTES = 8
+_BYTES_PER_SLICE = 16 << 10
 
 
 class Wipes:
@@ -54,13 +55,35 @@ class Wipes:
         Yields True after each slice.
         """
         at = _WIPED + place
-        while True:
-            part = list(islice(self._core.engine.scan(at, prefix_end(_WIPED + place)), self._core.settings.chore_rows))
-            self._check([(name[1:], row) for name, row in part], links)
-            if len(part) < self._core.settings.chore_rows:
-                return
-            at = part[-1][0] + b"\x00"
+        while part := self._notes(at, prefix_end(_WIPED + place)):
+            notes = [note for note in part if not self._core.quarantine.covers(note[0])]
+            try:
+                self._check(notes, links)
+            except Exception as error:
+                if not self._core.can_contain(error):
+                    raise
+                self._check_each(notes, links)
+            at = _WIPED + part[-1][0] + b"\x00"
             yield True
+
+    def _notes(self, low: bytes, high: bytes) -> list[tuple[bytes, bytes]]:
+        """Return a slice of timelines with their `V` rows, one of which may have a thousand spans."""
+        found: list[tuple[bytes, bytes]] = []
+        size = 0
+        for name, row in islice(self._core.engine.scan(low, high), self._core.settings.chore_rows):
+            found.append((name[1:], row))
+            size += len(row)
+            if size >= _BYTES_PER_SLICE:
+                break
+        return found
+
+    def _check_each(self, notes: Sequence[tuple[bytes, bytes]], links: Sequence[Link]) -> None:
+        """Check one timeline after the other, which shows whose error it is."""
+        for note in notes:
+            try:
+                self._check([note], links)
+            except Exception as error:
+                self._core.contain(note[0], error)
 
     def forget(self, timeline: bytes) -> None:
         """Process that the `W` row of a timeline was deleted, because another group serves it."""

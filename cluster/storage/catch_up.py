@@ -105,14 +105,19 @@ def _missing(step: ReplicaStep, pairs: list[tuple[bytes, int]]) -> tuple[list[tu
         replica.core.counters.add("catch_up_compared", len(pairs))
         ahead = [pair for pair, chosen in zip(pairs, own, strict=True) if pair[1] > chosen]
         served, late = replica.owned_set, replica.handover.missing
-        found = [
-            (name, chosen, chosen - replica.core.timeline(name).chosen)
-            for name, chosen in ahead
-            if bucket_of(name) in served
-        ]
+        found = [(name, chosen, _lacking(replica, name, chosen)) for name, chosen in ahead if bucket_of(name) in served]
         return [row for row in found if row[2] > 0], sum(bucket_of(name) in late for name, _ in ahead)
 
     return step(compare)
+
+
+def _lacking(replica: Replica, name: bytes, chosen: int) -> int:
+    """Return how many entries of a timeline are to be fetched to reach a version: none of one in quarantine."""
+    try:
+        return chosen - replica.core.timeline(name).chosen
+    except Unavailable as error:
+        replica.core.contain(name, error)
+        return 0
 
 
 class _Window:
@@ -144,9 +149,8 @@ class _Window:
     def _settle(self, replica: Replica) -> None:
         """Remove the timelines that have arrived or timed out."""
         for name, (chosen, weight) in list(self._under_way.items()):
-            timeline = replica.core.timeline(name)
-            has_come = timeline.chosen >= chosen
-            if has_come or self._clock() >= timeline.asked_until:
+            has_come = _lacking(replica, name, chosen) <= 0
+            if has_come or self._clock() >= replica.core.timeline(name).asked_until:
                 self.overdue += not has_come
                 del self._under_way[name]
                 self._entries -= weight

@@ -30,8 +30,9 @@ from rocksdict import (
     WriteOptions,
 )
 
-from ..errors import Corrupt, Unavailable
+from ..errors import Corrupt
 from ..paxos.engine import Engine
+from ..paxos.engine import EngineFailed as EngineFailed
 from .damage import tells_of_damage
 from .engine_version import note_version
 from .flush_mark import MARK_FILE, FlushMark, read_mark
@@ -62,10 +63,6 @@ _FILE_BYTES = 16 << 20  # files are also merged when they are as large as that m
 
 # Replicas get the same writes, so all would merge at the same moment, and no majority would have a free disk.
 _MORE_FILES = (0, 3, -3)  # by replica
-
-
-class EngineFailed(Unavailable):
-    """A write or flush failed, or data that was read is damaged: what this process takes for stored may not be."""
 
 
 class EngineDamaged(EngineFailed):

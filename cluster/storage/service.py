@@ -47,6 +47,7 @@ from ..messages import (
 )
 from ..paxos import native
 from ..paxos.member import LEARNING
+from ..paxos.quarantine import Quarantine
 from ..paxos.questions import QUESTIONS, ask
 from ..paxos.questions import slices as slices_of
 from ..paxos.replica import Replica
@@ -160,6 +161,7 @@ class StorageService:
             clock=clock,
             wall_us=wall_us,
         )
+        self._quarantine = Quarantine()
         self._door = RestoreDoor(name)
         self._door.look(topology, None)
         self._slicing = asyncio.Lock()  # one response in slices at a time
@@ -342,6 +344,7 @@ class StorageService:
             "boot": self._node.identity.boot,
             "catch_up": dict(self._comparisons.figures),
             "takes_writes": not (self._disk.full or self._door.closed),
+            "quarantine": self._quarantine.alarms(),
         }
         if self._life.rejoining is not None:
             figures["state"] = LEARNING
@@ -389,6 +392,7 @@ class StorageService:
             past=identity.past,
             learner=identity.learning,
             versions=self._versions.open(owner),
+            quarantine=self._quarantine,
         )
         self._placements.begin(replica)
         return replica
@@ -509,6 +513,7 @@ class StorageService:
         else:
             self._disk_unread = False
             self.counters.set("disk_free_bytes", self._disk.free_bytes)
+        self.counters.set("quarantined", len(self._quarantine))
         self.counters.set("fsyncs_in_place", self._node.flusher.in_place)
         replica = self._life.replica
         if replica is not None:

@@ -57,9 +57,10 @@ class Steps:
     def take(self, work: Callable[..., None], *arguments: Any, question: bool = False) -> None:
         """Call `work(replica, *arguments)`.
 
-        Errors of the request go to its sender. All others end this life, because an operation that was interrupted
-        halfway may have left memory ahead of the engine. A question changes nothing, so any error except a failed
-        engine or a violated invariant goes to its sender.
+        The replica keeps errors of single timelines to itself (`paxos/quarantine.py`). Errors of the request go to its
+        sender. All others end this life, because an operation that was interrupted halfway may have left memory ahead
+        of the engine. A question changes nothing, so any error except a failed engine or a violated invariant goes to
+        its sender.
         """
         replica = self._life.replica
         if replica is None:
@@ -68,7 +69,7 @@ class Steps:
             work(replica, *arguments)
         except Exception as error:
             of_request = isinstance(error, TimeTierError) or (question and not isinstance(error, AssertionError))
-            if of_request and not isinstance(error, EngineFailed):
+            if of_request and not isinstance(error, EngineFailed) and not replica.core.is_half_written:
                 self.plan_end()  # messages taken before the error still get their responses
                 raise
             self._life.break_off(error)

@@ -72,3 +72,15 @@ tests:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 8m
         exp_samples: [{labels: '{alertname="TimeTierDataUnavailable"}', value: 1}]
+
+  - name: a replica puts a timeline into quarantine
+    interval: 30s
+    input_series:
+      - {series: 'ray_timetier_serves{node="router"}', values: 1x20}
+      - {series: 'ray_timetier_quarantined{node="storage-0-1"}', values: 0x4 1x20}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 3m
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 8m
+        exp_samples: [{labels: '{alertname="TimeTierQuarantine"}', value: 1}]

@@ -10,6 +10,7 @@ import warnings
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 import pytest
@@ -117,6 +118,7 @@ class _Run:
     def go(self) -> None:
         """Run to the end, or to the first violation that makes continuing useless."""
         log = TraceLog(self.world.trace)
+        log.on_unforeseen = partial(self.report, "no unforeseen errors")
         logging.getLogger("timetier").addHandler(log)
         try:
             self._phases()

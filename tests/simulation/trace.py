@@ -14,6 +14,8 @@ import msgspec
 import xxhash
 from timetier.cluster.keys import is_system, split_item_key, split_timeline
 from timetier.cluster.messages import decode
+from timetier.cluster.paxos import quarantine
+from timetier.cluster.storage import life_cycle
 
 MAX_LINES = 400_000
 _MAX_CHARS = 600
@@ -54,17 +56,22 @@ class Trace:
 
 
 class TraceLog(logging.Handler):
-    """Adds log messages of the services to the trace."""
+    """Adds log messages of the services to the trace. `on_unforeseen`: told of exceptions that a replica survives."""
 
     def __init__(self, trace: Trace) -> None:
         super().__init__(logging.INFO)
         self._trace = trace
+        self.on_unforeseen: Callable[[str], None] = lambda _: None
 
     def emit(self, record: logging.LogRecord) -> None:
         text = record.getMessage()
+        if record.name == quarantine.__name__:
+            text = text.partition("\n")[0]  # the traceback has paths, which differ between machines
         if record.exc_info and record.exc_info[1] is not None:
             text += f" [{record.exc_info[1]!r}]"
         self._trace.note("log", f"{record.levelname.lower()}: {text}")
+        if record.name == quarantine.__name__ or (record.name == life_cycle.__name__ and record.exc_info):
+            self.on_unforeseen(text)
 
 
 def show_timeline(key: bytes) -> str:

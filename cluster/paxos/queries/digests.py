@@ -64,7 +64,9 @@ class DigestIndex:
             if not message.timelines and size >= BYTES_PER_ANSWER:
                 rest = key
                 break
+            self.core.turn_to(key)
             found = yield from until_it_holds(_Digest(self, key, at).read)
+            self.core.subject = b""
             answer.timelines.append(key)
             versions.append(-1 if found.digest is None else found.version)
             systems.append(found.system_version)

@@ -54,7 +54,9 @@ class Dumps:
                 break
             goes_on = key == message.cursor and message.at >= 0
             piece = _Piece(core, key, message.at if goes_on else -1, message.row_cursor if goes_on else b"", limit)
+            core.turn_to(key)
             yield from piece.read(self._catch_up)
+            core.subject = b""
             answer.whole &= piece.is_as_asked
             if piece.state is None:
                 continue
@@ -128,7 +130,7 @@ class _Piece:
         prefix = rows_prefix(self._key)
         newest = NewestRows(prefix, pinned, version)
         low, high = prefix + self._row_cursor, prefix_end(prefix)
-        for part in pinned.rows(low, high, whole=whole):
+        for part in pinned.rows(low, high, whole=False):  # without interruption if `whole`, but up to the limit
             if part is None:
                 return False
             for name, row in newest.of(part):

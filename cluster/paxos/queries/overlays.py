@@ -165,7 +165,9 @@ class Overlays:
             marks = list(islice(self.core.engine.scan(at, b"M" + prefix_end(prefix)), _MARKS_AT_ONCE))
             for key in self._take_quiet([(name[1:], mark) for name, mark in marks], windows, part):
                 reading = _Timeline(self.core, key, windows)
+                self.core.turn_to(key)
                 pinned = yield from until_it_holds(reading.read)
+                self.core.subject = b""
                 if pinned.system_version != part.system_version:
                     return None
                 part.after = max(part.after, pinned.dirty)
@@ -188,6 +190,7 @@ class Overlays:
         later = core.engine.get_many([log_key(key, meta.chosen + 1) for key, meta in named])
         busy = []
         for (key, meta), record in zip(named, later, strict=True):
+            core.turn_to(key)
             known: Meta | Timeline = core.timeline(key) if core.holds(key) else meta
             is_open = known.record is not None if isinstance(known, Timeline) else record is not None
             if is_open or self._has_rows(key, windows):
@@ -195,6 +198,7 @@ class Overlays:
             else:
                 part.add(key, windows.hidden_by(key, known.wiped, known.erasures), [])
                 part.after = max(part.after, known.dirty if isinstance(known, Timeline) else 0)
+        core.subject = b""
         return busy
 
     def _has_rows(self, key: bytes, windows: _Windows) -> bool:

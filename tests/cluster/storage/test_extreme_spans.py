@@ -58,7 +58,7 @@ async def chores_are_done(tiers: OpenTiers) -> None:
     await wait_for(lambda: not any(service.status().get("chores") for service in services), "the chores")
     for service in services:
         assert "lives_ended_by_errors" not in service.counters.totals
-        assert not service.status().get("alarms")
+        assert not service.status()["quarantine"]
 
 
 def test_folders_with_an_entry_that_overflowed_open_and_heal(tmp_path: Path) -> None:
