@@ -37,13 +37,6 @@ CALL_BUGS = [
         plans="keep last",
     ),
     _bug(
-        "shortening by a replica that lags",
-        "a count is used only by a replica that has the entries that it has seen",
-        ("paxos.shortening:Shortening.is_behind", "count is not None and", "False and"),
-        ("paxos.shortening:Shortening._ready", "if count.items.version > timeline.chosen:", "if False:"),
-        plans="keep last",
-    ),
-    _bug(
         "shortening forgets what it appends",
         "appended items are among the newest by their keys, not by their age",
         ("paxos.item_counts:ItemCount.beyond", "sorted(old + added, reverse=True)", "added[::-1] + old"),

@@ -33,6 +33,7 @@ from timetier.cluster.messages import (
     unpack_i64,
 )
 from timetier.cluster.paxos import shortening
+from timetier.cluster.storage.comparisons import Comparisons
 from timetier.cluster.storage.count_reads import CountReads
 
 YEAR_US = 365 * 86_400_000_000
@@ -217,6 +218,22 @@ def test_a_delayed_attempt_deletes_nothing_after_a_retry_has_found_nothing_to_de
         await tiers.table.put("alice", NOW_US + 2, b"x")
         assert await send(tiers, *request, is_retry=False) == (OK, 2)
         assert await tiers.table.count("alice") == 3
+
+    run(tmp_path, body)
+
+
+def test_a_replica_that_lags_answers_with_the_last_version(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Comparisons, "run", lambda _: asyncio.sleep(0))  # it would catch up by itself
+
+    async def body(tiers: ThreeTiers) -> None:
+        timeline = timeline_key(b"t", b"alice", tiers.storage.topology.buckets)
+        first = int(tiers.store.view.routing.storage_order(timeline)[0][-1])
+        await tiers.table.put("alice", NOW_US, b"x")
+        await tiers.storage.stop(first)
+        await tiers.table.put("alice", NOW_US + 1, b"x")
+        await tiers.storage.start(first)
+        await tiers.storage.ready()
+        assert await send(tiers, ERASE, span_key(b"", b""), pack_i64([2]), is_retry=False) == (UNCHANGED, 2)
 
     run(tmp_path, body)
 
