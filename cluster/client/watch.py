@@ -30,6 +30,7 @@ from .batch import WORK
 from .following import Buffer, Following, Line, following_of
 from .horizons import may_expire, read_horizons, waits_for_horizon
 from .marks import NO_CLUSTER, Mark, of_this_cluster
+from .one_loop import check_loop
 from .page_reads import PageQueries
 from .present_versions import Present, present_versions
 from .table_parts import TableStore
@@ -150,6 +151,7 @@ class AsyncWatch:
 
     async def begin(self) -> None:
         """Begin, if that has not happened: later changes are returned, those before only if `after` asks for them."""
+        check_loop(self._loop)
         async with self._turn:
             while self._following is None and not self.is_over:
                 await self._read(self._begin, None)
@@ -211,6 +213,7 @@ class AsyncWatch:
 
     async def wait(self) -> bool:
         """Wait until there is a change to take; return False if the watch is over. Raises TimeoutError."""
+        check_loop(self._loop)
         due = None if self._timeout_s is None else asyncio.get_running_loop().time() + self._timeout_s
         async with self._turn:
             if self._reading is None and self._store.view.now() >= self._fresh_until:
@@ -365,6 +368,7 @@ class AsyncWatch:
 
     async def aclose(self) -> None:
         """End the watch. A step that waits raises StopAsyncIteration."""
+        check_loop(self._loop)
         self._next.clear()
         self._buffer.end()
         if self._reading is not None:

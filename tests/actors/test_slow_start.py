@@ -20,10 +20,11 @@ from timetier.cluster.errors import Unavailable
 from timetier.jobs.command_line import commands
 from timetier.jobs.commands.common import run_command
 
+pytestmark = pytest.mark.long
+
 SLOW = """
 import fcntl, pathlib, signal, sys
 
-pytestmark = pytest.mark.long
 ready, gate, ends = pathlib.Path(sys.argv[1]), sys.argv[2], sys.argv[3]
 if ends:
     sys.exit("the port is taken")

@@ -81,3 +81,15 @@ def test_a_store_whose_loop_has_ended_says_so_and_can_be_closed() -> None:
     run(table.store.close())
     with pytest.raises(InvalidRequest, match="is closed"):
         run(awaited(lambda: table.get("a", AT)))
+
+
+@pytest.mark.parametrize("step", ["begin", "__anext__", "aclose"])
+def test_a_watch_that_has_begun_refuses_another_loop_and_goes_on(step: str, first: asyncio.Runner) -> None:
+    table = first.run(opened())
+    changes = table.watch("a")
+    first.run(changes.begin())
+    with pytest.raises(InvalidRequest, match="belongs to another event loop"):
+        run(awaited(getattr(changes, step)))
+    first.run(table.put("a", AT, b"y"))
+    assert first.run(anext(changes)).value == b"y"
+    first.run(table.store.close())
