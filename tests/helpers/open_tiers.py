@@ -53,6 +53,7 @@ class OpenTiers:
         before: int = 1 << 62,
         now_us: int = NOW_US,
         settings: SinkSettings = SMALL_BLOCKS,
+        may_fail: bool = False,
     ) -> SinkReport:
         """Sink what is older than `before`, by event time alone."""
         self.runs += 1
@@ -60,7 +61,7 @@ class OpenTiers:
         task = TableSink(table.encode(), policy, chosen_cut_offs(policy, 0, before=before, by_event_time=True))
         script = sink(self.view, [task], run=f"run-{self.runs:04d}", now_us=now_us, settings=settings)
         report = await drive(script, self.storage.client)
-        assert report.errors == [], report.errors
+        assert may_fail or report.errors == [], report.errors
         return report
 
     def files(self, replica: int = 0) -> list[Path]:

@@ -159,6 +159,7 @@ class _Rows:
         owner_at = len(self._prefix)
         key_at = owner_at + 1 + self._item[owner_at]
         timestamp = split_item_key(self._item[key_at:])[0]
+        self._core.subject = self._item[1:key_at]
         if self._item[1:key_at] != self._timeline:
             self._timeline = self._item[1:key_at]
             self._state = self._state_of(self._timeline)
@@ -167,6 +168,7 @@ class _Rows:
         is_visible = is_there and timestamp >= self._horizon and decode_row(row)[1] == PUT
         self._sums.add_item(bin_of(timestamp, self._edges), is_visible, self._nbytes)
         self._item, self._nbytes = b"", 0
+        self._core.subject = b""
 
     def _state_of(self, timeline: bytes) -> Timeline | Meta:
         """Return what says how far the timeline is wiped, and in which spans.

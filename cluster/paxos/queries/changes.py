@@ -16,7 +16,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Set
 
-from ...errors import InvalidRequest, TooLarge
+from ...errors import InvalidRequest, TooLarge, Unavailable
 from ...keys import bucket_of
 from ...messages import (
     ERASE,
@@ -97,7 +97,7 @@ class Followers:
                 limit=TIMELINES_PER_REQUEST,
             )
         self._core.load(message.timelines)
-        found = [self._core.timeline(key) for key in message.timelines]  # raises for an invalid key
+        found = [self._version_of(key) for key in message.timelines]
         follower = self._followers.get(message.follower)
         if follower is None and not message.begins:
             self._core.reply(token, Followed([], is_known=False))
@@ -112,13 +112,21 @@ class Followers:
         if follower is None:
             follower = self._followers[message.follower] = _Follower(message.follower)
         self._answer(follower, now)  # the request before
-        for timeline, version in zip(found, versions, strict=True):
-            self._set(follower, timeline, version)
+        for key, chosen, version in zip(message.timelines, found, versions, strict=True):
+            self._set(follower, key, chosen, version)
         follower.token = token
         follower.due = now + min(max(message.timeout_ms, 0) / 1_000, MAX_WAIT_S)
         self.due = min(self.due, follower.due)
         if follower.news:
             self._ready[follower.name] = follower
+
+    def _version_of(self, key: bytes) -> int | None:
+        """Return the version of a timeline, None if it is in quarantine. Raises InvalidRequest for an invalid key."""
+        try:
+            return self._core.timeline(key).chosen
+        except Unavailable as error:
+            self._core.contain(key, error)
+            return None
 
     def _require_room(self, follower: _Follower | None, message: Follow) -> None:
         """Raise TooLarge if a request would exceed a limit."""
@@ -135,9 +143,8 @@ class Followers:
                 limit=MAX_FOLLOWERS,
             )
 
-    def _set(self, follower: _Follower, timeline: Timeline, version: int) -> None:
-        """Have a follower told of a timeline from a version on."""
-        key = timeline.key
+    def _set(self, follower: _Follower, key: bytes, chosen: int | None, version: int) -> None:
+        """Have a follower told of a timeline from a version on. `chosen`: see `_version_of`."""
         if version <= NOT_FOLLOWED:
             self._leave(follower, key)
             return
@@ -145,7 +152,7 @@ class Followers:
             self.watched.setdefault(key, []).append(follower)
             self.followed += 1
         follower.told[key] = version
-        if timeline.chosen > version or bucket_of(key) not in self._core.owned:
+        if chosen is None or chosen > version or bucket_of(key) not in self._core.owned:
             follower.news[key] = None
         else:
             follower.news.pop(key, None)
@@ -201,7 +208,11 @@ class Followers:
             for key in list(follower.news):
                 if not step.has_time:
                     break
-                one = step.read(key, follower.told[key])
+                try:
+                    one = step.read(key, follower.told[key])
+                except Exception as error:
+                    self._core.contain(key, error)
+                    one = FollowedTimeline(key, MISPLACED, 0, [])  # the follower goes to another replica
                 if one is None or (one.entries and one.entries[-1].version == self._core.timeline(key).chosen):
                     del follower.news[key]
                 if one is None:

@@ -161,7 +161,9 @@ class OwnerLists:
             for timeline in self._current(marks):
                 if answer.is_full:
                     break
+                self._core.turn_to(timeline.key)
                 answer.add(timeline, self._facts_of(timeline))
+                self._core.subject = b""
                 taken += 1
             answer.next = marks[taken][0] if taken < len(marks) else following
             answer.cost += _SEEK_ROWS * seeks

@@ -114,12 +114,14 @@ class Reads:
             if version != DIRTY:
                 chosen.append(version)
                 continue
+            self.core.subject = key
             timeline = self.core.timeline(key)
             self.core.versions.missed(timeline)
             chosen.append(timeline.chosen)
             if timeline.accepted != NO_BALLOT:
                 opens.append(_open(index, timeline))
             after = max(after, timeline.dirty)
+        self.core.subject = b""
         self.core.counters.add("version_questions", len(chosen))
         told = pack_i64(horizons) if horizons else b"", pack_u32(unsure), self.core.versions.mark
         return Versions(pack_i64(chosen), opens, self.core.incarnations(), *told), after
@@ -191,6 +193,7 @@ class Reads:
             if index in foreign:
                 answer.add_nothing(message.wants[index])
                 continue
+            self.core.subject = key
             timeline = self.core.timeline(key)
             self.core.versions.missed(timeline)
             proof = proofs.get(index)
@@ -222,6 +225,7 @@ class Reads:
                     "or items at once",
                     limit=2 * MAX_ANSWER_BYTES,
                 )
+        self.core.subject = b""
         self.core.counters.add("checks", len(have))
         return answer.message(self.core.incarnations(), self.core.versions.mark), answer.after
 

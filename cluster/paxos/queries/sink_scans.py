@@ -206,9 +206,14 @@ class Scans:
                 return answer, b"", walk.oldest
             if answer.timelines and (answer.size >= limit_bytes or work.is_enough):
                 return answer, key, walk.oldest
+            if self.core.quarantine.covers(key):  # the others have to sink all the same
+                walk.leave_out(key)
+                continue
+            self.core.subject = key
             timeline = _Timeline(self, key, message, answer.standing.horizon, work)
             timeline.in_parts = bool(cursor or answer.timelines)  # otherwise all is scanned, which gives a bound
             pinned, rows = yield from until_it_holds(timeline.read)
+            self.core.subject = b""
             if pinned.system_version != answer.system_version:  # a link was chosen since the answer began
                 if answer.timelines:
                     return answer, key, walk.oldest
@@ -307,6 +312,12 @@ class _Walk:
         self._event, self._written = min(self._event, young), min(self._written, timeline.written)
         self.oldest = min(self.oldest, young, self._first)
         self._first = MAX_TIMESTAMP
+
+    def leave_out(self, key: bytes) -> None:
+        """Advance past a timeline that was not read. Such a scan gives no bound."""
+        self._held_at = key + b"\x00"
+        self._at = max(self._at, prefix_end(rows_prefix(key)))
+        self._scan = 0
 
     def end(self) -> None:
         """Record that everything was scanned and nothing may sink."""
