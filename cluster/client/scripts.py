@@ -343,7 +343,8 @@ class _WriteBatch(Batch[WriteRequest, int]):
         """Store the keys of appended items with their requests."""
         if len(answer.appended) == len(indices):
             for index, outcome, keys in zip(indices, answer.outcomes, answer.appended, strict=True):
-                if outcome == OK and keys:
+                # A replica that has only copied the timeline may know fewer of them than one that answered before.
+                if outcome == OK and keys and not all(self.requests[index].appended or [b""]):
                     self.requests[index].appended = keys
 
     def _not_ok(self, node: str, index: int, outcome: int, version: int) -> None:

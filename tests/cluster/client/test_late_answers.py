@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import random
 
 import virtual_time
 from client_model import FixedSource, ModelStore, make_topology
+from timetier.cluster.client.items import append_request
+from timetier.cluster.client.scripts import _WriteBatch
 from timetier.cluster.client.store import AsyncStore
-from timetier.cluster.messages import Message, Ping, Write
-from timetier.cluster.view import ClientSettings
+from timetier.cluster.keys import item_key
+from timetier.cluster.messages import OK, Message, Ping, Write, Written, pack_i64
+from timetier.cluster.view import ClientSettings, View
 
 SETTINGS = ClientSettings(timeout_s=5.0, attempt_timeout_s=0.5, quiet_s=0.1)
 
@@ -38,3 +42,12 @@ def test_a_write_ends_with_the_first_good_answer_whoever_gives_it() -> None:
             assert store.view.silence_s(asked[0], stays=True) > 0.5, "the client has learnt patience"
 
     virtual_time.run(scenario())
+
+
+def test_the_place_of_an_appended_item_is_not_forgotten_for_an_answer_that_lacks_it() -> None:
+    topology, key = make_topology(), item_key(5, b"~a1")
+    request = append_request(b"moments", topology.buckets, 1, ("alice", b"v", None), None)
+    batch = _WriteBatch(View(topology, now=lambda: 0.0, random=random.Random(1)), [request], 5.0)
+    assert batch.take_late([0], Written(bytes((OK,)), pack_i64([1]), [[key]]))
+    assert batch.settle("storage-0-1", [0], Written(bytes((OK,)), pack_i64([1]), [[b""]]))
+    assert request.appended == [key]
