@@ -132,8 +132,9 @@ class Running(msgspec.Struct, Generic[T], eq=False):
                 self._need_no_more()
             return
         if isinstance(outcome, CallError):
-            alive = index in self._alive and asyncio.get_running_loop().time() >= self._began + 0.99 * call.timeout_s
-            results[index] = CallFailed(call.node, outcome.message, outcome.sent, alive)
+            heard = index in self._alive
+            alive = heard and asyncio.get_running_loop().time() >= self._began + 0.99 * call.timeout_s
+            results[index] = CallFailed(call.node, outcome.message, outcome.sent, alive, heard)
         else:
             results[index] = outcome
         self._left -= 1

@@ -52,13 +52,14 @@ class CallFailed:
     """Result of a `Call` without a response.
 
     `sent`: False if the peer surely never received the message. `alive`: the call timed out although the peer answered
-    a ping.
+    a ping. `heard`: the peer answered a ping during the call, whatever became of it then.
     """
 
     node: str
     reason: str
     sent: bool
     alive: bool = False
+    heard: bool = False
 
 
 def reason_of(answer: object) -> str:

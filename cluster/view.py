@@ -183,7 +183,16 @@ class View:
         return self.pace.patience_s(self.now(), self.settings.attempt_timeout_s, self.settings.timeout_s)
 
     def silence_s(self, node: str, *, stays: bool) -> float:
-        """Return the time-out of a ping. `stays`: its requests are expensive to move to another node."""
+        """Return the time-out of a ping in a call's first attempt, which leaves most of the call's time to others.
+
+        `stays`: the node's requests are expensive to move to another one.
+        """
+        timeout_s = self.settings.timeout_s
+        most_s = self.pace.patience_s(self.now(), timeout_s / 2, timeout_s) / 2
+        return min(self.longest_silence_s(node, stays=stays), most_s)
+
+    def longest_silence_s(self, node: str, *, stays: bool) -> float:
+        """Return the same for a later attempt."""
         settings = self.settings
         least_s = settings.quiet_s
         if stays:

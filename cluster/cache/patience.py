@@ -5,7 +5,8 @@ recent response times: on a busy machine a node is not given up before it can re
 the same work, and all of them would be slower still.
 
 The median node counts. A single slow one, because it was paused or its link was cut, is no reason
-to wait longer for it the next time.
+to wait longer for it the next time. And once responses are quick again, a silent node gets no more than half of a
+read's time, whatever stall came before: the next node needs the rest.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from .settings import ReaderSettings
 
 _TIMES = 4.0  # times the slowest recent response: the next one may well take twice as long
 _MOST_S = 4.0  # maximum, however slow the nodes are: it takes twice as long to replace a node that is down
+_FADES = 0.75  # what is left of a slow response after each further one of its node
 _SPAN_S = 5.0  # recent responses are those of one to two such spans
 
 
@@ -34,6 +36,7 @@ class Patience:
         self._slowest: dict[str, float] = {}  # slowest response by node, in seconds, in the current span
         self._before: dict[str, float] = {}  # the same for the previous span
         self._heard: dict[str, float] = {}  # when each node last responded
+        self._lately: dict[str, float] = {}  # how long the last few responses of each node took
         self._span_ends = 0.0
         self._slow_s = 0.0  # how long the median node may take
 
@@ -41,6 +44,8 @@ class Patience:
         """Record a node's response to a request of time `began`, even if the caller had already given up."""
         self._heard[node] = now = self.clock()
         took_s = now - began
+        faded_s = _FADES * self._lately.get(node, 0.0)
+        self._lately[node] = took_s if took_s > faded_s else faded_s
         if took_s > self._slowest.get(node, 0.0):
             self._slowest[node] = took_s
             self._find_middle()
@@ -57,7 +62,7 @@ class Patience:
         """
         times = 1 << min(rounds, 6)
         at_work_s = self._settings.work_timeout_s * times
-        quiet_s = min(self.quiet_s(node) * times, _MOST_S)
+        quiet_s = self.quiet_within(node, left_s, times)
         return Call(node, message, max(0.001, min(at_work_s, left_s)), quiet_s, quiet_s)
 
     def was_hurried(self, call: Call) -> bool:
@@ -66,14 +71,23 @@ class Patience:
         Reads that have waited long leave their calls little time. That such a call fails says nothing of the node.
         """
         fair_s = max(self.usual_s, self._slow_s)
-        return call.timeout_s < fair_s and self.clock() - self._heard.get(call.node, -math.inf) < fair_s
+        silent_s = self.clock() - self._heard.get(call.node, -math.inf)
+        return call.timeout_s < fair_s and silent_s < max(self.usual_s, min(call.timeout_s, 2 * call.quiet_s))
 
     def first_call(self, node: str, message: Message) -> Call:
         """Do the same as `call` for a first attempt without a deadline."""
-        quiet_s = self.quiet_s(node)
-        if quiet_s > _MOST_S:
-            quiet_s = _MOST_S
-        return Call(node, message, self._settings.work_timeout_s, quiet_s, quiet_s)
+        work_s = self._settings.work_timeout_s
+        quiet_s = self.quiet_within(node, work_s)
+        return Call(node, message, work_s, quiet_s, quiet_s)
+
+    def quiet_within(self, node: str, left_s: float, times: int = 1) -> float:
+        """Return `times` `quiet_s`, or less, so that half of `left_s` is left when a silent node is given up."""
+        quiet_s = self.quiet_s(node) * times
+        if 2 * quiet_s <= self.usual_s:  # as mostly
+            return quiet_s
+        lately = sorted(self._lately[one] for one in self._slowest.keys() | self._before.keys())
+        needed_s = lately[(len(lately) - 1) // 2] if lately else 0.0  # in less, the next node can't respond either
+        return min(quiet_s, _MOST_S, max(self.usual_s / 2, left_s / 4, needed_s))
 
     def quiet_s(self, node: str) -> float:
         """Return after how long a node is pinged; it has the same time to answer the ping."""

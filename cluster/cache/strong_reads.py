@@ -357,7 +357,7 @@ class Reader:
         timeout_s = max(0.001, min(self.settings.settle_timeout_s * (1 << min(slot.settles - 1, 6)), left_s))
         self.counters.add("settles")
         question = Settle([slot.timeline], pack_i64([entry]), max(1, int(timeout_s * 1000)))
-        quiet_s = self.patience.quiet_s(node)
+        quiet_s = self.patience.quiet_within(node, left_s)
         call = Call(node, question, 1.1 * timeout_s + 0.05, quiet_s, quiet_s)
         (reply,) = yield [call]
         if isinstance(reply, Settled) and len(reply.outcomes) == 1 and len(reply.versions) == 8:

@@ -23,6 +23,7 @@ from ..view import View
 MAX_MESSAGE_BYTES = 8 << 20  # a message with more than one request stays below this
 MAX_MESSAGE_ITEMS = MAX_BATCH_ITEMS
 _HASTY_ROUNDS = 3  # number of replicas of a group; the time-out doubles after every so many rounds
+_SHARES = 4  # nodes among which a call's time is divided if they are silent: a cache node and the replicas
 _MAX_DOUBLINGS = 6
 WORK = 4  # times `attempt_timeout_s`: time-out for a node that answers pings
 LONGEST = 12  # times the time-out: absolute limit of a batch, even if the store makes progress
@@ -109,7 +110,8 @@ class Batch(ABC, Generic[Q, R]):
             self._silent_rounds += any(
                 isinstance(answer, CallFailed) and answer.sent and not answer.alive for answer in answers
             )
-            if at_work or len(self.pending) < waited:
+            heard = any(isinstance(answer, CallFailed) and answer.heard for answer in answers)
+            if at_work or heard or len(self.pending) < waited:
                 self.since = view.now()
             if self.pending and self.must_wait:
                 pause_s = view.back_off_s(self._pauses)
@@ -126,8 +128,7 @@ class Batch(ABC, Generic[Q, R]):
     def _left_s(self) -> float:
         """Return how much longer the store may stay silent."""
         now = self.view.now()
-        patience_s = self.view.pace.patience_s(now, self.timeout_s, LONGEST * self.timeout_s)
-        return min(self.since + patience_s, self.end) - now
+        return min(self.since + call_patience_s(self.view, now, self.timeout_s), self.end) - now
 
     # defined by the kinds of batch
 
@@ -209,7 +210,8 @@ class Batch(ABC, Generic[Q, R]):
         view = self.view
         # If all of them are silent, the store may be slow: retrying faster would only add load.
         patience = 1 << min(self._silent_rounds // _HASTY_ROUNDS, _MAX_DOUBLINGS)
-        silence_s = min(view.silence_s(node, stays=self.stays) * patience, left_s)
+        usual_s = (view.longest_silence_s if self._silent_rounds else view.silence_s)(node, stays=self.stays)
+        silence_s = min(usual_s * patience, share_s(view, left_s, self._silent_rounds))
         # A node that works on a request has much longer, and twice as long each time.
         work_s = WORK * view.attempt_timeout_s() * (1 << min(self._late_rounds, _MAX_DOUBLINGS))
         work_s += self.slack_s * len(indices)
@@ -331,6 +333,16 @@ class Batch(ABC, Generic[Q, R]):
             why = "the store was closed" if self.view.closing else f"no answer within {self.timeout_s:g} s"
             hint_s = self._hints.get(index, self.view.settings.back_off_max_s)
             self.results[index] = self.late(index, f"{what}: {why} (last: {last})", hint_s)
+
+
+def call_patience_s(view: View, now: float, timeout_s: float) -> float:
+    """Return how long the store may be silent: so long that each node's share is twice the slowest recent answer."""
+    return 2 * view.pace.patience_s(now, timeout_s / 2, LONGEST * timeout_s / 2)
+
+
+def share_s(view: View, left_s: float, silent: int) -> float:
+    """Return how much of a call's remaining time one node may be silent, after `silent` others have been."""
+    return min(left_s, max(view.settings.quiet_s, left_s / max(1, _SHARES - silent)))
 
 
 def attempt_times(work_s: float, most_s: float, *, stays: bool) -> tuple[float, int]:

@@ -60,7 +60,17 @@ from ..messages import (
     unpack_i64,
 )
 from ..view import ClientSettings, View
-from .batch import LONGEST, MAX_MESSAGE_BYTES, MAX_MESSAGE_ITEMS, WORK, Batch, attempt_times, describe
+from .batch import (
+    LONGEST,
+    MAX_MESSAGE_BYTES,
+    MAX_MESSAGE_ITEMS,
+    WORK,
+    Batch,
+    attempt_times,
+    call_patience_s,
+    describe,
+    share_s,
+)
 from .conflicts import version_conflict
 from .item_reads import ItemQueries, ItemQuery, ItemResult, ItemResults
 from .page_reads import PageQueries, PageQuery, PageResult, PageResults
@@ -122,7 +132,7 @@ def _write_one(view: View, requests: Sequence[WriteRequest], timeout_s: float) -
     seen = [max(view.seen(timeline), request.if_version)]
     allowed_s = timeout_s + request.size_bytes / _SLOW_BYTES_PER_S
     attempt_s, node_ms = attempt_times(WORK * view.attempt_timeout_s(), LONGEST * allowed_s, stays=True)
-    silence_s = min(view.silence_s(node, stays=True), view.pace.patience_s(began, allowed_s, LONGEST * allowed_s))
+    silence_s = min(view.silence_s(node, stays=True), share_s(view, call_patience_s(view, began, allowed_s), 0))
     message = Write(view.routing.topology.epoch, [timeline], ids, pack_i64(seen), *mutations_of(request), node_ms)
     if request.keep_last:
         message.keep_last = pack_i64([request.keep_last])
@@ -190,9 +200,14 @@ def _first_times(view: View, reads: int, timeout_s: float) -> tuple[float, int]:
 
 
 def _left_s(view: View, answer: Message | CallFailed, began: float, timeout_s: float) -> float:
-    """Return the time left after an unsuccessful first response: all of it, if the node made progress."""
-    if isinstance(answer, CallFailed) and answer.alive:
-        return timeout_s
+    """Return the time left after an unsuccessful first response: all of it, if the node made progress.
+
+    A node that was silent has not used up more than its share, however long earlier stalls made the client wait.
+    """
+    if isinstance(answer, CallFailed):
+        if answer.alive or answer.heard:
+            return timeout_s
+        return max(0.001, timeout_s - min(view.now() - began, timeout_s / 2))
     if isinstance(answer, FoundItems | Pages) and OK in answer.outcomes:
         return timeout_s
     return max(0.001, timeout_s - (view.now() - began))

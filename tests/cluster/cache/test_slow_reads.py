@@ -81,3 +81,36 @@ def test_a_node_that_is_gone_is_found_out_by_reads_with_very_little_time() -> No
     tier.read([ReadItems(1, timelines, [item_key(1)] * len(timelines), 40)], 60.0)
     tier.loop.run(lambda: False, 0.01)
     assert tier.cache.status()["suspected"] == ["storage-0-1"]
+
+
+@pytest.mark.parametrize("stall_s", [0.3, 1.0, 1.5])
+@pytest.mark.parametrize("pages", [False, True], ids=["items", "pages in memory"])
+def test_a_paused_replica_leaves_time_for_the_next_one_after_a_stall(stall_s: float, pages: bool) -> None:
+    tier, timelines = tier_with(30, 1)
+    count = len(timelines)
+    message: ReadItems | ReadPages = ReadItems(1, timelines, [item_key(1)] * count, 1_800)
+    if pages:
+        message = ReadPages(1, timelines, [b""] * count, pack_u32([20] * count), 1_800)
+    for replica in range(3):
+        tier.cache._reader.patience.note(f"storage-0-{replica}", tier.loop.time() - stall_s)
+    for _ in range(5):
+        tier.read([message], 60.0)
+    tier.nodes.silent.add("storage-0-1")
+    (answer,), took_s = tier.read([message], 60.0)
+    assert isinstance(answer, FoundItems | Pages)
+    assert set(answer.outcomes) == {OK}
+    assert took_s < 1.1
+    assert tier.cache.status()["suspected"] == ["storage-0-1"]
+
+
+def test_a_replica_that_is_paused_right_after_a_stall_costs_one_read_at_most() -> None:
+    tier, timelines = tier_with(30, 1)
+    for replica in range(3):
+        tier.cache._reader.patience.note(f"storage-0-{replica}", tier.loop.time() - 1.5)
+    tier.nodes.silent.add("storage-0-1")
+    message = ReadItems(1, timelines, [item_key(1)] * len(timelines), 1_800)
+    tier.read([message], 60.0)
+    (answer,), took_s = tier.read([message], 60.0)
+    assert isinstance(answer, FoundItems)
+    assert set(answer.outcomes) == {OK}
+    assert took_s < 0.1
