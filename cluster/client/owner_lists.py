@@ -17,7 +17,7 @@ import numpy as np
 from ..effects import Call, CallFailed, Script, Sleep, reason_of
 from ..errors import Unavailable
 from ..incarnations import Incarnations
-from ..keys import bucket_of, bucket_prefix
+from ..keys import MIN_TIMESTAMP, bucket_of, bucket_prefix
 from ..messages import HAS_MORE, IS_OPEN, IS_UNSURE, AskOwners, Message, OwnersList, unpack_i64
 from ..served import MOVE_ATTEMPTS, await_move
 from ..view import View
@@ -38,7 +38,7 @@ class Listed(NamedTuple):
     """One timeline. `items`: visible ones; `newest`: the greatest timestamp of these.
 
     `has_more`: there may be further items. `is_sure`: False if only a read can tell what is newest, or whether there is
-    any item.
+    any item. `horizon`: items with a lower timestamp have expired.
     """
 
     timeline: bytes
@@ -47,6 +47,7 @@ class Listed(NamedTuple):
     newest: int
     has_more: bool
     is_sure: bool
+    horizon: int = MIN_TIMESTAMP
 
 
 class Listing(NamedTuple):
@@ -230,7 +231,9 @@ def _ask_again(
                         found[name] = _listed(name, facts, is_sure=not facts.flags & IS_UNSURE)
                         del floors[name]
     for _, floors in undecided:
-        found.update((name, Listed(name, floor.version, 0, 0, True, False)) for name, floor in floors.items())
+        found.update(
+            (name, Listed(name, floor.version, 0, 0, True, False, floor.horizon)) for name, floor in floors.items()
+        )
 
 
 def patient_call(view: View, node: str, question: Message) -> Call:
@@ -252,4 +255,6 @@ def _is_whole(answer: OwnersList) -> bool:
 
 
 def _listed(timeline: bytes, facts: _Facts, *, is_sure: bool) -> Listed:
-    return Listed(timeline, facts.version, facts.items, facts.newest, bool(facts.flags & HAS_MORE), is_sure)
+    return Listed(
+        timeline, facts.version, facts.items, facts.newest, bool(facts.flags & HAS_MORE), is_sure, facts.horizon
+    )

@@ -62,7 +62,7 @@ class AsyncOwners(AsyncPart):
         listed = list(found)
         for index, version, more, items in zip(unsure, pages.versions, pages.more, pages.items, strict=True):
             known = found[index]
-            count = max(len(items), known.items) if items and version == known.version else len(items)
+            count = max(len(items), known.items) if more and version == known.version else len(items)
             newest = items[0].timestamp if items else 0
             listed[index] = Listed(known.timeline, version, count, newest, bool(more), True)
         return listed

@@ -114,12 +114,18 @@ class AskAges(Message):
 
     `buckets`: uint32. `edges`: int64, increasing timestamps between bins: bin i has edges[i-1] <= timestamp < edges[i],
     so the oldest bin comes first. `cursor`: where to continue in the first of the buckets.
+
+    `timelines`: all timelines of these buckets, if the figures are to be exact; `versions`, `horizons` (int64): what
+    the replica must have applied of each for that.
     """
 
     table: bytes
     buckets: bytes
     edges: bytes
     cursor: bytes = b""
+    timelines: list[bytes] = []
+    versions: bytes = b""
+    horizons: bytes = b""
 
 
 class Ages(Message):
@@ -130,6 +136,11 @@ class Ages(Message):
     evenly spread over its time span). By bucket, for those processed: the sums of the same.
 
     `next`: number of complete buckets; `cursor`: where to continue in the next one, b"" = at its start.
+
+    The rest is only told if the request names timelines. `is_behind`: the replica has not applied what was asked for,
+    and has counted nothing. `with_items`: the timelines that have any. `gone_items`: by bin, those of `cold_items` that
+    are known to be deleted or expired. `is_vague`: others may be, too, or be counted in both tiers. `link_versions`:
+    by bucket, the version of its links.
     """
 
     items: bytes
@@ -144,6 +155,11 @@ class Ages(Message):
     bucket_cold_bytes: bytes
     next: int
     cursor: bytes
+    is_behind: bool = False
+    with_items: list[bytes] = []
+    gone_items: bytes = b""
+    is_vague: bool = False
+    link_versions: list[int] = []
 
 
 class AskHeld(Message):

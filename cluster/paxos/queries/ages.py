@@ -1,7 +1,8 @@
 """Age distribution of the data that a replica holds, in the storage tier and behind cold links (*pure*).
 
 Computed in slices (`slices.py`), with a bounded number of rows per answer. The figures are approximate: rows that sink
-or are written during the scan may be counted twice, or not at all.
+or are written during the scan may be counted twice, or not at all. If the caller names the timelines, the
+answer says whether its numbers of items are exact (`census.py`).
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from ..core import Core
 from ..links import LinkIndex, TableLinks
 from ..rows import VERSION_BYTES, Meta, decode_row, meta_key, prefix_end, version_of
 from ..timeline import Timeline
+from .census import Census
 from .slices import Slices
 
 MAX_EDGES = 64
@@ -46,11 +48,12 @@ class _Sums:
         self.by_bucket[_ITEMS][-1] += items
         self.by_bucket[_NBYTES][-1] += nbytes
 
-    def message(self, done: int, cursor: bytes) -> Ages:
+    def message(self, done: int, cursor: bytes, census: Census | None) -> Ages:
         items, nbytes, cold_items, cold_raw, cold_bytes = map(pack_i64, self.by_bin)
         columns = items, nbytes, cold_items, cold_raw, cold_bytes
         items, nbytes, cold_items, cold_raw, cold_bytes = map(pack_i64, self.by_bucket)
-        return Ages(*columns, items, nbytes, cold_items, cold_raw, cold_bytes, done, cursor)
+        ages = Ages(*columns, items, nbytes, cold_items, cold_raw, cold_bytes, done, cursor)
+        return ages if census is None else census.added_to(ages)
 
 
 _ITEMS, _NBYTES, _COLD_ITEMS, _COLD_RAW, _COLD_BYTES = range(5)
@@ -77,26 +80,33 @@ class AgeScans:
         if strange := [bucket for bucket in buckets if bucket not in owned]:
             raise Unavailable(f"bucket {strange[0]} belongs to another group: the caller's topology is stale")
         sums = _Sums(len(edges) + 1)
+        census = Census(self.core, self.links, message) if message.timelines else None
+        if census is not None and not (yield from census.is_current()):
+            return sums.message(0, message.cursor, census), 0
         left = ROWS_PER_ANSWER
         since = 0  # rows scanned since the last slice
         cursor = message.cursor
         for done, bucket in enumerate(buckets):
             if left <= 0:
-                return sums.message(done, b""), 0
+                return sums.message(done, b"", census), 0
             sums.begin_bucket()
             links = self.links.of_table(bucket, message.table)
             if not cursor:
                 _add_links(sums, links, edges)
-            rows = _Rows(self.core, bucket, message.table, links.horizon, sums, edges)
+            if census is not None:
+                yield from census.begin_bucket(bucket, links, is_first_part=not cursor)
+            rows = _Rows(self.core, bucket, message.table, links.horizon, sums, edges, census)
             seen, cursor = yield from rows.read(cursor, left)
+            if census is not None:
+                census.end_bucket(bucket)
             left -= seen + _SEEK_ROWS
             since += seen + _SEEK_ROWS
             if cursor:
-                return sums.message(done, cursor), 0
+                return sums.message(done, cursor, census), 0
             if since >= self.core.settings.chore_rows:
                 since = 0
                 yield
-        return sums.message(len(buckets), b""), 0
+        return sums.message(len(buckets), b"", census), 0
 
 
 def _add_links(sums: _Sums, links: TableLinks, edges: list[int]) -> None:
@@ -114,8 +124,11 @@ def _add_links(sums: _Sums, links: TableLinks, edges: list[int]) -> None:
 class _Rows:
     """Rows of one table in one bucket."""
 
-    def __init__(self, core: Core, bucket: int, table: bytes, horizon: int, sums: _Sums, edges: list[int]) -> None:
+    def __init__(
+        self, core: Core, bucket: int, table: bytes, horizon: int, sums: _Sums, edges: list[int], census: Census | None
+    ) -> None:
         self._core = core
+        self._census = census
         self._prefix = b"R" + bucket_prefix(bucket) + bytes((len(table),)) + table
         self._horizon = horizon
         self._sums = sums
@@ -142,9 +155,10 @@ class _Rows:
                     self._count()
                     if seen >= at_most:
                         return seen, name[1:]
-                    self._item = item
+                    self._begin(item)
                 seen += 1
-                self._newest = version_of(name), row
+                if self._census is None or version_of(name) <= self._state.chosen:
+                    self._newest = version_of(name), row
                 self._nbytes += len(name) + len(row)
             if len(part) < rows_a_slice:
                 self._count()
@@ -152,20 +166,28 @@ class _Rows:
             low = part[-1][0] + b"\x00"
             yield
 
+    def _begin(self, item: bytes) -> None:
+        """Go on to the rows of another item."""
+        self._item, self._newest = item, (0, b"")
+        owner_at = len(self._prefix)
+        timeline = item[1 : owner_at + 1 + item[owner_at]]
+        if timeline != self._timeline:
+            self._timeline = self._core.subject = timeline
+            self._state = self._state_of(timeline) if self._census is None else self._core.glance(timeline)
+            self._core.subject = b""
+
     def _count(self) -> None:
         """Count the current item, all of whose rows have been scanned."""
         if not self._item:
             return
-        owner_at = len(self._prefix)
-        key_at = owner_at + 1 + self._item[owner_at]
-        timestamp = split_item_key(self._item[key_at:])[0]
-        self._core.subject = self._item[1:key_at]
-        if self._item[1:key_at] != self._timeline:
-            self._timeline = self._item[1:key_at]
-            self._state = self._state_of(self._timeline)
+        self._core.subject = self._timeline
+        key = self._item[1 + len(self._timeline) :]
+        timestamp = split_item_key(key)[0]
         version, row = self._newest
-        is_there = version > self._state.wiped and not is_erased(self._state.erasures, self._item[key_at:], version)
+        is_there = version > self._state.wiped and not is_erased(self._state.erasures, key, version)
         is_visible = is_there and timestamp >= self._horizon and decode_row(row)[1] == PUT
+        if self._census is not None and is_there:
+            self._census.see(self._timeline, key, is_visible=is_visible)
         self._sums.add_item(bin_of(timestamp, self._edges), is_visible, self._nbytes)
         self._item, self._nbytes = b"", 0
         self._core.subject = b""

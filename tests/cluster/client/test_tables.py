@@ -3,19 +3,21 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import logging
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 import pytest
 from client_model import PATIENT, FixedSource
-from storage_cluster import topology
-from tiers_model import NOW_US, POLICY, ThreeTiers
+from storage_cluster import BUCKETS, DAY_US, topology
+from tiers_model import NOW_US, POLICY, SINK, ThreeTiers
 from timetier.cluster.client import store as store_module
 from timetier.cluster.client import table_lists
 from timetier.cluster.client.store import AsyncStore
 from timetier.cluster.client.table_lists import TableFacts, table_size
 from timetier.cluster.drive import drive
+from timetier.cluster.keys import timeline_key
 from timetier.cluster.paxos.queries import ages
 
 
@@ -78,6 +80,83 @@ def test_a_timeline_that_was_counted_in_part_is_no_exact_figure(
         (about,) = [one for one in await tiers.store.tables() if one.name == "t"]
         assert about.items < 1_000
         assert not about.exact
+
+    run(tmp_path, body)
+
+
+OLD = NOW_US - 3_000 * DAY_US
+CHANGES: dict[str, Callable[[ThreeTiers], Awaitable[object]]] = {
+    "delete": lambda tiers: tiers.table.delete("alice", OLD + 7),
+    "delete the only item": lambda tiers: tiers.table.delete("bob", OLD),
+    "replace": lambda tiers: tiers.table.put("alice", OLD + 7, b"other"),
+    "delete_range": lambda tiers: tiers.table.delete_range("alice", before=OLD + 150),
+    "delete_timeline": lambda tiers: tiers.table.delete_timeline("alice"),
+    "expire": lambda tiers: tiers.sink(OLD, "later", now_us=OLD + 100 + POLICY.retention),
+}
+
+
+async def figures(tiers: ThreeTiers) -> tuple[int, int, bool]:
+    """Return owners, items and `exact` of the table, after a check of all that `tables` and `owners` call exact."""
+    counts = {owner: await tiers.table.count(owner) for owner in ("alice", "bob", "carol")}
+    listed = (await tiers.table.owners()).owners
+    assert {one.owner for one in listed} == {owner for owner, count in counts.items() if count}
+    for one in listed:
+        assert one.items == counts[str(one.owner)] if one.exact else one.items <= counts[str(one.owner)]
+    (facts,) = [one for one in await tiers.store.tables() if one.name == "t"]
+    assert not facts.exact or (facts.owners, facts.items) == (len(listed), sum(counts.values()))
+    return facts.owners, facts.items, facts.exact
+
+
+@pytest.mark.parametrize("change", CHANGES)
+def test_figures_that_include_hidden_cold_rows_are_not_exact(tmp_path: Path, change: str) -> None:
+    async def body(tiers: ThreeTiers) -> None:
+        items = [("alice", OLD + n, b"x") for n in range(200)]
+        await tiers.table.put_many([*items, ("bob", OLD, b"x"), ("carol", NOW_US, b"x")])
+        await tiers.sink_and_evict(NOW_US)
+        await tiers.agree()
+        assert await figures(tiers) == (3, 202, True)
+        await CHANGES[change](tiers)
+        await figures(tiers)
+        if change != "expire":  # such rows stay until something else changes in their window
+            for turn in itertools.count():
+                await tiers.sink(NOW_US, f"again-{turn}")
+                if (await figures(tiers))[2]:
+                    break
+
+    run(tmp_path, body)
+
+
+def test_an_estimate_leaves_out_blocks_that_are_deleted_as_a_whole(tmp_path: Path) -> None:
+    async def body(tiers: ThreeTiers) -> None:
+        await tiers.table.put_many([("alice", OLD + n, b"x") for n in range(1_000)])
+        await tiers.sink_and_evict(NOW_US)
+        await tiers.table.delete_range("alice", after=OLD + 9)
+        assert await figures(tiers) == (1, SINK.block_rows, False)
+
+    run(tmp_path, body)
+
+
+def test_rows_that_are_in_both_tiers_are_no_exact_figure(tmp_path: Path) -> None:
+    async def body(tiers: ThreeTiers) -> None:
+        await tiers.table.put_many([("alice", OLD + n, b"x") for n in range(10)])
+        await tiers.stop_chores()
+        assert (await tiers.sink(NOW_US)).rows == 10
+        await tiers.agree()
+        assert not (await figures(tiers))[2]
+
+    run(tmp_path, body)
+
+
+def test_a_replica_that_is_behind_gives_no_exact_figure(tmp_path: Path) -> None:
+    async def body(tiers: ThreeTiers) -> None:
+        await tiers.table.put("alice", NOW_US, b"x")
+        await tiers.agree()
+        *others, last = tiers.store.view.routing.storage_order(timeline_key(b"t", b"alice", BUCKETS))
+        for node in others:
+            tiers.storage.network.cut(node, last)
+        await tiers.table.put("alice", NOW_US + 1, b"x")
+        for _ in range(10):
+            await figures(tiers)
 
     run(tmp_path, body)
 
