@@ -102,9 +102,13 @@ class Checked(Message):
 
 
 class AskVersions(Message):
-    """Request for versions only; the cheap half of a strong read."""
+    """Request for versions only; the cheap half of a strong read.
+
+    `table`: tell the horizons of this table in the timelines' buckets, not those of their own tables.
+    """
 
     timelines: list[bytes]
+    table: bytes = b""
 
 
 class Versions(Message):

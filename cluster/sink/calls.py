@@ -59,7 +59,7 @@ class SinkSettings:
     `min_block_bytes`: a window with fewer eligible bytes waits, if its table has patience (`TableSink.patience`).
     `min_live_share`: a file with a smaller live share is rewritten, at most `rewrite_bytes` of live blocks per run.
     `merge_files`: number of files of one table and group, similar in size and below `file_bytes` / 4, that are merged
-    into one.
+    into one. `used_buckets`: the only ones that will ever have items, where that is known, as in a simulation.
     """
 
     block_rows: int = 4_096
@@ -79,6 +79,7 @@ class SinkSettings:
     min_live_share: float = 0.5
     rewrite_bytes: int = 1 << 30
     merge_files: int = 8
+    used_buckets: frozenset[int] | None = None
 
 
 def settings_of(config: SinkConfig) -> SinkSettings:
@@ -133,8 +134,11 @@ def rest(view: View, began_s: float, settings: SinkSettings) -> Script[None]:
         yield Sleep(min(settings.rest * (view.now() - began_s), _LONGEST_REST_S))
 
 
-def tables_in_use(view: View, settings: SinkSettings) -> Script[list[bytes]]:
-    """Return the applications' tables that have rows or cold links anywhere, sorted. Raises Unavailable."""
+def tables_in_use(view: View, settings: SinkSettings, *, any_will_do: bool = False) -> Script[list[bytes]]:
+    """Return the applications' tables that have rows or cold links anywhere, sorted. Raises Unavailable.
+
+    `any_will_do`: stop at the first ones.
+    """
     names: set[bytes] = set()
     routing = view.routing
     for group in groups_to_list(view):
@@ -142,9 +146,11 @@ def tables_in_use(view: View, settings: SinkSettings) -> Script[list[bytes]]:
         while bucket >= 0:
             question = AskTables(bucket)
             _, answer = yield from ask_first(view, routing.storage_nodes(group), question, Tables, settings)
-            names.update(answer.names)
+            names.update(name for name in answer.names if not is_internal(name))
+            if names and any_will_do:
+                return sorted(names)
             bucket = answer.next_bucket
-    return sorted(name for name in names if not is_internal(name))
+    return sorted(names)
 
 
 def strong_versions(

@@ -16,6 +16,7 @@ The record also lists what the next run has to check, so that it need not compar
 - `small`: files that are worth merging when there are many of them.
 - `full`: all files have to be compared with all links, because there was no record, or more than it has room for.
   `overflowed`: files may have been lost without a note.
+- `horizons`: by table, the retention horizon that every bucket has reached (`horizons.py`).
 """
 
 from __future__ import annotations
@@ -98,6 +99,7 @@ class RunRecord(msgspec.Struct, frozen=True):
     unclean: list[UncleanRun] = []
     lost: list[LostFile] = []
     small: list[SmallFile] = []
+    horizons: dict[str, int] = {}
 
     def following(self, run: str, prefix: str, now_us: int) -> RunRecord:
         """Return the record of the next run, at its start."""
@@ -116,6 +118,7 @@ class RunRecord(msgspec.Struct, frozen=True):
             unclean=unclean,
             lost=lost,
             small=self.small,
+            horizons=self.horizons,
         )
         return follower.bounded()
 

@@ -5,7 +5,8 @@
 3. For each table, storage group and bucket with work to do: scan the eligible rows on one replica and make sure that
    the snapshot is strong (`bucket_scan.py`), plan (`plan.py`, `windows.py`), merge with the blocks that get a next
    generation, and add blocks to the file of the bucket's cold group; `file_writer.py` copies and links files.
-4. Judge the files that lost blocks, and record how the run ended.
+4. For each table with retention: give its horizon to the buckets that had no work (`horizons.py`).
+5. Judge the files that lost blocks, and record how the run ended.
 
 The storage nodes evict by themselves what a chosen link covers.
 
@@ -33,6 +34,7 @@ from .calls import SinkSettings, deletions, horizon_key
 from .cold_calls import read_block
 from .file_writer import Filing, Pending
 from .garbage import Garbage
+from .horizons import spread_horizon
 from .merge import merge_window
 from .newest_only import keep_newest
 from .plan import WindowPlan, expired_links, next_horizon, windows_of
@@ -84,6 +86,7 @@ class _Run:
         self.garbage = Garbage(run)
         self.filing = Filing(run, self.garbage)
         self.buckets_done = 0
+        self.now_us: int | None = None  # the earliest `Gathered.now_us`
         self.taken: dict[int, int] = {}  # buckets of the current table -> the storage group that they were read from
         self.failed: dict[int, int] = {}  # storage group -> buckets that could not be scanned; the group may be skipped
 
@@ -105,6 +108,8 @@ class _Run:
                 for group in range(run.view.routing.topology.storage_groups):
                     yield from self._sink_group(task, group)
                 yield from self._rewrite_rest(task)
+                if task.policy.retention and self.now_us is not None:
+                    yield from run.timed("expire", spread_horizon(run, task, self.now_us))
             yield from run.timed("garbage", self.garbage.end())
             yield from run.timed("epoch", self._close())
         except Fenced as fenced:
@@ -203,6 +208,7 @@ class _Run:
     def _take(self, task: TableSink, gathered: Gathered) -> Script[ScanPlace]:
         """Add a bucket's windows to the file of its cold group. Return where the scan resumes."""
         run = self.run
+        self.now_us = gathered.now_us if self.now_us is None else min(self.now_us, gathered.now_us)
         if gathered.bucket >= 0:  # else the replica has nothing more
             yield from self._file(task, gathered)
             self.garbage.visits.get(task.table, set()).discard(gathered.bucket)

@@ -36,6 +36,7 @@ from timetier.cluster.messages import (
     PUT,
     RANGE,
     WIPE,
+    AskTables,
     AskVersions,
     Check,
     Checked,
@@ -47,6 +48,7 @@ from timetier.cluster.messages import (
     Scanned,
     Settle,
     Settled,
+    Tables,
     Versions,
     Write,
     Written,
@@ -174,7 +176,12 @@ class StorageModel:
         if isinstance(message, AskVersions):
             stored = [self.stored(key) for key in message.timelines]
             opens = [Open(at, (0, (0, 1, 1))) for at, one in enumerate(stored) if one.open]
-            return Versions(pack_i64([one.version for one in stored]), opens)
+            horizons = [self.horizon(bucket_of(key), message.table) for key in message.timelines if message.table]
+            return Versions(pack_i64([one.version for one in stored]), opens, horizons=pack_i64(horizons))
+        if isinstance(message, AskTables):
+            return Tables(
+                sorted({split_timeline(key)[1] for key, one in self.timelines.items() if one.rows} - {b""}), -1
+            )
         if isinstance(message, Settle):
             for key in message.timelines:
                 self.stored(key).open = False

@@ -20,6 +20,7 @@ from timetier.cluster.errors import (
 from timetier.cluster.growth import Growth
 from timetier.cluster.keys import (
     item_key,
+    timeline_hash,
 )
 from timetier.cluster.scaling.mover import Mover, MoveSettings, move_buckets
 from timetier.cluster.scaling.placement_log import change, read_growth
@@ -31,7 +32,7 @@ from timetier.cluster.sink.plan import CutOffs, chosen_cut_offs
 from timetier.cluster.view import View
 
 from .dataset_watch import Shown
-from .plan import TABLE, stream
+from .plan import BUCKETS, TABLE, stream
 from .world import World
 
 Change = Callable[[Growth | None], Growth]
@@ -107,6 +108,8 @@ class Jobs:
             min_live_share=random.choice([0.0, 0.5, 0.9]),
             merge_files=random.choice([2, 5]),
             min_block_bytes=random.choice([0, 0, 60, 300]),
+            # A step of the horizon in all buckets would take most of a run's time.
+            used_buckets=frozenset(timeline_hash(TABLE.encode(), owner.encode()) % BUCKETS for owner in shape.owners),
         )
 
     # ------------------------------------------------------------ moves between groups

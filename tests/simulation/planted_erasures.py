@@ -15,6 +15,12 @@ ERASURE_BUGS = [
         "a reader leaves out the rows of blocks that lie in a deleted span",
         ("cache.pages:merge", "not (erasures and is_erased(erasures, key, version))", "True"),
         ("cache.pages:merge", "not erases_any(erasures, joined.keys)", "True"),
+        ("blocks.visible:visible_end", "while at >= 0 and high > low:", "while False:"),
+    ),
+    _bug(
+        "block skipped for an earlier deletion",
+        "a block is left unread only if it has no row that was written after the deletion",
+        ("blocks.visible:visible_end", "one.version < version or ", ""),
     ),
     _bug(
         "page keeps a deleted span",

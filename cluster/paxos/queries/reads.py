@@ -60,7 +60,7 @@ from ..rows import (
     rows_prefix,
     version_of,
 )
-from ..sink_horizons import window_place
+from ..sink_horizons import place_in, window_place
 from ..timeline import Timeline
 from ..version_cache import DIRTY
 from .check_answer import CheckAnswer
@@ -105,7 +105,7 @@ class Reads:
         chosen: list[int] = []
         opens: list[Open] = []
         after = 0
-        horizons, unsure = self._horizons(message.timelines)
+        horizons, unsure = self._horizons(message.timelines, message.table)
         for index, key in enumerate(message.timelines):
             version = cached.get(key, DIRTY)
             if index in foreign:
@@ -126,7 +126,7 @@ class Reads:
         told = pack_i64(horizons) if horizons else b"", pack_u32(unsure), self.core.versions.mark
         return Versions(pack_i64(chosen), opens, self.core.incarnations(), *told), after
 
-    def _horizons(self, timelines: list[bytes]) -> tuple[list[int], list[int]]:
+    def _horizons(self, timelines: list[bytes], of_table: bytes) -> tuple[list[int], list[int]]:
         """Return the timelines' horizons, empty if no table has any, and the indices of those in doubt."""
         standings = self.core.standings
         if not standings.known and not standings.stirred:
@@ -136,12 +136,13 @@ class Reads:
         for index, key in enumerate(timelines):
             bucket = bucket_of(key)
             if bucket in standings.stirred:
-                table = split_timeline(key)[1]
+                table = of_table or split_timeline(key)[1]
                 if self._is_in_doubt(bucket, table):
                     unsure.append(index)
                 horizons.append(self.links.standing(bucket, table).horizon)
             else:
-                horizons.append(standings.known.get(window_place(key), NO_STANDING).horizon)
+                place = place_in(bucket_prefix(bucket), of_table) if of_table else window_place(key)
+                horizons.append(standings.known.get(place, NO_STANDING).horizon)
         return horizons if max(horizons, default=MIN_TIMESTAMP) > MIN_TIMESTAMP else [], unsure
 
     def _is_in_doubt(self, bucket: int, table: bytes) -> bool:
