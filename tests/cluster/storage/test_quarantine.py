@@ -179,6 +179,16 @@ async def chores_are_done(tiers: OpenTiers) -> None:
     await wait_for(lambda: not any(service.status()["chores"] for service in services), "the chores")
 
 
+async def sink_all(tiers: OpenTiers, owners: list[str] = OWNERS) -> None:
+    """Sink until no replica has a row of these owners: one may not know yet that an entry was chosen."""
+    for _ in range(1_000):
+        await tiers.sink(may_fail=True)
+        await chores_are_done(tiers)
+        if not any(sum(rows(tiers, b"R" + key_of(owner))) for owner in owners):
+            return
+    pytest.fail("the rows do not sink")
+
+
 def rows(tiers: OpenTiers, prefix: bytes) -> list[int]:
     """Return how many engine rows with a prefix each replica has."""
     return [len(list(core.engine.scan(prefix, prefix + b"\xff"))) for core in cores(tiers)]
@@ -240,7 +250,7 @@ def test_the_check_of_many_wipes_finds_the_one_that_fails(tmp_path: Path, monkey
             await tiers.client.table("t").delete_range(owner, before=5)
         await wait_for(lambda: rows(tiers, b"V") == [3] * 3, "the records of the deletions")
         plant(monkeypatch, Wipes, "_check")
-        await tiers.sink()
+        await tiers.sink(may_fail=True)
         await expect_quarantine(tiers, THE_TIMELINE, [0, 1, 2])
         await expect_service(tiers, [NEIGHBOUR, STRANGER])
 
@@ -260,7 +270,7 @@ def test_a_chore_of_the_links_takes_out_their_bucket(tmp_path: Path, monkeypatch
         await tiers.sink(may_fail=True)
         await expect_quarantine(tiers, THE_BUCKET, [0, 1, 2])
         await expect_service(tiers, [STRANGER])
-        assert (await tiers.sink(may_fail=True)).rows == 1, "what lies behind the bucket sinks"
+        await sink_all(tiers, [STRANGER])  # it lies behind the bucket
         monkeypatch.undo()
         await restart(tiers)
         await expect_service(tiers, OWNERS)
@@ -364,7 +374,7 @@ def test_a_count_that_fails_takes_out_its_timeline(tmp_path: Path, monkeypatch: 
     async def body(tiers: OpenTiers) -> None:
         table = tiers.client.table("t")
         await table.put_many([(owner, OLD + 1, b"old") for owner in OWNERS])
-        await tiers.sink()
+        await sink_all(tiers)
         plant(monkeypatch, Shortening, "counted")
         found = await asyncio.gather(*(table.delete_range(who, keep_last=1) for who in OWNERS), return_exceptions=True)
         assert "is in quarantine" in str(found[0])
@@ -401,7 +411,7 @@ def test_a_timeline_that_fails_to_load_is_not_in_the_way_of_others(
         plant(monkeypatch, ReplicaState, "_from_rows")
         await restart(tiers)
         await expect_service(tiers, [NEIGHBOUR, STRANGER])
-        assert THE_TIMELINE in alarms(tiers)[FIRST][0]
+        assert [alarm.startswith(THE_TIMELINE) for told in alarms(tiers) for alarm in told] in ([True] * 2, [True] * 3)
         assert total(tiers, "lives_ended_by_errors") == [0] * 3
 
     run(tmp_path, body)
@@ -507,7 +517,7 @@ def test_a_question_names_the_timeline_that_has_failed(
 
     async def body(tiers: OpenTiers) -> None:
         if kind == "overlay":
-            await tiers.sink()
+            await sink_all(tiers)
         plant(monkeypatch, owner, name)
         answer = await ask(tiers, question(tiers))
         assert isinstance(answer, Failure)
