@@ -1,0 +1,64 @@
+"""The whole API, checked against the model after each step."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import pytest
+from timetier.cluster.errors import InvalidRequest, TooLarge
+
+from .cluster import Shape
+from .reads import Reads
+from .watches import Watches
+from .writes import Writes
+
+
+class Checked(Writes, Reads, Watches):
+    """All steps."""
+
+    def refused(self, table: str, method: str, **arguments: Any) -> None:
+        """Make a call with a bad argument: it is refused before anything is sent."""
+        handle = self.store.table(table)
+        self.wait()  # for messages of earlier calls
+        self.cluster.steps.clear()
+        with pytest.raises((InvalidRequest, TooLarge)):
+            result = getattr(handle, method)(**arguments)
+            if method == "iterate":
+                next(result)
+        assert not self.cluster.steps["messages"]
+
+    def close(self) -> None:
+        """Close the store, and go on with a new client."""
+        table = self.store.table("plain")
+        self._disconnect()
+        with pytest.raises(InvalidRequest, match="closed"):
+            table.put("a", 0, b"")
+        self._connect()
+
+    def finish(self) -> None:
+        """Check everything once more, when the nodes have done their chores."""
+        self.compare_replicas()
+        self.follow()
+        self.read_all()
+
+    @contextmanager
+    def watching_logs(self) -> Iterator[None]:
+        """Fail if a node logs an error. That comes before any other failure, which it may have caused."""
+        try:
+            yield
+        finally:
+            self._check_logs()
+
+
+@contextmanager
+def checked(shape: Shape | None = None) -> Iterator[Checked]:
+    """Run a cluster for some steps."""
+    session = Checked(shape or Shape())
+    try:
+        with session.watching_logs():
+            yield session
+            session.finish()
+    finally:
+        session._end()

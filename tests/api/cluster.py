@@ -1,0 +1,246 @@
+"""Real storage, cache and cold nodes on one loop, with RocksDB and files, and a count of what they do for a call."""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import json
+import shutil
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+from random import Random
+from typing import Any, NamedTuple
+
+import msgspec
+from timetier.cluster.cache.service import CacheService
+from timetier.cluster.carriers.memory import MemoryNetwork
+from timetier.cluster.client.store import AsyncStore
+from timetier.cluster.cold.service import ColdService
+from timetier.cluster.config.model import StorageConfig
+from timetier.cluster.counters import Counters
+from timetier.cluster.errors import TimeTierError
+from timetier.cluster.identity import Identity, open_identity
+from timetier.cluster.messages import BlockRead, Message, Status, StatusRequest
+from timetier.cluster.storage.engine import RocksEngine
+from timetier.cluster.storage.service import StorageService
+from timetier.cluster.topology import Restoring, Topology
+from topologies import small_topology
+
+from .loop import Loop
+from .model import DEFAULT_POLICY, POLICIES
+
+PAGE_ITEMS = 8  # that a cache node reads at least
+_ROW_S = 4e-6  # chores work in slices of time: so they are under way while calls arrive
+
+_IS_BACKGROUND = contextvars.ContextVar("is_background", default=False)
+"""Set in the tasks that a node starts with, and so in whatever these cause, on any node."""
+
+
+class Shape(NamedTuple):
+    """What differs between clusters. `tight`: logs and memory are so small that a few calls fill them."""
+
+    groups: int = 1
+    caches: int = 1
+    buckets: int = 128
+    block_rows: int = 4
+    tight: bool = False
+
+
+class Cluster:
+    """The nodes, and the Router's part. `steps`: messages, blocks and rows, without those of background work."""
+
+    def __init__(
+        self, loop: Loop, folder: Path, shape: Shape, now_us: Callable[[], int], report: Callable[[str], None]
+    ) -> None:
+        """`report`: called with unforeseen errors of nodes."""
+        self.shape = shape
+        self.steps: Counter[str] = Counter()
+        self.network = MemoryNetwork()
+        self.nodes: dict[str, Any] = {}
+        self.topology: Topology = small_topology(
+            cluster_id=folder.name,
+            buckets=shape.buckets,
+            storage_groups=shape.groups,
+            cache_nodes=shape.caches,
+            tables=POLICIES,
+            default_table=DEFAULT_POLICY,
+        )
+        self._loop = loop
+        self._folder = folder
+        self._now_us = now_us
+        self._report = report
+        self._identities: dict[str, Identity] = {}
+        self._formatted: set[str] = set()
+        self._random = Random(folder.name)
+        self._changed = asyncio.Event()
+
+    @property
+    def stopped(self) -> list[str]:
+        """The nodes that don't run."""
+        return [name for name in self.topology.node_names() if name not in self.nodes]
+
+    async def start(self) -> None:
+        """Start the nodes that don't run, and wait until all replicas vote."""
+        for name in self.stopped:
+            context = contextvars.copy_context()
+            context.run(_IS_BACKGROUND.set, True)
+            await asyncio.create_task(self._start(name), context=context)
+        async with asyncio.timeout(60):
+            while any(self.nodes[name].status()["state"] != "voting" for name in self._identities):  # noqa: ASYNC110
+                await asyncio.sleep(0.01)
+
+    async def stop(self, *names: str) -> None:
+        """Stop nodes, at one instant."""
+        for name in names:
+            self.network.kill(name)
+        for name in names:
+            await self.nodes.pop(name).stop()
+            if name in self._identities:
+                self._identities.pop(name).close()
+
+    async def lose(self, name: str) -> None:
+        """Stop a storage node, and remove its data."""
+        await self.stop(name)
+        shutil.rmtree(self._folder / name)
+
+    def connect(self) -> AsyncStore:
+        """Return a new client. Needs the running loop."""
+        seed = self._random.getrandbits(64)
+        return AsyncStore(self.network.carrier(f"client-{seed}"), self.topology, self, random=Random(seed))
+
+    # ------------------------------------------------------------ the Router
+
+    async def fetch(self, known_epoch: int, timeout_s: float) -> Topology | None:
+        """See `TopologySource`."""
+        if self.topology.epoch <= known_epoch:
+            try:
+                async with asyncio.timeout(timeout_s):
+                    await self._changed.wait()
+            except TimeoutError:
+                return None
+        return self.topology
+
+    async def set_restoring(self, restore: str, phase: str) -> None:
+        """See `restore.Control`."""
+        restoring = Restoring(restore, phase) if phase else None
+        self.topology = msgspec.structs.replace(self.topology, restoring=restoring, epoch=self.topology.epoch + 1)
+        for node in self.nodes.values():
+            node.update(self.topology)
+        self._changed.set()
+        self._changed.clear()
+
+    # ------------------------------------------------------------ nodes
+
+    async def _start(self, name: str) -> None:
+        tier, group, number = name.split("-")
+        make = {"storage": self._storage, "cache": self._cache, "cold": self._cold}[tier]
+        node = make(name, int(group), int(number))
+        await node.start()
+        if isinstance(node, StorageService):
+            self._identities[name].mark_formatted()
+            node.allow_votes()
+
+        async def handle(message: Message) -> Message | None:
+            self._count("messages")
+            self._count("blocks", isinstance(message, BlockRead))
+            if isinstance(message, StatusRequest):  # as the node's actor does
+                return Status(json.dumps(node.status()).encode())
+            try:
+                return await node.handle(message)
+            except Exception as error:
+                if not isinstance(error, TimeTierError):
+                    self._report(f"{name} answers {type(message).__name__} with {error!r}")
+                raise
+
+        self.network.register(name, handle)
+        self.nodes[name] = node
+
+    def _storage(self, name: str, group: int, number: int) -> StorageService | CacheService | ColdService:
+        folder = self._folder / name
+        is_new = name not in self._formatted
+        self._formatted.add(name)
+        self._identities[name] = open_identity(
+            folder, self.topology.cluster_id, name, may_format=is_new, may_learn=True
+        )
+        limits: dict[str, Any] = {"timelines_in_memory": 4, "log_keep_entries": 8, "request_id_entries": 8}
+        return StorageService(
+            name=name,
+            group=group,
+            replica=number,
+            folder=folder,
+            identity=self._identities[name],
+            topology=self.topology,
+            carrier=self.network.carrier(name),
+            config=StorageConfig.model_construct(version_cache_mb=1, **(limits if self.shape.tight else {})),
+            counters=Counters(),
+            seed=self._random.getrandbits(32),
+            clock=self._loop.time,
+            wall_us=self._now_us,
+            open_engine=lambda path, create: _CountedEngine(path, create, self._count_rows),
+        )
+
+    def _cache(self, name: str, group: int, _: int) -> StorageService | CacheService | ColdService:
+        return CacheService(
+            name,
+            group,
+            self.topology,
+            self.network.carrier(name),
+            budget_bytes=20_000 if self.shape.tight else 8 << 20,
+            block_cache_bytes=5_000 if self.shape.tight else 8 << 20,
+            page_items=PAGE_ITEMS,
+            seed=self._random.getrandbits(32),
+            clock=self._loop.time,
+            wall_us=self._now_us,
+        )
+
+    def _cold(self, name: str, group: int, number: int) -> StorageService | CacheService | ColdService:
+        return ColdService(
+            name,
+            group,
+            number,
+            self._folder / name,
+            self.topology,
+            self.network.carrier(name),
+            disks=1,
+            read_threads=1,
+            counters=Counters(),
+            clock=self._loop.time,
+            wall_s=lambda: self._now_us() / 1e6,
+        )
+
+    def _count(self, what: str, number: int = 1) -> None:
+        if not _IS_BACKGROUND.get():
+            self.steps[what] += number
+
+    def _count_rows(self, number: int) -> None:
+        self._count("rows", number)
+        self._loop.spend(number * _ROW_S)
+
+
+class _CountedEngine(RocksEngine):
+    """RocksDB that tells how many rows are read."""
+
+    def __init__(self, folder: Path, create: bool, count: Callable[[int], None]) -> None:
+        folder.mkdir(exist_ok=True)
+        super().__init__(folder, create=create, cache_mb=8, write_buffer_mb=8)
+        self._count = count
+
+    def sync(self) -> None:
+        """Do nothing: the power never fails here, and a flush takes longer than all else in a write."""
+
+    def get(self, key: bytes) -> bytes | None:
+        self._count(1)
+        return super().get(key)
+
+    def get_many(self, keys: Sequence[bytes]) -> list[bytes | None]:
+        self._count(len(keys))
+        return super().get_many(keys)
+
+    def scan(self, low: bytes, high: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
+        return self._counted(super().scan(low, high, reverse=reverse))
+
+    def _counted(self, rows: Iterator[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:
+        for row in rows:
+            self._count(1)
+            yield row

@@ -1,0 +1,187 @@
+"""What the store should hold: for each timeline a dictionary of items for each version."""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field
+from datetime import UTC, datetime, timedelta
+from fractions import Fraction
+from typing import Any, NamedTuple
+
+from timetier.cluster.keys import decode_token, split_item_key
+from timetier.cluster.topology import TablePolicy
+
+LEAST, GREATEST = -(2**63), 2**63 - 1
+DAY_S = 86_400
+START_S = 19_800 * DAY_S  # of the cluster's clock: 18 March 2024
+EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+
+
+def _policy(per_second: int, *, retention_days: int = 0, keep_last: int = 0) -> TablePolicy:
+    day = DAY_S * per_second
+    return TablePolicy(per_second, cold_after=day, window=day, retention=retention_days * day, keep_last=keep_last)
+
+
+POLICIES = {
+    "plain": _policy(1_000_000),
+    "expiring": _policy(1_000, retention_days=10),
+    "short": _policy(1, keep_last=20),
+}
+DEFAULT_POLICY = _policy(1_000_000_000)
+
+Key = tuple[int, bytes]
+"""Timestamp and id."""
+
+Owner = str | bytes
+
+
+class Row(NamedTuple):
+    """What an item has besides its key. `day`: on which it was written."""
+
+    value: bytes
+    version: int
+    day: int
+
+
+Items = dict[Key, Row]
+
+
+@dataclass
+class Timeline:
+    """`states`: the items at each version, with expired ones; none of them ever changes.
+
+    `cold`: items that have sunk; `maybe_cold`: also those that a run may have missed, on a replica that lagged.
+    The others are what a read may have to pass: `dead`: rows that single items have left behind; `unswept`: rows that
+    chores have yet to remove; `spans`: deleted spans; `unread`: changes that a cached page may lack.
+    """
+
+    states: list[Items] = field(default_factory=lambda: [{}])
+    cold: frozenset[Key] = frozenset()
+    maybe_cold: frozenset[Key] = frozenset()
+    dead: int = 0
+    unswept: int = 0
+    spans: int = 0
+    unread: int = 0
+
+    @property
+    def version(self) -> int:
+        return len(self.states) - 1
+
+
+class Model:
+    """All timelines by table and owner. `horizons`: by table, the timestamp below which items have expired."""
+
+    def __init__(self) -> None:
+        self.day = 0
+        self.timelines: dict[tuple[str, bytes], Timeline] = defaultdict(Timeline)
+        self.horizons: dict[str, int] = defaultdict(lambda: LEAST)
+
+    def copy(self) -> Model:
+        """Return what a backup has."""
+        copied = Model()
+        copied.horizons.update(self.horizons)
+        for name, timeline in self.timelines.items():
+            copied.timelines[name] = Timeline(**{**vars(timeline), "states": list(timeline.states)})
+        return copied
+
+    def timeline(self, table: str, owner: Owner) -> Timeline:
+        return self.timelines[table, raw(owner)]
+
+    def items(self, table: str, owner: Owner, version: int = -1) -> Items:
+        """Return the items that have not expired."""
+        horizon = self.horizons[table]
+        return {key: row for key, row in self.timeline(table, owner).states[version].items() if key[0] >= horizon}
+
+    def keys(self, table: str, owner: Owner, after: Any = None, before: Any = None) -> list[Key]:
+        """Return the keys of a span, oldest first."""
+        return sorted(filter(between(table, after, before), self.items(table, owner)))
+
+    def owners(self, table: str) -> list[bytes]:
+        """Return the owners that have items."""
+        return [owner for name, owner in list(self.timelines) if name == table and self.items(table, owner)]
+
+    def midnight(self, table: str) -> int:
+        """Return the timestamp at which the present day began."""
+        return (START_S + self.day * DAY_S) * policy_of(table).per_second
+
+    def write(
+        self,
+        table: str,
+        owner: Owner,
+        puts: Mapping[Key, bytes] | None = None,
+        *,
+        deleted: Iterable[Key] = (),
+        span: Iterable[Key] | None = None,
+    ) -> int:
+        """Make the next version, and return it. `deleted`: single items. `span`: items that are deleted as one."""
+        timeline, puts, deleted = self.timeline(table, owner), puts or {}, set(deleted)
+        items = timeline.states[-1] | {key: Row(value, timeline.version + 1, self.day) for key, value in puts.items()}
+        timeline.dead += len(puts.keys() & timeline.states[-1].keys()) + 2 * len(deleted)
+        timeline.dead += sum(key[0] < self.horizons[table] for key in puts)
+        timeline.unread += 1 + len(puts) + len(deleted)
+        gone = deleted.union(span or ())
+        if span is not None:
+            timeline.dead += len(gone & puts.keys())  # an appended item that goes at once is written as a deletion
+            timeline.spans += 1
+            timeline.unswept += len(gone - timeline.cold)
+        timeline.states.append({key: row for key, row in items.items() if key not in gone})
+        timeline.cold = timeline.cold.difference(gone, puts)
+        timeline.maybe_cold = timeline.maybe_cold.difference(gone, puts)
+        return timeline.version
+
+    def sink(self, table: str, before: int | None, *, is_sure: bool) -> None:
+        """Run the sink at the last midnight: by event time, or with None by the table's standing rule."""
+        policy = policy_of(table)
+        if policy.retention:
+            self.horizons[table] = max(self.horizons[table], self.midnight(table) - policy.retention)
+        day = self.day - 1 if before is None else math.inf
+        end = min(GREATEST, self.midnight(table) - policy.cold_after if before is None else before)
+        for (name, owner), timeline in list(self.timelines.items()):
+            if name != table:
+                continue
+            items = self.items(table, owner)
+            if 0 < policy.keep_last < len(items):
+                self.write(table, owner, span=sorted(items)[: -policy.keep_last])
+                items = self.items(table, owner)
+            timeline.unswept += len(timeline.states[-1]) - len(items)
+            old = {key for key, row in items.items() if LEAST < key[0] < end and row.day < day}
+            timeline.unswept += len(old - timeline.cold)
+            timeline.maybe_cold |= old
+            if is_sure:
+                timeline.cold |= old
+
+
+def policy_of(table: str) -> TablePolicy:
+    return POLICIES.get(table, DEFAULT_POLICY)
+
+
+def raw(name: str | bytes) -> bytes:
+    return name.encode() if isinstance(name, str) else name
+
+
+def instant(table: str, time: int | datetime | str) -> int | Fraction:
+    """Return a timestamp, a datetime or an ISO date in the table's unit."""
+    if isinstance(time, str):
+        time = datetime.fromisoformat(time)
+        time = time if time.tzinfo else time.replace(tzinfo=UTC)
+    if isinstance(time, datetime):
+        return Fraction((time - EPOCH) // timedelta(microseconds=1) * policy_of(table).per_second, 1_000_000)
+    return time
+
+
+def place(table: str, bound: Any) -> tuple[Any, ...]:
+    """Return a bound as a key, or as an instant alone."""
+    if isinstance(bound, tuple):
+        return bound.timestamp, bound.id  # type: ignore[attr-defined]
+    if isinstance(bound, str) and not (bound[:4].isdigit() and bound[4:5] == "-"):
+        return split_item_key(decode_token(bound))
+    return (instant(table, bound),)
+
+
+def between(table: str, after: Any, before: Any) -> Callable[[Key], bool]:
+    """Return whether a key is strictly between two bounds."""
+    low = (-math.inf,) if after is None else place(table, after)
+    high = (math.inf,) if before is None else place(table, before)
+    return lambda key: low < key[: len(low)] and key[: len(high)] < high

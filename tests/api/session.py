@@ -1,0 +1,226 @@
+"""A cluster, a client and the model side by side, and what happens to a cluster: sinks, restarts, restores."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import shutil
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, cast
+
+from timetier.cluster.admin.verify import verify
+from timetier.cluster.backup.reader import find_backup
+from timetier.cluster.backup.restore import restore_backup
+from timetier.cluster.backup.take import take_backup
+from timetier.cluster.backup.target import Target
+from timetier.cluster.client.store import AsyncStore
+from timetier.cluster.client.sync_store import LoopThread, Store
+from timetier.cluster.drive import drive
+from timetier.cluster.sink.calls import SinkSettings
+from timetier.cluster.sink.plan import chosen_cut_offs
+from timetier.cluster.sink.script import TableSink, sink
+
+from .cluster import PAGE_ITEMS, Cluster, Shape
+from .loop import Loop
+from .model import DAY_S, START_S, Model, Owner, policy_of
+
+CHOSEN_S = 0.01  # then all replicas know what was chosen
+SWEPT_S = 0.5  # then chores are done
+CAUGHT_UP_S = 12.0  # then a replica has what it missed
+
+
+class _Errors(logging.Handler):
+    """Collects exceptions at any level, and errors other than the one that `Session.lose` asks for."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.found: list[str] = []
+
+    def emit(self, record: logging.LogRecord) -> None:
+        if record.exc_info or (record.levelno >= logging.ERROR and "has lost its data" not in record.getMessage()):
+            self.found.append(self.format(record))
+
+
+class _NoThread:
+    """In place of a `LoopThread`: the caller runs the loop."""
+
+    def __init__(self, loop: Loop) -> None:
+        self.run = loop.run
+
+    def is_current(self) -> bool:
+        return False
+
+    def stop(self) -> None:
+        """Leave the loop to the nodes."""
+
+
+class Session:
+    """The methods without underscore are steps of a test, here and in subclasses."""
+
+    def __init__(self, shape: Shape) -> None:
+        self.model = Model()
+        self.loop = Loop()
+        self.saved: Model | None = None  # what the last backup has
+        self._folder = Path(tempfile.mkdtemp(prefix="api"))
+        self._errors = _Errors()
+        self._clusters = self._backups = self._sinks = 0
+        self._logged = 0  # items that were written, and not yet paid for by a cut of a log
+        self._may_lag = False  # a node may have missed writes, or may not know that they were chosen
+        logging.getLogger().addHandler(self._errors)
+        self._begin(shape)
+
+    def _begin(self, shape: Shape) -> None:
+        self._clusters += 1
+        folder = self._folder / f"cluster-{self._clusters}"
+        self.cluster = Cluster(self.loop, folder, shape, self._now_us, self._errors.found.append)
+        self.loop.run(self.cluster.start())
+        self._connect()
+
+    def _connect(self) -> None:
+        async def connect() -> AsyncStore:
+            return self.cluster.connect()
+
+        self.client = self.loop.run(connect())
+        self.store = Store(self.client, cast("LoopThread", _NoThread(self.loop)))
+
+    def _disconnect(self) -> None:
+        self.store.close()
+
+    def _end(self) -> None:
+        """Stop everything, and remove the files."""
+        try:
+            self._disconnect()
+            self.loop.run(self.cluster.stop(*self.cluster.nodes))
+            self.loop.end()
+        finally:
+            logging.getLogger().removeHandler(self._errors)
+            shutil.rmtree(self._folder)
+
+    def _now_us(self) -> int:
+        return int((START_S + self.model.day * DAY_S) * 1_000_000) + int(self.loop.time() * 1e6)
+
+    def _check_logs(self) -> None:
+        assert not self._errors.found, "an error was logged: " + self._errors.found[0]
+
+    @contextmanager
+    def _costs(self, table: str, owners: list[Owner], items: int, *, pages: int = 1, limit: int = 0) -> Iterator[None]:
+        """Check that the steps of a call are bounded by the `items` that it returns or is given.
+
+        What `Timeline` lists as left behind by deletions may be passed, too; a span in the cold tier costs two blocks.
+        A read, which has a `limit`, may fill an outdated page in the cache anew with so many rows. A write may cut
+        the log, and look once at each item that was in it.
+        """
+        steps = self.cluster.steps
+        steps.clear()
+        yield
+        timelines = [self.model.timeline(table, owner) for owner in owners]
+        reads = pages * max(1, len(timelines))
+        passed = items + reads * PAGE_ITEMS + pages * sum(one.dead + 2 * one.spans for one in timelines)
+        rows = 100 * reads + 12 * (passed + pages * sum(one.unswept for one in timelines))
+        rows += 3 * sum(one.unread + min(limit, len(one.states[-1])) for one in timelines if one.unread)
+        if limit:
+            for timeline in timelines if steps["messages"] else []:
+                timeline.unread = 0
+        else:
+            cut = min(max(0, steps["rows"] - rows), 12 * self._logged)
+            rows += cut
+            self._logged += items - cut // 12
+        messages = 30 * reads + 4 * (steps["blocks"] + passed // self.cluster.shape.block_rows)  # blocks may be cached
+        for what, bound in {"blocks": 2 * passed, "messages": messages, "rows": rows}.items():
+            is_bounded = steps[what] <= bound or (self._may_lag and what != "blocks")  # a replica may copy it all
+            assert is_bounded, f"a call of {items} items costs {steps[what]} {what}, more than {bound}"
+
+    # ------------------------------------------------------------ time
+
+    def wait(self, seconds: float = SWEPT_S) -> None:
+        """Leave the nodes to their chores."""
+        self.loop.run(asyncio.sleep(seconds))
+        if seconds >= SWEPT_S and not self._may_lag:
+            for timeline in self.model.timelines.values():
+                timeline.unswept = 0
+
+    def pass_days(self, days: int) -> None:
+        """Put the clocks of all machines forward."""
+        self.model.day += days
+
+    # ------------------------------------------------------------ nodes
+
+    def stop(self, node: str) -> None:
+        """Stop one node, after a start of those that were stopped before."""
+        if self.cluster.stopped:
+            self.heal()
+        self.loop.run(self.cluster.stop(node))
+        self._may_lag |= not node.startswith("cold")
+
+    def lose(self, node: str) -> None:
+        """Remove the data of a storage node, and wait until it has copied them from its peers."""
+        self.heal()
+        self.loop.run(self.cluster.lose(node))
+        self.loop.run(self.cluster.start())
+        self._may_lag = True
+
+    def restart(self, tier: str = "") -> None:
+        """Restart all nodes, or those of one tier, at one instant."""
+        self.loop.run(self.cluster.stop(*[name for name in self.cluster.nodes if name.startswith(tier)]))
+        self.loop.run(self.cluster.start())
+        self._may_lag |= "storage".startswith(tier)
+
+    def heal(self) -> None:
+        """Start what was stopped, and wait until the replicas are alike."""
+        self.loop.run(self.cluster.start())
+        if self._may_lag:
+            for table, owner in list(self.model.timelines):
+                self.store.table(table).timeline(owner, limit=1)  # settles an entry that nobody knows to be chosen
+            self.wait(CAUGHT_UP_S)
+            self._may_lag = False
+
+    def compare_replicas(self) -> None:
+        """Check that all replicas have the same."""
+        self.heal()
+        self.wait()
+        report = self.loop.run(drive(verify(self.client.view.routing), self.client.carrier))
+        assert report.ok, report
+
+    # ------------------------------------------------------------ jobs
+
+    def sink(self, table: str, before: int | None = None) -> None:
+        """Run the sink: by event time, or by the table's standing rule.
+
+        Its clock shows the last midnight, so that the model knows horizon and cut-offs exactly.
+        """
+        if any(name.startswith("cold") for name in self.cluster.stopped):
+            self.heal()
+        self.wait(CHOSEN_S)
+        self._sinks += 1
+        policy, now_us = policy_of(table), (START_S + self.model.day * DAY_S) * 1_000_000
+        cut_offs = chosen_cut_offs(policy, now_us, before=before, by_event_time=before is not None)
+        settings = SinkSettings(block_rows=self.cluster.shape.block_rows, file_bytes=1 << 18, orphan_grace_s=0)
+        tasks = [TableSink(table.encode(), policy, cut_offs)]
+        script = sink(self.client.view, tasks, run=f"run-{self._sinks}", now_us=now_us, settings=settings)
+        report = self.loop.run(drive(script, self.client.carrier))
+        assert not report.errors, report.errors
+        self.model.sink(table, before, is_sure=not self._may_lag)
+
+    def backup(self) -> None:
+        """Take a backup."""
+        self._backups += 1
+        self.loop.run(take_backup(self.client.view, self.client.carrier, self._target(), f"b{self._backups}"))
+        self.saved = self.model.copy()
+
+    def restore(self, **changes: Any) -> None:
+        """Go on with a new cluster that has the last backup. `changes`: of its shape."""
+        assert self.saved is not None
+        self._disconnect()
+        self.loop.run(self.cluster.stop(*self.cluster.nodes))
+        day, self.model = self.model.day, self.saved.copy()
+        self.model.day = day
+        self._begin(self.cluster.shape._replace(**changes))
+        manifest = find_backup(self._target(), f"b{self._backups}")
+        self.loop.run(restore_backup(self.client.view, self.client.carrier, self.cluster, self._target(), manifest))
+        self._may_lag = False
+
+    def _target(self) -> Target:
+        return Target.of(str(self._folder / "backups"))

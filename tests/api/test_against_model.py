@@ -1,0 +1,83 @@
+"""Any sequence of calls, sinks, restarts and restores gives the results of a plain model, at a bounded cost.
+
+A failure lists its steps as lines of a test: they belong in `test_sequences.py`.
+"""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+from random import Random
+
+import pytest
+from hypothesis import HealthCheck, Phase, note, settings
+from hypothesis import strategies as st
+from hypothesis.stateful import RuleBasedStateMachine, initialize, rule, run_state_machine_as_test
+from timetier.cluster.client.store import AsyncStore, AsyncTable
+from timetier.cluster.client.sync_store import Store, Table
+
+from .checked import Checked, checked
+from .steps import Steps, choose_shape
+
+pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")  # of times in other units, which are meant here
+
+# Hypothesis draws a seed for each step. The simplest one stands for no step, which is what shrinking arrives at.
+_SEEDS = st.binary(min_size=8, max_size=8)
+_SEQUENCES = 10  # of a search: further ones would mostly be copies of these, with a step changed
+
+
+class Machine(RuleBasedStateMachine):
+    def __init__(self, salt: int) -> None:
+        super().__init__()
+        self._salt = bytes([salt])
+        self._stack = ExitStack()
+
+    @initialize(seed=_SEEDS)
+    def begin(self, seed: bytes) -> None:
+        random = Random(self._salt + seed)
+        shape = choose_shape(random)
+        note(f"with checked({shape}) as api:")
+        self._api = self._stack.enter_context(checked(shape))
+        self._steps = Steps(self._api, random)
+
+    @rule(seed=_SEEDS)
+    def take_step(self, seed: bytes) -> None:
+        if not any(seed):
+            return
+        step = self._steps.choose(Random(self._salt + seed))
+        note(f"    {step}")
+        with self._stack.pop_all() as stack:  # a failure ends the cluster without further checks
+            with self._api.watching_logs():
+                getattr(self._api, step.method)(*step.arguments, **step.options)
+            self._stack = stack.pop_all()
+
+    def teardown(self) -> None:
+        self._stack.close()
+
+
+def search(salt: int, steps: int) -> None:
+    """Try some sequences. Each salt gives other ones."""
+    chosen = settings(
+        max_examples=_SEQUENCES,
+        stateful_step_count=steps,
+        phases=[Phase.generate, Phase.shrink],
+        report_multiple_bugs=False,
+        suppress_health_check=[HealthCheck.too_slow],
+    )
+    run_state_machine_as_test(lambda: Machine(salt), settings=chosen)  # type: ignore[arg-type]
+
+
+def test_short_sequences() -> None:
+    search(0, 40)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("salt", range(1, 6))
+def test_long_sequences(salt: int) -> None:
+    search(salt, 70)
+
+
+def test_every_method_has_a_check() -> None:
+    kinds = (Store, AsyncStore, Table, AsyncTable)
+    methods = {name for kind in kinds for name in dir(kind) if name[0] != "_" and callable(getattr(kind, name))}
+    inner = {"write_all", "write_one", "read_all_items", "read_all_pages", "read_item", "read_page", "ray_dataset"}
+    assert methods - set(dir(Checked)) == {"table", "open", "sharing", "run", "begin", *inner}

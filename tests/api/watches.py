@@ -1,0 +1,148 @@
+"""Watches: a follower that applies their changes must have the model's items at each version."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+from timetier.cluster.client.watch import AsyncWatch, Change
+
+from .cluster import Shape
+from .model import GREATEST, Key, Owner, raw
+from .session import Session
+
+_QUIET_S = 0.3  # without a change: then there is none, unless replicas were away
+_PATIENT_S = 30.0
+
+
+@dataclass
+class _Copy:
+    """What a follower has of a timeline. `version`: of the last complete change. `told`: keys put since then."""
+
+    items: dict[Key, bytes]
+    version: int
+    told: set[Key] = field(default_factory=set)
+    is_anew: bool = False
+
+
+@dataclass
+class _Follower:
+    """`horizon`: the table's, when the watch began. `later`: for each sink since then, the versions and the horizon."""
+
+    table: str
+    watch: AsyncWatch
+    copies: dict[bytes, _Copy]
+    horizon: int
+    later: list[tuple[dict[bytes, int], int]] = field(default_factory=list)
+
+
+class Watches(Session):
+    def __init__(self, shape: Shape) -> None:
+        self.follower: _Follower | None = None
+        self.left_off: tuple[str, Mapping[Owner, int], dict[bytes, _Copy]] | None = None
+        super().__init__(shape)
+
+    def watch(self, table: str, owners: Any, after: Any = None) -> None:
+        """Begin a watch, in place of the one before."""
+        copies = {}
+        for owner in map(raw, owners if isinstance(owners, list) else [owners]):
+            start = {raw(name): at for name, at in after.items()}.get(owner, 0) if isinstance(after, dict) else after
+            version = self.model.timeline(table, owner).version if start is None else start
+            if version > self.model.timeline(table, owner).version:
+                copies[owner] = _Copy({(GREATEST, b"lost"): b"must go with a restart"}, version)
+            else:
+                items = self.model.items(table, owner, version)
+                copies[owner] = _Copy({key: row.value for key, row in items.items()}, version)
+        self._watch(table, owners, after, copies)
+        self.follow()
+
+    def resume(self) -> None:
+        """Go on from the marks of the last watch, as a program does after its restart, or after a restore."""
+        if self.left_off is not None:
+            table, marks, copies = self.left_off
+            self._watch(table, list(marks), marks, copies)
+            self.follow()
+
+    def follow(self) -> None:
+        """Take all changes that the watch has."""
+        follower = self.follower
+        if follower is None:
+            return
+        self.loop.run(self._follow(follower))
+        for owner in follower.copies:
+            assert self._is_current(follower, owner), f"a watch has missed changes of {owner!r}"
+        self.left_off = follower.table, follower.watch.versions, follower.copies
+
+    def sink(self, table: str, before: int | None = None) -> None:
+        super().sink(table, before)
+        follower = self.follower
+        if follower is not None and follower.table == table:
+            versions = {owner: self.model.timeline(table, owner).version for owner in follower.copies}
+            follower.later.append((versions, self.model.horizons[table]))
+
+    def _watch(self, table: str, owners: Any, after: Any, copies: dict[bytes, _Copy]) -> None:
+        self._close_watch()
+        watch = self.client.table(table).watch(owners, after=after)
+        self.follower = _Follower(table, watch, copies, self.model.horizons[table])
+        self.loop.run(watch.begin())
+
+    def _close_watch(self) -> None:
+        if self.follower is not None:
+            self.loop.run(self.follower.watch.aclose())
+            self.follower = None
+
+    def _disconnect(self) -> None:
+        self._close_watch()
+        super()._disconnect()
+
+    async def _follow(self, follower: _Follower) -> None:
+        wait_s = _QUIET_S
+        while True:
+            try:
+                async with asyncio.timeout(wait_s):
+                    change = await anext(follower.watch)
+            except TimeoutError:
+                if wait_s == _PATIENT_S or all(self._is_current(follower, owner) for owner in follower.copies):
+                    return
+                wait_s = _PATIENT_S
+            else:
+                self._apply(follower, change)
+                wait_s = _QUIET_S
+
+    def _is_current(self, follower: _Follower, owner: bytes) -> bool:
+        copy = follower.copies[owner]
+        return not copy.told and not copy.is_anew and self._has(follower.table, owner, copy, -1)
+
+    def _has(self, table: str, owner: bytes, copy: _Copy, version: int) -> bool:
+        """Return whether a copy has the items of a version. No change tells that an item has expired."""
+        live = {key: value for key, value in copy.items.items() if key[0] >= self.model.horizons[table]}
+        return live == {key: row.value for key, row in self.model.items(table, owner, version).items()}
+
+    def _apply(self, follower: _Follower, change: Change) -> None:
+        table, owner, key = follower.table, raw(change.owner), (change.timestamp, change.id)
+        copy = follower.copies[owner]
+        assert change.version <= self.model.timeline(table, owner).version
+        if change.kind == "restart":
+            copy.items, copy.told, copy.is_anew = {}, set(), True
+        assert copy.is_anew or change.version > copy.version, f"{change} comes twice, or late"
+        if change.kind == "put":
+            horizons = [horizon for versions, horizon in follower.later if versions[owner] < change.version]
+            assert change.timestamp >= max([follower.horizon, *horizons]), "a watch tells of an expired item"
+            assert copy.is_anew or key not in copy.told, f"{change} comes twice"
+            copy.items[key] = change.value
+            copy.told.add(key)
+        elif change.kind == "delete":
+            copy.items.pop(key, None)
+        elif change.kind == "clear":
+            copy.items = {}
+        elif change.kind == "clear_range":
+            end = change.end or (GREATEST + 1, b"")
+            copy.items = {other: value for other, value in copy.items.items() if not key <= other < end}
+        if change.is_last:
+            assert self._has(table, owner, copy, change.version), f"a follower has other items after {change}"
+            for skipped in range(change.version if copy.is_anew else copy.version + 1, change.version):
+                rows = self.model.items(table, owner, skipped).values()
+                assert all(row.version != skipped for row in rows), f"a watch leaves out version {skipped}"
+            copy.version, copy.told, copy.is_anew = change.version, set(), False

@@ -1,0 +1,190 @@
+"""Writes, made on the store and on the model. They take the table's name, then the arguments of `Table`."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import pytest
+from timetier.cluster.client.items import Appended
+from timetier.cluster.errors import InvalidRequest, VersionConflict
+from timetier.cluster.keys import encode_token, item_key
+
+from .model import GREATEST, LEAST, Key, Owner, between, instant, place, policy_of, raw
+from .session import Session
+
+
+class Writes(Session):
+    def put(self, table: str, owner: Owner, timestamp: Any, value: bytes, **options: Any) -> None:
+        version = self._write(table, [owner], 1, "put", owner, timestamp, value, **options)
+        if version is not None:
+            assert version == self.model.write(table, owner, {key_of(table, timestamp, options.get("id", b"")): value})
+
+    def put_many(self, table: str, items: Sequence[Any], **options: Any) -> None:
+        versions = self._write(table, [item[0] for item in items], len(items), "put_many", items, **options)
+        if versions is not None:
+            puts: dict[bytes, dict[Key, bytes]] = defaultdict(dict)
+            for owner, timestamp, value, *rest in items:
+                puts[raw(owner)][key_of(table, timestamp, *rest)] = value
+            expected = {owner: self.model.write(table, owner, its) for owner, its in puts.items()}
+            assert versions == [expected[raw(item[0])] for item in items]
+
+    def put_run(self, table: str, owner: Owner, first: int, step: int, count: int) -> None:
+        """Put many items at equal distances; those of one instant get ids."""
+        self.put_many(table, [(owner, at, b"%d" % at, name) for at, name in _run(first, step, count)])
+
+    def delete(self, table: str, owner: Owner, timestamp: Any, **options: Any) -> None:
+        version = self._write(table, [owner], 1, "delete", owner, timestamp, **options)
+        if version is not None:
+            assert version == self.model.write(table, owner, deleted=[key_of(table, timestamp, options.get("id", b""))])
+
+    def delete_many(self, table: str, keys: Sequence[Any], **options: Any) -> None:
+        versions = self._write(table, [key[0] for key in keys], len(keys), "delete_many", keys, **options)
+        if versions is not None:
+            deleted = defaultdict(list)
+            for owner, *rest in keys:
+                deleted[raw(owner)].append(key_of(table, *rest))
+            expected = {owner: self.model.write(table, owner, deleted=its) for owner, its in deleted.items()}
+            assert versions == [expected[raw(key[0])] for key in keys]
+
+    def delete_each(self, table: str, owner: Owner, start: int | None, stop: int | None) -> None:
+        """Delete a slice of the items, oldest first, by their keys."""
+        self.delete_many(table, [(owner, *key) for key in self.model.keys(table, owner)[start:stop]])
+
+    def delete_timeline(self, table: str, owner: Owner, **options: Any) -> None:
+        version = self._write(table, [owner], 1, "delete_timeline", owner, **options)
+        if version is not None:
+            assert version == self.model.write(table, owner, span=self.model.timeline(table, owner).states[-1])
+
+    def delete_range(self, table: str, owner: Owner, **options: Any) -> None:
+        after, before, kept = options.get("after"), options.get("before"), options.get("keep_last")
+        keys, present = self.model.keys(table, owner, after, before), self.model.timeline(table, owner).version
+        try:
+            version = self._write(table, [owner], min(kept or 0, len(keys)), "delete_range", owner, **options)
+        except InvalidRequest:
+            assert not _has_room(table, after, before), "a span is refused that can have items"
+            return
+        if version is None:
+            return
+        doomed = keys[:-kept] if kept else keys
+        if not doomed and (kept or (version == present and not _has_room(table, after, before))):
+            assert version == present, "nothing is written if there is nothing to delete"
+        else:
+            assert version == self.model.write(table, owner, span=doomed)
+
+    def delete_gaps(self, table: str, owner: Owner, count: int) -> None:
+        """Delete every other item, from the oldest on, each as a span of its own."""
+        keys = self.model.keys(table, owner)[: 2 * count + 1]
+        for low, high in zip(keys[:-2:2], keys[2::2], strict=True):
+            self.delete_range(table, owner, after=encode_token(item_key(*low)), before=encode_token(item_key(*high)))
+
+    def append(self, table: str, owner: Owner, value: bytes, **options: Any) -> None:
+        began_us = self._now_us()
+        size = self._looked_at(table, [owner], options.get("keep_last"))
+        appended = self._write(table, [owner], 1 + size, "append", owner, value, **options)
+        if appended is not None:
+            items = [(value, options.get("timestamp"), appended)]
+            self._take_appended(table, owner, items, began_us, options.get("keep_last"))
+
+    def append_many(self, table: str, items: Sequence[Any], **options: Any) -> None:
+        began_us, owners = self._now_us(), [item[0] for item in items]
+        size = self._looked_at(table, owners, options.get("keep_last"))
+        places = self._write(table, owners, len(items) + size, "append_many", items, **options)
+        if places is not None:
+            each = defaultdict(list)
+            for (owner, value, *rest), appended in zip(items, places, strict=True):
+                each[raw(owner)].append((value, rest[0] if rest else None, appended))
+            for owner, its in each.items():
+                self._take_appended(table, owner, its, began_us, options.get("keep_last"))
+
+    def append_run(self, table: str, owner: Owner, count: int, **options: Any) -> None:
+        """Append many items in one call."""
+        self.append_many(table, [(owner, b"%d" % number) for number in range(count)], **options)
+
+    def append_at_once(self, table: str, owner: Owner, count: int) -> None:
+        """Append in concurrent calls, which the store may merge."""
+        began_us, handle = self._now_us(), self.client.table(table)
+
+        async def append() -> list[Appended]:
+            return await asyncio.gather(*[handle.append(owner, b"%d" % number) for number in range(count)])
+
+        places = sorted((one, b"%d" % number) for number, one in enumerate(self.loop.run(append())))
+        for version in sorted({one.version for one, _ in places}):
+            items = [(value, None, one) for one, value in places if one.version == version]
+            self._take_appended(table, owner, items, began_us, None)
+
+    def _write(self, table: str, owners: list[Owner], size: int, method: str, *arguments: Any, **options: Any) -> Any:
+        """Make a call. Return its result, or None if its condition does not hold."""
+        call: Callable[..., Any] = getattr(self.store.table(table), method)
+        owners, wanted = list(dict.fromkeys(map(raw, owners))), options.get("if_version")
+        if wanted is not None and len(owners) > 1:
+            with pytest.raises(InvalidRequest, match="if_version"):
+                call(*arguments, **options)
+            return None
+        if wanted is not None and owners and wanted != (present := self.model.timeline(table, owners[0]).version):
+            with pytest.raises(VersionConflict) as conflict:
+                call(*arguments, **options)
+            assert conflict.value.version <= present
+            return None
+        with self._costs(table, owners, size):
+            return call(*arguments, **options)
+
+    def _looked_at(self, table: str, owners: list[Owner], kept: int | None) -> int:
+        """Return how many items may be counted to shorten timelines."""
+        return sum(min(2 * (kept or 0), len(self.model.items(table, owner))) for owner in set(owners))
+
+    def _take_appended(
+        self, table: str, owner: Owner, items: list[tuple[bytes, Any, Appended]], began_us: int, kept: int | None
+    ) -> None:
+        """Check the places of the items of one entry, given with value and time, and write them to the model."""
+        timeline, unit = self.model.timeline(table, owner), policy_of(table).per_second
+        earliest, latest = began_us * unit // 1_000_000, self._now_us() * unit // 1_000_000
+        live = set(self.model.items(table, owner))
+        hot = live - timeline.maybe_cold  # items that have sunk are not looked at
+        puts: dict[Key, bytes] = {}
+        for value, time, appended in items:
+            key = appended.timestamp, appended.id
+            assert key not in live, "an append replaces nothing"
+            if time is None:
+                is_lent = any(key[0] - other[0] in (0, _is_last_id(other[1])) for other in live)
+                assert earliest <= key[0] and (key[0] <= latest or is_lent), f"no item has the time of {appended}"
+                last = max(hot, default=None)
+            else:
+                assert key[0] == key_of(table, time)[0]
+                last = max([other for other in hot if other[0] == key[0]], default=None)
+            is_full = last is not None and _is_last_id(last[1])
+            is_full &= time is not None or key[0] == GREATEST
+            assert last is None or last < key or is_full, f"{appended} is not behind {last}"
+            assert appended.version == timeline.version + 1
+            puts[key] = value
+            live.add(key)
+            if key[0] >= self.model.horizons[table]:
+                hot.add(key)
+        keys = sorted(key for key in live if key[0] >= self.model.horizons[table])
+        is_shortened = kept is not None and len(keys) > kept
+        if kept is not None and kept < len(keys) <= kept + kept // 10:  # the store may wait for more
+            is_shortened = self.store.table(table).count(owner) < len(keys)
+        self.model.write(table, owner, puts, span=keys[:-kept] if kept and is_shortened else None)
+
+
+def key_of(table: str, time: Any, item_id: str | bytes = b"") -> Key:
+    return instant(table, time) // 1, raw(item_id)
+
+
+def _is_last_id(item_id: bytes) -> bool:
+    """Return whether no id of an appended item sorts behind this one."""
+    return item_id.startswith(b"\xff" * 240)
+
+
+def _run(first: int, step: int, count: int) -> list[Key]:
+    return [(first + number * step, b"" if step else b"%05d" % number) for number in range(count)]
+
+
+def _has_room(table: str, after: Any, before: Any) -> bool:
+    """Return whether any key lies between two bounds."""
+    low = (LEAST - 1,) if after is None else place(table, after)
+    first = max(LEAST, low[0] // 1 + (len(low) == 1 or len(low[1]) == 255))
+    key = first, (low[1] + b"\x00" if len(low) == 2 and len(low[1]) < 255 else b"")
+    return bool(first <= GREATEST) and between(table, after, before)(key)
