@@ -6,10 +6,11 @@ import asyncio
 import logging
 import shutil
 import tempfile
-from collections.abc import Iterator
+import threading
+from collections.abc import Coroutine, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, cast
+from typing import Any, TypeVar
 
 from timetier.cluster.admin.verify import verify
 from timetier.cluster.backup.reader import find_backup
@@ -27,6 +28,8 @@ from .cluster import PAGE_ITEMS, Cluster, Shape
 from .loop import Loop
 from .model import DAY_S, START_S, Model, Owner, policy_of
 
+T = TypeVar("T")
+
 CHOSEN_S = 0.01  # then all replicas know what was chosen
 SWEPT_S = 0.5  # then chores are done
 CAUGHT_UP_S = 12.0  # then a replica has what it missed
@@ -38,17 +41,22 @@ class _Errors(logging.Handler):
     def __init__(self) -> None:
         super().__init__()
         self.found: list[str] = []
+        thread = threading.get_ident()
+        self.addFilter(lambda record: record.thread == thread)  # earlier tests may have left others running
 
     def emit(self, record: logging.LogRecord) -> None:
         if record.exc_info or (record.levelno >= logging.ERROR and "has lost its data" not in record.getMessage()):
             self.found.append(self.format(record))
 
 
-class _NoThread:
-    """In place of a `LoopThread`: the caller runs the loop."""
+class _NoThread(LoopThread):
+    """Has no thread: the caller runs the loop."""
 
     def __init__(self, loop: Loop) -> None:
-        self.run = loop.run
+        self._shared = loop
+
+    def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
+        return self._shared.run(coroutine)
 
     def is_current(self) -> bool:
         return False
@@ -69,7 +77,8 @@ class Session:
         self._clusters = self._backups = self._sinks = 0
         self._logged = 0  # items that were written, and not yet paid for by a cut of a log
         self._may_lag = False  # a node may have missed writes, or may not know that they were chosen
-        logging.getLogger().addHandler(self._errors)
+        logging.getLogger("timetier").addHandler(self._errors)
+        self.loop.set_exception_handler(lambda _, context: self._errors.found.append(str(context)))
         self._begin(shape)
 
     def _begin(self, shape: Shape) -> None:
@@ -84,7 +93,7 @@ class Session:
             return self.cluster.connect()
 
         self.client = self.loop.run(connect())
-        self.store = Store(self.client, cast("LoopThread", _NoThread(self.loop)))
+        self.store = Store(self.client, _NoThread(self.loop))
 
     def _disconnect(self) -> None:
         self.store.close()
@@ -96,7 +105,7 @@ class Session:
             self.loop.run(self.cluster.stop(*self.cluster.nodes))
             self.loop.end()
         finally:
-            logging.getLogger().removeHandler(self._errors)
+            logging.getLogger("timetier").removeHandler(self._errors)
             shutil.rmtree(self._folder)
 
     def _now_us(self) -> int:
