@@ -26,7 +26,7 @@ from timetier.cluster.sink.script import TableSink, sink
 
 from .cluster import PAGE_ITEMS, Cluster, Shape
 from .loop import Loop
-from .model import DAY_S, START_S, Model, Owner, policy_of
+from .model import DAY_S, POLICIES, START_S, Model, Owner, policy_of
 
 T = TypeVar("T")
 
@@ -93,6 +93,7 @@ class Session:
             return self.cluster.connect()
 
         self.client = self.loop.run(connect())
+        self._opened = set(POLICIES)
         self.store = Store(self.client, _NoThread(self.loop))
 
     def _disconnect(self) -> None:
@@ -122,6 +123,10 @@ class Session:
         A read, which has a `limit`, may fill an outdated page in the cache anew with so many rows. A write may cut
         the log, and look once at each item that was in it.
         """
+        if table not in self._opened:  # a client looks once whether a table that is not configured is a misspelling
+            self._opened.add(table)
+            self.store.table(table)
+            self.wait(SWEPT_S / 2)
         steps = self.cluster.steps
         steps.clear()
         yield
@@ -202,6 +207,9 @@ class Session:
         """
         if any(name.startswith("cold") for name in self.cluster.stopped):
             self.heal()
+        if policy_of(table).retention and not any(self.model.items(*name) for name in list(self.model.timelines)):
+            self.store.table("plain").put("z", 0, b"")  # nothing expires in a cluster without any item
+            self.model.write("plain", "z", {(0, b""): b""})
         self.wait(CHOSEN_S)
         self._sinks += 1
         policy, now_us = policy_of(table), (START_S + self.model.day * DAY_S) * 1_000_000

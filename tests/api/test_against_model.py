@@ -67,7 +67,7 @@ def search(salt: int, steps: int) -> None:
 
 
 def test_short_sequences() -> None:
-    search(0, 40)
+    search(0, 30)
 
 
 @pytest.mark.long

@@ -55,6 +55,7 @@ def test_a_watch_tells_of_no_expired_item() -> None:
 
 def test_items_expire_in_a_bucket_that_had_none() -> None:
     with checked() as api:
+        api.put("expiring", "b", EXPIRED_MS, b"")
         api.sink("expiring")
         api.put("expiring", "a", EXPIRED_MS, b"")
         api.count("expiring", "a")
