@@ -210,7 +210,7 @@ class Steps:
 
     def _watch(self) -> Step:
         choice = self._random.choice
-        kind = choice(["watch", "watch", "follow", "follow", "resume"])
+        kind = choice(["watch", "watch", "follow", "mark", "resume"])
         if kind != "watch" and self._api.left_off is not None:
             return step(kind if self._api.follower is not None else "resume")
         version = self._api.model.timeline(self._table, self._owner).version

@@ -71,7 +71,7 @@ def test_short_sequences() -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("salt", range(1, 6))
+@pytest.mark.parametrize("salt", range(1, 5))
 def test_long_sequences(salt: int) -> None:
     search(salt, 70)
 

@@ -53,6 +53,19 @@ def test_a_watch_tells_of_no_expired_item() -> None:
         api.watch("expiring", "a", 0)
 
 
+@pytest.mark.parametrize("keep", ["follow", "mark"])
+def test_a_follower_begins_anew_after_a_restore(keep: str) -> None:
+    with checked() as api:
+        api.put("plain", "a", NOW_US, b"saved")
+        api.backup()
+        api.watch("plain", "a", 0)
+        api.put("plain", "a", NOW_US + 1, b"lost")
+        getattr(api, keep)()
+        api.restore()
+        api.put("plain", "a", NOW_US + 2, b"of the same version")
+        api.resume()
+
+
 def test_items_expire_in_a_bucket_that_had_none() -> None:
     with checked() as api:
         api.put("expiring", "b", EXPIRED_MS, b"")

@@ -41,7 +41,7 @@ class _Follower:
 class Watches(Session):
     def __init__(self, shape: Shape) -> None:
         self.follower: _Follower | None = None
-        self.left_off: tuple[str, Mapping[Owner, int], dict[bytes, _Copy]] | None = None
+        self.left_off: tuple[str, Mapping[Owner, int | str], dict[bytes, _Copy]] | None = None
         super().__init__(shape)
 
     def watch(self, table: str, owners: Any, after: Any = None) -> None:
@@ -74,6 +74,15 @@ class Watches(Session):
         for owner in follower.copies:
             assert self._is_current(follower, owner), f"a watch has missed changes of {owner!r}"
         self.left_off = follower.table, follower.watch.versions, follower.copies
+
+    def mark(self) -> None:
+        """Take all changes, and keep marks that name the cluster in place of plain versions."""
+        self.follow()
+        follower = self.follower
+        if follower is not None:
+            table = self.store.table(follower.table)
+            marks = {owner: table.mark(version) for owner, version in follower.watch.versions.items()}
+            self.left_off = follower.table, marks, follower.copies
 
     def sink(self, table: str, before: int | None = None) -> None:
         super().sink(table, before)
