@@ -5,8 +5,8 @@ from __future__ import annotations
 from .planting import Bug, Edit
 
 
-def _bug(name: str, rule: str, *changes: tuple[str, str, str]) -> Bug:
-    return Bug(name, rule, tuple(Edit(*change) for change in changes), "erasures")
+def _bug(name: str, rule: str, *changes: tuple[str, str, str], scripts: tuple[str, ...] = ()) -> Bug:
+    return Bug(name, rule, tuple(Edit(*change) for change in changes), "erasures", scripts)
 
 
 ERASURE_BUGS = [
@@ -35,6 +35,7 @@ ERASURE_BUGS = [
         "deleted span missing in a state",
         "a state that is sent to a replica has its deleted spans",
         ("paxos.catchup:CatchUp._send_state", "timeline.erasures,", "(),"),
+        scripts=("paxos/test_state_with_spans:test_a_state_brings_its_deleted_spans",),
     ),
     _bug(
         "deleted span lost in a restart",
