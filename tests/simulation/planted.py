@@ -84,6 +84,7 @@ BUGS = [
             "ready = list(self._own_votes)",
         ),
         plans="restarts",
+        scripts=("paxos/test_own_vote:test_a_flush_of_earlier_batches_does_not_count_the_proposer_s_vote",),
     ),
     _bug(
         "flush in place left out",

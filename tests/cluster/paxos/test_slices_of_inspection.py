@@ -191,4 +191,4 @@ def test_questions_that_can_not_be_are_refused() -> None:
     with pytest.raises(Unavailable, match="topology is stale"):
         in_one_slice(slices_of(replica, AskAges(b"t", pack_u32([foreign]), pack_i64(EDGES))))
     with pytest.raises(Unavailable):
-        slices_of(replica, AskTimeline(foreign.to_bytes(4, "big") + ALICE[4:], WINDOW))
+        in_one_slice(slices_of(replica, AskTimeline(foreign.to_bytes(4, "big") + ALICE[4:], WINDOW)))
