@@ -38,6 +38,7 @@ def test_cycles_are_freed_within_so_many_new_objects() -> None:
     assert knot() is None, f"the collector did not run within {len(some) + len(more)} objects"
 
 
+@pytest.mark.long
 def test_requests_leave_nothing_to_the_collector(tmp_path: Path) -> None:
     """Cycles are found after some thousand reads, all at once: tens of milliseconds in which a node stands still."""
     rounds = 50

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
 from open_tiers import tiers_in_thread
 from storage_cluster import POLICY
 from timetier.benchmarks.open_formats import COLUMNS, compare, in_order, readers, rows_of_file, sample_of
@@ -14,6 +15,7 @@ from timetier.jobs.sample import SAMPLE_COLUMNS, SAMPLE_TABLE
 ROWS = 30_000
 
 
+@pytest.mark.long
 def test_real_events_that_have_sunk_are_read_in_place_as_they_were_loaded(tmp_path: Path) -> None:
     path = sample_of(tmp_path, ROWS)
     with tiers_in_thread(tmp_path, tables={SAMPLE_TABLE: POLICY}) as tiers:

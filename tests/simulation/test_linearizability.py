@@ -316,6 +316,7 @@ def test_what_takes_too_long_is_undecided_and_never_passes() -> None:
     assert report.undecided == ["t"] and not report.violations
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("told_share", [1.0, 0.7])
 def test_histories_of_a_right_store_pass_quickly(told_share: float) -> None:
     for seed in range(25):
@@ -325,6 +326,7 @@ def test_histories_of_a_right_store_pass_quickly(told_share: float) -> None:
         assert time.thread_time() - began < 5.0, seed
 
 
+@pytest.mark.long
 def test_a_witness_is_bad_by_itself_and_small() -> None:
     """Half of the corrupted histories of 100 operations are bad; a dozen operations prove it."""
     lines = []

@@ -78,6 +78,7 @@ def test_a_learners_folder_from_the_past_is_found_out_and_copied_again() -> None
         lab.close()
 
 
+@pytest.mark.long
 def test_a_learner_that_is_wiped_or_damaged_begins_again() -> None:
     for seed in range(3):
         lab = Lab(seed)

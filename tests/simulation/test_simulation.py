@@ -79,6 +79,7 @@ def test_one_seed_is_one_run_also_in_a_process_of_its_own_and_after_others() -> 
     assert len(set(lines)) == 2, lines
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("plans", ["everything", "followers", "feeds"])
 def test_a_simulated_cluster_is_freed_after_its_run(plans: str) -> None:
     assert run_plan(PLANS[plans](0)).operations > 0
@@ -119,6 +120,7 @@ def test_a_plan_without_violation_is_not_shrunk() -> None:
     assert shrink(plan) == (plan, None)
 
 
+@pytest.mark.long
 def test_the_command_ends_with_one_line_of_json(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["--seeds", "3", "--base-seed", "40", "--operations", "30"]) == 0
     lines = capsys.readouterr().out.splitlines()

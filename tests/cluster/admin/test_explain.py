@@ -253,6 +253,7 @@ def test_a_replica_that_was_away_is_said_to_lag_until_it_has_caught_up(tmp_path:
     run(tmp_path, body)
 
 
+@pytest.mark.long
 def test_a_long_timeline_is_counted_in_several_answers(tmp_path: Path) -> None:
     async def body(tiers: ThreeTiers) -> None:
         count = 25_000  # more than one answer looks at

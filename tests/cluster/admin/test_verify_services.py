@@ -142,6 +142,7 @@ def test_equal_replicas_are_found_equal_while_writes_go_on(tmp_path: Path) -> No
     asyncio.run(asyncio.wait_for(body(), 600))
 
 
+@pytest.mark.long
 def test_what_was_changed_or_lost_in_one_replica_is_named_and_mended(tmp_path: Path) -> None:
     async def body() -> None:
         async with StorageCluster(tmp_path, CONFIG) as cluster:
@@ -189,6 +190,7 @@ def test_a_timeline_that_is_written_all_the_time_is_mended_too(tmp_path: Path) -
     asyncio.run(asyncio.wait_for(body(), 600))
 
 
+@pytest.mark.long
 def test_a_timeline_that_one_replica_lacks_is_found_and_fetched(tmp_path: Path) -> None:
     """The replica fetches it by itself when it compares how far it is; until then it is behind, never equal."""
 
@@ -206,6 +208,7 @@ def test_a_timeline_that_one_replica_lacks_is_found_and_fetched(tmp_path: Path) 
     asyncio.run(asyncio.wait_for(body(), 600))
 
 
+@pytest.mark.long
 def test_where_all_three_differ_they_are_left_alone(tmp_path: Path) -> None:
     async def body() -> None:
         async with StorageCluster(tmp_path, CONFIG) as cluster:
@@ -224,6 +227,7 @@ def test_where_all_three_differ_they_are_left_alone(tmp_path: Path) -> None:
     asyncio.run(asyncio.wait_for(body(), 600))
 
 
+@pytest.mark.long
 def test_a_replica_that_is_down_is_said_and_is_no_success(tmp_path: Path) -> None:
     async def body() -> None:
         async with StorageCluster(tmp_path, CONFIG) as cluster:

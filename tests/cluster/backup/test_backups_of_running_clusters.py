@@ -226,6 +226,7 @@ def test_a_timeline_larger_than_an_answer_is_backed_up_and_restored_in_pieces_wh
     asyncio.run(asyncio.wait_for(body(), 600))
 
 
+@pytest.mark.long
 def test_timelines_without_rows_fit_in_messages_with_all_their_request_ids(tmp_path: Path) -> None:
     async def body() -> None:
         target = Target.of(str(tmp_path / "backups"))
@@ -396,6 +397,7 @@ def test_an_entry_that_was_never_chosen_and_could_not_be_settled_at_once_does_no
     assert asked.count(Dump) == 2
 
 
+@pytest.mark.long
 def test_later_backups_copy_only_cold_files_that_are_not_there(tmp_path: Path) -> None:
     async def body() -> None:
         target = Target(pa.fs.PyFileSystem(MemoryFiles()), "backups", "memory")
@@ -476,6 +478,7 @@ def test_a_folder_with_other_files_is_left_alone(tmp_path: Path) -> None:
     asyncio.run(asyncio.wait_for(body(), 600))
 
 
+@pytest.mark.long
 def test_clusters_that_were_restored_from_one_backup_can_share_a_folder(tmp_path: Path) -> None:
     async def body() -> None:
         target = Target.of(str(tmp_path / "backups"))

@@ -62,6 +62,7 @@ def test_a_backup_has_every_timeline_once_whenever_its_bucket_moves(
     asyncio.run(body())
 
 
+@pytest.mark.long
 def test_a_restore_is_refused_while_buckets_move_and_follows_the_number_of_groups_after_that(tmp_path: Path) -> None:
     async def body() -> None:
         target = Target.of(str(tmp_path / "backups"))

@@ -113,6 +113,7 @@ def tells_credentials(text: str) -> bool:
     return any(secret in text for secret in (KEY_ID, SECRET, quote(SECRET, safe=""), SECRET.partition("/")[2]))
 
 
+@pytest.mark.long
 def test_no_report_and_no_error_tells_the_credentials_of_a_uri(tmp_path: Path, store: ObjectStore) -> None:
     async def body() -> None:
         async with Cluster(tmp_path / "a") as old:

@@ -84,6 +84,7 @@ async def expect_writable(cluster: Cluster, expected: Pages) -> None:
         assert (found[0], found[1][0][:3]) == (version + 1, (item_key(5_000), b"yes", version + 1))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("before", "after"), [((1, 1, 1), (1, 1, 2)), ((1, 1, 1), (2, 2, 2)), ((2, 2, 1), (1, 1, 1))])
 def test_a_restored_cluster_has_every_timeline_as_it_was_whatever_its_groups(
     tmp_path: Path, before: tuple[int, int, int], after: tuple[int, int, int]

@@ -131,6 +131,7 @@ async def expect_closed(cluster: Cluster, timeline: bytes) -> None:
             assert "restore" in answer.message
 
 
+@pytest.mark.long
 def test_a_write_that_is_retried_after_the_restore_is_applied_once(backup: tuple[Path, Pages], tmp_path: Path) -> None:
     async def body() -> None:
         folder, expected = backup
@@ -144,6 +145,7 @@ def test_a_write_that_is_retried_after_the_restore_is_applied_once(backup: tuple
     asyncio.run(asyncio.wait_for(body(), 600))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("cold_groups", [1, 2])
 def test_a_restore_that_is_stopped_anywhere_goes_on_when_it_is_run_again(
     backup: tuple[Path, Pages], tmp_path: Path, cold_groups: int
@@ -212,6 +214,7 @@ def test_a_cold_node_that_is_away_for_a_moment_is_waited_for(
     asyncio.run(asyncio.wait_for(body(), 600))
 
 
+@pytest.mark.long
 def test_replicas_that_restart_or_lose_their_data_after_the_restore_come_back_with_all_of_it(
     backup: tuple[Path, Pages], tmp_path: Path
 ) -> None:
@@ -304,6 +307,7 @@ def test_an_earlier_backup_is_not_taken_in_place_of_one_with_a_damaged_manifest(
     assert find_backup(target, None).name == "one", "one that was broken off is no backup"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("part", ["one/timelines-00002.arrow", "one/items-00002.arrow", "cold", "one/manifest.json"])
 def test_a_missing_part_is_named_before_anything_is_begun(
     backup: tuple[Path, Pages], tmp_path: Path, part: str
@@ -386,6 +390,7 @@ def test_a_restore_is_given_up_only_while_nothing_was_installed(backup: tuple[Pa
     asyncio.run(asyncio.wait_for(body(), 600))
 
 
+@pytest.mark.long
 def test_files_of_a_restore_that_was_given_up_go_with_the_next_sink_also_where_one_ran_before(tmp_path: Path) -> None:
     async def body() -> None:
         target = Target.of(str(tmp_path / "backups"))

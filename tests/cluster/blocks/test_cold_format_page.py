@@ -92,6 +92,7 @@ def test_the_reader_in_the_page_has_fifty_lines_at_the_most() -> None:
     assert len(program().splitlines()) <= 50
 
 
+@pytest.mark.long
 def test_the_reader_in_the_page_recovers_all_items_of_a_cold_folder(sunk: tuple[Path, Rows], tmp_path: Path) -> None:
     folder, rows = sunk
     indices = [read_index(str(path)) for path in (folder / "cold-0-0").rglob("*.arrow")]
@@ -149,6 +150,7 @@ def test_the_reader_in_the_page_needs_pyarrow_alone(sunk: tuple[Path, Rows], tmp
         assert reader.read_all().num_rows == len(rows)
 
 
+@pytest.mark.long
 def test_the_reader_in_the_page_passes_over_damage_and_says_what_is_lost(
     sunk: tuple[Path, Rows], tmp_path: Path
 ) -> None:

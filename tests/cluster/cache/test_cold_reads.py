@@ -246,6 +246,7 @@ def run(folder: Path, body: Callable[[Tiers], Awaitable[None]], *, cold_cache_by
     asyncio.run(asyncio.wait_for(scenario(), 600))
 
 
+@pytest.mark.long
 def test_a_cold_read_costs_one_disk_read_and_one_message_to_a_cold_node(tmp_path: Path) -> None:
     async def body(tiers: Tiers) -> None:
         tiers.open_cache()
@@ -262,6 +263,7 @@ def test_a_cold_read_costs_one_disk_read_and_one_message_to_a_cold_node(tmp_path
     run(tmp_path, body)
 
 
+@pytest.mark.long
 def test_a_page_of_cold_items_costs_one_disk_read_for_each_window_that_it_reaches_into(tmp_path: Path) -> None:
     async def body(tiers: Tiers) -> None:
         tiers.open_cache()
@@ -280,6 +282,7 @@ def test_a_page_of_cold_items_costs_one_disk_read_for_each_window_that_it_reache
     run(tmp_path, body)
 
 
+@pytest.mark.long
 def test_a_block_that_was_read_serves_all_its_owners_without_another_disk_read(tmp_path: Path) -> None:
     async def body(tiers: Tiers) -> None:
         tiers.open_cache(block_cache_bytes=64 << 20)
@@ -332,6 +335,7 @@ def test_a_block_that_a_neighbour_has_needed_is_read_while_the_versions_are_aske
     run(tmp_path, body)
 
 
+@pytest.mark.long
 def test_a_block_that_was_read_early_never_hides_what_happened_before_the_versions_were_read(tmp_path: Path) -> None:
     """The guess is right when it is made, and its block has arrived when the storage nodes come to answer."""
 
@@ -365,6 +369,7 @@ def test_a_block_that_was_read_early_never_hides_what_happened_before_the_versio
     run(tmp_path, body)
 
 
+@pytest.mark.long
 def test_equal_blocks_that_are_asked_for_at_once_are_read_once(tmp_path: Path) -> None:
     async def body(tiers: Tiers) -> None:
         owners = neighbours(tiers)

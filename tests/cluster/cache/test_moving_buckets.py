@@ -6,6 +6,7 @@ import asyncio
 from pathlib import Path
 
 import msgspec
+import pytest
 from growing_cluster import GrowingCluster
 from read_answers import keys_of, travelled
 from timetier.cluster.cache.service import CacheService
@@ -86,6 +87,7 @@ def test_reads_in_progress_end_when_the_timeline_moves(tmp_path: Path) -> None:
     asyncio.run(body())
 
 
+@pytest.mark.long
 def test_a_cache_node_of_a_removed_group_sends_its_readers_away(tmp_path: Path) -> None:
     async def body() -> None:
         async with GrowingCluster(tmp_path) as cluster:

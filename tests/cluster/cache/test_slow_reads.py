@@ -64,6 +64,7 @@ def test_a_node_that_is_gone_is_found_out_beside_slow_ones() -> None:
     assert tier.nodes.asked[Check] <= 3 * len(timelines)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("times", [20, 50, 100])
 def test_reads_that_use_up_their_time_in_the_queue_make_no_node_suspect(times: float) -> None:
     tier, timelines = tier_with(6_000, times)

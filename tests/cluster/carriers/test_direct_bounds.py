@@ -78,6 +78,7 @@ def test_what_waits_for_a_peer_that_does_not_read_is_bounded(listen: dict[str, A
     run(body())
 
 
+@pytest.mark.long
 def test_a_peer_that_leaves_its_replies_unread_is_cut_off(
     listen: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -298,6 +298,7 @@ def test_a_handler_runs_to_its_end_though_its_caller_is_gone(listen: dict[str, A
     run(body())
 
 
+@pytest.mark.long
 def test_tcp_connections_are_encrypted_when_the_configuration_says_so(tmp_path: Path) -> None:
     pem = tmp_path / "tls.pem"
     pem.write_text(TLS_PEM)

@@ -13,6 +13,7 @@ from timetier.cluster.carriers import handshake
 FORKS = 5
 
 
+@pytest.mark.long
 def test_a_forked_process_can_open_connections_whatever_its_parent_did(monkeypatch: pytest.MonkeyPatch) -> None:
     inside, ended = threading.Lock(), threading.Event()  # like a lock of OpenSSL: a fork copies it as it is
     real = hmac.digest

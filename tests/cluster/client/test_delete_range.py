@@ -141,6 +141,7 @@ def test_the_newest_items_of_a_span_can_be_kept(tmp_path: Path) -> None:
     run(tmp_path, body)
 
 
+@pytest.mark.long
 def test_appends_can_keep_a_timeline_short(tmp_path: Path) -> None:
     async def body(tiers: ThreeTiers) -> None:
         table = tiers.table

@@ -121,6 +121,7 @@ def test_an_append_and_what_it_deletes_have_one_version(tmp_path: Path, keep_las
     run(tmp_path, body)
 
 
+@pytest.mark.long
 def test_any_number_of_clients_leave_at_most_a_tenth_more_and_count_seldom(tmp_path: Path) -> None:
     async def body(tiers: ThreeTiers) -> None:
         tables, numbers = [another_client(tiers, f"client-{number}") for number in range(8)], []

@@ -63,6 +63,7 @@ def test_calls_that_come_while_a_batch_is_in_flight_form_the_next_one() -> None:
     virtual_time.run(scenario())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(20))
 def test_taking_whole_calls_forms_the_same_batches_as_taking_pieces(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario() -> list[Any]:

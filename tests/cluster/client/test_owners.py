@@ -97,6 +97,7 @@ def test_owners_of_all_tiers_are_listed_with_what_is_visible(tmp_path: Path) -> 
     run(tmp_path, body)
 
 
+@pytest.mark.long
 def test_an_owner_is_listed_as_soon_as_its_first_write_is_acknowledged(tmp_path: Path) -> None:
     """Also while the others are written to all the time, and after a replica has failed."""
 

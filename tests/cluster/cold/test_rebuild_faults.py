@@ -111,6 +111,7 @@ def test_without_a_peer_that_serves_the_disk_it_waits_and_goes_on_when_one_does(
     run(tmp_path, body)
 
 
+@pytest.mark.long
 def test_a_peer_that_is_still_opening_its_disk_is_not_taken_for_one_without_files(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -138,6 +138,7 @@ def test_what_is_missing_is_looked_for_at_the_end_of_a_round_when_a_replica_was_
     run(tmp_path, body)
 
 
+@pytest.mark.long
 def test_a_round_keeps_to_its_rate(tmp_path: Path) -> None:
     async def body(group: Group) -> None:
         size = sum(map(len, FILES.values()))
@@ -149,6 +150,7 @@ def test_a_round_keeps_to_its_rate(tmp_path: Path) -> None:
     run(tmp_path, body)
 
 
+@pytest.mark.long
 def test_a_round_makes_room_for_reads_and_still_gets_on(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(scrubber_module, "_PATIENCE_S", 0.2)
 

@@ -367,6 +367,7 @@ def test_a_dataset_is_read_only_and_says_that_it_does_not_travel(tmp_path: Path)
             pickle.dumps(dataset.filesystem)
 
 
+@pytest.mark.long
 def test_datasets_are_whole_and_right_while_sinks_and_writes_go_on(tmp_path: Path) -> None:
     """Each dataset has all that had sunk before it was taken, as it was then or later, and nothing twice."""
     seed = 7

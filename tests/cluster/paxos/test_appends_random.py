@@ -189,6 +189,7 @@ class Clients:
         return {k: v for kind, k, v in zip(answer.kinds, answer.keys, answer.values, strict=True) if kind == PUT}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(12))
 def test_appended_items_exist_once_under_the_key_that_was_answered(seed: int) -> None:
     clients = Clients(seed)

@@ -126,6 +126,7 @@ def outcome(seed: int) -> tuple[list[Written], list[dict[bytes, bytes]]]:
     return answers, rows
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(4))
 def test_answers_and_rows_are_those_that_each_request_would_have_by_itself(
     seed: int, monkeypatch: pytest.MonkeyPatch

@@ -199,6 +199,7 @@ def test_a_start_reads_as_many_rows_however_many_timelines_there_are() -> None:
     assert many <= few + 60, "the timelines that were written in the last moments"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(12))
 def test_after_any_losses_and_crashes_comparisons_bring_everything_that_anybody_has(seed: int) -> None:
     print(f"seed {seed}")

@@ -39,6 +39,7 @@ def a_question(rng: random.Random) -> Check:
     return Check(TIMELINES, pack_i64([-1] * count), bytes([RANGE]) * count, bounds, limits, stops=stops)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(4))
 def test_both_ways_give_the_same_answers(monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
     rng, group = random.Random(seed), Group(seed)

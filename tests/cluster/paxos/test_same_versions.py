@@ -347,6 +347,7 @@ async def others_of(cluster: StorageCluster, number: int, version: int) -> list[
     return unpack_u32(answer.others)
 
 
+@pytest.mark.long
 def test_a_node_whose_cache_fails_in_the_middle_of_a_move_begins_another_life_without_that_row(tmp_path: Path) -> None:
     async def run() -> None:
         async with SharedCluster(tmp_path) as cluster:

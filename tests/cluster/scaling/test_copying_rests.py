@@ -14,6 +14,7 @@ from timetier.cluster.paxos.handover import FRESH_S
 from timetier.cluster.scaling.mover import Mover
 
 
+@pytest.mark.long
 def test_a_batch_that_is_copied_costs_nothing_until_it_is_sealed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -91,6 +91,7 @@ def test_blocks_move_to_a_new_group_and_back(tmp_path: Path) -> None:
     asyncio.run(run())
 
 
+@pytest.mark.long
 def test_a_group_is_kept_until_readers_no_longer_need_its_files(tmp_path: Path) -> None:
     async def run() -> None:
         world = await grown(tmp_path)

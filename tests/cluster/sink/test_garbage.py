@@ -190,6 +190,7 @@ def test_a_crashed_run_is_remembered_until_each_cold_node_has_heard_of_a_later_o
     with_world(tmp_path, body)
 
 
+@pytest.mark.long
 def test_a_run_with_nothing_to_do_makes_few_calls_whatever_has_sunk(tmp_path: Path) -> None:
     async def body(world: World) -> None:
         calls = []
@@ -388,6 +389,7 @@ async def with_low_files(world: World) -> None:
     await run_at(world, 1, settings=ONE_FILE)
 
 
+@pytest.mark.long
 def test_a_storage_group_that_is_down_keeps_no_file_of_others_from_being_rewritten(tmp_path: Path) -> None:
     async def body(world: World) -> None:
         await with_low_files(world)
@@ -401,6 +403,7 @@ def test_a_storage_group_that_is_down_keeps_no_file_of_others_from_being_rewritt
     with_world(tmp_path, body, groups=2)
 
 
+@pytest.mark.long
 def test_a_group_that_answers_no_more_is_not_asked_for_each_bucket_to_be_rewritten(tmp_path: Path) -> None:
     async def body(world: World) -> None:
         await with_low_files(world)
@@ -435,6 +438,7 @@ def test_a_run_that_has_sent_no_file_leaves_none_to_be_looked_for(tmp_path: Path
     with_world(tmp_path, body)
 
 
+@pytest.mark.long
 def test_what_one_run_rewrites_is_bounded(tmp_path: Path) -> None:
     async def body(world: World) -> None:
         world.load(12, 60)

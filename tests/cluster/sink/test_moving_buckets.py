@@ -71,6 +71,7 @@ def test_links_of_buckets_that_have_moved_are_found_in_their_new_group(tmp_path:
     asyncio.run(body())
 
 
+@pytest.mark.long
 def test_no_file_is_removed_because_the_links_to_it_have_moved(tmp_path: Path) -> None:
     async def body() -> None:
         async with GrowingCluster(tmp_path) as cluster:

@@ -189,6 +189,7 @@ def play(script: list[tuple[Any, ...]]) -> World:
     return world
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("max_carried", [1, 8])
 def test_whatever_is_sunk_and_evicted_anywhere_readers_find_the_same(max_carried: int) -> None:
     @settings(max_examples=100)

@@ -318,6 +318,7 @@ def test_a_timeline_that_is_written_all_the_time_sinks_too(tmp_path: Path) -> No
     with_world(tmp_path, body)
 
 
+@pytest.mark.long
 def test_a_bucket_that_is_too_large_for_memory_sinks_in_parts(tmp_path: Path) -> None:
     async def body(world: World) -> None:
         world.load(150, 4)

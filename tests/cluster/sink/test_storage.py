@@ -6,6 +6,7 @@ import asyncio
 from pathlib import Path
 from random import Random
 
+import pytest
 from read_answers import keys_of
 from storage_cluster import POLICY, StorageCluster, start_cold_group, wait_for
 from timetier.cluster.client.scripts import PageQueries, PageQuery, PageResult, WriteRequest, read_pages, write
@@ -73,6 +74,7 @@ class Tiers:
         return [int(s.counters.totals.get("rows_evicted", 0)) for s in self.storage.services.values()]
 
 
+@pytest.mark.long
 def test_items_stay_readable_while_they_sink_change_and_sink_again(tmp_path: Path) -> None:
     async def body() -> None:
         async with StorageCluster(tmp_path) as storage:

@@ -148,6 +148,7 @@ def test_priorities_are_even_within_one_bucket_too() -> None:
     assert_even(counts, 3)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("dead", [0, 1, 2])
 def test_a_dead_replicas_load_falls_evenly_on_the_other_two(dead: int) -> None:
     routing = Routing(topology(storage_groups=1))

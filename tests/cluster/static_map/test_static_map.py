@@ -76,6 +76,7 @@ def test_shipped_shares_differ_by_one_bucket_and_steps_move_buckets_to_the_added
     check_every_step(load_map(SHIPPED_BUCKETS))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("buckets", SMALLER)
 def test_smaller_maps_keep_the_same_promises_at_every_step(buckets: int) -> None:
     check_every_step(load_map(buckets))
@@ -123,6 +124,7 @@ def test_measure_sees_an_uneven_map_and_a_move_between_old_groups(monkeypatch: p
     assert figures["worst_excess_moved"] >= 0.9 * 50 / 1_024
 
 
+@pytest.mark.long
 def test_look_up_equals_a_plain_replay_of_the_file() -> None:
     static = load_map(SHIPPED_BUCKETS)
     moves: list[list[int]] = [[1] for _ in range(SHIPPED_BUCKETS)]
@@ -148,6 +150,7 @@ def test_neighbouring_buckets_do_not_move_together_more_often_than_by_chance() -
     assert abs(excess) < 6 * expected**0.5
 
 
+@pytest.mark.long
 def test_the_generator_makes_the_shipped_file() -> None:
     assert build(SHIPPED_BUCKETS).to_bytes() == SHIPPED_FILE.read_bytes()
 

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 from pathlib import Path
 
+import pytest
 from client_model import PATIENT, FixedSource
 from storage_cluster import StorageCluster, topology
 from timetier.cluster.client.items import Appended
@@ -32,6 +33,7 @@ async def pay_in(table: AsyncTable, amount: int) -> int:
     raise AssertionError("it never came to an end")
 
 
+@pytest.mark.long
 def test_concurrent_appends_all_succeed_once_and_in_one_order(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with StorageCluster(tmp_path) as cluster, contextlib.AsyncExitStack() as stack:

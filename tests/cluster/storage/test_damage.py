@@ -106,6 +106,7 @@ def test_no_shortage_of_open_files_is_ever_taken_for_damage(tmp_path: Path) -> N
     assert outcomes == ["EngineFailed"] * (len(outcomes) - 1) + [""]
 
 
+@pytest.mark.long
 def test_no_full_disk_is_ever_taken_for_damage(tmp_path: Path) -> None:
     with small_disk(tmp_path / "disk", 8 << 20) as disk:
         folder = stored(disk.folder / "engine")

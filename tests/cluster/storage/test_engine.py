@@ -118,6 +118,7 @@ def test_settings_hold_after_a_restart_and_changed_ones_count(tmp_path: Path) ->
     engine.close()
 
 
+@pytest.mark.long
 def test_a_row_that_is_not_there_costs_no_reading_of_a_whole_filter(tmp_path: Path) -> None:
     """That of a large file takes more room than a part of the block cache has, and would be read for each key."""
     engine = RocksEngine(tmp_path / "engine", create=True, cache_mb=1, write_buffer_mb=32)
@@ -194,6 +195,7 @@ def test_a_block_that_cannot_be_read_fails_every_read_that_needs_it(tmp_path: Pa
     engine.close()
 
 
+@pytest.mark.long
 def test_the_way_down_gives_every_live_row_however_many_were_deleted_between(tmp_path: Path) -> None:
     engine = engine_in(tmp_path)
     rng = random.Random(5)

@@ -121,6 +121,7 @@ async def until_voting(cluster: StorageCluster) -> None:
     await wait_for(voting, "all replicas to vote and to have room", 20)
 
 
+@pytest.mark.long
 def test_one_full_replica_costs_its_group_nothing_and_catches_up_when_there_is_room(tmp_path: Path) -> None:
     async def body() -> None:
         with disks(tmp_path, 0) as found:
@@ -274,6 +275,7 @@ def test_a_group_whose_engines_all_failed_for_room_serves_again_with_all_that_wa
     run(body())
 
 
+@pytest.mark.long
 def test_a_node_that_starts_on_a_full_disk_takes_nothing_for_damaged_and_starts_when_there_is_room(
     tmp_path: Path,
 ) -> None:

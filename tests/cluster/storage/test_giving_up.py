@@ -129,6 +129,7 @@ def test_damage_that_stays_is_replaced_by_what_the_peers_have(tmp_path: Path) ->
     asyncio.run(run())
 
 
+@pytest.mark.long
 def test_a_row_that_can_be_read_again_costs_a_life_and_no_data(tmp_path: Path) -> None:
     async def run() -> None:
         async with StorageCluster(tmp_path, CONFIG) as cluster:
@@ -169,6 +170,7 @@ def test_an_error_while_peers_are_asked_keeps_damaged_data_and_the_node_reopens(
     asyncio.run(run())
 
 
+@pytest.mark.long
 def test_an_error_in_the_middle_of_a_scan_does_not_keep_the_database_locked(tmp_path: Path) -> None:
     async def run() -> None:
         async with StorageCluster(tmp_path, CONFIG) as cluster:
@@ -188,6 +190,7 @@ def test_an_error_in_the_middle_of_a_scan_does_not_keep_the_database_locked(tmp_
     asyncio.run(run())
 
 
+@pytest.mark.long
 def test_an_engine_that_fails_to_close_does_not_keep_the_next_life_from_beginning(tmp_path: Path) -> None:
     async def run() -> None:
         async with StorageCluster(tmp_path, CONFIG) as cluster:

@@ -278,6 +278,7 @@ def test_a_chore_of_the_links_takes_out_their_bucket(tmp_path: Path, monkeypatch
     run(tmp_path, body)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("whole", [False, True], ids=["timeline", "bucket"])
 def test_a_sweep_for_expired_rows(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, whole: bool) -> None:
     real = Expiry.sweep

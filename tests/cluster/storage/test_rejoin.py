@@ -191,6 +191,7 @@ def test_a_damaged_database_is_noticed_and_everything_is_copied(tmp_path: Path, 
     asyncio.run(run())
 
 
+@pytest.mark.long
 def test_a_learner_is_in_no_quorum_and_goes_on_where_it_stopped(tmp_path: Path) -> None:
     async def run() -> None:
         slow = CONFIG.model_copy(update={"rejoin_mb_per_s": 1})

@@ -129,6 +129,7 @@ def test_another_replicas_database_is_refused(tmp_path: Path) -> None:
     asyncio.run(run())
 
 
+@pytest.mark.long
 def test_a_failing_disk_ends_the_life_and_the_next_one_serves_again(tmp_path: Path) -> None:
     async def run() -> None:
         async with StorageCluster(tmp_path) as cluster:
@@ -223,6 +224,7 @@ def test_malformed_requests_are_refused_and_end_no_life(tmp_path: Path) -> None:
     asyncio.run(run())
 
 
+@pytest.mark.long
 def test_an_error_in_the_middle_of_a_step_ends_the_life_and_nothing_acknowledged_is_lost(tmp_path: Path) -> None:
     """Memory may be ahead of the engine then, so the next life begins with what the disk has."""
 
@@ -304,6 +306,7 @@ def test_a_storage_node_rejects_a_message_that_is_for_another_kind_of_node(tmp_p
     asyncio.run(run())
 
 
+@pytest.mark.long
 def test_an_engine_that_does_not_even_close_is_let_go_and_the_next_life_opens_it(tmp_path: Path) -> None:
     """On a full disk closing fails as well; its lock must not stay."""
 

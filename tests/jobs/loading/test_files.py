@@ -174,6 +174,7 @@ def test_common_code_pages_are_recognised(tmp_path: Path, encoding: str) -> None
     assert [row["u"] for row in Read(path).rows] == lines
 
 
+@pytest.mark.long
 def test_code_pages_that_agree_at_first_are_told_apart_later(tmp_path: Path) -> None:
     lines = ["Café Süd", *["plain"] * 400_000, "Łódź", "Kraków", "Opłata za przelew", "Żółć", "Częstochowa"]
     path = write(tmp_path / "rows.csv", "u,at\n" + "".join(f"{line},1\n" for line in lines), "cp1250")
@@ -255,6 +256,7 @@ def test_lists_between_which_only_the_user_can_choose_are_named(tmp_path: Path) 
     assert Read(path, records="new.all").rows == ROWS[1:]
 
 
+@pytest.mark.long
 def test_a_bad_record_of_a_document_is_rejected_and_the_rest_is_read(tmp_path: Path) -> None:
     text = f'[{OBJECTS[0]}, {{"u":"a" "at":1}}, 7, {{"v":"{"z" * (5 << 20)}"}}, {OBJECTS[1]}, {{"u":"c","at'
     read = Read(write(tmp_path / "rows.json", text))

@@ -10,6 +10,7 @@ from timetier.jobs.loading import key_memory
 from timetier.jobs.loading.key_memory import KeyMemory, key_digests, value_digests
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("keys", "mapped_bytes"), [(3, 1 << 30), (200, 1 << 30), (100_000, 1 << 30), (100_000, 1 << 12)]
 )
