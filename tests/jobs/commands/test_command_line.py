@@ -220,14 +220,15 @@ def test_the_sink_is_run_and_followed_and_everything_stays_readable(shell: Shell
 
 def test_a_round_of_scrubbing_is_started_and_followed_and_restores_what_is_damaged(shell: Shell) -> None:
     assert shell.json("scrub")["nodes"]["cold-0-1"]["scrub"]["state"] == "waiting"
-    path = next((shell.folder / "data" / "cold-0-1").glob("disk-*/*.arrow"))
+    files = list((shell.folder / "data" / "cold-0-1").glob("disk-*/*.arrow"))
+    path = min(files, key=lambda file: file.stat().st_mtime)
     good = path.read_bytes()
     path.write_bytes(good[:1_000] + bytes([good[1_000] ^ 1]) + good[1_001:])
     (node,) = shell.json("scrub", "--now", "--node", "cold-0-1", "--mb-per-s", "100")["nodes"].values()
-    assert (node["scrub"]["last"]["found"], node["scrub"]["last"]["files"]) == (1, 1)
+    assert (node["scrub"]["last"]["found"], node["scrub"]["last"]["files"]) == (1, len(files))
     assert path.read_bytes() == good
     line = next(line for line in told_here(shell, "status").splitlines() if line.startswith("cold-0-1  waiting"))
-    assert line.split()[2] == "1"
+    assert line.split()[2] == str(len(files))
     assert_one_error_line(shell.run("scrub", "--now", "--node", "cache-0-0"), 1, "cold-0-0, cold-0-1, cold-0-2")
 
 
