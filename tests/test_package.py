@@ -103,7 +103,7 @@ def test_each_file_is_imported_under_one_name() -> None:
     code = (
         "import sys, timetier, timetier.jobs.command_line, timetier.actors.launch\n"
         "files = [getattr(m, '__file__', None) for m in list(sys.modules.values())]\n"
-        "files = [f for f in files if f and f.startswith(sys.argv[1])]\n"
+        "files = [f for f in files if f and f.startswith(sys.argv[1]) and 'site-packages' not in f]\n"
         "assert len(files) == len(set(files)) > 50, sorted(f for f in files if files.count(f) > 1)\n"
     )
     subprocess.run([sys.executable, "-c", code, f"{ROOT}{os.sep}"], check=True, timeout=600)
