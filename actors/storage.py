@@ -31,6 +31,7 @@ class StorageNode(NodeActor):
             config=config,
             counters=self.counters,
             versions=open_home(config.version_cache_dir, self.identity, config.version_cache_mb << 20),
+            erase_within_s=self.config.erase_within,
         )
         return self._storage
 

@@ -8,6 +8,7 @@
 namespace: timetier           # Ray namespace of the actors; each cluster in one Ray needs its own
 data_dir: ~/.timetier         # folder for everything that must survive a restart; --data-dir replaces it
 buckets: 1024                 # units of placement: a power of two, 64 to 131072, fixed when the cluster is created
+erase_within: 7d              # time after which deleted, replaced and expired values are in no file of the cluster
 
 storage:                      # the authoritative data: Paxos groups on RocksDB
   groups: 1                   # number of Paxos groups that share the buckets, at most buckets / 50
@@ -17,6 +18,7 @@ storage:                      # the authoritative data: Paxos groups on RocksDB
   max_queued_mb: 256          # the same limit in MiB
   log_keep_entries: 256       # log entries kept per timeline, from which lagging replicas and caches catch up
   log_keep_mb: 8              # MiB of log entries kept per timeline with their values; older ones keep only request ids
+  log_keep_for: 10m           # how long entries are kept whose items have sunk, expired, or been deleted or replaced
   journal_mb: 256             # MiB of journal of changed timelines, kept for replicas that are down
   request_id_entries: 128     # log entries whose request ids are kept, so that a retried write is applied once
   prepare_backoff_ms: 5       # first back-off after a conflict of two writers; random, doubles each time

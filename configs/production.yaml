@@ -6,6 +6,7 @@
 
 data_dir: /var/lib/timetier   # <- same path on every machine, on a local SSD; holds all that must survive a restart
 buckets: 4096                 # units of placement, fixed when the cluster is created; allows up to 81 groups
+erase_within: 7d              # time after which deleted, replaced and expired values are in no file of the cluster
 
 zones:
   label: zone                 # label of the Ray nodes with their zone: ray start --labels zone=a

@@ -7,7 +7,7 @@ from typing import Annotated
 
 from pydantic import Discriminator, Field, StrictBool, StrictInt, Tag, model_validator
 
-from .fields import FullPath, Replicas, Seconds, Section
+from .fields import Duration, FullPath, Replicas, Seconds, Section
 from .yaml_file import TAG
 
 NUMBER_TAG, RANGE_TAG = f"{TAG}number", f"{TAG}range"  # of the two forms of `cache.nodes`
@@ -49,6 +49,12 @@ class StorageConfig(Section):
         ge=1,
         le=65_536,
         description="MiB of log entries kept per timeline with their values; older ones keep only their request ids",
+    )
+    log_keep_for: Duration = Field(
+        default=600.0,
+        ge=1,
+        description="how long log entries are kept whose items have sunk, expired, or been deleted or replaced; "
+        "a write that is retried later ends with OutcomeUnknown",
     )
     journal_mb: StrictInt = Field(
         default=256,

@@ -19,7 +19,7 @@ from ..errors import ConfigError
 from ..topology import TablePolicy, Topology
 from .cold_tier import ColdConfig, SinkConfig
 from .connections import ClientConfig, DashboardConfig, NetworkConfig, ZonesConfig
-from .fields import FullPath, Section, parse_duration
+from .fields import Duration, FullPath, Section, parse_duration
 from .hot_tiers import CacheConfig, CacheRange, StorageConfig
 from .tables import TableConfig, check_table_name
 from .yaml_file import ConfigDocument, describe_errors, read_document
@@ -79,6 +79,11 @@ class Config(Section):
         ge=64,
         le=131_072,
         description="units of placement: a power of two, fixed when the cluster is created; allows buckets/50 groups",
+    )
+    erase_within: Duration = Field(
+        default=7 * 86_400.0,
+        ge=1,
+        description="time after which deleted, replaced and expired values are in no file of the cluster",
     )
     storage: StorageConfig = Field(default=StorageConfig(), description="the storage tier")
     cache: CacheConfig = Field(default=CacheConfig(), description="the memory tier")

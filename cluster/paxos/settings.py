@@ -15,6 +15,7 @@ class Settings:
     * `log_keep_entries`: a replica or cache that is further behind gets the timeline's state instead of its log; at
       least W.
     * `log_keep_bytes`: the same in bytes of keys and values, but the ids of W entries stay.
+    * `log_keep_s`: how long entries are kept whose items have sunk, expired, or been deleted or replaced.
     * `journal_bytes`: size of the journal of changes (`journal.py`); a replica that was away for longer compares all
       timelines.
     * `accept_timeout_s`: after this time without a majority the message is sent again. Well above a round trip plus an
@@ -35,6 +36,7 @@ class Settings:
     request_ids_in_memory: int = 1_600_000
     log_keep_entries: int = 256
     log_keep_bytes: int = 8 << 20
+    log_keep_s: float = 600.0
     max_queued_requests: int = 100_000
     max_queued_bytes: int = 256 << 20
     accept_timeout_s: float = 0.2

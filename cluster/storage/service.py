@@ -117,13 +117,14 @@ class StorageService:
         remove_engine: Callable[[Path], None] = remove_engine,
         versions: VersionHome | None = None,
         flush_in_place_s: float = IN_PLACE_S,
+        erase_within_s: float = 7 * 86_400.0,
     ) -> None:
         """Create the service; `start` opens its data.
 
         `clock`: monotonic seconds. `wall_us`: microseconds since 1970. `open_engine`: opens the engine in a folder;
         None for RocksDB with the settings in `config`. `free_bytes`: free space on the disk of a folder; may raise
         OSError, as may `remove_engine`. `versions`: memory for the version cache; None for private memory of this
-        process. `flush_in_place_s`: see `Flusher`.
+        process. `flush_in_place_s`: see `Flusher`. `erase_within_s`: after this time no file has a deleted value.
         """
         self.name = name
         self.group = group
@@ -145,6 +146,7 @@ class StorageService:
         self._versions = versions or PrivateVersions(config.version_cache_mb << 20)
         self._random = random.Random(seed)
         self._wall_us = wall_us
+        self._erase_within_s = erase_within_s
         self._settings = settings_of(config)
         self._reader = CacheService(
             name,
@@ -548,6 +550,7 @@ def settings_of(config: StorageConfig) -> Settings:
         request_ids_in_memory=IDS_PER_TIMELINE * config.timelines_in_memory,
         log_keep_entries=config.log_keep_entries,
         log_keep_bytes=config.log_keep_mb << 20,
+        log_keep_s=config.log_keep_for,
         journal_bytes=config.journal_mb << 20,
         max_queued_requests=config.max_queued_requests,
         max_queued_bytes=config.max_queued_mb << 20,
