@@ -31,6 +31,7 @@ from .clients import *
 from .cold import *
 from .columns import *
 from .comparison import *
+from .erasure import *
 from .feeds import *
 from .growth import *
 from .inspection import *

@@ -1,0 +1,26 @@
+"""Messages that make a storage node erase deleted values from its files at once."""
+
+from __future__ import annotations
+
+from .base import Message
+
+
+class Purge(Message):
+    """Request to erase from all files of a storage node what was deleted, replaced or has expired. Response: `Purged`.
+
+    The node responds at once and works in the background: repeat the request with the same random `ticket`, of 1 to 64
+    bytes, until it is done. A node that has restarted, or has forgotten the ticket, begins anew.
+    """
+
+    ticket: bytes
+
+
+class Purged(Message):
+    """Response to `Purge`.
+
+    `done`: no file of the node has a value whose deletion, replacement or expiry was acknowledged before the first
+    request with this ticket. Otherwise `waits_for` says what it waits for, as text for users.
+    """
+
+    done: bool
+    waits_for: str = ""
