@@ -10,19 +10,25 @@ import shlex
 import socket
 import subprocess
 import sys
+import time
 from dataclasses import asdict, dataclass
 from typing import Any, Protocol
 
 import ray
+from ray.util import list_named_actors
 
 from ..cluster.errors import Unavailable
 
 PENDING, RUNNING, SUCCEEDED, FAILED = "pending", "running", "succeeded", "failed"
-ENDED = frozenset({SUCCEEDED, FAILED})
+INTERRUPTED = "interrupted"  # by a stop of the cluster, or of its job
+ENDED = frozenset({SUCCEEDED, FAILED, INTERRUPTED})
 JOB, TASK = "job", "task"
 
 _LOG_TAIL_BYTES = 2_000
 _KNOCK_S = 2.0
+_POLL_S = 0.05
+_SUPERVISORS = "SUPERVISOR_ACTOR_RAY_NAMESPACE"  # of the actors that Ray keeps for its running jobs
+_SUPERVISOR_PREFIX = "_ray_internal_job_actor_"
 # Errors of Ray's job client. OSError covers those of `requests`, whose ConnectionError is not Python's.
 _CLIENT_ERRORS = (RuntimeError, ValueError, OSError, ray.exceptions.RayError)
 
@@ -32,7 +38,8 @@ class SinkOptions:
     """Options of one run of the sink. `before`: cut-off, in the table's unit or an ISO date; None = by the policies.
 
     `by_event_time`: apply the cut-off to the items' timestamps alone. `table`: only this one. `take_over`: start even
-    if another run is active, which is then fenced. `check_files`: compare all cold files with all links.
+    if another run is active, which is then fenced. `check_files`: compare all cold files with all links. `purge`:
+    erase deleted values now.
     """
 
     before: int | str | None = None
@@ -40,6 +47,7 @@ class SinkOptions:
     table: str | None = None
     take_over: bool = False
     check_files: bool = False
+    purge: bool = False
 
     def told(self) -> dict[str, Any]:
         """Return the options that differ from the defaults, as a JSON object."""
@@ -58,6 +66,8 @@ class SinkOptions:
             arguments.append("--take-over")
         if self.check_files:
             arguments.append("--check-files")
+        if self.purge:
+            arguments.append("--purge")
         return arguments
 
 
@@ -69,6 +79,9 @@ class RunningSink(Protocol):
     def state(self) -> tuple[str, str]:
         """Return the state of the run, and the reason if it has failed. Raises Unavailable when it can't be queried."""
 
+    def stop(self) -> None:
+        """Ask Ray to end the run, without waiting for that. Raises Unavailable."""
+
 
 def start_sink(namespace: str, options: SinkOptions, run: str) -> RunningSink:
     """Start a run in the connected Ray cluster. `run`: its name, and the id of the Ray job. Raises Unavailable."""
@@ -77,13 +90,33 @@ def start_sink(namespace: str, options: SinkOptions, run: str) -> RunningSink:
     if not dashboard:
         return _Task(arguments)
     job = _Job(run)
-    job.submit(dashboard, arguments)
+    job.submit(dashboard, arguments, namespace)
     return job
 
 
 def find_job(run: str) -> RunningSink:
     """Return the Ray job with this id, which may have been started earlier."""
     return _Job(run)
+
+
+def end_sink_jobs(namespace: str, deadline: float) -> None:
+    """End the Ray jobs that a cluster has started for its sink, and wait until they are gone. Raises Unavailable.
+
+    `deadline`: monotonic seconds.
+    """
+    jobs = [job for job in map(_Job, _running_jobs()) if job.is_sink_of(namespace)]
+    for job in jobs:
+        job.stop()
+    while left := [job.run for job in jobs if job.run in _running_jobs()]:
+        if time.monotonic() > deadline:
+            raise Unavailable(f"the sink did not end in time: stop it with `ray job stop {left[0]}`")
+        time.sleep(_POLL_S)
+
+
+def _running_jobs() -> list[str]:
+    """Return the ids of the running jobs that may be sink runs, without asking the job server, which takes longer."""
+    names = [actor["name"] for actor in list_named_actors(all_namespaces=True) if actor["namespace"] == _SUPERVISORS]
+    return [name.removeprefix(_SUPERVISOR_PREFIX) for name in names if name.startswith(f"{_SUPERVISOR_PREFIX}sink-")]
 
 
 def dashboard_url() -> str | None:
@@ -100,6 +133,13 @@ def dashboard_url() -> str | None:
         raise Unavailable(f"can't get the address of Ray's job server: {error}") from None
     # A Ray without a dashboard may still report an address, where nothing listens.
     return f"http://{found.decode()}" if found and _is_open(found.decode()) else None
+
+
+def _job_server() -> str:
+    dashboard = dashboard_url()
+    if not dashboard:
+        raise Unavailable("Ray has no dashboard, and therefore no job server")
+    return dashboard
 
 
 def _is_open(address: str) -> bool:
@@ -126,30 +166,44 @@ class _Job:
     kind = JOB
 
     def __init__(self, run: str) -> None:
-        self._run = run
+        self.run = run
 
-    def submit(self, dashboard: str, arguments: list[str]) -> None:
+    def submit(self, dashboard: str, arguments: list[str], namespace: str) -> None:
         try:
             _client(dashboard).submit_job(
                 entrypoint=f"exec {shlex.join(arguments)}",
-                submission_id=self._run,
-                metadata={"job_name": "timetier sink"},
+                submission_id=self.run,
+                metadata={"job_name": "timetier sink", "timetier_namespace": namespace},
             )
         except _CLIENT_ERRORS as error:
             raise Unavailable(f"Ray's job server at {dashboard} did not accept the sink: {error}") from None
 
+    def is_sink_of(self, namespace: str) -> bool:
+        try:
+            metadata = _client(_job_server()).get_job_info(self.run).metadata or {}
+        except (Unavailable, *_CLIENT_ERRORS):
+            return False  # a job of unknown origin is not ours to end
+        return bool(metadata.get("timetier_namespace") == namespace)
+
+    def stop(self) -> None:
+        dashboard = _job_server()
+        try:
+            _client(dashboard).stop_job(self.run)
+        except _CLIENT_ERRORS as error:
+            raise Unavailable(f"Ray's job server at {dashboard} can't stop the sink: {error}") from None
+
     def state(self) -> tuple[str, str]:
-        dashboard = dashboard_url()
-        if not dashboard:
-            raise Unavailable("Ray has no dashboard, and therefore no job server")
+        dashboard = _job_server()
         try:
             client = _client(dashboard)
-            status = client.get_job_status(self._run)
+            status = client.get_job_status(self.run)
             if not status.is_terminal():
                 return (PENDING if status.value == "PENDING" else RUNNING), ""
             if status.value == "SUCCEEDED":
                 return SUCCEEDED, ""
-            return FAILED, client.get_job_logs(self._run)[-_LOG_TAIL_BYTES:].strip()
+            if status.value == "STOPPED":
+                return INTERRUPTED, ""
+            return FAILED, client.get_job_logs(self.run)[-_LOG_TAIL_BYTES:].strip()
         except _CLIENT_ERRORS as error:
             if "does not exist" in str(error):
                 return FAILED, "Ray has no record of its job any more"
@@ -165,6 +219,9 @@ class _Task:
         address = ray.get_runtime_context().gcs_address
         run = ray.remote(num_cpus=0, max_retries=0)(_run_program)
         self._result = run.options(name="timetier sink").remote(arguments, address)
+
+    def stop(self) -> None:
+        ray.cancel(self._result)  # interrupts `subprocess.run`, which kills its child
 
     def state(self) -> tuple[str, str]:
         done, _ = ray.wait([self._result], timeout=0)

@@ -5,6 +5,7 @@ All operations are idempotent: running actors are found by name and left unchang
 
 from __future__ import annotations
 
+import contextlib
 import importlib
 import re
 import time
@@ -22,6 +23,7 @@ from ..cluster.errors import ConfigError, TimeTierError, Unavailable
 from ..cluster.identity import Refused
 from ..cluster.topology import Topology
 from .alarms import alarms_of, state_of
+from .jobs_client import end_sink_jobs
 from .node_actor import AWAY, ENDS, SERVES, NodeSpec
 from .ray_nodes import ON_THE_HEAD, alive_machines, why_away
 from .ray_session import connect_ray
@@ -102,13 +104,14 @@ def start_cluster(
 
 
 def stop_cluster(namespace: str = "timetier", *, address: str | None = None) -> list[str]:
-    """Stop the actors of this cluster, and nothing else; data is kept. Return the sorted names of those that ran.
+    """Stop the actors of this cluster and its sink, and nothing else; data is kept.
 
-    Raises Unavailable when one does not end.
+    Return the sorted names of the actors that ran. Raises Unavailable when one does not end.
     """
     connect_ray(address)
     names = running_actors(namespace)
     end_autoscaler(namespace)  # first, since it starts nodes
+    _interrupt_sink(namespace)  # before its nodes go, which would make it fail
     names = sorted({*names, *running_actors(namespace)})
     handles = [handle for handle in (find_actor(name, namespace) for name in names) if handle is not None]
     stopping = [handle.stop.remote() for handle in handles]
@@ -117,7 +120,15 @@ def stop_cluster(namespace: str = "timetier", *, address: str | None = None) -> 
     for handle in handles:
         ray.kill(handle, no_restart=True)
     wait_until_gone(namespace, names, time.monotonic() + _CALL_S)
+    end_sink_jobs(namespace, time.monotonic() + _CALL_S)
     return names
+
+
+def _interrupt_sink(namespace: str) -> None:
+    router = find_actor(ROUTER, namespace)
+    if router is not None:
+        with contextlib.suppress(TimeTierError):  # without the Router, `end_sink_jobs` still finds the jobs
+            ask_router(router, "interrupt_sink", timeout_s=_STOP_S)
 
 
 def cluster_status(
@@ -170,7 +181,7 @@ def cluster_status(
 
 def _start_router(namespace: str, folder: Path, config: Config | None, deadline: float, tell: Progress) -> Any:
     existed = find_actor(ROUTER, namespace) is not None
-    wanted = None if config is None else config.to_json()
+    wanted = None if config is None else config.to_json(as_given=True)
     router: Any = (
         ray.remote(Router)
         .options(
@@ -205,7 +216,7 @@ def _start_router(namespace: str, folder: Path, config: Config | None, deadline:
                 f"the cluster of namespace {namespace!r} runs in {running.data_dir}, not in {folder}: pass that "
                 "folder, or choose another namespace"
             )
-        if wanted is not None and running.to_json() != wanted:
+        if config is not None and running.to_json() != config.replacing(running).to_json():
             raise ConfigError(
                 f"the cluster of namespace {namespace!r} runs with another configuration: run `timetier down` first"
             )

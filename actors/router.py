@@ -75,7 +75,7 @@ class Router:
             self._reason = str(error)
             logger.error("the Router refuses to serve: %s", self._reason)
             return
-        self._sinks = SinkRuns(namespace, self._state, self._counters)
+        self._sinks = SinkRuns(namespace, self._state, self._counters, find_overdue=self._find_overdue)
         self._sinks.begin()
         self._keep(export_metrics([MetricsExport(NAME, NAME, "", self._counters)]))
         self._look_after_moves()
@@ -276,6 +276,11 @@ class Router:
         self._open()
         return await self._sinks.start(options, "hand")
 
+    async def interrupt_sink(self) -> None:
+        """End the active runs of the sink, and start no others: the cluster is about to stop."""
+        self._open()
+        await self._sinks.interrupt()
+
     async def admit_sink(self, run: str, take_over: bool) -> str:
         """Admit a run that has just started, by whichever way: return "", or the name of another run that is active."""
         self._open()
@@ -325,6 +330,11 @@ class Router:
                 self._moved_in = self._open().epoch
             self._look_after_moves()
             await self._tell()
+
+    async def _find_overdue(self, waited_s: float) -> list[str]:
+        from .overdue import find_overdue  # most Routers never need a client, which takes long to import
+
+        return await find_overdue(self._namespace, waited_s)
 
     def _look_after_moves(self) -> None:
         """While buckets move, be ready to finish a step for the actor `mover`."""

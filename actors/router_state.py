@@ -125,7 +125,8 @@ class RouterState:
         opened = cls(path, state, _read_map(path.with_name(MAP_FILE), state.map_checksum))
         opened._enter(ray_session)
         # The folder may have been moved, so its current path replaces the configured one.
-        opened._take_config((config or opened.config).model_copy(update={"data_dir": data_dir.absolute()}), machines)
+        wanted = opened.config if config is None else config.replacing(opened.config)
+        opened._take_config(wanted.model_copy(update={"data_dir": data_dir.absolute()}), machines)
         return opened
 
     @property

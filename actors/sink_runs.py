@@ -15,7 +15,7 @@ import asyncio
 import logging
 import secrets
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Any
 
 from ..cluster.config.model import SinkConfig
@@ -24,10 +24,23 @@ from ..cluster.counters import Counters
 from ..cluster.errors import InvalidRequest, TimeTierError, Unavailable
 from ..cluster.iso_times import iso_ns
 from ..cluster.keys import check_timestamp
-from .jobs_client import ENDED, FAILED, JOB, PENDING, RUNNING, SUCCEEDED, RunningSink, SinkOptions, find_job, start_sink
+from .jobs_client import (
+    ENDED,
+    FAILED,
+    INTERRUPTED,
+    JOB,
+    PENDING,
+    RUNNING,
+    SUCCEEDED,
+    RunningSink,
+    SinkOptions,
+    find_job,
+    start_sink,
+)
 from .router_state import RouterState
 
-SILENT_S = 120.0  # a run that reports nothing for so long, and is unknown to Ray, counts as ended
+SILENT_S = 900.0  # a run that reports nothing for so long, while Ray can't say how it is, counts as ended
+_LOOK_POLLS = 10, 600  # least and most between two looks for overdue items
 _POLL_S = 1.0
 _LONGEST_SLEEP_POLLS = 30  # limits a sleep, because the clock may be changed
 _LOG_CHARS = 2_000
@@ -51,16 +64,20 @@ class SinkRuns:
         *,
         start: Callable[[str, SinkOptions, str], RunningSink] = start_sink,
         find: Callable[[str], RunningSink] = find_job,
+        find_overdue: Callable[[float], Awaitable[list[str]]] | None = None,
         wall_s: Callable[[], float] = time.time,
         poll_s: float = _POLL_S,
     ) -> None:
         """`start`, `find`: start a run, and find it again after a restart. `wall_s`: returns seconds since 1970.
-        `poll_s`: interval at which a run's state is polled."""
+        `poll_s`: interval at which a run's state is polled. `find_overdue`: see `overdue_tables`."""
         self._namespace = namespace
         self._state = state
         self._counters = counters
         self._start = start
         self._find = find
+        self._find_overdue = find_overdue
+        self._overdue: list[str] = []  # tables
+        self._is_stopping = False
         self._wall_s = wall_s
         self._poll_s = poll_s
         self._longest_sleep_s = _LONGEST_SLEEP_POLLS * poll_s
@@ -84,6 +101,24 @@ class SinkRuns:
                 self._follow(entry["run"], self._find(entry["run"]) if entry.get("kind") == JOB else None)
         if self.schedule is not None:
             self._keep(self._start_on_schedule(self.schedule))
+        elif self._find_overdue is not None:
+            self._keep(self._look_for_overdue(self._find_overdue))
+
+    async def interrupt(self) -> None:
+        """End the active runs, and start no others. That is no failure: the next run does the remaining work."""
+        self._is_stopping = True
+        async with self._starting:
+            active = dict(self._running)
+            self.stop()
+            for entry in self._state.runs:
+                if entry["state"] not in ENDED:
+                    self._end(entry["run"], INTERRUPTED, "")
+        for run, found in active.items():
+            try:
+                if found is not None:
+                    await asyncio.to_thread(found.stop)
+            except Unavailable as error:
+                logger.warning("the sink run %s goes on: %s", run, error.message)
 
     def stop(self) -> None:
         """Stop following and starting runs; active runs continue."""
@@ -113,6 +148,8 @@ class SinkRuns:
         """
         self._check(options)
         async with self._starting:
+            if self._is_stopping:
+                raise Unavailable("the cluster is being stopped")
             if self._state.topology().restoring is not None:
                 raise Unavailable("the cluster is being restored: start the sink again after the restore")
             if not options.take_over:
@@ -172,6 +209,9 @@ class SinkRuns:
             # Saved, because a cluster that restarts more often than the sink is due would otherwise never run it.
             last_start = self._began
             self._count_from(last_start)
+        last = self._state.runs[-1] if self._state.runs else {}
+        if last.get("state") == INTERRUPTED and last.get("by") == "schedule":
+            last_start -= schedule.every_s or 0.0  # it counts as missed
         while True:
             self._tell()
             now = self._wall_s()
@@ -193,9 +233,30 @@ class SinkRuns:
         except Unavailable as error:
             logger.warning("%s; after a restart the sink may run early or late", error.message)
 
+    async def _look_for_overdue(self, find: Callable[[float], Awaitable[list[str]]]) -> None:
+        """Without a schedule nothing else would show that the SSDs fill up."""
+        while True:
+            topology = self._state.topology()
+            policies = [one for one in (*topology.tables.values(), topology.default_table) if one is not None]
+            shortest_s = min([one.cold_after / one.per_second for one in policies], default=_LOOK_POLLS[1])
+            await asyncio.sleep(self._poll_s * min(max(shortest_s, _LOOK_POLLS[0]), _LOOK_POLLS[1]))
+            if self.under_way() is not None:
+                continue
+            max_wait_s, runs = self._state.config.sink.max_wait, self._state.runs
+            # A run leaves small windows for so long.
+            has_run = any(_is_regular(run) and run["started_at"] > self._wall_s() - max_wait_s for run in runs)
+            try:
+                found = await find(max_wait_s if has_run else 0.0)
+            except Exception as error:  # nodes that do not respond have their own alarms
+                logger.info("can't look for overdue items at the moment: %s", error)
+                continue
+            if self._state.runs == runs:  # else a run has begun meanwhile
+                self._overdue = found
+                self._tell()
+
     def _alarm(self) -> str:
         since = max(self._state.scheduled_at or 0.0, self._began)
-        return alarm_of(self._state.runs, self.schedule, since, self._wall_s())
+        return alarm_of(self._state.runs, self.schedule, since, self._wall_s()) or _overdue_alarm(self._overdue)
 
     def _tell(self) -> None:
         """Export the alarm and the last run as metrics."""
@@ -214,11 +275,15 @@ class SinkRuns:
     def report(self, report: dict[str, Any]) -> None:
         """Record a report of a run: `run`, `state` and figures. Raises InvalidRequest, Unavailable."""
         ended = {entry["run"] for entry in self._state.runs if entry["state"] in ENDED}
+        if self._is_stopping and report.get("run") in ended:
+            return  # its errors come from the stop
         if report.get("run") in ended and report.get("state") not in ENDED:
             return  # it was recorded as failed meanwhile, or its final report has overtaken this one
         counts = report.get("state") in ENDED and report.get("run") not in ended
+        if counts and report["state"] == SUCCEEDED:
+            self._overdue = []  # until the next look
         self._note({**report, **({"ended_at": self._wall_s()} if counts else {})})
-        if counts:
+        if counts and report["state"] != INTERRUPTED:
             self._counters.add("sink_runs_failed" if report["state"] == FAILED else "sink_runs_succeeded")
             for total, figure in _SUNK.items():
                 if isinstance(report.get(figure), int):
@@ -259,17 +324,15 @@ class SinkRuns:
             try:
                 state, reason = await asyncio.to_thread(found.state)
             except Exception as error:  # the query failed, which does not mean that the run has: keep following it
-                state, reason = PENDING, str(error) or type(error).__name__
-            if state in ENDED:
-                return state, reason
+                reason = str(error) or type(error).__name__
+            else:  # also a job that takes long to start: Ray has a limit for that
+                return (state, reason) if state in ENDED else None
         else:
             reason = "the Router was restarted"
         entry = self._entry(run)
         if entry is None or (found is None and entry["state"] in ENDED):
             return ("", "") if entry is None else (entry["state"], "")
-        if self._wall_s() - max(entry.get("reported_at", 0.0), entry.get("started_at", 0.0)) > SILENT_S and (
-            found is None or state == PENDING
-        ):
+        if self._wall_s() - max(entry.get("reported_at", 0.0), entry.get("started_at", 0.0)) > SILENT_S:
             return FAILED, f"it has sent no report for {SILENT_S:.0f} s" + (f" ({reason})" if reason else "")
         return None
 
@@ -297,6 +360,21 @@ def run_name(now: float) -> str:
     return time.strftime("sink-%Y%m%d-%H%M%S-", time.gmtime(now)) + secrets.token_hex(2)
 
 
+def _is_regular(run: dict[str, Any]) -> bool:
+    """Return whether a run has succeeded, for all tables and by their policies."""
+    return run["state"] == SUCCEEDED and "started_at" in run and not run.keys() & {"table", "before"}
+
+
+def _overdue_alarm(tables: list[str]) -> str:
+    if not tables:
+        return ""
+    names = ", ".join(tables[:3]) + (f" and {len(tables) - 3} more" if len(tables) > 3 else "")
+    return (
+        f"items of {names} are long past cold_after, and the sink has no schedule: run `timetier sink`, or set "
+        "sink.every or sink.cron"
+    )
+
+
 def _last_words(printed: str) -> dict[str, Any]:
     """Return the output of a run that sent no final report: the last line as `errors`, and the end of it as `log`."""
     lines = printed[-_LOG_CHARS:].strip().splitlines()
@@ -308,7 +386,7 @@ def alarm_of(runs: list[dict[str, Any]], schedule: Schedule | None, since: float
 
     `runs`: oldest first. `since`: when the last scheduled run started, or could have. Times are seconds since 1970.
     """
-    ended = [run for run in runs if run["state"] in ENDED]
+    ended = [run for run in runs if run["state"] in (SUCCEEDED, FAILED)]
     if ended and ended[-1]["state"] == FAILED:
         last = ended[-1]
         errors = last.get("errors") or ["see its log"]

@@ -50,7 +50,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: The last run of the sink failed, or one is late
+          summary: The last run of the sink failed, or a run or items are overdue
           description: >-
             Old items stay in the storage tier, which grows. `timetier status` has the error. Remove its cause, then run
             `timetier sink`, which does the remaining work.

@@ -59,7 +59,7 @@ cold:                         # the cold tier: immutable Arrow blocks on cheap d
   scrub_every: 7d             # time between the starts of two such rounds
 
 sink:                         # the job that moves old items to the cold tier
-  every: null                 # time between the starts of two runs, such as 24h; null = by cron, or only manually
+  every: 24h                  # time between the starts of two runs; null = by cron, or only manually
   cron: null                  # instead of every: minute, hour, day of month, month, day of week, such as "30 3 * * *"
   time_zone: UTC              # time zone of cron, such as Europe/Berlin
   block_rows: 4096            # maximum number of rows in a block

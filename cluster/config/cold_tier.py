@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Annotated, Any
 
 from pydantic import AfterValidator, Field, StrictBool, StrictFloat, StrictInt, field_validator, model_validator
 
@@ -75,7 +75,9 @@ class SinkConfig(Section):
     """The scheduled job that moves old items from the storage tier to the cold tier."""
 
     every: Duration | None = Field(
-        default=None, ge=1, description="time between the starts of two runs; null = by `cron`, or only manually"
+        default=86_400.0,
+        ge=1,
+        description="time between the starts of two runs; null = by `cron`, or only manually",
     )
     cron: Annotated[str, AfterValidator(check_cron)] | None = Field(
         default=None,
@@ -160,6 +162,15 @@ class SinkConfig(Section):
         if self.every is not None and self.cron is not None:
             raise ValueError("every and cron are both set: set one of them to null")
         return self
+
+    @model_validator(mode="before")
+    @classmethod
+    def _cron_replaces_the_default(cls, values: Any) -> Any:
+        return {"every": None, **values} if isinstance(values, dict) and values.get("cron") is not None else values
+
+    def omits_schedule(self) -> bool:
+        """Return whether the schedule is the default one because none was given, not even null."""
+        return self.cron is None and "every" not in self.model_fields_set
 
     def schedule(self) -> Schedule | None:
         """Return the schedule of the sink, None if it runs only manually."""

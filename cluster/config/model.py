@@ -172,9 +172,18 @@ class Config(Section):
             secret=secret,
         )
 
-    def to_json(self) -> str:
-        """Return the configuration as one JSON object, durations in seconds and paths absolute."""
-        return self.model_dump_json()
+    def replacing(self, kept: Config) -> Config:
+        """Return this configuration for a cluster that has had `kept`: no default gives a schedule to one without."""
+        if not self.sink.omits_schedule() or kept.sink.schedule() is not None:
+            return self
+        return self.model_copy(update={"sink": self.sink.model_copy(update={"every": None})})
+
+    def to_json(self, *, as_given: bool = False) -> str:
+        """Return the configuration as one JSON object, durations in seconds and paths absolute.
+
+        `as_given`: a schedule that was omitted stays so, for `replacing`.
+        """
+        return self.model_dump_json(exclude={"sink": {"every"}} if as_given and self.sink.omits_schedule() else None)
 
     @classmethod
     def from_json(cls, text: str | bytes) -> Config:

@@ -16,6 +16,16 @@ from .common import ClusterOptions, cluster_options, enter, json_option, note, p
 from .dashboard import dashboard_place
 
 _ROOM_BYTES = 1 << 20  # free space that a data folder needs at least
+# Namespaces of the actors that Ray Data starts once and never ends.
+_OF_RAY_DATA = {
+    "ActorLocationTracker",
+    "AutoscalingCoordinator",
+    "AutoscalingRequester",
+    "DataUsageCollectionActor",
+    "_dataset_stats_actor",
+    "_dataset_stats_summary_actor",
+    "ray.dataset",
+}
 
 
 @click.command()
@@ -116,7 +126,7 @@ def _make_data_folder(folder: Path) -> None:
 @click.command()
 @cluster_options
 def down(cluster: ClusterOptions) -> None:
-    """Stop the actors of the cluster, and its local Ray if there is one. Data is kept."""
+    """Stop the actors of the cluster, its sink, and its local Ray if there is one. Data is kept."""
     folder = cluster.data_dir or default_data_dir()
     if cluster.address is None and find_local_ray(folder) is None:
         remark = remark_on_copy(folder)
@@ -137,7 +147,7 @@ def _stop_own_ray(folder: Path) -> bool:
     import ray
     from ray.util import list_named_actors
 
-    others = {actor["namespace"] for actor in list_named_actors(all_namespaces=True)}
+    others = {actor["namespace"] for actor in list_named_actors(all_namespaces=True)} - _OF_RAY_DATA
     if others:
         note(f"the local Ray keeps running: it has actors in other namespaces: {', '.join(sorted(others))}")
         return False

@@ -11,10 +11,10 @@ from typing import Any
 import pytest
 from ray.exceptions import RayError
 from timetier.actors.alarms import alarms_of
-from timetier.actors.jobs_client import FAILED, RUNNING, SUCCEEDED, SinkOptions
+from timetier.actors.jobs_client import FAILED, INTERRUPTED, RUNNING, SUCCEEDED, SinkOptions
 from timetier.actors.router_state import RouterState
 from timetier.actors.sink_runs import SILENT_S, SinkRuns, alarm_of, run_name
-from timetier.cluster.config.model import Config, load_config
+from timetier.cluster.config.model import Config, SinkConfig, TableConfig, load_config
 from timetier.cluster.config.schedule import Schedule
 from timetier.cluster.counters import Counters
 from timetier.cluster.errors import InvalidRequest, Unavailable
@@ -49,6 +49,9 @@ class Job:
     def __init__(self, jobs: RayJobs, run: str) -> None:
         self._jobs, self._run = jobs, run
 
+    def stop(self) -> None:
+        self._jobs.states[self._run] = (INTERRUPTED, "")
+
     def state(self) -> tuple[str, str]:
         if self._jobs.breaks is not None:
             raise self._jobs.breaks
@@ -66,17 +69,26 @@ class Book:
         self.jobs = jobs or RayJobs()
         self.now = 1_700_000_000.0 + 3_600 * hours_later
         self.counters = Counters()
+        if config is None and not (folder / "router").exists():
+            config = configured(folder, every=None)
         self.state = RouterState.open(folder, "ns", config)
+        self.overdue: list[str] = []
+        self.waits: list[float] = []
         self.runs = SinkRuns(
             "ns",
             self.state,
             self.counters,
             start=self.jobs.start,
             find=self.jobs.find,
+            find_overdue=self._find_overdue,
             wall_s=lambda: self.now,
             poll_s=0.001,
         )
         self.runs.begin()
+
+    async def _find_overdue(self, waited_s: float) -> list[str]:
+        self.waits.append(waited_s)
+        return self.overdue
 
     def entry(self, run: str) -> dict[str, Any]:
         return next(entry for entry in self.state.runs if entry["run"] == run)
@@ -84,6 +96,11 @@ class Book:
     async def ended(self, run: str) -> dict[str, Any]:
         await until(lambda: self.entry(run)["state"] not in (RUNNING, "pending"))
         return self.entry(run)
+
+
+def configured(folder: Path, **sink: Any) -> Config:
+    config = load_config(None, data_dir=folder)
+    return config.model_copy(update={"namespace": "ns", "sink": SinkConfig(**sink)})
 
 
 async def until(condition: Callable[[], Any], timeout_s: float = 300.0) -> Any:
@@ -304,9 +321,10 @@ def test_a_run_that_ray_begins_after_it_was_given_up_gives_way_to_the_next_one(t
         book = Book(tmp_path)
         book.now = time.time()
         late = (await book.runs.start(SinkOptions(), "schedule"))["id"]
-        book.jobs.states[late] = ("pending", "")
+        book.jobs.knows = False
         book.now += SILENT_S + 10
         assert (await book.ended(late))["state"] == FAILED
+        book.jobs.knows = True
         following = (await book.runs.start(SinkOptions(), "schedule"))["id"]
         assert await book.runs.admit(late) == following
         book.jobs.states[following] = (SUCCEEDED, "")
@@ -409,9 +427,7 @@ def test_a_schedule_that_starts_nothing_any_more_raises_an_alarm() -> None:
 
 def test_a_time_that_passed_while_the_cluster_was_down_is_no_alarm(tmp_path: Path) -> None:
     async def body() -> None:
-        config = load_config(None, data_dir=tmp_path)
-        nightly = config.sink.model_copy(update={"cron": "30 3 * * *"})
-        config = config.model_copy(update={"namespace": "ns", "sink": nightly})
+        config = configured(tmp_path, cron="30 3 * * *")
         Book(tmp_path, config).runs.stop()
         book = Book(tmp_path, config, hours_later=24 * 3)
         assert book.runs.status()["alarm"] == ""
@@ -421,6 +437,78 @@ def test_a_time_that_passed_while_the_cluster_was_down_is_no_alarm(tmp_path: Pat
         book.runs.stop()
 
     in_loop(body)
+
+
+@pytest.mark.parametrize("state", ["pending", RUNNING])
+def test_a_silent_run_that_ray_knows_of_is_slow_and_has_not_failed(tmp_path: Path, state: str) -> None:
+    async def body() -> None:
+        book = Book(tmp_path)
+        run = (await book.runs.start(SinkOptions(), "hand"))["id"]
+        book.jobs.states[run] = (state, "")
+        book.now = time.time() + 10 * SILENT_S
+        await asyncio.sleep(0.05)
+        book.jobs.states[run] = (SUCCEEDED, "")
+        assert (await book.ended(run))["state"] == SUCCEEDED
+        book.runs.stop()
+
+    in_loop(body)
+
+
+def test_a_stop_of_the_cluster_ends_its_run_without_an_alarm_and_the_next_start_makes_up_for_it(tmp_path: Path) -> None:
+    async def body() -> None:
+        book = Book(tmp_path, configured(tmp_path))
+        await until(lambda: book.runs.status()["next_at"])
+        book.now += 86_401
+        run = (await until(book.runs.under_way))["run"]
+        await book.runs.interrupt()
+        assert book.jobs.states[run] == (INTERRUPTED, "")
+        book.runs.report({"run": run, "state": FAILED, "errors": ["its nodes are gone"]})
+        with pytest.raises(Unavailable, match="being stopped"):
+            await book.runs.start(SinkOptions(), "hand")
+
+        again = Book(tmp_path, hours_later=25)
+        assert (again.entry(run)["state"], again.runs.status()["alarm"]) == (INTERRUPTED, "")
+        assert (await until(again.runs.under_way))["by"] == "schedule"
+        again.runs.stop()
+
+    in_loop(body)
+
+
+def test_overdue_items_raise_an_alarm_without_a_schedule_until_a_run_succeeds(tmp_path: Path) -> None:
+    async def body() -> None:
+        config = configured(tmp_path, every=None)
+        book = Book(tmp_path, config.model_copy(update={"default_table": TableConfig(cold_after=1)}))
+        book.overdue = ["a", "b", "c", "d"]
+        alarm = await until(lambda: book.runs.status()["alarm"])
+        assert alarm.startswith("items of a, b, c and 1 more are long past cold_after, and the sink has no schedule")
+        assert (book.counters.read()["sink_alarm"], book.waits[-1]) == (1, 0)
+        run = (await book.runs.start(SinkOptions(), "hand"))["id"]
+        book.overdue = []
+        book.runs.report({"run": run, "state": SUCCEEDED})
+        assert (book.runs.status()["alarm"], book.counters.read()["sink_alarm"]) == ("", 0)
+        await until(lambda: book.waits[-1] == config.sink.max_wait)
+        book.runs.stop()
+
+    in_loop(body)
+
+
+@pytest.mark.parametrize(
+    ("created", "later", "schedule"),
+    [
+        ({}, {}, "every 1d"),
+        ({"every": None}, {}, "None"),
+        ({"every": None}, {"every": "24h"}, "every 1d"),
+        ({"every": None}, {"cron": "30 3 * * *"}, "cron 30 3 * * * (UTC)"),
+        ({"cron": "30 3 * * *"}, {}, "every 1d"),
+        ({}, {"every": None}, "None"),
+    ],
+)
+def test_a_new_cluster_sinks_daily_and_no_default_gives_a_schedule_to_one_that_has_none(
+    tmp_path: Path, created: dict[str, Any], later: dict[str, Any], schedule: str
+) -> None:
+    for sink in (created, later):
+        RouterState.open(tmp_path, "ns", Config.from_json(configured(tmp_path, **sink).to_json(as_given=True)))
+    assert str(RouterState.open(tmp_path, "ns", None).config.sink.schedule()) == schedule
 
 
 def test_names_of_runs_are_fit_for_files_and_jobs() -> None:

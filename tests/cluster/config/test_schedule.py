@@ -112,7 +112,8 @@ def configured(tmp_path: Path, sink: str) -> Config:
 
 
 def test_the_configuration_gives_the_schedule(tmp_path: Path) -> None:
-    assert configured(tmp_path, "  file_mb: 64").sink.schedule() is None
+    assert str(configured(tmp_path, "  file_mb: 64").sink.schedule()) == "every 1d"
+    assert configured(tmp_path, "  every: null").sink.schedule() is None
     assert str(configured(tmp_path, "  every: 24h").sink.schedule()) == "every 1d"
     daily = configured(tmp_path, '  cron: "0 3 * * *"\n  time_zone: Asia/Tokyo').sink.schedule()
     assert str(daily) == "cron 0 3 * * * (Asia/Tokyo)"

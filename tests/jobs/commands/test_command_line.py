@@ -250,7 +250,7 @@ def test_explain_and_tiers_say_what_is_where(shell: Shell) -> None:
     (item,) = found["items"]
     assert (found["version"], found["proven"]) == (3, True)
     assert (item["tier"], item["state"], item["version"]) == ("storage", "live", 2)
-    assert found["next_sink"]["schedule"].startswith("by hand only")
+    assert found["next_sink"]["schedule"] == "every 1d"
     text = told_here(shell, "explain", "moments", "looked-at")
     assert all(f"storage-0-{replica}" in text for replica in range(3))
     assert_one_error_line(shell.run("explain", "moments", "nobody"), 1, "nobody", "nothing was ever written")

@@ -1,0 +1,45 @@
+"""Finds tables whose items should have sunk long ago, for the alarm of a cluster without a schedule. *Pure*.
+
+It asks as the sink does, so storage nodes skip the buckets that they know to have nothing so old.
+"""
+
+from __future__ import annotations
+
+from ..effects import Script
+from ..messages import Scan, Scanned
+from ..served import groups_to_list
+from ..view import View
+from .calls import SinkSettings, ask_first, tables_in_use
+from .plan import CutOffs, patience_of
+
+LONGEST_GRACE_S = 2 * 86_400.0  # somebody who starts the sink daily may miss a day
+
+
+def overdue_tables(view: View, now_us: int, waited_s: float = 0.0) -> Script[list[str]]:
+    """Return the tables with an item that has been due for `cold_after` again, or for two days. Raises Unavailable.
+
+    `waited_s`: how much longer items may have stayed with reason.
+    """
+    settings = SinkSettings()
+    found = []
+    for table in (yield from tables_in_use(view, settings)):
+        policy = view.routing.topology.policy(table.decode())
+        if policy is None:
+            continue
+        grace_s = min(policy.cold_after / policy.per_second, LONGEST_GRACE_S)
+        if (yield from _has_rows(view, table, patience_of(policy, now_us, grace_s + waited_s), settings)):
+            found.append(table.decode())
+    return found
+
+
+def _has_rows(view: View, table: bytes, cut_offs: CutOffs, settings: SinkSettings) -> Script[bool]:
+    """Return whether any row of a table would sink by these cut-offs."""
+    for group in groups_to_list(view):
+        bucket, cursor = 0, b""
+        while bucket >= 0:
+            scan = Scan(bucket, table, cut_offs.event_before, cut_offs.written_before, cursor, 1, all_links=False)
+            _, page = yield from ask_first(view, view.routing.storage_nodes(group), scan, Scanned, settings)
+            if page.keys:
+                return True
+            bucket, cursor = page.next_bucket, page.next_cursor
+    return False
