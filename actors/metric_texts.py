@@ -114,6 +114,7 @@ _STORAGE = {
     "lives_ended_by_errors": "times when the database was reopened after an error",
     "moved_bytes": "bytes copied from other storage groups",
     "remains_deleted": "rows deleted that have moved to other groups",
+    "links_parsed": "links to cold blocks that were read into memory",
     "rows_evicted": "rows deleted after they had sunk",
     "rows_expired": "rows deleted after they had expired",
     "entries_trimmed": "old log entries deleted",
@@ -130,6 +131,7 @@ _STORAGE = {
     "item_counts": "timelines whose items were counted for `keep_last`",
     "appends_not_shortened": "appends with `keep_last` that were written before the items could be counted",
     "quarantined": "timelines, buckets and chores that are out of service after an error, until the node restarts",
+    "link_cache_bytes": "memory of links to cold blocks",
     "chores": "background work left, such as rows to delete",
 }
 

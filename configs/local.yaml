@@ -26,6 +26,7 @@ storage:                      # the authoritative data: Paxos groups on RocksDB
   engine_cache_mb: 64         # RocksDB block cache per node
   engine_write_buffer_mb: 32  # data that RocksDB buffers in memory before it writes a sorted file
   disk_reserve_mb: 128        # free disk space below which a node rejects writes; reads continue
+  link_cache_mb: 256          # links to cold blocks in memory, 16 to 32 bytes per owner and window
   version_cache_mb: 16        # version cache per node, 25 bytes per timeline; it saves lookups in RocksDB
   version_cache_dir: /dev/shm # shared memory for that cache, so that it stays warm when the process restarts
   rejoin: true                # whether a replica that lost its data automatically copies it from its peers

@@ -10,8 +10,9 @@ older timestamp have expired) and `fence` (written to make pending conditional w
 
 from __future__ import annotations
 
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
+from operator import attrgetter
 from typing import NamedTuple
 
 import msgspec
@@ -27,6 +28,10 @@ FORMAT = 1
 RECORDS_AT = MIN_TIMESTAMP
 FENCE_KEY = item_key(RECORDS_AT, b"fence")
 HORIZON_PREFIX = b"horizon/"
+MAX_LINK_BYTES = 8 << 20  # encoded: 16 bytes for each owner, 32 if it is carried
+_OBJECT_BYTES = 500  # in memory, of a link or a block without columns
+
+_first_owner, _last_owner = attrgetter("first_owner"), attrgetter("last_owner")
 
 
 class Block(msgspec.Struct, array_like=True, frozen=True):
@@ -78,6 +83,7 @@ class Link(msgspec.Struct, array_like=True, frozen=True):
     an owner only after it has itself applied that timeline up to `needed_version`; before that it may not know
     which version of an item is the newest.
 
+    `blocks`: in the order of their rows.
     `owners`: sorted uint64 hashes (`keys.timeline_hash`) of all owners in the blocks. `versions`: int64,
     parallel: the chosen version of that timeline at which this run read it, 0 if it did not (then the owner is
     in `carried`). `written_before`: microseconds since 1970. `cold_group`: the one with the blocks; links of earlier
@@ -111,6 +117,16 @@ class Link(msgspec.Struct, array_like=True, frozen=True):
     def key(self) -> bytes:
         """Item key of this link in the system timeline."""
         return item_key(self.window_start, self.table)
+
+    @property
+    def nbytes(self) -> int:
+        """Approximate size in memory, which is more than that of its encoding."""
+        columns = 2 * (len(self.owners) + sum(len(part.owners) for part in self.carried))
+        return columns + _OBJECT_BYTES * (1 + len(self.blocks) + len(self.carried))
+
+    def without_owners(self) -> Link:
+        """Return the link for those who only ask where its blocks are: the owners take nearly all of its memory."""
+        return msgspec.structs.replace(self, owners=b"", versions=b"", carried=[], later=[], emptied=b"")
 
     def owner_hashes(self) -> npt.NDArray[np.uint64]:
         """Return the sorted hashes of the owners in the blocks: uint64[n]."""
@@ -173,7 +189,8 @@ class Link(msgspec.Struct, array_like=True, frozen=True):
         at = _index_of(self.owners, timeline_hash(self.table, owner))
         if at < 0 or (self.emptied and self.emptied[at // 8] >> at % 8 & 1):
             return []
-        return [block for block in self.blocks if block.first_owner <= owner <= block.last_owner]
+        first = bisect_left(self.blocks, owner, key=_last_owner)
+        return self.blocks[first : bisect_right(self.blocks, owner, first, key=_first_owner)]
 
 
 def _index_of(owners: bytes, owner_hash: int) -> int:

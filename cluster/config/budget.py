@@ -3,10 +3,11 @@
 The budget is the sum of all limits; usually a node takes far less, because they are not all reached at once. All nodes
 need 192 MiB for the process itself (interpreter, libraries, buffers of the allocator), and in addition:
 
-- a storage node: `engine_cache_mb`; four times `engine_write_buffer_mb`; `version_cache_mb`; `timelines_in_memory`
-  with eight request ids each; the records of each table in each bucket; the send queue of each peer; and six
-  times `max_queued_mb`, once each for writes in progress, for responses that wait for the disk, for pages that it reads
-  while no cache node serves, for responses that callers don't read, for states and for early messages of its peers;
+- a storage node: `engine_cache_mb`; four times `engine_write_buffer_mb`; `version_cache_mb`; `link_cache_mb`;
+  `timelines_in_memory` with eight request ids each; the records of each table in each bucket; the send queue of each
+  peer; and six times `max_queued_mb`, once each for writes in progress, for responses that wait for the disk, for pages
+  that it reads while no cache node serves, for responses that callers don't read, for states and for early messages of
+  its peers;
 - a cache node: `budget_mb`; `block_cache_mb`; its queue of reads; `max_fetched_mb`; twice `max_queued_mb`,
   for responses in progress and for those that callers don't read;
 - a cold node: `block_cache_mb`; for each of its disks 64 MiB for each of its `read_threads`, for a block and its
@@ -56,6 +57,7 @@ def budget_mb(tier: str, config: Config) -> int:
         storage = config.storage
         timeline_bytes = TIMELINE_BYTES + IDS_PER_TIMELINE * ID_BYTES
         kept = storage.engine_cache_mb + 4 * storage.engine_write_buffer_mb + storage.version_cache_mb
+        kept += storage.link_cache_mb
         kept += storage.timelines_in_memory * timeline_bytes >> 20
         kept += config.buckets // storage.groups * max(1, len(config.tables)) * PLACE_BYTES >> 20
         peers = storage.replicas - 1

@@ -94,6 +94,13 @@ class StorageConfig(Section):
         le=1 << 30,
         description="MiB of free disk below which a node rejects writes; RocksDB may hang on a full disk",
     )
+    link_cache_mb: StrictInt = Field(
+        default=256,
+        ge=1,
+        le=1_048_576,
+        description="MiB of links to cold blocks that a node keeps in memory, 16 to 32 bytes per owner and window; "
+        "those of the bucket in use stay even if they are more",
+    )
     version_cache_mb: StrictInt = Field(
         default=16,
         ge=1,

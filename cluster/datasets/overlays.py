@@ -137,11 +137,12 @@ class _Asked:
             known = self.found.get(part.bucket) if self._cursor else None
             going_on, self._cursor = bool(self._cursor), b""
             if known is None:
-                known = HiddenRows(part.bucket, part.system_version, part.horizon, list(map(decode_link, part.links)))
+                known = HiddenRows(part.bucket, part.system_version, part.horizon, [])
                 self.found[part.bucket] = known
             if going_on and known.system_version != part.system_version:
                 del self.found[part.bucket]  # a link was chosen meanwhile: restart the bucket
                 return
+            known.links += map(decode_link, part.links)
             known.take(part)
             self.left.pop(0)
         if answer.next_cursor:

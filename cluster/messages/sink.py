@@ -15,7 +15,8 @@ class Scan(Message):
 
     A bucket without eligible rows is returned too if some of its data has expired since its horizon was moved (rows or
     links older than `expire_before`, and a horizon that is older by at least `expire_step`; table's unit), if a
-    timeline was wiped that its blocks still contain, and with `all_links` whenever it has links.
+    timeline was wiped that its blocks still contain, and with `all_links` whenever it has links. `with_links`: False if
+    the caller has the bucket's links from an earlier response.
     """
 
     bucket: int
@@ -27,6 +28,7 @@ class Scan(Message):
     expire_before: int = MIN_TIMESTAMP
     expire_step: int = 1
     all_links: bool = True
+    with_links: bool = True
 
 
 class Scanned(Message):
@@ -39,7 +41,7 @@ class Scanned(Message):
     `links`: encoded `Link`s of this table that the replica has applied. `system_version`: to be used as `if_version`
     when links are written. `scanned_bucket`: the bucket of the rows, since empty buckets may be skipped (-1: nothing is
     left to do). `next_bucket`, `next_cursor`: where to continue (-1: the replica has no further bucket). `now_us`: the
-    replica's clock, microseconds since 1970.
+    replica's clock, microseconds since 1970. `links_left_out`: there are links, but too many to send, or not asked for.
     """
 
     scanned_bucket: int
@@ -59,13 +61,14 @@ class Scanned(Message):
     next_cursor: bytes
     now_us: int
     erased: list[Erased] = []
+    links_left_out: bool = False
 
 
 class AskOverlay(Message):
     """Request for the data that hides rows of cold blocks: of `table` in `buckets` (uint32, increasing).
 
-    `cursor`: the timeline to continue from in the first of them, b"" = from its start. `limit_bytes`: approximate size
-    of the response; it has at least one timeline.
+    `cursor`: where to continue in the first of them, as a response said; b"" = from its start. `limit_bytes`:
+    approximate size of the response; it has at least one timeline or link.
     """
 
     table: bytes
@@ -82,8 +85,8 @@ class BucketOverlay(Part):
 
     `wiped`: int64, rows of the timeline up to this version are deleted; `erased`: its deleted spans. `horizon`: as in
     `Checked`. `opens`, `open_entries` (int64): timelines of which this replica has accepted that entry without knowing
-    whether it was chosen, if it would hide something; the bucket's system timeline may be among them. `links`: empty if
-    the response continues from a cursor.
+    whether it was chosen, if it would hide something; the bucket's system timeline may be among them. `links`: those
+    that no earlier part had; many links take several parts, which come before those with timelines.
     """
 
     bucket: int

@@ -54,6 +54,7 @@ class Standings:
     """Standings of one replica, by bucket and table (`sink_horizons.place_in`); `links.LinkIndex` updates them.
 
     `stirred`: buckets whose standing may lag -> version of the system timeline as of which it is right, -1 for none.
+    `replaced`: buckets whose system timeline got a whole state, so that links parsed before it are useless.
     """
 
     def __init__(self, core: ReplicaState, expiry: Expiry) -> None:
@@ -61,6 +62,7 @@ class Standings:
         self._expiry = expiry
         self.known: dict[bytes, Standing] = {}
         self.stirred: dict[int, int] = {}
+        self.replaced: set[int] = set()
         self._tables: dict[int, list[bytes]] = {}  # tables of a bucket that are in `known`
         self._doubted: dict[int, float] = {}  # bucket -> time of the first reader's request that could not be answered
         for name, row in core.engine.scan(_PREFIX, b"C"):

@@ -273,6 +273,7 @@ class CatchUp:
             engine.put(log_key(key, entry), ids_record(ballot, incoming.origin, request_ids))
         if is_system(key):
             self.core.standings.stir(bucket_of(key))
+            self.core.standings.replaced.add(bucket_of(key))
             self.core.versions.horizon_moved()
             for version in sorted({incoming.version, *(version_of(name) for name, _ in incoming.rows)}):
                 engine.put(chore_key(key, version), b"")

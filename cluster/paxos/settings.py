@@ -26,6 +26,7 @@ class Settings:
     * `many_unmarked`, `most_unmarked`: between these numbers of timelines, marks wait up to four times as long. Fewer
       cost little, and more would take a long step.
     * `flight_entries`: minimum number of entries of one step that are sent as one message.
+    * `link_cache_bytes`: memory for parsed cold links (`links.py`).
     * `chore_rows`: rows that one slice of background work, or of a long answer, looks at.
     * `count_items`: items that one read counts, for a request that keeps only the newest.
     * `expire_rest_s`: how long rows that are written below a retention horizon wait for others, to be freed together.
@@ -55,6 +56,7 @@ class Settings:
     message_bytes: int = 8 << 20
     flight_entries: int = 2
     journal_bytes: int = 256 << 20
+    link_cache_bytes: int = 256 << 20
     chore_rows: int = 250
     count_items: int = 10_000
     expire_rest_s: float = 60.0

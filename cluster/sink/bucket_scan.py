@@ -26,7 +26,7 @@ from ..messages import Scan, Scanned
 from ..served import served_versions
 from ..topology import TablePolicy
 from ..view import View
-from .calls import ask_first, rest
+from .calls import ask_first, read_links, rest
 from .plan import ScannedTimeline, horizon_step, split_stale, timelines_of, wanted_horizon
 from .run import SinkRun, TableSink
 
@@ -82,7 +82,9 @@ def gather(run: SinkRun, task: TableSink, group: int, place: ScanPlace, *, all_l
     begun_at = place.cursor
     while True:
         bucket, cursor = place.bucket, place.cursor
-        page, timelines = yield from _scan_page(run, task, group, bucket, cursor, all_links=all_links)
+        page, timelines = yield from _scan_page(
+            run, task, group, bucket, cursor, all_links=all_links, with_links=found is None
+        )
         if 0 <= page.next_bucket == page.scanned_bucket and not page.next_cursor:
             # The replica stopped before this bucket, after many buckets with nothing to sink.
             if timelines or found is not None or page.next_bucket <= bucket:
@@ -90,7 +92,7 @@ def gather(run: SinkRun, task: TableSink, group: int, place: ScanPlace, *, all_l
             place = ScanPlace(page.next_bucket)
             continue
         if found is None:
-            links = [decode_link(value) for value in page.links]
+            links = yield from _links_of(run, task, page)
             now_us = _agreed_now_us(run, task.policy, page.now_us)
             found = Gathered(
                 page.scanned_bucket, page.next_bucket, [], links, page.system_version, page.horizon, now_us
@@ -116,6 +118,17 @@ def gather(run: SinkRun, task: TableSink, group: int, place: ScanPlace, *, all_l
             found.go_on = place
             found.whole = False
             return found
+
+
+def _links_of(run: SinkRun, task: TableSink, page: Scanned) -> Script[list[Link]]:
+    """Return the table's links in the bucket of a page, oldest window first. Raises Unavailable, ProtocolError.
+
+    Those that are read afterwards may be of a later version. Then the conditional write of the next links fails.
+    """
+    if not page.links_left_out:
+        return [decode_link(value) for value in page.links]
+    links = yield from read_links(run.view, page.scanned_bucket, page.system_version, run.settings)
+    return sorted((link for link in links if link.table == task.table), key=lambda link: link.window_start)
 
 
 def _agreed_now_us(run: SinkRun, policy: TablePolicy, their_now_us: int) -> int:
@@ -162,7 +175,7 @@ def _scan_order(view: View, group: int) -> list[str]:
 
 
 def _scan_page(
-    run: SinkRun, task: TableSink, group: int, bucket: int, cursor: bytes, *, all_links: bool
+    run: SinkRun, task: TableSink, group: int, bucket: int, cursor: bytes, *, all_links: bool, with_links: bool
 ) -> Script[tuple[Scanned, list[ScannedTimeline]]]:
     """Return a page of rows, and those of its timelines whose snapshot is strong. Raises TimeTierError, BucketMoved."""
     view, settings, policy = run.view, run.settings, task.policy
@@ -177,6 +190,7 @@ def _scan_page(
         expire_before=wanted_horizon(policy, run.now_us) if policy.retention else MIN_TIMESTAMP,
         expire_step=horizon_step(policy),
         all_links=all_links,
+        with_links=with_links,
     )
     floors: dict[bytes, int] = {}
     attempts = 0
@@ -190,7 +204,8 @@ def _scan_page(
         run.scanning = max(bucket, page.scanned_bucket)
         timelines = timelines_of(page, task.table, task.cut_offs)
         unknown = [timeline.key for timeline in timelines if timeline.key not in floors]
-        if timelines or (page.links and policy.retention):  # else nothing that may be missing matters
+        has_links = bool(page.links) or page.links_left_out
+        if timelines or (has_links and policy.retention):  # else nothing that may be missing matters
             system = system_timeline(page.scanned_bucket)
             served = yield from served_versions(view, order, [*unknown, system], settings.call_timeout_s)
             if len(served) <= len(unknown):

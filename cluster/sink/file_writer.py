@@ -18,12 +18,12 @@ from dataclasses import dataclass, field
 import msgspec
 
 from ..blocks.block import FileBuilder, checksum
-from ..blocks.link import Link, encode_link
+from ..blocks.link import MAX_LINK_BYTES, Link, encode_link
 from ..blocks.rows import Rows
 from ..client.scripts import WriteRequest, write
 from ..effects import Script
 from ..errors import TimeTierError, TooLarge, Unavailable, VersionConflict
-from ..keys import MAX_VALUE_BYTES, system_timeline
+from ..keys import system_timeline
 from ..messages import PUT
 from .cold_calls import choose_disk, copy_to_node
 from .garbage import Garbage
@@ -111,11 +111,11 @@ class Filing:
             cold_group=cold_group,
         )
         value = encode_link(link)
-        if len(value) > MAX_VALUE_BYTES:
+        if len(value) > MAX_LINK_BYTES:
             builder.take_back(blocks)
             raise TooLarge(
-                f"its link has {len(value)} bytes, the limit is {MAX_VALUE_BYTES}: make the table's window shorter",
-                limit=MAX_VALUE_BYTES,
+                f"its link has {len(value)} bytes, the limit is {MAX_LINK_BYTES}: make the table's window shorter",
+                limit=MAX_LINK_BYTES,
             )
         pending.links.append(link)
         pending.mutations.append((PUT, link.key, value))

@@ -555,6 +555,7 @@ def settings_of(config: StorageConfig) -> Settings:
         max_queued_requests=config.max_queued_requests,
         max_queued_bytes=config.max_queued_mb << 20,
         incoming_bytes=config.max_queued_mb << 20,
+        link_cache_bytes=config.link_cache_mb << 20,
         accept_timeout_s=config.accept_timeout_ms / 1000,
         backoff_s=config.prepare_backoff_ms / 1000,
     )

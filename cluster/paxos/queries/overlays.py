@@ -20,7 +20,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import islice, pairwise
 
-from ...blocks.link import Link, Rule, encode_link, evict_up_to
+from ...blocks.link import Link, Rule, evict_up_to
 from ...erasures import Erasures
 from ...errors import InvalidRequest, Unavailable
 from ...keys import bucket_prefix, split_item_key, split_timeline, system_timeline, timeline_hash, timestamp_floor
@@ -47,7 +47,7 @@ class _Part:
     bucket: int
     links: TableLinks
     system_version: int
-    with_links: bool
+    sent_links: list[bytes] = field(default_factory=list)
     timelines: list[bytes] = field(default_factory=list)
     wiped: list[int] = field(default_factory=list)
     counts: list[int] = field(default_factory=list)
@@ -81,12 +81,11 @@ class _Part:
         self.size += len(key) + 16
 
     def message(self) -> BucketOverlay:
-        links = [encode_link(link) for link in self.links.links] if self.with_links else []
         return BucketOverlay(
             self.bucket,
             self.system_version,
             self.links.horizon,
-            links,
+            self.sent_links,
             self.timelines,
             pack_i64(self.wiped),
             pack_u32(self.counts),
@@ -135,21 +134,29 @@ class Overlays:
                 yield
         return Overlay(parts, b"", self.core.incarnations()), after
 
-    def _begin(self, bucket: int, table: bytes, *, with_links: bool) -> _Part:
+    def _begin(self, bucket: int, table: bytes) -> _Part:
         system = self.core.timeline(system_timeline(bucket))
-        part = _Part(bucket, self.links.of_table(bucket, table), system.chosen, with_links, after=system.dirty)
+        part = _Part(bucket, self.links.of_table(bucket, table), system.chosen, after=system.dirty)
         if system.record is not None:
             part.add_open(system.key, system.chosen + 1)
         return part
 
     def _bucket(self, bucket: int, table: bytes, cursor: bytes, room: tuple[int, int]) -> Slices[tuple[_Part, bytes]]:
-        """Return the bucket's part from `cursor` on, and the timeline to continue from, b"" at the end.
+        """Return the bucket's part from `cursor` on, and where to continue, b"" at the end.
 
-        `room`: the part ends after this many bytes, or this many scanned timelines.
+        A cursor is a timeline, or the system timeline and the index of a link. `room`: the part ends after this many
+        bytes, or this many scanned timelines.
         """
+        system = system_timeline(bucket)
+        is_at_links = not cursor or cursor.startswith(system)
         while True:
-            part = self._begin(bucket, table, with_links=not cursor)
-            rest = yield from self._fill(part, table, cursor, room)
+            part = self._begin(bucket, table)
+            if is_at_links:
+                first = int.from_bytes(cursor[len(system) :], "big")
+                part.sent_links = part.links.encoded(first)
+                if (following := first + len(part.sent_links)) < len(part.links.links):
+                    return part, system + following.to_bytes(4, "big")
+            rest = yield from self._fill(part, table, b"" if is_at_links else cursor, room)
             if rest is not None:
                 return part, rest
 

@@ -239,10 +239,9 @@ class Reads:
         bucket, table, owner = split_timeline(timeline.key)
         links = self.links.of_bucket(bucket)
         if timeline.linked_at != links.version:
-            owner_hash = timeline_hash(table, owner)
-            known = links.tables.get(table, NO_LINKS).links
-            needed = [link.needed_version(owner_hash) for link in known]
-            timeline.linked, timeline.linked_at = max(needed, default=0), links.version
+            known = links.tables.get(table, NO_LINKS)
+            timeline.linked = known.needed.of(timeline_hash(table, owner)) if known.links else 0
+            timeline.linked_at = links.version
         if timeline.linked <= timeline.chosen:
             return False
         for peer in self.core.peers:

@@ -11,12 +11,11 @@ from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
 from itertools import chain, islice
 
-from ...blocks.link import encode_link
 from ...keys import MAX_TIMESTAMP, MIN_TIMESTAMP, bucket_prefix, split_item_key, system_timeline, timestamp_floor
 from ...messages import AskTables, Erased, Scan, Scanned, Tables, pack_i64, pack_u32
 from ..bucket_summaries import NO_STANDING, Standing
 from ..core import Core
-from ..links import LinkIndex, TableLinks
+from ..links import NO_LINKS, LinkIndex, TableLinks
 from ..rows import VERSION_BYTES, decode_row, prefix_end, rows_prefix, version_of
 from ..sink_horizons import place_in
 from .slices import Pinned, Slices, in_one_slice, until_it_holds
@@ -74,7 +73,10 @@ class _Answer:
         self.wiped.append(pinned.wiped)
         self.counts.append(len(rows))
 
-    def message(self, next_bucket: int, next_cursor: bytes) -> Scanned:
+    def message(self, next_bucket: int, next_cursor: bytes, *, with_links: bool = False) -> Scanned:
+        known = self.links or NO_LINKS
+        links = known.encoded() if with_links else []
+        are_left_out = len(links) < len(known.links)
         return Scanned(
             self.bucket,
             self.timelines,
@@ -86,13 +88,14 @@ class _Answer:
             self.values,
             pack_i64(self.versions),
             pack_i64(self.written),
-            [encode_link(link) for link in self.links.links] if self.links is not None else [],
+            [] if are_left_out else links,
             self.system_version,
             self.standing.horizon,
             next_bucket,
             next_cursor,
             self.now_us,
             self.erased,
+            are_left_out,
         )
 
 
@@ -135,9 +138,8 @@ class Scans:
             at += 1
             if answer is not None:
                 self.core.counters.add("quiet_buckets", passed)
-                if rest:
-                    return answer.message(bucket, rest), answer.after
-                return answer.message(owned[at] if at < len(owned) else -1, b""), answer.after
+                following = bucket if rest else owned[at] if at < len(owned) else -1
+                return answer.message(following, rest, with_links=message.with_links), answer.after
         self.core.counters.add("quiet_buckets", passed)
         return self._stop_before(-1)
 

@@ -280,7 +280,7 @@ def test_a_window_whose_link_is_too_large_fills_no_file_in_vain(
 ) -> None:
     async def body(world: World) -> None:
         world.load(3, 10)
-        monkeypatch.setattr(filing, "MAX_VALUE_BYTES", 100)
+        monkeypatch.setattr(filing, "MAX_LINK_BYTES", 100)
         report = await world.run()
         assert "make the table's window shorter" in report.errors[0]
         assert (report.files, world.files()) == (0, [])
