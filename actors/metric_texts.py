@@ -23,6 +23,7 @@ _SINK = {
 
 _NODE = {
     "call_seconds_bucket": "calls of clients that took up to `le` seconds in the node, network not included",
+    "background_paused_us": "time for which background work has paused, so that clients are served first",
     "failed_calls_total": "calls of clients that ended with an error",
     "memory_bytes": "memory that the process of the node uses",
     "memory_budget_bytes": "most memory that the process of the node may use by its configuration",

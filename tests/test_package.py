@@ -48,6 +48,7 @@ PURE = [
             "pacing",
             "routing",
             "suspicion",
+            "throttle",
             "topology",
             "view",
             "votes",

@@ -19,6 +19,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
+from ..background import LONGEST_DELAY_S, Background
 from ..blocks.block import DecodedBlock, checksum, decode_block
 from ..blocks.block_cache import BlockCache
 from ..carriers.base import Carrier, Reply, at_fast_door
@@ -163,6 +164,7 @@ class ColdService:
         self._decoding: dict[tuple[str, int, int, int], _Decoding] = {}
         self._has_decoded = False  # a block, in this turn of the loop
         self._clock = clock
+        self._background = Background(clock, counters)
         self._state, self._reason = "starting", ""
         self._upkeep = DiskLanes(f"{name}-upkeep", disks, 1, MAX_QUEUED_WRITES)
         copying = TokenBucket(rebuild_mb_per_s * (1 << 20), clock())
@@ -279,6 +281,7 @@ class ColdService:
             return False
         store = self._open_store()
         self.counters.add("block_reads")
+        self._background.throttle.note_request(self._clock())
         block = self._decoded.get(message.file, message.offset) or self._decode_cached(store, message)
         if block is not None:
             reply(_part_of(block, message))
@@ -289,20 +292,25 @@ class ColdService:
     async def handle(self, message: Message) -> Message | None:
         """Respond to one message. Raises InvalidRequest for one that is not for a cold node."""
         if isinstance(message, BlockRead):
-            return await (at_fast_door(self.begin, message) if message.owner else self._read_block(message))
+            if message.owner:
+                return await at_fast_door(self.begin, message)
+            async with self._background.job(LONGEST_DELAY_S):
+                return await self._read_block(message)
         if isinstance(message, Ping):
             return Pong()
         if isinstance(message, StatusRequest):
             return Status(json.dumps(self.status()).encode())
         store = self._open_store()
         if isinstance(message, FileWrite):
-            return await self._write(store, message)
+            async with self._background.job(LONGEST_DELAY_S):
+                return await self._write(store, message)
         if isinstance(message, FileList):
             return await self._list(store, message)
         if isinstance(message, FileInfo):
             return await self._describe(store, message)
         if isinstance(message, FileRead):
-            return await self._read_piece(store, message)
+            async with self._background.job(LONGEST_DELAY_S):
+                return await self._read_piece(store, message)
         if isinstance(message, FileRemove):
             return await self._remove(store, message)
         if isinstance(message, ScrubNow):
@@ -376,15 +384,20 @@ class ColdService:
                 self._judge(message, error, is_guess=message.guess)
                 raise
             self._decoding[place] = decoding
-            answer.add_done_callback(partial(self._decoded_or_not, message, decoding))
+            answer.add_done_callback(partial(self._decoded_or_not, message, decoding, self._clock()))
         decoding.until = max(decoding.until, until)
         decoding.is_guess = decoding.is_guess and message.guess
         return decoding
 
     def _decoded_or_not(
-        self, message: BlockRead, decoding: _Decoding, answer: asyncio.Future[DecodedBlock | Corrupt | Unavailable]
+        self,
+        message: BlockRead,
+        decoding: _Decoding,
+        began: float,
+        answer: asyncio.Future[DecodedBlock | Corrupt | Unavailable],
     ) -> None:
         """Keep a decoded block, and respond to all who wait for it."""
+        self._background.throttle.note_disk(began, self._clock())
         del self._decoding[message.file, message.offset, message.length, message.crc]
         try:
             block = self._judge(message, answer.result(), is_guess=decoding.is_guess)

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any
 
+from ..background import Background
 from ..busy_time import waited_s
 from ..carriers.base import Carrier
 from ..counters import Counters
@@ -49,6 +50,7 @@ class NodeContext:
         self.counters = counters
         self.now = now
         self.routing = Routing(topology)
+        self.background = Background(now, counters)
         # A wait for the processor says nothing about the disk, and a thread would only add two more of them.
         self.flusher = Flusher(name, lambda: now() - waited_s(), flush_in_place_s)
         self.pending = PendingRequests(

@@ -17,6 +17,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from ..background import LONGEST_DELAY_S
 from ..cache.service import CacheService
 from ..carriers.base import Carrier, Reply, at_fast_door, resolve
 from ..config.budget import IDS_PER_TIMELINE
@@ -30,6 +31,7 @@ from ..messages import (
     AskRestore,
     AskSame,
     BeginRestore,
+    Check,
     Follow,
     Lives,
     Message,
@@ -64,6 +66,7 @@ from .flusher import IN_PLACE_S
 from .life_cycle import REOPEN_S, LifeCycle
 from .pending_requests import weight
 from .placements import Placements
+from .priorities import is_background, is_fetching, is_of_client, is_read_of_client
 from .restore_gate import RestoreDoor, is_refused
 from .standstill import PATIENCE_S, Standstill
 from .steps import Steps
@@ -75,9 +78,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 CHORE_SLICE_S = 0.001
-CHORE_PAUSE_S = 0.003  # after a slice, at least: chores are not urgent, and reads need the processor
-CHORE_REST = 3.0  # pauses, in proportion to what a slice took
-REMAINS_REST = 30.0  # while what has moved to other groups is deleted: all nodes of all old groups begin at once
+LOOK_S = 0.1  # between two looks for chores, at the disk and at the queues
 
 
 def wall_us() -> int:
@@ -143,6 +144,7 @@ class StorageService:
             now=clock,
             flush_in_place_s=flush_in_place_s,
         )
+        self._note_request = node.background.throttle.note_request
         self._versions = versions or PrivateVersions(config.version_cache_mb << 20)
         self._random = random.Random(seed)
         self._wall_us = wall_us
@@ -189,6 +191,7 @@ class StorageService:
         self._life.start()
         self._door.look(self._node.topology, self._life.replica)
         self._node.keep(self._do_chores())
+        self._node.keep(self._watch())
         self._node.keep(self._comparisons.run())
         self._node.keep(self._placements.run())
         self._steps.plan_end()
@@ -204,6 +207,8 @@ class StorageService:
         question = QUESTIONS.get(type(message))
         if question is not None and question.slices is not None:
             return await self._answer_in_slices(message)
+        if self._has_to_wait(message):
+            return await self._answer_in_turn(message)
         match message:
             case AskLives():
                 return self._lives()
@@ -223,19 +228,31 @@ class StorageService:
                 )
 
     def begin(self, message: Message, reply: Reply) -> bool:
-        """Handle a message on the fast path, which takes all but those answered in slices."""
+        """Handle a message on the fast path, which takes all but background work."""
         if self._door.closed and is_refused(message):
             raise self._door.refuse()
         handler = _HANDLERS.get(type(message))
         if handler is not None:
             return handler(self, message, reply)
         question = QUESTIONS.get(type(message))
-        if question is None or question.answer is None:
+        if question is None or question.answer is None or self._has_to_wait(message):
             return False
         self._ask(ask, message, reply, question=True)
         return True
 
+    def _has_to_wait(self, message: Message) -> bool:
+        replica = self._life.replica
+        return replica is not None and is_background(message, is_sealed=replica.handover.is_sealed)
+
+    def _check(self, message: Check, reply: Reply) -> bool:
+        if is_read_of_client(message):
+            self._note_request(self._node.now())
+        self._ask(ask, message, reply, question=True)
+        return True
+
     def _write(self, message: Write, reply: Reply) -> bool:
+        if is_of_client(message.timelines):
+            self._note_request(self._node.now())
         self._disk.require_for_write(self._node.topology.storage_replicas, self._node.now())
         self._ask(Replica.write, message, reply)
         return True
@@ -251,6 +268,7 @@ class StorageService:
 
     def _read(self, message: ReadFeed | ReadItems | ReadPages | ReadSpan, reply: Reply) -> bool:
         self._require_replica()
+        self._note_request(self._node.now())
         return self._reader.begin(message, reply)
 
     def _begin_restore(self, message: BeginRestore, reply: Reply) -> bool:
@@ -307,6 +325,8 @@ class StorageService:
             self._disk.note_peer(message.life[0], message.full, now)
             self._steps.take(Replica.peer, now, message.life[0], self._disk.allowed(message))
             self._life.rejoin_if_fenced()
+            if is_fetching(message):
+                self._node.background.charge(now)
         reply(None)
         return True
 
@@ -314,6 +334,7 @@ class StorageService:
         """Respond before the step ends, since nothing in the response depends on the disk."""
         replica = self._require_replica()
         replica.require_voting()
+        self._note_request(self._node.now())
         try:
             answer = replica.reads.same(message)[0]
         except TimeTierError:
@@ -430,12 +451,18 @@ class StorageService:
             if (waits := pending.leave(token)) is not None:  # otherwise it has already failed with all others
                 waits(error)
 
-    async def _answer_in_slices(self, message: Message) -> Message:
-        """Answer a question about many rows in slices, one such question at a time.
+    async def _answer_in_turn(self, message: Message) -> Message:
+        """Answer a question as one slice of background work."""
+        answer: asyncio.Future[Message] = asyncio.get_running_loop().create_future()
+        with self._node.pending.reads.entered(*weight(message)):
+            async with self._node.background.slice(self._node.now() + LONGEST_DELAY_S):
+                self._ask(ask, message, partial(resolve, answer), question=True)
+        return await answer
 
-        After each slice, all other work gets as much time as the slice took.
-        """
+    async def _answer_in_slices(self, message: Message) -> Message:
+        """Answer a question about many rows in slices of background work, one such question at a time."""
         replica = self._require_replica()
+        by = self._node.now() + LONGEST_DELAY_S
         found: list[tuple[Message, int]] = []
         with self._node.pending.reads.entered(*weight(message)):
             async with self._slicing:
@@ -448,11 +475,9 @@ class StorageService:
                         found.append(stop.value)
 
                 while not found:
-                    self._steps.require_life(replica)
-                    began = self._node.now()
-                    self._steps.take(step, question=True)
-                    if not found:
-                        await asyncio.sleep(self._node.now() - began)
+                    async with self._node.background.slice(by):
+                        self._steps.require_life(replica)
+                        self._steps.take(step, question=True)
         self._steps.require_life(replica)
         answer: asyncio.Future[Message] = asyncio.get_running_loop().create_future()
         self._ask(
@@ -466,27 +491,34 @@ class StorageService:
     # ------------------------------------------------------------ background
 
     async def _do_chores(self) -> None:
-        """Evict and purge, in slices of a millisecond or two, for at most a quarter of the time."""
+        """Evict and purge, in slices of a millisecond or two."""
         while True:
-            more, began_s = False, self._node.now()
-            held_up = self._disk.bare or self._door.closed  # data that is being restored must not change
-            if self._life.replica is not None and self._life.votes_allowed and not held_up:
-                ends = began_s + CHORE_SLICE_S
-                try:
-                    while self._node.now() < ends and (more := self._life.replica.run_chores(self._node.now())):
-                        pass
-                except Exception as error:
-                    self._life.break_off(error)
-                self._steps.plan_end()
-            rest = REMAINS_REST if self._deletes_remains() else CHORE_REST
-            pause_s = max(CHORE_PAUSE_S, rest * (self._node.now() - began_s)) if more else 0.1
+            async with self._node.background.slice():
+                more = self._run_chores()
+            if not more:
+                await asyncio.sleep(LOOK_S)
+
+    def _run_chores(self) -> bool:
+        """Do one slice. Return whether there is more."""
+        replica, engine = self._life.replica, self._life.engine
+        held_up = self._disk.bare or self._door.closed  # data that is being restored must not change
+        if replica is None or engine is None or not self._life.votes_allowed or held_up:
+            return False
+        more, ends = False, self._node.now() + CHORE_SLICE_S
+        try:
+            while (more := replica.run_chores(self._node.now())) and self._node.now() < ends:
+                pass
+            engine.commit()  # here its time counts as that of background work
+        except Exception as error:
+            self._life.break_off(error)
+        self._steps.plan_end()
+        return more
+
+    async def _watch(self) -> None:
+        while True:
             self._look_around()
             self._give_up_standing()
-            await asyncio.sleep(pause_s)
-
-    def _deletes_remains(self) -> bool:
-        replica = self._life.replica
-        return replica is not None and replica.handover.has_remains
+            await asyncio.sleep(LOOK_S)
 
     def _give_up_standing(self) -> None:
         """Fail the waiting writes when this replica makes no progress, so that they can go to the next replica."""
@@ -527,6 +559,7 @@ class StorageService:
 
 _HANDLERS: dict[type[Message], Callable[[StorageService, Any, Reply], bool]] = {
     AskSame: StorageService._same,
+    Check: StorageService._check,
     PeerBatch: StorageService._take_batch,
     Write: StorageService._write,
     Settle: StorageService._settle,

@@ -157,6 +157,7 @@ class Steps:
         """Continue what waited for the disk, and flush again soon if more is waiting by then."""
         self.flushing_since = None
         if error is None:
+            self._node.background.throttle.note_disk(began, self._node.now())
             self._node.counters.add("fsyncs")
             self._node.counters.add("fsync_us", int((self._node.now() - began) * 1e6))
         if self._life.replica is not replica:
