@@ -37,6 +37,7 @@ __all__ = [
     "Change",
     "ConfigError",
     "Corrupt",
+    "DroppedTable",
     "Explanation",
     "Feed",
     "FeedItem",
@@ -68,6 +69,7 @@ if TYPE_CHECKING:
     from .cluster.client.owner_pages import OwnerFacts, OwnersPage
     from .cluster.client.store import AsyncStore, AsyncTable
     from .cluster.client.sync_store import Store, Table
+    from .cluster.client.table_drop import DroppedTable
     from .cluster.client.table_lists import TableFacts
     from .cluster.client.watch import Change
 else:
@@ -77,6 +79,7 @@ else:
         "AsyncStore": "client.store",
         "AsyncTable": "client.store",
         "Change": "client.watch",
+        "DroppedTable": "client.table_drop",
         "Explanation": "admin.explanation",
         "Feed": "client.feeds",
         "FeedItem": "client.feeds",

@@ -152,6 +152,10 @@ class ClusterStore(AsyncStore):
         # A program that only drops its store, or exits, has not asked to leave Ray.
         await self._hold.release(leave=not self.is_abandoned)
 
+    async def _unset_policy(self, name: str, *, keep_unit: bool) -> None:
+        await self.router_call("unset_table", name, keep_unit)
+        self._follower.take(await self.router_topology())  # so that this store no longer lists the table
+
     def __reduce__(self) -> tuple[Any, ...]:
         raise InvalidRequest(
             "an AsyncStore belongs to its event loop and can't be pickled: pickle its tables, which reconnect "

@@ -41,6 +41,7 @@ from .processes import lead_session
 from .ray_nodes import ray_session
 from .router_link import ROUTER
 from .router_state import RouterState
+from .router_tables import changes_after_drop
 from .sink_runs import SinkRuns
 
 NAME = ROUTER
@@ -231,6 +232,12 @@ class Router:
         if state.set_table(name, changes, is_empty=is_empty):
             await self._tell()
         return state.epoch
+
+    async def unset_table(self, name: str, keep_unit: bool) -> int:
+        """End the policy that was set for a dropped table; see `changes_after_drop`. Return as `set_table`."""
+        state = self._open()
+        changes = changes_after_drop(state.config, state.set_tables, name, keep_unit=keep_unit)
+        return await self.set_table(name, changes, True)
 
     async def plan_table(
         self, name: str, changes: dict[str, Any] | None, is_empty: bool

@@ -77,6 +77,20 @@ def with_policy(
     return {**others, name: SetTable(after.model_dump(), None if configured is None else configured.model_dump())}
 
 
+def changes_after_drop(
+    config: Config, known: Mapping[str, SetTable], name: str, *, keep_unit: bool
+) -> dict[str, Any] | None:
+    """Return the changes for `with_policy` by which a dropped table follows the configuration again.
+
+    `keep_unit`: it has a retention horizon, which in a coarser unit would hide all that is written from now on.
+    """
+    configured = config.tables.get(name, config.default_table) or TableConfig()
+    unit = (effective(config, known, name) or configured).timestamp_unit
+    if keep_unit and unit != configured.timestamp_unit:
+        return {**configured.model_dump(), "timestamp_unit": unit}
+    return None
+
+
 def still_set(known: Mapping[str, SetTable], config: Config) -> dict[str, SetTable]:
     """Return the set policies that stay with another configuration: those whose section there is as it was."""
     kept: dict[str, SetTable] = {}

@@ -30,7 +30,7 @@ class TablePolicy(msgspec.Struct, frozen=True):
     """Policy of one table. Durations are in units of its timestamps (`per_second` of them make a second).
 
     `cold_after`, `window`: units. `retention`: units, or 0 for no limit. `keep_last`: items of each timeline, or 0 for
-    no limit.
+    no limit. `idle_after`: units without a write after which a timeline is deleted, or 0 for never.
     """
 
     per_second: int
@@ -38,6 +38,7 @@ class TablePolicy(msgspec.Struct, frozen=True):
     window: int
     retention: int = 0
     keep_last: int = 0
+    idle_after: int = 0
 
 
 class Topology(msgspec.Struct, frozen=True):

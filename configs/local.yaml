@@ -115,6 +115,7 @@ tables:                       # policy of each table; names are 1 to 64 of A-Z a
     window: 4y                # event time that a cold block covers; with 1,024 buckets shorter ones would be tiny here
     retention: null           # age at which items expire, longer than cold_after; null = never
     keep_last: null           # newest items of each timeline that the sink leaves; null = all
+    idle_after: null          # time without a write after which the sink deletes a timeline; null = never
 
 default_table:                # policy of tables that are not listed; null = only listed tables exist
   timestamp_unit: us
@@ -122,3 +123,4 @@ default_table:                # policy of tables that are not listed; null = onl
   window: 30d
   retention: null
   keep_last: null             # each key as above
+  idle_after: null            # likewise

@@ -54,3 +54,4 @@ default_table:                # policy of all other tables; null = only listed t
   window: 30d                 # span of event time that a cold block covers
   retention: null             # age at which items expire; null = never
   keep_last: null             # newest items of each timeline that the sink leaves; null = all
+  idle_after: null            # time without a write after which the sink deletes a timeline; null = never

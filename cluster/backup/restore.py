@@ -469,6 +469,7 @@ def _fields(policy: TablePolicy) -> list[tuple[str, str]]:
         ("window", _duration(policy.window / each)),
         ("retention", _duration(policy.retention / each) if policy.retention else "never"),
         ("keep_last", f"{policy.keep_last:,}" if policy.keep_last else "all"),
+        ("idle_after", _duration(policy.idle_after / each) if policy.idle_after else "never"),
     ]
 
 

@@ -9,6 +9,8 @@ no replica can tell is left to a read: the newest item of an owner may be in the
 
 from __future__ import annotations
 
+from itertools import repeat
+from operator import attrgetter
 from typing import NamedTuple
 
 import msgspec
@@ -18,7 +20,7 @@ from ..effects import Call, CallFailed, Script, Sleep, reason_of
 from ..errors import Unavailable
 from ..incarnations import Incarnations
 from ..keys import MIN_TIMESTAMP, bucket_of, bucket_prefix
-from ..messages import HAS_MORE, IS_OPEN, IS_UNSURE, AskOwners, Message, OwnersList, unpack_i64
+from ..messages import HAS_MORE, HOLDS_ROWS, IS_OPEN, IS_PURGING, IS_UNSURE, AskOwners, Message, OwnersList, unpack_i64
 from ..served import MOVE_ATTEMPTS, await_move
 from ..view import View
 
@@ -39,6 +41,10 @@ class Listed(NamedTuple):
 
     `has_more`: there may be further items. `is_sure`: False if only a read can tell what is newest, or whether there is
     any item. `horizon`: items with a lower timestamp have expired.
+
+    A brief list has these instead of figures of items. `may_hold_rows`: False if it has none in any tier but wiped
+    ones. `written_us`: when it was last written, 0 unless that is known and it has rows. `now_us`: the earliest clock
+    of the replicas that have answered.
     """
 
     timeline: bytes
@@ -48,6 +54,9 @@ class Listed(NamedTuple):
     has_more: bool
     is_sure: bool
     horizon: int = MIN_TIMESTAMP
+    may_hold_rows: bool = True
+    written_us: int = 0
+    now_us: int = 0
 
 
 class Listing(NamedTuple):
@@ -57,22 +66,33 @@ class Listing(NamedTuple):
     next: bytes
 
 
-def list_timelines(view: View, table: bytes, prefix: bytes, cursor: bytes, limit: int) -> Script[Listing]:
+def list_timelines(
+    view: View,
+    table: bytes,
+    prefix: bytes,
+    cursor: bytes,
+    limit: int,
+    *,
+    brief: bool = False,
+    end_bucket: int | None = None,
+) -> Script[Listing]:
     """Return up to `limit` timelines of a table from `cursor` on, whose owners begin with `prefix`.
 
-    There may be fewer although more follow. Timelines without items are included. Raises Unavailable.
+    There may be fewer although more follow. Timelines without items are included. `brief`: see `Listed`.
+    `end_bucket`: the list ends before this one. Raises Unavailable.
     """
     began_s = view.now()
     found: list[Listed] = []
     failures = parts = 0
     shape = view.routing.topology
     width = shape.buckets if shape.storage_groups <= _GROUPS_AT_ONCE else _GROUPS_AT_ONCE
+    end = shape.buckets if end_bucket is None else end_bucket
     while cursor and len(found) < limit:
         if parts and view.now() > began_s + (ENOUGH_S if found else EMPTY_S):
             break
-        question = AskOwners(table, prefix, cursor, b"", limit - len(found))
+        question = AskOwners(table, prefix, cursor, b"", limit - len(found), is_brief=brief)
         try:
-            part = yield from _part(view, question, width)
+            part = yield from _part(view, question, width, end)
         except Unavailable:
             failures += 1
             if failures == MOVE_ATTEMPTS:
@@ -92,6 +112,8 @@ class _Facts(NamedTuple):
     horizon: int
     items: int
     newest: int
+    written_us: int
+    now_us: int
 
 
 class _Floor(NamedTuple):
@@ -142,7 +164,7 @@ class _Group:
 
     def take(self, node: str, answer: Message | CallFailed) -> None:
         """Process the answer of a node."""
-        if not isinstance(answer, OwnersList) or not _is_whole(answer):
+        if not isinstance(answer, OwnersList) or not is_whole(answer):
             if isinstance(answer, CallFailed):
                 self._view.suspect(node)
             self._reason = f"{node}: {reason_of(answer)}"
@@ -167,7 +189,8 @@ class _Group:
         for name in wanted & self.names():
             told = [one[name] for one in answers if name in one]
             floor = _Floor(max(f.version + bool(f.flags & IS_OPEN) for f in told), max(f.horizon for f in told))
-            facts = next(filter(floor.is_met_by, told), None)
+            facts = max(filter(floor.is_met_by, told), key=attrgetter("written_us"), default=None)
+            facts = facts and facts._replace(now_us=min(f.now_us for f in told))
             if any(f.flags & IS_UNSURE for f in told):  # maybe about a horizon that the others have not heard of
                 listed[name] = _listed(name, facts or told[0], is_sure=False)
             elif facts is None:
@@ -177,11 +200,11 @@ class _Group:
         return listed, floors
 
 
-def _part(view: View, question: AskOwners, width: int) -> Script[Listing]:
-    """Return timelines in the next `width` buckets, as many as fit. Raises Unavailable."""
+def _part(view: View, question: AskOwners, width: int, end_bucket: int) -> Script[Listing]:
+    """Return timelines in the next `width` buckets below `end_bucket`, as many as fit. Raises Unavailable."""
     routing = view.routing
     first = bucket_of(question.cursor)
-    last = min(first + width, routing.topology.buckets)
+    last = min(first + width, end_bucket)
     owners = routing.storage_owners(first, last)
     present = np.unique(owners).tolist()
     share = question.limit if len(present) == 1 else question.limit * 5 // (4 * len(present)) + _SPARE
@@ -197,7 +220,7 @@ def _part(view: View, question: AskOwners, width: int) -> Script[Listing]:
             one.take(call.node, answer)
         waiting = [one for one in waiting if one.is_short]
     end = min([one.end for one in groups if one.end], default=b"")
-    following = end or (bucket_prefix(last) if last < routing.topology.buckets else b"")
+    following = end or (bucket_prefix(last) if last < end_bucket else b"")
     names = sorted({name for one in groups for name in one.names() if not end or name < end})
     if len(names) > question.limit:
         names, following = names[: question.limit], names[question.limit]
@@ -207,12 +230,12 @@ def _part(view: View, question: AskOwners, width: int) -> Script[Listing]:
         listed, floors = one.judge(set(names))
         found |= listed
         undecided.append((one.nodes, floors))
-    yield from _ask_again(view, question.table, undecided, found)
+    yield from _ask_again(view, question, undecided, found)
     return Listing([found[name] for name in names], following)
 
 
 def _ask_again(
-    view: View, table: bytes, undecided: list[tuple[list[str], dict[bytes, _Floor]]], found: dict[bytes, Listed]
+    view: View, question: AskOwners, undecided: list[tuple[list[str], dict[bytes, _Floor]]], found: dict[bytes, Listed]
 ) -> Script[None]:
     """Ask one replica of each group at a time about timelines, until one has applied what is needed."""
     for attempt in range(_AGAIN):
@@ -221,11 +244,15 @@ def _ask_again(
             return
         yield Sleep(_AGAIN_S * 2**attempt)
         answers = yield [
-            patient_call(view, nodes[attempt % len(nodes)], AskOwners(table, b"", b"", b"", 0, list(floors)))
+            patient_call(
+                view,
+                nodes[attempt % len(nodes)],
+                AskOwners(question.table, b"", b"", b"", 0, list(floors), question.is_brief),
+            )
             for nodes, floors in open_ones
         ]
         for (_, floors), answer in zip(open_ones, answers, strict=True):
-            if isinstance(answer, OwnersList) and _is_whole(answer):
+            if isinstance(answer, OwnersList) and is_whole(answer):
                 for name, facts in _facts_in(answer).items():
                     if name in floors and floors[name].is_met_by(facts):
                         found[name] = _listed(name, facts, is_sure=not facts.flags & IS_UNSURE)
@@ -245,16 +272,19 @@ def patient_call(view: View, node: str, question: Message) -> Call:
 def _facts_in(answer: OwnersList) -> dict[bytes, _Facts]:
     """Return what an answer says, by timeline."""
     columns = answer.versions, answer.horizons, answer.items, answer.newest
-    return dict(zip(answer.timelines, map(_Facts, answer.flags, *map(unpack_i64, columns)), strict=True))
+    written = unpack_i64(answer.written) if answer.written else repeat(0)
+    facts = map(_Facts, answer.flags, *map(unpack_i64, columns), written, repeat(answer.now_us))
+    return dict(zip(answer.timelines, facts, strict=True))
 
 
-def _is_whole(answer: OwnersList) -> bool:
+def is_whole(answer: OwnersList) -> bool:
+    """Return whether all columns of an answer have the same length."""
     count = len(answer.timelines)
-    columns = answer.versions, answer.horizons, answer.items, answer.newest
+    columns = answer.versions, answer.horizons, answer.items, answer.newest, answer.written or answer.versions
     return len(answer.flags) == count and all(len(column) == 8 * count for column in columns)
 
 
 def _listed(timeline: bytes, facts: _Facts, *, is_sure: bool) -> Listed:
-    return Listed(
-        timeline, facts.version, facts.items, facts.newest, bool(facts.flags & HAS_MORE), is_sure, facts.horizon
-    )
+    figures = facts.items, facts.newest, bool(facts.flags & HAS_MORE), is_sure, facts.horizon
+    use = bool(facts.flags & (HOLDS_ROWS | IS_PURGING)), facts.written_us, facts.now_us
+    return Listed(timeline, facts.version, *figures, *use)

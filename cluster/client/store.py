@@ -46,6 +46,7 @@ from .scripts import (
     write,
 )
 from .table_changes import AsyncChanges
+from .table_drop import DroppedTable, drop_table
 from .table_lists import TableFacts, list_tables
 from .table_owners import AsyncOwners
 from .table_reads import AsyncReads
@@ -153,6 +154,28 @@ class AsyncStore:
         """
         self._check_open()
         return await drive(list_tables(self.view), self.carrier, partial(self._heard, lambda _: None))
+
+    async def drop_table(self, name: str, *, progress: Callable[[int, int], None] | None = None) -> DroppedTable:
+        """Delete all items of a table, in all tiers, and a policy that `timetier tables set` has given it.
+
+        It does the same as `delete_timeline` for each owner, one after the other, and takes as long as that needs.
+        Whatever was acknowledged before the call is gone when it returns; a write during the call may stay. After an
+        error or an interruption a part is deleted: call it again. Cold files go with the next runs of the sink.
+
+        The name can be used again. Versions go on, and what had expired by a retention stays expired. A table in the
+        configuration stays, empty. `progress` is called on the store's event loop with the number of buckets that are
+        done, and that of all. Raises InvalidRequest if there never was such a table.
+        """
+        self._check_open()
+        shapes.table_bytes(name)
+        script = drop_table(self.view, name, progress or (lambda _done, _total: None))
+        dropped = await drive(script, self.carrier, partial(self._heard, lambda _: None))
+        if name in self.view.routing.topology.tables:
+            await self._unset_policy(name, keep_unit=dropped.expired_before is not None)
+        return dropped
+
+    async def _unset_policy(self, name: str, *, keep_unit: bool) -> None:
+        """End the policy that was set for a table. Without a Router there is none."""
 
     async def status(self, *, timeout_s: float = 2.0) -> dict[str, Any]:
         """Return the state of the cluster as this client sees it, ready for JSON.

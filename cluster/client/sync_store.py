@@ -28,6 +28,7 @@ from .sync_owners import Owners
 from .sync_parts import documented_by
 from .sync_reads import Reads
 from .sync_writes import Writes
+from .table_drop import DroppedTable
 from .table_lists import TableFacts
 from .times import Time
 
@@ -190,6 +191,10 @@ class Store:
     @documented_by(AsyncStore.tables)
     def tables(self) -> list[TableFacts]:
         return self.run(self._store.tables())
+
+    @documented_by(AsyncStore.drop_table)
+    def drop_table(self, name: str, *, progress: Callable[[int, int], None] | None = None) -> DroppedTable:
+        return self.run(self._store.drop_table(name, progress=progress))
 
     @documented_by(AsyncStore.status)
     def status(self, *, timeout_s: float = 2.0) -> dict[str, Any]:

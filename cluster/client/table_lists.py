@@ -67,8 +67,8 @@ def list_tables(view: View) -> Script[list[TableFacts]]:
     return found
 
 
-def written_tables(view: View) -> Script[set[str]]:
-    """Return the tables that have data. Raises Unavailable."""
+def written_tables(view: View, *, with_emptied: bool = False) -> Script[set[str]]:
+    """Return the tables that have data. `with_emptied`: see `Tables.emptied`. Raises Unavailable."""
     names: set[bytes] = set()
     for group in groups_to_list(view):
         bucket = failures = 0
@@ -81,7 +81,7 @@ def written_tables(view: View) -> Script[set[str]]:
                     raise
                 yield from await_move(view, failures)
                 continue
-            names.update(answer.names)
+            names.update(answer.names, answer.emptied if with_emptied else ())
             if 0 <= answer.next_bucket <= bucket:
                 raise Unavailable(f"storage group {group} makes no progress in listing its tables")
             bucket = answer.next_bucket

@@ -12,7 +12,7 @@ from typing import Any, TypeVar, overload
 
 import msgspec
 
-from ..messages import PUT, pack_i64, pack_u32
+from ..messages import PUT, WIPE, pack_i64, pack_u32
 from .lanes import ListShape
 
 T = TypeVar("T")
@@ -87,6 +87,11 @@ class PlainPuts(Sequence[WriteRequest]):
 
 def _put(timeline: bytes, key: bytes, value: bytes) -> WriteRequest:
     return WriteRequest(timeline, _PUT, [key], [value])
+
+
+def wipe_of(timeline: bytes, if_version: int) -> WriteRequest:
+    """Return a request that deletes a whole timeline. `if_version`: -1 for none."""
+    return WriteRequest(timeline, bytes((WIPE,)), [b""], [b""], if_version)
 
 
 def picked(column: Sequence[T], indices: Sequence[int]) -> list[T]:

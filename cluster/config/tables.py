@@ -32,13 +32,21 @@ class TableConfig(Section):
     keep_last: StrictInt | None = Field(
         default=None, ge=1, description="newest items of each timeline that the sink leaves; null = all"
     )
+    idle_after: Duration | None = Field(
+        default=None, description="time without a write after which the sink deletes a timeline; null = never"
+    )
 
     @model_validator(mode="after")
-    def _cold_before_expired(self) -> TableConfig:
+    def _check_ages(self) -> TableConfig:
         if self.retention is not None and self.retention <= self.cold_after:
             raise ValueError(
                 f"retention = {duration(self.retention)} is not longer than cold_after = {duration(self.cold_after)}: "
                 "write a longer retention, a shorter cold_after, or null to keep everything"
+            )
+        if self.idle_after is not None and self.idle_after < 1:
+            raise ValueError(
+                f"idle_after = {self.idle_after:g}s would delete timelines that are in use: write at least 1s, or null "
+                "to keep them"
             )
         return self
 
@@ -50,7 +58,8 @@ class TableConfig(Section):
             return int(Fraction(duration_s) * per_second)
 
         retention = 0 if self.retention is None else max(1, units(self.retention))
-        return TablePolicy(per_second, units(self.cold_after), units(self.window), retention, self.keep_last or 0)
+        limits = retention, self.keep_last or 0, units(self.idle_after or 0)
+        return TablePolicy(per_second, units(self.cold_after), units(self.window), *limits)
 
 
 def check_table_name(name: str) -> str:

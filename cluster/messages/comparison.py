@@ -138,10 +138,14 @@ class AskTables(Message):
 
 
 class Tables(Message):
-    """Response to `AskTables`. `next_bucket`: where to continue, -1 at the end."""
+    """Response to `AskTables`. `next_bucket`: where to continue, -1 at the end.
+
+    `emptied`: other tables, of which these buckets have only a retention horizon, or links without blocks.
+    """
 
     names: list[bytes]
     next_bucket: int
+    emptied: list[bytes] = []
 
 
 class ChosenList(Message):

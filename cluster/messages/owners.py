@@ -8,6 +8,9 @@ from .base import Message
 IS_OPEN = 1  # it has accepted an entry after `versions`, and does not know whether that was chosen
 HAS_MORE = 2  # there may be further items: they were not all counted, or some are in the cold tier
 IS_UNSURE = 4  # this replica can't tell the newest item, or whether there is any: it has to be read
+# Only in a brief answer:
+HOLDS_ROWS = 8  # it has rows that were not wiped, in any tier; they may be deleted or expired
+IS_PURGING = 16  # this replica has yet to remove wiped rows, so it does not tell whether there are others
 
 
 class AskOwners(Message):
@@ -16,7 +19,8 @@ class AskOwners(Message):
     `cursor`: where to begin: a timeline key, or any bytes between two; its first four name a bucket. `buckets`: one bit
     for each bucket from that one on (the lowest bit of each byte first), 1 if it is asked for. The response is a
     Failure if the replica does not serve all of these. `prefix`: only owners that begin with it. `timelines`: only
-    these, whatever the other fields say.
+    these, whatever the other fields say. `is_brief`: items are not counted; the response tells whether there are rows,
+    and when they were written.
     """
 
     table: bytes
@@ -25,6 +29,7 @@ class AskOwners(Message):
     buckets: bytes
     limit: int
     timelines: list[bytes] = []
+    is_brief: bool = False
 
 
 class OwnersList(Message):
@@ -36,6 +41,9 @@ class OwnersList(Message):
 
     `next`: where to continue, b"" at the end. A response may have no timelines although there are more.
     `incarnations`: as in `Versions`.
+
+    Only in a brief answer: `written`: int64, the time of the last write up to `versions`, 0 without `HOLDS_ROWS` or if
+    it is unknown; `now_us`: the replica's clock. Both are microseconds since 1970.
     """
 
     timelines: list[bytes]
@@ -46,3 +54,5 @@ class OwnersList(Message):
     newest: bytes
     next: bytes
     incarnations: list[int]
+    written: bytes = b""
+    now_us: int = 0

@@ -137,7 +137,7 @@ def rest(view: View, began_s: float, settings: SinkSettings) -> Script[None]:
 def tables_in_use(view: View, settings: SinkSettings, *, any_will_do: bool = False) -> Script[list[bytes]]:
     """Return the applications' tables that have rows or cold links anywhere, sorted. Raises Unavailable.
 
-    `any_will_do`: stop at the first ones.
+    One with a retention also counts if it only has a horizon, which must go on. `any_will_do`: stop at the first ones.
     """
     names: set[bytes] = set()
     routing = view.routing
@@ -147,6 +147,8 @@ def tables_in_use(view: View, settings: SinkSettings, *, any_will_do: bool = Fal
             question = AskTables(bucket)
             _, answer = yield from ask_first(view, routing.storage_nodes(group), question, Tables, settings)
             names.update(name for name in answer.names if not is_internal(name))
+            policies = {name: routing.topology.policy(name.decode()) for name in answer.emptied}
+            names.update(name for name, policy in policies.items() if policy is not None and policy.retention)
             if names and any_will_do:
                 return sorted(names)
             bucket = answer.next_bucket

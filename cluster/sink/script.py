@@ -32,9 +32,11 @@ from ..view import View
 from .bucket_scan import BucketMoved, Gathered, ScanPlace, gather
 from .calls import SinkSettings, deletions, horizon_key
 from .cold_calls import read_block
+from .dropped_files import take_dropped_files
 from .file_writer import Filing, Pending
 from .garbage import Garbage
 from .horizons import spread_horizon
+from .idle import delete_idle
 from .merge import merge_window
 from .newest_only import keep_newest
 from .plan import WindowPlan, expired_links, next_horizon, windows_of
@@ -100,10 +102,12 @@ class _Run:
         run.report.epoch = run.epoch.number
         self.garbage.recall()
         try:
+            yield from run.timed("garbage", take_dropped_files(run, self.garbage))
             yield from run.timed("garbage", self.garbage.begin(check_files=check_files))
             for task in run.tables:
                 run.unlinked.clear()
                 self.taken.clear()
+                yield from run.timed("idle", delete_idle(run, task))
                 yield from run.timed("keep last", self._keep_newest(task))
                 for group in range(run.view.routing.topology.storage_groups):
                     yield from self._sink_group(task, group)

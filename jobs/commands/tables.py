@@ -1,7 +1,8 @@
-"""Commands that show the tables of a cluster, and change their policies while it runs."""
+"""Commands that show the tables of a cluster, change their policies while it runs, and drop them."""
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Container
 from typing import TYPE_CHECKING, Any
 
@@ -9,7 +10,7 @@ import click
 from click.core import ParameterSource
 
 from ...cluster import in_words
-from .common import ClusterOptions, cluster_options, note, run_async, show, table_of
+from .common import ClusterOptions, cluster_options, note, progress, run_async, show, table_of
 
 if TYPE_CHECKING:
     from ...cluster.client.table_lists import TableFacts
@@ -17,7 +18,7 @@ if TYPE_CHECKING:
     from ..tables import Change
 
 _UNITS = {1: "s", 1_000: "ms", 1_000_000: "us", 1_000_000_000: "ns"}
-_FIELDS = ("timestamp_unit", "cold_after", "window", "retention", "keep_last")
+_FIELDS = ("timestamp_unit", "cold_after", "window", "retention", "keep_last", "idle_after")
 _NEVER = "never"
 _ALL = "all"
 
@@ -51,6 +52,7 @@ def tables(context: click.Context, cluster: ClusterOptions) -> None:
 @click.option("--cold-after", help="Age at which items sink, such as 30d.")
 @click.option("--window", help="Span of event time that a cold block covers, such as 30d.")
 @click.option("--keep-last", help="Newest items of each timeline that the sink leaves; `all` for no limit.")
+@click.option("--idle-after", help="Time without a write after which a timeline is deleted, such as 180d; or `never`.")
 @click.option("--timestamp-unit", help="s, ms, us or ns; only for a table without any data.")
 @click.option("--as-configured", is_flag=True, help="Follow the configuration file again.")
 @click.option("--yes", is_flag=True, help="Don't ask for confirmation.")
@@ -61,6 +63,7 @@ def set_command(
     cold_after: str | None,
     window: str | None,
     keep_last: str | None,
+    idle_after: str | None,
     timestamp_unit: str | None,
     as_configured: bool,
     yes: bool,
@@ -69,7 +72,7 @@ def set_command(
     """Change the policy of table NAME while the cluster runs; a new table gets one before its first write.
 
     It replaces what the configuration file says about the table, also after `timetier down` and `up`, until that
-    section of the file is edited. If items would expire, it first shows how many, and asks.
+    section of the file is edited. If items would expire or be deleted, it first shows how many, and asks.
     """
     given = {"retention": retention, "cold_after": cold_after, "window": window, "timestamp_unit": timestamp_unit}
     changes: dict[str, Any] = {field: value for field, value in given.items() if value is not None}
@@ -77,8 +80,10 @@ def set_command(
         if keep_last != _ALL and not keep_last.isdecimal():
             raise click.UsageError(f"--keep-last={keep_last!r}: pass a number of items, or {_ALL!r}")
         changes["keep_last"] = None if keep_last == _ALL else int(keep_last)
+    if idle_after is not None:
+        changes["idle_after"] = None if idle_after == _NEVER else idle_after
     if bool(changes) == as_configured:
-        options = "--retention, --cold-after, --window, --keep-last or --timestamp-unit"
+        options = "--retention, --cold-after, --window, --keep-last, --idle-after or --timestamp-unit"
         raise click.UsageError(f"pass {options}, or only --as-configured")
     if retention == _NEVER:
         changes["retention"] = None
@@ -90,6 +95,7 @@ def set_command(
     doubts = [f"table {name} is new: did you mean {' or '.join(plan.similar)}?"] if plan.similar else []
     doubts += [_expiring(plan)] if plan.expiring else []
     doubts += [_too_long(plan)] if plan.too_long else []
+    doubts += [_idle(plan)] if plan.idle else []
     if doubts and not yes:
         if cluster.as_json:
             what = "items would expire" if plan.expiring else doubts[0]
@@ -101,6 +107,40 @@ def set_command(
     show(found, f"table {name}: {_differences(plan)}", as_json=cluster.as_json)
 
 
+@tables.command("drop")
+@click.argument("name")
+@click.option("--yes", is_flag=True, help="Don't ask for confirmation.")
+@cluster_options
+def drop_command(name: str, yes: bool, cluster: ClusterOptions) -> None:
+    """Delete all items of table NAME, in all tiers, and a policy that was set for it.
+
+    It first shows how much that is, and asks. Stop the programs that write to the table before: what they write
+    meanwhile may stay. If the command is interrupted, repeat it. Cold files go with the next runs of the sink.
+    """
+    if not yes and (cluster.as_json or not sys.stdin.isatty()):
+        why = "--json" if cluster.as_json else "without a terminal to ask on, it"
+        raise click.UsageError(f"this would delete table {name!r} for ever: {why} requires --yes")
+    cluster.enter()
+    from ..tables import drop_table, plan_drop
+
+    if not yes:
+        size = run_async(plan_drop(cluster.namespace, name))
+        about = "" if size.exact else "about "
+        note(
+            f"table {name} has {about}{sum(size.items):,} items of {size.owners:,} owners, "
+            f"{in_words.size(sum(size.nbytes))}"
+        )
+        click.confirm("delete them for ever?", abort=True, err=True)
+    with progress("buckets") as tell:
+        dropped, has_policy = run_async(drop_table(cluster.namespace, name, tell))
+    lines = [f"table {name} is dropped: {dropped.timelines:,} timelines were deleted"]
+    if has_policy:
+        lines.append("it stays in the list, empty, as long as it has a policy of its own: see `timetier tables`")
+    if dropped.expired_before is not None:
+        lines.append(f"if the name is used again, items with a timestamp below {dropped.expired_before} stay expired")
+    show({"table": name, **dropped._asdict(), "has_policy": has_policy}, "\n".join(lines), as_json=cluster.as_json)
+
+
 def _policy_fields(policy: TablePolicy) -> dict[str, Any]:
     """Return a policy as in the configuration, durations in seconds."""
     each = policy.per_second
@@ -110,6 +150,7 @@ def _policy_fields(policy: TablePolicy) -> dict[str, Any]:
         "window": policy.window / each,
         "retention": policy.retention / each if policy.retention else None,
         "keep_last": policy.keep_last or None,
+        "idle_after": policy.idle_after / each if policy.idle_after else None,
     }
 
 
@@ -146,7 +187,7 @@ def _row(facts: TableFacts, were_set: Container[str]) -> list[str]:
 
 def _in_words(field: str, value: Any) -> str:
     if value is None:
-        return {"retention": _NEVER, "keep_last": _ALL}.get(field, "none")
+        return {"retention": _NEVER, "keep_last": _ALL, "idle_after": _NEVER}.get(field, "none")
     if field == "keep_last":
         return f"{value:,}"
     return value if isinstance(value, str) else in_words.duration(value)
@@ -171,6 +212,15 @@ def _too_long(plan: Change) -> str:
     return (
         f"about {plan.too_long:,} owners have more than {plan.after['keep_last']:,} items: the older ones would be "
         f"deleted with the next run of the sink{_at(plan)}, for ever"
+    )
+
+
+def _idle(plan: Change) -> str:
+    """Describe what `idle_after` would delete."""
+    assert plan.after is not None, "only a policy has this limit"
+    return (
+        f"about {plan.idle:,} timelines were not written for {in_words.duration(plan.after['idle_after'])}: they would "
+        f"be deleted with the next run of the sink{_at(plan)}, for ever"
     )
 
 

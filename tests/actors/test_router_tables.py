@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 from timetier.actors.router_state import RouterState
+from timetier.actors.router_tables import SetTable, apply_to, changes_after_drop, still_set
 from timetier.cluster.config.model import Config, load_config
 from timetier.cluster.errors import InvalidRequest
 
@@ -79,3 +80,25 @@ def test_what_can_t_be_is_refused_and_changes_nothing(tmp_path: Path) -> None:
     assert state.topology() == before
     state.set_table("fresh", {"timestamp_unit": "ns"}, is_empty=True)
     assert state.topology().tables["fresh"].per_second == 1_000_000_000
+
+
+def test_a_dropped_table_follows_the_configuration_but_keeps_the_unit_of_its_horizon(tmp_path: Path) -> None:
+    state = open_state(tmp_path, config_in(tmp_path))
+    for name, unit, keep_unit in [("a", "ns", False), ("b", "us", True), ("c", "ns", True)]:
+        state.set_table(name, {"retention": "90d", "timestamp_unit": unit}, is_empty=True)
+        changes = changes_after_drop(state.config, state.set_tables, name, keep_unit=keep_unit)
+        state.set_table(name, changes, is_empty=True)
+    ((name, policy),) = state.topology().tables.items()
+    assert (name, policy.per_second, policy.retention) == ("c", 1_000_000_000, 0)
+
+
+def test_idle_after_is_set_and_policies_that_were_kept_without_it_load(tmp_path: Path) -> None:
+    state = open_state(tmp_path, config_in(tmp_path, moments={"idle_after": "10d"}))
+    assert state.topology().tables["moments"].idle_after == 10 * DAY
+    with pytest.raises(InvalidRequest, match="at least 1s"):
+        state.set_table("moments", {"idle_after": 0})
+    config = config_in(tmp_path, moments={"retention": "100d"})
+    kept = {"moments": SetTable({"retention": 200 * 86_400.0}, {"retention": 100 * 86_400.0})}
+    assert still_set(kept, config) == kept
+    policy = apply_to(state.topology(), kept).tables["moments"]
+    assert (policy.retention, policy.idle_after) == (200 * DAY, 0)

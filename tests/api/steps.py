@@ -159,6 +159,8 @@ class Steps:
 
     def _delete(self) -> Step:
         table, owner, choice = self._table, self._owner, self._random.choice
+        if self._once_in(12):
+            return step("drop_table", table)
         match choice(
             ["span", "span", "span", "span", "newest", "each", "each", "one", "many", "all", "edge", "edge", "gaps"]
         ):

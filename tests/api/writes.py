@@ -12,7 +12,7 @@ from timetier.cluster.client.items import Appended
 from timetier.cluster.errors import InvalidRequest, VersionConflict
 from timetier.cluster.keys import encode_token, item_key
 
-from .model import GREATEST, LEAST, Key, Owner, between, instant, place, policy_of, raw
+from .model import GREATEST, LEAST, POLICIES, Key, Owner, between, instant, place, policy_of, raw
 from .session import Session
 
 
@@ -57,6 +57,25 @@ class Writes(Session):
         version = self._write(table, [owner], 1, "delete_timeline", owner, **options)
         if version is not None:
             assert version == self.model.write(table, owner, span=self.model.timeline(table, owner).states[-1])
+
+    def drop_table(self, table: str) -> None:
+        timelines = {owner: one for (name, owner), one in self.model.timelines.items() if name == table and one.version}
+        if not timelines and table not in POLICIES:
+            with pytest.raises(InvalidRequest, match="there is no table"):
+                self.store.drop_table(table)
+            return
+        dropped, wiped = self.store.drop_table(table), 0
+        for owner, timeline in timelines.items():
+            # One without items may still have tombstones or expired rows, which the model does not know.
+            if self.model.items(table, owner) or self.store.table(table).timeline(owner).version > timeline.version:
+                self.model.write(table, owner, span=timeline.states[-1])
+                wiped += 1
+        horizon = self.model.horizons[table] if timelines else LEAST
+        assert dropped == (wiped, None if horizon == LEAST else horizon)
+        assert not self.store.table(table).owners().owners
+        if not self._may_lag:
+            listed = [facts[3:] for facts in self.store.tables() if facts.name == table]
+            assert listed == ([(0, 0, 0, True)] if table in POLICIES else [])
 
     def delete_range(self, table: str, owner: Owner, **options: Any) -> None:
         after, before, kept = options.get("after"), options.get("before"), options.get("keep_last")

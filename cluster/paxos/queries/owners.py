@@ -31,6 +31,7 @@ from ...keys import (
 )
 from ...messages import (
     HAS_MORE,
+    HOLDS_ROWS,
     IS_OPEN,
     IS_UNSURE,
     NO_BALLOT,
@@ -46,6 +47,7 @@ from ..sink_horizons import place_in
 from ..timeline import Timeline
 from .slices import Slices
 from .timeline_blocks import TimelineBlocks
+from .timeline_use import flags_of_rows, is_in_blocks, last_write_us
 
 MAX_TIMELINES = 10_000  # per answer
 COST_PER_ANSWER = 20_000  # in rows scanned: some 50 ms of work, so that a slow node answers in time, too
@@ -92,7 +94,7 @@ class OwnerLists:
             buckets = np.flatnonzero(bits) + bucket_of(message.cursor)
             self._require(buckets)
             parts, limit = self._marks(message, buckets.tolist()), min(message.limit, MAX_TIMELINES)
-        found = yield from self._describe(parts, limit)
+        found = yield from self._describe(parts, limit, is_brief=message.is_brief)
         return found
 
     def _require(self, buckets: npt.NDArray[np.integer]) -> None:
@@ -152,7 +154,7 @@ class OwnerLists:
 
     # ---- what is known of them
 
-    def _describe(self, parts: Iterator[_Part], limit: int) -> Slices[tuple[OwnersList, int]]:
+    def _describe(self, parts: Iterator[_Part], limit: int, *, is_brief: bool) -> Slices[tuple[OwnersList, int]]:
         """Return the facts about timelines with these marks, as many as fit into an answer."""
         answer = _Answer(limit)
         sliced_at = 0
@@ -162,7 +164,7 @@ class OwnerLists:
                 if answer.is_full:
                     break
                 self._core.turn_to(timeline.key)
-                answer.add(timeline, self._facts_of(timeline))
+                answer.add(timeline, self._brief_facts_of(timeline) if is_brief else self._facts_of(timeline))
                 self._core.subject = b""
                 taken += 1
             answer.next = marks[taken][0] if taken < len(marks) else following
@@ -173,7 +175,10 @@ class OwnerLists:
                 sliced_at = answer.cost
                 yield
         self._core.counters.add("owners_listed", len(answer.names))
-        return answer.message(self._core.incarnations()), answer.after
+        message = answer.message(self._core.incarnations())
+        if is_brief:
+            message.written, message.now_us = answer.written(), self._core.wall_us()
+        return message, answer.after
 
     def _current(self, marks: list[_Mark]) -> list[Timeline]:
         """Return the states of timelines, without loading them into memory.
@@ -203,6 +208,19 @@ class OwnerLists:
         if count.has_more and not count.items:
             flags |= IS_UNSURE
         return _Facts(flags, standing.horizon, count)
+
+    def _brief_facts_of(self, timeline: Timeline) -> _Facts:
+        core = self._core
+        if timeline.key in core.unmarked:
+            core.mark(timeline)  # what the caller writes next must not outlast this version in a crash
+        bucket, table, owner = split_timeline(timeline.key)
+        standing = self._links.standing(bucket, table)
+        flags = flags_of_rows(core.engine, timeline)
+        if not flags and standing.first != MAX_TIMESTAMP:
+            flags = HOLDS_ROWS * is_in_blocks(self._links.of_table(bucket, table).links, owner, timeline.wiped)
+        written = last_write_us(core.engine, timeline) if flags == HOLDS_ROWS else 0
+        flags |= IS_OPEN * (timeline.accepted != NO_BALLOT)
+        return _Facts(flags, standing.horizon, _Count(rows=_SEEK_ROWS if written else 1), written)
 
     def _count(self, timeline: Timeline, horizon: int) -> _Count:
         """Count the visible items in the storage tier, newest first, up to a limit."""
@@ -254,6 +272,7 @@ class _Facts(NamedTuple):
     flags: int
     horizon: int
     counted: _Count = _Count()
+    written: int = 0
 
 
 class _Answer:
@@ -281,6 +300,9 @@ class _Answer:
             self.names.append(timeline.key)
             self._versions.append(timeline.chosen)
             self._facts.append(facts)
+
+    def written(self) -> bytes:
+        return pack_i64([facts.written for facts in self._facts])
 
     def message(self, incarnations: list[int]) -> OwnersList:
         newest_keys = [facts.counted.newest for facts in self._facts]

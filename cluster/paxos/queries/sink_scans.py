@@ -144,22 +144,29 @@ class Scans:
         return self._stop_before(-1)
 
     def tables(self, message: AskTables, owned: Sequence[int]) -> Tables:
-        """Return the tables that have rows or links in the next buckets; costs one seek per table of a bucket."""
+        """Return the tables that have rows or blocks in the next buckets; costs one seek per table of a bucket."""
         names: set[bytes] = set()
+        known: set[bytes] = set()  # have a horizon or links
         first = bisect_left(owned, message.bucket)
         ends_us = self.core.wall_us() + _TABLES_US
         for seeks, bucket in enumerate(islice(owned, first, None)):
             if seeks >= BUCKETS_PER_ANSWER or (seeks and self.core.wall_us() > ends_us):
-                return Tables(sorted(names), bucket)
+                return Tables(sorted(names), bucket, sorted(known - names))
             self.links.standing(bucket, b"")
-            names.update(self.core.standings.tables_of(bucket))
             prefix = b"R" + bucket_prefix(bucket)
             at = prefix + b"\x01"  # after the system timeline, whose table has an empty name
             while (row := next(iter(self.core.engine.scan(at, prefix_end(prefix))), None)) is not None:
                 name_end = len(prefix) + 1 + row[0][len(prefix)]
                 names.add(row[0][len(prefix) + 1 : name_end])
                 at = prefix_end(row[0][:name_end])
-        return Tables(sorted(names), -1)
+            linked = self.core.standings.tables_of(bucket)
+            known.update(linked)
+            names.update([table for table in linked if table not in names and self._has_blocks(bucket, table)])
+        return Tables(sorted(names), -1, sorted(known - names))
+
+    def _has_blocks(self, bucket: int, table: bytes) -> bool:
+        has_links = self.links.standing(bucket, table).first != MAX_TIMESTAMP
+        return has_links and any(link.blocks for link in self.links.of_table(bucket, table).links)
 
     def _begin(self, bucket: int, table: bytes) -> _Answer:
         system = self.core.timeline(system_timeline(bucket))

@@ -14,6 +14,7 @@ import sys
 import tempfile
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -23,8 +24,10 @@ from timetier.actors.launch import stop_cluster
 from timetier.actors.local_ray import LocalRay, find_local_ray, stop_local_ray
 from timetier.actors.processes import family
 from timetier.cluster import static_map
+from timetier.cluster.client.idle_timelines import find_idle
 from timetier.cluster.static_map import load_map
 from timetier.cluster.storage.engine import RocksEngine
+from timetier.cluster.view import View
 from timetier.jobs.command_line import commands
 from timetier.jobs.commands.common import run_command
 from waiting import until
@@ -314,6 +317,43 @@ def test_tables_and_owners_are_listed_and_policies_change_while_the_cluster_runs
     assert set_policy("--keep-last", "1", "--yes").returncode == 0
     assert facts()["policy"]["keep_last"] == 1
     assert_one_error_line(set_policy("--keep-last", "few"), 2, "a number of items")
+
+    assert set_policy("--idle-after", "180d").stdout.decode() == "table listed: idle_after = 180 days (was never)\n"
+    assert facts()["policy"]["idle_after"] == 180 * 86_400
+    with mock.patch("timetier.jobs.tables.find_idle", partial(_find_idle_later, 200 * 86_400_000_000)):
+        asked = set_policy("--idle-after", "90d", "--json")
+    assert (asked.returncode, b"about 3 timelines were not written for 90 days" in asked.stderr) == (2, True)
+    assert set_policy("--idle-after", "never").returncode == 0
+    assert facts()["policy"]["idle_after"] is None
+
+
+def _find_idle_later(later_us: int, view: View, table: bytes, cursor: bytes, idle_us: int, now_us: int) -> Any:
+    return find_idle(view, table, cursor, idle_us - later_us, now_us)
+
+
+def test_a_table_is_dropped_only_after_a_confirmation(shell: Shell) -> None:
+    def drop(*arguments: str, typed: str | None = None) -> subprocess.CompletedProcess[bytes]:
+        keys = io.StringIO(typed or "")
+        with mock.patch.object(keys, "isatty", lambda: typed is not None), mock.patch("sys.stdin", keys):
+            return shell._run_here(["tables", "drop", *shell.options, *arguments])
+
+    def names() -> list[str]:
+        return [one["name"] for one in json.loads(told_here(shell, "tables", "--json"))["tables"]]
+
+    for owner in ("a", "b"):
+        shell.quick("put", "--table", "dropped", owner, "1000000", "x")
+    assert shell._run_here(["tables", "set", *shell.options, "dropped", "--cold-after", "1d"]).returncode == 0
+    assert_one_error_line(drop("dropped"), 2, "without a terminal", "--yes")
+    assert_one_error_line(drop("dropped", "--json", typed="y\n"), 2, "--json requires --yes")
+    assert_one_error_line(drop("droped", "--yes"), 1, "there is no table 'droped'", "did you mean 'dropped'")
+    assert_one_error_line(drop("_timetier", typed="y\n"), 1, "don't start with _")
+    declined = drop("dropped", typed="n\n")
+    assert (declined.returncode, b"has 2 items of 2 owners" in declined.stderr) == (130, True)
+    assert "dropped" in names()
+    assert drop("dropped", typed="y\n").stdout == b"table dropped is dropped: 2 timelines were deleted\n"
+    assert "dropped" not in names()
+    again = json.loads(drop("dropped", "--yes", "--json").stdout)
+    assert again == {"table": "dropped", "timelines": 0, "expired_before": None, "has_policy": False}
 
 
 def test_a_replica_that_was_changed_is_named_by_verify_and_mended_by_repair(shell: Shell) -> None:

@@ -1,0 +1,52 @@
+"""Lets something else happen between two steps of a script."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+from timetier.cluster.drive import drive
+from timetier.cluster.effects import Call, Script
+from timetier.cluster.keys import is_system
+from timetier.cluster.messages import WIPE, Message, Write
+
+from .session import Session
+
+T = TypeVar("T")
+
+
+def run_with(api: Session, script: Script[T], before: Callable[[list[Call]], None]) -> T:
+    """Run a script. `before` gets each list of calls before they are sent, and may take steps of the session."""
+
+    def alone(effect: Any) -> Script[Any]:
+        return (yield effect)
+
+    answer = None
+    while True:
+        try:
+            effect = script.send(answer)
+        except StopIteration as end:
+            result: T = end.value
+            return result
+        if isinstance(effect, list):
+            before(effect)
+        answer = api.loop.run(drive(alone(effect), api.client.carrier))
+
+
+def once(when: Callable[[Message], bool], act: Callable[[], object]) -> Callable[[list[Call]], None]:
+    """Return a `before` that acts ahead of the first message of some kind."""
+    acts = [act]
+
+    def before(calls: list[Call]) -> None:
+        if acts and any(when(call.message) for call in calls):
+            acts.pop()()
+
+    return before
+
+
+def wipes(message: Message) -> bool:
+    return isinstance(message, Write) and WIPE in message.kinds
+
+
+def writes_links(message: Message) -> bool:
+    return isinstance(message, Write) and is_system(message.timelines[0])
