@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from fractions import Fraction
-from typing import Literal
+from typing import Annotated, Literal
 
-from pydantic import Field, StrictInt, model_validator
+from pydantic import AfterValidator, Field, StrictInt, ValidationInfo, model_validator
 
 from ..in_words import duration
 from ..keys import MAX_TABLE_BYTES, TABLE_NAME
@@ -13,6 +13,14 @@ from ..topology import TablePolicy
 from .fields import Duration, Section
 
 _UNITS_PER_SECOND = {"s": 1, "ms": 1_000, "us": 1_000_000, "ns": 1_000_000_000}
+_SHORT_WINDOW_S = 3_600
+
+
+def _check_window(window_s: float, info: ValidationInfo) -> float:
+    """Refuse a window that would make thousands of tiny blocks, as `30` in place of `30d` does."""
+    if window_s < min(_SHORT_WINDOW_S, info.data.get("cold_after") or _SHORT_WINDOW_S):
+        raise ValueError("write at least 1h, or as much as cold_after if that is less")
+    return window_s
 
 
 class TableConfig(Section):
@@ -23,8 +31,10 @@ class TableConfig(Section):
         default=30 * 86_400.0,
         description="age at which items sink, counted from event time or write time, whichever is later",
     )
-    window: Duration = Field(
-        default=30 * 86_400.0, ge=3_600, description="span of event time that a cold block covers, at least 1h"
+    window: Annotated[Duration, AfterValidator(_check_window)] = Field(
+        default=30 * 86_400.0,
+        ge=1,
+        description="span of event time that a cold block covers: at least 1h, or cold_after if that is less",
     )
     retention: Duration | None = Field(
         default=None, description="age at which items expire, longer than cold_after; null = never"

@@ -107,6 +107,7 @@ def test_policies_are_exact_in_nanoseconds(tmp_path: Path) -> None:
     config = load(tmp_path, "tables: {a: {timestamp_unit: ns, cold_after: 1.5s, window: 1h, retention: 250y}}")
     tables, default = table_policies(config)
     assert tables["a"] == TablePolicy(10**9, 1_500_000_000, 3_600 * 10**9, 250 * 365 * DAY_S * 10**9)
+    assert load(tmp_path, "tables: {a: {cold_after: 20s, window: 20s}}").tables["a"].window == 20
     assert default is None
 
 
@@ -150,7 +151,9 @@ def test_what_is_no_duration_is_refused(text: object) -> None:
         ("storage: {request_id_entries: 300}", "storage.request_id_entries = 300 is more than log_keep_entries = 256"),
         ("sink: {every: off}", "sink.every = false: this is not a duration: write a number with a unit"),
         ("sink: {every: 0}", "sink.every = 0: write a duration such as 90s, 15m, 36h, 30d or 4y from 1s to 250y, or "),
-        ("tables: {a: {window: 5m}}", "tables.a.window = '5m': write a duration such as 90s, 15m, 36h, 30d or 4y from"),
+        ("tables: {a: {window: 5m}}", "tables.a.window = '5m': write at least 1h, or as much as cold_after"),
+        ("tables: {a: {cold_after: 6m, window: 5m}}", "tables.a.window = '5m': write at least 1h"),
+        ("tables: {a: {cold_after: 0.1s, window: 0.5s}}", "tables.a.window = '0.5s': write a duration such as 90s"),
         ("tables: {a: {foo: 1}}", "tables.a.foo = 1: there is no such field: the known ones here are timestamp_unit"),
         ("tables: {a: {b: {c: 1}}}", "tables.a.b = {'c': 1}: there is no such field"),
         ("tables: {a: {timestamp_unit: h}}", "tables.a.timestamp_unit = 'h': write s or ms or us or ns"),
