@@ -30,6 +30,7 @@ from ..messages import (
     DISK_LEAVES,
     AskDisks,
     AskPlaces,
+    AskSpace,
     BlockBytes,
     BlockRead,
     DiskList,
@@ -68,6 +69,7 @@ from .repair import MISSING, Repair
 from .repair_queue import Repairs
 from .scrub_round import ScrubSettings
 from .scrubber import Scrubber
+from .space_used import space_used
 
 MAX_QUEUED_READS = 1_024
 MAX_QUEUED_WRITES = 64
@@ -318,6 +320,8 @@ class ColdService:
             return Pong()
         if isinstance(message, AskDisks):
             return self._disks()
+        if isinstance(message, AskSpace):
+            return await space_used(self.folder, store.disks, self._reads)
         if isinstance(message, DiskList):
             return self.keeper.list(message)
         if isinstance(message, DiskReplace):

@@ -117,6 +117,9 @@ class AskAges(Message):
 
     `timelines`: all timelines of these buckets, if the figures are to be exact; `versions`, `horizons` (int64): what
     the replica must have applied of each for that.
+
+    `per_second`: the table's unit, to get `Ages.sizes` too; 0 for none. `link_version`: that of the answer with this
+    cursor. A replica that lacks these links refuses, since it would count their items again.
     """
 
     table: bytes
@@ -126,16 +129,36 @@ class AskAges(Message):
     timelines: list[bytes] = []
     versions: bytes = b""
     horizons: bytes = b""
+    per_second: int = 0
+    link_version: int = 0
+
+
+class Sizes(Part):
+    """More about the buckets of an `Ages`. `rows`: how many were scanned.
+
+    `items`, `log`, `timelines`: bytes in compacted files of the visible items, of log records, and of the timelines'
+    own rows and links. `blocks`: their number. `sunk_items`: in blocks, and not yet evicted. `unsunk_since_us`: the
+    earliest time since which a visible item has existed both by its timestamp and by its time of writing.
+    """
+
+    rows: int = 0
+    items: int = 0
+    log: int = 0
+    timelines: int = 0
+    blocks: int = 0
+    sunk_items: int = 0
+    unsunk_since_us: int | None = None
 
 
 class Ages(Message):
     """Response to `AskAges`: int64 columns.
 
-    By bin: `items` and `nbytes` of the storage tier (visible items; bytes of all rows), `cold_items`, `cold_raw` and
-    `cold_bytes` (rows, bytes before and after encoding of the linked blocks; the rows of a block are assumed to be
-    evenly spread over its time span). By bucket, for those processed: the sums of the same.
+    By bin: `items` and `nbytes` of the storage tier (visible items; bytes of all rows; both without what a block has),
+    `cold_items`, `cold_raw` and `cold_bytes` (rows, bytes before and after encoding of the linked blocks; the rows of a
+    block are assumed to be evenly spread over its time span). By bucket, for those processed: the sums of the same.
 
-    `next`: number of complete buckets; `cursor`: where to continue in the next one, b"" = at its start.
+    `next`: number of complete buckets; `cursor`: where to continue in the next one, b"" = at its start;
+    `link_version`: of the links of that bucket.
 
     The rest is only told if the request names timelines. `is_behind`: the replica has not applied what was asked for,
     and has counted nothing. `with_items`: the timelines that have any. `gone_items`: by bin, those of `cold_items` that
@@ -160,6 +183,23 @@ class Ages(Message):
     gone_items: bytes = b""
     is_vague: bool = False
     link_versions: list[int] = []
+    link_version: int = 0
+    sizes: Sizes | None = None
+
+
+class AskSpace(Message):
+    """Request for what a storage or cold node takes on its disks."""
+
+
+class Space(Message):
+    """Response to `AskSpace`. `nbytes`: as `du` counts. `data_bytes`: of these, rows or blocks, alive or not.
+
+    `journal_bytes`: rows that tell peers which timelines have changed.
+    """
+
+    nbytes: int
+    data_bytes: int
+    journal_bytes: int = 0
 
 
 class AskHeld(Message):
@@ -195,8 +235,10 @@ class ReadAges(Message):
 
     `hour`, `day`: int64, the bins of the first table (youngest first, see `ages.py`), then those of the next one. A
     table named b"" stands for all tables beyond the limit. At high load these are estimates from a sample.
+    `counted_s`: for how long the node has been counting.
     """
 
     tables: list[bytes]
     hour: bytes
     day: bytes
+    counted_s: float = 0.0

@@ -87,6 +87,11 @@ class Journal:
         self._safe = dict(self._compared)
         self._unsafe: dict[int, tuple[int, Position]] = {}  # engine batch that makes a position durable
 
+    @property
+    def size(self) -> int:
+        """Bytes of its rows."""
+        return self._facts.size
+
     # ---- what changes here
 
     def note(self, timeline: bytes) -> None:

@@ -30,6 +30,7 @@ from ..messages import (
     AskReads,
     AskRestore,
     AskSame,
+    AskSpace,
     BeginRestore,
     Check,
     Follow,
@@ -68,6 +69,7 @@ from .pending_requests import weight
 from .placements import Placements
 from .priorities import is_background, is_fetching, is_of_client, is_read_of_client
 from .restore_gate import RestoreDoor, is_refused
+from .space_used import space_used
 from .standstill import PATIENCE_S, Standstill
 from .steps import Steps
 from .version_memory import PrivateVersions, VersionHome, owner_of
@@ -218,6 +220,8 @@ class StorageService:
                 return self._door.facts(self._node.topology, replica)
             case AskReads():
                 return await self._reader.handle(message)
+            case AskSpace():
+                return await space_used(self._node.identity.folder, self._life.replica)
             case Ping():
                 return Pong()
             case _ if question is not None or type(message) in _HANDLERS:
