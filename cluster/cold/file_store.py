@@ -526,6 +526,14 @@ class ColdStore:
             self._system.sync_folder(disk.folder)
             return True
 
+    def remove_partial(self, disk: Disk) -> None:
+        """Remove the files of a disk that their writers have not finished. Raises Unavailable."""
+        with disk.writing, disk.work("remove partial files"):
+            if disk.parts:
+                for file in list(disk.parts):
+                    self._drop_part(disk, file)
+                self._system.sync_folder(disk.folder)
+
     def restore(self, file: str, offset: int, data: bytes) -> None:
         """Overwrite damaged bytes with correct ones, in place, and read them back. Raises Corrupt, Unavailable."""
         disk = self._disk_of(file)

@@ -135,6 +135,11 @@ class Repairs:
             self._counters.add("repairs_removed")
             self._end(place, repaired=False)
 
+    @property
+    def under_way(self) -> str:
+        """The file that is being repaired, "" for none."""
+        return self._under_way
+
     def status(self) -> dict[str, Any]:
         """Return how many repairs are queued, how many have failed, and some of these with their last reason."""
         failing = [one for one in self._open.values() if one.attempts >= QUICK_ATTEMPTS]

@@ -519,7 +519,21 @@ class ColdService:
             self.repairs.forget(file)
             if found:
                 self.counters.add("files_removed")
+        if message.partial:
+            await self._remove_partial(store, message.epoch)
         return Pong()
+
+    async def _remove_partial(self, store: ColdStore, epoch: int) -> None:
+        def work(ordinal: int) -> None:
+            with self._epochs.admitted(epoch):
+                store.remove_partial(store.disk(ordinal))
+
+        for disk in store.disks:
+            if disk.readable:  # another one loses them when it is opened
+                await self._writes.run(partial(work, disk.ordinal), disk=disk.ordinal)
+        file = self.repairs.under_way
+        if file and store.disk_of(file) is None:
+            raise Unavailable(f"a copy of {file} is being made", retry_after_s=1.0)
 
     @staticmethod
     async def _on_disk_of(lanes: DiskLanes, store: ColdStore, file: str, work: Callable[[], T]) -> T:

@@ -88,11 +88,13 @@ class Files(Message):
 class FileRemove(Message):
     """Request to remove files. Response: `Pong`; a missing file is no error.
 
-    `epoch`: as in `FileWrite`; without files, the request only announces the epoch.
+    `epoch`: as in `FileWrite`; without files, the request only announces the epoch. `partial`: also remove all files
+    that were not written to the end; Unavailable while the node is making a copy of a file that it does not have.
     """
 
     files: list[str]
     epoch: int = 0
+    partial: bool = False
 
 
 class FileInfo(Message):
