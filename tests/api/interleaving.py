@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 from timetier.cluster.drive import drive
 from timetier.cluster.effects import Call, Script
@@ -18,19 +18,24 @@ T = TypeVar("T")
 def run_with(api: Session, script: Script[T], before: Callable[[list[Call]], None]) -> T:
     """Run a script. `before` gets each list of calls before they are sent, and may take steps of the session."""
 
-    def alone(effect: Any) -> Script[Any]:
-        return (yield effect)
+    def until_calls(calls: list[Call] | None) -> Script[tuple[list[Call] | None, Any]]:
+        """Make these calls, and go on up to the next ones, or to the result."""
+        answer: Any = None if calls is None else (yield calls)
+        while True:
+            try:
+                effect = script.send(answer)
+            except StopIteration as end:
+                return None, end.value
+            if isinstance(effect, list):
+                return effect, None
+            answer = yield effect
 
-    answer = None
+    calls = None
     while True:
-        try:
-            effect = script.send(answer)
-        except StopIteration as end:
-            result: T = end.value
-            return result
-        if isinstance(effect, list):
-            before(effect)
-        answer = api.loop.run(drive(alone(effect), api.client.carrier))
+        calls, result = api.loop.run(drive(until_calls(calls), api.client.carrier))
+        if calls is None:
+            return cast("T", result)
+        before(calls)
 
 
 def once(when: Callable[[Message], bool], act: Callable[[], object]) -> Callable[[list[Call]], None]:
