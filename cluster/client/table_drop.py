@@ -106,7 +106,6 @@ class _Buckets:
         """Record at which versions some timelines hold nothing."""
         for timeline, version in versions.items():
             bucket, table, owner = split_timeline(timeline)
-            self.used.add(bucket)
             if self.links[bucket].links and (owner_hash := timeline_hash(table, owner)) in self.versions:
                 self.versions[owner_hash] = max(version, self.versions[owner_hash])
 
@@ -154,7 +153,8 @@ class _Drop:
             found, cursor = yield from list_timelines(
                 view, self._table, b"", cursor, _TIMELINES_A_PAGE, brief=True, end_bucket=span.stop
             )
-            versions = {one.timeline: one.version for one in found}
+            buckets.used.update(bucket_of(one.timeline) for one in found)
+            versions = {one.timeline: one.version for one in found if buckets.links[bucket_of(one.timeline)].links}
             versions |= yield from self._wipe([one for one in found if one.may_hold_rows])
             self.horizon = max([self.horizon, *(one.horizon for one in found)])
             buckets.take(versions)
