@@ -23,7 +23,7 @@ MAY_IMPORT = {
     "storage": {"paxos", "cache"},
     "client": {"datasets", "admin"},
     "dashboard": {"admin"},
-    "sink": {"client"},
+    "sink": {"client", "datasets"},
     "backup": {"client", "sink", "paxos", "scaling"},
     "scaling": {"client"},
 }
@@ -39,6 +39,7 @@ PURE = [
         *("cache/feeds", "client/bounds", "client/feeds"),
         *("client/owner_lists", "client/owner_pages", "client/table_lists", "client/new_tables", "client/lookalikes"),
         *("scaling/*", "sink/*", "datasets/overlays", "datasets/live_blocks"),
+        *("admin/explain_erasure", "erasure_rounds"),
         *("admin/compare", "admin/explain", "admin/explain_items", "admin/tiers", "admin/verify"),
         *(
             "config/placement",
