@@ -126,7 +126,6 @@ class BlockMover:
             run=f"move-{secrets.token_hex(4)}",
             now_us=time.time_ns() // 1_000,
             settings=settings_of(store.config.sink),
-            mb_per_s=growth.mb_per_s,
             progress=self._tell,
         )
         self._report = report = await drive(script, store.carrier)

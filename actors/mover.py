@@ -12,6 +12,7 @@ import logging
 import math
 import time
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -22,7 +23,7 @@ from ..cluster.errors import TimeTierError, Unavailable
 from ..cluster.growth import Growth, describe, moving_buckets
 from ..cluster.routing import Routing
 from ..cluster.scaling.mover import Mover, move_buckets
-from ..cluster.scaling.placement_log import change, paused, resumed, to_groups, turned_back
+from ..cluster.scaling.placement_log import change, paused, resumed, to_groups, turned_back, with_rate
 from ..cluster.scaling.unfinished_steps import finish_steps
 from .connection import ClusterStore, connect_async
 from .idle_end import IdleEnd
@@ -66,8 +67,8 @@ class BucketMover:
     async def order(self, what: str, groups: int = 0, mb_per_s: float = 0.0, ticket: str = "") -> dict[str, Any]:
         """Begin a change to a number of storage groups ("scale"), or "pause", "resume" or "roll back" the present one.
 
-        `mb_per_s`: limit of copying for each replica, 0 for the configured one. `ticket`: see `expect`. Return the
-        state of the growth. Raises InvalidRequest if that is impossible, Unavailable.
+        `mb_per_s`: limit of copying for each replica, 0 for the configured one; "rate" changes only that. `ticket`: see
+        `expect`. Return the state of the growth. Raises InvalidRequest if that is impossible, Unavailable.
         """
         if not self._end.expect(ticket, math.inf):
             raise Unavailable("the mover is ending: try again")
@@ -79,7 +80,10 @@ class BucketMover:
 
     async def _carry_out(self, what: str, groups: int, mb_per_s: float) -> dict[str, Any]:
         store = await self._connected()
-        to = to_groups(Routing(await store.router_topology()), groups, mb_per_s) if what == "scale" else _ORDERS[what]
+        if what == "scale":
+            to = to_groups(Routing(await store.router_topology()), groups, mb_per_s)
+        else:
+            to = partial(with_rate, mb_per_s=mb_per_s) if what == "rate" else _ORDERS[what]
         growth = await drive(change(store.view, to), store.carrier)
         self._began = None  # the rate is that of this direction, without pauses
         await self._publish(growth)

@@ -175,9 +175,9 @@ def order_mover(
     address: str | None = None,
     timeout_s: float = 60.0,
 ) -> dict[str, Any]:
-    """Have the actor `mover` change the growth: "scale", "pause", "resume" or "roll back". Return the new state.
+    """Have the actor `mover` change the growth: "scale", "rate", "pause", "resume" or "roll back".
 
-    Raises InvalidRequest if that is impossible, Unavailable.
+    Return the new state. Raises InvalidRequest if that is impossible, Unavailable.
     """
     running_router(namespace, address)
     deadline = time.monotonic() + timeout_s

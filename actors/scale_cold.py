@@ -61,12 +61,14 @@ def scale_cold(
     return _order(router, namespace, "scale", groups, mb_per_s)
 
 
-def order_block_mover(namespace: str, what: str, *, address: str | None = None) -> dict[str, Any]:
-    """Do "pause", "resume" or "roll back" to the present change. Return the new state.
+def order_block_mover(
+    namespace: str, what: str, mb_per_s: float = 0.0, *, address: str | None = None
+) -> dict[str, Any]:
+    """Do "pause", "resume" or "roll back" to the present change, or set its "rate". Return the new state.
 
     Raises InvalidRequest if the number of cold groups is not changing, Unavailable.
     """
-    return _order(running_router(namespace, address), namespace, what)
+    return _order(running_router(namespace, address), namespace, what, mb_per_s=mb_per_s)
 
 
 def cold_growth_status(namespace: str = "timetier", *, address: str | None = None) -> dict[str, Any]:

@@ -117,6 +117,11 @@ async def load(table: AsyncTable, owners: list[str], start_us: int, items: int, 
             )
 
 
+async def load_hot(store: AsyncStore, size: Size, rng: random.Random) -> None:
+    """Write the timelines that `HotMix` reads."""
+    await load(store.table("hot"), _names("hot", size.hot), _hot_start(), size.per_hot, rng)
+
+
 async def sink_before(store: AsyncStore, table: str, before_us: int, run: str) -> int:
     """Sink a table's items older than `before_us`; return the number of rows."""
     policy = store.view.routing.policy(table)
@@ -140,7 +145,7 @@ async def prepare(store: AsyncStore, size: Size, rng: random.Random) -> int:
     await _until_it_answers(store.table("hot"))
     await load(store.table("old"), _names("old", size.old), FIRST_US, size.per_old, rng)
     await load(store.table("sinking"), _names("s", size.sinking), FIRST_US, size.slice_items * size.slices, rng)
-    await load(store.table("hot"), _names("hot", size.hot), _hot_start(), size.per_hot, rng)
+    await load_hot(store, size, rng)
     rows = 0
     while rows < size.old * size.per_old:  # a replica may not have the last writes yet
         rows += await sink_before(store, "old", FIRST_US + 10 * WINDOW_US, f"prepare-{rows}")

@@ -56,7 +56,7 @@ class Plan:
     """What a run does.
 
     `pause_s`: of a caller between two calls. `still_s`: length of the phases in which no bucket moves. `mb_per_s`:
-    limit of copying, 0 for the default, which leaves most of the time to readers.
+    limit of copying, 0 for none.
     """
 
     items: int = 200_000
@@ -298,7 +298,7 @@ def in_words(report: dict[str, Any]) -> str:
 def main(as_json: bool, quick: bool, items: int, rate: float) -> None:
     """Grow a cluster from one to two and to four storage groups while it serves."""
     end_on_signals()
-    report = measure(Plan(5_000, (2,), 1_024, still_s=1.0, mb_per_s=50.0) if quick else Plan(items, mb_per_s=rate))
+    report = measure(Plan(5_000, (2,), 1_024, still_s=1.0) if quick else Plan(items, mb_per_s=rate))
     print(json.dumps(report) if as_json else in_words(report))
 
 

@@ -12,6 +12,7 @@ from typing import Any
 import msgspec
 
 from .errors import InvalidRequest
+from .growth import checked_rate
 
 BY_THE_MAP = -1  # in the place of a cold group: the one that the first number of groups gives to the bucket
 
@@ -50,6 +51,7 @@ def resized(last: ColdGrowth | None, present: int, groups: int, mb_per_s: float)
 
     Raises InvalidRequest.
     """
+    checked_rate(mb_per_s)
     if last is not None and last.is_under_way:
         if groups not in (last.before, last.goal):
             raise InvalidRequest(
@@ -71,6 +73,13 @@ def paused(last: ColdGrowth | None, pause: bool) -> ColdGrowth:
     return _next(last, paused=pause)
 
 
+def with_rate(last: ColdGrowth | None, mb_per_s: float) -> ColdGrowth:
+    """Return the state with another limit of copying. Raises InvalidRequest if no block has to move."""
+    if last is None or not last.is_under_way:
+        raise InvalidRequest("the number of cold groups is not changing")
+    return _next(last, mb_per_s=checked_rate(mb_per_s))
+
+
 def turned_back(last: ColdGrowth | None) -> ColdGrowth:
     """Return the state in which blocks move back to where they came from. Raises InvalidRequest if none has to move."""
     if last is None or not last.is_under_way:
@@ -90,4 +99,9 @@ def _next(last: ColdGrowth, **changes: Any) -> ColdGrowth:
 def describe_cold(growth: ColdGrowth) -> dict[str, Any]:
     """Return a state of the change as a JSON object for users."""
     state = "done" if not growth.is_under_way else "paused" if growth.paused else "moving"
-    return {"state": state, "cold_groups": growth.goal, "from_groups": growth.before}
+    return {
+        "state": state,
+        "cold_groups": growth.goal,
+        "from_groups": growth.before,
+        "max_mb_per_s": growth.mb_per_s or None,
+    }

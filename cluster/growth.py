@@ -9,6 +9,7 @@ drivers can't disagree. Whoever knows a later `version` is right.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Set
 from functools import lru_cache
 from itertools import pairwise
@@ -19,6 +20,7 @@ import numpy as np
 import numpy.typing as npt
 
 from .bucket_set import BucketSet
+from .errors import InvalidRequest
 from .static_map.map import StaticMap
 
 
@@ -176,6 +178,13 @@ def _pairs(buckets: npt.NDArray[np.uint32], owners: npt.NDArray[np.uint16]) -> d
     return dict(zip(buckets.tolist(), owners[buckets].tolist(), strict=True))
 
 
+def checked_rate(mb_per_s: float) -> float:
+    """Return a limit of copying, if it is one. Raises InvalidRequest."""
+    if not 0 <= mb_per_s < math.inf:
+        raise InvalidRequest(f"rate {mb_per_s}: pass a number of MiB a second, or 0 for no limit")
+    return mb_per_s
+
+
 def describe(growth: Growth, moving: int) -> dict[str, Any]:
     """Return a state of the growth as a JSON object for users. `moving`: number of buckets that change groups."""
     state = "done" if growth.done else "paused" if growth.paused else "moving"
@@ -187,4 +196,5 @@ def describe(growth: Growth, moving: int) -> dict[str, Any]:
         "buckets_moved": moved,
         "buckets": moving,
         "share": round(moved / moving, 4) if moving else 1.0,
+        "max_mb_per_s": growth.mb_per_s or None,
     }

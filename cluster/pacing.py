@@ -8,6 +8,7 @@ wait for: over any time t no more than rate x (t + burst) plus one effect passes
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, TypeVar
@@ -16,6 +17,7 @@ from .effects import Call, CallFailed, Script, Sleep
 from .messages import BlockRead, Checked, FileInfo, FileList, FileRemove, FileWrite, Message, Scanned, Write
 
 BURST_S = 1.0
+LOOK_S = 0.25  # between two looks at a limit that may change
 _SHORTEST_S = 1e-6
 _COLD = (BlockRead, FileWrite, FileRemove, FileList, FileInfo)
 
@@ -46,6 +48,14 @@ class TokenBucket:
         self._rate = rate
         self._level = self._most = rate * BURST_S
         self._at_s = now_s
+
+    def set_rate(self, rate: float, now_s: float) -> None:
+        """Change the rate from now on. Debt stays, unless there is or was no limit."""
+        if rate != self._rate:
+            self._refill(now_s)
+            self._most = rate * BURST_S
+            self._level = min(self._level, self._most) if self._rate else self._most
+            self._rate = rate
 
     def take(self, tokens: float, now_s: float) -> None:
         """Take tokens, even if that leads to debt."""
@@ -85,6 +95,10 @@ class _End:
         self._operations = TokenBucket(operations_per_s, now_s)
         self._bytes = TokenBucket(bytes_per_s, now_s)
 
+    def set_rates(self, operations_per_s: float, bytes_per_s: float, now_s: float) -> None:
+        self._operations.set_rate(operations_per_s, now_s)
+        self._bytes.set_rate(bytes_per_s, now_s)
+
     def wait_s(self, now_s: float) -> float:
         return max(self._operations.wait_s(now_s), self._bytes.wait_s(now_s))
 
@@ -93,12 +107,23 @@ class _End:
         self._bytes.take(nbytes, now_s)
 
 
-def paced(script: Script[T], limits: Limits, now: Callable[[], float], traffic: Traffic) -> Script[T]:
-    """Run a script with pauses that keep it within `limits`. `now`: monotonic seconds; `traffic` is counted up."""
+def paced(
+    script: Script[T], limits: Limits | Callable[[], Limits], now: Callable[[], float], traffic: Traffic
+) -> Script[T]:
+    """Run a script with pauses that keep it within `limits`, or within what that function returns at each moment.
+
+    `now`: monotonic seconds; `traffic` is counted up.
+    """
     limited = limits != NO_LIMITS
-    began_s = now() if limited else 0.0
-    storage = _End(limits.storage_reads_per_s, limits.storage_bytes_per_s, began_s)
-    cold = _End(limits.cold_writes_per_s, limits.cold_bytes_per_s, began_s)
+    longest_s = math.inf if isinstance(limits, Limits) else LOOK_S
+    storage, cold = _End(0.0, 0.0, 0.0), _End(0.0, 0.0, 0.0)
+
+    def wait_s(calls: list[Call]) -> float:
+        present, now_s = limits if isinstance(limits, Limits) else limits(), now()
+        storage.set_rates(present.storage_reads_per_s, present.storage_bytes_per_s, now_s)
+        cold.set_rates(present.cold_writes_per_s, present.cold_bytes_per_s, now_s)
+        return max(((cold if _is_cold(call) else storage).wait_s(now_s) for call in calls), default=0.0)
+
     try:
         result: Any = None
         error: Exception | None = None
@@ -108,12 +133,11 @@ def paced(script: Script[T], limits: Limits, now: Callable[[], float], traffic: 
             except StopIteration as stop:
                 value: T = stop.value
                 return value
-            if limited and isinstance(effect, list):
-                ends = {id(end): end for end in (cold if _is_cold(call) else storage for call in effect)}
-                pause_s = max((end.wait_s(now()) for end in ends.values()), default=0.0)
-                if pause_s > _SHORTEST_S:
-                    traffic.waited_s += pause_s
-                    yield Sleep(pause_s)
+            while limited and isinstance(effect, list) and (pause_s := wait_s(effect)) > _SHORTEST_S:
+                traffic.waited_s += min(pause_s, longest_s)
+                yield Sleep(min(pause_s, longest_s))
+                if pause_s <= longest_s:
+                    break
             result, error = None, None
             try:
                 result = yield effect

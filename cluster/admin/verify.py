@@ -31,7 +31,6 @@ from ..served import served_between
 from .compare import BEHIND, DIFFERS, EQUAL, Difference, Told, conclusion, verdict
 
 DIGEST_BYTES = 16
-_REST = 1.0  # times as long as a page took, so that reads and writes have the nodes for at least half of the time
 _END = b"\xff" * 8  # after every timeline key
 _LIVES_S = 3.0  # time-out of a question that replicas answer at once
 _IDLE_ROUNDS = 20  # in a row, until buckets that keep moving are left out
@@ -223,7 +222,7 @@ class _Comparison:
                 self._go_to_wanted(last)
             self._tell()
             spent_s = (yield Sleep(0)) - began_s
-            yield Sleep(max(len(told) / self.settings.timelines_per_s - spent_s, spent_s * _REST))
+            yield Sleep(max(0.0, len(told) / self.settings.timelines_per_s - spent_s))
         self._tell()
 
     def _go_to_wanted(self, bucket: int) -> None:

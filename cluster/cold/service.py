@@ -124,7 +124,7 @@ class ColdService:
         counters: Counters,
         disk_dirs: Sequence[Path] | None = None,
         disk_timeout_s: float = 30.0,
-        rebuild_mb_per_s: float = 64.0,
+        rebuild_mb_per_s: float | None = None,
         lost: bool = False,
         on_whole: Callable[[], None] = lambda: None,
         block_cache_bytes: int = 16 << 20,
@@ -169,7 +169,7 @@ class ColdService:
         self._background = Background(clock, counters)
         self._state, self._reason = "starting", ""
         self._upkeep = DiskLanes(f"{name}-upkeep", disks, 1, MAX_QUEUED_WRITES)
-        copying = TokenBucket(rebuild_mb_per_s * (1 << 20), clock())
+        copying = TokenBucket((rebuild_mb_per_s or 0) * (1 << 20), clock())
         self.keeper = self._new_keeper(copying, disk_timeout_s, wall_s, on_whole)
         self._lost = lost
         self._log_files = files or SystemFiles()

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence
-from itertools import islice
+from itertools import chain, islice
 
 import msgspec
 import numpy as np
@@ -17,11 +17,11 @@ from ..bucket_set import BucketSet
 from ..keys import bucket_of, bucket_prefix, is_system
 from ..messages import NO_BALLOT, EngineRows
 from .engine import Engine
-from .rows import Meta, prefix_end, version_of
+from .rows import VERSION_BYTES, Meta, prefix_end
 
 MARKS_PER_SLICE = 250
 WHOLE_PER_ANSWER = 40  # marks that an answer with all rows of their timelines looks at
-ROWS_PER_ANSWER = 100  # of each kind
+ROWS_PER_ANSWER = 200  # of each kind
 ROWS_OF_ONE = 16 << 10  # bytes of a timeline whose rows are copied as they are; so an answer fits in a frame
 OTHER_ROWS = 16  # so many rows of other buckets are read before a new scan begins, which costs as much
 
@@ -85,21 +85,29 @@ def whole_timelines(engine: Engine, buckets: Sequence[int], cursor: bytes) -> En
         for key, meta in metas.items()
         if meta.chosen and not (meta.wiped or meta.erasures or is_system(key))
     }
-    found: dict[bytes, list[Row]] = {key: [] for key in whole}
+    found = {key: _Found() for key in whole}
     # Items first: mostly there are more of them, so they decide where the answer ends.
     for kind in (b"R", b"L"):
         following = _gather(engine, kind, whole, found, following)
     answer = EngineRows([], [], following)
-    for key, rows in found.items():
-        if (not following or key < following) and sum(len(name) + len(row) for name, row in rows) < ROWS_OF_ONE:
-            answer.names += [name for name, _ in rows]
-            answer.rows += [row for _, row in rows]
+    for key, its in found.items():
+        if (not following or key < following) and its.size < ROWS_OF_ONE:
+            answer.names += its.names
+            answer.rows += its.rows
             answer.names.append(b"M" + key)
             answer.rows.append(msgspec.structs.replace(metas[key], promised=NO_BALLOT, promised_entry=0).encode())
     return answer
 
 
-def _gather(engine: Engine, kind: bytes, whole: dict[bytes, int], found: dict[bytes, list[Row]], end: bytes) -> bytes:
+class _Found(msgspec.Struct):
+    """Rows of one timeline."""
+
+    names: list[bytes] = []
+    rows: list[bytes] = []
+    size: int = 0
+
+
+def _gather(engine: Engine, kind: bytes, whole: dict[bytes, int], found: dict[bytes, _Found], end: bytes) -> bytes:
     """Add the rows of one kind to `found`, up to the timeline `end`, b"" for all that are in `whole`.
 
     `whole`: the timelines, with the last version of each. Return the timeline before which the rows are complete: a
@@ -107,21 +115,29 @@ def _gather(engine: Engine, kind: bytes, whole: dict[bytes, int], found: dict[by
     """
     keys = [key for key in whole if not end or key < end]
     rows: Iterator[Row] = iter(())
-    row: Row | None = None
+    ahead: Row = (b"", b"")  # the row at which the scan has stopped
     count = 0
     for key in keys:
         if count >= ROWS_PER_ANSWER:
             return key
-        if row is None or not row[0].startswith(key, 1):  # else the scan of the timeline before has reached this one
-            rows = engine.scan(kind + key, kind + prefix_end(keys[-1]))
-            row = next(rows, None)
-        size = 0
-        while row is not None and row[0].startswith(key, 1) and size < ROWS_OF_ONE:
-            count += 1
-            if version_of(row[0]) <= whole[key]:
-                found[key].append(row)
-                size += len(row[0]) + len(row[1])
-            row = next(rows, None)
+        its, low = found[key], kind + key
+        high, last = prefix_end(low), whole[key].to_bytes(VERSION_BYTES, "big")
+        if ahead[0].startswith(low):  # the scan of the timeline before has reached this one
+            scan: Iterator[Row] = chain((ahead,), rows)
+        else:
+            scan = rows = engine.scan(low, kind + prefix_end(keys[-1]))
+        names, values, size = its.names, its.rows, its.size
+        before = len(names)
+        for name, row in scan:
+            if name >= high or size >= ROWS_OF_ONE:
+                ahead = name, row
+                break
+            if name[-VERSION_BYTES:] <= last:
+                names.append(name)
+                values.append(row)
+                size += len(name) + len(row)
+        count += len(names) - before
+        its.size = size
     return end
 
 

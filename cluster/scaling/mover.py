@@ -38,8 +38,6 @@ class MoveSettings:
     `sealed_s`: how long a batch should be sealed; its size follows from that. `first_batch`, `most_buckets`: bounds of
     that size. `few`: number of missing timelines from which on a batch may be sealed, at first. `poll_s`: first pause
     between looks at progress. `late_s`: how long the last replica of a group may delay a batch that a majority has.
-    `rest`: how many times as long as the last batch was sealed a pause is, but no longer than `longest_rest_s`: a step
-    makes all nodes work at once, and hot reads wait for it. There are no pauses if an operator has set a rate.
     """
 
     sealed_s: float = 0.15
@@ -48,8 +46,6 @@ class MoveSettings:
     few: int = 100
     poll_s: float = 0.01
     late_s: float = 0.02
-    rest: float = 100.0
-    longest_rest_s: float = 10.0
 
 
 class Mover:
@@ -66,7 +62,6 @@ class Mover:
         self._buckets = self._settings.first_batch
         self._sealed_at: float | None = None
         self._sealed_s: deque[float] = deque(maxlen=8)  # how long the last batches were sealed
-        self._rests_until = 0.0
         self._log_version = 0  # of the log's timeline, after the last state that this mover has read or written
 
     def read(self) -> Script[Growth | None]:
@@ -108,8 +103,6 @@ class Mover:
             yield from self._wait(growth, lambda answer: answer.ready)
             following = self._moved(growth, left - growth.batch)
         elif growth.batch:
-            if not growth.mb_per_s:
-                yield Sleep(max(0.0, self._rests_until - self._view.now()))
             began_s = self._view.now()
 
             def is_near(answer: Arrived) -> bool:
@@ -147,7 +140,6 @@ class Mover:
         if self._sealed_at is not None:
             sealed_s, self._sealed_at = now - self._sealed_at, None
             self._sealed_s.append(sealed_s)
-            self._rests_until = now + min(self._settings.longest_rest_s, self._settings.rest * sealed_s)
             least_s = min(self._sealed_s)
             if sealed_s > max(2 * self._settings.sealed_s, 3 * least_s):
                 self._buckets = max(1, self._buckets // 2)

@@ -17,7 +17,7 @@ from ..client.item_reads import ItemQueries
 from ..client.scripts import WriteRequest, read_items, write
 from ..effects import Script, Sleep
 from ..errors import InvalidRequest, OutcomeUnknown, ProtocolError, TimeTierError, Unavailable, VersionConflict
-from ..growth import Growth, moving_buckets
+from ..growth import Growth, checked_rate, moving_buckets
 from ..keys import bucket_of, item_key, timeline_key
 from ..messages import PUT
 from ..routing import Routing
@@ -104,6 +104,7 @@ def to_groups(routing: Routing, wanted: int, mb_per_s: float = 0.0) -> Callable[
     """
     static_map, topology = routing.static_map, routing.topology
     static_map.owners(wanted)  # raises InvalidRequest for an impossible number
+    checked_rate(mb_per_s)
 
     def to(last: Growth | None) -> Growth:
         if last is not None and not last.done:
@@ -162,6 +163,15 @@ def resumed(last: Growth | None) -> Growth:
     if last is None or last.done:
         raise InvalidRequest("the number of storage groups is not changing")
     return turn(last, back=last.back)
+
+
+def with_rate(last: Growth | None, mb_per_s: float) -> Growth:
+    """Return the state with another limit of copying. Raises InvalidRequest if nothing moves."""
+    if last is None or last.done:
+        raise InvalidRequest("the number of storage groups is not changing")
+    if last.mb_per_s == checked_rate(mb_per_s):
+        return last
+    return msgspec.structs.replace(last, version=last.version + 1, mb_per_s=mb_per_s)
 
 
 def turned_back(last: Growth | None) -> Growth:

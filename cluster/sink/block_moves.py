@@ -12,7 +12,7 @@ the next run goes on with the links that still name other groups.
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 from ..blocks.link import Link
 from ..effects import Script
@@ -58,21 +58,26 @@ def move_blocks(
     run: str,
     now_us: int,
     settings: SinkSettings,
-    mb_per_s: float = 0.0,
     progress: Callable[[MoveReport], None] = lambda _: None,
 ) -> Script[MoveReport]:
     """Move blocks until each is in the cold group that its bucket belongs to, or the change is paused.
 
-    `run`, `now_us`: as for `sink`. `mb_per_s`: limit for each node, in MiB/s; 0: `settings.limits`.
+    `run`, `now_us`: as for `sink`. The rate of the change, as the view has it at each moment, replaces
+    `settings.limits`.
     """
-    if mb_per_s:
-        copies = view.routing.topology.cold_replicas + 1  # each block is read once, too
-        settings = replace(settings, limits=Limits(cold_bytes_per_s=mb_per_s * _MIB * copies))
+
+    def limits() -> Limits:
+        topology = view.routing.topology
+        if topology.cold_growth is None or not topology.cold_growth.mb_per_s:
+            return settings.limits
+        copies = topology.cold_replicas + 1  # each block is read once, too
+        return Limits(cold_bytes_per_s=topology.cold_growth.mb_per_s * _MIB * copies)
+
     began_s = view.now()
     epoch = Epoch(view, settings, run, now_us)
     shared = SinkRun(view, settings, run, (), now_us, began_s, epoch, SinkReport(run))
     moves = _Moves(shared, progress)
-    yield from paced(moves.go(), settings.limits, view.now, Traffic())
+    yield from paced(moves.go(), limits, view.now, Traffic())
     moves.report.errors = tuple(shared.report.errors)
     return moves.report
 

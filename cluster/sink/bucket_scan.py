@@ -26,7 +26,7 @@ from ..messages import Scan, Scanned
 from ..served import served_versions
 from ..topology import TablePolicy
 from ..view import View
-from .calls import ask_first, read_links, rest
+from .calls import ask_first, read_links
 from .plan import ScannedTimeline, horizon_step, split_stale, timelines_of, wanted_horizon
 from .run import SinkRun, TableSink
 
@@ -196,7 +196,6 @@ def _scan_page(
     attempts = 0
     while True:
         attempts += 1
-        began_s = view.now()
         run.scanning = bucket
         _, page = yield from ask_first(view, order, message, Scanned, settings)
         if cursor and page.scanned_bucket != bucket:
@@ -212,8 +211,6 @@ def _scan_page(
                 raise BucketMoved
             floors.update(served)
         strong = [timeline for timeline in timelines if timeline.version >= floors[timeline.key]]
-        if page.keys:
-            yield from rest(view, began_s, settings)
         if len(strong) == len(timelines) or attempts == _SCANS:
             run.report.skipped_timelines += len(timelines) - len(strong)
             return page, strong

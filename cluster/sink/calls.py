@@ -39,7 +39,6 @@ _BUCKETS_AT_ONCE = 16
 _OWNERS_AT_ONCE = 1_000
 _MIB = 1 << 20
 _NO_ITEM = item_key(MIN_TIMESTAMP)
-_LONGEST_REST_S = 5.0  # a node that hangs has no load to be spared
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,8 +52,7 @@ class SinkSettings:
     `bucket_bytes`: maximum rows of one bucket held in memory; a larger bucket sinks in parts. `piece_bytes`: size of
     the pieces in which a file is sent to a cold node. `call_timeout_s`: for one response of one node;
     `write_timeout_s`: for writing links, retries included. `attempts`: how often a node, or a list of nodes, is tried.
-    `rest`: after each response with rows and each piece of a file, the sink pauses for `rest` times as long as that
-    took, which leaves the nodes to other callers. `limits`: rate limits, in addition to that.
+    `limits`: rate limits. Apart from them the sink never pauses: the nodes let its calls wait (`throttle.py`).
 
     `min_block_bytes`: a window with fewer eligible bytes waits, if its table has patience (`TableSink.patience`).
     `min_live_share`: a file with a smaller live share is rewritten, at most `rewrite_bytes` of live blocks per run.
@@ -73,7 +71,6 @@ class SinkSettings:
     write_timeout_s: float = 30.0
     attempts: int = 3
     back_off_s: float = 0.2
-    rest: float = 0.0
     limits: Limits = NO_LIMITS
     min_block_bytes: int = 0
     min_live_share: float = 0.5
@@ -89,7 +86,6 @@ def settings_of(config: SinkConfig) -> SinkSettings:
         block_bytes=config.block_kb << 10,
         file_bytes=config.file_mb << 20,
         orphan_grace_s=config.orphan_grace,
-        rest=config.rest,
         limits=Limits(
             storage_bytes_per_s=(config.storage_mb_per_s or 0) * _MIB,
             storage_reads_per_s=config.storage_reads_per_s or 0,
@@ -126,12 +122,6 @@ def ask_first(
             elif isinstance(answer, Failure) and answer.kind in ("InvalidRequest", "TooLarge"):
                 raise InvalidRequest(reason)
     raise Unavailable(f"no answer to {type(message).__name__} ({reason})")
-
-
-def rest(view: View, began_s: float, settings: SinkSettings) -> Script[None]:
-    """Pause after work that began at `began_s` (monotonic seconds), in proportion to its duration (`settings.rest`)."""
-    if settings.rest:
-        yield Sleep(min(settings.rest * (view.now() - began_s), _LONGEST_REST_S))
 
 
 def tables_in_use(view: View, settings: SinkSettings, *, any_will_do: bool = False) -> Script[list[bytes]]:

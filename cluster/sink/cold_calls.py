@@ -24,7 +24,7 @@ from ..messages import (
     unpack_i64,
 )
 from ..view import View
-from .calls import SinkSettings, rest
+from .calls import SinkSettings
 
 _BLOCKS_AT_ONCE = 8
 _AS_EMPTY = 0.95  # disks with at least this share of the most free space share the files
@@ -108,7 +108,7 @@ def are_leaving(nodes: Sequence[str], settings: SinkSettings) -> Script[bool]:
 
 
 def copy_to_node(
-    view: View, node: str, file: str, disk: int, data: bytes, crc: int, epoch: int, settings: SinkSettings
+    node: str, file: str, disk: int, data: bytes, crc: int, epoch: int, settings: SinkSettings
 ) -> Script[None]:
     """Write a file to a cold node. Returns when the node has it on disk, verified.
 
@@ -120,7 +120,7 @@ def copy_to_node(
         if attempt:
             yield Sleep(settings.back_off_s * 2 ** (attempt - 1))
         try:
-            yield from _copy(view, node, file, disk, data, crc, epoch, settings)
+            yield from _copy(node, file, disk, data, crc, epoch, settings)
             return
         except VersionConflict:
             raise
@@ -129,16 +129,13 @@ def copy_to_node(
     raise error
 
 
-def _copy(
-    view: View, node: str, file: str, disk: int, data: bytes, crc: int, epoch: int, settings: SinkSettings
-) -> Script[None]:
+def _copy(node: str, file: str, disk: int, data: bytes, crc: int, epoch: int, settings: SinkSettings) -> Script[None]:
     for offset in range(0, len(data), settings.piece_bytes):
         piece = data[offset : offset + settings.piece_bytes]
         last = offset + len(piece) == len(data)
         message = FileWrite(file, disk, offset, piece, last, crc, epoch)
         # The last response comes after an fsync of the whole file.
         timeout_s = settings.call_timeout_s * (3 if last else 1)
-        began_s = view.now()
         (answer,) = yield [Call(node, message, timeout_s)]
         if isinstance(answer, Failure):
             kind = getattr(errors, answer.kind, Unavailable)
@@ -147,4 +144,3 @@ def _copy(
             raise Unavailable(f"{node}: {reason_of(answer)}")
         if last and (answer.size, answer.crc) != (len(data), crc):
             raise Corrupt(f"{node} has {answer.size} bytes of {file} with checksum {answer.crc:08x}, not {crc:08x}")
-        yield from rest(view, began_s, settings)

@@ -227,7 +227,7 @@ class Filing:
         for node in nodes:
             try:
                 yield from run.epoch.check()
-                yield from copy_to_node(run.view, node, builder.file, disk, data, crc, run.epoch.number, run.settings)
+                yield from copy_to_node(node, builder.file, disk, data, crc, run.epoch.number, run.settings)
             except VersionConflict as conflict:
                 raise Fenced(f"fenced: {conflict.message}") from None
             except TimeTierError:

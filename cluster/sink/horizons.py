@@ -13,7 +13,7 @@ from ..errors import TimeTierError, Unavailable, VersionConflict
 from ..keys import MIN_TIMESTAMP, system_timeline
 from ..messages import PUT, AskVersions, Versions, unpack_i64
 from ..served import MOVE_ATTEMPTS, await_move
-from .calls import horizon_key, rest, tables_in_use
+from .calls import horizon_key, tables_in_use
 from .plan import next_horizon
 from .run import SinkRun, TableSink
 
@@ -67,7 +67,6 @@ def _raise(run: SinkRun, table: bytes, horizon: int, buckets: list[int]) -> Scri
     for attempt in range(MOVE_ATTEMPTS):
         if attempt:
             yield from await_move(run.view, attempt)
-        began_s = run.view.now()
         found, reason = yield from _standings(run, table, buckets, attempt)
         lagging = {bucket: version for bucket, (version, present) in found.items() if present < horizon}
         requests = [
@@ -82,7 +81,6 @@ def _raise(run: SinkRun, table: bytes, horizon: int, buckets: list[int]) -> Scri
                 reason = outcome.message
             elif isinstance(outcome, TimeTierError):
                 raise Unavailable(outcome.message)
-        yield from rest(run.view, began_s, run.settings)
         if not buckets:
             return
     raise Unavailable(reason)

@@ -6,7 +6,6 @@ a majority of them is sealed, a last round asks that majority.
 
 from __future__ import annotations
 
-import math
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
@@ -41,7 +40,6 @@ FETCHES_AT_ONCE = 200
 COMPARED_AT_ONCE = 200  # timelines, in a step of a millisecond
 GUESTS_IN_MEMORY = 20_000
 POLL_S = 0.005
-_LONGEST_REST_S = 0.5  # after one answer with rows, and during a whole comparison
 
 
 class _List(NamedTuple):
@@ -54,6 +52,10 @@ class _List(NamedTuple):
     opens: dict[bytes, tuple[Ballot, Value]]
 
 
+def _next_turn(nbytes: int) -> Script[None]:
+    yield Sleep(0)
+
+
 class BucketCopy:
     """One round of copying. `nodes`: the replicas of each old group. `wanted`: buckets with the group to copy from."""
 
@@ -63,20 +65,13 @@ class BucketCopy:
         clock: Callable[[], float],
         nodes: Mapping[int, Sequence[str]],
         wanted: Mapping[int, int],
-        bytes_per_s: float = math.inf,
-        rest: float = 0.0,
+        pause: Callable[[int], Script[None]] = _next_turn,
     ) -> None:
-        """`bytes_per_s`: maximum rate of `preview`. `rest`: it pauses so many times as long as each request took.
-
-        That holds while it copies all timelines of a bucket. A comparison has only a little time for pauses, else it
-        would never catch up with many writes.
-        """
+        """`pause`: waits after each step, given the bytes that it has copied."""
         self._step = step
         self._clock = clock
         self._nodes = nodes
-        self._bytes_per_s = bytes_per_s
-        self._rest = rest
-        self._spare_s = _LONGEST_REST_S
+        self._pause = pause
         self._groups: dict[int, list[int]] = {}
         for bucket, group in sorted(wanted.items()):
             self._groups.setdefault(group, []).append(bucket)
@@ -119,16 +114,14 @@ class BucketCopy:
         """Copy most timelines of buckets of which this replica has nothing. What fails is copied by entries."""
         question = AskRows(pack_u32(buckets))
         while True:
-            began_s = self._clock()
             answer = yield from self._ask(self._nodes[group][self._step(_number) % len(self._nodes[group])], question)
             if not isinstance(answer, EngineRows):
                 return
             self._step(lambda replica, a=answer: replica.handover.put_rows(a))  # type: ignore[misc]
+            yield from self._pause(sum(map(len, answer.rows)))
             if not answer.next_cursor:
                 return
             question = AskRows(question.buckets, answer.next_cursor)
-            rest_s = min(_LONGEST_REST_S, self._rest * (self._clock() - began_s))
-            yield Sleep(max(rest_s, sum(map(len, answer.rows)) / self._bytes_per_s))
 
     # ---- lists
 
@@ -178,7 +171,6 @@ class BucketCopy:
         """Return what a replica knows of all timelines in some buckets. Raises Unavailable."""
         found = _List({}, {})
         while True:
-            began_s = self._clock()
             answer = yield from self._ask(node, question, is_hasty=is_hasty)
             if not isinstance(answer, MovingList):
                 raise Unavailable(f"{node}: {reason_of(answer)}")
@@ -190,14 +182,6 @@ class BucketCopy:
             if not answer.next_cursor:
                 return found, answer
             question = AskMoving(question.version, question.sealed, question.buckets, answer.next_cursor)
-            if self._rest:
-                yield self._pause(began_s)
-
-    def _pause(self, began_s: float) -> Sleep:
-        """Return the pause after a step of a comparison, in which others are answered."""
-        pause_s = min(self._spare_s, self._rest * (self._clock() - began_s))
-        self._spare_s -= pause_s
-        return Sleep(pause_s)
 
     # ---- entries
 
@@ -207,7 +191,6 @@ class BucketCopy:
         for node, versions in ahead.items():
             keys = list(versions)
             for start in range(0, len(keys), COMPARED_AT_ONCE):
-                began_s = self._clock()
                 part = keys[start : start + COMPARED_AT_ONCE]
                 behind = partial(_behind, part, [versions[key] for key in part])
                 fetches = self._step(behind)
@@ -218,7 +201,7 @@ class BucketCopy:
                 if (start + COMPARED_AT_ONCE) % GUESTS_IN_MEMORY == 0:
                     self._step(lambda replica: replica.handover.relieve())
                 if len(keys) > start + COMPARED_AT_ONCE:
-                    yield self._pause(began_s)
+                    yield from self._pause(0)
         return total
 
     def _fetch(self, node: str, fetches: Sequence[Fetch]) -> Script[None]:
@@ -231,8 +214,9 @@ class BucketCopy:
             answered = {message.timeline for message in answer.messages}
             queue.extendleft(fetch for fetch in reversed(part) if fetch.timeline not in answered)
             queue.extend(self._step(lambda replica, a=answer: replica.handover.take(a, self._clock())))  # type: ignore[misc]
-            copied = sum(map(weight, answer.messages))
-            yield Sleep(copied / self._bytes_per_s if answered else POLL_S)
+            yield from self._pause(sum(map(weight, answer.messages)))
+            if not answered:
+                yield Sleep(POLL_S)
 
     def _ask(self, node: str, question: Message, *, is_hasty: bool = False) -> Script[object]:
         quiet_s, silence_s = (HASTY_S, HASTY_S) if is_hasty else (QUIET_S, SILENCE_S)

@@ -9,13 +9,17 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from typing import Any
+from collections.abc import Callable
+from functools import partial
+from typing import Any, TypeVar
 
 import msgspec
 
 from ..drive import drive
+from ..effects import Script, Sleep
 from ..errors import TimeTierError
 from ..growth import GroupShare, Growth, moving_buckets, share_of
+from ..pacing import TokenBucket
 from ..paxos.engine import Engine
 from ..paxos.handover import PLACEMENT_KEY, stored_growth
 from ..paxos.member import VOTING
@@ -23,18 +27,18 @@ from ..paxos.replica import Replica
 from .bucket_copies import BucketCopy
 from .context import NodeContext
 from .life_cycle import LifeCycle
+from .rejoin import ReplicaStep
 from .steps import Steps
 
 ROUND_S = 0.05  # pause between two rounds of copying, while the buckets are still served elsewhere
-LONGEST_ROUND_S = 0.5
 FEW = 100  # with at most so many timelines behind, the next round waits until the batch is about to be sealed
 ASKED_S = 0.1  # between two looks whether it is
 RETRY_S = 0.1
-REST = 24.0  # pauses of copying, in proportion to the time that requests take: hot reads come first
-LEAVE_PAUSE_S = 0.015  # between two steps before a seal, which all old nodes take at the same time
-LEAVE_S = 0.3  # after that without pauses: the mover waits, and reads of the batch take the longer way
+LEAVE_S = 0.3  # before a seal, and then without pauses: the mover waits, and reads of the batch take the longer way
 
 _OVER = object()
+
+T = TypeVar("T")
 
 logger = logging.getLogger(__name__)
 
@@ -51,6 +55,7 @@ class Placements:
         self._latest = node.topology.growth
         self._news = asyncio.Event()
         self._preparing = asyncio.Lock()
+        self._tokens = TokenBucket(0.0, node.now())
 
     # ------------------------------------------------------------ lives
 
@@ -93,9 +98,11 @@ class Placements:
                 return
             step = self._steps.of(replica)
             slices = replica.handover.leave(self._share(growth, replica.handover.growth))
-            rests_until = self._node.now() + (0.0 if growth.mb_per_s else LEAVE_S)
-            for _ in iter(lambda: step(lambda _: next(slices, _OVER)), _OVER):
-                await asyncio.sleep(LEAVE_PAUSE_S if self._node.now() < rests_until else 0)
+            by = self._node.now() + LEAVE_S
+            while True:
+                async with self._node.background.slice(by):
+                    if step(lambda _: next(slices, _OVER)) is _OVER:
+                        return
 
     def place(self, replica: Replica, growth: Growth) -> int:
         """Do the same as `hear` within a step; return the engine batch that must be durable before it is confirmed."""
@@ -153,24 +160,44 @@ class Placements:
         if coming and handover.is_sealed:
             await drive(BucketCopy(step, self._node.now, nodes, coming).complete(version), self._node.carrier)
         elif coming:
-            limit, rest = self._pace(handover.growth)
-            copy = BucketCopy(step, self._node.now, nodes, coming, limit, rest)
-            began_s = self._node.now()
+            copy = BucketCopy(self._charged(replica), self._node.now, nodes, coming, partial(self._pace, replica))
             behind = await drive(copy.preview(version), self._node.carrier)
             step(lambda r: r.handover.previewed(version, behind, self._node.now()))
             if behind > FEW:
-                await self._pause(min(max(ROUND_S, rest * (self._node.now() - began_s)), LONGEST_ROUND_S))
+                await self._pause(ROUND_S)
                 return
             while self._life.replica is replica and not (handover.is_compared_soon or self._news.is_set()):
                 await self._pause(ASKED_S)
 
-    def _pace(self, growth: Growth | None) -> tuple[float, float]:
-        """Return the maximum bytes per second, and the `rest` of copying; an operator's limit replaces both."""
-        if growth is not None and growth.mb_per_s:
-            return growth.mb_per_s * (1 << 20), 0.0
-        # A replica is asked by one of each group that gets buckets.
-        takers = 1 if growth is None else growth.low if growth.back else growth.high - growth.low
-        return self._node.config.rejoin_mb_per_s * (1 << 20), REST * takers
+    def _charged(self, replica: Replica) -> ReplicaStep:
+        """Return steps that count as background work."""
+        step = self._steps.of(replica)
+
+        def charged(work: Callable[[Replica], T]) -> T:
+            began = self._node.now()
+            found = step(work)
+            step(lambda r: r.core.engine.commit())  # else the rows of many steps would be written in one long step
+            self._node.background.charge(began)
+            return found
+
+        return charged
+
+    def _pace(self, replica: Replica, nbytes: int) -> Script[None]:
+        """Wait after a step of copying: for this node's clients, and for the limit, which may change meanwhile."""
+        self._tokens.set_rate(self._bytes_per_s(), self._node.now())
+        self._tokens.take(nbytes, self._node.now())
+        yield Sleep(0.0 if replica.handover.is_sealed else self._node.background.take_pause_s())
+        # Clients wait for a sealed batch. What is copied too early then is made up for by the next one.
+        while not replica.handover.is_sealed and (wait_s := self._tokens.wait_s(self._node.now())):
+            yield Sleep(min(wait_s, ASKED_S))
+            self._tokens.set_rate(self._bytes_per_s(), self._node.now())
+            if wait_s <= ASKED_S:
+                return
+
+    def _bytes_per_s(self) -> float:
+        """Return the limit of copying, 0 for none."""
+        ordered = 0.0 if self._latest is None else self._latest.mb_per_s
+        return (ordered or self._node.config.rejoin_mb_per_s or 0) * (1 << 20)
 
     async def _pause(self, seconds: float | None) -> None:
         """Wait for news of the growth, but no longer than this."""

@@ -1,7 +1,7 @@
 """The rejoin of a replica that has lost its data, as a script: fence, copy, verify (see `paxos/rejoin.py`).
 
-It runs at a limited rate while the group reads and writes, and resumes where it stopped after a restart. Requests
-without a response are retried: the rejoin waits, and reports the reason in `progress`.
+It runs while the group reads and writes, at the pace that its peers set, and resumes where it stopped after a restart.
+Requests without a response are retried: the rejoin waits, and reports the reason in `progress`.
 """
 
 from __future__ import annotations
@@ -39,9 +39,11 @@ CALL_S = 10.0
 ASK_S = 2.0
 RETRY_S = 0.5
 POLL_S = 0.02
+FETCH_S = 0.001  # for the requests of a step to leave
 STUCK_S = 5.0
 SETTLE_ROUNDS = 100
 VERIFY_ATTEMPTS = 10  # failed requests to a peer, after which verification against the other one is enough
+_BEHIND_ALL = b"\xff"  # a cursor after which there is no timeline
 
 
 @dataclass(slots=True)
@@ -103,7 +105,7 @@ def _ask_once(nodes: dict[int, str]) -> Script[tuple[list[Lives], str]]:
 
 
 class Rejoin:
-    """One rejoin. `nodes`: peers by replica number. `bytes_per_s`: maximum rate of copying."""
+    """One rejoin. `nodes`: peers by replica number. `bytes_per_s`: maximum rate of copying, 0 for none."""
 
     def __init__(
         self,
@@ -185,7 +187,7 @@ class Rejoin:
             self.progress.timelines += len(answer.timelines)
             copied = self._received() - before
             self.progress.bytes += copied
-            yield Sleep(copied / self._bytes_per_s)
+            yield Sleep(copied / self._bytes_per_s if self._bytes_per_s else 0.0)
         self.progress.buckets_done = self.progress.buckets
 
     def _advance(self, peer: int) -> Script[bool]:
@@ -199,9 +201,13 @@ class Rejoin:
             received = self._received()
             if (now_left, received) != left:
                 left, moved_at = (now_left, received), self._clock()
+                # The peer answers this after the fetches, and after the pause that its clients are owed for them.
+                yield Sleep(FETCH_S)
+                yield from self._ask(peer, AskAccepted(self._step(lambda replica: replica.core.life), 0, _BEHIND_ALL))
             elif self._clock() >= moved_at + STUCK_S:
                 return False
-            yield Sleep(POLL_S)
+            else:
+                yield Sleep(POLL_S)
         return True
 
     def _is_of_its_life(self, peer: int, answer: AcceptedList | Digests) -> bool:

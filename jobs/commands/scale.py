@@ -9,6 +9,7 @@ import click
 
 from ...cluster import in_words
 from ...cluster.errors import InvalidRequest
+from ...cluster.growth import checked_rate
 from .common import ClusterOptions, cluster_options, progress, show, timeout_option
 
 
@@ -18,7 +19,11 @@ from .common import ClusterOptions, cluster_options, progress, show, timeout_opt
     "--storage-groups", type=click.IntRange(1, 1_000), help="Number of storage groups; data moves to or from them."
 )
 @click.option("--cold-groups", type=click.IntRange(1, 1_000), help="Number of cold groups; files move to or from them.")
-@click.option("--rate", type=click.FloatRange(min=0, min_open=True), help="With a number of groups: MiB/s per node.")
+@click.option(
+    "--rate",
+    type=click.FloatRange(min=0),
+    help="Limit of a move, in MiB/s per node. Alone, it changes that of the move under way, and 0 lifts it.",
+)
 @click.option("--status", is_flag=True, help="Show the progress of a change of groups.")
 @click.option("--pause", is_flag=True, help="Stop moving data for now.")
 @click.option("--resume", is_flag=True, help="Continue after --pause.")
@@ -41,20 +46,24 @@ def scale(
     also after this command has ended; reads and writes go on. The numbers persist across `timetier down` and `up`.
     """
     numbers = (cache_nodes, storage_groups, cold_groups)
+    has_groups = storage_groups is not None or cold_groups is not None
+    orders["rate"] = rate is not None and not has_groups
     if sum(number is not None for number in numbers) + sum(orders.values()) != 1:
         raise click.UsageError(
-            "pass one of --cache-nodes, --storage-groups, --cold-groups, --status, --pause, --resume and --roll-back"
+            "pass one of --cache-nodes, --storage-groups, --cold-groups, --status, --pause, --resume and --roll-back; "
+            "or --rate, alone or with a number of groups"
         )
-    if rate is not None and storage_groups is None and cold_groups is None:
-        raise click.UsageError("--rate needs --storage-groups or --cold-groups")
+    if rate == 0 and has_groups:
+        raise click.UsageError("--rate 0 lifts the limit of a move that is under way: pass it alone")
+    mb_per_s = checked_rate(rate or 0.0)
     cluster.enter()
     if cache_nodes is not None:
         return _scale_cache(cache_nodes, timeout_s, cluster)
     from ...actors import scale, scale_cold
 
-    if storage_groups is None and cold_groups is None:
+    if not has_groups:
         order = next(name for name, is_wanted in orders.items() if is_wanted).replace("_", " ")
-        _give_order(order, timeout_s, cluster)
+        _give_order(order, mb_per_s, timeout_s, cluster)
     else:
         start = (
             partial(scale.scale_storage, groups=storage_groups)
@@ -64,7 +73,7 @@ def scale(
         with progress("starting nodes") as tell:
             start(
                 cluster.namespace,
-                mb_per_s=rate or 0.0,
+                mb_per_s=mb_per_s,
                 timeout_s=timeout_s,
                 progress=lambda done, total, what: tell(done, total),
             )
@@ -76,8 +85,8 @@ def scale(
     return 0
 
 
-def _give_order(order: str, timeout_s: float, cluster: ClusterOptions) -> None:
-    """Pause, resume or roll back the changes of groups that are under way. Raises InvalidRequest if there is none."""
+def _give_order(order: str, mb_per_s: float, timeout_s: float, cluster: ClusterOptions) -> None:
+    """Pause, resume, limit or roll back the changes of groups under way. Raises InvalidRequest if there is none."""
     from ...actors import scale, scale_cold
 
     if order == "status":
@@ -88,9 +97,9 @@ def _give_order(order: str, timeout_s: float, cluster: ClusterOptions) -> None:
     if not storage and not cold:
         raise InvalidRequest("no number of groups is changing")
     if storage:
-        scale.order_mover(cluster.namespace, order, timeout_s=timeout_s)
+        scale.order_mover(cluster.namespace, order, mb_per_s=mb_per_s, timeout_s=timeout_s)
     if cold:
-        scale_cold.order_block_mover(cluster.namespace, order)
+        scale_cold.order_block_mover(cluster.namespace, order, mb_per_s)
 
 
 def _scale_cache(cache_nodes: int, timeout_s: float, cluster: ClusterOptions) -> int:
@@ -122,6 +131,8 @@ def _in_words(found: dict[str, Any]) -> str:
     ]
     if found.get("moved_bytes"):
         lines[0] += f", {in_words.size(found['moved_bytes'])}"
+    if found.get("max_mb_per_s"):
+        lines.append(f"limit: {found['max_mb_per_s']:g} MiB/s per node")
     if found.get("left_s") and found["state"] == "moving":
         lines.append(f"about {in_words.duration(found['left_s'])} left, {found['buckets_per_s']:,.0f} buckets a second")
     if found.get("reason") and found["state"] == "moving":
@@ -139,6 +150,8 @@ def _cold_in_words(found: dict[str, Any]) -> str:
         lines[0] += (
             f", {found['buckets_left']:,} buckets left; {in_words.size(found['moved_bytes'])} of blocks have moved"
         )
+    if found.get("max_mb_per_s"):
+        lines.append(f"limit: {found['max_mb_per_s']:g} MiB/s per node")
     if found.get("reason") and found["state"] == "moving":
         lines.append(f"waits: {found['reason']}")
     return "\n".join(lines)

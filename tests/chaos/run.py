@@ -33,7 +33,7 @@ _WATCHER_S = 10.0
 _TURN_S = 1.0
 _SETTLES_S = 15.0  # between two changes: each starts or ends up to eight actors
 _TURNS_BACK = 0.1  # chance that a change of the number of groups turns back, each second
-_MB_PER_S = 50.0  # without a rate the mover would rest most of the time
+_MB_PER_S = 50.0
 _SHOWN = 20  # violations in the report
 _WAIT = threading.Event()  # never set: its `wait` lets time pass
 

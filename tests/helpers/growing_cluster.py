@@ -71,7 +71,7 @@ class GrowingCluster(Cluster):
 
         `stop_sealed`: stop where the next batch is sealed.
         """
-        settings = MoveSettings(first_batch=self.batch, most_buckets=self.batch, late_s=1.0, rest=0.0)
+        settings = MoveSettings(first_batch=self.batch, most_buckets=self.batch, late_s=1.0)
         mover, carrier = Mover(self._mover, settings), self.network.carrier("mover")
         growth = await drive(mover.read(), carrier)
         if growth is None or not growth.sealed:  # else that batch has to arrive first

@@ -7,16 +7,18 @@ is chosen between slices, the answer ends before the next timeline.
 
 from __future__ import annotations
 
+import struct
 from bisect import bisect_left
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from itertools import chain, islice
+from operator import itemgetter
 
 from ...keys import MAX_TIMESTAMP, MIN_TIMESTAMP, bucket_prefix, split_item_key, system_timeline, timestamp_floor
 from ...messages import AskTables, Erased, Scan, Scanned, Tables, pack_i64, pack_u32
 from ..bucket_summaries import NO_STANDING, Standing
 from ..core import Core
 from ..links import NO_LINKS, LinkIndex, TableLinks
-from ..rows import VERSION_BYTES, decode_row, prefix_end, rows_prefix, version_of
+from ..rows import ROW_HEAD_BYTES, VERSION_BYTES, prefix_end, row_head_of, rows_prefix
 from ..sink_horizons import place_in
 from .slices import Pinned, Slices, in_one_slice, until_it_holds
 
@@ -32,6 +34,8 @@ _SEEK_ROWS = 8  # cost of a seek, in rows scanned
 _INSTANT_BYTES = 8  # length of the timestamp that an item key begins with
 
 _Row = tuple[bytes, int, int, int, bytes]  # item key, version, written, kind, value
+_KEY, _WRITTEN, _VALUE = itemgetter(0), itemgetter(2), itemgetter(4)
+_AFTER_HEAD = itemgetter(slice(ROW_HEAD_BYTES, None))
 
 
 class _Answer:
@@ -59,13 +63,14 @@ class _Answer:
     def add(self, pinned: Pinned, rows: list[_Row]) -> None:
         """Add the eligible rows of one timeline; none if it is reported only because it was wiped."""
         self.after = max(self.after, pinned.dirty)
-        for key, version, written, kind, value in rows:
-            self.kinds.append(kind)
-            self.keys.append(key)
-            self.values.append(value)
-            self.versions.append(version)
-            self.written.append(written)
-            self.size += len(key) + len(value) + 32
+        if rows:
+            keys, versions, written, kinds, values = zip(*rows, strict=True)
+            self.kinds.extend(kinds)
+            self.keys += keys
+            self.values += values
+            self.versions += versions
+            self.written += written
+            self.size += sum(map(len, keys)) + sum(map(len, values)) + 32 * len(rows)
         if pinned.erasures:
             self.erased.append(Erased(len(self.timelines), pinned.erasures))
         self.timelines.append(pinned.key)
@@ -405,7 +410,13 @@ class _Timeline:
         for part in chain(pinned.rows(low, max(low, high), whole=False), [[]]):
             if part is None:
                 return None
-            for row in newest.of(part) if part else newest.last():
+            rows = newest.of(part) if part else newest.last()
+            more = sum(map(len, map(_KEY, rows))) + sum(map(len, map(_VALUE, rows)))
+            is_within = size + more < most and seen < ROWS_PER_ANSWER
+            if rows and is_within and max(map(_WRITTEN, rows)) < message.written_before:  # as mostly
+                found += rows
+                size, last, rows = size + more, rows[-1][0], []
+            for row in rows:
                 is_enough = size >= most or (seen >= ROWS_PER_ANSWER and (found or self.in_parts))
                 if is_enough and last and row[0][:_INSTANT_BYTES] != last[:_INSTANT_BYTES]:
                     self.rest = row[0][:_INSTANT_BYTES]
@@ -429,25 +440,29 @@ class _Newest:
     def __init__(self, prefix: bytes, version: int) -> None:
         self._start = len(prefix)
         self._version = version
-        self._known: tuple[bytes, int, bytes] | None = None
+        self._known: list[_Row] = []  # the last row so far, if any: the next part may have a newer one of its item
         self.open_written = MAX_TIMESTAMP  # least write time of a row of a later version
 
-    def of(self, rows: list[tuple[bytes, bytes]]) -> Iterator[_Row]:
-        for name, row in rows:
-            version = version_of(name)
-            if version > self._version:
-                self.open_written = min(self.open_written, decode_row(row)[0])
-                continue
-            key = name[self._start : -VERSION_BYTES]
-            if self._known is not None and self._known[0] != key:
-                yield from self.last()
-            self._known = key, version, row
+    def of(self, part: list[tuple[bytes, bytes]]) -> list[_Row]:
+        """Return the rows that are known to be the newest ones, given the next engine rows."""
+        names, stored = zip(*part, strict=True)
+        start = self._start
+        keys = [name[start:-VERSION_BYTES] for name in names]
+        versions = struct.unpack(f">{len(names)}Q", b"".join([name[-VERSION_BYTES:] for name in names]))
+        written, kinds = zip(*map(row_head_of, stored), strict=True)
+        rows: list[_Row] = list(zip(keys, versions, written, kinds, map(_AFTER_HEAD, stored), strict=True))
+        if max(versions) > self._version:
+            self.open_written = min(self.open_written, *[row[2] for row in rows if row[1] > self._version])
+            rows = [row for row in rows if row[1] <= self._version]
+        rows[:0] = self._known
+        rows = list(dict(zip(map(_KEY, rows), rows, strict=True)).values())
+        self._known = rows[-1:]
+        return rows[:-1]
 
-    def last(self) -> Iterator[_Row]:
-        if self._known is not None:
-            key, version, row = self._known
-            yield (key, version, *decode_row(row))
-            self._known = None
+    def last(self) -> list[_Row]:
+        """Return the last row, if any, when there are no more engine rows."""
+        rows, self._known = self._known, []
+        return rows
 
 
 def timestamp_in(name: bytes, timeline: bytes) -> int:

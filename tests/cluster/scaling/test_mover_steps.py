@@ -12,7 +12,7 @@ from timetier.cluster.effects import CallFailed, Sleep
 from timetier.cluster.growth import Growth, moving_buckets
 from timetier.cluster.messages import Arrived, AskArrived, Pong, ReadItems, Write, unpack_i64
 from timetier.cluster.routing import Routing
-from timetier.cluster.scaling.mover import Mover, MoveSettings
+from timetier.cluster.scaling.mover import Mover
 from timetier.cluster.scaling.placement_log import turned_back, write_growth
 from timetier.cluster.view import View
 from topologies import small_topology
@@ -68,13 +68,10 @@ def test_nodes_that_copy_for_long_are_seldom_asked() -> None:
     assert rounds < 100
 
 
-def test_after_a_rest_a_batch_is_not_sealed_while_much_is_missing() -> None:
-    now_s = 0.0
-    script = Mover(make_view(lambda: now_s)).advance(Growth(7, 1, 2, batch=8))
-    assert isinstance(next(script), Sleep)
-    now_s += 10
+def test_a_batch_is_not_sealed_while_much_is_missing() -> None:
+    script = Mover(make_view()).advance(Growth(7, 1, 2, batch=8))
     for _ in range(2):
-        calls = script.send(now_s)
+        calls = next(script)
         assert isinstance(calls, list)
         assert calls[0].message == AskArrived()
         script.send([Arrived(7, 5_000, False, 0) for _ in calls])
@@ -112,22 +109,6 @@ def test_a_batch_is_sealed_however_much_is_written_meanwhile() -> None:
         assert now_s < 30, "it waits for ever"
         step = script.send(0.0 if isinstance(step, Sleep) else [Arrived(7, 5_000, False, 0) for _ in step])
     assert now_s > 2, "first it waits until little is missing"
-
-
-@pytest.mark.parametrize("mb_per_s", [0.0, 50.0])
-def test_after_each_batch_the_mover_rests_unless_there_is_a_rate(mb_per_s: float) -> None:
-    now_s = 100.0
-    mover = Mover(make_view(lambda: now_s), MoveSettings(rest=20.0, longest_rest_s=5.0))
-    tell(mover, Growth(7, 1, 2, batch=8, sealed=True))
-    now_s += 0.1
-    following = Growth(8, 1, 2, moved=8, batch=8, mb_per_s=mb_per_s)
-    next(mover.tell(following))
-    step = next(mover.advance(following))
-    if mb_per_s:
-        assert not isinstance(step, Sleep)
-    else:
-        assert isinstance(step, Sleep)
-        assert step.seconds == pytest.approx(2.0)
 
 
 @pytest.mark.parametrize("told_by", ["node", "router"])

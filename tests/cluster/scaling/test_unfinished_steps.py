@@ -27,7 +27,7 @@ def test_a_batch_that_a_dead_mover_has_left_sealed_is_soon_served_again(tmp_path
             timeline = next(name for name in names if bucket_of(name) in batch)
             growth = await cluster.move(2, batches=0, stop_sealed=True)
             assert growth.sealed
-            mover = Mover(cluster.fresh_view(), MoveSettings(first_batch=cluster.batch, rest=0.0))
+            mover = Mover(cluster.fresh_view(), MoveSettings(first_batch=cluster.batch))
             if not tells:
                 await drive(mover.read(), cluster.client)
                 following = await drive(mover.advance(growth), cluster.client)  # and nobody hears of it

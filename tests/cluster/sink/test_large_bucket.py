@@ -10,6 +10,7 @@ import msgspec
 import numpy as np
 import pytest
 from backup_cluster import Cluster
+from storage_cluster import wait_for
 from timetier.cluster.blocks.link import Link, encode_link
 from timetier.cluster.datasets.overlays import LookSettings, look
 from timetier.cluster.drive import drive
@@ -52,7 +53,8 @@ def test_links_are_sent_once_and_never_more_than_fit_into_an_answer(
             window, keys = cluster.topology.tables["t"].window, neighbours(cluster, 4)
             for key in keys:
                 await cluster.put(key, {item_key(at * window): b"old" for at in range(WINDOWS)})
-            await cluster.sink("t", WINDOWS * window, "first")
+            report = await cluster.sink("t", WINDOWS * window, "first")
+            await wait_for(lambda: cluster.evicted() >= report.rows, "eviction: else all windows sink again")
             for key in keys:
                 await cluster.put(key, {item_key(0): None, item_key(1): bytes(300_000)})
             expected = await cluster.pages(keys)

@@ -11,13 +11,14 @@ import msgspec
 import pytest
 from cold_model import BUCKETS, POLICY, TABLE, is_data, topology, view_of
 from sink_world import CUT, SETTINGS, World, is_link_write, with_world
+from timetier.cluster.config.model import SinkConfig
 from timetier.cluster.drive import drive
 from timetier.cluster.effects import Script, Sleep
 from timetier.cluster.errors import InvalidRequest
 from timetier.cluster.keys import bucket_of, split_item_key, split_timeline, system_timeline, timeline_key
 from timetier.cluster.messages import PUT, FileWrite, Message, Scan, Scanned, pack_i64, unpack_i64
 from timetier.cluster.sink import file_writer as filing
-from timetier.cluster.sink.calls import SinkSettings, fence_key
+from timetier.cluster.sink.calls import SinkSettings, fence_key, settings_of
 from timetier.cluster.sink.script import SinkProgress, SinkReport, TableSink, sink
 from timetier.cluster.topology import Topology
 
@@ -63,20 +64,15 @@ def recorded(script: Script[SinkReport], rests_s: list[float]) -> Script[SinkRep
             return report
 
 
-def test_the_sink_rests_in_proportion_to_what_its_steps_took(tmp_path: Path) -> None:
+def test_the_sink_never_pauses_by_itself_even_if_its_configuration_has_a_rest(tmp_path: Path) -> None:
+    configured = settings_of(SinkConfig(rest=2.0))
+    assert configured == settings_of(SinkConfig())
+
     async def body(world: World) -> None:
-        for factor in (0.0, 3.0):
-            world.load(4, 40, start=int(200 * factor))
-            rests_s: list[float] = []
-            carrier = world.network.carrier("sink")
-            report = await drive(recorded(world.script(settings=replace(SETTINGS, rest=factor)), rests_s), carrier)
-            assert (report.errors, report.rows) == ([], 160)
-            if not factor:
-                assert rests_s == []
-            else:
-                assert len(rests_s) > 3 * report.files, "after each piece of each copy, and after scans"
-                steps = [rest_s / (factor * 1e-4) for rest_s in rests_s]  # the clock of `view_of` moves when looked at
-                assert all(step > 0.5 and abs(step - round(step)) < 1e-6 for step in steps)
+        world.load(4, 40)
+        rests_s: list[float] = []
+        report = await drive(recorded(world.script(), rests_s), world.network.carrier("sink"))
+        assert (report.errors, report.rows, rests_s) == ([], 160, [])
         world.check()
 
     with_world(tmp_path, body)
