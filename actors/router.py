@@ -27,7 +27,7 @@ import ray
 
 from .. import __version__
 from ..cluster.carriers.base import Address
-from ..cluster.cold_growth import paused, resized, turned_back
+from ..cluster.cold_growth import paused, resized, turned_back, with_rate
 from ..cluster.config.model import Config
 from ..cluster.config.placement import NodePlace
 from ..cluster.counters import Counters
@@ -178,7 +178,8 @@ class Router:
     async def change_cold(self, what: str, groups: int, mb_per_s: float) -> None:
         """Begin to change the number of cold groups ("scale"), or "pause", "resume" or "roll back" the present change.
 
-        `mb_per_s`: limit of copying for each node, 0 for the limits of the sink. Raises InvalidRequest.
+        `mb_per_s`: limit of copying for each node, 0 for the limits of the sink; "rate" changes only that. Raises
+        InvalidRequest.
         """
         state = self._open()
         present = state.topology().cold_groups
@@ -187,6 +188,7 @@ class Router:
             "pause": lambda last: paused(last, True),
             "resume": lambda last: paused(last, False),
             "roll back": turned_back,
+            "rate": lambda last: with_rate(last, mb_per_s),
         }
         state.change_cold(orders[what])
         await self._tell()

@@ -30,7 +30,7 @@ storage:                      # the authoritative data: Paxos groups on RocksDB
   version_cache_mb: 16        # version cache per node, 25 bytes per timeline; it saves lookups in RocksDB
   version_cache_dir: /dev/shm # shared memory for that cache, so that it stays warm when the process restarts
   rejoin: true                # whether a replica that lost its data automatically copies it from its peers
-  rejoin_mb_per_s: 64         # maximum speed of this copy, in MiB per second
+  rejoin_mb_per_s: null       # maximum MiB per second of this copy, and of moves of buckets; null = no limit
   catch_up_interval_s: 5      # seconds between two checks of a replica for data that it lacks and its peers have
 
 cache:                        # the memory tier: pages of hot timelines, proven current at each read
@@ -52,7 +52,7 @@ cold:                         # the cold tier: immutable Arrow blocks on cheap d
   disks: 1                    # number of folders per cold node, one per disk
   disk_dirs: null             # a folder on each disk, such as [/mnt/a, /mnt/b]; null = below the data folder
   disk_timeout_s: 30          # seconds after which a disk that does not respond to a read is taken out of service
-  rebuild_mb_per_s: 64        # maximum speed at which a node refills disks and repairs files, in MiB per second
+  rebuild_mb_per_s: null      # maximum MiB per second at which a node refills disks and repairs files; null = no limit
   rejoin: false               # whether a node that lost its folder automatically copies all; needs mounted disks
   read_threads: 4             # concurrent block reads from each disk of a node
   block_cache_mb: 16          # decoded blocks cached per cold node; 0 = no cache
@@ -71,11 +71,11 @@ sink:                         # the job that moves old items to the cold tier
   min_live_share: 0.5         # minimum live share of a cold file; below it, live blocks are rewritten; 0 = never
   rewrite_mb: 1024            # maximum size of live blocks that one run rewrites for that reason
   merge_files: 8              # number of small files of similar size, table and cold group that are merged into one
-  rest: 2                     # pause of the sink after each step, as a multiple of the step's duration
-  storage_mb_per_s: 64        # maximum read rate from storage nodes, in MiB per second; null = no limit, here and below
-  storage_reads_per_s: 1000   # maximum requests per second to storage nodes
-  cold_mb_per_s: 128          # maximum rate of writes to cold nodes and reads from them, counting all copies
-  cold_writes_per_s: 200      # maximum file parts written and blocks read there per second
+  rest: 0                     # without effect: the nodes set the pace of the sink
+  storage_mb_per_s: null      # maximum read rate from storage nodes, in MiB per second; null = no limit, here and below
+  storage_reads_per_s: null   # maximum requests per second to storage nodes
+  cold_mb_per_s: null         # maximum rate of writes to cold nodes and reads from them, counting all copies
+  cold_writes_per_s: null     # maximum file parts written and blocks read there per second
   orphan_grace: 10m           # how long a cold file is kept after its last block was replaced, or after its run crashed
 
 client:                       # time-outs of the client, and limits for merging concurrent calls

@@ -31,11 +31,11 @@ class ColdConfig(Section):
         le=3_600,
         description="seconds after which a disk that does not respond to a read is taken out of service",
     )
-    rebuild_mb_per_s: StrictInt = Field(
-        default=64,
+    rebuild_mb_per_s: StrictInt | None = Field(
+        default=None,
         ge=1,
         le=65_536,
-        description="maximum speed at which a cold node refills replaced disks and repairs files, in MiB per second",
+        description="maximum MiB per second at which a cold node refills disks and repairs files; null = no limit",
     )
     rejoin: StrictBool = Field(
         default=False,
@@ -126,26 +126,26 @@ class SinkConfig(Section):
         description="number of small files of similar size, of one table and cold group, that are merged into one",
     )
     rest: Seconds = Field(
-        default=2.0, ge=0, le=100, description="pause of the sink after each step, as a multiple of the step's duration"
+        default=0.0, ge=0, le=100, description="accepted, and without effect: the nodes set the pace of the sink"
     )
     storage_mb_per_s: StrictInt | None = Field(
-        default=64,
+        default=None,
         ge=1,
         le=65_536,
         description="maximum MiB per second that the sink reads from storage nodes; null = no limit",
     )
     storage_reads_per_s: StrictInt | None = Field(
-        default=1_000, ge=1, le=1_000_000, description="maximum requests per second to storage nodes; null = no limit"
+        default=None, ge=1, le=1_000_000, description="maximum requests per second to storage nodes; null = no limit"
     )
     cold_mb_per_s: StrictInt | None = Field(
-        default=128,
+        default=None,
         ge=1,
         le=65_536,
         description="maximum MiB per second that the sink writes to and reads from cold nodes, counting all copies; "
         "null = no limit",
     )
     cold_writes_per_s: StrictInt | None = Field(
-        default=200,
+        default=None,
         ge=1,
         le=1_000_000,
         description="maximum file parts written to and blocks read from cold nodes per second; null = no limit",

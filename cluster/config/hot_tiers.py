@@ -115,8 +115,11 @@ class StorageConfig(Section):
         default=True,
         description="whether a replica that lost its data automatically copies it from its peers, and then votes again",
     )
-    rejoin_mb_per_s: StrictInt = Field(
-        default=64, ge=1, le=65_536, description="maximum speed at which such a replica copies data, in MiB per second"
+    rejoin_mb_per_s: StrictInt | None = Field(
+        default=None,
+        ge=1,
+        le=65_536,
+        description="maximum MiB per second that such a replica copies, or one that gets buckets; null = no limit",
     )
     catch_up_interval_s: Seconds = Field(
         default=5.0,

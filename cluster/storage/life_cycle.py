@@ -251,7 +251,7 @@ class LifeCycle:
         """Copy and verify the data, make it durable, then vote."""
         progress = self.rejoining = self.rejoining or RejoinProgress()
         peers = self._node.peers()
-        rate = self._node.config.rejoin_mb_per_s * (1 << 20)
+        rate = (self._node.config.rejoin_mb_per_s or 0) * (1 << 20)
         began = self._node.now()
 
         step = self.step_of(replica)

@@ -125,7 +125,7 @@ class Jobs:
                 await asyncio.sleep(random.uniform(0.0, 0.01))
                 self._world.publish(growth)
 
-            settings = MoveSettings(first_batch=random.choice([8, 64, 64]), few=random.choice([0, 2]), rest=0.0)
+            settings = MoveSettings(first_batch=random.choice([8, 64, 64]), few=random.choice([0, 2]))
             try:
                 mover = _DyingMover(store.view, settings, killed_at, end)
                 if to is not None:

@@ -17,6 +17,7 @@ from timetier.cluster.effects import Script, Sleep
 from timetier.cluster.errors import InvalidRequest
 from timetier.cluster.keys import bucket_of, split_item_key, split_timeline, system_timeline, timeline_key
 from timetier.cluster.messages import PUT, FileWrite, Message, Scan, Scanned, pack_i64, unpack_i64
+from timetier.cluster.pacing import NO_LIMITS
 from timetier.cluster.sink import file_writer as filing
 from timetier.cluster.sink.calls import SinkSettings, fence_key, settings_of
 from timetier.cluster.sink.script import SinkProgress, SinkReport, TableSink, sink
@@ -66,7 +67,7 @@ def recorded(script: Script[SinkReport], rests_s: list[float]) -> Script[SinkRep
 
 def test_the_sink_never_pauses_by_itself_even_if_its_configuration_has_a_rest(tmp_path: Path) -> None:
     configured = settings_of(SinkConfig(rest=2.0))
-    assert configured == settings_of(SinkConfig())
+    assert configured == settings_of(SinkConfig()) and configured.limits == NO_LIMITS
 
     async def body(world: World) -> None:
         world.load(4, 40)
