@@ -16,7 +16,13 @@ def explanation_text(found: Explanation) -> str:
     """Format the whole explanation, beginning with the requested items."""
     parts = [_head(found)]
     parts += [_item(item, found) for item in found.items]
-    parts += [_replicas(found), _windows(found), _links(found), _sink(found.next_sink)]
+    parts += [
+        _replicas(found),
+        _windows(found),
+        _links(found),
+        "\n  ".join(found.to_erase.in_words()),
+        _sink(found.next_sink),
+    ]
     return "\n\n".join(part for part in parts if part)
 
 

@@ -102,7 +102,13 @@ def _unit_doubts(topology: Topology, names: tuple[str, ...], before: int) -> lis
 
 
 async def run_sink(
-    store: ClusterStore, tasks: list[TableSink], run: str, now_us: int, *, check_files: bool = False
+    store: ClusterStore,
+    tasks: list[TableSink],
+    run: str,
+    now_us: int,
+    *,
+    check_files: bool = False,
+    purge: bool = False,
 ) -> SinkReport:
     """Run the sink with a connected store, and report its progress to the Router if that responds."""
     settings = settings_of(store.config.sink)
@@ -114,6 +120,8 @@ async def run_sink(
         now_us=now_us,
         settings=settings,
         check_files=check_files,
+        erase_within_s=store.config.erase_within,
+        purge=purge,
         progress=lambda p: last.append(p),
     )
     teller = asyncio.create_task(_tell(store, run, last))
@@ -174,22 +182,25 @@ async def _run(
     run: str,
     take_over: bool,
     check_files: bool,
+    purge: bool,
 ) -> bool:
     now_us = time.time_ns() // 1_000
     async with await connect_async(namespace=namespace) as store:
         if not await _is_admitted(store, run, take_over):
-            return True
+            return not purge  # the other run does not erase what this one should
         if not tables:
             tables = await _tables_with_data(store)
         for doubt in _unit_doubts(store.view.routing.topology, tables, before) if isinstance(before, int) else ():
             print(doubt, file=sys.stderr)
         max_wait_s = store.config.sink.max_wait
         tasks = tables_to_sink(store.view.routing.topology, tables, before, by_event_time, now_us, max_wait_s)
-        report = await run_sink(store, tasks, run, now_us, check_files=check_files)
+        report = await run_sink(store, tasks, run, now_us, check_files=check_files, purge=purge)
         print(report.to_json(), flush=True)
         errors = [error[:_REPORTED_ERROR_CHARS] for error in report.errors[:_REPORTED_ERRORS]]
         state = "failed" if errors else "succeeded"
-        await _report(store, {**report.to_dict(), "errors": errors, "run": run, "state": state})
+        waits = [reason[:_REPORTED_ERROR_CHARS] for reason in report.erasure_waits_for[:_REPORTED_ERRORS]]
+        told = {"errors": errors, "erasure_waits_for": waits, "run": run, "state": state}
+        await _report(store, {**report.to_dict(), **told})
         for error in report.errors:
             print(error, file=sys.stderr)
         return not report.errors
@@ -212,6 +223,7 @@ async def _tables_with_data(store: AsyncStore) -> tuple[str, ...]:
 @click.option("--run", default=None, help="Name of the run in reports, files and links.")
 @click.option("--take-over", is_flag=True, help="Start even if another run is active, which is then fenced.")
 @click.option("--check-files", is_flag=True, help="Compare all cold files with all links.")
+@click.option("--purge", is_flag=True, help="Erase deleted, replaced and expired values from all files now.")
 def main(
     namespace: str,
     tables: tuple[str, ...],
@@ -220,10 +232,12 @@ def main(
     run: str | None,
     take_over: bool,
     check_files: bool,
+    purge: bool,
 ) -> None:
     """Move old items to the cold tier."""
     try:
-        ok = asyncio.run(_run(namespace, tables, before, by_event_time, run or run_name(), take_over, check_files))
+        run = run or run_name()
+        ok = asyncio.run(_run(namespace, tables, before, by_event_time, run, take_over, check_files, purge))
     except TimeTierError as error:
         print(f"timetier sink: {error}", file=sys.stderr)
         ok = False

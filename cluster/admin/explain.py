@@ -3,6 +3,7 @@
 All replicas of the storage group are asked in parallel for the state of the timeline and for its rows at the instant in
 question; the most advanced one then reports windows and cold links. Cold nodes are asked for one byte of each file,
 which shows whether it exists and on which disk, and for the whole blocks that may hold the items, which are checked.
+Blocks that may hold deleted rows are read from one node (`explain_erasure.py`).
 Nothing is changed, except that a damaged block joins the repair queue of its node, as with any read.
 """
 
@@ -38,6 +39,7 @@ from ..messages import (
 from ..served import await_move
 from ..view import View
 from ..votes import PROVEN, Verdict, Votes
+from .explain_erasure import hidden_in_blocks, newer_rows, rounds_so_far
 from .explain_items import ColdRow, item_view
 from .explanation import (
     AGREES,
@@ -49,6 +51,7 @@ from .explanation import (
     PRESENT,
     BlockView,
     CopyView,
+    ErasureView,
     Explanation,
     ItemView,
     LinkView,
@@ -148,6 +151,7 @@ def _explain(
                 if block.low <= key < block.high
             ]
             items.append(item_view(key, told.facts, told.best, cold.rows, blocks, policy, now_us, bool(cold.unread)))
+    to_erase = yield from _to_erase(view, timeline, told, windows, links, cold)
     return Explanation(
         table=table,
         owner=owner,
@@ -172,6 +176,28 @@ def _explain(
         links_left_out=left_out,
         items=items,
         deleted_spans=[_span_view(erasure) for erasure in best.erasures if not erasure.is_beyond_items],
+        to_erase=replace(to_erase, unread_blocks=to_erase.unread_blocks + left_out),
+    )
+
+
+def _to_erase(
+    view: View, timeline: bytes, told: _Told, windows: Sequence[WindowFacts], links: Sequence[LinkFacts], cold: _Cold
+) -> Script[ErasureView]:
+    def read(link: LinkFacts, block: BlockFacts) -> Script[DecodedBlock | None]:
+        for node in view.routing.cold_order(bucket_of(timeline), link.window_start, link.cold_group):
+            (answer,) = yield from cold.ask([node], BlockRead(block.file, block.offset, block.length, block.crc))
+            if isinstance(answer, BlockBytes) and _copy_read(node, block, answer).state == INTACT:
+                return decode_block(answer.data, link.format)
+        return None
+
+    newer = (yield from newer_rows(told.best, timeline)) if windows and links else {}
+    found = yield from hidden_in_blocks(timeline, told.facts[told.best], links, newer, read)
+    rounds = yield from rounds_so_far(view, list(told.reasons))
+    return replace(
+        found,
+        storage_rows=sum(window.hidden for window in windows),
+        erased_before_us=rounds.erased_us or None,
+        within_s=rounds.within_s or None,
     )
 
 

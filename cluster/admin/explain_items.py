@@ -81,7 +81,7 @@ def item_view(
     elif found.tier == BOTH:
         words = "it has sunk; each replica will remove its rows in the background"
     elif found.state == EXPIRED:
-        words = "it has expired: the next sink removes it"
+        words = "it has expired, and is erased within erase_within"
     elif found.tier == COLD:
         words = "it has sunk"
     return ItemView(
@@ -128,7 +128,7 @@ def _judge(
         return _Found(tier, EXPIRED, f"the table's retention has passed: everything before {horizon} has expired")
     if max(in_hot, in_cold) <= gone.version:
         reason = f"{gone.by} deleted everything up to version {gone.version}; its rows are removed in the background"
-        return _Found(tier, DELETED, reason if in_hot >= 0 else f"{reason}, and from the block with the next sink")
+        return _Found(tier, DELETED, reason if in_hot >= 0 else f"{reason}, and from cold files within erase_within")
     masks = f", which masks version {in_cold} in the block until it sinks too" if in_cold >= 0 else ""
     if in_hot > in_cold and hot[0].kind == DELETE:
         return _Found(tier, DELETED, f"deleted by version {in_hot}{masks}")

@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
-from ..in_words import text_fields
+from ..in_words import count, duration, instant, text_fields
 
 # Where an item is stored.
 STORAGE = "storage"
@@ -174,6 +174,39 @@ class SpanView:
 
 
 @dataclass(frozen=True, slots=True)
+class ErasureView:
+    """Deleted, replaced and expired values of a timeline that are still to be erased.
+
+    `storage_rows`: such rows in the most advanced replica. `cold_rows`: in blocks that links name, which are in
+    `cold_files`. `unread_blocks`: blocks that may have more. Dead blocks and the files of RocksDB are not searched:
+    they keep a value for `within_s` at most (`erase_within`), and no cold file has one that was deleted before
+    `erased_before_us`. Both are None until the sink has recorded them.
+    """
+
+    storage_rows: int = 0
+    cold_rows: int = 0
+    cold_files: list[str] = field(default_factory=list)
+    unread_blocks: int = 0
+    erased_before_us: int | None = None
+    within_s: float | None = None
+
+    def in_words(self) -> list[str]:
+        """Return the same as sentences without a full stop."""
+        places = [f"{count(self.storage_rows, 'row')} in the storage tier"] if self.storage_rows else []
+        if self.cold_rows:
+            places.append(f"{count(self.cold_rows, 'row')} in {count(len(self.cold_files), 'cold file')}")
+        if self.unread_blocks:
+            places.append(f"maybe rows in {count(self.unread_blocks, 'unread block')}")
+        since = "" if self.erased_before_us is None else f" since {instant(self.erased_before_us)}"
+        within = "erase_within" if self.within_s is None else duration(self.within_s)
+        return [
+            f"still to be erased: {', '.join(places) or 'no row in the storage tier or in a live block'}",
+            f"old blocks may keep what was deleted, replaced or has expired{since}",
+            f"with scheduled sinks no file keeps it longer than {within}; `timetier sink --purge` erases it now",
+        ]
+
+
+@dataclass(frozen=True, slots=True)
 class Explanation:
     """Everything known about one timeline.
 
@@ -212,6 +245,7 @@ class Explanation:
     next_sink: SinkOutlook = field(default_factory=SinkOutlook)
     lookalikes: list[str] = field(default_factory=list)
     deleted_spans: list[SpanView] = field(default_factory=list)
+    to_erase: ErasureView = field(default_factory=ErasureView)
 
     def to_json(self) -> dict[str, Any]:
         """Return the fields as an object for JSON; bytes that are not UTF-8 become `owner_base64` and `id_base64`."""

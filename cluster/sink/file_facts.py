@@ -21,15 +21,30 @@ from dataclasses import dataclass, field
 from ..blocks.link import Link
 from ..client.scripts import WriteRequest, write
 from ..effects import Call, Script, reason_of
-from ..errors import TimeTierError
+from ..errors import TimeTierError, Unavailable
 from ..keys import system_timeline
-from ..messages import PUT, Failure, FileFacts, FileInfo, FileList, FileRemove, Files, Pong, unpack_i64, unpack_u32
-from .calls import fence_key, links_since, read_links, strong_links
+from ..messages import (
+    PUT,
+    AskDisks,
+    DiskList,
+    Disks,
+    Failure,
+    FileFacts,
+    FileInfo,
+    FileList,
+    FileRemove,
+    Files,
+    Pong,
+    unpack_i64,
+    unpack_u32,
+)
+from .calls import current_versions, fence_key, links_since, read_links, strong_links
 from .run import SinkRun
 from .run_record import Fenced
 
 _WRITES_AT_ONCE = 256
 _FILES_AT_ONCE = 16
+_BUCKETS_AT_ONCE = 256
 _OWN_NAME = re.compile(r".+-[0-9a-f]{8}-[0-9]{5,}\.arrow")  # of files that a run or a restore has written
 _UNKNOWN_BYTES = 1 << 62  # so that the file never counts as fully linked, and its live blocks are rewritten
 
@@ -65,6 +80,15 @@ class FoundFile:
     def live_share(self) -> float:
         """Live share of the blocks, not of the file: small files are mostly header and footer, and no rewrite helps."""
         return self.live_bytes / max(1, self.block_bytes)
+
+
+@dataclass(slots=True)
+class NamedFile:
+    """A file that links name. `live_bytes`: of the blocks that they name."""
+
+    table: bytes
+    group: int
+    live_bytes: int = 0
 
 
 def announce(run: SinkRun, groups: Iterable[int]) -> Script[set[int]]:
@@ -123,6 +147,70 @@ def list_files(run: SinkRun, group: int, prefix: str = "") -> Script[tuple[dict[
     return files, whole
 
 
+def files_on_disks(run: SinkRun) -> Script[tuple[dict[str, int], list[str]]]:
+    """Have all cold nodes remove partial files, and list each disk. Raises Fenced.
+
+    Return the cold files with their groups, and which nodes and disks may have others, and why.
+    """
+    files: dict[str, int] = {}
+    unlisted: list[str] = []
+    timeout_s = run.settings.call_timeout_s
+    for group in range(run.view.routing.topology.used_cold_groups):
+        nodes = run.cold_nodes(group)
+        answers = yield [Call(node, FileRemove([], run.epoch.number, partial=True), timeout_s) for node in nodes]
+        refused = _refusals(nodes, answers)
+        unlisted += refused
+        answers = yield [Call(node, AskDisks(), timeout_s) for node in nodes]
+        for node, answer in zip(nodes, answers, strict=True):
+            if not isinstance(answer, Disks):
+                unlisted += [] if refused else [f"{node}: {reason_of(answer)}"]
+                continue
+            for disk in range(len(answer.states)):
+                try:
+                    files.update(dict.fromkeys((yield from _files_on(node, disk, timeout_s)), group))
+                except Unavailable as error:
+                    unlisted.append(error.message)
+    return files, unlisted
+
+
+def _files_on(node: str, disk: int, timeout_s: float) -> Script[list[str]]:
+    """Return the cold files on a disk. Raises Unavailable unless it serves."""
+    names: list[str] = []
+    while True:
+        cursor = names[-1] if names else ""
+        (answer,) = yield [Call(node, DiskList(disk, cursor), timeout_s)]
+        if not isinstance(answer, Files):
+            raise Unavailable(f"{node} does not list disk {disk}: {reason_of(answer)}")
+        names += answer.names
+        if not answer.more or not answer.names or names[-1] <= cursor:
+            return [name for name in names if name.endswith(".arrow")]
+
+
+def named_files(run: SinkRun) -> Script[dict[str, NamedFile]]:
+    """Return the files that the links of all buckets name. Raises Unavailable, ProtocolError."""
+    named: dict[str, NamedFile] = {}
+    total = run.view.routing.topology.buckets
+    for start in range(0, total, _BUCKETS_AT_ONCE):
+        links = yield from strong_links(run.view, range(start, min(start + _BUCKETS_AT_ONCE, total)), run.settings)
+        for link in (link for its in links.values() for link in its):
+            groups = run.files_of(link)
+            for block in link.blocks:
+                named.setdefault(block.file, NamedFile(link.table, groups[block.file])).live_bytes += block.length
+    return named
+
+
+def versioned_links(run: SinkRun, buckets: Sequence[int]) -> Script[dict[int, tuple[int, list[Link]]]]:
+    """Return the links of buckets, each with a version of the bucket's system timeline.
+
+    If that version is still the last one, no other link exists. Raises Unavailable, ProtocolError.
+    """
+    timelines = {system_timeline(bucket): bucket for bucket in buckets}
+    found = yield from current_versions(run.view, list(timelines), run.settings)
+    versions = {timelines[key]: version for key, version in found.items()}
+    links = yield from links_since(run.view, versions, run.settings)
+    return {bucket: (versions[bucket], its) for bucket, its in links.items()}
+
+
 def look_at(run: SinkRun, files: Mapping[str, int], *, fenced: bool) -> Script[dict[str, FoundFile | None]]:
     """Return the live blocks of each file; None for a file that no node has.
 
@@ -130,6 +218,22 @@ def look_at(run: SinkRun, files: Mapping[str, int], *, fenced: bool) -> Script[d
     files may still be in flight, from runs that did not end; with the fence, the result is final for files without live
     blocks.
     """
+    found = yield from footers(run, files)
+    present = {name: file for name, file in found.items() if file is not None}
+    buckets = sorted({bucket for file in present.values() for bucket in file.buckets})
+    links = yield from (_fenced_links(run, buckets) if fenced else _links(run, buckets))
+    for bucket, its in links.items():
+        for link in its:
+            for block in link.blocks:
+                if block.file in present:
+                    named = present[block.file]
+                    named.table = named.table or link.table
+                    named.alive[bucket] = named.alive.get(bucket, 0) + block.length
+    return {name: file for name, file in found.items() if file is None or links.keys() >= set(file.buckets)}
+
+
+def footers(run: SinkRun, files: Mapping[str, int]) -> Script[dict[str, FoundFile | None]]:
+    """Do the same as `look_at` without reading links."""
     found: dict[str, FoundFile | None] = {}
     names = list(files)
     for start in range(0, len(names), _FILES_AT_ONCE):
@@ -144,17 +248,7 @@ def look_at(run: SinkRun, files: Mapping[str, int], *, fenced: bool) -> Script[d
                 run.report.add_error(f"{name} is kept: {file}")
             else:
                 found[name] = file
-    present = {name: file for name, file in found.items() if file is not None}
-    buckets = sorted({bucket for file in present.values() for bucket in file.buckets})
-    links = yield from (_fenced_links(run, buckets) if fenced else _links(run, buckets))
-    for bucket, its in links.items():
-        for link in its:
-            for block in link.blocks:
-                if block.file in present:
-                    named = present[block.file]
-                    named.table = named.table or link.table
-                    named.alive[bucket] = named.alive.get(bucket, 0) + block.length
-    return {name: file for name, file in found.items() if file is None or links.keys() >= set(file.buckets)}
+    return found
 
 
 def _footer(run: SinkRun, name: str, nodes: Sequence[str], answer: object) -> Script[FoundFile | str | None]:

@@ -29,26 +29,26 @@ import msgspec
 
 from ..effects import Script
 from ..errors import TimeTierError
-from .calls import strong_links
-from .file_facts import FoundFile, Listed, announce, list_files, look_at, remove_files
+from .file_facts import FoundFile, Listed, announce, list_files, look_at, named_files, remove_files
 from .run import SinkRun
 from .run_record import LostFile, SmallFile, UncleanRun
 
 _JUDGED_AT_ONCE = 64
 _REMOVED_AT_ONCE = 100
-_BUCKETS_AT_ONCE = 256
 _SMALL_SHARE = 4  # of a full file's size: a file below a quarter of it is small
 
 
 class Garbage:
     """The files that one run manages.
 
-    `rewrite`: files whose live blocks it moves; `visits`: the buckets of these blocks, by table.
+    `rewrite`: files whose live blocks it moves; `visits`: the buckets of these blocks, by table. `was_empty`: this run
+    has found no file at all when it began.
     """
 
     def __init__(self, run: SinkRun) -> None:
         self.rewrite: set[str] = set()
         self.visits: dict[bytes, set[int]] = {}
+        self.was_empty = False
         self._run = run
         self._tables = {task.table for task in run.tables}
         self._low: dict[str, FoundFile] = {}  # files whose live share is too low
@@ -69,20 +69,24 @@ class Garbage:
     def begin(self, *, check_files: bool) -> Script[None]:
         """Remove garbage, and choose files to be rewritten. Raises Fenced."""
         if check_files or self._full:
-            yield from self.compare_all()
+            self.was_empty = yield from self.compare_all()
+        yield from self.collect()
+        yield from self._choose()
+        yield from self._save()
+
+    def collect(self) -> Script[None]:
+        """Judge files, and remove those whose time has come. Raises Fenced."""
         if self._unclean:
             yield from self._remove_orphans()
         yield from self._judge([file for file in self._lost.values() if not file.dead_us])
         yield from self._remove_dead()
-        yield from self._choose()
-        yield from self._save()
 
     def note(self, files: Mapping[str, int]) -> Script[None]:
         """Record that these files (with their cold groups) are about to lose blocks. Raises Fenced, Unavailable."""
         now_us = self._run.time_us()
         fresh = [file for file in files if file not in self._lost]
         for file in fresh:
-            self._lost[file] = LostFile(file, files[file], now_us)
+            self._lost[file] = LostFile(file, files[file], now_us, epoch=self._run.epoch.number)
         if fresh:
             yield from self._run.epoch.write(lost=list(self._lost.values()))
             self._overflowed |= self._run.epoch.record.overflowed
@@ -123,6 +127,32 @@ class Garbage:
                 yield from self._run.epoch.write(**self.changes())
             except TimeTierError as error:  # it is written again at the end
                 self._run.report.add_error(error.message)
+
+    # ------------------------------------------------------------ for erasure
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether no link can arrive any more that this run does not write itself."""
+        in_doubt = any(file.doubtful for file in self._lost.values())
+        return not (self._full or self._unclean or self._run.unclean or in_doubt)
+
+    def dead_by(self, epoch: int) -> list[str]:
+        """Return the dead files that had begun to lose blocks by the end of the run of this epoch."""
+        return [file.file for file in self._lost.values() if file.dead_us and file.epoch <= epoch]
+
+    def adopt(self, files: Mapping[str, int], epoch: int) -> Script[list[str]]:
+        """Treat files (with their cold groups) that no link names as garbage. Raises Fenced.
+
+        Return those that did not lose their first block after the run of this epoch.
+        """
+        now_us = self._run.time_us()
+        fresh = [
+            LostFile(name, group, now_us, doubtful=True) for name, group in files.items() if name not in self._lost
+        ]
+        self._lost.update({file.file: file for file in fresh})
+        left = [name for name in files if self._lost[name].epoch <= epoch]
+        yield from self._judge(fresh)
+        return left
 
     # ------------------------------------------------------------ judging and removing
 
@@ -219,8 +249,11 @@ class Garbage:
         run.report.orphans_removed += len(gone)
         return len(found) == len(fresh) and len(gone) == len(orphans)
 
-    def compare_all(self) -> Script[None]:
-        """Compare all files with all links, and record what looks like garbage. Raises Fenced."""
+    def compare_all(self) -> Script[bool]:
+        """Compare all files with all links, and record what looks like garbage. Raises Fenced.
+
+        Return whether there is no file at all.
+        """
         run = self._run
         groups = range(run.view.routing.topology.used_cold_groups)
         told = yield from announce(run, groups)
@@ -231,13 +264,13 @@ class Garbage:
             whole &= all_told
             listed.update({name: (group, file) for name, file in files.items()})
         try:
-            alive = yield from self._alive_everywhere()
+            alive = yield from named_files(run)
         except TimeTierError as error:
             run.report.add_error(f"the files can't be compared with the links: {error.message}")
-            return
+            return False
         prefixes = tuple(unclean.prefix + "-" for unclean in self._unclean)
         for name, (group, file) in listed.items():
-            live_bytes = alive.get(name, 0)
+            live_bytes = alive[name].live_bytes if name in alive else 0
             is_low = live_bytes < run.settings.min_live_share * file.size
             if (not live_bytes or is_low) and name not in self._lost and not name.startswith(prefixes):
                 # If the record is incomplete, a run that did not end may be paused without being recorded.
@@ -247,16 +280,7 @@ class Garbage:
             copies = sum(listed[name][1].copies for name in alive if name in listed)
             run.report.missing_copies = replicas * len(alive) - copies
             self._full = self._overflowed = False
-
-    def _alive_everywhere(self) -> Script[dict[str, int]]:
-        """Return the bytes of blocks that links name, by file, over all buckets. Raises Unavailable, ProtocolError."""
-        run, alive = self._run, dict[str, int]()
-        for start in range(0, run.view.routing.topology.buckets, _BUCKETS_AT_ONCE):
-            part = range(start, min(start + _BUCKETS_AT_ONCE, run.view.routing.topology.buckets))
-            links = yield from strong_links(run.view, part, run.settings)
-            for block in (block for its in links.values() for link in its for block in link.blocks):
-                alive[block.file] = alive.get(block.file, 0) + block.length
-        return alive
+        return whole and not listed
 
     # ------------------------------------------------------------ what to rewrite
 

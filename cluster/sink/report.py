@@ -28,6 +28,11 @@ class SinkReport:
     `block_sizes`, `file_sizes`: number written, by upper bound of the size. `missing_copies`: of files that links name,
     found by a comparison of all files (`check_files`). `calls`: messages sent; `waited_s`: pauses for the rate limits;
     `step_seconds`: time spent in each step.
+
+    `erased_before`: no cold file has a value that was deleted, replaced or had expired before this time, in seconds
+    since 1970; 0 if unknown. `erasure_overdue_s`: by how much that is longer ago than `erase_within`.
+    `erasure_waits_for`: why the round of erasure has not ended. `purged`: a purge has erased all such values, on
+    storage nodes too.
     """
 
     run: str
@@ -52,6 +57,10 @@ class SinkReport:
     rewritten_files: int = 0
     rewritten_bytes: int = 0
     missing_copies: int = 0
+    erased_before: float = 0.0
+    erasure_overdue_s: float = 0.0
+    erasure_waits_for: list[str] = field(default_factory=list)
+    purged: bool = False
     block_sizes: dict[str, int] = field(default_factory=dict)
     file_sizes: dict[str, int] = field(default_factory=dict)
     calls: int = 0

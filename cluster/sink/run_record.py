@@ -17,6 +17,7 @@ The record also lists what the next run has to check, so that it need not compar
 - `full`: all files have to be compared with all links, because there was no record, or more than it has room for.
   `overflowed`: files may have been lost without a note.
 - `horizons`: by table, the retention horizon that every bucket has reached (`horizons.py`).
+- `erasure`: how far deleted values are erased from cold files (`erasure.py`).
 """
 
 from __future__ import annotations
@@ -28,8 +29,8 @@ import msgspec
 from ..client.item_reads import ItemQueries
 from ..client.scripts import WriteRequest, read_items, write
 from ..effects import Script
+from ..erasure_rounds import RECORD_KEY, Rounds, run_timeline
 from ..errors import OutcomeUnknown, ProtocolError, TimeTierError, Unavailable, VersionConflict
-from ..keys import item_key, timeline_key
 from ..messages import PUT
 from ..view import View
 from .calls import SinkSettings, current_versions
@@ -39,8 +40,6 @@ RUNNING, CLEAN, UNCLEAN = "running", "clean", "unclean"
 MAX_UNCLEAN = 64
 MAX_LOST = 4_096
 MAX_SMALL = 4_096
-_TABLE, _OWNER = b"_timetier", b"sink"
-_KEY = item_key(0, b"run")
 _ATTEMPTS = 5
 
 
@@ -64,7 +63,8 @@ class LostFile(msgspec.Struct, frozen=True):
     """A file that lost blocks, or may soon.
 
     `dead_us`: 0 unless it is certain that no link names the file, nor ever will. `doubtful`: the run that noted it did
-    not end cleanly, so its links may still be in flight.
+    not end cleanly, so its links may still be in flight. `epoch`: of the run that noted it, 0 if it was found
+    in a list of files.
     """
 
     file: str
@@ -73,6 +73,7 @@ class LostFile(msgspec.Struct, frozen=True):
     size: int = 0
     dead_us: int = 0
     doubtful: bool = False
+    epoch: int = 0
 
 
 class SmallFile(msgspec.Struct, frozen=True):
@@ -100,6 +101,7 @@ class RunRecord(msgspec.Struct, frozen=True):
     lost: list[LostFile] = []
     small: list[SmallFile] = []
     horizons: dict[str, int] = {}
+    erasure: Rounds = Rounds()
 
     def following(self, run: str, prefix: str, now_us: int) -> RunRecord:
         """Return the record of the next run, at its start."""
@@ -119,6 +121,7 @@ class RunRecord(msgspec.Struct, frozen=True):
             lost=lost,
             small=self.small,
             horizons=self.horizons,
+            erasure=self.erasure,
         )
         return follower.bounded()
 
@@ -151,18 +154,13 @@ def decode_record(value: bytes) -> RunRecord:
     return record
 
 
-def run_timeline(buckets: int) -> bytes:
-    """Return the key of the timeline that holds the record, in a cluster with `buckets` buckets."""
-    return timeline_key(_TABLE, _OWNER, buckets)
-
-
 def read_record(view: View, settings: SinkSettings) -> Script[tuple[RunRecord, int]]:
     """Return the current record and the version of its timeline; an empty record and 0 before the first run.
 
     Raises Unavailable, ProtocolError.
     """
     timeline = run_timeline(view.routing.topology.buckets)
-    results = yield from read_items(view, ItemQueries([timeline], [_KEY]), settings.write_timeout_s)
+    results = yield from read_items(view, ItemQueries([timeline], [RECORD_KEY]), settings.write_timeout_s)
     (found,) = results.rows()
     if isinstance(found, TimeTierError):
         raise Unavailable(f"the record of the sink's runs can't be read: {found.message}")
@@ -242,7 +240,7 @@ class Epoch:
 
     def _put(self, record: RunRecord, version: int) -> Script[int | TimeTierError]:
         value = msgspec.json.encode(record)
-        request = WriteRequest(self._timeline, bytes((PUT,)), [_KEY], [value], if_version=version)
+        request = WriteRequest(self._timeline, bytes((PUT,)), [RECORD_KEY], [value], if_version=version)
         (outcome,) = yield from write(self._view, [request], self._settings.write_timeout_s)
         return outcome
 
@@ -250,10 +248,11 @@ class Epoch:
 def compare_all_next(view: View, settings: SinkSettings, now_us: int) -> Script[None]:
     """Have the next run compare all files with all links, because files will arrive that no run has written.
 
-    A run that is still active is fenced. `now_us`: microseconds since 1970. Raises Unavailable, ProtocolError.
+    They may have deleted values, so a round of erasure is due, too. A run that is still active is fenced. `now_us`:
+    microseconds since 1970. Raises Unavailable, ProtocolError.
     """
     _, version = yield from read_record(view, settings)
     if version:  # else there was no run, and the first one does so anyway
         epoch = Epoch(view, settings, "restore", now_us)
         yield from epoch.take()
-        yield from epoch.write(state=CLEAN, full=True)
+        yield from epoch.write(state=CLEAN, full=True, erasure=Rounds())

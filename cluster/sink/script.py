@@ -6,7 +6,8 @@
    the snapshot is strong (`bucket_scan.py`), plan (`plan.py`, `windows.py`), merge with the blocks that get a next
    generation, and add blocks to the file of the bucket's cold group; `file_writer.py` copies and links files.
 4. For each table with retention: give its horizon to the buckets that had no work (`horizons.py`).
-5. Judge the files that lost blocks, and record how the run ended.
+5. Erase deleted values from cold files, if that is due (`erasure.py`), or from all files at once (`purge.py`).
+6. Judge the files that lost blocks, and record how the run ended.
 
 The storage nodes evict by themselves what a chosen link covers.
 
@@ -20,6 +21,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 
 from ..blocks.rows import Rows
 from ..effects import Script
@@ -33,6 +35,7 @@ from .bucket_scan import BucketMoved, Gathered, ScanPlace, gather
 from .calls import SinkSettings, deletions, horizon_key
 from .cold_calls import read_block
 from .dropped_files import take_dropped_files
+from .erasure import GRACE_SHARE, ColdErasure
 from .file_writer import Filing, Pending
 from .garbage import Garbage
 from .horizons import spread_horizon
@@ -40,6 +43,7 @@ from .idle import delete_idle
 from .merge import merge_window
 from .newest_only import keep_newest
 from .plan import WindowPlan, expired_links, next_horizon, windows_of
+from .purge import PURGE_GRACE_S, purge_all
 from .report import SinkProgress, SinkReport
 from .run import SinkRun, TableSink
 from .run_record import CLEAN, UNCLEAN, Epoch, Fenced
@@ -58,24 +62,33 @@ def sink(
     now_us: int,
     settings: SinkSettings,
     check_files: bool = False,
+    erase_within_s: float = 0.0,
+    purge: bool = False,
     progress: Callable[[SinkProgress], None] = lambda _: None,
 ) -> Script[SinkReport]:
     """Run the sink once.
 
     `run`: its name in files and links, 1 to 40 of a-z 0-9 -, beginning with a letter or digit. `now_us`: microseconds
     since 1970, for the horizon of retention. `check_files`: compare all files with all links, whatever the record of
-    the runs contains. Errors that affect part of the data are in the report's `errors`; the rest is done.
+    the runs contains. `erase_within_s`: how long cold files may keep deleted values, of any table; 0 for ever.
+    `purge`: erase them now, on storage nodes too. Errors that affect part of the data are in the report's `errors`; the
+    rest is done.
     """
     if not run or len(run) > 40 or not set(run) <= set("abcdefghijklmnopqrstuvwxyz0123456789-") or run[0] == "-":
         raise InvalidRequest(f"run={run!r}: pass 1 to 40 of a-z 0-9 -, beginning with a letter or digit")
     internal = [task.table.decode() for task in tables if is_internal(task.table)]
     if internal:
         raise InvalidRequest(f"table={internal[0]!r} is internal and can't be sunk")
+    if erase_within_s:
+        grace_s = min(settings.orphan_grace_s, erase_within_s * GRACE_SHARE)
+        settings = replace(settings, orphan_grace_s=min(grace_s, PURGE_GRACE_S) if purge else grace_s)
+    elif purge:
+        raise InvalidRequest("purge=True needs erase_within_s")
     report, traffic = SinkReport(run), Traffic()
     began_s = view.now()
     epoch = Epoch(view, settings, run, now_us)
     shared = SinkRun(view, settings, run, tables, now_us, began_s, epoch, report)
-    yield from paced(_Run(shared, progress).go(check_files), settings.limits, view.now, traffic)
+    yield from paced(_Run(shared, progress).go(check_files, erase_within_s, purge), settings.limits, view.now, traffic)
     report.seconds = view.now() - began_s
     report.calls, report.waited_s = traffic.calls, traffic.waited_s
     return report
@@ -92,7 +105,7 @@ class _Run:
         self.taken: dict[int, int] = {}  # buckets of the current table -> the storage group that they were read from
         self.failed: dict[int, int] = {}  # storage group -> buckets that could not be scanned; the group may be skipped
 
-    def go(self, check_files: bool) -> Script[None]:
+    def go(self, check_files: bool, erase_within_s: float, purge: bool) -> Script[None]:
         run = self.run
         try:
             yield from run.timed("epoch", run.epoch.take())
@@ -114,6 +127,9 @@ class _Run:
                 yield from self._rewrite_rest(task)
                 if task.policy.retention and self.now_us is not None:
                     yield from run.timed("expire", spread_horizon(run, task, self.now_us))
+            if erase_within_s:
+                erasure = ColdErasure(run, self.garbage, self.filing, erase_within_s)
+                yield from run.timed("erase", purge_all(run, self.garbage, erasure) if purge else erasure.keep_up())
             yield from run.timed("garbage", self.garbage.end())
             yield from run.timed("epoch", self._close())
         except Fenced as fenced:

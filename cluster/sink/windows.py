@@ -33,6 +33,7 @@ def with_wiped(
 ) -> list[WindowPlan]:
     """Return the windows, plus unexpired ones that may hold rows wiped by their timeline; oldest first."""
     found = {window.start: window for window in windows}
+    read = {(window.start, part.key) for window in windows for part, _, _ in window.parts}
     for timeline in timelines:
         if not (timeline.wiped or timeline.erasures):
             continue
@@ -43,7 +44,8 @@ def with_wiped(
                 continue
             window = found.setdefault(link.window_start, WindowPlan(link.window_start, link.window_end, link))
             window.due = True
-            if all(part.key != timeline.key for part, _, _ in window.parts):
+            if (window.start, timeline.key) not in read:
+                read.add((window.start, timeline.key))
                 window.parts.append((timeline, 0, 0))
     return [found[start] for start in sorted(found)]
 

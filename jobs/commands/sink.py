@@ -15,7 +15,7 @@ from .times import TIME, confirm_units, yes_option
 _POLL_S = 0.25
 _PATIENCE_S = 60.0  # maximum time without a response of the Router
 _SAID = {"id", "run", "kind", "state", "reason", "rows", "blocks", "raw_bytes", "cold_bytes", "seconds"}
-_SAID |= {"started_at", "reported_at", "ended_at", "done", "total", "log"}
+_SAID |= {"started_at", "reported_at", "ended_at", "done", "total", "log", "erased_before", "purged"}
 
 
 @click.command()
@@ -27,6 +27,7 @@ _SAID |= {"started_at", "reported_at", "ended_at", "done", "total", "log"}
 @click.option("--follow", is_flag=True, help="Follow the current run instead of starting one.")
 @click.option("--take-over", is_flag=True, help="Start even if another run is active, which is then fenced and ends.")
 @click.option("--check-files", is_flag=True, help="Compare all cold files with all links, and remove unlinked files.")
+@click.option("--purge", is_flag=True, help="Erase deleted, replaced and expired values from all files now.")
 @yes_option
 @cluster_options
 def sink(
@@ -36,6 +37,7 @@ def sink(
     follow: bool,
     take_over: bool,
     check_files: bool,
+    purge: bool,
     yes: bool,
     cluster: ClusterOptions,
 ) -> int:
@@ -43,8 +45,11 @@ def sink(
 
     The sink runs as a Ray job, or as a Ray task if Ray has no dashboard. It asks first if --before looks like a
     timestamp in another unit than that of a table.
+
+    With --purge the exit status is 0 only if no file of the cluster has a value any more that was deleted, replaced or
+    had expired before, of any table. That may rewrite the whole cold tier.
     """
-    if follow and (before is not None or by_event_time or table is not None or take_over or check_files):
+    if follow and (before is not None or by_event_time or table is not None or take_over or check_files or purge):
         raise click.UsageError("--follow starts no run, so it can't be combined with options for a new run")
     cluster.enter()
     if isinstance(before, int):
@@ -52,7 +57,7 @@ def sink(
         confirm_units(doubts, "sink all the same?", yes=yes, as_json=cluster.as_json)
     from ...actors.jobs_client import SUCCEEDED, SinkOptions
 
-    options = None if follow else SinkOptions(before, by_event_time, table, take_over, check_files)
+    options = None if follow else SinkOptions(before, by_event_time, table, take_over, check_files, purge=purge)
     try:
         with progress("sinking") as tell:
             found = run_async(follow_sink(cluster.namespace, options, tell))
@@ -122,11 +127,15 @@ def report_text(found: dict[str, Any]) -> str:
         lines[0] += f" after {found['seconds']:,.1f} s"
         raw, cold = in_words.size(found["raw_bytes"]), in_words.size(found["cold_bytes"])
         lines.append(f"{found['rows']:,} rows left the storage tier; {found['blocks']:,} blocks: {raw}, encoded {cold}")
-        if not found["rows"] and not found.get("errors") and "before" not in found:
+        if found.get("purged"):
+            lines.append("no file of the cluster has a value that was deleted, replaced or had expired before this run")
+        elif not found["rows"] and not found.get("errors") and "before" not in found:
             lines.append(
                 "an item sinks when its timestamp and its time of writing are both older than the table's cold_after: "
                 "`timetier explain TABLE OWNER TIMESTAMP` shows when"
             )
+    if found.get("erased_before") and not found.get("purged"):
+        lines.append(f"cold files are erased up to {in_words.instant(int(found['erased_before'] * 1e6))}")
     lines += [f"{name}: {_told(value)}" for name, value in found.items() if value and name not in _SAID]
     return "\n".join(lines)
 

@@ -1,0 +1,111 @@
+"""Explains what is still to be erased of a timeline. *Pure* (scripts, see `effects.py`)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+
+import msgspec
+
+from ..blocks.block import DecodedBlock
+from ..effects import Call, Script
+from ..erasure_rounds import RECORD_KEY, Rounds, run_timeline
+from ..erasures import is_erased
+from ..keys import bucket_of, split_timeline, timestamp_floor
+from ..messages import (
+    POINT,
+    AskOverlay,
+    BlockFacts,
+    Check,
+    Checked,
+    LinkFacts,
+    Overlay,
+    TimelineFacts,
+    pack_i64,
+    pack_u32,
+    unpack_i64,
+    unpack_u32,
+)
+from ..view import View
+from .explanation import ErasureView
+
+MAX_BLOCKS = 32  # that are read
+_CALL_TIMEOUT_S = 10.0
+_QUIET_S = 1.0
+
+ReadBlock = Callable[[LinkFacts, BlockFacts], Script[DecodedBlock | None]]
+
+
+class _Record(msgspec.Struct):
+    """What is needed here of the record of the sink's runs."""
+
+    erasure: Rounds = Rounds()
+
+
+def hidden_in_blocks(
+    timeline: bytes,
+    facts: TimelineFacts,
+    links: Sequence[LinkFacts],
+    newer: Mapping[bytes, int] | None,
+    read: ReadBlock,
+) -> Script[ErasureView]:
+    """Count the rows of a timeline that are in blocks of its links, and deleted, replaced or expired.
+
+    `newer`: the result of `newer_rows`.
+    """
+    if newer is None:
+        return ErasureView(unread_blocks=sum(len(link.blocks) for link in links))
+    owner, floor = split_timeline(timeline)[2], timestamp_floor(facts.horizon)
+    suspects = [
+        (link, block)
+        for link in links
+        for block in link.blocks
+        if block.low < floor
+        or _may_be_deleted(link, block, facts)
+        or any(block.low <= key < block.high for key in newer)
+    ]
+    rows, unread, files = 0, len(suspects), set()
+    for link, block in suspects[:MAX_BLOCKS]:
+        decoded = yield from read(link, block)
+        if decoded is None:
+            continue
+        unread -= 1
+        keys, _, versions, _ = decoded.rows_of(owner, block.low, block.high)
+        for key, version in zip(keys, versions, strict=True):
+            is_deleted = version <= facts.wiped or is_erased(facts.erasures, key, version)
+            if is_deleted or key < floor or version < newer.get(key, 0):
+                rows += 1
+                files.add(block.file)
+    return ErasureView(cold_rows=rows, cold_files=sorted(files), unread_blocks=unread)
+
+
+def _may_be_deleted(link: LinkFacts, block: BlockFacts, facts: TimelineFacts) -> bool:
+    """Return whether the block was made before a deletion of many items that may concern it."""
+    up_to = max([facts.wiped, *(one.version for one in facts.erasures if one.meets(block.low, block.high))])
+    return up_to > 0 and max((version for version, _, _ in link.rules), default=0) <= up_to
+
+
+def newer_rows(node: str, timeline: bytes) -> Script[dict[bytes, int] | None]:
+    """Return the versions of a replica's rows that may hide rows of blocks, by item key; None if it does not tell."""
+    question = AskOverlay(split_timeline(timeline)[1], pack_u32([bucket_of(timeline)]), timeline, 1)
+    (answer,) = yield [Call(node, question, _CALL_TIMEOUT_S, _QUIET_S)]
+    if not isinstance(answer, Overlay) or not answer.parts:
+        return None
+    part = answer.parts[0]
+    if timeline not in part.timelines:
+        return {}
+    counts, at = unpack_u32(part.counts), part.timelines.index(timeline)
+    its = slice(sum(counts[:at]), sum(counts[: at + 1]))
+    return dict(zip(part.keys[its], unpack_i64(part.versions)[its], strict=True))
+
+
+def rounds_so_far(view: View, silent: Sequence[str]) -> Script[Rounds]:
+    """Return the state of erasure from any replica but the `silent` ones. An outdated state is still true."""
+    timeline = run_timeline(view.routing.topology.buckets)
+    question = Check([timeline], pack_i64([-1]), bytes((POINT,)), [RECORD_KEY], bytes(4))
+    nodes = [node for node in view.routing.storage_order(timeline) if node not in silent]
+    answers = yield [Call(node, question, _CALL_TIMEOUT_S, _QUIET_S) for node in nodes]
+    told = [(unpack_i64(one.chosen), one.values[0]) for one in answers if isinstance(one, Checked) and one.values]
+    try:
+        return msgspec.json.decode(max(told)[1], type=_Record).erasure if told else Rounds()
+    except msgspec.MsgspecError:
+        return Rounds()

@@ -1,0 +1,302 @@
+"""Erases deleted, replaced and expired values from cold files, in rounds. *Pure* (scripts, see `effects.py`).
+
+A round that begins at time T has three steps, which may take several runs (`erasure_rounds.py` has its state):
+
+1. *Blocks.* Each window with rows that the storage tier hides gets a next generation without them (`hidden_rows.py`).
+   After that no link names a block with a value that was deleted before T, and none ever will: later blocks are made
+   of these, and of rows that are read after T.
+2. *Files.* Any dead block may have such a value, also one that was replaced long before the deletion. So the live
+   blocks of each file with a dead block are copied to a new file. After that links only name files without such values.
+3. *Removal.* The round ends when every disk of every cold node lists only files that links name, or have named since
+   step 2, and has no partial file. What else is found becomes garbage (`garbage.py`).
+
+No step is taken while links or files of a run that did not end may still arrive: they may be from before T.
+
+A round is due half of `erase_within` after the one before began, so the cold tier is rewritten twice in that time at
+most, however often something is deleted. A run does `rewrite_bytes` of it, and more if the first two steps would
+otherwise take longer than an eighth of that time.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Collection, Iterator, Sequence
+from typing import Any
+
+import msgspec
+
+from ..datasets.overlays import HiddenRows, LookSettings, look_anywhere
+from ..effects import Script
+from ..erasure_rounds import BLOCKS, ENDED, FILES, REMOVAL, Round, Rounds
+from ..errors import Corrupt, TimeTierError, TooLarge, Unavailable
+from ..messages import DELETE
+from ..topology import TablePolicy
+from .calls import strong_links
+from .cold_calls import fetch_blocks, read_block
+from .file_facts import NamedFile, files_on_disks, footers, named_files, versioned_links
+from .file_writer import Filing, Pending
+from .garbage import Garbage
+from .hidden_rows import suspect_links, without_hidden
+from .plan import CutOffs, WindowPlan, expired_links
+from .run import SinkRun, TableSink
+
+# Shares of `erase_within`.
+GRACE_SHARE = 1 / 10  # the longest `orphan_grace`
+_PERIOD_SHARE = 1 / 2
+_WORK_SHARE = 1 / 8
+
+_BUCKETS_A_STEP = 256  # their files are linked before the round goes on
+_BUCKETS_AT_ONCE = 4  # their links are in memory together, and may be large
+_FILES_A_STEP = 64
+_SKIPPED_CHARS = 300
+
+
+class ColdErasure:
+    """What one run does for erasure. `within_s`: the setting `erase_within`."""
+
+    def __init__(self, run: SinkRun, garbage: Garbage, filing: Filing, within_s: float) -> None:
+        self._run = run
+        self._garbage = garbage
+        self._filing = filing
+        self._within_us = int(within_s * 1e6)
+        self._state = msgspec.structs.replace(run.epoch.record.erasure, within_s=within_s)
+        self._spent = 0  # bytes of blocks that it has read
+        self._waits: list[str] = []
+
+    def keep_up(self) -> Script[None]:
+        """Do this run's share of the round, after beginning one if that is due. Raises Fenced."""
+        now_us, last = self._run.time_us(), self._state.last
+        if last is None and self._garbage.was_empty and self._run.epoch.number == 1:  # all files are of this run
+            began_us = self._run.now_us
+            self._state = Rounds(began_us, began_us, self._state.within_s, Round(began_us, began_us, ENDED))
+        elif last is None or last.began_us > now_us:  # or a clock was ahead
+            self.begin(now_us)
+        yield from self.go_on(hurry=False)
+        last = self._round
+        due_us = last.began_us + int(self._within_us * _PERIOD_SHARE)
+        # A disk that stays away must not keep the others from being erased.
+        if last.step in (REMOVAL, ENDED) and due_us <= now_us:
+            self.begin(due_us)
+            yield from self.go_on(hurry=False)
+
+    def begin(self, due_us: int) -> None:
+        """Begin a round, in place of the last one."""
+        now_us, state = self._run.time_us(), self._state
+        erased_us = state.erased_us if state.erased_us <= now_us else 0
+        self._state = Rounds(erased_us, min(state.first_us or now_us, now_us), state.within_s, Round(now_us, due_us))
+
+    def go_on(self, *, hurry: bool) -> Script[bool]:
+        """Continue the round; return whether it has ended. `hurry`: whatever `rewrite_bytes` is. Raises Fenced."""
+        self._waits = []
+        try:
+            if self._round.step != ENDED:
+                self._require_settled()
+            if self._round.step == BLOCKS:
+                yield from self._rewrite_blocks(hurry)
+            if self._round.step == FILES:
+                yield from self._rewrite_files(hurry)
+            if self._round.step == REMOVAL:
+                yield from self._check_removal()
+        except TimeTierError as error:
+            self._waits.append(error.message)
+        if self._round.skipped:
+            self._waits.append(self._round.skipped)
+        self._tell()
+        try:
+            yield from self._save()
+        except TimeTierError as error:
+            self._run.report.add_error(error.message)
+        return self._round.step == ENDED
+
+    @property
+    def _round(self) -> Round:
+        assert self._state.last is not None, "a round has begun"
+        return self._state.last
+
+    def _advance(self, **changes: Any) -> None:
+        self._state = msgspec.structs.replace(self._state, last=msgspec.structs.replace(self._round, **changes))
+
+    def _save(self) -> Script[None]:
+        if self._state != self._run.epoch.record.erasure:
+            yield from self._run.epoch.write(erasure=self._state)
+
+    def _tell(self) -> None:
+        report, state = self._run.report, self._state
+        report.erased_before = state.erased_us / 1e6
+        late_us = self._run.time_us() - (state.erased_us or state.first_us) - self._within_us
+        report.erasure_overdue_s = max(0, late_us) / 1e6
+        report.erasure_waits_for = self._waits
+
+    def _require_settled(self) -> None:
+        if not self._garbage.is_settled:
+            raise Unavailable("files of a run that did not end are not yet judged")
+
+    def _may_rest(self, done: float) -> bool:
+        """Return whether later runs can do the remainder, given the share of the first two steps that is done."""
+        elapsed = (self._run.time_us() - self._round.due_us) / (self._within_us * _WORK_SHARE)
+        is_enough = self._spent >= max(1, self._run.settings.rewrite_bytes) and done >= elapsed
+        if is_enough:
+            self._waits.append(f"{done:.0%} of the rewriting is done; later runs continue it")
+        return is_enough
+
+    def _task(self, table: bytes) -> TableSink:
+        policy = self._run.view.routing.topology.policy(table.decode()) or TablePolicy(1, 1, 1)
+        return TableSink(table, policy, CutOffs(0, 0))
+
+    def _cold_group(self, bucket: int) -> int:
+        group = self._run.view.routing.cold_group_of(bucket)
+        if group in self._filing.refused:
+            raise Unavailable(f"cold group {group} accepts no files")
+        return group
+
+    def _skip(self, bucket: int, window_start: int, error: TimeTierError) -> None:
+        """Go on without a window that can't be rewritten. Such a round erases the rest, but does not count."""
+        told = f"bucket {bucket}, window {window_start} can't be erased: {error.message}"
+        self._run.report.add_error(told)
+        self._advance(skipped=told[:_SKIPPED_CHARS])
+
+    def _linked(self, task: TableSink, work: Script[None]) -> Script[None]:
+        """Add windows of a table, and link them. Raises TimeTierError unless all links are written."""
+        run = self._run
+        run.unlinked.clear()
+        try:
+            yield from work
+        except TimeTierError:
+            yield from self._filing.flush_all(task)  # a file has blocks of one table only
+            raise
+        yield from self._filing.flush_all(task)
+        if run.unlinked:
+            raise Unavailable(f"links of {len(run.unlinked)} buckets of table {task.table.decode()} were not written")
+        self._require_settled()
+
+    # ------------------------------------------------------------ blocks with hidden rows
+
+    def _rewrite_blocks(self, hurry: bool) -> Script[None]:
+        run = self._run
+        total, used = run.view.routing.topology.buckets, run.settings.used_buckets
+        while (low := self._round.bucket) < total:
+            if not hurry and self._may_rest(low / total / 2):
+                return
+            high, spent = min(low + _BUCKETS_A_STEP, total), self._spent
+            linked: dict[bytes, list[int]] = {}
+            part = [bucket for bucket in range(low, high) if used is None or bucket in used]
+            for bucket, links in (yield from strong_links(run.view, part, run.settings)).items():
+                for table in {link.table for link in links}:
+                    linked.setdefault(table, []).append(bucket)
+            for table, buckets in sorted(linked.items()):
+                task = self._task(table)
+                yield from self._linked(task, self._rewrite_table(task, sorted(buckets)))
+            self._advance(bucket=high)
+            if self._spent > spent:
+                yield from self._save()
+        self._advance(step=FILES)
+
+    def _rewrite_table(self, task: TableSink, buckets: Sequence[int]) -> Script[None]:
+        run = self._run
+        settings = LookSettings(call_timeout_s=run.settings.call_timeout_s)
+        for part in _parts(buckets):
+            for facts in (yield from look_anywhere(run.view, task.table, part, settings)):
+                yield from self._rewrite_bucket(task, facts)
+
+    def _rewrite_bucket(self, task: TableSink, facts: HiddenRows) -> Script[None]:
+        run = self._run
+        expired, suspects = expired_links(facts.links, facts.horizon), suspect_links(facts)
+        if not expired and not suspects:
+            return
+        group = self._cold_group(facts.bucket)
+        pending = Pending(facts.bucket, facts.system_version, [], [(DELETE, link.key, b"") for link in expired])
+        for link in expired:
+            pending.replaced.update(run.files_of(link))
+        for link in suspects:
+            try:
+                blocks = []
+                for block in link.blocks:
+                    blocks.append((yield from read_block(run.view, link, block, run.settings)).all_rows())
+                    self._spent += block.length
+                old, rows = without_hidden(link, blocks, facts)
+                if len(rows) == sum(map(len, blocks)):
+                    continue
+                self._filing.add_window(task, group, pending, WindowPlan(old.window_start, old.window_end, old), rows)
+            except (Corrupt, TooLarge) as error:
+                self._skip(link.bucket, link.window_start, error)
+                continue
+            following = yield from self._filing.relieve(task, group, pending)
+            if following is None:
+                return
+            pending = following
+        yield from self._filing.add(task, group, pending)
+
+    # ------------------------------------------------------------ files with dead blocks
+
+    def _rewrite_files(self, hurry: bool) -> Script[None]:
+        run = self._run
+        named = yield from named_files(run)
+        names = sorted(named)
+        for start in range(bisect_right(names, self._round.file), len(names), _FILES_A_STEP):
+            if not hurry and self._may_rest((1 + start / len(names)) / 2):
+                return
+            part, spent = names[start : start + _FILES_A_STEP], self._spent
+            yield from self._rewrite_part({name: named[name] for name in part})
+            self._advance(file=part[-1])
+            if self._spent > spent:
+                yield from self._save()
+        self._advance(step=REMOVAL, epoch=run.epoch.number)
+
+    def _rewrite_part(self, named: dict[str, NamedFile]) -> Script[None]:
+        found = yield from footers(self._run, {name: file.group for name, file in named.items()})
+        if len(found) < len(named):
+            raise Unavailable(f"no cold node describes {min(named.keys() - found.keys())}")
+        by_table: dict[bytes, tuple[set[str], set[int]]] = {}
+        for name, footer in found.items():
+            if footer is not None and named[name].live_bytes < footer.block_bytes:
+                files, buckets = by_table.setdefault(named[name].table, (set(), set()))
+                files.add(name)
+                buckets.update(footer.buckets)
+        for table, (files, buckets) in sorted(by_table.items()):
+            task = self._task(table)
+            yield from self._linked(task, self._copy_live(task, files, sorted(buckets)))
+            self._garbage.rewrite |= files
+
+    def _copy_live(self, task: TableSink, files: Collection[str], buckets: Sequence[int]) -> Script[None]:
+        run = self._run
+        for part in _parts(buckets):
+            for bucket, (version, links) in (yield from versioned_links(run, part)).items():
+                group = self._cold_group(bucket)
+                pending: Pending | None = Pending(bucket, version, [], [])
+                for link in links:
+                    if pending is None or not any(block.file in files for block in link.blocks):
+                        continue
+                    try:
+                        data = yield from fetch_blocks(run.view, link, run.settings)
+                    except Corrupt as error:
+                        self._skip(bucket, link.window_start, error)
+                        continue
+                    self._filing.add_copy(task, group, pending, link, data)
+                    pending.rewritten_bytes += sum(map(len, data))
+                    self._spent += sum(map(len, data))
+                    pending = yield from self._filing.relieve(task, group, pending)
+                if pending is not None:
+                    yield from self._filing.add(task, group, pending)
+
+    # ------------------------------------------------------------ files that no link names
+
+    def _check_removal(self) -> Script[None]:
+        run, garbage, last = self._run, self._garbage, self._round
+        yield from garbage.collect()
+        left: Collection[str] = garbage.dead_by(last.epoch)
+        if not left:
+            listed, unlisted = yield from files_on_disks(run)
+            self._waits += unlisted
+            named = yield from named_files(run)
+            unnamed = {name: group for name, group in listed.items() if name not in named}
+            left = yield from garbage.adopt(unnamed, last.epoch)
+        if left:
+            self._waits.append(f"{len(left)} files without live blocks are not yet removed, such as {min(left)}")
+        if not self._waits:
+            self._advance(step=ENDED)
+            if not last.skipped:
+                self._state = msgspec.structs.replace(self._state, erased_us=last.began_us)
+
+
+def _parts(buckets: Sequence[int]) -> Iterator[Sequence[int]]:
+    return (buckets[start : start + _BUCKETS_AT_ONCE] for start in range(0, len(buckets), _BUCKETS_AT_ONCE))
