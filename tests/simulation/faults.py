@@ -15,11 +15,13 @@ from timetier.cluster.scaling.placement_log import paused, to_groups
 
 from .disk import SimDisk
 from .network import Weather
-from .plan import Fault
+from .plan import Fault, stream
 from .workload import Workload
 from .world import World
 
 POWER_CUT_S = 0.3
+PURGE_SHARE = 0.25  # of the runs of the sink
+PURGE_S = 5.0  # then it is killed: it would wait for half an hour for a node that can't purge
 OPERATOR_S = 0.2  # interval at which the simulated operator checks disks
 
 _WEATHERS = (
@@ -116,7 +118,9 @@ class Faults:
         self._workload.kill_client(fault.node)
 
     def _sink(self, fault: Fault) -> None:
-        self._workload.jobs.run_sink(f"sink-{fault.number}", killed_after_s=fault.lasts_s)
+        name = f"sink-{fault.number}"
+        purge = stream(self._world.plan.seed, f"{name} purges").random() < PURGE_SHARE
+        self._workload.jobs.run_sink(name, killed_after_s=fault.lasts_s or PURGE_S * purge, purge=purge)
 
     def _scale(self, fault: Fault) -> None:
         to = to_groups(self._world.routing, int(fault.amount))

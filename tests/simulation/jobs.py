@@ -40,6 +40,7 @@ Work = Callable[[Any, Any, Callable[[], None]], Coroutine[Any, Any, None]]
 """What a process does, given its store, its random numbers and a function that ends it."""
 
 SINK_TIMEOUT_S = 1.0
+ERASE_WITHIN_S = 60.0  # shortens no grace; later runs continue the round of a purge that they have fenced
 
 
 class Jobs:
@@ -76,11 +77,11 @@ class Jobs:
 
     # ------------------------------------------------------------ the sink
 
-    def run_sink(self, name: str, killed_after_s: float = 0.0) -> None:
+    def run_sink(self, name: str, killed_after_s: float = 0.0, *, purge: bool = False) -> None:
         """Run the sink once; kill it after some time, unless that is 0. Its report is added to `sink_reports`."""
-        self._start(name, lambda store, random, _: self._sink(store, name, random), killed_after_s)
+        self._start(name, lambda store, random, _: self._sink(store, name, random, purge), killed_after_s)
 
-    async def _sink(self, store: Any, name: str, random: Any) -> None:
+    async def _sink(self, store: Any, name: str, random: Any, purge: bool) -> None:
         world = self._world
         now_us = world.wall_us(name)
         policy = world.topology.tables[TABLE]
@@ -88,7 +89,9 @@ class Jobs:
         settings = self._sink_settings(random)
         longest_wait = CutOffs(cut_offs.event_before - 1_000_000, cut_offs.written_before - 1_000_000)
         task = sink_script.TableSink(TABLE.encode(), policy, cut_offs, longest_wait)
-        script = sink_script.sink(store.view, [task], run=name, now_us=now_us, settings=settings)
+        script = sink_script.sink(
+            store.view, [task], run=name, now_us=now_us, settings=settings, erase_within_s=ERASE_WITHIN_S, purge=purge
+        )
         report = await drive(script, store.carrier)
         world.trace.note(name, f"ends: {report.to_json()}")
         self.sink_reports.append(report)

@@ -87,4 +87,33 @@ SINK_BUGS = [
         "a rewrite keeps each row that is alive",
         ("sink.script:_Run._old_rows", "found.append(decoded.all_rows())", "found[:] = [decoded.all_rows()]"),
     ),
+    _bug(
+        "erased row forgets what hid it",
+        "a link without a replaced row makes replicas wait for the entry that replaced it",
+        ("sink.hidden_rows:without_hidden", "if entry:", "if False:"),
+    ),
+    _bug(
+        "erasure takes rows of other items",
+        "a row is erased only for a newer row of its own item",
+        ("sink.hidden_rows:_hidden_by", "facts.items.get((owner, key), 0)", "max(facts.items.values(), default=0)"),
+    ),
+    _bug(
+        "erasure copies a part of a window",
+        "all blocks of a link move to the new file",
+        (
+            "sink.erasure:ColdErasure._copy_live",
+            "pending, link, data)",
+            "pending, msgspec.structs.replace(link, blocks=link.blocks[1:]), data[1:])",
+        ),
+    ),
+    _bug(
+        "erasure leaves dead blocks",
+        "a round rewrites each file that has a dead block",
+        ("sink.erasure:ColdErasure._rewrite_part", "named[name].live_bytes < footer.block_bytes", "False"),
+    ),
+    _bug(
+        "erasure leaves replaced rows",
+        "a round takes rows out of blocks whose tombstone or newer value has not sunk",
+        ("sink.hidden_rows:suspect_links", "at in with_items or ", ""),
+    ),
 ]

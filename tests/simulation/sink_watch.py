@@ -15,6 +15,7 @@ from timetier.cluster.erasures import Erasure, last_version
 from timetier.cluster.keys import timeline_key
 from timetier.cluster.sink.run_record import decode_record, run_timeline
 
+from .erased_watch import ErasedWatch
 from .expiry_watch import deletions_of
 from .plan import BUCKETS
 from .trace import show_timeline
@@ -34,6 +35,7 @@ class SinkWatch:
         self._world = world
         self._truth = truth
         self._report = report
+        self._erased = ErasedWatch(world, truth, report)
         self._epochs: dict[str, int] = {}  # by file prefix
         self._told: dict[str, int] = {}  # greatest epoch seen on the disk of each cold node
         self._began_s: dict[str, float] = {}  # by name of the run
@@ -56,6 +58,7 @@ class SinkWatch:
             elif list(self._epochs.values()).count(record.epoch) > 1:
                 self._report("epochs of the sink", f"two runs have epoch {record.epoch}: {self._epochs}")
             self._began_s.setdefault(record.run, self._world.loop.now)
+            self._erased.record(record)
 
     def file_named(self, node: str, source: Path, path: Path) -> None:
         """Check a file that a cold node has renamed: its run must not be fenced there by a later one.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from timetier.cluster.client.drop_links import notes_timeline
 from timetier.cluster.client.marks import restore_timeline
 from timetier.cluster.keys import system_timeline, timeline_key
 from timetier.cluster.paxos.rows import Meta, log_key, meta_key, prefix_end
@@ -29,6 +30,7 @@ class VersionWatch:
         self._report = report
         owners = [timeline_key(TABLE.encode(), owner.encode(), BUCKETS) for owner in plan.shape.owners]
         own = [run_timeline(BUCKETS), restore_timeline(BUCKETS), log_timeline(load_map(BUCKETS))]
+        own.append(notes_timeline(BUCKETS))
         self._timelines = [*owners, *map(system_timeline, range(BUCKETS)), *own]
         self._by_digest: dict[bytes, bytes] = {}
 

@@ -313,8 +313,10 @@ def explained_by(*told: tuple[int, int] | None) -> Explanation:
     assert len(next(script)) == 3  # type: ignore[arg-type]
     best = max((one for one in answers if isinstance(one, TimelineFacts)), key=lambda one: one.chosen)
     script.send(answers)
+    for_the_record = script.send([best])
+    assert isinstance(for_the_record, list)
     try:
-        script.send([best])
+        script.send([CallFailed(call.node, "it is away", True) for call in for_the_record])
     except StopIteration as stop:
         found: Explanation = stop.value
         return found

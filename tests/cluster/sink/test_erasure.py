@@ -33,7 +33,7 @@ def with_marks(folder: Path, test: Callable[[MarkedCluster], Awaitable[None]], *
     """Run a test on a cluster whose marks have sunk and were deleted."""
 
     async def body() -> None:
-        async with MarkedCluster(folder / "cluster", disks=2) as cluster:
+        async with MarkedCluster(folder / "cluster", disks=2, buckets=16) as cluster:
             await cluster.fill(**options)
             await cluster.delete(**options)
             assert cluster.cold_marks() == set(MARKS)
@@ -98,7 +98,7 @@ def test_a_trickle_of_deletions_is_erased_in_batches(tmp_path: Path) -> None:
 
 
 def test_a_round_is_spread_over_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(erasure, "_BUCKETS_A_STEP", 32)
+    monkeypatch.setattr(erasure, "_BUCKETS_A_STEP", 4)
     monkeypatch.setattr(erasure, "_FILES_A_STEP", 2)
 
     async def test(cluster: MarkedCluster) -> None:
@@ -168,7 +168,7 @@ def test_a_disk_that_was_away_is_overdue_until_it_is_back_and_erased(tmp_path: P
 
 def test_a_block_without_a_good_copy_does_not_keep_the_rest_from_being_erased(tmp_path: Path) -> None:
     async def body() -> None:
-        async with MarkedCluster(tmp_path) as cluster:
+        async with MarkedCluster(tmp_path, buckets=16) as cluster:
             await cluster.fill()
             await cluster.delete()
             bucket = bucket_of(cluster.of("other table"))
