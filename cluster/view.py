@@ -101,6 +101,7 @@ class View:
         self.settings = settings or ClientSettings()
         self.pace = Pace()  # of responses to pings: the duration of a call says little about that of the next
         self.closing = False  # calls in progress end at their next step
+        self.reads_are_own = False  # of one of the store's commands: nodes don't count them by age
         self.on_stale: Callable[[], None] = lambda: None  # called when a node rejects our topology
         self._seen: OrderedDict[bytes, int] = OrderedDict()
         self.suspicion = Suspicion(

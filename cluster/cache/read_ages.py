@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping, Sequence
 from random import Random
 
 from ..ages import BINS, edges_of
-from ..keys import timestamp_floor
+from ..keys import is_internal, timestamp_floor
 from ..messages import ReadAges, pack_i64
 from ..topology import TablePolicy
 from .columns import Glance
@@ -57,6 +57,7 @@ class ReadAgeCounter:
         self._random = random
         self._every = every
         self._exact_reads = exact_reads
+        self._began_s = clock()
         self._wait = 0  # messages to skip
         self._minute = -1
         self._exact_left = 0
@@ -147,7 +148,8 @@ class ReadAgeCounter:
         """Return the counts, tables by name."""
         self._advance()
         tables = sorted({table for interval in self._intervals.values() for table in interval})
-        return ReadAges(tables, self._column(tables, INTERVALS_PER_HOUR), self._column(tables, INTERVALS_PER_DAY))
+        hour, day = self._column(tables, INTERVALS_PER_HOUR), self._column(tables, INTERVALS_PER_DAY)
+        return ReadAges(tables, hour, day, self._clock() - self._began_s)
 
     def _column(self, tables: list[bytes], intervals: int) -> bytes:
         """Return counts over the current interval and so many before it."""
@@ -182,10 +184,10 @@ class ReadAgeCounter:
         return counts
 
     def _edges_of(self, table: bytes) -> list[int] | None:
-        """Return the timestamps between the bins, None for an unknown table."""
+        """Return the timestamps between the bins, None for an unknown or internal table."""
         per_second = self._per_second.get(table)
         if per_second is None:
-            policy = self._policy(table.decode(errors="replace")) if table else None
+            policy = self._policy(table.decode(errors="replace")) if table and not is_internal(table) else None
             if len(self._per_second) >= 16 * MAX_TABLES:
                 self._per_second.clear()
             per_second = self._per_second[table] = policy.per_second if policy is not None else 0

@@ -237,7 +237,8 @@ class CacheService:
         glance = PageGlance(self._cache, timelines, bounds, limits)
         wanted = still_wanted(reply)
         reads: dict[int, Read] = {}
-        reply = self._looks.see_pages(reply, timelines, glance, bounds, limits, reads)
+        if not message.own:
+            reply = self._looks.see_pages(reply, timelines, glance, bounds, limits, reads)
 
         def proven() -> None:
             outcomes = self._place(timelines, glance.rest)
@@ -257,7 +258,8 @@ class CacheService:
         self._check_columns(timelines, keys)
         glance = ItemGlance(self._cache, timelines, keys)
         self._prove(glance, reply, partial(self._answer_items, message, reply, glance, self._clock()))
-        self._looks.see_items(timelines, keys)  # while the proof is in progress
+        if not message.own:
+            self._looks.see_items(timelines, keys)  # while the proof is in progress
 
     def _answer_items(self, message: ReadItems, reply: Reply, glance: ItemGlance, began: float) -> None:
         """Answer from the pages that are proven, after reading all other items."""
@@ -316,7 +318,7 @@ class CacheService:
         def answer(outcome: int) -> None:
             part = span.answer(glance.pages[0], outcome)
             reply(part)
-            if not message.counted:
+            if not (message.counted or message.own):
                 self._looks.see_found(timelines, [0] * part.count, span.found)
 
         def proven() -> None:

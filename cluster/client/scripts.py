@@ -152,16 +152,16 @@ def _write_one(view: View, requests: Sequence[WriteRequest], timeout_s: float) -
     return (yield from batch.run((node, answer), began))
 
 
-def read_pages(view: View, requests: PageQueries, timeout_s: float) -> Script[PageResults]:
+def read_pages(view: View, requests: PageQueries, timeout_s: float, *, own: bool = False) -> Script[PageResults]:
     """Read a page of each timeline: from the cache nodes, or from the storage nodes if no cache node responds.
 
-    If its items are large, a page may be shorter than its limit even though `more` is set.
+    If its items are large, a page may be shorter than its limit even though `more` is set. `own`: see `ReadPages`.
     """
     node, began = view.sole_cache, view.now()
     first = None
     if node is not None and view.is_well(node) and sum(requests.limits) <= MAX_MESSAGE_ITEMS:
         attempt_s, node_ms = _first_times(view, len(requests), timeout_s)
-        question = _page_question(view, requests, node_ms)
+        question = _page_question(view, requests, node_ms, own)
         (answer,) = yield [Call(node, question, attempt_s, view.settings.quiet_s, view.silence_s(node, stays=False))]
         if _are_whole(answer, len(requests)) and answer.outcomes.count(OK) == len(requests) and _can_go_on(answer):
             results = PageResults.of(answer)
@@ -169,7 +169,7 @@ def read_pages(view: View, requests: PageQueries, timeout_s: float) -> Script[Pa
             return results
         first = (node, answer)
     left_s = timeout_s if first is None else _left_s(view, first[1], began, timeout_s)
-    batch = _PageBatch(view, requests, left_s)
+    batch = _PageBatch(view, requests, left_s, own)
     yield from batch.run(first)
     return batch.columns()
 
@@ -180,7 +180,8 @@ def read_items(view: View, requests: ItemQueries, timeout_s: float) -> Script[It
     first = None
     if node is not None and view.is_well(node) and len(requests) <= MAX_MESSAGE_ITEMS:
         attempt_s, node_ms = _first_times(view, len(requests), timeout_s)
-        question = ReadItems(view.routing.topology.epoch, requests.timelines, requests.keys, node_ms)
+        epoch = view.routing.topology.epoch
+        question = ReadItems(epoch, requests.timelines, requests.keys, node_ms, view.reads_are_own)
         (answer,) = yield [Call(node, question, attempt_s, view.settings.quiet_s, view.silence_s(node, stays=False))]
         if _is_whole(answer, len(requests)) and answer.outcomes.count(OK) == len(requests):
             return ItemResults.of(answer)
@@ -236,9 +237,9 @@ def _can_go_on(answer: Pages) -> bool:
     return all(answer.items) or all(items for more, items in zip(answer.more, answer.items, strict=True) if more)
 
 
-def _page_question(view: View, queries: PageQueries, timeout_ms: int) -> ReadPages:
-    epoch = view.routing.topology.epoch
-    return ReadPages(epoch, queries.timelines, queries.before, pack_u32(queries.limits), timeout_ms)
+def _page_question(view: View, queries: PageQueries, timeout_ms: int, own: bool) -> ReadPages:
+    epoch, own = view.routing.topology.epoch, own or view.reads_are_own
+    return ReadPages(epoch, queries.timelines, queries.before, pack_u32(queries.limits), timeout_ms, own)
 
 
 def ask_status(nodes: Sequence[str], timeout_s: float) -> Script[dict[str, Message | CallFailed]]:
@@ -446,8 +447,9 @@ class _ReadBatch(Batch[Q, R]):
 class _PageBatch(_ReadBatch[PageQuery, bool]):
     """A batch of page reads. Results stay in columns; `results` only marks the requests that have one."""
 
-    def __init__(self, view: View, requests: PageQueries, timeout_s: float) -> None:
+    def __init__(self, view: View, requests: PageQueries, timeout_s: float, own: bool) -> None:
         super().__init__(view, requests, timeout_s)
+        self._own = own
         self.limits = list(requests.limits)
         self._parts: list[tuple[Sequence[int], PageResults]] = []
 
@@ -464,7 +466,7 @@ class _PageBatch(_ReadBatch[PageQuery, bool]):
 
     def message(self, indices: list[int], timeout_ms: int) -> ReadPages:
         queries = PageQueries.of(self.requests[index]._replace(limit=self.limits[index]) for index in indices)
-        return _page_question(self.view, queries, timeout_ms)
+        return _page_question(self.view, queries, timeout_ms, self._own)
 
     def shrink(self, indices: list[int], error: TimeTierError) -> None:
         if len(indices) == 1 and self.limits[indices[0]] > 1:
@@ -519,7 +521,7 @@ class _ItemBatch(_ReadBatch[ItemQuery, bool]):
         timelines, keys = self._queries.timelines, self._queries.keys
         if len(indices) < len(keys):
             timelines, keys = [timelines[index] for index in indices], [keys[index] for index in indices]
-        return ReadItems(epoch=self.view.routing.topology.epoch, timelines=timelines, keys=keys, timeout_ms=timeout_ms)
+        return ReadItems(self.view.routing.topology.epoch, timelines, keys, timeout_ms, self.view.reads_are_own)
 
     def settle(self, node: str, indices: list[int], answer: Message) -> bool:
         requests = len(indices)

@@ -8,6 +8,7 @@ from . import items as shapes
 from .owner_lists import ENOUGH_S, Listed, list_timelines
 from .owner_pages import OwnersPage, cursor_of, facts_of, prefix_bytes, token_of
 from .page_reads import PageQueries
+from .scripts import read_pages
 from .table_parts import AsyncPart
 
 _READ_AT_ONCE = 250  # owners
@@ -58,7 +59,9 @@ class AsyncOwners(AsyncPart):
             return found
         names = [found[index].timeline for index in unsure]
         queries = PageQueries(names, [b""] * len(names), [_ITEMS_READ] * len(names))
-        pages = await self.store.read_all_pages(queries)
+        pages = await self._read(lambda view, timeout_s: read_pages(view, queries, timeout_s, own=True))
+        if pages.errors:
+            raise pages.errors[min(pages.errors)]
         listed = list(found)
         for index, version, more, items in zip(unsure, pages.versions, pages.more, pages.items, strict=True):
             known = found[index]

@@ -53,13 +53,17 @@ class Damage(Part):
 
 
 class ReadPages(Message):
-    """Request for the newest items of each timeline older than `before` (an item key, exclusive; b"" = no bound)."""
+    """Request for the newest items of each timeline older than `before` (an item key, exclusive; b"" = no bound).
+
+    `own`: the store itself reads, not an application, so the read is not counted by age.
+    """
 
     epoch: int
     timelines: list[bytes]
     before: list[bytes]
     limits: bytes  # uint32
     timeout_ms: int
+    own: bool = False
 
 
 class Pages(Message):
@@ -76,12 +80,13 @@ class Pages(Message):
 
 
 class ReadItems(Message):
-    """Request for single items; the same timeline may occur several times."""
+    """Request for single items; the same timeline may occur several times. `own`: as in `ReadPages`."""
 
     epoch: int
     timelines: list[bytes]
     keys: list[bytes]
     timeout_ms: int
+    own: bool = False
 
 
 class FoundItems(Message):

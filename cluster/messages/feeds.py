@@ -29,7 +29,7 @@ class ReadFeed(Message):
 class ReadSpan(Message):
     """Request for items of one timeline with after <= item key < before (b"" = no bound): the newest `limit`.
 
-    `oldest`: the oldest ones. `counted`: only their number.
+    `oldest`: the oldest ones. `counted`: only their number. `own`: as in `ReadPages`.
     """
 
     epoch: int
@@ -40,6 +40,7 @@ class ReadSpan(Message):
     oldest: bool
     counted: bool
     timeout_ms: int
+    own: bool = False
 
 
 class SpanPart(Message):

@@ -41,7 +41,7 @@ class CountReads:
     async def _read(self, timeline: bytes, read: PartRead) -> Part | int:
         """Return a part, or the outcome for the requests that wait for it."""
         epoch, counted = self._node.topology.epoch, not read.with_keys
-        question = ReadSpan(epoch, timeline, read.low, read.high, read.limit, False, counted, _TIMEOUT_MS)
+        question = ReadSpan(epoch, timeline, read.low, read.high, read.limit, False, counted, _TIMEOUT_MS, own=True)
         try:
             answer = await self._reader.handle(question)
         except TimeTierError:

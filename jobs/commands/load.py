@@ -87,6 +87,7 @@ def load(
     Loading the same files again changes nothing. The exit status is 1 if every row was rejected.
     """
     names = [_absolute(name) for name in file]
+    from ...cluster.client.own_reads import mark_reads_as_own
     from ..loading.load import load_file
     from ..loading.options import FileOptions, TimeOptions
     from ..loading.places import find_places
@@ -94,6 +95,7 @@ def load(
 
     places = find_places(names)  # before the connection changes the working directory
     with cluster.open() as store, progress("loading") as tell:
+        mark_reads_as_own(store)  # it reads each item to see whether it is there
         target = store.table(table)
         report = load_file(
             target,

@@ -12,6 +12,7 @@ from pathlib import Path
 import client_model
 import pytest
 from timetier.cluster.client.sync_store import Store
+from timetier.cluster.messages import ReadItems
 from timetier.cluster.topology import TablePolicy
 from timetier.jobs.command_line import commands
 from timetier.jobs.commands.common import ClusterOptions, run_command
@@ -23,9 +24,19 @@ Run = Callable[..., tuple[int, str, str]]
 
 
 @pytest.fixture
-def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Iterator[Run]:
+def opened() -> tuple[Store, client_model.ModelStore]:
+    return client_model.open_store()
+
+
+@pytest.fixture
+def run(
+    opened: tuple[Store, client_model.ModelStore],
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> Iterator[Run]:
     """Run `timetier load` in a temporary folder. Returns the exit status, stdout and stderr."""
-    store, _ = client_model.open_store()
+    store, _ = opened
     monkeypatch.chdir(tmp_path)
     elsewhere = tmp_path / "data"
     elsewhere.mkdir()
@@ -50,6 +61,14 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureF
 @pytest.fixture
 def retention(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client_model, "POLICY", POLICY)
+
+
+def test_a_load_does_not_count_as_reads(
+    opened: tuple[Store, client_model.ModelStore], run: Run, tmp_path: Path
+) -> None:
+    (tmp_path / "rows.jsonl").write_text('{"who": "a", "at": 1700000000000000}\n')
+    assert run("rows.jsonl")[0] == 0
+    assert [message.own for _, message in opened[1].log if isinstance(message, ReadItems)] == [True]
 
 
 def test_a_load_says_which_rows_nobody_will_see(retention: None, run: Run, tmp_path: Path) -> None:
