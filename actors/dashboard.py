@@ -1,7 +1,7 @@
 """The actor that serves the dashboard: web pages for operators (`cluster/dashboard/`).
 
 Every ten seconds it asks for what `timetier status` shows, and keeps the last day of it in memory. Pages are made from
-that, so readers of them cause no calls to nodes, except for the measurement of tiers, at most once a minute, and the
+that, so readers of them cause no calls to nodes, except for the measurement of tiers (`freshness.py`) and the
 look-up of a timeline. The actor also exports the state of the cluster as metrics. The cluster does not need it; Ray
 restarts it when it dies.
 
@@ -21,12 +21,14 @@ from typing import Any
 
 from aiohttp import web
 
+from ..cluster.admin.disk_use import ask_space
 from ..cluster.admin.explain import explain
 from ..cluster.admin.tiers import Survey, survey
 from ..cluster.config.model import Config
 from ..cluster.dashboard import pages
 from ..cluster.dashboard.backups import BackupLog
 from ..cluster.dashboard.charts import clock
+from ..cluster.dashboard.freshness import SurveyTimes, is_outdated
 from ..cluster.dashboard.history import HOUR, SPANS_S, History
 from ..cluster.dashboard.jobs import jobs, next_sink
 from ..cluster.dashboard.summary import advice, headline
@@ -50,8 +52,7 @@ from .scale_cold import cold_growth_status
 LOOK_S = 10.0
 _PATIENCE_S = 5.0
 _OLD_S = 3 * LOOK_S  # a report of this age does not tell how the cluster is
-_SURVEY_EVERY_S = 60.0
-_SURVEY_SHARE = 1 / 500  # of the time, if it takes long: far less than a hundredth, which p99 would show
+_DISKS_EVERY_S = 60.0
 _LOOK_UP_S = 15.0
 _AGES_EVERY_S = 3_600.0  # for the metrics
 _AGES_RETRY_S = 300.0
@@ -87,7 +88,9 @@ class Dashboard:
         self._problem = ""
         self._survey: Survey | None = None
         self._survey_problem = ""
-        self._next_survey_s = 0.0
+        self._survey_times = SurveyTimes()
+        self._on_disk: dict[str, int] = {}  # bytes by node
+        self._on_disk_at_s = 0.0
         self._surveying: asyncio.Task[None] | None = None
         self._looking_up = asyncio.Semaphore(2)
         self._ray = ""
@@ -95,7 +98,7 @@ class Dashboard:
         self._store: ClusterStore
         self._place: asyncio.Future[dict[str, str]] = asyncio.get_running_loop().create_future()
         self._metrics = ClusterMetrics()
-        work = (self._run(), self._measure_ages(), export_metrics([self._metrics]))
+        work = (self._run(), self._measure_ages(), self._measure_disks(), export_metrics([self._metrics]))
         self._tasks = [asyncio.get_running_loop().create_task(each) for each in work]
 
     async def place(self) -> dict[str, str]:
@@ -203,6 +206,14 @@ class Dashboard:
                 pause_s = _AGES_RETRY_S
             await asyncio.sleep(pause_s)
 
+    async def _measure_disks(self) -> None:
+        await asyncio.shield(self._place)
+        while True:
+            began_s = time.time()
+            spaces = await drive(ask_space(self._store.view), self._store.carrier)
+            self._on_disk, self._on_disk_at_s = {node: space.nbytes for node, space in spaces.items()}, began_s
+            await asyncio.sleep(_DISKS_EVERY_S)
+
     def _find_logs(self, nodes: Iterable[Mapping[str, Any]]) -> None:
         """Find the page of each new process in the Ray dashboard; it has the log."""
         self._ray = self._ray or dashboard_url() or ""
@@ -247,7 +258,7 @@ class Dashboard:
     async def _overview(self, request: web.Request) -> dict[str, Any]:
         self._keep_measured()
         now_s = time.time()
-        data = totals(self._survey, self._store.config.prices, self._store.view.routing.topology)
+        data = totals(self._survey, self._store.config.prices, self._store.view.routing.topology, now_s)
         told = {"data": data, "waits": self._survey_problem, "next": next_sink(self._found["router"], now_s)}
         return self._frame(request, {**pages.overview(self._found, self._history, _span(request), now_s), **told})
 
@@ -260,11 +271,13 @@ class Dashboard:
         return self._frame(request, jobs(self._found, backups, self._growth, self._cold_growth, now_s))
 
     async def _nodes(self, request: web.Request) -> dict[str, Any]:
-        return self._frame(request, pages.nodes(self._found, {name: url for name, (_, url) in self._logs.items()}))
+        content = pages.nodes(self._found, {name: url for name, (_, url) in self._logs.items()}, self._on_disk)
+        measured_s = max(1.0, time.time() - self._on_disk_at_s) if self._on_disk else 0.0
+        return self._frame(request, {**content, "measured_s": measured_s})
 
     async def _tiers(self, request: web.Request) -> dict[str, Any]:
         self._keep_measured()
-        content = tiers(self._survey, self._store.config.prices, self._store.view.routing.topology)
+        content = tiers(self._survey, self._store.config.prices, self._store.view.routing.topology, time.time())
         router = self._found["router"]
         runs = [run for run in router.get("runs", []) if run.get("ended_at")]
         sink = {"next": next_sink(router, time.time()), "last_run": runs[-1] if runs else None}
@@ -272,8 +285,16 @@ class Dashboard:
 
     def _keep_measured(self) -> None:
         """Begin to measure the tiers, unless that was done a short time ago."""
-        if time.monotonic() > self._next_survey_s and (self._surveying is None or self._surveying.done()):
+        is_idle = self._surveying is None or self._surveying.done()
+        if is_idle and self._survey_times.is_due(time.monotonic(), outdated=self._is_outdated()):
             self._surveying = asyncio.create_task(self._measure())
+
+    def _is_outdated(self) -> bool:
+        if self._survey is None:
+            return True
+        ended_s = max((run.get("ended_at") or 0.0 for run in self._found["router"].get("runs", [])), default=0.0)
+        is_newer = self._on_disk_at_s * 1e6 > self._survey.disks_at_us
+        return is_outdated(self._survey, ended_s, self._on_disk if is_newer else {})
 
     async def _measure(self) -> None:
         began_s = time.monotonic()
@@ -283,8 +304,7 @@ class Dashboard:
         except TimeTierError as error:
             self._survey_problem = f"The tiers can't be measured at the moment: {error.message}"
         finally:
-            now_s = time.monotonic()
-            self._next_survey_s = now_s + max(_SURVEY_EVERY_S, (now_s - began_s) / _SURVEY_SHARE)
+            self._survey_times.note(began_s, time.monotonic())
 
     async def _timeline(self, request: web.Request) -> dict[str, Any]:
         table, owner = (request.query.get(name, "")[:_LONGEST_NAME] for name in ("table", "owner"))

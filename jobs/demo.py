@@ -3,7 +3,7 @@
 It starts a cluster of its own, loads the sample, reads every item back through the memory tier, sinks items more than
 two years older than the newest event, reads everything again across the tiers, kills one storage and one cold actor,
 and continues to read and write. At the end it reads the newest items of active timelines, and compares their ages with
-those of all data. It stops everything that it started.
+those of all data, and measures the disks. It stops everything that it started.
 """
 
 from __future__ import annotations
@@ -63,9 +63,10 @@ Truth = dict[bytes, dict[tuple[int, bytes], bytes]]
 class DemoReport:
     """Figures of one run. `lost`: items that were not found; `different`: items whose value differs from the file's.
 
-    `_us`: in microseconds. `raw_bytes`: unencoded owners, timestamps, ids and values. `storage_bytes`: files and write
-    buffers of all three storage nodes; `cold_bytes`: one copy of the cold files. `data_up_to_age`, `reads_up_to_age`:
-    for each of `ages`, the share of all items, and of the items in the newest pages of active timelines.
+    `_us`: in microseconds. `raw_bytes`: unencoded owners, timestamps, ids and values. `storage_bytes`: on the disks of
+    all storage nodes; `cold_bytes`: one copy of the blocks. `data_up_to_age`, `reads_up_to_age`: for each of `ages`,
+    the share of all items, and of the items in the newest pages of active timelines. `disks`, `costs`: at the end, as
+    in the JSON of `timetier tiers`; `costs_text`: both in words.
     """
 
     events: int = 0
@@ -92,6 +93,9 @@ class DemoReport:
     ages: list[str] = dataclasses.field(default_factory=lambda: list(BIN_NAMES))
     data_up_to_age: list[float] = dataclasses.field(default_factory=list)
     reads_up_to_age: list[float] = dataclasses.field(default_factory=list)
+    disks: dict[str, Any] = dataclasses.field(default_factory=dict)
+    costs: dict[str, float | None] = dataclasses.field(default_factory=dict)
+    costs_text: str = ""
     seconds: float = 0.0
     seed: int = 0
 
@@ -187,7 +191,8 @@ def _demonstrate(store: Store, step: Step, report: DemoReport, rng: random.Rando
         _kill_and_go_on(table, truth, report, rng, tell)
     with step("reading the newest items") as tell:
         _follow(table, truth, report, rng, tell)
-    _note_sizes(report)
+    with step("measuring the tiers") as tell:
+        _note_sizes(report, tell)
 
 
 def _read_file(step: Step, report: DemoReport) -> Truth:
@@ -368,5 +373,10 @@ def _up_to_age(timestamps: list[int], edges: list[int]) -> list[float]:
     return [round(total / len(timestamps), 4) for total in sums]
 
 
-def _note_sizes(report: DemoReport) -> None:
-    report.storage_bytes = sum(int(node.get("engine_bytes", 0)) for node in _nodes())
+def _note_sizes(report: DemoReport, tell: Callable[[int, int | None], None]) -> None:
+    from .tiers import run_tiers
+    from .tiers_text import costs_json, costs_text, disks_json
+
+    found, prices, shape = asyncio.run(run_tiers(NAMESPACE, exact=True, progress=tell))
+    report.storage_bytes, report.disks = found.storage.total, disks_json(found)
+    report.costs, report.costs_text = costs_json(found, prices, shape), costs_text(found, prices, shape)

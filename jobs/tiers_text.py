@@ -1,4 +1,4 @@
-"""Output of `timetier tiers`, as text and JSON: tables of figures by age, the two curves, costs."""
+"""Output of `timetier tiers`, as text and JSON: tables of figures by age, the two curves, disks, costs."""
 
 from __future__ import annotations
 
@@ -8,8 +8,10 @@ from dataclasses import asdict
 from typing import Any
 
 from ..cluster import in_words
-from ..cluster.admin.tiers import Costs, Survey, TableTiers, costs_of_survey, error_words
-from ..cluster.ages import BIN_NAMES
+from ..cluster.admin.costs import Costs, costs_of, costs_of_table, saving_words
+from ..cluster.admin.disk_use import part_names
+from ..cluster.admin.tiers import Survey, TableTiers, error_words
+from ..cluster.ages import AGES_S, BIN_NAMES
 from ..cluster.config.model import PricesConfig
 from ..cluster.topology import Topology
 from .commands.common import one_line, table_of
@@ -25,12 +27,27 @@ def survey_json(survey: Survey, prices: PricesConfig, shape: Topology) -> dict[s
         "seconds": round(survey.seconds, 3),
         "ages": list(BIN_NAMES),
         "tables": [_table_json(tiers, prices, shape) for tiers in survey.tables],
-        "costs": _costs_json(costs_of_survey(survey.tables, prices, shape)),
+        "reads_since_us": survey.reads_since_us,
+        "disks": disks_json(survey),
+        "costs": costs_json(survey, prices, shape),
         "prices": prices.model_dump(),
         "storage_replicas": shape.storage_replicas,
         "cold_replicas": shape.cold_replicas,
         "silent": survey.silent,
     }
+
+
+def disks_json(survey: Survey) -> dict[str, Any]:
+    """Return what the tiers take on disk."""
+    return {"measured_at_us": survey.disks_at_us, "storage": asdict(survey.storage), "cold": asdict(survey.cold)}
+
+
+def costs_json(survey: Survey, prices: PricesConfig, shape: Topology) -> dict[str, float | None]:
+    """Return the costs per month."""
+    told: dict[str, float | None] = {**_costs_json(costs_of(survey, prices, shape))}
+    if not (survey.storage.is_complete and survey.cold.is_complete):
+        told["saving_share"] = None
+    return told
 
 
 def _table_json(tiers: TableTiers, prices: PricesConfig, shape: Topology) -> dict[str, Any]:
@@ -42,25 +59,24 @@ def _table_json(tiers: TableTiers, prices: PricesConfig, shape: Topology) -> dic
         **figures,
         "data_up_to_age": [round(share, 6) for share in tiers.data_curve()],
         "reads_up_to_age": [round(share, 6) for share in tiers.read_curve()],
-        "costs": _costs_json(costs_of_survey([tiers], prices, shape)),
+        "costs": _costs_json(costs_of_table(tiers, prices, shape)),
     }
 
 
 def _costs_json(costs: Costs) -> dict[str, float]:
-    return {name: round(value, 6) for name, value in {**asdict(costs), "total": costs.total}.items()}
+    sums = {"total": costs.total, "disks": costs.disks, "saving_share": costs.saving_share}
+    return {name: round(value, 6) for name, value in {**asdict(costs), **sums}.items()}
 
 
 def survey_text(survey: Survey, prices: PricesConfig, shape: Topology) -> str:
     """Format the survey as text."""
-    if not survey.tables:
-        return "no table has data"
-    parts = [_table_text(tiers) for tiers in survey.tables]
-    parts.append(_costs_text(survey, prices, shape))
+    parts = [_table_text(tiers, survey.asked_at_us) for tiers in survey.tables] or ["no table has data"]
+    parts += [costs_text(survey, prices, shape), _times_text(survey)]
     parts += [f"no response from {node}: {one_line(reason)}" for node, reason in survey.silent.items()]
     return "\n\n".join(parts)
 
 
-def _table_text(tiers: TableTiers) -> str:
+def _table_text(tiers: TableTiers, now_us: int) -> str:
     headings = ["age up to", "memory items", "bytes", "storage items", "bytes", "cold items", "raw", "encoded"]
     headings += ["reads/hour", "reads/day"]
     columns = (
@@ -78,7 +94,13 @@ def _table_text(tiers: TableTiers) -> str:
     rows.append(["all", *(say(sum(figures)) for figures, say in columns)])
     reads = tiers.read_curve() if sum(tiers.reads_day) else None
     chart = curves_text(tiers.data_curve(), reads, "share of the last day's reads")
-    return f"table {tiers.table} ({error_words(tiers)})\n{table_of(headings, rows)}\n\n{chart}"
+    lines = [f"table {tiers.table} ({error_words(tiers)})", table_of(headings, rows)]
+    if tiers.sunk_items:
+        lines.append(f"of the cold items, {tiers.sunk_items:,} are still to be deleted from the storage tier")
+    if tiers.unsunk_since_us is not None and tiers.unsunk_since_us < now_us:
+        waited = in_words.duration((now_us - tiers.unsunk_since_us) / 1e6)
+        lines.append(f"oldest item of the storage tier, by the later of timestamp and time of writing: {waited}")
+    return "\n".join([*lines, "", chart])
 
 
 def _count(figure: float) -> str:
@@ -99,23 +121,52 @@ def _bar(share: float) -> str:
     return f"{share:6.1%} " + "#" * round(share * _BAR_CHARS)
 
 
-def _costs_text(survey: Survey, prices: PricesConfig, shape: Topology) -> str:
-    costs = costs_of_survey(survey.tables, prices, shape)
-    tables = survey.tables
-    memory, storage, cold = (
-        in_words.size(sum(map(sum, by_table)))
-        for by_table in zip(*((t.memory_bytes, t.storage_bytes, t.cold_bytes) for t in tables), strict=True)
+def costs_text(survey: Survey, prices: PricesConfig, shape: Topology) -> str:
+    """Format what is on the disks, what it costs, and what the cold tier saves."""
+    costs, currency = costs_of(survey, prices, shape), prices.currency
+    parts = part_names(of_all_tables=survey.only is None)
+    whose = "" if survey.only is None else " of the table"
+    headings = ["on disk", "copies", "total", *parts.values(), f"{currency}/GB/month", f"{currency}/month{whose}"]
+    tiers = (
+        ("storage", shape.storage_replicas, survey.storage, prices.storage_gb_month, costs.storage),
+        ("cold", shape.cold_replicas, survey.cold, prices.cold_gb_month, costs.cold),
     )
     rows = [
-        ["memory", memory, "as held", f"{prices.memory_gb_month:g}", f"{costs.memory:,.4g}"],
-        ["storage", storage, str(shape.storage_replicas), f"{prices.storage_gb_month:g}", f"{costs.storage:,.4g}"],
-        ["cold", cold, str(shape.cold_replicas), f"{prices.cold_gb_month:g}", f"{costs.cold:,.4g}"],
+        [
+            name,
+            str(copies),
+            *(in_words.size(getattr(use, part)) for part in ("total", *parts)),
+            f"{price:g}",
+            _money(cost),
+        ]
+        for name, copies, use, price, cost in tiers
     ]
-    rows.append(["all", "", "", "", f"{costs.total:,.4g}"])
-    headings = ["tier", "one copy", "copies", f"{prices.currency}/GB/month", f"{prices.currency}/month"]
-    return (
-        f"{table_of(headings, rows)}\n"
-        f"if all data were in the storage tier: {costs.all_in_storage:,.4g} {prices.currency}/month; "
-        f"in memory, one copy: {costs.all_in_memory:,.4g} {prices.currency}/month\n"
-        "prices come from `prices` in the configuration; the defaults are examples"
-    )
+    memory = in_words.size(sum(sum(table.memory_bytes) for table in survey.tables))
+    lines = [
+        table_of(headings, rows),
+        f"disks: {_money(costs.disks)} {currency}/month; all on SSDs: at least {_money(costs.all_in_storage)}. "
+        f"{saving_words(survey, costs)}",
+        f"memory, apart: {memory}, {_money(costs.memory)} {currency}/month; "
+        f"one copy of all items in memory: {_money(costs.all_in_memory)}",
+        "prices come from `prices` in the configuration; the defaults are examples",
+    ]
+    if assumed := survey.storage.assumed + survey.cold.assumed:
+        lines.append(f"not measured, and counted like the other nodes of the group: {', '.join(assumed)}")
+    return "\n".join(lines)
+
+
+def _money(amount: float) -> str:
+    return f"{amount:,.2f}" if amount >= 1 else f"{amount:.3g}"
+
+
+def _times_text(survey: Survey) -> str:
+    """Say how old each figure is."""
+    ended_us = survey.asked_at_us + survey.seconds * 1e6
+    lines = [
+        f"totals on disk: measured at {in_words.instant(survey.disks_at_us)}",
+        f"items, memory and the parts of the totals: counted in the {in_words.duration(max(1, survey.seconds))} before",
+    ]
+    if survey.reads_since_us > ended_us - AGES_S["day"] * 1e6:
+        counted = in_words.duration((ended_us - survey.reads_since_us) / 1e6)
+        lines.append(f"reads: a node has only counted for {counted}, since its start")
+    return "\n".join(lines)

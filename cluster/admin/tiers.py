@@ -3,8 +3,9 @@
 *Pure* (a script, see `effects.py`).
 
 The storage tier is asked for the ages of rows and of cold links in a sample of buckets (`samples.py`), until the
-estimated error is small enough, or in all buckets. Cache nodes are asked for the ages of what their pages hold; cache
-and storage nodes for the ages of what was read. After each response the script pauses for as long as that took.
+estimated error is small enough or `MAX_ROWS` were scanned, or in all buckets. Cache nodes are asked for the ages of
+what their pages hold; cache and storage nodes for the ages of what was read; storage and cold nodes for what they take
+on disk (`disk_use.py`). The nodes pace these scans.
 """
 
 from __future__ import annotations
@@ -15,7 +16,6 @@ from dataclasses import dataclass, field
 from typing import TypeVar
 
 from ..ages import BINS, add_to, buckets_at_once, edges_of, youngest_first
-from ..config.model import PricesConfig
 from ..effects import Call, CallFailed, Script, Sleep, reason_of
 from ..errors import InvalidRequest, Unavailable
 from ..messages import (
@@ -27,24 +27,25 @@ from ..messages import (
     Held,
     Message,
     ReadAges,
+    Sizes,
     Tables,
     pack_i64,
     pack_u32,
     unpack_i64,
 )
 from ..served import await_move, groups_to_list
-from ..topology import Topology
 from ..view import View
+from .disk_use import DiskUse, ask_space, cold_groups, disk_use, storage_groups
 from .samples import needed_sample, relative_error, sample_order
 
 FIRST_SAMPLE = 64
 MAX_SAMPLE = 8_192  # buckets, unless all are requested
+MAX_ROWS = 1_000_000  # of a table, after which a sample only completes its bucket, or its first two
 DEFAULT_ERROR = 0.05
+_INDEX_BYTES = 90  # of a block, in the footer of its file
 _CALL_TIMEOUT_S = 20.0
 _QUIET_S = 1.0  # a node that does not answer a ping is given up after twice as long
 _ATTEMPTS = 2  # with all nodes that may respond
-_REST = 1.0  # times as long as a response took
-_LONGEST_REST_S = 2.0
 _FEW_PAGES = 500  # up to this number, all pages are examined
 
 M = TypeVar("M", bound=Message)
@@ -61,6 +62,11 @@ class TableTiers:
     `buckets_asked` of `buckets`: storage and cold figures are scaled by `factor`. The totals of `storage_bytes` and
     `cold_raw_bytes` are correct within `storage_error` and `cold_error` (relative) in 95 of 100 cases. These are
     infinite if nothing was found in the buckets asked and there are other buckets.
+
+    `sunk_items`: among `cold_items`, and still to be evicted from the storage tier. `unsunk_since_us`: since when the
+    oldest of `storage_items` in the buckets asked has been there, by the later of its timestamp and its time of
+    writing, which is the age that the sink goes by. `disk_items`, `disk_log`, `disk_timelines`: what is alive in the
+    storage tier, `disk_cold`: in the cold tier; bytes on disk of one copy, see `DiskUse`.
     """
 
     table: str
@@ -79,6 +85,12 @@ class TableTiers:
     memory_bytes: list[int] = field(default_factory=lambda: [0] * BINS)
     reads_hour: list[int] = field(default_factory=lambda: [0] * BINS)
     reads_day: list[int] = field(default_factory=lambda: [0] * BINS)
+    sunk_items: int = 0
+    unsunk_since_us: int | None = None
+    disk_items: int = 0
+    disk_log: int = 0
+    disk_timelines: int = 0
+    disk_cold: int = 0
 
     def data_curve(self) -> list[float]:
         """Return the share of the data (bytes before encoding, both tiers) up to each age."""
@@ -91,13 +103,22 @@ class TableTiers:
 
 @dataclass(slots=True)
 class Survey:
-    """Result of `survey`. `silent`: nodes that did not respond, and why: their reads and pages are missing."""
+    """Result of `survey`. `silent`: nodes that did not respond, and why: their reads and pages are missing.
+
+    Items were counted from `asked_at_us` on, disks were measured at `disks_at_us`. All nodes have counted reads since
+    `reads_since_us` at least. `only`: the table that was asked for.
+    """
 
     asked_at_us: int
     exact: bool
     tables: list[TableTiers] = field(default_factory=list)
     silent: dict[str, str] = field(default_factory=dict)
     seconds: float = 0.0
+    only: str | None = None
+    storage: DiskUse = field(default_factory=DiskUse)
+    cold: DiskUse = field(default_factory=DiskUse)
+    disks_at_us: int = 0
+    reads_since_us: int = 0
 
 
 def cumulative(figures: Sequence[int]) -> list[float]:
@@ -138,10 +159,11 @@ class _Survey:
         self.found = Survey(now_us, exact)
         self.progress = progress
         self.order = sample_order(self.topology.buckets)
+        self.began_s = view.now()
         self.turn = 0  # spreads requests evenly over the replicas
 
     def go(self, only: str | None) -> Script[Survey]:
-        began_s = self.view.now()
+        self.found.only = only
         names = [only] if only is not None else (yield from self._names())
         for name in names:
             policy = self.view.routing.policy(name)
@@ -151,8 +173,27 @@ class _Survey:
             yield from self._memory(tiers, edges)
             self.found.tables.append(tiers)
         yield from self._reads()
-        self.found.seconds = self.view.now() - began_s
+        yield from self._disks()
+        self.found.seconds = self.view.now() - self.began_s
         return self.found
+
+    def _now_us(self) -> int:
+        return self.found.asked_at_us + round((self.view.now() - self.began_s) * 1e6)
+
+    def _disks(self) -> Script[None]:
+        found, shape = self.found, self.view.routing.topology
+        found.disks_at_us = self._now_us()
+        spaces = yield from ask_space(self.view, found.silent)
+        found.storage = disk_use(
+            storage_groups(shape),
+            spaces,
+            items=sum(tiers.disk_items for tiers in found.tables),
+            log=sum(tiers.disk_log for tiers in found.tables),
+            timelines=sum(tiers.disk_timelines for tiers in found.tables),
+            of_all_tables=found.only is None,
+        )
+        items = sum(tiers.disk_cold for tiers in found.tables)
+        found.cold = disk_use(cold_groups(shape), spaces, items=items, of_all_tables=found.only is None)
 
     def _names(self) -> Script[list[str]]:
         """Return the tables that have a policy, and rows or cold links anywhere."""
@@ -171,10 +212,10 @@ class _Survey:
 
     def _sample(self, tiers: TableTiers, edges: list[int]) -> Script[None]:
         """Ask for more and more buckets, until the error is small enough."""
-        sums = _Sums()
+        sums = _Sums(tiers.per_second, math.inf if self.found.exact else MAX_ROWS)
         wanted = tiers.buckets if self.found.exact else min(FIRST_SAMPLE, tiers.buckets)
         most = tiers.buckets if self.found.exact else min(MAX_SAMPLE, tiers.buckets)
-        while sums.asked < wanted:
+        while sums.asked < wanted and not sums.is_spent:
             yield from self._ask_buckets(tiers.table, self.order[sums.asked : wanted], edges, sums, wanted)
             if not any(map(sum, sums.of_error())):
                 wanted = min(tiers.buckets, 2 * sums.asked)  # timelines may be few; empty buckets cost little
@@ -188,29 +229,33 @@ class _Survey:
         tiers.storage_error, tiers.cold_error = storage, cold
         for name, by_bin in zip(_COLUMNS, sums.by_bin, strict=True):
             setattr(tiers, name, [round(figure * tiers.factor) for figure in youngest_first(by_bin)])
+        sizes = sums.sizes
+        tiers.unsunk_since_us = sizes.unsunk_since_us
+        cold_bytes = sum(sums.by_bin[-1]) + _INDEX_BYTES * sizes.blocks
+        tiers.sunk_items, tiers.disk_items, tiers.disk_log, tiers.disk_timelines, tiers.disk_cold = (
+            round(figure * tiers.factor)
+            for figure in (sizes.sunk_items, sizes.items, sizes.log, sizes.timelines, cold_bytes)
+        )
 
     def _ask_buckets(self, table: str, buckets: list[int], edges: list[int], sums: _Sums, wanted: int) -> Script[None]:
         by_group: dict[int, list[int]] = {}
         for bucket in buckets:
             by_group.setdefault(self.view.routing.storage_group_of(bucket), []).append(bucket)
-        done = sums.asked
         for owned in by_group.values():
             for part in buckets_at_once(owned):
                 yield from self._ask_part(table, part, edges, sums)
-                done += len(part)
-                self.progress(done, wanted)
-        sums.asked += len(buckets)
+                self.progress(sums.asked, wanted)
 
     def _ask_part(self, table: str, buckets: list[int], edges: list[int], sums: _Sums) -> Script[None]:
         """Ask for the ages in buckets, in as many requests as necessary; some may move to other groups meanwhile."""
-        cursor = b""  # within the first of them
+        cursor, link_version = b"", 0  # within the first of them
         failures = 0
-        while buckets:
+        while buckets := buckets[: bool(cursor)] if sums.is_spent else buckets:
             routing = self.view.routing
             group = routing.storage_group_of(buckets[0])
             part = [bucket for bucket in buckets if routing.storage_group_of(bucket) == group]
             question = AskAges(table.encode(), pack_u32(part), pack_i64(edges), cursor)
-            began_s = self.view.now()
+            question.per_second, question.link_version = sums.per_second, link_version
             try:
                 answer = yield from self._ask(group, question, Ages)
             except Unavailable:
@@ -223,8 +268,7 @@ class _Survey:
                 raise Unavailable(f"storage group {group} makes no progress in reporting ages")
             sums.add(part, answer)
             others = [bucket for bucket in buckets if routing.storage_group_of(bucket) != group]
-            buckets, cursor = part[answer.next :] + others, answer.cursor
-            yield Sleep(min(_REST * (self.view.now() - began_s), _LONGEST_REST_S))
+            buckets, cursor, link_version = part[answer.next :] + others, answer.cursor, answer.link_version
 
     def _ask(self, group: int, message: Message, want: type[M]) -> Script[M]:
         """Return the response of one of a storage group's replicas, which take turns. Raises Unavailable."""
@@ -277,6 +321,7 @@ class _Survey:
             if not isinstance(answer, ReadAges):
                 self.found.silent[node] = reason_of(answer)
                 continue
+            self.found.reads_since_us = max(self.found.reads_since_us, self._now_us() - round(answer.counted_s * 1e6))
             hour, day = unpack_i64(answer.hour), unpack_i64(answer.day)
             for number, name in enumerate(answer.tables):
                 if name in tables:
@@ -295,13 +340,30 @@ _COLUMNS = ("storage_items", "storage_bytes", "cold_items", "cold_raw_bytes", "c
 class _Sums:
     """Figures of the buckets asked so far: by bin in the order of edges, and for each bucket."""
 
-    def __init__(self) -> None:
-        self.asked = 0
+    def __init__(self, per_second: int, most_rows: float) -> None:
+        self.per_second = per_second
+        self.sizes = Sizes()
+        self._most_rows = most_rows
         self.by_bin = [[0] * BINS for _ in _COLUMNS]
         self._storage: dict[int, int] = {}
         self._cold: dict[int, int] = {}
 
+    @property
+    def asked(self) -> int:
+        """Number of buckets that were begun."""
+        return len(self._storage)
+
+    @property
+    def is_spent(self) -> bool:
+        """Whether no further bucket may be begun. It takes two to tell the error."""
+        return self.sizes.rows >= self._most_rows and self.asked >= 2
+
     def add(self, buckets: list[int], answer: Ages) -> None:
+        more = answer.sizes or Sizes()
+        for name in ("rows", "items", "log", "timelines", "blocks", "sunk_items"):
+            setattr(self.sizes, name, getattr(self.sizes, name) + getattr(more, name))
+        times = [at for at in (self.sizes.unsunk_since_us, more.unsunk_since_us) if at is not None]
+        self.sizes.unsunk_since_us = min(times, default=None)
         columns = answer.items, answer.nbytes, answer.cold_items, answer.cold_raw, answer.cold_bytes
         for sums, column in zip(self.by_bin, columns, strict=True):
             add_to(sums, unpack_i64(column))
@@ -313,49 +375,6 @@ class _Sums:
     def of_error(self) -> tuple[list[int], list[int]]:
         """Return by bucket the figures whose totals must be accurate: storage bytes and raw cold bytes."""
         return list(self._storage.values()), list(self._cold.values())
-
-
-@dataclass(frozen=True, slots=True)
-class Prices:
-    """Price per GB (10^9 bytes) and month in each tier, of one copy."""
-
-    memory: float
-    storage: float
-    cold: float
-
-
-@dataclass(frozen=True, slots=True)
-class Costs:
-    """Monthly cost of data, all copies counted.
-
-    `all_in_storage`, `all_in_memory`: if all of it were there instead (in memory once, and in no other tier).
-    """
-
-    memory: float
-    storage: float
-    cold: float
-    all_in_storage: float
-    all_in_memory: float
-
-    @property
-    def total(self) -> float:
-        """Cost of the tiers as they are."""
-        return self.memory + self.storage + self.cold
-
-
-def costs_of(tables: Sequence[TableTiers], prices: Prices, *, storage_replicas: int, cold_replicas: int) -> Costs:
-    """Return the monthly cost of some tables."""
-    memory = sum(sum(tiers.memory_bytes) for tiers in tables) / 1e9
-    storage = sum(sum(tiers.storage_bytes) for tiers in tables) / 1e9
-    cold = sum(sum(tiers.cold_bytes) for tiers in tables) / 1e9
-    everything = storage + sum(sum(tiers.cold_raw_bytes) for tiers in tables) / 1e9
-    return Costs(
-        memory * prices.memory,
-        storage * storage_replicas * prices.storage,
-        cold * cold_replicas * prices.cold,
-        everything * storage_replicas * prices.storage,
-        everything * prices.memory,
-    )
 
 
 def error_words(tiers: TableTiers) -> str:
@@ -370,9 +389,3 @@ def error_words(tiers: TableTiers) -> str:
         f"{tiers.buckets_asked:,} of {tiers.buckets:,} buckets were asked, figures are scaled by {tiers.factor:.4g}: "
         f"{'; '.join(told)}"
     )
-
-
-def costs_of_survey(tables: Sequence[TableTiers], prices: PricesConfig, shape: Topology) -> Costs:
-    """Return the costs per month, with all copies."""
-    each = Prices(prices.memory_gb_month, prices.storage_gb_month, prices.cold_gb_month)
-    return costs_of(tables, each, storage_replicas=shape.storage_replicas, cold_replicas=shape.cold_replicas)

@@ -111,8 +111,8 @@ def memory(found: Status, history: History, span: str, now_s: float) -> dict[str
     }
 
 
-def nodes(found: Status, logs: Mapping[str, str]) -> dict[str, Any]:
-    """Return each node with its state, memory and disks. `logs`: address of each one's log."""
+def nodes(found: Status, logs: Mapping[str, str], on_disk: Mapping[str, int]) -> dict[str, Any]:
+    """Return each node with its state, memory and disks. `logs`: address of each one's log. `on_disk`: its bytes."""
     actors = [found["router"], *filter(None, [found.get("autoscaler")]), *found["nodes"]]
     return {
         "nodes": [
@@ -121,7 +121,7 @@ def nodes(found: Status, logs: Mapping[str, str]) -> dict[str, Any]:
                 "works": node["state"] in WORKS,
                 "means": STATES.get(node["state"], ""),
                 "doing": _doing(node),
-                "disks": _disks(node),
+                "disks": _disks(node, on_disk.get(node["node"])),
                 "log": logs.get(node["node"], ""),
             }
             for node in actors
@@ -129,12 +129,13 @@ def nodes(found: Status, logs: Mapping[str, str]) -> dict[str, Any]:
     }
 
 
-def _disks(node: Status) -> list[dict[str, str]]:
+def _disks(node: Status, nbytes: int | None) -> list[dict[str, str]]:
     """Return each disk of a node: what the node has on it, and how much is free."""
     figures = node.get("figures", {})
     if "engine_bytes" in node:
         free = figures.get("disk_free_bytes")
-        return [{"name": "", "used": in_words.size(node["engine_bytes"]), "free": in_words.size(free) if free else ""}]
+        used = "not measured" if nbytes is None else in_words.size(nbytes)
+        return [{"name": "", "used": used, "free": in_words.size(free) if free else ""}]
     return [
         {
             "name": f"disk {disk['disk']}: " if len(node["disks"]) > 1 else "",

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
 from itertools import pairwise
 from typing import Any
 
 from .. import in_words
-from ..admin.tiers import Survey, TableTiers, costs_of_survey
-from ..ages import edges_of
+from ..admin.costs import costs_of, saving_words
+from ..admin.disk_use import part_names
+from ..admin.tiers import Survey, TableTiers
+from ..ages import AGES_S, edges_of
 from ..config.model import PricesConfig
 from ..topology import Topology
 
@@ -27,59 +28,53 @@ AGES = (
 """Names of the bins of `ages.py`, youngest first."""
 
 _LIMITS_S = [0.0, *(-float(edge) for edge in reversed(edges_of(0, 1))), math.inf]  # of these bins
-_NAMES = {"memory": "Memory", "storage": "Storage", "cold": "Cold"}
+_TIERS = ("memory", "storage", "cold")
 
 
-def tiers(survey: Survey | None, prices: PricesConfig, shape: Topology) -> dict[str, Any]:
+def tiers(survey: Survey | None, prices: PricesConfig, shape: Topology, now_s: float) -> dict[str, Any]:
     """Return how much data of which age is in which tier, what is read of it, what it costs, and what may sink."""
     if survey is None:
         return {"survey": None}
+    reads_s = (survey.disks_at_us - survey.reads_since_us) / 1e6
     return {
         "survey": survey,
         "tables": [_table(tiers, shape) for tiers in survey.tables],
-        "costs": costs(survey, prices, shape),
-        "currency": prices.currency,
+        "data": totals(survey, prices, shape, now_s),
+        "reads_for": in_words.duration(reads_s) if reads_s < AGES_S["day"] else "",
         "silent": sorted(survey.silent),
     }
 
 
-def totals(survey: Survey | None, prices: PricesConfig, shape: Topology) -> dict[str, Any]:
-    """Return the amount of data and its costs, for the overview; "" for what is not known yet."""
+def totals(survey: Survey | None, prices: PricesConfig, shape: Topology, now_s: float) -> dict[str, Any]:
+    """Return the amount of data, its costs, and how old these figures are; "" for what is not known yet."""
     if survey is None:
         return {"count": "", "sizes": {}, "costs": None}
     items = sum(sum(tiers.storage_items) + sum(tiers.cold_items) for tiers in survey.tables)
-    sizes = {name: in_words.size(nbytes) for name, nbytes in _bytes(survey.tables).items()}
-    return {"count": f"{items:,}", "sizes": sizes, "costs": costs(survey, prices, shape), "currency": prices.currency}
-
-
-def costs(survey: Survey, prices: PricesConfig, shape: Topology) -> dict[str, Any]:
-    """Return what each tier costs in a month, and what the data would cost without tiers."""
-    found = costs_of_survey(survey.tables, prices, shape)
-    sizes = _bytes(survey.tables)
-    copies = {"memory": 1, "storage": shape.storage_replicas, "cold": shape.cold_replicas}
-    each = {"memory": prices.memory_gb_month, "storage": prices.storage_gb_month, "cold": prices.cold_gb_month}
+    is_sample = any(tiers.buckets_asked < tiers.buckets for tiers in survey.tables)
+    memory = sum(sum(tiers.memory_bytes) for tiers in survey.tables)
+    costs = costs_of(survey, prices, shape)
+    is_known = survey.storage.is_complete and survey.cold.is_complete
     return {
-        "total": found.total,
-        "all_in_storage": found.all_in_storage,
-        "all_in_memory": found.all_in_memory,
-        "tiers": [
-            {
-                "tier": tier,
-                "name": name,
-                "size": in_words.size(sizes[tier]),
-                "copies": copies[tier],
-                "price": each[tier],
-                "cost": getattr(found, tier),
-                "share": getattr(found, tier) / found.total if found.total else 0.0,
-            }
-            for tier, name in _NAMES.items()
-        ],
+        "count": f"{round(items, 3 - len(str(items))) if is_sample else items:,}",
+        "is_sample": is_sample,
+        "counted": _ago(now_s - survey.asked_at_us / 1e6),
+        "measured": _ago(now_s - survey.disks_at_us / 1e6),
+        "sizes": {"memory": memory, "storage": survey.storage.total, "cold": survey.cold.total},
+        "parts": part_names(of_all_tables=True),
+        "disks": {
+            "storage": (survey.storage, shape.storage_replicas, prices.storage_gb_month, costs.storage),
+            "cold": (survey.cold, shape.cold_replicas, prices.cold_gb_month, costs.cold),
+        },
+        "assumed": survey.storage.assumed + survey.cold.assumed,
+        "costs": costs,
+        "saved_percent": int(100 * costs.saving_share) if is_known else 0,
+        "saving": saving_words(survey, costs),
+        "currency": prices.currency,
     }
 
 
-def _bytes(tables: Sequence[TableTiers]) -> dict[str, int]:
-    """Return the size of one copy of what is in each tier."""
-    return {tier: sum(sum(getattr(tiers, f"{tier}_bytes")) for tiers in tables) for tier in _NAMES}
+def _ago(seconds: float) -> str:
+    return f"{in_words.duration(max(1, seconds))} ago"
 
 
 def _table(tiers: TableTiers, shape: Topology) -> dict[str, Any]:
@@ -95,7 +90,7 @@ def _table(tiers: TableTiers, shape: Topology) -> dict[str, Any]:
             "reads": tiers.reads_day[at],
             "cells": [
                 (getattr(tiers, f"{tier}_items")[at], in_words.size(getattr(tiers, f"{tier}_bytes")[at]))
-                for tier in _NAMES
+                for tier in _TIERS
             ],
         }
         for at, age in enumerate(AGES)

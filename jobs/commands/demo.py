@@ -9,7 +9,7 @@ import click
 
 from .common import json_option, note, progress, show, table_of
 
-_CURVES = ("ages", "data_up_to_age", "reads_up_to_age")
+_SHOWN_APART = ("ages", "data_up_to_age", "reads_up_to_age", "disks", "costs")
 
 
 @click.command()
@@ -30,12 +30,13 @@ def demo(data_dir: Path | None, seed: int, as_json: bool) -> int:
 
     report: DemoReport = run_demo(data_dir, progress, seed=seed)
     fields = dataclasses.asdict(report)
-    figures = {name: value for name, value in fields.items() if name not in _CURVES}
+    costs = fields.pop("costs_text")
+    figures = {name: value for name, value in fields.items() if name not in _SHOWN_APART}
     rows = [
         [name, f"{value:,}" if isinstance(value, (int, float)) else ", ".join(value)] for name, value in figures.items()
     ]
     curves = curves_text(report.data_up_to_age, report.reads_up_to_age, "share of the newest pages")
-    show(fields, f"{table_of(['figure', 'value'], rows)}\n\n{curves}", as_json=as_json)
+    show(fields, f"{table_of(['figure', 'value'], rows)}\n\n{curves}\n\n{costs}", as_json=as_json)
     if not report.good:
         note("timetier: the demonstration found lost or different items")
     return 0 if report.good else 1

@@ -27,7 +27,7 @@ def tiers(
     """Show by age how much data each tier holds, how much of it is read, and what it costs.
 
     Ages are based on the items' timestamps. Figures for storage and cold nodes come from a sample of buckets, which
-    grows until the error is below --error.
+    grows until the error is below --error. Costs come from the bytes on disk, which the nodes measure.
     """
     cluster.enter()
     from ..tiers import run_tiers

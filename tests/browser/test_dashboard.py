@@ -185,8 +185,9 @@ def test_every_page_is_readable_on_any_screen(page: Page, width: int, scheme: An
 
 
 def test_the_data_is_shown_in_its_tiers(page: Page) -> None:
-    reload_until(page, page.get_by_text("all on SSDs"))
+    reload_until(page, page.get_by_text("apart from the disks"))
     page.goto("tiers")
+    expect(page.get_by_role("row", name=re.compile("^Cold 3 [1-9]"))).to_be_visible()
     row = page.get_by_role("row", name="3 months to 1 year")
     expect(row.get_by_role("cell").last).to_contain_text("items")
     with connect(namespace=NAMESPACE) as store:

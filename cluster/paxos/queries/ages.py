@@ -1,36 +1,47 @@
 """Age distribution of the data that a replica holds, in the storage tier and behind cold links (*pure*).
 
-Computed in slices (`slices.py`), with a bounded number of rows per answer. The figures are approximate: rows that sink
-or are written during the scan may be counted twice, or not at all. If the caller names the timelines, the
-answer says whether its numbers of items are exact (`census.py`).
+Computed in slices (`slices.py`), with a bounded number of rows per answer. A row that a link covers counts for the cold
+tier alone, although it may not be evicted yet. Rows that sink or are written during the scan of their bucket may be
+missed. If the caller names the timelines, the answer says whether its numbers of items are exact (`census.py`).
 """
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Set
 from itertools import islice
 
 from ...ages import MAX_BUCKETS, add_to, bin_of, spread
+from ...blocks.link import Rule, evict_up_to
 from ...erasures import is_erased
 from ...errors import InvalidRequest, Unavailable
-from ...keys import bucket_prefix, split_item_key
-from ...messages import PUT, Ages, AskAges, pack_i64, unpack_i64, unpack_u32
+from ...keys import MAX_TIMESTAMP, bucket_prefix, split_item_key, system_timeline, timeline_hash
+from ...messages import PUT, Ages, AskAges, Sizes, pack_i64, unpack_i64, unpack_u32
 from ..core import Core
 from ..links import LinkIndex, TableLinks
-from ..rows import VERSION_BYTES, Meta, decode_row, meta_key, prefix_end, version_of
+from ..rows import VERSION_BYTES, Meta, meta_key, prefix_end, row_head_of, version_of
+from ..sink_horizons import place_in
 from ..timeline import Timeline
 from .census import Census
+from .packed_size import PackedSize
 from .slices import Slices
 
 MAX_EDGES = 64
 ROWS_PER_ANSWER = 50_000  # rows scanned, which bounds the duration of an answer
 _SEEK_ROWS = 8  # cost of a seek, in rows scanned
+_LOG = b"L"
+_BESIDE_ITEMS = (_LOG, b"M", b"V")  # kinds of rows, in order; a cursor among them is a whole name, so it sorts last
+_BLOCK_BYTES = 80  # in a link, besides its owners
 
 
 class _Sums:
     """Counts and bytes, by age bin and by scanned bucket; one column for each of `_ITEMS`, `_NBYTES`, ..."""
 
-    def __init__(self, bins: int) -> None:
+    def __init__(self, bins: int, per_second: int) -> None:
+        self.per_second = per_second
+        self.sizes = Sizes()
+        self.items, self.log, self.timelines = PackedSize(), PackedSize(), PackedSize()
+        self.link_version = 0
         self.by_bin = [[0] * bins for _ in range(5)]
         self.by_bucket: list[list[int]] = [[] for _ in range(5)]
 
@@ -48,11 +59,24 @@ class _Sums:
         self.by_bucket[_ITEMS][-1] += items
         self.by_bucket[_NBYTES][-1] += nbytes
 
+    def add_unsunk(self, name: bytes, row: bytes, timestamp: int, written: int) -> None:
+        """Note more about a visible item, if sizes are wanted."""
+        if self.per_second:
+            self.items.add(name, row)
+            since_us, least = max(timestamp * 1_000_000 // self.per_second, written), self.sizes.unsunk_since_us
+            if least is None or since_us < least:
+                self.sizes.unsunk_since_us = min(since_us, MAX_TIMESTAMP)
+
     def message(self, done: int, cursor: bytes, census: Census | None) -> Ages:
         items, nbytes, cold_items, cold_raw, cold_bytes = map(pack_i64, self.by_bin)
         columns = items, nbytes, cold_items, cold_raw, cold_bytes
         items, nbytes, cold_items, cold_raw, cold_bytes = map(pack_i64, self.by_bucket)
         ages = Ages(*columns, items, nbytes, cold_items, cold_raw, cold_bytes, done, cursor)
+        ages.link_version = self.link_version if cursor else 0
+        if self.per_second:
+            ages.sizes = sizes = self.sizes
+            sizes.items, sizes.log = self.items.total(), self.log.total()
+            sizes.timelines += self.timelines.total()
         return ages if census is None else census.added_to(ages)
 
 
@@ -79,7 +103,7 @@ class AgeScans:
             )
         if strange := [bucket for bucket in buckets if bucket not in owned]:
             raise Unavailable(f"bucket {strange[0]} belongs to another group: the caller's topology is stale")
-        sums = _Sums(len(edges) + 1)
+        sums = _Sums(len(edges) + 1, message.per_second)
         census = Census(self.core, self.links, message) if message.timelines else None
         if census is not None and not (yield from census.is_current()):
             return sums.message(0, message.cursor, census), 0
@@ -91,12 +115,20 @@ class AgeScans:
                 return sums.message(done, b"", census), 0
             sums.begin_bucket()
             links = self.links.of_table(bucket, message.table)
+            sums.link_version = self.core.timeline(system_timeline(bucket)).chosen
+            if cursor and sums.link_version < message.link_version:
+                raise Unavailable(f"this replica has not applied the latest links of bucket {bucket}")
             if not cursor:
                 _add_links(sums, links, edges)
             if census is not None:
                 yield from census.begin_bucket(bucket, links, is_first_part=not cursor)
-            rows = _Rows(self.core, bucket, message.table, links.horizon, sums, edges, census)
-            seen, cursor = yield from rows.read(cursor, left)
+            rows = _Rows(self.core, bucket, message.table, links, sums, edges, census)
+            seen, cursor = (0, cursor) if cursor >= _LOG else (yield from rows.read(cursor, left))
+            if message.per_second and (not cursor or cursor >= _LOG):
+                place = place_in(bucket_prefix(bucket), message.table)
+                more, cursor = yield from self._measure_others(place, sums, cursor, left - seen)
+                seen += more
+            sums.sizes.rows += seen
             if census is not None:
                 census.end_bucket(bucket)
             left -= seen + _SEEK_ROWS
@@ -108,10 +140,34 @@ class AgeScans:
                 yield
         return sums.message(len(buckets), b"", census), 0
 
+    def _measure_others(self, place: bytes, sums: _Sums, cursor: bytes, at_most: int) -> Slices[tuple[int, bytes]]:
+        """Do the same as `_Rows.read` for the rows of a table in a bucket that are no items."""
+        rows_a_slice = self.core.settings.chore_rows
+        seen = 0
+        for kind in _BESIDE_ITEMS:
+            size = sums.log if kind == _LOG else sums.timelines
+            low, high = max(cursor, kind + place), prefix_end(kind + place)
+            while low < high:
+                part = list(islice(self.core.engine.scan(low, high), rows_a_slice))
+                for name, row in part:
+                    size.add(name, row)
+                seen += len(part) + _SEEK_ROWS
+                if len(part) < rows_a_slice:
+                    break
+                low = part[-1][0] + b"\x00"
+                if seen >= at_most:
+                    return seen, low
+                yield
+        return seen, b""
+
 
 def _add_links(sums: _Sums, links: TableLinks, edges: list[int]) -> None:
     for link in links.links:
         raw_left, rows_left = link.raw_bytes, link.rows
+        sums.sizes.blocks += len(link.blocks)
+        # Hashes don't compress; versions do.
+        owners = sum(len(part.owners) + len(part.versions) // 4 for part in (link, *link.carried))
+        sums.sizes.timelines += owners + _BLOCK_BYTES * len(link.blocks)
         for block in link.blocks:
             low, high = split_item_key(block.low)[0], split_item_key(block.high)[0] + 1
             raw = raw_left * block.rows // rows_left if rows_left else 0  # links have only total raw bytes
@@ -125,16 +181,25 @@ class _Rows:
     """Rows of one table in one bucket."""
 
     def __init__(
-        self, core: Core, bucket: int, table: bytes, horizon: int, sums: _Sums, edges: list[int], census: Census | None
+        self,
+        core: Core,
+        bucket: int,
+        table: bytes,
+        links: TableLinks,
+        sums: _Sums,
+        edges: list[int],
+        census: Census | None,
     ) -> None:
         self._core = core
         self._census = census
         self._prefix = b"R" + bucket_prefix(bucket) + bytes((len(table),)) + table
-        self._horizon = horizon
+        self._table = table
+        self._links = links
+        self._rules: dict[int, list[Rule]] = {}  # of the timeline, by the index of a link
         self._sums = sums
         self._edges = edges
         self._item = b""  # name of the current item's rows, without their versions
-        self._newest = (0, b"")  # version and row
+        self._newest = (b"", b"")  # name and row
         self._nbytes = 0
         self._timeline = b""
         self._state: Timeline | Meta = Meta()  # of the timeline
@@ -158,7 +223,7 @@ class _Rows:
                     self._begin(item)
                 seen += 1
                 if self._census is None or version_of(name) <= self._state.chosen:
-                    self._newest = version_of(name), row
+                    self._newest = name, row
                 self._nbytes += len(name) + len(row)
             if len(part) < rows_a_slice:
                 self._count()
@@ -168,11 +233,12 @@ class _Rows:
 
     def _begin(self, item: bytes) -> None:
         """Go on to the rows of another item."""
-        self._item, self._newest = item, (0, b"")
+        self._item, self._newest = item, (b"", b"")
         owner_at = len(self._prefix)
         timeline = item[1 : owner_at + 1 + item[owner_at]]
         if timeline != self._timeline:
             self._timeline = self._core.subject = timeline
+            self._rules = {}
             self._state = self._state_of(timeline) if self._census is None else self._core.glance(timeline)
             self._core.subject = b""
 
@@ -183,14 +249,33 @@ class _Rows:
         self._core.subject = self._timeline
         key = self._item[1 + len(self._timeline) :]
         timestamp = split_item_key(key)[0]
-        version, row = self._newest
+        name, row = self._newest
+        version, (written, kind) = (version_of(name), row_head_of(row)) if name else (0, (0, 0))
         is_there = version > self._state.wiped and not is_erased(self._state.erasures, key, version)
-        is_visible = is_there and timestamp >= self._horizon and decode_row(row)[1] == PUT
+        is_visible = is_there and timestamp >= self._links.horizon and kind == PUT
         if self._census is not None and is_there:
             self._census.see(self._timeline, key, is_visible=is_visible)
-        self._sums.add_item(bin_of(timestamp, self._edges), is_visible, self._nbytes)
+        if is_there and self._has_sunk(timestamp, version, written):
+            self._sums.sizes.sunk_items += is_visible
+        else:
+            self._sums.add_item(bin_of(timestamp, self._edges), is_visible, self._nbytes)
+            if is_visible:
+                self._sums.add_unsunk(name, row, timestamp, written)
         self._item, self._nbytes = b"", 0
         self._core.subject = b""
+
+    def _has_sunk(self, timestamp: int, version: int, written: int) -> bool:
+        """Return whether one of the links that were counted covers the newest row of an item."""
+        at = bisect_right(self._links.starts, timestamp) - 1
+        if at < 0:
+            return False
+        link = self._links.links[at]
+        if timestamp >= link.window_end:
+            return False
+        rules = self._rules.get(at)
+        if rules is None:
+            rules = self._rules[at] = link.rules_of(timeline_hash(self._table, self._timeline[len(self._prefix) :]))
+        return evict_up_to(rules, timestamp, [(version, written)]) > 0
 
     def _state_of(self, timeline: bytes) -> Timeline | Meta:
         """Return what says how far the timeline is wiped, and in which spans.

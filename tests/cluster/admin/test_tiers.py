@@ -6,19 +6,24 @@ import asyncio
 import json
 import math
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from pathlib import Path
 from random import Random
 
 import pytest
 from storage_cluster import DAY_US, topology, wait_for
 from tiers_model import NOW_US, POLICY, ThreeTiers
+from timetier.cluster.admin import tiers as surveys
 from timetier.cluster.admin.samples import sample_order
-from timetier.cluster.admin.tiers import FIRST_SAMPLE, Prices, Survey, TableTiers, costs_of, error_words, survey
+from timetier.cluster.admin.tiers import FIRST_SAMPLE, Survey, TableTiers, error_words, survey
 from timetier.cluster.ages import BIN_NAMES
+from timetier.cluster.client.own_reads import mark_reads_as_own
 from timetier.cluster.config.model import PricesConfig
 from timetier.cluster.drive import drive
 from timetier.cluster.errors import InvalidRequest, Unavailable
 from timetier.cluster.keys import bucket_of, timeline_key
+from timetier.cluster.messages import Ages, AskAges, Failure, pack_u32
+from timetier.cluster.paxos.queries import ages
 from timetier.cluster.topology import TablePolicy
 from timetier.jobs.tiers_text import survey_json, survey_text
 
@@ -83,6 +88,104 @@ def test_every_item_that_was_loaded_is_counted_once_in_its_tier_and_at_its_age(t
         assert by_age(sunk.cold_items) == {name: 0 if name in young else each for name in BIN_NAMES}
         assert sunk.data_curve()[-1] == 1.0
         assert sunk.data_curve() == sorted(sunk.data_curve())
+
+    run(tmp_path, body)
+
+
+def test_an_item_that_has_sunk_and_is_not_evicted_yet_counts_once(tmp_path: Path) -> None:
+    async def body(tiers: ThreeTiers) -> None:
+        await fill(tiers)
+        await tiers.stop_chores()
+        await tiers.table.put(OWNERS[0], NOW_US - AGES_US["year"], b"replaced before the sink")
+        report = await tiers.sink(CUT_OFF)
+        await tiers.table.put(OWNERS[0], NOW_US - AGES_US["year"] + 9, b"in a window that has sunk")
+        await tiers.agree()
+        (found,) = (await look(tiers)).tables
+        assert tiers.evicted() == 0
+        assert sum(found.storage_items) + sum(found.cold_items) == 27 * len(OWNERS) + 1
+        assert found.sunk_items == sum(found.cold_items) == report.rows
+        assert by_age(found.storage_bytes)["older"] == 0
+        (listed,) = await tiers.store.tables()
+        assert listed.items == 27 * len(OWNERS) + 1
+
+    run(tmp_path, body)
+
+
+def test_a_replica_that_lacks_the_links_does_not_continue_the_count_of_a_bucket(tmp_path: Path) -> None:
+    async def body(tiers: ThreeTiers) -> None:
+        bucket = bucket_of(timeline_key(b"t", b"alice", 64))
+        cursor = timeline_key(b"t", b"alice", 64)
+        for link_version, kind in ((0, Ages), (1, Failure)):
+            question = AskAges(b"t", pack_u32([bucket]), b"", cursor, link_version=link_version)
+            try:
+                answer = await tiers.storage.client.call("storage-0-0", question, 60)
+            except Unavailable as error:
+                answer = Failure("Unavailable", error.message)
+            assert isinstance(answer, kind)
+
+    run(tmp_path, body)
+
+
+def test_answers_that_end_within_items_or_log_add_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def body(tiers: ThreeTiers) -> None:
+        for at in range(12):
+            await tiers.table.put("alice", NOW_US - at, Random(at).randbytes(500))
+        await tiers.agree()
+        (whole,) = (await look(tiers)).tables
+        monkeypatch.setattr(ages, "ROWS_PER_ANSWER", 5)
+        for service in tiers.storage.services.values():
+            core = service._life.replica.core  # type: ignore[union-attr]
+            core.settings = replace(core.settings, chore_rows=5)
+        (parts,) = (await look(tiers)).tables
+        assert parts.storage_items == whole.storage_items
+        assert parts.disk_items == pytest.approx(whole.disk_items, rel=0.1)
+        assert whole.disk_log <= parts.disk_log < 2 * whole.disk_log, "short pieces compress less"
+
+    run(tmp_path, body)
+
+
+def test_a_sample_scans_a_bounded_number_of_rows(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def body(tiers: ThreeTiers) -> None:
+        await tiers.table.put_many([(f"o{n}", NOW_US - at, b"") for n in range(300) for at in range(5)])
+        monkeypatch.setattr(ages, "ROWS_PER_ANSWER", 20)
+        monkeypatch.setattr(surveys, "MAX_ROWS", 600)
+        (found,) = (await look(tiers, exact=False, error=0.001)).tables
+        assert 2 <= found.buckets_asked <= 20
+        assert sum(found.storage_items) == pytest.approx(1_500, rel=2 * found.storage_error)
+        assert sum((await look(tiers)).tables[0].storage_items) == 1_500, "--exact has no limit"
+
+    run(tmp_path, body)
+
+
+def test_the_oldest_unsunk_item_is_as_old_as_the_later_of_its_two_times(tmp_path: Path) -> None:
+    async def body(tiers: ThreeTiers) -> None:
+        future_us = 4_000_000_000_000_000
+        await tiers.table.put_many([("alice", future_us, b""), ("bob", CUT_OFF - 1, b"")])
+        await tiers.agree()
+        old = await tiers.table.get("bob", CUT_OFF - 1)
+        assert old is not None
+        assert (await look(tiers)).tables[0].unsunk_since_us == old.written_us
+        await tiers.sink_and_evict(CUT_OFF)
+        assert (await look(tiers)).tables[0].unsunk_since_us == future_us
+
+    run(tmp_path, body)
+
+
+@pytest.mark.long
+def test_the_reads_of_the_store_itself_are_not_counted(tmp_path: Path) -> None:
+    async def body(tiers: ThreeTiers) -> None:
+        await fill(tiers)
+        await tiers.sink_and_evict(NOW_US)
+        await tiers.table.delete_range(OWNERS[0], keep_last=2)
+        await tiers.table.append(OWNERS[1], b"new", keep_last=2)
+        await tiers.table.explain(OWNERS[2], NOW_US - AGES_US["year"])
+        assert len((await tiers.table.owners()).owners) == len(OWNERS)
+        mark_reads_as_own(tiers.store)
+        for _ in range(2):  # the second time through a storage node
+            assert await tiers.table.get(OWNERS[3], NOW_US - AGES_US["day"]) is not None
+            assert (await tiers.table.timeline(OWNERS[3])).items
+            assert sum((await look(tiers)).tables[0].reads_day) == 0
+            tiers.storage.network.kill("cache-0-0")
 
     run(tmp_path, body)
 
@@ -257,18 +360,6 @@ def test_wrong_arguments_are_refused(tmp_path: Path) -> None:
     run(tmp_path, body)
 
 
-def test_costs_count_every_copy_at_its_price() -> None:
-    table = TableTiers("t", 1, 64)
-    table.memory_bytes[0] = 2 * 10**9
-    table.storage_bytes[1] = 10 * 10**9
-    table.cold_raw_bytes[8] = 100 * 10**9
-    table.cold_bytes[8] = 40 * 10**9
-    costs = costs_of([table], Prices(5, 0.1, 0.02), storage_replicas=3, cold_replicas=3)
-    assert (costs.memory, costs.storage, costs.cold) == pytest.approx((10, 3, 2.4))
-    assert costs.total == pytest.approx(15.4)
-    assert (costs.all_in_storage, costs.all_in_memory) == pytest.approx((33, 550))
-
-
 def test_a_survey_is_text_and_json() -> None:
     table = TableTiers("t", 1, 64, buckets_asked=16, factor=4.0, storage_error=0.04, cold_error=float("inf"))
     table.storage_bytes[0], table.cold_raw_bytes[8], table.reads_day[0] = 10**6, 3 * 10**6, 50
@@ -281,7 +372,7 @@ def test_a_survey_is_text_and_json() -> None:
     text = survey_text(found, PricesConfig(), topology())
     for words in ("16 of 64 buckets", "scaled by 4", "within 4.0%", "25.0% ######", "100.0%", "USD/month", "cache-0-1"):
         assert words in text
-    assert survey_text(Survey(NOW_US, True), PricesConfig(), topology()) == "no table has data"
+    assert survey_text(Survey(NOW_US, True), PricesConfig(), topology()).startswith("no table has data\n\non disk")
 
 
 def test_timestamps_of_any_unit_have_the_same_ages(tmp_path: Path) -> None:

@@ -7,6 +7,7 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
+from timetier.cluster.admin.disk_use import DiskUse
 from timetier.cluster.admin.explanation import AGREES, Explanation, ReplicaView, WindowView
 from timetier.cluster.admin.tiers import Survey, TableTiers
 from timetier.cluster.config.model import Config
@@ -64,7 +65,8 @@ def measured() -> Survey:
     table.storage_items, table.storage_bytes = items, [100 * count for count in items]
     table.cold_items, table.cold_raw_bytes, table.cold_bytes = old, [100 * count for count in old], old
     table.reads_day = items
-    return Survey(0, True, [table])
+    storage = DiskUse(total=6_000_000, items=3_000_000, log=1_000_000, rest=2_000_000, assumed=[NASTY])
+    return Survey(0, True, [table], storage=storage, cold=DiskUse(total=2_250_000, items=2_250_000))
 
 
 def explained(**changes: Any) -> Explanation:
@@ -104,13 +106,16 @@ def test_texts_of_users_and_nodes_stay_text() -> None:
     renderer, history, prices = Renderer(), History(), CONFIG.prices
     todo = next_sink(found["router"], 0.0)
     for template, content in (
-        ("overview.html", {**overview(found, history, HOUR, 0.0), "data": totals(measured(), prices, SHAPE)}),
-        ("overview.html", {**overview(found, history, HOUR, 0.0), "data": totals(None, prices, SHAPE), "waits": NASTY}),
+        ("overview.html", {**overview(found, history, HOUR, 0.0), "data": totals(measured(), prices, SHAPE, 0.0)}),
+        (
+            "overview.html",
+            {**overview(found, history, HOUR, 0.0), "data": totals(None, prices, SHAPE, 0.0), "waits": NASTY},
+        ),
         ("memory.html", memory(found, history, HOUR, 0.0)),
-        ("tiers.html", tiers(measured(), prices, SHAPE)),
-        ("tiers.html", {**tiers(None, prices, SHAPE), "waits": NASTY}),
+        ("tiers.html", tiers(measured(), prices, SHAPE, 0.0)),
+        ("tiers.html", {**tiers(None, prices, SHAPE, 0.0), "waits": NASTY}),
         ("jobs.html", jobs(found, [backup], {}, {}, 0.0)),
-        ("nodes.html", nodes(found, {})),
+        ("nodes.html", nodes(found, {}, {})),
         ("timeline.html", {"table": NASTY, "owner": NASTY, "tables": [NASTY], "error": NASTY}),
         ("timeline.html", {"table": NASTY, "owner": NASTY, "tables": [], **timeline(explained(), 100 * DAY_US)}),
     ):
@@ -121,18 +126,53 @@ def test_texts_of_users_and_nodes_stay_text() -> None:
 
 
 def test_tiers_are_told_by_age_and_with_their_costs() -> None:
-    (table,) = tiers(measured(), CONFIG.prices, SHAPE)["tables"]
+    (table,) = tiers(measured(), CONFIG.prices, SHAPE, 0.0)["tables"]
     assert (table["young_reads"], table["young_data"]) == (1.0, 0.25)
     assert table["ripe"][0] == 0, "all in the storage tier are younger than 30 days"
     assert [row["age"] for row in table["rows"] if row["data_share"]] == [AGES[2], AGES[6]]
-    costs = totals(measured(), CONFIG.prices, SHAPE)["costs"]
-    assert costs["all_in_memory"] > costs["all_in_storage"] > costs["total"]
+    costs = totals(measured(), CONFIG.prices, SHAPE, 0.0)["costs"]
+    assert costs.all_in_memory > costs.all_in_storage > costs.disks
+
+
+def text_of(template: str, survey: Survey, now_s: float) -> str:
+    """Return the words of a page."""
+    found = cluster()
+    content = {**overview(found, History(), HOUR, now_s), **tiers(survey, CONFIG.prices, SHAPE, now_s)}
+    page = Renderer().render(template, frame(found, next=next_sink({}, now_s), **content))
+    return " ".join(re.sub("<[^>]*>", " ", page).split())
+
+
+def test_pages_show_bytes_on_disk_with_their_age_and_the_saving_with_memory_apart() -> None:
+    survey = measured()
+    survey.tables[0].memory_bytes[0] = 10**9  # costs more than all disks
+    survey.disks_at_us = 60_000_000
+    text = text_of("overview.html", survey, 180.0)
+    for words in ("21% saved", "counted 3 minutes ago", "measured 2 minutes ago", "Storage tier 6 MB", "log 1 MB"):
+        assert words in text
+    assert "3.00 USD a month, apart from the disks" in text
+    text = text_of("tiers.html", survey, 180.0)
+    for words in (
+        "save at least 21%",
+        "Counted 3 minutes ago",
+        "measured 2 minutes ago",
+        "6 MB 3 MB 1 MB 0 B 0 B 2 MB",
+    ):
+        assert words in text
+
+
+def test_no_page_claims_a_saving_while_the_space_is_still_taken() -> None:
+    survey = measured()
+    survey.storage.total, survey.storage.to_free = 16_000_000, 10_000_000
+    for template in ("overview.html", "tiers.html"):
+        text = text_of(template, survey, 0.0)
+        assert "No saving yet: space on the SSDs waits to be freed." in text
+        assert "saved" not in text
 
 
 def test_an_old_item_of_the_storage_tier_may_sink() -> None:
     survey = measured()
     survey.tables[0].storage_items = [0, 0, 0, 10, 20, 0, 0, 0, 0]  # up to a month old, up to a quarter
-    (table,) = tiers(survey, CONFIG.prices, SHAPE)["tables"]
+    (table,) = tiers(survey, CONFIG.prices, SHAPE, 0.0)["tables"]
     assert (table["ripe"][0], table["young"][0]) == (20, 10)
 
 

@@ -47,10 +47,10 @@ async def all_sunk(cluster: GrowingCluster) -> None:
     """Wait until no storage node has any items left: none was overlooked for good."""
     for _ in range(100):
         (table,) = (await drive(survey(cluster.view, now_us=10**12, exact=True), cluster.client)).tables
-        if not sum(table.storage_items):
+        if not sum(table.storage_items) + table.sunk_items:
             return
         await asyncio.sleep(0.1)
-    raise AssertionError(f"{sum(table.storage_items)} items did not sink")
+    raise AssertionError(f"{sum(table.storage_items) + table.sunk_items} items did not sink")
 
 
 def test_links_of_buckets_that_have_moved_are_found_in_their_new_group(tmp_path: Path) -> None:

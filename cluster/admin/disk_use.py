@@ -1,0 +1,110 @@
+"""What the storage and the cold tier take on their disks, and for what. *Pure* (a script, see `effects.py`).
+
+Totals are measured by the nodes, as `du` does. What is alive is estimated from a sample of rows and links (`tiers.py`).
+The remainder of the files with data waits to be freed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+
+from ..effects import Call, Script, reason_of
+from ..messages import AskSpace, Space
+from ..topology import Topology
+from ..view import View
+
+_CALL_TIMEOUT_S = 20.0
+_QUIET_S = 1.0
+_PARTS = {"items": "items", "log": "log", "timelines": "timelines", "to_free": "to be freed", "rest": "rest"}
+
+
+@dataclass(slots=True)
+class DiskUse:
+    """Bytes on the disks of one tier, all copies; the parts add up to `total`.
+
+    `timelines`: their versions, and links to blocks. `to_free`: what has sunk or expired, was deleted or replaced, or
+    is stored twice until the next compaction. `rest`: files without data, and space that is allocated in advance.
+    `other`: instead of `to_free` if only one table was looked at, since it includes the other tables.
+    `nodes`: the total of each one that has answered. `assumed`: nodes that have not, and count like the others of their
+    group. `is_complete`: False if a whole group has not; then `total` may be too low.
+    """
+
+    total: int = 0
+    items: int = 0
+    log: int = 0
+    timelines: int = 0
+    to_free: int = 0
+    other: int = 0
+    rest: int = 0
+    nodes: dict[str, int] = field(default_factory=dict)
+    assumed: list[str] = field(default_factory=list)
+    is_complete: bool = True
+
+
+def part_names(*, of_all_tables: bool) -> dict[str, str]:
+    """Return the parts of a `DiskUse` that are shown: their headings by field."""
+    if of_all_tables:
+        return _PARTS
+    return dict(("other", "other tables, to be freed") if part[0] == "to_free" else part for part in _PARTS.items())
+
+
+def storage_groups(shape: Topology) -> list[list[str]]:
+    """Return the nodes of each storage group."""
+    replicas = range(shape.storage_replicas)
+    return [[shape.storage_node(group, replica) for replica in replicas] for group in range(shape.storage_groups)]
+
+
+def cold_groups(shape: Topology) -> list[list[str]]:
+    """Return the nodes of each cold group."""
+    replicas = range(shape.cold_replicas)
+    return [[shape.cold_node(group, replica) for replica in replicas] for group in range(shape.cold_groups)]
+
+
+def ask_space(view: View, silent: dict[str, str] | None = None) -> Script[dict[str, Space]]:
+    """Return the answers of all nodes with disks. `silent` gets the others, each with the reason."""
+    shape = view.routing.topology
+    nodes = [node for group in storage_groups(shape) + cold_groups(shape) for node in group]
+    answers = yield [Call(node, AskSpace(), _CALL_TIMEOUT_S, _QUIET_S) for node in nodes]
+    found = {}
+    for node, answer in zip(nodes, answers, strict=True):
+        if isinstance(answer, Space):
+            found[node] = answer
+        elif silent is not None:
+            silent[node] = reason_of(answer)
+    return found
+
+
+def disk_use(
+    groups: Sequence[Sequence[str]],
+    spaces: Mapping[str, Space],
+    *,
+    items: int,
+    log: int = 0,
+    timelines: int = 0,
+    of_all_tables: bool = True,
+) -> DiskUse:
+    """Split what the nodes of a tier take. `items`, `log`, `timelines`: estimates of one copy of what is alive."""
+    use = DiskUse()
+    total = data = journal = 0.0
+    for group in groups:
+        told = {node: spaces[node] for node in group if node in spaces}
+        use.nodes |= {node: space.nbytes for node, space in told.items()}
+        use.is_complete &= bool(told)
+        if told:
+            use.assumed += [node for node in group if node not in told]
+        for space in told.values():
+            weight = len(group) / len(told)
+            total += weight * space.nbytes
+            data += weight * min(space.data_bytes, space.nbytes)  # a file system may compress
+            journal += weight * space.journal_bytes
+    copies = len(groups[0])
+    parts = [copies * items, copies * log + journal * of_all_tables, copies * timelines]
+    if not use.is_complete:
+        total, data = total + max(0, sum(parts) - data), max(data, sum(parts))
+    fit = min(1.0, data / sum(parts)) if sum(parts) else 1.0  # estimates can't exceed the files
+    use.items, use.log, use.timelines = (int(part * fit) for part in parts)
+    use.total, use.rest = round(total), round(total) - round(data)
+    left = round(data) - use.items - use.log - use.timelines
+    use.to_free, use.other = (left, 0) if of_all_tables else (0, left)
+    return use
