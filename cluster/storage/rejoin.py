@@ -39,7 +39,8 @@ CALL_S = 10.0
 ASK_S = 2.0
 RETRY_S = 0.5
 POLL_S = 0.02
-FETCH_S = 0.001  # for the requests of a step to leave
+FETCH_S = 0.001  # in place of POLL_S while entries arrive
+TURN_BYTES = 64 << 10  # fetched between two pauses
 STUCK_S = 5.0
 SETTLE_ROUNDS = 100
 VERIFY_ATTEMPTS = 10  # failed requests to a peer, after which verification against the other one is enough
@@ -197,17 +198,18 @@ class Rejoin:
         again.
         """
         left, moved_at = (-1, -1), self._clock()
+        yielded_at = self._received()
         while now_left := self._step(lambda replica: replica.learning.advance(peer, self._clock())):
             received = self._received()
             if (now_left, received) != left:
                 left, moved_at = (now_left, received), self._clock()
-                # The peer answers this after the fetches, and after the pause that its clients are owed for them.
-                yield Sleep(FETCH_S)
-                yield from self._ask(peer, AskAccepted(self._step(lambda replica: replica.core.life), 0, _BEHIND_ALL))
             elif self._clock() >= moved_at + STUCK_S:
                 return False
-            else:
-                yield Sleep(POLL_S)
+            yield Sleep(min(max(FETCH_S, self._clock() - moved_at), POLL_S))
+            if received >= yielded_at + TURN_BYTES:
+                # A peer answers fetches at once, but this only after the pause that its clients are owed for them.
+                yielded_at = received
+                yield from self._ask(peer, AskAccepted(self._step(lambda replica: replica.core.life), 0, _BEHIND_ALL))
         return True
 
     def _is_of_its_life(self, peer: int, answer: AcceptedList | Digests) -> bool:
