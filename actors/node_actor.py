@@ -175,7 +175,11 @@ class NodeActor:
         if self.identity is not None:
             now = time.strftime("%Y%m%d-%H%M%S", time.gmtime())
             for folder in self.data_folders():
-                await asyncio.to_thread(folder.rename, folder.with_name(f"{folder.name}.removed-{now}"))
+                renamed = await asyncio.to_thread(folder.rename, folder.with_name(f"{folder.name}.removed-{now}"))
+                await asyncio.to_thread(self.discard, renamed)
+
+    def discard(self, folder: Path) -> None:
+        """Remove from a renamed data folder what must not stay."""
 
     def data_folders(self) -> list[Path]:
         """Return all folders with data of this node."""

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import contextlib
 import shutil
+from pathlib import Path
 
 from ..cluster.service import Service
+from ..cluster.storage.data_folder import remove_engines
 from ..cluster.storage.service import StorageService
 from ..cluster.storage.version_memory import open_home
 from .node_actor import NodeActor
@@ -16,6 +18,7 @@ class StorageNode(NodeActor):
 
     tier = "storage"
     keeps_identity = True
+    _is_emptied = False
 
     def make_service(self) -> Service:
         assert self.identity is not None, "the folder is open before the service is made"
@@ -40,6 +43,15 @@ class StorageNode(NodeActor):
 
     def allow_votes(self) -> None:
         self._storage.allow_votes()
+
+    async def retire(self) -> None:
+        self._is_emptied = bool((await self.status()).get("growth", {}).get("is_emptied"))
+        await super().retire()
+
+    def discard(self, folder: Path) -> None:
+        """Remove the data, which nobody would erase any more; but not if the node has not handed all of it over."""
+        if self._is_emptied:
+            remove_engines(folder)
 
     def measure(self) -> None:
         super().measure()

@@ -1,4 +1,4 @@
-"""Messages that make a storage node erase deleted values from its files at once."""
+"""Messages that make storage nodes erase deleted values from their files."""
 
 from __future__ import annotations
 
@@ -24,3 +24,21 @@ class Purged(Message):
 
     done: bool
     waits_for: str = ""
+
+
+class PurgeRows(Message):
+    """Request of a replica that purges to a peer: settle open entries, delete hidden rows. Otherwise like `Purge`."""
+
+    ticket: bytes
+
+
+class AskTurn(Message):
+    """Request of a replica that is about to compact to a peer, since they take turns. Response: `Turn`."""
+
+    replica: int
+
+
+class Turn(Message):
+    """Response to `AskTurn`. `is_free`: the peer does not compact, and lets the caller go first."""
+
+    is_free: bool

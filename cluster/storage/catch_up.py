@@ -26,12 +26,14 @@ ENTRIES_AN_ANSWER = 256  # at most; the rest of a longer timeline follows by its
 POLL_S = 0.004
 
 
-def catch_up(step: ReplicaStep, clock: Callable[[], float], peer: int, node: str) -> Script[int]:
+def catch_up(
+    step: ReplicaStep, clock: Callable[[], float], peer: int, node: str, *, must_complete: bool = False
+) -> Script[int]:
     """Fetch what replica `peer` at `node` has and this one lacks. Return how many timelines were behind.
 
     The cost depends on what has changed at the peer since the last comparison (`paxos/journal.py`); all timelines are
     compared only if its journal does not reach back that far. What does not arrive before its fetch times out is left
-    for the next comparison. Raises Unavailable, ProtocolError.
+    for the next comparison, or is an error if `must_complete`. Raises Unavailable, ProtocolError.
     """
     window = _Window(step, clock, peer)
     question = step(lambda replica: replica.core.journal.question(peer))
@@ -48,6 +50,8 @@ def catch_up(step: ReplicaStep, clock: Callable[[], float], peer: int, node: str
     yield from window.drain(0)
     if not window.overdue:
         step(lambda replica: replica.core.journal.compared(peer, answer.reached))
+    elif must_complete:
+        raise Unavailable(f"{window.overdue} timelines have not arrived from {node} yet")
     return behind
 
 

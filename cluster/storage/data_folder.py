@@ -56,6 +56,12 @@ def remove_engine(folder: Path) -> None:
         shutil.rmtree(folder)
 
 
+def remove_engines(folder: Path) -> None:
+    """Remove the engines of all incarnations from the data folder of a node that has stopped. Raises OSError."""
+    for engine in folder.glob(f"{ENGINE_FOLDER}*"):
+        remove_engine(engine)
+
+
 class EngineHome:
     """The engines in the data `folder` of the node with this `identity`."""
 

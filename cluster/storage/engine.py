@@ -34,6 +34,7 @@ from ..errors import Corrupt
 from ..paxos.engine import Engine
 from ..paxos.engine import EngineFailed as EngineFailed
 from .damage import tells_of_damage
+from .engine_space import EngineSpace
 from .engine_version import note_version
 from .flush_mark import MARK_FILE, FlushMark, read_mark
 from .log_end import cut_log, require_flushed
@@ -42,11 +43,13 @@ logger = logging.getLogger(__name__)
 
 _MAX_SKIPPED = 64  # deleted rows in sequence, after which a reverse scan gives up
 _INCOMPLETE = "Result incomplete"  # prefix of RocksDB's error in that case
+_SHUT_DOWN = "Shutdown in progress"  # prefix of its error for a flush after its background work was cancelled
 _SMALL_BLOCK_BYTES = 4 << 10  # pieces of indexes and filters; the block cache has slots for being full of these
 _FAMILY = "default"  # the column family of all rows
 _LOCKED_HERE = "lock hold by current process"  # part of RocksDB's error where this process has a database open
 # A file with 2,048 deletions among any 4,096 rows, or with as many deletions as rows, is compacted soon.
 _COMPACT_WHERE_DELETED = (4_096, 2_048, 0.5)
+_RECORD_FILE_BYTES = 1 << 20  # RocksDB's MANIFEST and LOG grow with each flush and compaction: then they begin anew
 
 
 # A write buffer is split into this many memtables, which are flushed to one file. A row's position in a memtable of 2
@@ -96,7 +99,7 @@ class RocksEngine:
 
     Raises Corrupt when its files are damaged anywhere but in the unflushed end of the log: RocksDB's default recovery
     would silently drop acknowledged records. Raises EngineFailed for errors that may be transient, Refused when a later
-    version of RocksDB has written the folder.
+    version of RocksDB has written the folder. `space`: what its deleted rows still take.
     """
 
     def __init__(self, folder: Path, *, create: bool, cache_mb: int, write_buffer_mb: int, replica: int = 0) -> None:
@@ -123,6 +126,9 @@ class RocksEngine:
         options.set_level_zero_slowdown_writes_trigger(_FILES_THAT_SLOW)
         options.set_level_zero_stop_writes_trigger(_FILES_THAT_STOP)
         options.set_keep_log_file_num(2)
+        options.set_max_log_file_size(_RECORD_FILE_BYTES // 4)
+        options.set_max_manifest_file_size(_RECORD_FILE_BYTES)
+        options.set_manifest_preallocation_size(_RECORD_FILE_BYTES // 16)
         options.set_max_open_files(512)
         options.add_compact_on_deletion_collector_factory(*_COMPACT_WHERE_DELETED)
         table = BlockBasedOptions()
@@ -155,6 +161,8 @@ class RocksEngine:
         self._unsynced = WriteOptions()
         self._unsynced.sync = False
         self._batch = WriteBatch(raw_mode=True)
+        self._deleted: list[bytes] = []  # keys that the batch deletes
+        self.space = EngineSpace(folder, self._db, self._refusal)
         self.sequence = 1
         self.before_commit: Callable[[], None] = _nothing
 
@@ -166,11 +174,15 @@ class RocksEngine:
 
     def delete(self, key: bytes) -> None:
         self._batch.delete(key)
+        self._deleted.append(key)
 
     def commit(self) -> int:
         self.before_commit()
         if not self._batch.is_empty():
             size = self._batch.size_in_bytes()
+            if self._deleted:
+                self.space.note(self._deleted)
+                self._deleted = []
             try:
                 self._db.write(self._batch, self._unsynced)
                 if 2 * _PIECES * size > self._buffer_bytes:
@@ -310,6 +322,7 @@ class RocksEngine:
         lock; the contents of the log are recovered when the database is opened again.
         """
         self._batch = WriteBatch(raw_mode=True)
+        self.space.stop()
         database: Any = self._db
         del self._db
         try:
@@ -323,7 +336,13 @@ class RocksEngine:
         """Flush and close; this releases the folder's lock."""
         self.commit()
         self.sync()
-        self._db.close()
+        was_interrupted = self.space.stop()
+        try:
+            self._db.close()
+        except Exception as error:
+            # It is closed all the same, and the next start reads from the log what it could not flush.
+            if not (was_interrupted and str(error).startswith(_SHUT_DOWN)):
+                raise
         self._mark.close()
 
 

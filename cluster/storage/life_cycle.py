@@ -86,7 +86,7 @@ class LifeCycle:
             self.failed = error.message
             self._node.keep(self._reopen(None, error))
         if not self._identity.learning:
-            self._node.keep(self._remove_old_engines())  # a crash may have prevented it
+            self._node.keep(self.remove_old_engines())  # a crash may have prevented it
 
     async def stop(self) -> None:
         """End the last life, after writing all its state to disk as far as possible."""
@@ -278,10 +278,11 @@ class LifeCycle:
             return
         self.rejoining = None
         logger.warning("%s has copied its data in %.1f s, and votes again", self._node.name, self._node.now() - began)
-        await self._remove_old_engines()
+        await self.remove_old_engines()
 
-    async def _remove_old_engines(self) -> None:
-        """Remove the engines of earlier incarnations. The current one must have all data and vote."""
+    async def remove_old_engines(self) -> bool:
+        """Remove the engines of earlier incarnations; True if all are gone. The current one must have all data."""
+        are_gone = True
         for incarnation in range(1, self._identity.incarnation):
             try:
                 await asyncio.to_thread(self._home.remove, incarnation)
@@ -289,3 +290,5 @@ class LifeCycle:
                 logger.warning(
                     "%s can't remove its old database of incarnation %d: %s", self._node.name, incarnation, error
                 )
+                are_gone = False
+        return are_gone

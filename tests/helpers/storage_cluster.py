@@ -50,7 +50,9 @@ class StorageCluster:
         free_bytes: Callable[[Path], int] = free_bytes,
         open_engine: OpenEngine | None = None,
         flush_in_place_s: float = IN_PLACE_S,
+        erase_within_s: float = 7 * 86_400.0,
     ) -> None:
+        self.erase_within_s = erase_within_s
         self.folder = folder
         self.flush_in_place_s = flush_in_place_s
         self.open_engine = open_engine
@@ -96,6 +98,7 @@ class StorageCluster:
             open_engine=self.open_engine,
             versions=self.memory_of(identity),
             flush_in_place_s=self.flush_in_place_s,
+            erase_within_s=self.erase_within_s,
         )
         try:
             await service.start()

@@ -1,0 +1,208 @@
+"""Gives the space of deleted rows back, by flushes and compactions in a thread.
+
+A job begins when deletions have paused, for the ranges where it frees enough (`garbage.py`). A *sweep* is a job for all
+ranges with deletions, whatever it costs: after it, no file has a row that was deleted before it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import gc
+import logging
+import math
+from collections.abc import Callable
+from itertools import chain
+
+from ..errors import Unavailable
+from .context import NodeContext
+from .disk_room import DiskRoom
+from .engine import EngineDamaged, RocksEngine
+from .engine_space import EngineSpace
+from .garbage import Layout, Span
+from .life_cycle import LifeCycle
+from .turns import Turns
+
+logger = logging.getLogger(__name__)
+
+LOOK_S = 1.0
+QUIET_S = 3.0  # without deletions, before a job begins
+BUSY_S = 60.0  # or after this time, if they go on
+LEAST_BYTES = 256 << 10  # less garbage waits for the next sweep
+SPARE_BYTES_PER_S = 256 << 10  # may be written on average for ranges with little garbage
+# While clients write, each piece also merges the upper levels anew: so a large database has few, large pieces.
+PIECE_BYTES, MOST_PIECES = 256 << 20, 32
+RETRY_S = 5.0
+OLD_FILES_S = 0.05  # between looks whether they are gone
+COLLECT_AFTER_LOOKS = 100
+
+
+class Compactions:
+    """The flushes and compactions of one node, active while `run` runs. `waits_for`: text for users, "" if idle."""
+
+    def __init__(
+        self, node: NodeContext, life: LifeCycle, disk: DiskRoom, wall_us: Callable[[], int], sweep_within_s: float
+    ) -> None:
+        """`sweep_within_s`: after this time there is a sweep, even if nobody asks for it."""
+        self.turns = Turns(node)
+        self.waits_for = ""
+        self._node = node
+        self._life = life
+        self._disk = disk
+        self._wall_us = wall_us
+        self._sweep_within_s = sweep_within_s
+        self._asked: tuple[EngineSpace | None, int] = None, 0  # the arguments of the next sweep
+        self._sweeps_begun = self._sweeps_done = 0
+        self._is_asked = asyncio.Event()
+
+    @property
+    def space(self) -> EngineSpace | None:
+        """That of the present life; None without one, or if its engine has no files to compact."""
+        return self._life.engine.space if isinstance(self._life.engine, RocksEngine) else None
+
+    def ask_for_sweep(self, until_us: int) -> Callable[[], bool]:
+        """Have a sweep begin soon; return a test whether it is done. `until_us`: see `Ledger.begin_sweep`."""
+        self._asked, needed = (self.space, until_us), self._sweeps_begun + 1
+        self._is_asked.set()
+        return lambda: self._sweeps_done >= needed
+
+    async def run(self) -> None:
+        """Work on the engine of each life."""
+        while True:
+            space = self.space
+            try:
+                if space is not None:
+                    await self._tend(space)
+            except Exception as error:  # of any kind: the job stays in the ledger
+                if self.space is space:
+                    self._note_failure(error)
+            await asyncio.sleep(RETRY_S if space is not None and self.space is space else LOOK_S)
+
+    def _note_failure(self, error: Exception) -> None:
+        if str(error) != self.waits_for:
+            logger.warning("%s can't free the space of deleted rows yet: %s", self._node.name, str(error))
+        self.waits_for = str(error)
+        if isinstance(error, EngineDamaged):
+            self._life.break_off(error)
+
+    async def _tend(self, space: EngineSpace) -> None:
+        """Do the jobs of one engine, until its life ends."""
+        ledger, now = space.ledger, self._node.now
+        ledger.swept_us = ledger.swept_us or self._wall_us()
+        deletions, last_write = space.deletions, -1
+        deleted_at = weighed_at = spare_since = now()
+        while True:
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._is_asked.wait(), LOOK_S)
+            self._require(space)
+            if space.deletions != deletions:
+                deletions, deleted_at = space.deletions, now()
+            if ledger.job is not None:
+                await self._do_job(space)
+            elif self._is_asked.is_set() or self._is_overdue(space):
+                await self._sweep(space)
+            elif ledger.pending()[0] < LEAST_BYTES:
+                spare_since = weighed_at = now()
+            elif weighed_at < deleted_at + QUIET_S <= now() or weighed_at + BUSY_S <= now():
+                spare_bytes, weighed_at = SPARE_BYTES_PER_S * (now() - spare_since), now()
+                if cells := space.layout().worth_compacting(ledger.spans(), space.compression(), spare_bytes):
+                    ledger.begin_job(cells)
+                    await self._do_job(space)
+                    spare_since = now()
+            if last_write == space.last_write() and not space.is_saved:
+                space.save()  # so that a node that is killed while it is idle need not sweep everything
+            last_write = space.last_write()
+            self._show(space)
+
+    def _show(self, space: EngineSpace) -> None:
+        self._node.counters.set("bytes_to_free", space.waiting_bytes())
+        self._node.counters.set("erased_until_s", space.ledger.erased_until_us // 1_000_000)
+
+    def _is_overdue(self, space: EngineSpace) -> bool:
+        ledger = space.ledger
+        age_s = abs(self._wall_us() - ledger.swept_us) / 1e6  # the clock may have been set back
+        return bool(ledger.cells or ledger.is_partial) and age_s >= self._sweep_within_s
+
+    async def _sweep(self, space: EngineSpace) -> None:
+        self._is_asked.clear()
+        self._sweeps_begun += 1
+        (asked_of, until_us), self._asked = self._asked, (None, 0)
+        space.ledger.begin_sweep(self._wall_us(), until_us if asked_of is space else 0)
+        await self._do_job(space)
+
+    async def _do_job(self, space: EngineSpace) -> None:
+        """Do what is left of the ledger's job. Raises Unavailable."""
+        ledger = space.ledger
+        space.save()
+        self._show(space)
+        is_flushed = False  # the write buffers may have rows of the job
+        while ledger.job:
+            layout = space.layout()
+            is_flushed |= not layout.buffered
+            piece, is_clean = await asyncio.to_thread(
+                self._next_piece, layout, ledger.job, space.share_on_disk(), is_flushed
+            )
+            self._require(space)
+            if not is_clean:
+                await self._compact(space, piece)
+                is_flushed = True
+            ledger.compacted(piece)
+            space.save()
+            self._show(space)
+        await self._wait_for_old_files(space)
+        ledger.end_job()
+        space.save()
+        self._sweeps_done, self.waits_for = self._sweeps_begun, ""
+
+    def _next_piece(self, layout: Layout, job: list[Span], share_on_disk: float, is_flushed: bool) -> tuple[Span, bool]:
+        """Return a piece whose new tables fit on the disk beside the old ones, and whether it is clean already.
+
+        Raises Unavailable if there is none.
+        """
+        least = math.inf
+        for piece in chain(layout.pieces(job, max(PIECE_BYTES, layout.size // MOST_PIECES)), layout.pieces(job, 0)):
+            if is_flushed and layout.is_clean(piece):
+                return piece, True
+            least = min(least, layout.read_by(piece) - piece.size * share_on_disk)
+            if least <= self._room():
+                return piece, False
+        raise Unavailable(f"free space on its disk: a compaction needs {math.ceil(least / (1 << 20))} MiB for a while")
+
+    def _room(self) -> float:
+        """Return the bytes that a compaction may take for a while: it must not make the node reject writes.
+
+        If it does already, then up to half of the reserve, below which reads begin to fail.
+        """
+        disk = self._disk
+        if disk.free_bytes < 0:
+            return math.inf  # not known
+        return max(0, disk.free_bytes - (disk.reserve_bytes // 2 if disk.full else disk.reserve_bytes))
+
+    async def _compact(self, space: EngineSpace, piece: Span) -> None:
+        """Compact in a thread, in this replica's turn. The pause after it is the turn of the others."""
+        async with contextlib.AsyncExitStack() as turn:
+            self.waits_for = "its turn to compact"
+            await turn.enter_async_context(self.turns.taken())
+            done = self._node.counters.totals.get("compactions", 0)
+            self.waits_for = f"the compaction of its database ({done:,} ranges since its start)"
+            async with self._node.background.job():
+                await asyncio.to_thread(space.compact, piece)
+                await turn.aclose()
+        self._node.counters.add("compactions")
+        self._require(space)
+
+    async def _wait_for_old_files(self, space: EngineSpace) -> None:
+        old, looks = space.old_files(), 0
+        while old:
+            self.waits_for = f"the end of scans that still read {len(old)} old files"
+            await asyncio.sleep(OLD_FILES_S if looks < COLLECT_AFTER_LOOKS else LOOK_S)
+            looks += 1
+            if looks % COLLECT_AFTER_LOOKS == 0:
+                gc.collect()  # a scan that was given up may be reachable only by the collector, which runs rarely
+            self._require(space)
+            old &= space.old_files()
+
+    def _require(self, space: EngineSpace) -> None:
+        """Raise Unavailable if an engine is no longer open: it must not be used then."""
+        if self.space is not space:
+            raise Unavailable("its database was closed")
