@@ -220,6 +220,7 @@ class Placements:
                 "buckets_moved": placement.growth.moved,
                 "buckets": len(moving),
                 "buckets_missing": len(placement.missing),
+                "is_emptied": not replica.owned,
                 "reason": self.reason,
             }
         }

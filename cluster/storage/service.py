@@ -31,6 +31,7 @@ from ..messages import (
     AskRestore,
     AskSame,
     AskSpace,
+    AskTurn,
     BeginRestore,
     Check,
     Follow,
@@ -40,6 +41,8 @@ from ..messages import (
     Ping,
     Place,
     Pong,
+    Purge,
+    PurgeRows,
     ReadFeed,
     ReadItems,
     ReadPages,
@@ -68,6 +71,7 @@ from .life_cycle import REOPEN_S, LifeCycle
 from .pending_requests import weight
 from .placements import Placements
 from .priorities import is_background, is_fetching, is_of_client, is_read_of_client
+from .purges import Purges
 from .restore_gate import RestoreDoor, is_refused
 from .space_used import space_used
 from .standstill import PATIENCE_S, Standstill
@@ -150,7 +154,6 @@ class StorageService:
         self._versions = versions or PrivateVersions(config.version_cache_mb << 20)
         self._random = random.Random(seed)
         self._wall_us = wall_us
-        self._erase_within_s = erase_within_s
         self._settings = settings_of(config)
         self._reader = CacheService(
             name,
@@ -180,6 +183,7 @@ class StorageService:
         self._count_reads: CountReads = CountReads(node, self._steps, self._reader)
         self._comparisons = Comparisons(node, self._life, self._steps)
         self._placements = Placements(node, group, self._steps, self._life)
+        self._purges = Purges(node, self._life, self._steps, self._disk, wall_us, erase_within_s)
         self._life.hear_growth = self._placements.hear
 
     # ------------------------------------------------------------ Service
@@ -196,6 +200,7 @@ class StorageService:
         self._node.keep(self._watch())
         self._node.keep(self._comparisons.run())
         self._node.keep(self._placements.run())
+        self._purges.start()
         self._steps.plan_end()
 
     def allow_votes(self) -> None:
@@ -222,6 +227,8 @@ class StorageService:
                 return await self._reader.handle(message)
             case AskSpace():
                 return await space_used(self._node.identity.folder, self._life.replica)
+            case Purge() | PurgeRows() | AskTurn():
+                return self._purges.answer(message)
             case Ping():
                 return Pong()
             case _ if question is not None or type(message) in _HANDLERS:
@@ -372,6 +379,7 @@ class StorageService:
             "catch_up": dict(self._comparisons.figures),
             "takes_writes": not (self._disk.full or self._door.closed),
             "quarantine": self._quarantine.alarms(),
+            "space": self._purges.status(),
         }
         if self._life.rejoining is not None:
             figures["state"] = LEARNING

@@ -191,6 +191,7 @@ def test_a_group_comes_and_goes_while_everything_is_read_and_written(cluster: Co
     assert cluster_status(NAMESPACE)["state"] == "serving"
     kept = {path.name.partition(".removed-")[0] for path in folder.glob("storage-1-*.removed-*")}
     assert kept == {f"storage-1-{replica}" for replica in range(3)}
+    until(lambda: not list(folder.glob("storage-1-*/engine*")), "their data is gone, which nobody would erase")
 
 
 COLD_ITEMS = {f"old-{owner}": {at: b"value %d" % at for at in range(20)} for owner in range(60)}

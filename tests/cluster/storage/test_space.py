@@ -1,0 +1,267 @@
+"""The space of deleted rows comes back without further writes."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import shutil
+import threading
+from pathlib import Path
+
+import pytest
+from erasing_group import ErasingGroup, hurry, owner
+from markers import disk_bytes, files_with, marker
+from storage_cluster import wait_for
+from timetier.cluster.storage import compactions
+from timetier.cluster.storage.engine import EngineDamaged, EngineFailed, RocksEngine
+from timetier.cluster.storage.engine_space import LEDGER_FILE, EngineSpace
+from timetier.cluster.storage.garbage import END, Span
+
+MIB = 1 << 20
+ALL = Span(b"", END)
+
+
+@pytest.fixture(autouse=True)
+def _hurried(monkeypatch: pytest.MonkeyPatch) -> None:
+    hurry(monkeypatch)
+
+
+def engine_in(folder: Path) -> RocksEngine:
+    folder.mkdir(exist_ok=True)
+    return RocksEngine(folder, create=True, cache_mb=8, write_buffer_mb=4)
+
+
+def key(bucket: int, number: int) -> bytes:
+    return b"R" + bucket.to_bytes(4, "big") + number.to_bytes(4, "big")
+
+
+def fill(engine: RocksEngine, bucket: int, rows: int, size: int) -> list[bytes]:
+    keys, source = [key(bucket, number) for number in range(rows)], random.Random(bucket)
+    engine.put_all(keys, [source.randbytes(size) for _ in keys])
+    engine.commit()
+    return keys
+
+
+def delete(engine: RocksEngine, keys: list[bytes]) -> None:
+    for one in keys:
+        engine.delete(one)
+    engine.commit()
+
+
+async def filled(group: ErasingGroup, owners: int = 4) -> None:
+    """Write a MiB for each owner."""
+    for number in range(owners):
+        await group.store(owner(number), *[marker(100 * number + at, MIB // 16) for at in range(16)])
+
+
+# ------------------------------------------------------------ the engine
+
+
+def test_a_few_large_rows_among_many_small_ones_are_counted_by_their_bytes(tmp_path: Path) -> None:
+    engine = engine_in(tmp_path)
+    fill(engine, 1, 5_000, 20)
+    large = fill(engine, 2, 40, 50_000)
+    engine.space.compact(ALL)
+    assert engine.space.waiting_bytes() == 0
+    before = disk_bytes(tmp_path)
+    delete(engine, large)
+    waiting = engine.space.waiting_bytes()
+    engine.space.compact(ALL)
+    assert waiting == pytest.approx(before - disk_bytes(tmp_path), rel=0.1)
+    assert engine.space.waiting_bytes() == 0, (
+        "also if it was RocksDB's own compaction, of which the ledger knows nothing"
+    )
+    engine.close()
+
+
+def test_the_ledger_survives_a_restart_and_tells_when_it_may_lack_deletions(tmp_path: Path) -> None:
+    engine = engine_in(tmp_path / "a")
+    small = fill(engine, 1, 10, 10)
+    delete(engine, fill(engine, 2, 40, 50_000))
+    cells = dict(engine.space.ledger.cells)
+    delete(engine, small)
+    engine.sync()
+    shutil.copytree(tmp_path / "a", tmp_path / "killed")
+    engine.close()
+    stopped, killed = engine_in(tmp_path / "a"), engine_in(tmp_path / "killed")
+    assert (len(stopped.space.ledger.cells), stopped.space.ledger.is_partial) == (2, False)
+    assert (killed.space.ledger.cells, killed.space.ledger.is_partial) == (cells, True)
+    stopped.close()
+    killed.close()
+
+
+@pytest.mark.parametrize("content", [None, b"", b"\x05\0\0\0" + bytes(9)], ids=["missing", "empty", "damaged"])
+def test_a_database_without_a_ledger_is_compacted_once(tmp_path: Path, content: bytes | None) -> None:
+    engine = engine_in(tmp_path)
+    assert engine.space.ledger.job is None
+    fill(engine, 1, 10, 10)
+    engine.close()
+    (tmp_path / LEDGER_FILE).unlink()
+    if content is not None:
+        (tmp_path / LEDGER_FILE).write_bytes(content)
+    engine = engine_in(tmp_path)
+    assert engine.space.ledger.job == [ALL]
+    engine.close()
+
+
+def test_a_compaction_that_meets_damage_raises_although_rocksdict_does_not(tmp_path: Path) -> None:
+    engine = engine_in(tmp_path)
+    keys = fill(engine, 1, 100, 5_000)
+    engine.space.compact(ALL)
+    (table,) = tmp_path.glob("*.sst")
+    with table.open("r+b") as file:
+        file.seek(250_000)
+        file.write(bytes(100))
+    delete(engine, keys[:1])
+    with pytest.raises(EngineDamaged):
+        engine.space.compact(ALL)
+    engine.abandon()
+
+
+@pytest.mark.parametrize("end", [RocksEngine.close, RocksEngine.abandon])
+def test_closing_interrupts_the_compactions_of_another_thread(tmp_path: Path, end: object) -> None:
+    engine = engine_in(tmp_path)
+    keys = fill(engine, 1, 1_000, 4_000)
+    engine.put(b"Nlast", marker(1))
+    engine.commit()
+    engine.sync()
+    errors: list[str] = []
+    has_begun = threading.Event()
+
+    def compact(space: EngineSpace) -> None:
+        try:
+            while True:
+                space.compact(ALL)
+                has_begun.set()
+        except EngineFailed as error:
+            errors.append(str(error))
+
+    thread = threading.Thread(target=compact, args=(engine.space,))
+    thread.start()
+    has_begun.wait()
+    assert callable(end)
+    end(engine)
+    thread.join()
+    assert len(errors) == 1
+    engine = engine_in(tmp_path)  # so its lock was released
+    assert None not in engine.get_many([*keys, b"Nlast"])
+    engine.close()
+
+
+def test_a_scan_keeps_old_files_until_it_ends(tmp_path: Path) -> None:
+    engine = engine_in(tmp_path)
+    engine.put(key(1, 1), marker(1))
+    engine.commit()
+    engine.space.compact(ALL)
+    scan = engine.scan(b"R", b"S")
+    delete(engine, [key(1, 1)])
+    engine.space.compact(ALL)
+    (kept,) = files_with(tmp_path, marker(1))[-1:]
+    assert kept.name in engine.space.old_files()
+    del scan
+    assert not kept.exists()
+    engine.close()
+
+
+# ------------------------------------------------------------ nodes
+
+
+@pytest.mark.parametrize("place", ["log", "last level"])
+def test_deleted_timelines_leave_the_disks_of_an_idle_group(tmp_path: Path, place: str) -> None:
+    async def scenario() -> None:
+        async with ErasingGroup(tmp_path) as group:
+            await filled(group, 3)
+            if place == "last level":
+                group.to_last_level()
+            assert min(group.sizes()) > 3 * MIB
+            for number in range(2):
+                await group.wipe(owner(number))
+            await wait_for(lambda: max(group.sizes()) < 1.5 * MIB, "the space to come back")
+            assert group.having(marker(200, MIB // 16)) == [0, 1, 2]
+            await wait_for(lambda: not group.services[0].status()["space"]["waiting_bytes"] > MIB / 4, "the figure")
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.long
+def test_replicas_compact_in_turns_also_with_a_peer_down(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    working: list[EngineSpace] = []
+    most = [0]
+    refused = threading.Event()
+    compact = EngineSpace.compact
+
+    def watched(space: EngineSpace, span: Span) -> None:
+        working.append(space)
+        most[0] = max(most[0], len(working))
+        refused.wait(300)
+        compact(space, span)
+        working.remove(space)
+
+    async def scenario() -> None:
+        async with ErasingGroup(tmp_path) as group:
+            await filled(group, 2)
+            group.to_last_level()
+            monkeypatch.setattr(EngineSpace, "compact", watched)
+            await group.stop(0)
+            await group.wipe(owner(0))
+
+            def waiting() -> int:
+                return sum("turn" in one.status()["space"]["waits_for"] for one in group.services.values())
+
+            await wait_for(lambda: most[0] > 1 or (bool(working) and waiting() == 1), "one to wait for the other")
+            await asyncio.sleep(0.3)  # it asks again and again
+            refused.set()
+            await wait_for(lambda: max(group.sizes()[1:]) < 1.5 * MIB, "the space to come back")
+            assert most == [1]
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.long
+def test_a_compaction_waits_for_room_and_goes_on_after_a_restart(tmp_path: Path) -> None:
+    free = [1 << 40]
+
+    async def scenario() -> None:
+        async with ErasingGroup(tmp_path, free_bytes=lambda _: free[0]) as group:
+            await filled(group)
+            group.to_last_level()
+            free[0] = (group.config.disk_reserve_mb + 2) * MIB  # but 3 MiB stay
+            await wait_for(lambda: all(one._disk.free_bytes == free[0] for one in group.services.values()), "a look")
+            await group.wipe(owner(0))
+            await wait_for(
+                lambda: all("free space" in one.status()["space"]["waits_for"] for one in group.services.values()),
+                "all to wait",
+            )
+            assert group.count("compactions") == [0, 0, 0]
+            assert min(group.sizes()) > 4 * MIB
+            for number in range(3):
+                await group.stop(number)
+            free[0] = (group.config.disk_reserve_mb - 2) * MIB  # no writes are accepted: a part of the reserve is used
+            for number in range(3):
+                await group.start(number)
+                assert group.engine(number).space.ledger.job
+            await wait_for(lambda: all(group.engine(one).space.ledger.job is None for one in range(3)), "the jobs")
+            assert max(group.sizes()) < 3.6 * MIB
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.long
+def test_little_garbage_waits_until_its_compaction_is_affordable(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(compactions, "SPARE_BYTES_PER_S", 0)
+
+    async def scenario() -> None:
+        async with ErasingGroup(tmp_path) as group:
+            await filled(group, 6)
+            await group.store(owner(9), marker(900, 300_000))
+            group.to_last_level()
+            await group.wipe(owner(9))
+            await wait_for(lambda: group.services[0].status()["space"]["waiting_bytes"] > 290_000, "the deletion")
+            await asyncio.sleep(0.3)
+            assert group.count("compactions") == [0, 0, 0]
+            monkeypatch.setattr(compactions, "SPARE_BYTES_PER_S", 100 * MIB)
+            await wait_for(lambda: not group.having(marker(900, 300_000)), "the compaction")
+
+    asyncio.run(scenario())
