@@ -76,7 +76,9 @@ class Compactions:
             except Exception as error:  # of any kind: the job stays in the ledger
                 if self.space is space:
                     self._note_failure(error)
-            await asyncio.sleep(RETRY_S if space is not None and self.space is space else LOOK_S)
+            has_failed = space is not None and self.space is space
+            self.waits_for = self.waits_for if has_failed else ""
+            await asyncio.sleep(RETRY_S if has_failed else LOOK_S)
 
     def _note_failure(self, error: Exception) -> None:
         if str(error) != self.waits_for:
@@ -93,7 +95,8 @@ class Compactions:
         deleted_at = weighed_at = spare_since = now()
         while True:
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._is_asked.wait(), LOOK_S)
+                async with asyncio.timeout(LOOK_S):
+                    await self._is_asked.wait()
             self._require(space)
             if space.deletions != deletions:
                 deletions, deleted_at = space.deletions, now()

@@ -44,7 +44,8 @@ class Rounds:
         """Do a round whenever one is asked for, or after `due_in_s()` seconds without one."""
         while True:
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._wanted.wait(), due_in_s())
+                async with asyncio.timeout(due_in_s()):
+                    await self._wanted.wait()
             pause_s = RETRY_S
             while not await self._attempt():
                 await asyncio.sleep(pause_s)
