@@ -91,15 +91,16 @@ class NamedFile:
     live_bytes: int = 0
 
 
-def announce(run: SinkRun, groups: Iterable[int]) -> Script[set[int]]:
+def announce(run: SinkRun, groups: Iterable[int], *, partial: bool = False) -> Script[set[int]]:
     """Announce the run's epoch to cold nodes. Return the groups whose nodes all accepted it.
 
-    No earlier run can write to these groups any more.
+    No earlier run can write to these groups any more. `partial`: as in `FileRemove`.
     """
     told: set[int] = set()
     for group in groups:
         nodes = run.cold_nodes(group)
-        answers = yield [Call(node, FileRemove([], run.epoch.number), run.settings.call_timeout_s) for node in nodes]
+        message = FileRemove([], run.epoch.number, partial)
+        answers = yield [Call(node, message, run.settings.call_timeout_s) for node in nodes]
         refused = _refusals(nodes, answers)
         if refused:
             run.report.add_error(f"cold group {group} may still accept files of an earlier run ({'; '.join(refused)})")

@@ -8,7 +8,7 @@ replaced it. So the link names the version of each deletion in `later`, and repl
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from itertools import compress
 
 import msgspec
@@ -16,6 +16,7 @@ import msgspec
 from ..blocks.link import Link
 from ..blocks.rows import Rows
 from ..datasets.overlays import HiddenRows
+from ..erasures import Erasures, last_version
 from ..keys import split_item_key, timeline_hash, timestamp_floor
 
 
@@ -66,6 +67,16 @@ def without_hidden(link: Link, blocks: Iterable[Rows], facts: HiddenRows) -> tup
             )
         )
     return msgspec.structs.replace(link, later=sorted(later.items())), left
+
+
+def after_deletions(link: Link, wiped: Mapping[bytes, int], erasures: Mapping[bytes, Erasures]) -> Link:
+    """Return the link with the versions of those deletions of many items, by owner, that may hide rows of it."""
+    later = dict(link.later)
+    for owner in {owner for owner, up_to in wiped.items() if up_to} | erasures.keys():
+        owner_hash, up_to, spans = timeline_hash(link.table, owner), wiped.get(owner, 0), erasures.get(owner, ())
+        if link.holds_deleted(owner_hash, up_to, spans):
+            later[owner_hash] = max(max(up_to, last_version(spans)) + 1, later.get(owner_hash, 0))
+    return msgspec.structs.replace(link, later=sorted(later.items()))
 
 
 def _hidden_by(facts: HiddenRows, owner: bytes, key: bytes, version: int) -> int:

@@ -38,6 +38,7 @@ from .dropped_files import take_dropped_files
 from .erasure import GRACE_SHARE, ColdErasure
 from .file_writer import Filing, Pending
 from .garbage import Garbage
+from .hidden_rows import after_deletions
 from .horizons import spread_horizon
 from .idle import delete_idle
 from .merge import merge_window
@@ -264,6 +265,7 @@ class _Run:
                 wiped |= {owner: up_to for owner, (up_to, _) in others.items()}
                 erasures |= {owner: spans for owner, (_, spans) in others.items() if spans}
                 rows = merge_window(window, old_rows, wiped, horizon, erasures)
+                window.old = window.old and after_deletions(window.old, wiped, erasures)
                 self.filing.add_window(task, cold_group, pending, window, rows)
             except TimeTierError as error:
                 run.unlinked.add(bucket)

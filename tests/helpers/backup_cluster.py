@@ -60,7 +60,9 @@ class Cluster:
         disks: int = 1,
         buckets: int = BUCKETS,
         tables: Mapping[str, TablePolicy] = TABLES,
+        erase_within_s: float = 7 * 86_400.0,
     ) -> None:
+        self.erase_within_s = erase_within_s
         self.folder = folder
         self.network = MemoryNetwork()
         self.client: MemoryCarrier = self.network.carrier("client")
@@ -114,6 +116,7 @@ class Cluster:
             config=StorageConfig(engine_cache_mb=8, engine_write_buffer_mb=4),
             counters=Counters(),
             seed=replica,
+            erase_within_s=self.erase_within_s,
         )
         await service.start()
         identity.mark_formatted()

@@ -82,3 +82,10 @@ def test_the_program_explains_its_options() -> None:
     assert result.exit_code == 0
     for option in ("--namespace", "--table", "--before", "--by-event-time", "--run", "--check-files"):
         assert option in result.output
+
+
+def test_the_report_claims_erasure_only_after_a_purge() -> None:
+    report = {**SinkReport("a", erased_before=86_400.0).to_dict(), "id": "a", "state": "succeeded"}
+    assert "cold files are erased up to 1970-01-02" in report_text(report)
+    assert "no file of the cluster" not in report_text(report)
+    assert "no file of the cluster" in report_text({**report, "purged": True})

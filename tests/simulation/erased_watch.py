@@ -1,13 +1,14 @@
-"""Checks that when a round of erasure has ended, no cold file has a value that was deleted before it began."""
+"""Checks of erasure: a round leaves no value that was deleted before it began, and no block loses a row too early."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING
 
-from timetier.cluster.blocks.block import checksum, decode_block, read_index
+from timetier.cluster.blocks.block import DecodedBlock, checksum, decode_block, read_index
+from timetier.cluster.blocks.link import Block, Link
 from timetier.cluster.errors import Corrupt
-from timetier.cluster.keys import timeline_key
+from timetier.cluster.keys import timeline_hash, timeline_key, timestamp_floor
 from timetier.cluster.sink.run_record import RunRecord
 
 from .plan import BUCKETS
@@ -30,6 +31,30 @@ class ErasedWatch:
         self._of_run: dict[int, Versions] = {}  # of all timelines when an epoch was taken
         self._of_round: dict[int, Versions] = {}  # those of the run that began it, by its `began_us`
         self._erased_us = 0
+        self._linked: dict[tuple[int, int], set[tuple[bytes, bytes, int]]] = {}  # rows, by bucket and window
+
+    def link(self, link: Link, read: Callable[[Link, Block], DecodedBlock | None], horizon: int) -> None:
+        """Check a new link: a replica that may answer by it knows what has replaced each row that it lacks."""
+        place = link.bucket, link.window_start
+        before = self._linked.pop(place, set())
+        rows: set[tuple[bytes, bytes, int]] = set()
+        for block in link.blocks:
+            decoded = read(link, block)
+            if decoded is None:
+                return
+            its = decoded.all_rows()
+            rows.update(zip(its.owners, its.keys, its.versions, strict=True))
+        self._linked[place] = rows
+        for owner, key, version in sorted(before - rows):
+            timeline = timeline_key(link.table, owner, BUCKETS)
+            history, needed = self._truth.of(timeline), link.needed_version(timeline_hash(link.table, owner))
+            live = history.items(needed).get(key) if needed <= history.version else None
+            if key >= timestamp_floor(horizon) and live is not None and live.version == version:
+                self._report(
+                    "G8: every item is hot or behind a link",
+                    f"run {link.run} takes {show_key(key)} of {show_timeline(timeline)} out of its block, though a "
+                    f"replica may answer at version {needed}, which has it",
+                )
 
     def record(self, record: RunRecord) -> None:
         """Check a chosen state of the record of the sink's runs."""

@@ -11,7 +11,7 @@ from cold_model import BUCKETS, TABLE, cold_file, view_of
 from sink_world import SETTINGS, Stepper, World, is_link_write, with_world
 from timetier.cluster.blocks.link import Link
 from timetier.cluster.errors import ProtocolError
-from timetier.cluster.keys import MAX_TIMESTAMP, bucket_of, item_key, timeline_key
+from timetier.cluster.keys import MAX_TIMESTAMP, bucket_of, item_key, timeline_hash, timeline_key
 from timetier.cluster.messages import Failure, Message, Scan, Write
 from timetier.cluster.sink import file_writer as filing
 from timetier.cluster.sink import run_record
@@ -520,7 +520,7 @@ def test_no_rewrite_carries_wiped_rows_of_anybody_along(tmp_path: Path) -> None:
             return answer
 
         wiped = timeline_key(TABLE, beside, BUCKETS)
-        world.storage.wipe(beside)
+        entry = world.storage.wipe(beside)
         world.storage.put(b"owner-0", 20, b"late", 2)
         world.remember()
         setattr(world.storage, "answer", silent)  # noqa: B010
@@ -528,6 +528,8 @@ def test_no_rewrite_carries_wiped_rows_of_anybody_along(tmp_path: Path) -> None:
         assert report.rows == 1
         assert rows_in_blocks(world, beside) == 0
         assert rows_in_blocks(world, b"owner-0") == 6
+        (link,) = world.storage.links(bucket)
+        assert link.needed_version(timeline_hash(TABLE, beside)) == entry, "no replica answers as of before the wipe"
 
     with_world(tmp_path, body)
 
