@@ -208,7 +208,7 @@ def growth_status(namespace: str = "timetier", *, address: str | None = None) ->
 def remove_surplus(namespace: str) -> list[str]:
     """Stop the nodes of groups that no longer belong to the cluster. Return their names.
 
-    Their folders stay, under names that end in `.removed-` and the time.
+    Their folders stay, under names that end in `.removed-` and the time; those of storage nodes without their data.
 
     Raises Unavailable when one does not end.
     """
