@@ -17,13 +17,12 @@ from dataclasses import dataclass
 from ..blocks.link import Link
 from ..effects import Script
 from ..errors import TimeTierError
-from ..keys import system_timeline
 from ..pacing import Limits, Traffic, paced
 from ..topology import TablePolicy
 from ..view import View
-from .calls import SinkSettings, current_versions, links_since
+from .calls import SinkSettings
 from .cold_calls import are_leaving, fetch_blocks
-from .file_facts import announce, list_files
+from .file_facts import announce, list_files, versioned_links
 from .file_writer import Filing, Pending
 from .garbage import Garbage
 from .plan import CutOffs
@@ -135,21 +134,10 @@ class _Moves:
         buckets = self._run.view.routing.topology.buckets
         for start in range(0, buckets, _BUCKETS_AT_ONCE):
             part = range(start, min(start + _BUCKETS_AT_ONCE, buckets))
-            for bucket, (_, links) in (yield from self._links_of(part)).items():
+            for bucket, (_, links) in (yield from versioned_links(self._run, part)).items():
                 for table in sorted({link.table for link in links if self._is_misplaced(link)}):
                     found.setdefault(table, []).append(bucket)
         return found
-
-    def _links_of(self, buckets: range | list[int]) -> Script[dict[int, tuple[int, list[Link]]]]:
-        """Return the links of buckets, each with a version of the bucket's system timeline.
-
-        If that version is still the last one, no other link exists. Raises Unavailable, ProtocolError.
-        """
-        timelines = {system_timeline(bucket): bucket for bucket in buckets}
-        found = yield from current_versions(self._run.view, list(timelines), self._run.settings)
-        versions = {timelines[key]: version for key, version in found.items()}
-        links = yield from links_since(self._run.view, versions, self._run.settings)
-        return {bucket: (versions[bucket], its) for bucket, its in links.items()}
 
     # ------------------------------------------------------------ moving
 
@@ -171,7 +159,7 @@ class _Moves:
     def _move_bucket(self, task: TableSink, bucket: int) -> Script[None]:
         """Copy the misplaced blocks of a bucket. Raises Fenced, Unavailable, Corrupt, ProtocolError."""
         run = self._run
-        ((version, links),) = (yield from self._links_of([bucket])).values()
+        ((version, links),) = (yield from versioned_links(run, [bucket])).values()
         pending = Pending(bucket, version, [], [])
         group = run.view.routing.cold_group_of(bucket)
         for link in links:
@@ -200,7 +188,7 @@ class _Moves:
         if not leaving:
             return True
         # In this order: a node that takes no new file and has none will never have one.
-        closed = (yield from announce(run, leaving)) >= set(leaving)
+        closed = (yield from announce(run, leaving, partial=True)) >= set(leaving)
         closed &= yield from are_leaving([node for group in leaving for node in run.cold_nodes(group)], run.settings)
         left: dict[str, int] = {}
         for group in leaving:

@@ -292,7 +292,9 @@ def test_an_explanation_is_text_json_and_pickle(tmp_path: Path) -> None:
         assert told["owner_base64"] == "//4="
         assert told["items"][0]["id_base64"] == "/w=="
         assert told["links"][0]["blocks"][0]["copies"][0]["disk"] == 0
+        assert told["to_erase"]["cold_rows"] == 0
         text = explanation_text(found)
+        assert "still to be erased: no row" in text
         for words in ("proven by a majority", "tier: cold", "intact: ", "next sink: not known", "storage-0-1"):
             assert words in text
 

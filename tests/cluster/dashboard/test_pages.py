@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 from timetier.cluster.admin.disk_use import DiskUse
-from timetier.cluster.admin.explanation import AGREES, Explanation, ReplicaView, WindowView
+from timetier.cluster.admin.explanation import AGREES, ErasureView, Explanation, ReplicaView, WindowView
 from timetier.cluster.admin.tiers import Survey, TableTiers
 from timetier.cluster.config.model import Config
 from timetier.cluster.config.tables import TableConfig
@@ -195,6 +195,14 @@ def test_the_picture_of_a_timeline_shows_the_age_at_which_items_sink() -> None:
     assert told["border"] == pytest.approx(600 * 69 / 99, abs=0.1)
     assert [len(lane["boxes"]) for lane in told["lanes"]] == [1, 0]
     assert timeline(explained(windows=[]), 0)["lanes"] == []
+
+
+def test_the_page_of_a_timeline_says_what_is_still_to_be_erased() -> None:
+    told = timeline(explained(to_erase=ErasureView(cold_rows=20, cold_files=["a.arrow"])), 100 * DAY_US)
+    content = {"table": "t", "owner": "alice", "tables": [], "next": next_sink({}, 0.0), **told}
+    assert "Still to be erased: 20 rows in 1 cold file." in Renderer().render(
+        "timeline.html", frame(cluster(), **content)
+    )
 
 
 def test_a_chart_has_gaps_where_nothing_is_known() -> None:

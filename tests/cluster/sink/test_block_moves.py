@@ -151,3 +151,17 @@ def test_a_group_that_is_to_be_removed_takes_no_new_file(tmp_path: Path) -> None
         await world.stop()
 
     asyncio.run(run())
+
+
+def test_a_group_that_is_removed_keeps_no_partial_file(tmp_path: Path) -> None:
+    async def run() -> None:
+        world = await grown(tmp_path)
+        world.change(ColdGrowth(8, 1, 2, 2))
+        part = FileWrite("a-1.arrow", 0, 0, b"part", False, 0)
+        assert isinstance(await world.network.carrier("sink").call("cold-1-0", part, 5.0), FileWritten)
+        world.change(ColdGrowth(9, 1, 2, 1))
+        assert (await world.move()).is_done
+        assert not world.files("*.part")
+        await world.stop()
+
+    asyncio.run(run())

@@ -218,6 +218,7 @@ def test_the_sink_is_run_and_followed_and_everything_stays_readable(shell: Shell
     assert_one_error_line(shell.run("sink", "--before", str(1_700_000_000 * 10**9), "--json"), 2, "commits", "--yes")
     done = shell.json("sink", "--table", "commits", "--before", "1970-01-02 00:00", "--by-event-time")
     assert (done["state"], done["rows"]) == ("succeeded", 1)
+    assert shell.json("sink", "--purge", "--table", "commits")["purged"]
     assert_one_error_line(shell.run("sink", "--namespace", "nowhere"), 1, "nowhere", "timetier up")
 
 
