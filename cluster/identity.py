@@ -35,7 +35,9 @@ from .durable_file import TEMPORARY_SUFFIX, make_folder_durably, write_durably
 from .errors import TimeTierError
 from .lives import PAST_LIVES
 
-FORMAT = 3  # 2 had no deleted spans (`erasures.py`). The first start with this program makes a 2 a 3
+# 2 had no deleted spans (`erasures.py`), 3 no timelines without a log (`paxos/old_entries.py`). The first start with
+# this program makes a folder one of this format.
+FORMAT = 4
 OLDEST_FORMAT = 2
 TOKEN_BITS = 20
 IDENTITY_FILE = "IDENTITY"

@@ -10,8 +10,9 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
+from ..digest_parts import comparable
 from ..keys import split_timeline
 
 EQUAL, DIFFERS, BEHIND, UNDECIDED = "equal", "differs", "behind", "undecided"
@@ -75,7 +76,7 @@ class Difference:
             others = _listed(r for r in sorted(self.told) if r not in self.outliers)
             return f"replica {numbers} differs from {others}"
         if self.kind == DIFFERS:
-            apart = len({told.digest for told in self.told.values() if told.known})
+            apart = len({told.digest for told in _comparable(self.told).values()})
             return "all replicas differ" if apart > 2 else "two replicas differ, and no majority decides which is right"
         return "could not be compared: it kept changing, or a replica could not report its state"
 
@@ -84,9 +85,19 @@ def _listed(numbers: object) -> str:
     return " and ".join(map(str, numbers))  # type: ignore[call-overload]
 
 
+def _comparable(told: Mapping[int, Told]) -> dict[int, Told]:
+    """Return the reports that are known, with what can be compared of their digests."""
+    found: dict[int, Told] = {}
+    for versions in {(answer.version, answer.system) for answer in told.values() if answer.known}:
+        alike = {r: answer for r, answer in told.items() if (answer.version, answer.system) == versions}
+        digests = comparable([answer.digest for answer in alike.values()])
+        found |= {r: replace(answer, digest=digest) for (r, answer), digest in zip(alike.items(), digests, strict=True)}
+    return {r: found[r] for r in told if r in found}
+
+
 def verdict(told: Mapping[int, Told], asked: int) -> str:
     """Return EQUAL, DIFFERS or UNDECIDED for the reports of `asked` replicas on one timeline."""
-    known = [answer for answer in told.values() if answer.known]
+    known = list(_comparable(told).values())
     digests: dict[tuple[int, int], set[bytes]] = {}
     for answer in known:
         digests.setdefault((answer.version, answer.system), set()).add(answer.digest)
@@ -102,7 +113,7 @@ def conclusion(group: int, timeline: bytes, told: dict[int, Told], target: int, 
     `told`: the last reports of each replica. `target`: the version that at least one replica had when the comparison
     began. `replicas`: number in the group, of which a majority decides what is right.
     """
-    current = {r: answer for r, answer in told.items() if answer.known and answer.version >= target}
+    current = {r: answer for r, answer in _comparable(told).items() if answer.version >= target}
     lagging = tuple(sorted(r for r, answer in told.items() if answer.known and answer.version < target))
     apart: dict[tuple[int, int], set[bytes]] = {}
     for answer in current.values():

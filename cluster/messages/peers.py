@@ -155,6 +155,7 @@ class State(_Peer):
     row_keys: list[bytes]  # item key + version, as in the engine
     rows: list[bytes]
     erasures: Erasures = ()
+    forgotten: int = 0  # the greatest stamp of the request ids that the sender has removed (`request_stamps.py`)
 
 
 SingleMessage = Prepare | Promise | Accept | Accepted | Nack | Chosen | Fetch | Entries | State

@@ -4,9 +4,9 @@
 #include <structmember.h>
 
 const char *const slot_names[SLOTS] = {
-    "accepted", "ballot", "chosen", "digest", "dirty", "erasures", "facts", "floor", "ids", "incoming", "key",
-    "log_bytes", "log_low", "log_mark", "noted", "open_bytes", "origin", "promised", "proposal", "settles", "waiting",
-    "wiped",
+    "accepted", "ballot", "checked", "chosen", "digest", "dirty", "erasures", "facts", "floor", "forgotten", "ids",
+    "incoming", "key", "log_bytes", "log_low", "log_mark", "noted", "open_bytes", "origin", "promised", "proposal",
+    "settles", "waiting", "wiped", "written",
 };
 
 typedef struct {

@@ -85,34 +85,41 @@ PyObject *loops_begin(Loops *self, PyObject *const *given, Py_ssize_t count) {
     return begun;
 }
 
-enum { MARK_NUMBERS = 11, MARK_CHOSEN = 0, MARK_FLOOR, MARK_LOG_LOW, MARK_WIPED, MARK_PROMISED_ENTRY, MARK_BALLOT,
-       MARK_LOG_MARK = 9, MARK_LOG_BYTES };
+enum { MARK_CHOSEN, MARK_FLOOR, MARK_LOG_LOW, MARK_WIPED, MARK_PROMISED_ENTRY, MARK_BALLOT, MARK_LOG_MARK = 9,
+       MARK_LOG_BYTES, MARK_CHECKED, MARK_FORGOTTEN, MARK_WRITTEN, MARK_NUMBERS };
 
-/* Return the row that records a timeline. `numbers`: of one with no ballot promised. */
+/* Return the row that records a timeline: see `Meta.encode`. `numbers`: of one with no ballot promised. */
 static PyObject *mark_of(const Loops *self, PyObject *timeline, const long long *numbers) {
     static const struct {
         int place, slot;
-    } facts[] = {{MARK_CHOSEN, CHOSEN}, {MARK_FLOOR, FLOOR},       {MARK_LOG_LOW, LOG_LOW},
-                 {MARK_WIPED, WIPED},   {MARK_LOG_MARK, LOG_MARK}, {MARK_LOG_BYTES, LOG_BYTES}};
+    } facts[] = {{MARK_CHOSEN, CHOSEN},   {MARK_FLOOR, FLOOR},         {MARK_LOG_LOW, LOG_LOW},
+                 {MARK_WIPED, WIPED},     {MARK_LOG_MARK, LOG_MARK},   {MARK_LOG_BYTES, LOG_BYTES},
+                 {MARK_CHECKED, CHECKED}, {MARK_FORGOTTEN, FORGOTTEN}, {MARK_WRITTEN, LAST_WRITE}};
     PyObject *promised = get(self, timeline, PROMISED), *erasures = get(self, timeline, ERASURES);
     if (promised == NULL || erasures == NULL)
         return NULL;
-    if (promised != self->no_ballot || !PyTuple_CheckExact(erasures) || PyTuple_GET_SIZE(erasures)) {
-        PyObject *meta = PyObject_CallMethod(timeline, "meta", NULL);
-        PyObject *row = meta == NULL ? NULL : PyObject_CallMethod(meta, "encode", NULL);
-        Py_XDECREF(meta);
-        return row;
-    }
-    unsigned char row[8 * MARK_NUMBERS];
     long long found[MARK_NUMBERS];
     memcpy(found, numbers, sizeof(found));
     for (size_t fact = 0; fact < sizeof(facts) / sizeof(facts[0]); fact++) {
         if (get_number(self, timeline, facts[fact].slot, &found[facts[fact].place]) < 0)
             return NULL;
     }
-    for (int at = 0; at < (int)sizeof(row); at++)
-        row[at] = (unsigned char)((unsigned long long)found[at / 8] >> 8 * (at % 8));
-    return PyBytes_FromStringAndSize((const char *)row, sizeof(row));
+    if (promised != self->no_ballot || !PyTuple_CheckExact(erasures) || PyTuple_GET_SIZE(erasures) ||
+        (found[MARK_CHOSEN] && found[MARK_LOG_LOW] > found[MARK_CHOSEN])) {
+        PyObject *meta = PyObject_CallMethod(timeline, "meta", NULL);
+        PyObject *row = meta == NULL ? NULL : PyObject_CallMethod(meta, "encode", NULL);
+        Py_XDECREF(meta);
+        return row;
+    }
+    unsigned char row[8 * MARK_NUMBERS + 1], *end = row;
+    int count = found[MARK_CHECKED] || found[MARK_FORGOTTEN] || found[MARK_WRITTEN] ? MARK_NUMBERS : MARK_CHECKED;
+    for (int number = 0; number < count; number++) {
+        if (number == MARK_CHECKED)
+            *end++ = 0xC1;
+        for (int byte = 0; byte < 8; byte++)
+            *end++ = (unsigned char)((unsigned long long)found[number] >> 8 * byte);
+    }
+    return PyBytes_FromStringAndSize((const char *)row, end - row);
 }
 
 /* marks(timelines): see `loops.py`. */

@@ -153,8 +153,15 @@ class Acceptor:
         for item in keys_with_rows(record.kinds, record.keys) if record is not None else ():
             self.core.engine.delete(row_key(timeline.key, item, entry))
         self.core.engine.delete(log_key(timeline.key, entry))
+        self.cancel_chore(timeline)
         timeline.record, timeline.accepted, timeline.learned = None, NO_BALLOT, False
         self.core.touch(timeline)
+
+    def cancel_chore(self, timeline: Timeline) -> None:
+        """Delete the chore of an accepted deletion that something else replaces: nothing would make it due."""
+        record = timeline.record
+        if record is not None and (WIPE in record.kinds or ERASE in record.kinds):
+            self.core.engine.delete(chore_key(timeline.key, timeline.chosen + 1))
 
     def install(self, timeline: Timeline, ballot: Ballot, value: Value) -> None:
         """Write an entry that a peer knows to be chosen, and apply it."""
@@ -178,6 +185,7 @@ class Acceptor:
                 self.core.versions.horizon_moved()
         self.core.is_half_written = True
         if timeline.record is not None and timeline.record.keys:
+            self.cancel_chore(timeline)
             kept = set(value.keys)
             for old in keys_with_rows(timeline.record.kinds, timeline.record.keys):
                 if old not in kept:

@@ -39,6 +39,7 @@ class CatchUp:
         self.acceptor = acceptor
         self._incoming_bytes = 0
         self._sending: dict[bytes, int] = {}  # timelines being sent in pieces -> version that the receiver will have
+        self._sent_us: dict[bytes, int] = {}  # the same -> when the last piece was sent
         self._waiting: dict[int, set[bytes]] = {}  # bucket -> timelines whose state waits for its system timeline
 
     # ---- the sender's side
@@ -69,15 +70,26 @@ class CatchUp:
             and timeline.log_bytes < TRANSFER_TAILS * settings.log_keep_bytes
         ):
             return True
-        del self._sending[timeline.key]
+        self._end_sending(timeline.key)
         return False
+
+    def sent_version(self, timeline: Timeline) -> int:
+        """Return the version as of which a state is being sent in pieces; the present one if there is none."""
+        since = self._sending.get(timeline.key)
+        if since is None:
+            return timeline.chosen
+        silent_s = abs(self.core.wall_us() - self._sent_us[timeline.key]) / 1e6
+        return min(since, timeline.chosen) if silent_s < self.core.settings.log_keep_s else timeline.chosen
+
+    def _end_sending(self, key: bytes) -> None:
+        del self._sending[key], self._sent_us[key]
 
     def _note_progress(self, timeline: Timeline, first: int) -> None:
         """Release the tail once the receiver of a state needs only entries that the usual tail has."""
         if timeline.key in self._sending:
             self._sending[timeline.key] = max(first - 1, self._sending[timeline.key])
             if timeline.chosen - first < self.core.settings.log_keep_entries:
-                del self._sending[timeline.key]
+                self._end_sending(timeline.key)
 
     def _send_state(self, timeline: Timeline, sender: int, message: Fetch) -> None:
         key = timeline.key
@@ -90,11 +102,14 @@ class CatchUp:
         names: list[bytes] = []
         rows: list[bytes] = []
         size = 0
-        following = b""
+        following = last = b""
         for seen, (name, row) in enumerate(self.core.engine.scan(prefix + cursor, prefix_end(prefix))):
-            if size >= self.core.settings.transfer_bytes or seen >= ROWS_PER_PIECE:
+            is_full = size >= self.core.settings.transfer_bytes or seen >= ROWS_PER_PIECE
+            # A link must not arrive without its tombstone, which may be dropped before the next piece.
+            if is_full and not (is_system(key) and name[:-VERSION_BYTES] == last[:-VERSION_BYTES]):
                 following = name[len(prefix) :]
                 break
+            last = name
             row_version = version_of(name)
             if row_version <= version and not timeline.hides(name[len(prefix) : -VERSION_BYTES], row_version):
                 names.append(name[len(prefix) :])
@@ -123,6 +138,7 @@ class CatchUp:
                 names,
                 rows,
                 timeline.erasures,
+                timeline.forgotten,
             ),
             timeline.dirty,
         )
@@ -130,13 +146,14 @@ class CatchUp:
     def hold_tail(self, key: bytes, version: int) -> None:
         """Keep the log tail while a timeline's state as of `version` is sent in pieces; see `keeps_tail`."""
         self._sending[key] = min(self._sending.get(key, version), version)
+        self._sent_us[key] = self.core.wall_us()
         if len(self._sending) > MAX_SENDING:
-            del self._sending[next(iter(self._sending))]
+            self._end_sending(next(iter(self._sending)))
 
     def let_tail_go(self, key: bytes, version: int) -> None:
         """Release the log tail after the state as of `version` was sent completely."""
         if self._sending.get(key) == version:
-            del self._sending[key]
+            self._end_sending(key)
 
     def recent_ids(self, timeline: Timeline, version: int) -> list[tuple[int, list[bytes]]]:
         """Return the request ids of the last entries up to `version`, by entry."""
@@ -208,7 +225,7 @@ class CatchUp:
             return
         incoming.complete = True
         incoming.ballot, incoming.origin, incoming.request_ids = message.ballot, message.origin, message.request_ids
-        incoming.wiped, incoming.erasures = message.wiped, message.erasures
+        incoming.wiped, incoming.erasures, incoming.forgotten = message.wiped, message.erasures, message.forgotten
         self._install_when_possible(timeline, sender, now)
 
     def _install_when_possible(self, timeline: Timeline, sender: int, now: float) -> None:
@@ -259,18 +276,22 @@ class CatchUp:
         self.core.is_half_written = True
         for name in old:
             engine.delete(name)
+        if not stays:
+            self.acceptor.cancel_chore(timeline)
         for name, row in incoming.rows:
             engine.put(prefix + name, row)
         self.core.quiet.forget(key)
         if incoming.rows:
             self.core.expiry.note(key, [min(incoming.rows)[0]])
-        ids = {incoming.version: [], **dict(incoming.request_ids)}
+        ids, now_us = dict(incoming.request_ids), self.core.wall_us()
         if stays and timeline.log_low > incoming.version + 1:
             ids = {}  # our own log begins later: it would have a gap
+        else:
+            timeline.log_low = min(ids, default=incoming.version + 1)
         for entry, request_ids in ids.items():
             last = entry == incoming.version
             ballot = incoming.ballot if last else NO_BALLOT
-            engine.put(log_key(key, entry), ids_record(ballot, incoming.origin, request_ids))
+            engine.put(log_key(key, entry), ids_record(ballot, incoming.origin, request_ids, now_us))
         if is_system(key):
             self.core.standings.stir(bucket_of(key))
             self.core.standings.replaced.add(bucket_of(key))
@@ -278,12 +299,14 @@ class CatchUp:
             for version in sorted({incoming.version, *(version_of(name) for name, _ in incoming.rows)}):
                 engine.put(chore_key(key, version), b"")
                 self.core.chores_due.append((key, version))
-        elif incoming.wiped > timeline.wiped or incoming.erasures != timeline.erasures:
+        elif incoming.wiped != timeline.wiped or incoming.erasures != timeline.erasures:
             engine.put(chore_key(key, incoming.version), b"")
             self.core.chores_due.append((key, incoming.version))
-        timeline.log_low = min(ids, default=timeline.log_low)
+        timeline.forgotten = max(timeline.forgotten, incoming.forgotten)
+        timeline.checked, timeline.written = 0, max(timeline.written, now_us)
         timeline.floor = max(timeline.floor, incoming.version)
-        timeline.wiped = max(timeline.wiped, incoming.wiped)
+        if timeline.wiped < incoming.version:  # even if it is greater: it may stand for rows that are replaced here
+            timeline.wiped = incoming.wiped
         timeline.erasures = joined(timeline.erasures, incoming.erasures) if stays else incoming.erasures
         if not stays:
             timeline.chosen = incoming.version
@@ -294,11 +317,12 @@ class CatchUp:
             timeline.learned = False
         timeline.mending = False
         self.core.ids.forget(timeline)
+        self.core.trim_queue.replaced(key)
         self.core.mark(timeline)
         self.core.touch(timeline)
         self.core.is_half_written = False
         self.core.counters.add("states_installed")
-        for entry, request_ids in sorted(ids.items()):
+        for entry, request_ids in sorted(ids.items()) or ([] if stays else [(incoming.version, [])]):
             self.core.on_chosen(timeline, entry, request_ids)
 
     def on_system_chosen(self, system: Timeline, now: float) -> None:

@@ -1,6 +1,7 @@
 """Chores: background work on a replica's rows after entries are chosen, a slice at a time.
 
-* trim: deletes log records beyond the kept tail, and with them the rows that newer versions have superseded;
+* trim: deletes log records beyond the kept tail, and with them the rows that newer versions have superseded (short
+  logs go by age: `old_entries.py`);
 * purge: deletes rows that a WIPE or an ERASE hides;
 * evict: deletes exactly the rows that a committed cold link holds, by the rule in `Link`;
 * expire: deletes rows below a retention horizon; see `expiry.py`, which has its own records on disk.
@@ -34,6 +35,7 @@ from ..keys import (
     timestamp_floor,
 )
 from ..messages import NO_BALLOT
+from ..request_stamps import last_stamp
 from .acceptor import Acceptor
 from .core import Core
 from .links import LinkIndex
@@ -45,6 +47,7 @@ from .rows import (
     end_of_rows,
     ids_record,
     keys_with_rows,
+    last_write,
     log_entry,
     log_key,
     prefix_end,
@@ -218,6 +221,8 @@ class Chores:
         if timeline.cleared:
             bucket, table, _ = split_timeline(key)
             self.core.wipes.note(key, timeline.wiped, timeline.erasures, self.links.of_table(bucket, table).links)
+        else:
+            self.core.wipes.clear(key)  # of a state that was replaced
 
     # ---- purge
 
@@ -249,6 +254,7 @@ class Chores:
             return
         timeline.floor = max(timeline.floor, *map(version_of, names))
         self.core.mark(timeline)  # first: a floor that is too high does no harm
+        self.core.trim_queue.note(timeline.key)
         self.core.is_half_written = True  # an older row of an item must not outlast a newer one
         for name in names:
             self.core.engine.delete(name)
@@ -376,11 +382,15 @@ class Chores:
                 superseded.update(dict.fromkeys(self._superseded(timeline, item, first_kept)))
         self.core.is_half_written = True
         for name, record in records.items():
+            if record.keys and log_entry(name) == timeline.checked + 1:
+                timeline.checked += 1
+            timeline.written = last_write(timeline.written, record, self.core.wall_us())
             if not keep_ids:
+                timeline.forgotten = max(timeline.forgotten, last_stamp(record.request_ids))
                 engine.delete(name)
                 self.core.counters.add("entries_trimmed")
             elif record.keys:
-                engine.put(name, ids_record(record.ballot, record.origin, record.request_ids))
+                engine.put(name, ids_record(record.ballot, record.origin, record.request_ids, record.written))
                 self.core.counters.add("entries_emptied")
         for name in superseded:
             engine.delete(name)

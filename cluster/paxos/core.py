@@ -9,6 +9,7 @@ from .expiry import Expiry
 from .journal import Journal
 from .sink_horizons import Quiet
 from .state import ReplicaState
+from .trim_queue import TrimQueue
 from .wipes import Wipes
 
 
@@ -19,9 +20,11 @@ class Core(ReplicaState):
         """Take the same arguments as `ReplicaState`."""
         super().__init__(**arguments)
         self.journal = Journal(self)
+        self.trim_queue = TrimQueue(self, self.journal)
+        self.links_dropped = 0  # how often tombstones of system timelines were dropped
         self.quiet = Quiet(self)
         self.expiry = Expiry(self, self.quiet)
-        self.wipes = Wipes(self)
+        self.wipes = Wipes(self, self.trim_queue.note)
         self.standings = Standings(self, self.expiry)
         self.on_touched, self.on_marked = self.journal.note, self.journal.marked
         self.engine.before_commit = self._before_commit
@@ -29,6 +32,7 @@ class Core(ReplicaState):
     def _before_commit(self) -> None:
         try:
             self.versions.flush()
+            self.trim_queue.write_row()
             self.journal.write_row()
         except Exception:
             self.contains, self.is_half_written = False, True  # any read commits: its timeline is not to blame

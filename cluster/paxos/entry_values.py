@@ -80,6 +80,8 @@ class EntryValues:
             elif waiter.seen < timeline.chosen - self.core.settings.request_id_entries:
                 # With an attempt of our own under way, "surely not applied" would be a guess.
                 self.answers.drop(timeline, waiter, UNKNOWN if waiter.sent else STALE, timeline.chosen)
+            elif timeline.may_have_forgotten(waiter.request_id, waiter.seen):
+                self.answers.drop(timeline, waiter, UNKNOWN if waiter.sent else STALE, timeline.chosen)
             elif max(waiter.seen, waiter.if_version) > timeline.chosen and not waiter.asked_peers:
                 # The sender has seen a version that we lack: fetch it before judging the request.
                 waiter.asked_peers = True

@@ -41,6 +41,7 @@ class Expiry:
         self._due: dict[bytes, int] = {}  # places recorded on disk -> how often each was recorded
         self._queue: list[tuple[float, bytes]] = []  # (when to process it, place)
         self._left: set[bytes] = set()  # timelines whose expired rows had to stay, because their entry was open
+        self._hurried: set[bytes] = set()  # places of which a purge waits for a sweep
         self._now = 0.0
         for name, _ in core.engine.scan(_PREFIX, b"Y"):
             self._due[name[1:]] = 1
@@ -91,6 +92,17 @@ class Expiry:
     def put_off(self, place: bytes) -> None:
         """Forget the work on a bucket that is not served here; it stays recorded on disk."""
         self._due.pop(place, None)
+        self._hurried.discard(place)
+
+    def hurry(self) -> None:
+        """Process all recorded places at once. Done when `is_hurried` ends."""
+        self._hurried = set(self._due)
+        self._queue = [(0.0, place) for place in sorted(self._due)]
+
+    @property
+    def is_hurried(self) -> bool:
+        """Whether some of the places that `hurry` has found are not swept yet."""
+        return bool(self._hurried)
 
     def forget(self, place: bytes) -> None:
         """Forget the horizon in a bucket that was deleted here: if it returns, its rows have to be looked at anew."""
@@ -119,7 +131,7 @@ class Expiry:
     def sweep(self, place: bytes, now: float, delete: Delete, settle: Settle) -> Iterator[bool]:
         """Delete the expired rows of a table in a bucket. Yields True after each slice."""
         noted, floor = self._due[place], self._floors.get(place)
-        is_complete = True
+        is_complete, was_hurried = True, place in self._hurried
         start = b"R" + place
         at, end = start, prefix_end(start)
         for seeks in itertools.count(1):
@@ -137,13 +149,16 @@ class Expiry:
             at = prefix_end(prefix)
             if seeks % _SEEKS_PER_SLICE == 0:
                 yield True
+        if is_complete and (was_hurried or self._due[place] == noted):
+            self._hurried.discard(place)
         if is_complete and self._due[place] == noted:
             del self._due[place]
             self._core.engine.delete(_PREFIX + place)
             if floor is not None:
                 self._quiet.nothing_below(place, floor)
         else:
-            heapq.heappush(self._queue, (now + self._core.settings.expire_rest_s, place))
+            rest_s = self._core.settings.expire_rest_s
+            heapq.heappush(self._queue, (now + (min(rest_s, 1.0) if place in self._hurried else rest_s), place))
 
     def _free(
         self, timeline: Timeline, high: bytes, now: float, delete: Delete, settle: Settle

@@ -397,9 +397,10 @@ class Handover:
             self.relieve()
             self._core.engine.put_all(message.names, message.rows)
             self._core.counters.add("moved_bytes", sum(map(len, message.rows)))
-            if self._core.quiet.watches:  # what scans found during an earlier stay does not hold for these rows
-                for name in message.names:
-                    if name.startswith(b"M"):
+            for name in message.names:
+                if name.startswith(b"M"):
+                    self._core.trim_queue.note(name[1:])
+                    if self._core.quiet.watches:  # what scans found during an earlier stay does not hold for these rows
                         self._core.quiet.forget(name[1:])
 
     def previewed(self, version: int, behind: int, now: float) -> None:

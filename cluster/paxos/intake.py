@@ -158,6 +158,10 @@ class Intake:
         found = core.find_all(message.timelines)
         if columns.keep_last:
             found = [None if items else timeline for timeline, items in zip(found, columns.keep_last, strict=True)]
+        found = [
+            None if one is None or (one.log_low > seen + 1 and one.may_have_forgotten(request_id, seen)) else one
+            for one, request_id, seen in zip(found, message.request_ids, columns.seen, strict=True)
+        ]
         size = sum(map(len, message.values)) + sum(map(len, message.keys))
         pause_s = core.pace.patience_s(now, core.settings.accept_timeout_s, LONGEST_PAUSE_S)
         due = min(now + pause_s, columns.deadline)

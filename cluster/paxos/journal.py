@@ -77,7 +77,7 @@ class Journal:
         self._engine = core.engine
         _, self._incarnation, boot = core.life
         self._last: Place = (boot, 0)  # the last row, or the start of this life's rows
-        self._pending: list[bytes] = []  # timelines to be listed in the next row
+        self.pending: list[bytes] = []  # timelines to be listed in the next row
         self._noted: set[bytes] = set()  # timelines of the present generation
         self._marks = 0
         self._acked: dict[int, Place] = {}
@@ -86,6 +86,7 @@ class Journal:
         self._compared = {peer: self._read_compared(peer) for peer in core.peers}
         self._safe = dict(self._compared)
         self._unsafe: dict[int, tuple[int, Position]] = {}  # engine batch that makes a position durable
+        self.compared_in = 0  # the last of these batches: peers keep their rows until it is durable
 
     @property
     def size(self) -> int:
@@ -96,21 +97,25 @@ class Journal:
 
     def note(self, timeline: bytes) -> None:
         """Record that the pending engine batch changes a timeline, or that an entry of it was chosen."""
-        if timeline not in self._noted and self._core.peers:
+        if timeline not in self._noted:
             if len(self._noted) >= MAX_NOTED:
                 self._noted.clear()
             self._noted.add(timeline)
-            self._pending.append(timeline)
+            self.pending.append(timeline)
 
     def note_all(self, timelines: list[bytes]) -> None:
         """Do the same as `note` for many timelines, each named once."""
         fresh = list(filterfalse(self._noted.__contains__, timelines))
-        if not fresh or not self._core.peers:
+        if not fresh:
             return
         if len(self._noted) + len(fresh) > MAX_NOTED:
             self._noted.clear()
         self._noted.update(fresh)
-        self._pending += fresh
+        self.pending += fresh
+
+    def end_generation(self) -> None:
+        """List each timeline again at its next change."""
+        self._noted.clear()
 
     def marked(self) -> None:
         """Process that everything chosen up to here is marked in the pending batch."""
@@ -130,10 +135,12 @@ class Journal:
 
     def write_row(self) -> None:
         """Write the row of this batch; called before each commit."""
-        if self._pending:
+        if not self.pending:
+            return
+        names, self.pending = self.pending, []
+        if self._core.peers:
             self._last = self._last[0], self._last[1] + 1
-            row = _encoder.encode(self._pending)
-            self._pending = []
+            row = _encoder.encode(names)
             self._engine.put(journal_key(self._last), row)
             self._facts.size += len(row)
 
@@ -228,6 +235,7 @@ class Journal:
                 return  # that was left out, so a restart compares from where the quarantine began
             self._engine.put(compared_key(peer), _encoder.encode(position))
             self._unsafe[peer] = self._engine.sequence, position
+            self.compared_in = self._engine.sequence
 
     # ---- trimming
 

@@ -74,8 +74,10 @@ from .item_counts import Part, PartRead
 from .links import LinkIndex
 from .member import HELLO_S, JOINING, LEARNING, VOTING, Member
 from .native import quick_set
+from .old_entries import OldEntries
 from .peer_messages import is_sound, parts_of
 from .proposer import Proposer
+from .purges import Purges
 from .quarantine import Quarantine, is_of_the_node
 from .queries.ages import AgeScans
 from .queries.changes import Followers
@@ -171,6 +173,8 @@ class Replica(Member):
         self.dumps = Dumps(self.core, self.catch_up)
         self.restores = Restores(self.core, self.catch_up)
         self.handover = Handover(self.core, self.acceptor, self.proposer, self.catch_up, self.chores)
+        self.old_entries = OldEntries(self.core, self.links, self.catch_up, self._settle_quietly)
+        self.purges = Purges(self.core, self.old_entries, self.handover, self._settle_quietly)
         self.looks = TimelineLooks(self.core, self.links)
         self.ages = AgeScans(self.core, self.links)
         self.followers = Followers(self.core)
@@ -187,6 +191,8 @@ class Replica(Member):
             "trimming the journal": self.core.journal.trim,
             "deleting what has moved to other groups": self.handover.delete_remains,
             "preparing the move of buckets": self.core.prepare_moves,
+            "removing old log entries": lambda: self.old_entries.run(self._now),
+            "purging": lambda: self.purges.run(self._now),
         }
         self.chores.recover()
 
@@ -449,6 +455,14 @@ class Replica(Member):
                     raise
         return self.chores.run(now) or more
 
+    def begin_purge(self) -> int:
+        """Have `run_chores` delete all values that are hidden by now, whatever their age. Return a ticket."""
+        return self.purges.begin()
+
+    def has_purged(self, ticket: int) -> bool:
+        """Return whether the deletions for a ticket of this life were handed to the engine."""
+        return ticket <= self.purges.done
+
     # ---- output
 
     def is_stirred(self, now: float) -> bool:
@@ -463,9 +477,9 @@ class Replica(Member):
 
     @property
     def waits_for_disk(self) -> bool:
-        """Whether the outbox, a vote of this replica or `lives` waits for the engine's log to be flushed."""
+        """Whether the outbox, a vote of this replica, `lives` or the journal waits for the engine to flush."""
         durable = self.core.durable
-        if self.proposer.waits_for_disk or self._has_unflushed_records:
+        if self.proposer.waits_for_disk or self._has_unflushed_records or self.core.journal.compared_in > durable:
             return True
         for after, _, _ in self.core.messages:
             if after > durable:

@@ -33,6 +33,7 @@ from ..messages import (
     TimelineState,
     pack_i64,
 )
+from ..request_stamps import LAST_STAMP
 from .catchup import CatchUp
 from .core import Core
 from .queries.digests import NewestRows
@@ -160,6 +161,8 @@ class Restores:
             incoming = Incoming(
                 state.version, wiped=state.wiped, erasures=state.erasures, request_ids=state.request_ids
             )
+            if len(state.request_ids) < min(state.version, self._core.settings.request_id_entries):
+                incoming.forgotten = LAST_STAMP  # a backup does not tell the stamps of the others
         elif incoming is None or (incoming.version, len(incoming.rows)) != (state.version, state.before):
             raise Unavailable(
                 f"storage replica {self._core.replica} has lost the first pieces of a timeline: send them again"

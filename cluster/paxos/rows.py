@@ -11,6 +11,7 @@
 | `V timeline`, `W timeline` | version | wiped once; wiped, and blocks still hold it: see `wipes.py` |
 | `X bucket table` | b"" | may have expired rows, see `expiry.py` |
 | `J boot number` | timeline keys | which timelines an engine batch changed, see `journal.py` |
+| `T boot number` | time, timeline keys | timelines to look at when their changes are old, see `trim_queue.py` |
 | `N name` | | facts of the replica itself: identity, the greatest life seen of each peer |
 
 A value is written once, in its `R` row, at accept time. A row above the chosen version is invisible. `M` may lag: an
@@ -25,10 +26,13 @@ from collections.abc import Callable
 import msgspec
 
 from ..erasures import Erasures, decode_erasures, encode_erasures
-from ..messages import DELETE, ERASE, NO_BALLOT, PUT, WIPE, Ballot, Life, Value
+from ..messages import DELETE, ERASE, NO_BALLOT, NO_LIFE, PUT, WIPE, Ballot, Life, Value
 
 _U64 = struct.Struct(">Q")
 _META = struct.Struct("<11q")
+_MORE = struct.Struct("<cqqq")  # follows unless its numbers are all 0, as in folders of formats 2 and 3
+_MORE_TAG = b"\xc1"  # begins nothing in MessagePack, so no erasures
+_SHORT = struct.Struct("<q")  # begins the mark of a timeline without a log: `chosen`, negated
 _ROW_HEAD = struct.Struct("<qB")
 ROW_HEAD_BYTES = _ROW_HEAD.size
 VERSION_BYTES = 8
@@ -63,6 +67,9 @@ class Meta(msgspec.Struct):
     superseded or replaced by a state transfer. `log_low`: the oldest record still there. `wiped`: items of a version
     up to this one are deleted; `erasures`: so are these spans. `promised`: valid for entry `promised_entry` only.
     `log_mark`, `log_bytes`: where the younger part of the log tail begins, and its bytes; see `Chores.trim`.
+
+    `checked`, `forgotten`: see `old_entries.py`. `written`: no write whose record is gone is later (microseconds, 0 if
+    unknown). `origin`: of the last entry, kept only once its record is gone. Such a mark is stored in a short form.
     """
 
     chosen: int = 0
@@ -74,20 +81,42 @@ class Meta(msgspec.Struct):
     log_mark: int = 1
     log_bytes: int = 0
     erasures: Erasures = ()
+    checked: int = 0
+    forgotten: int = 0
+    written: int = 0
+    origin: Life = NO_LIFE
 
     def encode(self) -> bytes:
+        if 0 < self.chosen == self.floor < self.log_low:
+            promised = self.promised if self.promised_entry == self.log_low else None
+            rest = self.wiped, self.checked, self.forgotten, self.written, self.origin, promised, self.erasures
+            return _SHORT.pack(-self.chosen) + _record_encoder.encode(rest)
         number, life = self.promised
         log = self.log_mark, self.log_bytes
         row = _META.pack(self.chosen, self.floor, self.log_low, self.wiped, self.promised_entry, number, *life, *log)
+        if self.checked or self.forgotten or self.written:
+            row += _MORE.pack(_MORE_TAG, self.checked, self.forgotten, self.written)
         return row + encode_erasures(self.erasures) if self.erasures else row
 
     @classmethod
     def decode(cls, row: bytes) -> Meta:
+        if row[_SHORT.size - 1] & 0x80:
+            chosen = -_SHORT.unpack_from(row)[0]
+            wiped, checked, forgotten, written, origin, promised, erasures = _short_decoder.decode(row[_SHORT.size :])
+            promise = (0, NO_BALLOT) if promised is None else (chosen + 1, promised)
+            rest = erasures, checked, forgotten, written, origin
+            return cls(chosen, chosen, chosen + 1, wiped, *promise, chosen + 1, 0, *rest)
         chosen, floor, log_low, wiped, entry, number, replica, incarnation, boot, mark, size = _META.unpack_from(row)
-        erasures = decode_erasures(row[_META.size :]) if len(row) > _META.size else ()
-        return cls(chosen, floor, log_low, wiped, entry, (number, (replica, incarnation, boot)), mark, size, erasures)
+        meta = cls(chosen, floor, log_low, wiped, entry, (number, (replica, incarnation, boot)), mark, size)
+        if len(row) > (end := _META.size):
+            if row.startswith(_MORE_TAG, end):
+                _, meta.checked, meta.forgotten, meta.written = _MORE.unpack_from(row, end)
+                end += _MORE.size
+            meta.erasures = decode_erasures(row[end:])
+        return meta
 
 
+_short_decoder = msgspec.msgpack.Decoder(tuple[int, int, int, int, Life, Ballot | None, Erasures])
 _record_encoder = msgspec.msgpack.Encoder()
 _record_decoder = msgspec.msgpack.Decoder(Record)
 
@@ -186,9 +215,16 @@ def record_head(ballot: Ballot, written: int) -> bytes:
     return _record_encoder.encode(Record(ballot, origin, written, [], b"", []))[: -len(_NOTHING)] + _ONE_ID
 
 
-def ids_record(ballot: Ballot, origin: Life, request_ids: list[bytes]) -> bytes:
+def last_write(known: int, record: Record, now_us: int) -> int:
+    """Return `Meta.written` once a record is gone. Deleting spans or all items counts only if nothing else is known."""
+    if known and PUT not in record.kinds and DELETE not in record.kinds:
+        return known
+    return max(known, record.written or now_us)
+
+
+def ids_record(ballot: Ballot, origin: Life, request_ids: list[bytes], written: int) -> bytes:
     """Return a record that stands for an entry of which only the request ids are known."""
-    return _record_encoder.encode(Record(ballot, origin, 0, request_ids, b"", []))
+    return _record_encoder.encode(Record(ballot, origin, written, request_ids, b"", []))
 
 
 def decode_record(row: bytes) -> Record:

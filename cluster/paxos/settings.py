@@ -15,7 +15,8 @@ class Settings:
     * `log_keep_entries`: a replica or cache that is further behind gets the timeline's state instead of its log; at
       least W.
     * `log_keep_bytes`: the same in bytes of keys and values, but the ids of W entries stay.
-    * `log_keep_s`: how long entries are kept whose items have sunk, expired, or been deleted or replaced.
+    * `log_keep_s`: how long entries are kept whose items have sunk, expired, or been deleted or replaced; see
+      `old_entries.py`.
     * `journal_bytes`: size of the journal of changes (`journal.py`); a replica that was away for longer compares all
       timelines.
     * `accept_timeout_s`: after this time without a majority the message is sent again. Well above a round trip plus an

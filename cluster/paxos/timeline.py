@@ -15,6 +15,7 @@ import msgspec
 
 from ..erasures import Erasure, Erasures, is_erased, last_version, span_of, with_erasure
 from ..messages import ERASE, NO_BALLOT, NO_LIFE, WIPE, Accept, Ballot, Life, Prepare, Value
+from ..request_stamps import stamp_of
 from .rows import Meta, Record
 
 NOT_NOTED = -2  # of a timeline that was just loaded into memory
@@ -150,6 +151,7 @@ class Incoming:
     wiped: int = 0
     erasures: Erasures = ()
     request_ids: list[tuple[int, list[bytes]]] = field(default_factory=list)
+    forgotten: int = 0
 
 
 Facts = tuple[int, bytes, int, bytes]
@@ -179,12 +181,14 @@ class Timeline:
         "backoff_s",
         "ballot",
         "by_id",
+        "checked",
         "chosen",
         "digest",
         "dirty",
         "erasures",
         "facts",
         "floor",
+        "forgotten",
         "held",
         "ids",
         "incoming",
@@ -206,6 +210,7 @@ class Timeline:
         "waiting",
         "wakes_at",
         "wiped",
+        "written",
     )
 
     def __init__(self, key: bytes, meta: Meta, digest: bytes = b"") -> None:
@@ -220,8 +225,11 @@ class Timeline:
         self.open_bytes = 0  # size of entry chosen+1: record and values
         self.wiped = meta.wiped
         self.erasures = meta.erasures
+        self.checked = meta.checked
+        self.forgotten = meta.forgotten
+        self.written = meta.written
         self.ballot: Ballot = NO_BALLOT
-        self.origin: Life = NO_LIFE
+        self.origin = meta.origin
         self.promised: Ballot = NO_BALLOT
         self.accepted: Ballot = NO_BALLOT
         self.facts: Facts | Record | None = None
@@ -273,6 +281,10 @@ class Timeline:
         """Return whether a row was deleted together with others, given its item key and version."""
         return version <= self.wiped or (bool(self.erasures) and is_erased(self.erasures, key, version))
 
+    def may_have_forgotten(self, request_id: bytes, seen: int) -> bool:
+        """Return whether a request may have been applied by an entry after `seen` whose record is gone."""
+        return seen + 1 < self.log_low and stamp_of(request_id) <= self.forgotten
+
     def delete_older(self, record: Record) -> None:
         """Apply the deletions of the last chosen entry: rows of earlier versions are hidden, those of its own stay."""
         before = self.chosen - 1
@@ -299,4 +311,8 @@ class Timeline:
             self.log_mark,
             self.log_bytes,
             self.erasures,
+            self.checked,
+            self.forgotten,
+            self.written,
+            self.origin,
         )

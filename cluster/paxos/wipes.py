@@ -17,7 +17,7 @@ as of a later version, or not at all.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
 
 import numpy as np
@@ -37,8 +37,10 @@ _BYTES_PER_SLICE = 16 << 10
 class Wipes:
     """Wipe records of one replica. `held`: number of `W` rows by bucket and table (`sink_horizons.place_in`)."""
 
-    def __init__(self, core: ReplicaState) -> None:
+    def __init__(self, core: ReplicaState, visit: Callable[[bytes], None]) -> None:
+        """`visit`: has a timeline looked at whose deleted spans may have become needless (`old_entries.py`)."""
         self._core = core
+        self._visit = visit
         self.held: dict[bytes, int] = {}
         for name, _ in core.engine.scan(_HELD, b"X"):
             self._count(window_place(name[1:]), 1)
@@ -48,6 +50,15 @@ class Wipes:
         row = wiped.to_bytes(_VERSION_BYTES, "big") + encode_erasures(erasures)
         self._core.engine.put(_WIPED + timeline, row)
         self._check([(timeline, row)], links)
+
+    def clear(self, timeline: bytes) -> None:
+        """Record that nothing of a timeline is deleted together, whatever was recorded before."""
+        noted, held = self._core.engine.get_many([_WIPED + timeline, _HELD + timeline])
+        if noted is not None:
+            self._core.engine.delete(_WIPED + timeline)
+        if held is not None:
+            self._core.engine.delete(_HELD + timeline)
+            self.forget(timeline)
 
     def check_all(self, place: bytes, links: Sequence[Link]) -> Iterator[bool]:
         """Determine which wiped timelines the links of a table in a bucket hold, after the links have changed.
@@ -130,6 +141,8 @@ class Wipes:
                 self._core.engine.put(_HELD + timeline, note[:_VERSION_BYTES])
             elif row is not None:
                 self._core.engine.delete(_HELD + timeline)
+                if len(note) > _VERSION_BYTES:
+                    self._visit(timeline)
             self._count(window_place(timeline), is_held - (row is not None))
 
     def _count(self, place: bytes, more: int) -> None:

@@ -1,8 +1,9 @@
 """Digests of timelines, by which replicas compare their contents while in operation (*pure*).
 
-The digest of a timeline as of version v covers what a reader sees at v in the storage tier (the newest row of each
-item, tombstones too) and the request ids of the last W entries. It leaves out what may legitimately differ between
-replicas: superseded rows, the log, promises, rows that a cold link allows to be evicted, and rows that have expired.
+The digest of a timeline as of version v covers what a reader sees at v in the storage tier: the newest row of each
+item, and tombstones where a block may hold their item. It leaves out what may legitimately differ between replicas:
+superseded rows, the log, promises, rows that a cold link allows to be evicted, and rows that have expired. Its end
+covers the request ids of the last W entries, as far as the log has them; see `digest_parts.py`.
 The version of the bucket's system timeline determines which links and horizons apply: digests are comparable at equal
 (version, system version).
 """
@@ -14,6 +15,7 @@ from collections.abc import Callable, Iterator, Set
 from itertools import islice
 from typing import NamedTuple
 
+from ...digest_parts import COUNT_BYTES, IDS_BYTES, ROWS_BYTES
 from ...errors import InvalidRequest
 from ...keys import (
     MIN_TIMESTAMP,
@@ -25,10 +27,10 @@ from ...keys import (
     system_timeline,
     timeline_hash,
 )
-from ...messages import AskDigests, Digests, pack_i64, unpack_i64
+from ...messages import DELETE, AskDigests, Digests, pack_i64, unpack_i64
 from ..core import Core
 from ..links import NO_LINKS, LinkIndex
-from ..rows import VERSION_BYTES, decode_record, decode_row, log_entry, log_key, prefix_end, rows_prefix, version_of
+from ..rows import VERSION_BYTES, decode_record, log_entry, log_key, prefix_end, row_head_of, rows_prefix, version_of
 from ..timeline import Timeline
 from .slices import Pinned, Slices, in_one_slice, until_it_holds
 
@@ -162,13 +164,12 @@ class _Digest:
         at = timeline.chosen if self._at < 0 else self._at
         system = self._core.timeline(system_timeline(bucket_of(self._key)))
         pinned = Pinned(self._core, timeline, system, at)
-        low = max(at - self._core.settings.request_id_entries + 1, 1)
-        ids_are_whole = timeline.log_low <= low or at == timeline.chosen
-        if not timeline.floor <= at <= timeline.chosen or 0 < at <= timeline.cleared or not ids_are_whole:
+        low = max(at - self._core.settings.request_id_entries + 1, timeline.log_low)
+        if not timeline.floor <= at <= timeline.chosen or 0 < at <= timeline.cleared:
             return _Found(at, pinned.system_version, None, pinned.dirty, 0)
-        ids = self._request_ids(max(low, timeline.log_low), at)
+        ids = self._request_ids(low, at)
         is_linked = self._rule_of_links()
-        digest = hashlib.blake2b(digest_size=DIGEST_BYTES)
+        digest = hashlib.blake2b(digest_size=ROWS_BYTES)
         nbytes = 64
         newest = NewestRows(rows_prefix(self._key), pinned, at)
         prefix = rows_prefix(self._key)
@@ -185,8 +186,9 @@ class _Digest:
             if not is_linked(name, row):
                 digest.update(len(name).to_bytes(4, "big") + name + len(row).to_bytes(4, "big") + row)
                 nbytes += len(name) + len(row)
-        digest.update(b"ids" + ids)
-        return _Found(at, pinned.system_version, digest.digest(), pinned.dirty, nbytes)
+        count = ((at + 1 - low) % (1 << 8 * COUNT_BYTES)).to_bytes(COUNT_BYTES, "big")
+        of_ids = count + hashlib.blake2b(ids, digest_size=IDS_BYTES).digest()
+        return _Found(at, pinned.system_version, digest.digest() + of_ids, pinned.dirty, nbytes)
 
     def _request_ids(self, low: int, at: int) -> bytes:
         ids = bytearray()
@@ -196,26 +198,32 @@ class _Digest:
         return bytes(ids)
 
     def _rule_of_links(self) -> Callable[[bytes, bytes], bool]:
-        """Return a predicate: does a link allow a row to be evicted, or a horizon hide it?
+        """Return a predicate: does a link allow a row to be evicted, or a horizon hide it, or does it hide nothing?
 
-        It does not depend on whether this replica has already evicted the row.
+        It does not depend on whether this replica has already deleted the row.
         """
         if is_system(self._key):
-            return lambda name, row: False
+            return _is_tombstone
         bucket, table, owner = split_timeline(self._key)
         links = self._links.of_bucket(bucket).tables.get(table, NO_LINKS)
         owner_hash = timeline_hash(table, owner)
 
         def is_linked(name: bytes, row: bytes) -> bool:
             timestamp = split_item_key(name[:-VERSION_BYTES])[0]
-            written = decode_row(row)[0]
-            return timestamp < links.horizon or any(
-                version_of(name) <= rule.version and timestamp < rule.event_before and written < rule.written_before
-                for link in links.overlapping(timestamp, timestamp)
-                for rule in link.rules_of(owner_hash)
-            )
+            if timestamp < links.horizon:
+                return True
+            written, kind = row_head_of(row)
+            linked = links.overlapping(timestamp, timestamp)
+            rules = [rule for link in linked for rule in link.rules_of(owner_hash) if timestamp < rule.event_before]
+            if kind == DELETE and not (rules and any(link.blocks_of(owner) for link in linked)):
+                return True
+            return any(version_of(name) <= rule.version and written < rule.written_before for rule in rules)
 
-        return is_linked if links.links or links.horizon != MIN_TIMESTAMP else lambda name, row: False
+        return is_linked if links.links or links.horizon != MIN_TIMESTAMP else _is_tombstone
+
+
+def _is_tombstone(name: bytes, row: bytes) -> bool:
+    return row_head_of(row)[1] == DELETE
 
 
 class NewestRows:

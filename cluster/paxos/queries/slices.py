@@ -40,12 +40,13 @@ class Pinned:
         self.system_version = system.chosen
         self._core = core
         self._system_key = system.key
+        self._links_dropped = core.links_dropped
 
     def holds(self) -> bool:
         """Return whether all rows of the version still exist, except those covered by links known at pinning.
 
         Trimming and state transfer raise the floor above the versions whose rows they remove, purging follows a wipe or
-        an erasure, and eviction follows a link.
+        an erasure, and eviction follows a link. A link that was read must not miss its tombstone.
         """
         core = self._core
         timeline = core.timeline(self.key)
@@ -54,6 +55,7 @@ class Pinned:
             and timeline.wiped == self.wiped
             and timeline.erasures == self.erasures
             and core.timeline(self._system_key).chosen == self.system_version
+            and (self.key != self._system_key or core.links_dropped == self._links_dropped)
         )
 
     def hides(self, key: bytes, version: int) -> bool:

@@ -193,6 +193,9 @@ def test_both_begin_and_record_timelines_alike(seed: int) -> None:
             timeline.promised = mostly(rng, NO_BALLOT, BALLOT)
             timeline.erasures = mostly(rng, (), (Erasure(b"a", b"b", 3),))
             timeline.floor, timeline.wiped, timeline.log_mark = (rng.choice([0, 5, 1 << 61]) for _ in range(3))
+            timeline.checked, timeline.forgotten, timeline.written = (rng.choice([0, 0, 1 << 31]) for _ in range(3))
+            if rng.random() < 0.2:
+                timeline.floor, timeline.log_low = timeline.chosen, timeline.chosen + 1
         found.append((state_of(begun), loop.marks(begun + timelines)))
     assert found[0] == found[1]
     assert found[0][1][1] == [timeline.meta().encode() for timeline in begun + timelines]

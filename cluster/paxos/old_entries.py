@@ -1,0 +1,322 @@
+"""Removes what log entries leave behind, once they are older than `log_keep_s` (*pure*).
+
+Each timeline that has changed is *visited* when the change is old (`trim_queue.py`). A visit
+
+1. deletes the rows that old entries have replaced or deleted, and raises `floor` to those entries. `checked` says up to
+   which entry that is done;
+2. drops old tombstones and deleted spans below all live items, unless blocks hold items of the timeline. `wiped` takes
+   their place: it also hides the rows of a block that was read before the deletions, and is linked later;
+3. deletes the old log records up to `floor`. They hold only request ids; `forgotten` keeps their greatest stamp
+   (`request_stamps.py`);
+4. has an old entry settled that is still open.
+
+So entries stay, for watches, as long as no item of theirs or of a later one is gone. Of a timeline without rows only
+the mark is left. Clocks decide only when all this happens: each step is safe at any time, and writes the mark together
+with its deletions.
+
+A timeline is read anew in each slice, and is not kept in memory for a visit.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Generator, Iterator
+from dataclasses import dataclass
+from itertools import groupby, islice
+
+from ..errors import ProtocolError
+from ..keys import bucket_of, is_system, split_timeline, timeline_hash
+from ..messages import DELETE, PUT
+from ..request_stamps import last_stamp
+from .catchup import CatchUp
+from .core import Core
+from .links import LinkIndex
+from .rows import (
+    VERSION_BYTES,
+    Record,
+    decode_record,
+    keys_with_rows,
+    last_write,
+    log_entry,
+    log_key,
+    meta_key,
+    prefix_end,
+    row_head_of,
+    rows_prefix,
+    version_of,
+)
+from .timeline import Timeline
+
+logger = logging.getLogger(__name__)
+
+_ROWS_PER_ITEM = 4  # one scan for many items may pass so many rows for each; a scan of its own costs as much
+_LIVE_ROWS = 1_000  # that a search for tombstones passes, and some more for each that it finds
+
+_Row = tuple[bytes, bytes]
+
+
+@dataclass(slots=True)
+class _Old:
+    """Log records up to entry `last` that may go. `deletes`: one of them may have deleted something."""
+
+    last: int
+    forgotten: int
+    written: int
+    deletes: bool = False
+
+
+class OldEntries:
+    """Visits the timelines of one replica. `opens`: the open entries that visits have met since `hurry`."""
+
+    def __init__(
+        self, core: Core, links: LinkIndex, catch_up: CatchUp, settle: Callable[[Timeline, float], None]
+    ) -> None:
+        self.opens: dict[bytes, int] = {}
+        self._core = core
+        self._queue = core.trim_queue
+        self._links = links
+        self._catch_up = catch_up
+        self._settle = settle
+        self._running: Iterator[None] | None = None
+        self._now = 0.0
+
+    def hurry(self) -> None:
+        """Have the rows deleted that are hidden by now, whatever their age. Done when `TrimQueue.is_hurried` ends."""
+        self._queue.hurry()
+        self._running, self.opens = None, {}  # the visits under way have spared what is young
+
+    def run(self, now: float) -> bool:
+        """Run one slice. True if there may be more to do at once."""
+        self._now = now
+        if self._running is None:
+            self._running = self._visit_due()
+        if next(self._running, False) is False:
+            self._running = None
+        return self._running is not None
+
+    def _visit_due(self) -> Iterator[None]:
+        while (due := self._queue.take()) is not None:
+            for key in due.timelines:
+                if not (yield from self._try_visit(key)):
+                    self._queue.note(key)
+                yield
+            self._queue.done(due)
+
+    def _try_visit(self, key: bytes) -> Generator[None, None, bool]:
+        """Visit a timeline as long as that is possible. Return False if it needs another visit."""
+        core = self._core
+        if bucket_of(key) not in core.owned:  # but it may be later, as long as its rows are here
+            return bucket_of(key) not in core.coming and core.engine.get(meta_key(key)) is None
+        self._queue.visiting = key
+        steps = self._visit(key)
+        while self._queue.visiting == key and bucket_of(key) in core.owned and not core.quarantine.covers(key):
+            try:
+                next(steps)
+            except StopIteration as stop:
+                return bool(stop.value)
+            except ProtocolError as error:
+                logger.warning("trimming timeline %r is postponed: %s", key, error)  # a link of a later format
+                return False
+            except Exception as error:
+                core.contain(key, error)
+                return False
+            yield
+        return False
+
+    def _visit(self, key: bytes) -> Generator[None, None, bool]:
+        core = self._core
+        timeline = yield from self._delete_hidden(core.glance(key))
+        if timeline.log_low <= timeline.floor or timeline.log_low > timeline.chosen > 0:
+            old = yield from self._old_records(timeline)
+            timeline = core.glance(key)
+            if old.deletes or (not is_system(key) and (timeline.erasures or old.last == timeline.chosen)):
+                yield from self._drop_deletions(timeline, old.last)
+                timeline = core.glance(key)
+            self._delete_records(timeline, old)
+        record = timeline.record
+        if record is not None and self._queue.is_hurried:
+            self.opens[key] = timeline.chosen + 1
+        elif record is not None and self._is_old(record.written):
+            self._settle(core.timeline(key), self._now)  # its writer is gone, and maybe nobody will read it
+        return record is None and timeline.checked == timeline.chosen and timeline.log_low > timeline.floor
+
+    def _is_old(self, written_us: int) -> bool:
+        """Return whether a time is long ago, or far ahead: a wrong clock must not keep anything for good."""
+        return abs(self._core.wall_us() - written_us) >= self._core.settings.log_keep_s * 1e6
+
+    def _records(self, key: bytes, first: int, last: int, *, any_age: bool = False) -> list[tuple[int, Record]]:
+        """Return a slice of the log records from `first` to `last`, up to the first that is young."""
+        found: list[tuple[int, Record]] = []
+        room = self._core.settings.chore_rows
+        for name, row in self._core.engine.scan(log_key(key, first), log_key(key, last + 1)) if first <= last else ():
+            record = decode_record(row)
+            if room <= 0 or not (any_age or self._is_old(record.written)):
+                break
+            found.append((log_entry(name), record))
+            room -= max(len(record.keys), 1)
+        return found
+
+    def _rows(self, key: bytes) -> Iterator[list[_Row]]:
+        """Yield all rows of a timeline in slices, each of which is read when it is due, and ends with an item."""
+        low = rows_prefix(key)
+        high = prefix_end(low)
+        while low:
+            part: list[_Row] = []
+            scan, low = self._core.engine.scan(low, high), b""
+            for row in scan:
+                if len(part) >= self._core.settings.chore_rows and _item_of(row) != _item_of(part[-1]):
+                    low = row[0][:-VERSION_BYTES]
+                    break
+                part.append(row)
+            yield part
+
+    def _write(self, timeline: Timeline, doomed: list[bytes]) -> None:
+        """Mark a timeline and delete rows, in one write."""
+        core = self._core
+        core.is_half_written = True
+        core.mark(timeline)
+        for name in doomed:
+            core.engine.delete(name)
+        core.is_half_written = False
+
+    # ---- hidden rows
+
+    def _delete_hidden(self, timeline: Timeline) -> Generator[None, None, Timeline]:
+        """Check the old entries after `checked`. Return the timeline as of the present slice."""
+        core, key, is_hurried = self._core, timeline.key, self._queue.is_hurried
+        end = timeline.chosen if is_hurried else self._catch_up.sent_version(timeline)
+        while timeline.checked < end:
+            records = self._records(key, timeline.checked + 1, end, any_age=is_hurried)
+            if timeline.checked + 1 < timeline.log_low or not all(record.keys for _, record in records):
+                last = gone = timeline.floor  # the log does not tell what these entries have written
+                for rows in self._rows(key):
+                    self._delete_among(timeline, rows, last)
+                    yield
+                    timeline = core.glance(key)
+            elif records:
+                last = records[-1][0]
+                gone = max([entry for entry, one in records if one.kinds.count(PUT) < len(one.kinds)], default=0)
+                gone = last if is_system(key) else gone  # nobody watches links
+                items = sorted({item for _, one in records for item in keys_with_rows(one.kinds, one.keys)})
+                for at in range(0, len(items) if last > 1 else 0, core.settings.chore_rows):
+                    if at:
+                        yield
+                        timeline = core.glance(key)
+                    self._delete_among(timeline, self._rows_of(key, items[at : at + core.settings.chore_rows]), last)
+            else:
+                break
+            timeline.checked, timeline.floor = max(timeline.checked, last), max(timeline.floor, gone)
+            core.mark(timeline)
+            if timeline.checked < end:
+                yield
+                timeline = core.glance(key)
+        return timeline
+
+    def _rows_of(self, key: bytes, items: list[bytes]) -> list[_Row]:
+        """Return all rows of some items (ascending), and maybe those of others. Mostly they lie side by side."""
+        scan, prefix, most = self._core.engine.scan, rows_prefix(key), _ROWS_PER_ITEM * len(items)
+        rows = list(islice(scan(prefix + items[0], prefix + items[-1] + b"\xff"), most))
+        if len(rows) < most:
+            return rows
+        return [row for item in items for row in scan(prefix + item, prefix + item + b"\xff")]
+
+    def _delete_among(self, timeline: Timeline, rows: list[_Row], last: int) -> None:
+        """Delete those of some rows that are hidden at every version from `last` on."""
+        start, floor = len(rows_prefix(timeline.key)), timeline.floor
+        doomed: list[bytes] = []
+        for item, versions in groupby(rows, _item_of):
+            names = [name for name, _ in versions if version_of(name) <= last]
+            if names and (len(names) > 1 or timeline.hides(item[start:], version_of(names[0]))):
+                newest = version_of(names[-1])
+                doomed += names if timeline.hides(item[start:], newest) else names[:-1]
+                floor = max(floor, newest)
+        if doomed:
+            timeline.floor = floor
+            self._write(timeline, doomed)
+            self._core.counters.add("hidden_rows_deleted", len(doomed))
+
+    # ---- tombstones and deleted spans
+
+    def _drop_deletions(self, timeline: Timeline, last: int) -> Iterator[None]:
+        """Drop what entries up to `last` have left to hide items, as far as `wiped` can hide those instead."""
+        core, key = self._core, timeline.key
+        if not is_system(key):  # no block holds links
+            last = yield from self._last_below_live(timeline, last)
+            timeline = core.glance(key)
+            if not last or self._is_in_blocks(timeline):
+                return
+            links = self._links.of_table(*split_timeline(key)[:2]).links
+            timeline.wiped = max(timeline.wiped, last - 1)
+            timeline.erasures = tuple(one for one in timeline.erasures if one.version > timeline.wiped)
+            core.mark(timeline)
+            core.wipes.note(key, timeline.wiped, timeline.erasures, links)
+        for rows in self._rows(key):
+            doomed = [name for name, row in rows if version_of(name) <= last and row_head_of(row)[1] == DELETE]
+            if doomed:
+                core.links_dropped += is_system(key)
+                self._write(core.glance(key), doomed)
+                core.counters.add("tombstones_dropped", len(doomed))
+            yield
+
+    def _last_below_live(self, timeline: Timeline, last: int) -> Generator[None, None, int]:
+        """Return the last entry up to `last` that has left a deletion, and before which no row is needed; else 0."""
+        start, wiped, room = len(rows_prefix(timeline.key)), timeline.wiped, _LIVE_ROWS
+        deleting = {one.version + 1 for one in timeline.erasures}
+        for number, rows in enumerate(self._rows(timeline.key)):
+            for name, row in rows:
+                (written, kind), version = row_head_of(row), version_of(name)
+                if kind == DELETE and version <= last and self._is_old(written):
+                    deleting.add(version)
+                    room += _ROWS_PER_ITEM
+                elif not timeline.hides(name[start:-VERSION_BYTES], version):
+                    last, room = min(last, version - (kind == DELETE)), room - 1
+                    if last <= wiped + 1 or room < 0:
+                        return 0
+            if number or len(rows) >= self._core.settings.chore_rows:
+                yield
+        return max([entry for entry in deleting if entry <= last], default=0)
+
+    def _is_in_blocks(self, timeline: Timeline) -> bool:
+        """Return whether blocks may hold items of a timeline, or lack some that this replica takes for live."""
+        bucket, table, owner = split_timeline(timeline.key)
+        owner_hash = timeline_hash(table, owner)
+        return any(
+            link.blocks_of(owner) or link.needed_version(owner_hash) > timeline.chosen
+            for link in self._links.of_table(bucket, table).links
+        )
+
+    # ---- log records
+
+    def _old_records(self, timeline: Timeline) -> Generator[None, None, _Old]:
+        """Return how far the records may go, with what the mark has to keep of them."""
+        key, end = timeline.key, min(timeline.floor, timeline.checked)
+        old = _Old(timeline.log_low - 1, 0, timeline.written)
+        while records := self._records(key, old.last + 1, end):
+            old.last = records[-1][0]
+            for _, record in records:
+                old.forgotten = max(old.forgotten, last_stamp(record.request_ids))
+                old.written = last_write(old.written, record, self._core.wall_us())
+                old.deletes |= DELETE in record.kinds or not record.keys
+            if old.last < end:
+                yield
+        old.last = min(old.last, end)
+        return old
+
+    def _delete_records(self, timeline: Timeline, old: _Old) -> None:
+        doomed = [log_key(timeline.key, entry) for entry in range(timeline.log_low, old.last + 1)]
+        if not doomed:
+            return
+        timeline.log_low = old.last + 1
+        timeline.forgotten = max(timeline.forgotten, old.forgotten)
+        timeline.written = max(timeline.written, old.written)
+        if timeline.log_low > timeline.chosen:
+            timeline.log_bytes = 0
+        timeline.log_mark = max(timeline.log_mark, timeline.log_low)
+        self._core.ids.forget(timeline)
+        self._write(timeline, doomed)
+        self._core.counters.add("old_entries_deleted", len(doomed))
+
+
+def _item_of(row: _Row) -> bytes:
+    """Return the name of a row without its version."""
+    return row[0][:-VERSION_BYTES]

@@ -1,0 +1,28 @@
+"""The time in a request id, by which a store sees that a request is none of those whose ids it has removed (*pure*).
+
+An id begins with two fixed bytes and the second at which its client made it. A replica keeps the greatest such *stamp*
+among the ids that it has removed of a timeline. An id with a greater stamp is not one of them. That holds whatever the
+clocks show: a wrong one only makes requests look old, which costs a round trip.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+LAST_STAMP = (1 << 32) - 1
+_STAMPED = b"\xf7\x01"  # ids of earlier releases are random, and would pass for any time
+
+
+def stamp_at(wall_s: float) -> bytes:
+    """Return the first six bytes of the ids that are made at a time, in seconds since 1970."""
+    return _STAMPED + min(max(int(wall_s), 0), LAST_STAMP).to_bytes(4, "big")
+
+
+def stamp_of(request_id: bytes) -> int:
+    """Return the stamp of an id, 0 if it has none."""
+    return int.from_bytes(request_id[2:6], "big") if request_id[:2] == _STAMPED else 0
+
+
+def last_stamp(request_ids: Iterable[bytes]) -> int:
+    """Return the greatest stamp of some ids."""
+    return max(map(stamp_of, request_ids), default=0)

@@ -1,0 +1,75 @@
+"""What stays in RocksDB of timelines whose items have all sunk, expired or been deleted."""
+
+from __future__ import annotations
+
+import asyncio
+import uuid
+from collections import Counter
+from pathlib import Path
+
+import numpy as np
+import pytest
+from replica_group import write_message
+from storage_cluster import StorageCluster, wait_for
+from timetier.cluster.blocks.link import FORMAT, RECORDS_AT, Block, Link, encode_link
+from timetier.cluster.config.model import StorageConfig
+from timetier.cluster.erasures import span_key
+from timetier.cluster.keys import bucket_of, item_key, system_timeline, timeline_hash, timeline_key
+from timetier.cluster.messages import DELETE, ERASE, OK, PUT, WIPE, pack_i64
+
+ITEMS = 12
+NOW = 1_700_000_000_000_000
+WAYS = ("sunk", "shortened", "expired", "items", "spans", "wiped")
+CONSTANT_BYTES = 1_000  # facts of the replica, and summaries of its buckets
+
+
+async def write(cluster: StorageCluster, timeline: bytes, kind: int, key: bytes, value: bytes = b"") -> None:
+    message = write_message(timeline, uuid.uuid4().bytes, [(0, b"", value)], kinds=bytes((kind,)), timeout_ms=60_000)
+    message.keys, message.seen = [key], pack_i64([cluster.services[0]._life.replica.core.timeline(timeline).chosen])
+    assert (await cluster.client.call("storage-0-0", message, 120.0)).outcomes[0] == OK
+
+
+async def live_and_go(cluster: StorageCluster, way: str) -> bytes:
+    """Write a timeline in a table of its own, and get rid of its items. Return its key."""
+    table, owner = way.encode(), str(uuid.UUID(int=len(way))).encode()
+    timeline = timeline_key(table, owner, cluster.topology.buckets)
+    system, keys = system_timeline(bucket_of(timeline)), [item_key(NOW + at, b"~b%d" % at) for at in range(ITEMS)]
+    for key in keys:
+        await write(cluster, timeline, PUT, key, bytes(100))
+    for key in keys if way in ("items", "spans") else ():
+        await write(cluster, timeline, *((DELETE, key) if way == "items" else (ERASE, span_key(key, key + b"\x00"))))
+    if way == "wiped":
+        await write(cluster, timeline, WIPE, b"")
+    if way == "expired":
+        await write(cluster, system, PUT, item_key(RECORDS_AT, b"horizon/" + table), pack_i64([2 * NOW]))
+    if way == "shortened":
+        await write(cluster, timeline, ERASE, span_key(b"", keys[3] + b"\x00"))
+    if way in ("sunk", "shortened"):
+        owners = np.array([timeline_hash(table, owner)], dtype="<u8").tobytes(), pack_i64([ITEMS + (way != "sunk")])
+        blocks = [Block("f", 8, 10, 0, ITEMS, keys[0], item_key(2 * NOW), owner, owner)]
+        link = Link(FORMAT, bucket_of(timeline), table, 0, 2 * NOW, 1, 2 * NOW, 1 << 62, *owners, 1, 1, "run", blocks)
+        await write(cluster, system, PUT, link.key, encode_link(link))
+    return timeline
+
+
+@pytest.mark.long
+def test_a_replica_keeps_at_most_200_bytes_of_a_timeline_without_items(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        config = StorageConfig(engine_cache_mb=8, engine_write_buffer_mb=4)
+        config = config.model_copy(update={"log_keep_for": 0.2, "catch_up_interval_s": 0.2})
+        async with StorageCluster(tmp_path, config) as cluster:
+            timelines = [await live_and_go(cluster, way) for way in WAYS]
+
+            def is_flat(number: int) -> bool:
+                sizes: Counter[bytes] = Counter()
+                for name, row in cluster.services[number]._life.engine.scan(b"\x00", b"\xff"):
+                    if name[:1] in b"JLT":
+                        return False
+                    if not (name[:1] == b"R" and name[5] == 0):  # links and horizons
+                        sizes[next((key for key in timelines if name.startswith(key, 1)), b"")] += len(name) + len(row)
+                print(number, sorted(sizes.values()))
+                return sizes.pop(b"") <= CONSTANT_BYTES and len(sizes) == len(WAYS) and max(sizes.values()) <= 200
+
+            await wait_for(lambda: all(map(is_flat, range(3))), "flat replicas", 120.0)
+
+    asyncio.run(scenario())
