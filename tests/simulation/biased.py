@@ -18,6 +18,7 @@ from .plan import (
     _OPERATIONS,
     BASE_US,
     BUCKETS,
+    LONG_KEEP_S,
     TABLE,
     TURNS_S,
     Fault,
@@ -109,6 +110,27 @@ def sinks(seed: int) -> Plan:
     operations = _operations(random, shape, 80, kinds)
     kinds_of_faults = ["crash", "isolate", "one-way cut", "pause", "sink", "sink", "sink"]
     return Plan(seed, shape, operations, _faults_and_sinks(random, 24, kinds_of_faults, shape))
+
+
+def old_entries(seed: int) -> Plan:
+    """Log entries get old at once, while clients retry, replicas are away, and the sink links what was just deleted.
+
+    With every fourth seed the buckets move meanwhile.
+    """
+    random = stream(seed, "old entries")
+    keep_s = random.choice([0.005, 0.02, 0.1])
+    if seed % 4 == 3:
+        plan = moves(seed)
+        return replace(plan, shape=replace(plan.shape, log_keep_s=keep_s))
+    shape = replace(_small(seed, random), log_keep_s=keep_s, log_keep_entries=16, request_id_entries=16, timeout_s=4.0)
+    shape = replace(shape, cold_after_us=100_000, duration_s=4.0, follows=random.random() < 0.3)
+    kinds = {"put": 8, "put_many": 1, "put_if": 1, "append": 1, "delete": 9, "wipe": 0.5, "erase": 1, "page": 5}
+    operations = _operations(random, shape, 60, kinds, _KEYS[: random.choice([1, 2, 8])])
+    kinds_of_faults = ["crash", "crash at disk", "crash all", "isolate", "one-way cut", "one-way cut", "pause"]
+    kinds_of_faults += random.choice([[], ["sink"], ["sink", "sink", "sink", "cold dataset"]])
+    faults = _faults_and_sinks(random, 20, kinds_of_faults, shape)
+    longer = [one if one.kind == "sink" else replace(one, lasts_s=random.uniform(0.05, 0.6)) for one in faults]
+    return Plan(seed, shape, operations, longer)
 
 
 def erasures(seed: int) -> Plan:
@@ -209,7 +231,7 @@ def slowness(seed: int) -> Plan:
     shape = replace(_small(seed, random), timeout_s=5.0, attempt_timeout_s=0.5, duration_s=4.0)
     shape = replace(shape, owners=make_plan(seed, 1).shape.owners, clients=6, disk_high_s=0.002)
     shape = replace(shape, dropped=0.0, doubled=0.0, straggling=0.0, cache_bytes=1 << 20, request_id_entries=128)
-    shape = replace(shape, log_keep_entries=128)
+    shape = replace(shape, log_keep_s=LONG_KEEP_S, log_keep_entries=128)
     operations = _operations(random, shape, 150, {"put": 10, "put_many": 4, "get": 6, "page": 6})
     nodes = (*shape.storage_nodes(), "cache-0-0")
     faults: list[Fault] = []
@@ -341,6 +363,7 @@ def dead_movers(seed: int) -> Plan:
     shape = replace(_small(seed, random), grows=True, owners=_movers(random), duration_s=3.0, clients=6)
     shape = replace(shape, timeout_s=4.0, attempt_timeout_s=0.5, disk_high_s=0.002, cache_bytes=1 << 20)
     shape = replace(shape, dropped=0.0, doubled=0.0, straggling=0.0, request_id_entries=128, log_keep_entries=128)
+    shape = replace(shape, log_keep_s=LONG_KEEP_S)
     operations = _operations(random, shape, 120, {"put": 10, "put_many": 4, "get": 6, "page": 6})
     moments = sorted(random.uniform(0.0, shape.duration_s) for _ in range(random.choice([1, 2])))
     faults = [Fault(number, at_s, "dying mover", amount=random.randint(2, 8)) for number, at_s in enumerate(moments)]
@@ -446,6 +469,7 @@ PLANS: dict[str, Planner] = {
     "crowds": crowds,
     "transfers": transfers,
     "sinks": sinks,
+    "old entries": old_entries,
     "erasures": erasures,
     "keep last": keep_last,
     "retention": retention,

@@ -16,6 +16,7 @@ BUCKETS = 128  # the minimum for two groups
 TABLE = "t"
 BASE_US = 1_700_000_000_000_000
 DEFAULT_OPERATIONS = 100
+LONG_KEEP_S = 600.0  # no log entry of a run gets that old
 TURNS_S = (0.002, 0.01, 0.03)  # of a slow node: duration of one callback; a write needs about ten of them
 
 COLD_NODES = ("cold-0-0", "cold-0-1", "cold-0-2")
@@ -55,6 +56,7 @@ class Shape:
     cold_grows: bool = False  # blocks move between one and two cold groups
     follows: bool = False  # clients follow the changes of all timelines
     count_items: int = 10_000  # of one read for `keep_last`
+    log_keep_s: float = LONG_KEEP_S
 
     @property
     def most_groups(self) -> int:
@@ -145,6 +147,7 @@ def make_plan(seed: int, operations: int = DEFAULT_OPERATIONS) -> Plan:
         grows=shape.groups == 1 and stream(seed, "growth").random() < 0.25,
         cold_grows=stream(seed, "cold growth").random() < 0.25,
         follows=stream(seed, "followers").random() < 0.2,
+        log_keep_s=stream(seed, "old entries").choice([0.02, 0.3, 1.0, *[LONG_KEEP_S] * 3]),
     )
     planned = _operations(stream(seed, "operations"), shape, operations)
     plan = Plan(seed, shape, _with_others(stream(seed, "other calls"), shape, planned), _faults(seed, shape))

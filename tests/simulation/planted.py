@@ -17,6 +17,7 @@ from .planted_datasets import DATASET_BUGS
 from .planted_erasures import ERASURE_BUGS
 from .planted_expiry import EXPIRY_BUGS
 from .planted_growth import GROWTH_BUGS
+from .planted_old_entries import OLD_ENTRY_BUGS
 from .planted_sink import SINK_BUGS
 from .planted_slow import SLOW_BUGS
 from .planting import Bug, Edit, Swap
@@ -530,6 +531,7 @@ BUGS = [
     *SINK_BUGS,
     *EXPIRY_BUGS,
     *ERASURE_BUGS,
+    *OLD_ENTRY_BUGS,
     *DATASET_BUGS,
     *DAMAGE_BUGS,
     *SLOW_BUGS,

@@ -17,13 +17,15 @@ import pytest
 from timetier.cluster.carriers import base as carriers
 from timetier.cluster.client import following
 from timetier.cluster.cold_growth import paused
+from timetier.cluster.paxos.replica import Replica
 from timetier.cluster.scaling.placement_log import resumed
 
 from .faults import Faults
+from .flat_watch import at_work, hidden_rows, leftovers
 from .followers import tighten
 from .linearizability import check_history
 from .loop import Stuck
-from .plan import Plan
+from .plan import LONG_KEEP_S, Plan
 from .trace import TraceLog
 from .workload import Workload
 from .world import World
@@ -168,6 +170,8 @@ class _Run:
                 return
         if not self._finish_cold_moves() or not self._collect():
             return
+        if self.plan.seed % 2:  # while nobody has read or written since the faults
+            self._check_flat()
         audit = self.workload.audit(self.plan.shape.owners)
         if not world.loop.run(audit.done, AUDIT_S) or audit.exception() or not audit.result():
             why = audit.exception() if audit.done() else f"no end within {AUDIT_S:g} s"
@@ -185,6 +189,33 @@ class _Run:
         if not self._given_up() and any(fault.kind == "sink" for fault in self.plan.faults):
             self._read_dataset()
             self._sink_once_more()
+        if not self.plan.seed % 2:
+            self._check_flat()
+
+    def _check_flat(self) -> None:
+        """Check that old log entries go by themselves; where they don't get old, that a purge deletes hidden rows."""
+        world = self.world
+        names = [name for name, node in world.nodes.items() if node.tier == "storage"]
+        if self._given_up():
+            return
+        if self.plan.shape.log_keep_s < LONG_KEEP_S:
+            for _ in range(int(SETTLE_S / NEWS_S)):
+                world.loop.run(self._given_up, NEWS_S)
+                if not (left := next(filter(None, (at_work(world, name) for name in names)), "")):
+                    left = next(filter(None, (leftovers(world, name) for name in names)), "")
+                if not left or self._given_up():
+                    return
+            self.report("the log goes with the items", f"{SETTLE_S:g} s after the last write: {left}")
+        elif not world.unsettled():
+            replicas = [found[0] for name in names if (found := world.replica(name))]
+            tickets = [replica.begin_purge() for replica in replicas]
+            growth = world.topology.growth
+            if growth is not None and growth.version and not growth.done:
+                return
+            if not world.loop.run(lambda: all(map(Replica.has_purged, replicas, tickets)), SETTLE_S):
+                self.report("everything completes", "a purge does not end")
+            elif left := next(filter(None, (hidden_rows(world, name) for name in names)), ""):
+                self.report("a purge leaves no hidden value", left)
 
     def _finish_cold_moves(self) -> bool:
         """Move the last blocks between cold groups. Return whether all are where they belong."""

@@ -11,7 +11,7 @@ from collections.abc import Callable, Hashable, Iterable
 from timetier.cluster.messages import Accept, Accepts, Message, PeerBatch, Write
 
 from .history import Operation, Refused
-from .plan import Plan
+from .plan import LONG_KEEP_S, Plan
 
 MOST_SENT = 6  # sends of one item to one node, with the pause doubled each time; for a request: to all nodes
 
@@ -21,7 +21,7 @@ class SlowWatch:
 
     def __init__(self, plan: Plan, report: Callable[[str, str], None]) -> None:
         shape = plan.shape
-        calm = not (shape.dropped or shape.doubled or shape.straggling)
+        calm = not (shape.dropped or shape.doubled or shape.straggling) and shape.log_keep_s >= LONG_KEEP_S
         kinds = {fault.kind for fault in plan.faults}
         self.watches = calm and kinds == {"slow node"}
         is_finished = any(fault.kind == "stand-in" and not fault.lasts_s for fault in plan.faults)

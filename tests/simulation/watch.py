@@ -99,6 +99,11 @@ class Watch:
         inner = replica.core.on_chosen
 
         def on_chosen(timeline: Timeline, number: int, request_ids: list[bytes]) -> None:
+            if number < timeline.log_low:  # a state without request ids
+                if number > max(self.truth.of(timeline.key).entries, default=0):
+                    self._report("one value per entry", f"{name} has {show_timeline(timeline.key)} at {number} first")
+                inner(timeline, number, request_ids)
+                return
             known = self.truth.of(timeline.key).version
             self.truth.chosen(name, timeline.key, number, _entry(engine, timeline.key, number, request_ids))
             if self.truth.of(timeline.key).version > known:

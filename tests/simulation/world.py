@@ -41,7 +41,7 @@ from .cold_files import ColdFolder, SimFiles
 from .disk import SimDisk, SimEngine, open_sim_identity
 from .loop import WORLD, Crashed, Life, SimLoop, io_times
 from .network import SimNetwork, Weather
-from .plan import BASE_US, BUCKETS, TABLE, Plan, stream
+from .plan import BASE_US, BUCKETS, LONG_KEEP_S, TABLE, Plan, stream
 from .slow_watch import SlowWatch
 from .trace import Trace, show_timeline
 from .version_memory import SimVersionMemory
@@ -208,6 +208,7 @@ class World:
             mark_delay_s=0.1,
             flight_entries=shape.flight_entries,
             expire_rest_s=0.5,
+            log_keep_s=shape.log_keep_s,
         )
         await service.start()
         await asyncio.sleep(node.random.uniform(0.0, 0.01))  # delay of the Router
@@ -321,7 +322,11 @@ class World:
         )
         carrier = self.network.carrier(life)
         source = _Router(self, random)
-        return store_module.AsyncStore(carrier, self.topology, source, settings=settings, random=random)
+        store = store_module.AsyncStore(carrier, self.topology, source, settings=settings, random=random)
+        clock = stream(self.plan.seed, f"clock of {life.name}")
+        skew_s = clock.choice([0.0, 0.0, -30.0, 30.0]) if shape.log_keep_s < LONG_KEEP_S else 0.0
+        store.view.wall_s = lambda: BASE_US / 1e6 + self.loop.now + skew_s
+        return store
 
     # ------------------------------------------------------------ time
 
