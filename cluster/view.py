@@ -15,6 +15,7 @@ from struct import Struct
 from typing import TYPE_CHECKING
 
 from .pace import Pace
+from .request_stamps import stamp_at
 from .routing import Routing
 from .suspicion import Suspicion
 from .topology import Topology
@@ -84,7 +85,7 @@ def settings_of(config: ClientConfig) -> ClientSettings:
 
 
 class View:
-    """State shared by all calls of one client. `now`: monotonic seconds."""
+    """State shared by all calls of one client. `now`: monotonic seconds. `wall_s`: the time in request ids."""
 
     def __init__(
         self,
@@ -93,10 +94,12 @@ class View:
         now: Callable[[], float],
         random: Random,
         settings: ClientSettings | None = None,
+        wall_s: Callable[[], float] = lambda: 0.0,
     ) -> None:
         self.routing = Routing(topology)
         self.sole_cache = _sole_cache(topology)  # the cache node that serves all timelines, if there is only one
         self.now = now
+        self.wall_s = wall_s
         self.random = random
         self.settings = settings or ClientSettings()
         self.pace = Pace()  # of responses to pings: the duration of a call says little about that of the next
@@ -114,8 +117,9 @@ class View:
         )
         self.suspicion.know(topology)
         self._joined: dict[str, float] = {}  # nodes that later topologies have added, and when
-        self._id_prefix = random.randbytes(8)
-        self._id_counter = 0
+        own = random.randbytes(8)
+        self._id_prefix = own[:2]
+        self._id_counter = int.from_bytes(own[2:], "big") << 15  # room for ids in the lowest bits, and in the highest
 
     def update(self, topology: Topology) -> None:
         """Use another topology from the next attempt on."""
@@ -129,12 +133,13 @@ class View:
     def next_request_id(self) -> bytes:
         """Return a request id."""
         self._id_counter += 1
-        return _REQUEST_ID.pack(self._id_prefix, self._id_counter)
+        return _REQUEST_ID.pack(stamp_at(self.wall_s()) + self._id_prefix, self._id_counter)
 
     def next_request_ids(self, count: int) -> list[bytes]:
         """Return `count` request ids."""
         first, self._id_counter = self._id_counter + 1, self._id_counter + count
-        return list(map(_REQUEST_ID.pack, repeat(self._id_prefix), range(first, first + count)))
+        head = stamp_at(self.wall_s()) + self._id_prefix
+        return list(map(_REQUEST_ID.pack, repeat(head), range(first, first + count)))
 
     @property
     def all_well(self) -> bool:

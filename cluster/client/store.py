@@ -92,7 +92,7 @@ class AsyncStore:
         """
         loop = asyncio.get_running_loop()
         self.carrier = carrier
-        self.view = View(topology, now=loop.time, random=random or Random(), settings=settings)
+        self.view = View(topology, now=loop.time, random=random or Random(), settings=settings, wall_s=time.time)
         carrier.update(topology.addresses)
         known = self.view.settings
         limits = LaneLimits(

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Protocol, TypeVar
 
+from ..digest_parts import comparable
 from ..effects import Call, CallFailed, Script, Sleep
 from ..growth import Growth
 from ..keys import bucket_of, system_timeline
@@ -292,10 +293,11 @@ class Rejoin:
                 return False
             timeline = replica.core.timeline(key)
             mine, _ = replica.digests.of(timeline, version)
-            if mine is not None and mine != theirs and now >= timeline.asked_until:
+            is_equal = mine is not None and len(set(comparable([mine, theirs]))) == 1
+            if mine is not None and not is_equal and now >= timeline.asked_until:
                 replica.catch_up.mend(timeline, peer, now)
                 self.progress.mended += 1
-            return mine == theirs
+            return is_equal
 
         return self._step(compare)
 

@@ -237,13 +237,16 @@ class _Windows:
         return self._links[named[0]].window_start, self._links[named[-1]].window_end
 
     def hidden_by(self, key: bytes, wiped: int, erasures: Erasures) -> _Deleted:
-        """Return these deletions of a timeline, without those of which blocks hold no rows."""
+        """Return these deletions of a timeline, without the spans of which blocks hold no rows.
+
+        The links can't tell that of `wiped`: it may stand for tombstones that the sink's replica still had.
+        """
         if not wiped and not erasures:
             return 0, ()
         owner_hash = _hash_of(key)
         links = [self._links[at] for at in self._of_owner[owner_hash]]
         held = tuple(one for one in erasures if any(link.holds_deleted(owner_hash, 0, (one,)) for link in links))
-        return wiped if any(link.holds_wiped(owner_hash, wiped) for link in links) else 0, held
+        return wiped, held
 
     def rules_at(self, key: bytes, timestamp: int) -> list[Rule] | None:
         """Return the eviction rules at an instant, None where no block holds rows of the timeline."""
