@@ -16,6 +16,7 @@ from timetier.cluster.identity import open_identity
 from timetier.cluster.keys import item_key, priority, timeline_key
 from timetier.cluster.messages import PUT, Value
 from timetier.cluster.paxos.rows import Meta, encode_record, encode_row, log_key, meta_key, record_of, row_key
+from timetier.cluster.paxos.trim_queue import SWEPT_KEY
 from timetier.cluster.routing import Routing
 from timetier.cluster.storage.data_folder import ENGINE_FOLDER
 from timetier.cluster.storage.engine import RocksEngine
@@ -51,6 +52,7 @@ def _fill_engine(folder: Path, config: Config, data: Dataset, own: list[tuple[by
     engine = RocksEngine(
         folder, create=True, cache_mb=storage.engine_cache_mb, write_buffer_mb=storage.engine_write_buffer_mb
     )
+    engine.put(SWEPT_KEY, b"")  # else the node would look at all timelines while it is measured
     pending = 0
     for key, number in own:
         for name, row in _rows_of(key, number, data, storage.log_keep_entries):
@@ -80,4 +82,5 @@ def _rows_of(key: bytes, number: int, data: Dataset, log_keep: int) -> Iterator[
             value = Value(life, written, [request_id], bytes((PUT,)), [item], [content])
             yield log_key(key, entry), encode_record(record_of(ballot, value))
     meta = Meta(chosen=data.per_owner, floor=log_low - 1, log_low=log_low, log_mark=data.per_owner + 1)
+    meta.checked = meta.chosen
     yield meta_key(key), meta.encode()
