@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import json
+import math
 from datetime import UTC, datetime, timedelta
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
@@ -61,6 +62,16 @@ def size(nbytes: float) -> str:
         if nbytes >= one:
             return f"{nbytes / one:.3g} {unit}"
     return f"{nbytes:.0f} B"
+
+
+def money(amount: float) -> str:
+    """Format an amount of money, a small one with two significant digits.
+
+    >>> money(1234.5), money(0.0000451), money(0)
+    ('1,234.50', '0.000045', '0.00')
+    """
+    digits = 1 - math.floor(math.log10(amount)) if 0 < amount < 1 else 2
+    return f"{amount:,.{digits}f}"
 
 
 def harmless(text: str) -> str:

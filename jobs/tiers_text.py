@@ -13,6 +13,7 @@ from ..cluster.admin.disk_use import part_names
 from ..cluster.admin.tiers import Survey, TableTiers, error_words
 from ..cluster.ages import AGES_S, BIN_NAMES
 from ..cluster.config.model import PricesConfig
+from ..cluster.in_words import money
 from ..cluster.topology import Topology
 from .commands.common import one_line, table_of
 
@@ -137,26 +138,22 @@ def costs_text(survey: Survey, prices: PricesConfig, shape: Topology) -> str:
             str(copies),
             *(in_words.size(getattr(use, part)) for part in ("total", *parts)),
             f"{price:g}",
-            _money(cost),
+            money(cost),
         ]
         for name, copies, use, price, cost in tiers
     ]
     memory = in_words.size(sum(sum(table.memory_bytes) for table in survey.tables))
     lines = [
         table_of(headings, rows),
-        f"disks: {_money(costs.disks)} {currency}/month; all on SSDs: at least {_money(costs.all_in_storage)}. "
+        f"disks: {money(costs.disks)} {currency}/month; all on SSDs: at least {money(costs.all_in_storage)}. "
         f"{saving_words(survey, costs)}",
-        f"memory, apart: {memory}, {_money(costs.memory)} {currency}/month; "
-        f"one copy of all items in memory: {_money(costs.all_in_memory)}",
+        f"memory, apart: {memory}, {money(costs.memory)} {currency}/month; "
+        f"one copy of all items in memory: {money(costs.all_in_memory)}",
         "prices come from `prices` in the configuration; the defaults are examples",
     ]
     if assumed := survey.storage.assumed + survey.cold.assumed:
         lines.append(f"not measured, and counted like the other nodes of the group: {', '.join(assumed)}")
     return "\n".join(lines)
-
-
-def _money(amount: float) -> str:
-    return f"{amount:,.2f}" if amount >= 1 else f"{amount:.3g}"
 
 
 def _times_text(survey: Survey) -> str:

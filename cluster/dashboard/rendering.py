@@ -29,10 +29,6 @@ def _number(value: float) -> str:
     return f"{value:,.0f}"
 
 
-def _money(value: float) -> str:
-    return f"{value:,.2f}" if value >= 1 or not value else f"{value:.2g}"
-
-
 def _instant(time_us: float) -> str:
     return in_words.instant(int(time_us)).removesuffix(" UTC")
 
@@ -49,7 +45,7 @@ class Renderer:
         )
         self._templates.globals.update(
             number=_number,
-            money=_money,
+            money=in_words.money,
             instant=_instant,
             size=in_words.size,
             duration=in_words.duration,
