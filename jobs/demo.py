@@ -50,6 +50,7 @@ FOLLOWED = 1_000  # timelines whose newest items are read
 NEWEST = 20
 YEAR_US = 365 * 86_400_000_000
 RECOVERY_S = 600.0  # some seconds, but minutes on a busy machine
+FREEING_PAUSES_S = (0.0, 5.0, 15.0)  # storage nodes give space back some seconds after their last deletion
 MICROSECONDS = 1e6
 
 Step = Callable[[str], contextlib.AbstractContextManager[Callable[[int, int | None], None]]]
@@ -377,6 +378,10 @@ def _note_sizes(report: DemoReport, tell: Callable[[int, int | None], None]) -> 
     from .tiers import run_tiers
     from .tiers_text import costs_json, costs_text, disks_json
 
-    found, prices, shape = asyncio.run(run_tiers(NAMESPACE, exact=True, progress=tell))
+    for pause_s in FREEING_PAUSES_S:
+        time.sleep(pause_s)
+        found, prices, shape = asyncio.run(run_tiers(NAMESPACE, exact=True, progress=tell))
+        if 4 * found.storage.to_free < found.storage.total:
+            break
     report.storage_bytes, report.disks = found.storage.total, disks_json(found)
     report.costs, report.costs_text = costs_json(found, prices, shape), costs_text(found, prices, shape)

@@ -151,6 +151,8 @@ def costs_text(survey: Survey, prices: PricesConfig, shape: Topology) -> str:
         f"one copy of all items in memory: {money(costs.all_in_memory)}",
         "prices come from `prices` in the configuration; the defaults are examples",
     ]
+    if survey.storage.log > survey.storage.items:
+        lines.append("the log of items that have sunk or are deleted goes after `storage.log_keep_for`")
     if assumed := survey.storage.assumed + survey.cold.assumed:
         lines.append(f"not measured, and counted like the other nodes of the group: {', '.join(assumed)}")
     return "\n".join(lines)
