@@ -39,7 +39,7 @@ def read_links(view: View, table: bytes, buckets: range) -> Script[dict[int, Buc
     bounds = {system_timeline(bucket): b"" for bucket in buckets}
     while bounds:
         queries = PageQueries(list(bounds), list(bounds.values()), [_LINKS_A_PAGE] * len(bounds))
-        pages = yield from read_pages(view, queries, view.settings.timeout_s)
+        pages = yield from read_pages(view, queries, view.settings.timeout_s, own=True)
         bounds = {}
         for timeline, page in zip(queries.timelines, pages.rows(), strict=True):
             if isinstance(page, TimeTierError):

@@ -49,7 +49,7 @@ def _take(run: SinkRun, garbage: Garbage, timeline: bytes) -> Script[None]:
 
 def _page(run: SinkRun, timeline: bytes, before: bytes) -> Script[PageResult]:
     queries = PageQueries([timeline], [before], [_NOTES_A_PAGE])
-    (page,) = (yield from read_pages(run.view, queries, run.settings.write_timeout_s)).rows()
+    (page,) = (yield from read_pages(run.view, queries, run.settings.write_timeout_s, own=True)).rows()
     if isinstance(page, TimeTierError):
         raise page
     return page

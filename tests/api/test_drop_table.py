@@ -98,6 +98,23 @@ def test_a_dropped_table_is_in_no_list_dataset_or_backup_and_its_files_go_unread
         assert not api.loop.run(api.client.read_page(notes, b"", 1)).items
 
 
+@pytest.mark.long
+def test_a_purge_after_a_drop_removes_its_files_within_their_grace() -> None:
+    with checked(SMALL) as api:
+        fill(api)
+        api.drop_table(TABLE)
+        script = sink(
+            api.client.view,
+            [],
+            run="own",
+            now_us=api._now_us(),
+            settings=SinkSettings(),
+            erase_within_s=7 * DAY_S,
+            purge=True,
+        )
+        assert (api.loop.run(drive(script, api.client.carrier)).errors, files(api)) == ([], set())
+
+
 def test_versions_watches_and_the_horizon_go_on_when_the_name_is_used_again() -> None:
     with checked(SMALL) as api:
         api.put("expiring", "a", START_S * 1_000, b"first")

@@ -12,6 +12,7 @@ from timetier.cluster.sink import idle
 from timetier.cluster.sink.calls import SinkSettings
 from timetier.cluster.sink.plan import CutOffs
 from timetier.cluster.sink.script import TableSink, sink
+from timetier.cluster.storage.service import StorageService
 
 from .checked import Checked, checked
 from .cluster import Shape
@@ -64,6 +65,50 @@ def test_the_time_of_the_last_write_decides_and_a_timeline_is_deleted_once() -> 
         api.pass_days(6)
         assert delete_idle(api) == 2
         expect_deleted(api, "again", "deleted from")
+
+
+@pytest.mark.long
+def test_the_time_of_the_last_write_outlasts_rows_log_and_restarts() -> None:
+    def sink_all_and_lose_the_log() -> None:
+        api.sink(TABLE, GREATEST)
+        for _ in range(2):  # first the rows go, then their records
+            api.wait()
+            api.pass_days(1)
+            api.wait(2.0)
+        for node in api.cluster.nodes.values():
+            for kind in (b"L", b"R") if isinstance(node, StorageService) else ():
+                assert node._life.engine is not None
+                names = [name for name, _ in node._life.engine.scan(kind, kind + b"\xff")]
+                assert not [name for name in names if name[6:].startswith(TABLE.encode())]
+        api.restart()
+
+    with checked(SMALL) as api:
+        api.put_many(TABLE, [(owner, START_S + at, b"") for owner in ("shortened", "again") for at in range(3)])
+        sink_all_and_lose_the_log()
+        api.pass_days(4)
+        api.put(TABLE, "again", 0, b"")
+        api.delete_range(TABLE, "shortened", keep_last=1)
+        sink_all_and_lose_the_log()
+        assert delete_idle(api) == 0  # on day 8
+        api.pass_days(3)
+        assert delete_idle(api) == 1
+        expect_deleted(api, "shortened")
+        api.pass_days(6)
+        assert delete_idle(api) == 1
+        expect_deleted(api, "again")
+
+
+def test_a_restored_timeline_is_idle_from_the_restore_on() -> None:
+    with checked(SMALL) as api:
+        api.put(TABLE, "a", START_S, b"")
+        api.backup()
+        api.pass_days(20)
+        api.restore()
+        api.pass_days(9)
+        assert delete_idle(api) == 0
+        api.pass_days(2)
+        assert delete_idle(api) == 1
+        expect_deleted(api, "a")
 
 
 @pytest.mark.parametrize("is_conditional", [True, False], ids=["as it is", "planted: no condition"])

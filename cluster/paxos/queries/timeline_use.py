@@ -34,8 +34,8 @@ def last_write_us(engine: Engine, timeline: Timeline) -> int:
     low, high = log_key(timeline.key, timeline.log_low), log_key(timeline.key, timeline.chosen + 1)
     for _, row in engine.scan(low, high, reverse=True):
         record = decode_record(row)
-        if not record.written:  # it only has request ids; the mark gets a time for it when it is removed
+        if not record.written:  # only ids, from an earlier release: the mark gets a time when it is removed
             return 0
         if PUT in record.kinds or DELETE in record.kinds:
-            return record.written
-    return 0
+            return max(record.written, timeline.written)
+    return timeline.written
