@@ -10,7 +10,7 @@ _CLUSTER = {
 }
 
 _SINK = {
-    "sink_alarm": "1 if the last run of the sink failed, or a run or items are overdue",
+    "sink_alarm": "1 if the last run of the sink failed, or a run, items or erasure are overdue",
     "sink_succeeded_at": "time when the last successful run of the sink ended, in seconds since 1970",
     "sink_last_items": "items that the last run of the sink moved to the cold tier",
     "sink_last_errors": "errors of the last run of the sink",

@@ -18,6 +18,7 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import Any
 
+from ..cluster import in_words
 from ..cluster.config.model import SinkConfig
 from ..cluster.config.schedule import Schedule
 from ..cluster.counters import Counters
@@ -240,6 +241,7 @@ class SinkRuns:
             policies = [one for one in (*topology.tables.values(), topology.default_table) if one is not None]
             shortest_s = min([one.cold_after / one.per_second for one in policies], default=_LOOK_POLLS[1])
             await asyncio.sleep(self._poll_s * min(max(shortest_s, _LOOK_POLLS[0]), _LOOK_POLLS[1]))
+            self._tell()
             if self.under_way() is not None:
                 continue
             max_wait_s, runs = self._state.config.sink.max_wait, self._state.runs
@@ -256,7 +258,12 @@ class SinkRuns:
 
     def _alarm(self) -> str:
         since = max(self._state.scheduled_at or 0.0, self._began)
-        return alarm_of(self._state.runs, self.schedule, since, self._wall_s()) or _overdue_alarm(self._overdue)
+        runs, now = self._state.runs, self._wall_s()
+        return (
+            alarm_of(runs, self.schedule, since, now)
+            or _erasure_alarm(runs, self._state.config.erase_within, now)
+            or _overdue_alarm(self._overdue)
+        )
 
     def _tell(self) -> None:
         """Export the alarm and the last run as metrics."""
@@ -363,6 +370,21 @@ def run_name(now: float) -> str:
 def _is_regular(run: dict[str, Any]) -> bool:
     """Return whether a run has succeeded, for all tables and by their policies."""
     return run["state"] == SUCCEEDED and "started_at" in run and not run.keys() & {"table", "before"}
+
+
+def _erasure_alarm(runs: list[dict[str, Any]], within_s: float, now: float) -> str:
+    """Return by how much cold files have outlived `erase_within`, also where no run has come to notice it."""
+    last = next((run for run in reversed(runs) if "erased_before" in run and run.get("epoch")), None)
+    if last is None:
+        return ""
+    late_s = now - last["erased_before"] - within_s if last["erased_before"] else last["erasure_overdue_s"]
+    if late_s <= 0:
+        return ""
+    why = (last["erasure_waits_for"] or ["the sink runs too seldom"])[0]
+    return (
+        f"erasure is {in_words.duration(late_s)} late, so cold files may keep deleted values beyond erase_within "
+        f"({why}): `timetier sink --purge` erases them now"
+    )
 
 
 def _overdue_alarm(tables: list[str]) -> str:

@@ -55,7 +55,7 @@ def sink(
     if isinstance(before, int):
         doubts = run_async(_doubts(cluster, table, before))
         confirm_units(doubts, "sink all the same?", yes=yes, as_json=cluster.as_json)
-    from ...actors.jobs_client import SUCCEEDED, SinkOptions
+    from ...actors.jobs_client import INTERRUPTED, SUCCEEDED, SinkOptions
 
     options = None if follow else SinkOptions(before, by_event_time, table, take_over, check_files, purge=purge)
     try:
@@ -66,7 +66,9 @@ def sink(
         raise
     ok = found["state"] == SUCCEEDED
     show(found, report_text(found), as_json=cluster.as_json)
-    if not ok:
+    if found["state"] == INTERRUPTED:
+        note("timetier: the sink was interrupted: the next run does the remaining work")
+    elif not ok:
         note(f"timetier: the sink failed: {found['reason'].splitlines()[-1] if found['reason'] else 'see its log'}")
     return 0 if ok else 1
 

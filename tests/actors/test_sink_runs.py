@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
@@ -18,6 +19,7 @@ from timetier.cluster.config.model import Config, SinkConfig, TableConfig, load_
 from timetier.cluster.config.schedule import Schedule
 from timetier.cluster.counters import Counters
 from timetier.cluster.errors import InvalidRequest, Unavailable
+from timetier.cluster.sink.report import SinkReport
 
 
 class RayJobs:
@@ -487,6 +489,25 @@ def test_overdue_items_raise_an_alarm_without_a_schedule_until_a_run_succeeds(tm
         book.runs.report({"run": run, "state": SUCCEEDED})
         assert (book.runs.status()["alarm"], book.counters.read()["sink_alarm"]) == ("", 0)
         await until(lambda: book.waits[-1] == config.sink.max_wait)
+        book.runs.stop()
+
+    in_loop(body)
+
+
+def test_late_erasure_raises_an_alarm_whether_a_run_says_so_or_none_comes(tmp_path: Path) -> None:
+    async def body() -> None:
+        book = Book(tmp_path)
+
+        def alarm_after(run: str, **figures: Any) -> str:
+            book.runs.report({**SinkReport(run, epoch=1, **figures).to_dict(), "state": SUCCEEDED})
+            return str(book.runs.status()["alarm"])
+
+        assert alarm_after("in-time", erased_before=book.now) == ""
+        book.now += 9 * 86_400
+        assert re.match(r"erasure is 2 days late.*too seldom.*--purge", book.runs.status()["alarm"])
+        held_up = alarm_after("held-up", erasure_overdue_s=7_200.0, erasure_waits_for=["a disk is out"])
+        assert re.match(r"erasure is 2 hours late.*a disk is out", held_up)
+        assert alarm_after("purge", erased_before=book.now) == ""
         book.runs.stop()
 
     in_loop(body)
