@@ -124,7 +124,7 @@ class Compactions:
     def _is_overdue(self, space: EngineSpace) -> bool:
         ledger = space.ledger
         age_s = abs(self._wall_us() - ledger.swept_us) / 1e6  # the clock may have been set back
-        return bool(ledger.cells or ledger.is_partial) and age_s >= self._sweep_within_s
+        return age_s >= self._sweep_within_s and ledger.needs_sweep
 
     async def _sweep(self, space: EngineSpace) -> None:
         self._is_asked.clear()

@@ -162,9 +162,10 @@ class EngineSpace:
                 errors = self._figure("background-errors")
                 self._db.flush(wait=True)
                 self._db.compact_range(span.low, span.high, options)  # reports no error
+                if self._figure("background-errors"):
+                    self._db.write(WriteBatch(raw_mode=True))  # raises the error if it lasts
                 if not self._is_stopped and self._figure("background-errors") == errors:
                     return
-                self._db.write(WriteBatch(raw_mode=True))  # raises the error if it lasts
             except Exception as error:  # rocksdict raises plain Exception
                 raise self._refusal(f"RocksDB failed to compact: {error}", str(error)) from None
             raise EngineFailed("RocksDB failed to compact: it was interrupted")

@@ -37,6 +37,9 @@ class Span(NamedTuple):
     rows: int = 0
 
 
+_OF_ITEMS = Span(b"L", b"M"), Span(b"R", b"S")  # log records have their keys, rows their values: `paxos/rows.py`
+
+
 class Ledger(msgspec.Struct):
     """What is still to be freed in one database.
 
@@ -80,6 +83,11 @@ class Ledger(msgspec.Struct):
         counts = [*self.cells.values(), *(span[2:] for span in self.job or ())]
         return sum(size for size, _ in counts), sum(rows for _, rows in counts)
 
+    @property
+    def needs_sweep(self) -> bool:
+        """Whether items may have been deleted. The rows of a replica's own bookkeeping are not worth a sweep."""
+        return self.is_partial or any(_overlap(span, kind) for span in self.spans().values() for kind in _OF_ITEMS)
+
     def begin_job(self, cells: Iterable[int]) -> None:
         """Begin a job for some cells."""
         assert self.job is None, "one job at a time"
@@ -93,7 +101,7 @@ class Ledger(msgspec.Struct):
     def begin_sweep(self, now_us: int, until_us: int) -> None:
         """Begin a job for all that was deleted. `until_us`: up to when the engine has all deletions; 0 if unknown."""
         pending = self.pending()
-        self.begin_job(list(self.cells))
+        self.begin_job(list(self.cells) if self.needs_sweep else [])
         if self.is_partial:
             self.job = [Span(b"", END, *pending)]
         self.is_partial, self.swept_us, self.job_until_us = False, now_us, until_us

@@ -137,7 +137,8 @@ class Purges:
         """Have the replica settle its open entries and delete its hidden rows. `rounds`: told what it waits for."""
         replica = self._replica()
         step = self._steps.of(replica)
-        while step(lambda r: r.chores.pending):
+        ticket = step(lambda r: r.begin_purge())
+        while not step(lambda r: r.has_purged(ticket)):
             space = self._compactions.space
             rounds.waits_for = "free space on its disk" if self._disk.bare else "the deletion of rows"
             rounds.waits_for += f" ({space.deletions:,} deleted since its start)" if space else ""

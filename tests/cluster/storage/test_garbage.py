@@ -52,9 +52,13 @@ def test_only_ranges_with_deletions_are_compacted_unless_some_are_unknown() -> N
     pieces = [piece[:2] for piece in large_database().pieces(ledger.job or [], 1 << 40)]
     assert pieces == [(start(15), start(18)), (start(555), start(556))]
     ledger.end_job()
+    ledger.add(b"Journal", 1, 1)
+    ledger.begin_sweep(1, 1)
+    assert ledger.job == [], "no item was deleted"
+    ledger.end_job()
     ledger.is_partial = True
     ledger.begin_sweep(2, 2)
-    assert (ledger.job, ledger.is_partial) == ([Span(b"", END)], False)
+    assert (ledger.job, ledger.is_partial) == ([Span(b"", END, 1, 1)], False)
 
 
 def test_a_compaction_has_to_free_a_tenth_of_what_it_writes_or_wait() -> None:

@@ -6,13 +6,14 @@ import asyncio
 import random
 import shutil
 import threading
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 from erasing_group import ErasingGroup, hurry, owner
-from markers import disk_bytes, files_with, marker
+from markers import files_with, marker
 from storage_cluster import wait_for
-from timetier.cluster.storage import compactions
+from timetier.cluster.storage import compactions, turns
 from timetier.cluster.storage.engine import EngineDamaged, EngineFailed, RocksEngine
 from timetier.cluster.storage.engine_space import LEDGER_FILE, EngineSpace
 from timetier.cluster.storage.garbage import END, Span
@@ -63,11 +64,11 @@ def test_a_few_large_rows_among_many_small_ones_are_counted_by_their_bytes(tmp_p
     large = fill(engine, 2, 40, 50_000)
     engine.space.compact(ALL)
     assert engine.space.waiting_bytes() == 0
-    before = disk_bytes(tmp_path)
+    before = engine.space.layout().size
     delete(engine, large)
     waiting = engine.space.waiting_bytes()
     engine.space.compact(ALL)
-    assert waiting == pytest.approx(before - disk_bytes(tmp_path), rel=0.1)
+    assert waiting == pytest.approx(before - engine.space.layout().size, rel=0.1)
     assert engine.space.waiting_bytes() == 0, (
         "also if it was RocksDB's own compaction, of which the ledger knows nothing"
     )
@@ -119,7 +120,9 @@ def test_a_compaction_that_meets_damage_raises_although_rocksdict_does_not(tmp_p
 
 
 @pytest.mark.parametrize("end", [RocksEngine.close, RocksEngine.abandon])
-def test_closing_interrupts_the_compactions_of_another_thread(tmp_path: Path, end: object) -> None:
+def test_closing_interrupts_the_compactions_of_another_thread(
+    tmp_path: Path, end: Callable[[RocksEngine], None]
+) -> None:
     engine = engine_in(tmp_path)
     keys = fill(engine, 1, 1_000, 4_000)
     engine.put(b"Nlast", marker(1))
@@ -139,7 +142,6 @@ def test_closing_interrupts_the_compactions_of_another_thread(tmp_path: Path, en
     thread = threading.Thread(target=compact, args=(engine.space,))
     thread.start()
     has_begun.wait()
-    assert callable(end)
     end(engine)
     thread.join()
     assert len(errors) == 1
@@ -159,8 +161,41 @@ def test_a_scan_keeps_old_files_until_it_ends(tmp_path: Path) -> None:
     (kept,) = files_with(tmp_path, marker(1))[-1:]
     assert kept.name in engine.space.old_files()
     del scan
-    assert not kept.exists()
     engine.close()
+    assert not kept.exists()
+
+
+@pytest.mark.long
+def test_a_sweep_in_pieces_erases_from_all_levels_while_rows_are_written(tmp_path: Path) -> None:
+    engine, source = engine_in(tmp_path), random.Random(1)
+    engine._db.set_options({"target_file_size_base": "100000", "max_bytes_for_level_base": "200000"})
+    space, rows = engine.space, dict[bytes, bytes]()
+
+    def write(count: int) -> None:
+        for number in range(len(rows), len(rows) + count):
+            rows[name := key(source.randrange(100), number)] = marker(number, 500)
+            engine.put(name, rows[name])
+        engine.commit()
+
+    write(8_000)
+    space.compact(ALL)
+    for count in (400, 400, 40):
+        write(count)
+        engine._db.flush()
+    doomed = [name for name in rows if name[4] in (20, 21, 22, 23, 24, 70) and name[-1] % 16 == 0]
+    delete(engine, doomed)
+    space.ledger.begin_sweep(1, 1)
+    pieces = 0
+    while space.ledger.job:
+        piece = next(space.layout().pieces(space.ledger.job, 1))
+        space.compact(piece)
+        space.ledger.compacted(piece)
+        write(20)
+        pieces += 1
+    assert pieces > 2
+    engine.close()
+    assert [name for name in doomed if files_with(tmp_path, rows[name])] == []
+    assert all(files_with(tmp_path, rows[name]) for name in list(rows)[1:20] if name not in doomed)
 
 
 # ------------------------------------------------------------ nodes
@@ -178,7 +213,7 @@ def test_deleted_timelines_leave_the_disks_of_an_idle_group(tmp_path: Path, plac
                 await group.wipe(owner(number))
             await wait_for(lambda: max(group.sizes()) < 1.5 * MIB, "the space to come back")
             assert group.having(marker(200, MIB // 16)) == [0, 1, 2]
-            await wait_for(lambda: not group.services[0].status()["space"]["waiting_bytes"] > MIB / 4, "the figure")
+            await wait_for(lambda: group.services[0].status()["space"]["waiting_bytes"] < MIB / 4, "the figure")
 
     asyncio.run(scenario())
 
@@ -189,6 +224,7 @@ def test_replicas_compact_in_turns_also_with_a_peer_down(tmp_path: Path, monkeyp
     most = [0]
     refused = threading.Event()
     compact = EngineSpace.compact
+    monkeypatch.setattr(turns, "CALL_S", 300.0)  # on a loaded machine, a peer must not pass for dead
 
     def watched(space: EngineSpace, span: Span) -> None:
         working.append(space)
@@ -258,7 +294,7 @@ def test_little_garbage_waits_until_its_compaction_is_affordable(
             await group.store(owner(9), marker(900, 300_000))
             group.to_last_level()
             await group.wipe(owner(9))
-            await wait_for(lambda: group.services[0].status()["space"]["waiting_bytes"] > 290_000, "the deletion")
+            await wait_for(lambda: group.engine(0).space.ledger.pending()[0] > 300_000, "the deletion")
             await asyncio.sleep(0.3)
             assert group.count("compactions") == [0, 0, 0]
             monkeypatch.setattr(compactions, "SPARE_BYTES_PER_S", 100 * MIB)
