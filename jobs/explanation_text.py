@@ -41,7 +41,7 @@ def _head(found: Explanation) -> str:
     if found.open_entry is not None:
         lines.append(f"entry {found.open_entry} is open: accepted by some replica, not known to be chosen")
     if found.wiped_version:
-        lines.append(f"delete_timeline: everything up to version {found.wiped_version} is deleted")
+        lines.append(f"everything up to version {found.wiped_version} is deleted, by delete_timeline or in parts")
     for span in found.deleted_spans[-_SPANS_SHOWN:]:
         first = "the oldest item" if span.first is None else f"{span.first} ({_when(span.first, found)})"
         last = "the newest" if span.last is None else f"{span.last} ({_when(span.last, found)})"

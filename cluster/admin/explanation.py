@@ -212,9 +212,9 @@ class Explanation:
 
     `version`: the greatest one found; `proven`: a majority has confirmed that it is the last one. `open_entry`: an
     entry after it that was accepted by some replica and is not known to be chosen, None if there is none.
-    `wiped_version`: items up to this version were deleted by `delete_timeline`, 0 if never; `deleted_spans`: those
+    `wiped_version`: items up to this version are all deleted, as by `delete_timeline`; `deleted_spans`: those
     deleted by `delete_range`. `horizon`: items with earlier timestamps have expired, None without retention.
-    `cold_after`, `window`, `retention`: the table's policy;
+    `cold_after`, `window`, `retention`: the table's policy; `to_erase`: what files still have of deleted items;
     `per_second`: units of its timestamps per second. `windows`: oldest first; `links`: newest first; `links_left_out`:
     number of links omitted. `items`: empty if no instant was given. `lookalikes`: other owners with items that look the
     same but are other bytes, in quotes and with escapes.

@@ -39,9 +39,9 @@ def suspect_links(facts: HiddenRows) -> list[Link]:
 
 
 def _holds_deleted(link: Link, facts: HiddenRows) -> bool:
-    return any(
-        link.holds_deleted(timeline_hash(link.table, owner), facts.wiped.get(owner, 0), facts.erasures.get(owner, ()))
-        for owner in facts.wiped.keys() | facts.erasures.keys()
+    # The link's versions can't rule out a wipe: it may stand for tombstones that the scanned replica still had.
+    return any(link.blocks_of(owner) for owner in facts.wiped) or any(
+        link.holds_deleted(timeline_hash(link.table, owner), 0, spans) for owner, spans in facts.erasures.items()
     )
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from math import ceil
 
 from ..effects import Call, Script, Sleep, reason_of
@@ -11,9 +12,10 @@ from .garbage import Garbage
 from .run import SinkRun
 
 PURGE_GRACE_S = 5.0  # in place of `orphan_grace`: a read whose file is gone starts over with the present links
-PATIENCE_S = 1_800.0  # for storage nodes that all keep telling the same
+PATIENCE_S = 1_800.0  # for storage nodes that tell nothing new
 _GRACES = 4  # for files of a run that did not end, for rewritten ones, for those found on disks, and one to spare
 _LONGEST_POLL_S = 1.0
+_RECENT_STATES = 256
 _MOVING = "buckets are moving between storage groups: purge again when `timetier scale --status` shows the end"
 
 
@@ -50,6 +52,7 @@ def _purge_storage(run: SinkRun) -> Script[list[str]]:
     ]
     message = Purge(view.random.randbytes(16))
     waiting, failures = dict.fromkeys(nodes, ""), dict.fromkeys(nodes, 0)
+    recent: deque[list[str]] = deque(maxlen=_RECENT_STATES)
     changed_s, pause_s = view.now(), settings.back_off_s / 4
     # A move may bring rows from a node that has yet to purge to one that is done.
     while view.routing.topology.growth == growth and (growth is None or not growth.is_under_way):
@@ -63,8 +66,10 @@ def _purge_storage(run: SinkRun) -> Script[list[str]]:
                 told[node] = f"{node} does not purge: {reason_of(answer)}"
             elif not answer.done:
                 told[node] = f"{node} waits for {answer.waits_for}"
-        if told != waiting:
-            waiting, changed_s = told, view.now()
+        waiting = told
+        if (state := sorted(told.values())) not in recent:  # a node that keeps retrying repeats itself
+            recent.append(state)
+            changed_s = view.now()
         if max(failures.values()) >= settings.attempts or view.now() - changed_s > PATIENCE_S:
             return [waiting[node] for node in sorted(waiting, key=lambda node: not failures[node])]
         if waiting:

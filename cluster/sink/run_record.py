@@ -29,7 +29,8 @@ import msgspec
 from ..client.item_reads import ItemQueries
 from ..client.scripts import WriteRequest, read_items, write
 from ..effects import Script
-from ..erasure_rounds import RECORD_KEY, Rounds, run_timeline
+from ..erasure_rounds import RECORD_KEY, Rounds
+from ..erasure_rounds import run_timeline as run_timeline
 from ..errors import OutcomeUnknown, ProtocolError, TimeTierError, Unavailable, VersionConflict
 from ..messages import PUT
 from ..view import View

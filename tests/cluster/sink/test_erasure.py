@@ -82,19 +82,20 @@ def test_restored_files_are_swept_by_the_next_run(tmp_path: Path) -> None:
 
 
 def test_a_trickle_of_deletions_is_erased_in_batches(tmp_path: Path) -> None:
-    async def test(cluster: MarkedCluster) -> None:
-        busy = cluster.key("t", b"busy")
-        await cluster.put(busy, {item_key(at): b"old" for at in range(20)})
-        await cluster.sink_all(("t",), 20)
-        wrote = []
-        for number in range(1, 14):
-            await cluster.put(busy, {item_key(number): None})
-            wrote += [number] * bool((await cluster.run(day(number + number / 100), ("t",))).files)
-        assert wrote == [4, 8, 12]
-        await cluster.run(day(17))
-        assert not (await cluster.run(day(21))).files, "nothing was deleted since"
+    async def body() -> None:
+        async with MarkedCluster(tmp_path, buckets=16) as cluster:
+            busy = cluster.key("t", b"busy")
+            await cluster.put(busy, {item_key(at): b"old" for at in range(20)})
+            await cluster.sink_all(("t",), 20)
+            wrote = []
+            for number in range(1, 14):
+                await cluster.put(busy, {item_key(number): None})
+                wrote += [number] * bool((await cluster.run(day(number), ("t",))).files)
+            assert wrote == [4, 8, 12]
+            await cluster.run(day(17))
+            assert not (await cluster.run(day(21))).files, "nothing was deleted since"
 
-    with_marks(tmp_path, test)
+    asyncio.run(body())
 
 
 def test_a_round_is_spread_over_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
