@@ -256,6 +256,16 @@ class DecodedBlock:
             self._written[first:last].tolist()[::-1],
         )
 
+    def owners(self) -> set[bytes]:
+        """Return the owners that have rows."""
+        return set(self._owner_at.part(0, self.rows))
+
+    def raw_bytes(self) -> int:
+        """Return what `Rows.raw_bytes` is for all rows."""
+        owners, ids, values = (one.columns(0, self.rows)[1] for one in (self._owner_at, self._id_at, self._value_at))
+        keys = self.rows * len(item_key(0)) + len(ids) + ids.count(0)  # a key has two bytes for each zero of its id
+        return len(owners) + keys + len(values)
+
     def all_rows(self) -> Rows:
         """Return all rows, in their order: by owner, then oldest first."""
         return Rows(

@@ -29,6 +29,7 @@ from ..keys import (
     bucket_of,
     bucket_prefix,
     is_system,
+    split_item_key,
     split_timeline,
     system_timeline,
     timeline_hash,
@@ -63,6 +64,7 @@ logger = logging.getLogger(__name__)
 RETRY_S = 0.5
 MAX_IN_MEMORY = 10_000  # number of chores; the others stay on disk until there is room
 TRIM_ITEMS = 1_000  # of the entries that one call trims: some 6 ms
+_FEW_LINKS = 2
 _LEAST_ITEM_BYTES = MIN_ITEM_KEY_BYTES + 3  # in a log record
 
 _Row = tuple[bytes, bytes]  # name, value
@@ -86,6 +88,7 @@ class Chores:
         self._running: Iterator[bool] | None = None
         self._current = b""
         self._sweeps = b""  # the place that is swept for expired rows
+        self._evicted: set[bytes] = set()  # chores whose eviction that of an earlier entry has done
 
     def recover(self) -> None:
         """Load the chores that an earlier life left unfinished."""
@@ -123,6 +126,7 @@ class Chores:
             self._running = None
             if not self._current:
                 self.core.expiry.put_off(self._sweeps)
+        self._evicted.clear()
         self._ready = deque([name for name in self._ready if name[1:5] not in prefixes])
         self._later = deque([one for one in self._later if one[1][1:5] not in prefixes])
 
@@ -263,13 +267,23 @@ class Chores:
     # ---- evict
 
     def _evict_bucket(self, bucket: int, entry: int, now: float) -> Iterator[bool]:
+        """Evict by the links of an entry, and of later ones: each pass looks at all timelines of the bucket."""
+        system = system_timeline(bucket)
+        if chore_key(system, entry) in self._evicted:
+            self._evicted.remove(chore_key(system, entry))
+            return
+        tables = list(self.links.of_bucket(bucket).tables.values())
+        if not any(entry in table.entries for table in tables):
+            return
         complete = True
-        for table in list(self.links.of_bucket(bucket).tables.values()):
-            links = [link for link, at in zip(table.links, table.entries, strict=True) if at == entry]
+        for table in tables:
+            links = [link for link, at in zip(table.links, table.entries, strict=True) if at >= entry]
             if links:
                 complete &= yield from self._evict_table(links, now)
         if not complete:
             yield False
+        elif later := {at for table in tables for at in table.entries if at > entry}:
+            self._evicted = {chore_key(system, at) for at in later}
 
     def _evict_table(self, links: list[Link], now: float) -> Generator[bool, None, bool]:
         """Delete what the blocks of these links of one table hold. False if this replica lacks entries of a timeline.
@@ -297,6 +311,11 @@ class Chores:
     ) -> Generator[bool, None, bool]:
         """Do the same as `_evict_table` for one timeline, given its first row and the scan that has found it."""
         owner_hash = timeline_hash(links[0].table, split_timeline(key)[2])
+        if len(links) > _FEW_LINKS:  # of which most are older than all its rows, unless it lacks some
+            needed = self.links.of_table(links[0].bucket, links[0].table).needed.of(owner_hash)
+            oldest = split_item_key(first[0][len(rows_prefix(key)) : -VERSION_BYTES])[0]
+            if self.core.timeline(key).chosen >= needed:
+                links = [link for link in links if link.window_end > oldest]
         held = [_Held(rows_prefix(key), link, rule) for link in links for rule in link.rules_of(owner_hash)]
         later = [link.needed_version(owner_hash) for link in links if link.later]
         if held and self._is_behind(self.core.timeline(key), max([one.version for one in held] + later), now):

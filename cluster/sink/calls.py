@@ -225,20 +225,25 @@ def deletions(view: View, timelines: list[bytes], settings: SinkSettings) -> Scr
     return found
 
 
-def strong_links(view: View, buckets: Sequence[int], settings: SinkSettings) -> Script[dict[int, list[Link]]]:
+def strong_links(
+    view: View, buckets: Sequence[int], settings: SinkSettings, *, owners: bool = True
+) -> Script[dict[int, list[Link]]]:
     """Return the links of many buckets, of all tables; no acknowledged link is missing.
 
-    Raises Unavailable, ProtocolError.
+    `owners`: see `links_since`. Raises Unavailable, ProtocolError.
     """
     timelines = {system_timeline(bucket): bucket for bucket in buckets}
     found = yield from current_versions(view, list(timelines), settings)
-    return (yield from links_since(view, {timelines[key]: version for key, version in found.items()}, settings))
+    floors = {timelines[key]: version for key, version in found.items()}
+    return (yield from links_since(view, floors, settings, owners=owners))
 
 
-def links_since(view: View, floors: Mapping[int, int], settings: SinkSettings) -> Script[dict[int, list[Link]]]:
+def links_since(
+    view: View, floors: Mapping[int, int], settings: SinkSettings, *, owners: bool = True
+) -> Script[dict[int, list[Link]]]:
     """Return the links of many buckets, of all tables, at or after the given versions of their system timelines.
 
-    Raises Unavailable, ProtocolError.
+    `owners`: False leaves them out, since those of many buckets take gigabytes. Raises Unavailable, ProtocolError.
     """
     links: dict[int, list[Link]] = {}
     buckets = [bucket for bucket, floor in floors.items() if floor]
@@ -256,6 +261,8 @@ def links_since(view: View, floors: Mapping[int, int], settings: SinkSettings) -
             except (Unavailable, ProtocolError):
                 found, more = [], b"another replica may do better"
             links[bucket] = found if not more else (yield from read_links(view, bucket, floors[bucket], settings))
+            if not owners:
+                links[bucket] = [link.without_owners() for link in links[bucket]]
     return {bucket: links.get(bucket, []) for bucket in floors}
 
 

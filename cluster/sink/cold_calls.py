@@ -25,6 +25,7 @@ from ..messages import (
 )
 from ..view import View
 from .calls import SinkSettings
+from .kept_blocks import OldBlock
 
 _BLOCKS_AT_ONCE = 8
 _AS_EMPTY = 0.95  # disks with at least this share of the most free space share the files
@@ -33,6 +34,13 @@ _AS_EMPTY = 0.95  # disks with at least this share of the most free space share 
 def read_block(view: View, link: Link, block: Block, settings: SinkSettings) -> Script[DecodedBlock]:
     """Return a block from any cold replica that has it intact. Raises Unavailable, Corrupt."""
     return decode_block((yield from _fetch_block(view, link, block, settings)), link.format)
+
+
+def read_old_block(view: View, link: Link, block: Block, settings: SinkSettings) -> Script[OldBlock]:
+    """Do the same as `read_block`, and keep the block's encoding."""
+    data = yield from _fetch_block(view, link, block, settings)
+    decoded = decode_block(data, link.format)
+    return OldBlock(block, data, decoded, decoded.owners())
 
 
 def fetch_blocks(view: View, link: Link, settings: SinkSettings) -> Script[list[bytes]]:

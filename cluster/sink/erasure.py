@@ -180,7 +180,7 @@ class ColdErasure:
             high, spent = min(low + _BUCKETS_A_STEP, total), self._spent
             linked: dict[bytes, list[int]] = {}
             part = [bucket for bucket in range(low, high) if used is None or bucket in used]
-            for bucket, links in (yield from strong_links(run.view, part, run.settings)).items():
+            for bucket, links in (yield from strong_links(run.view, part, run.settings, owners=False)).items():
                 for table in {link.table for link in links}:
                     linked.setdefault(table, []).append(bucket)
             for table, buckets in sorted(linked.items()):

@@ -192,7 +192,8 @@ def named_files(run: SinkRun) -> Script[dict[str, NamedFile]]:
     named: dict[str, NamedFile] = {}
     total = run.view.routing.topology.buckets
     for start in range(0, total, _BUCKETS_AT_ONCE):
-        links = yield from strong_links(run.view, range(start, min(start + _BUCKETS_AT_ONCE, total)), run.settings)
+        part = range(start, min(start + _BUCKETS_AT_ONCE, total))
+        links = yield from strong_links(run.view, part, run.settings, owners=False)
         for link in (link for its in links.values() for link in its):
             groups = run.files_of(link)
             for block in link.blocks:
@@ -280,7 +281,7 @@ def _links(run: SinkRun, buckets: Sequence[int]) -> Script[dict[int, list[Link]]
         by_group.setdefault(run.view.routing.storage_group_of(bucket), []).append(bucket)
     for its in by_group.values():
         try:
-            found |= yield from strong_links(run.view, its, run.settings)
+            found |= yield from strong_links(run.view, its, run.settings, owners=False)
         except TimeTierError as error:
             run.report.add_error(error.message)
     return found
@@ -290,7 +291,7 @@ def _fenced_links(run: SinkRun, buckets: Sequence[int]) -> Script[dict[int, list
     """Return links at or after a fence in each bucket; buckets whose links can't be read are missing."""
     fences = yield from _fence(run, buckets)
     try:
-        return (yield from links_since(run.view, fences, run.settings))
+        return (yield from links_since(run.view, fences, run.settings, owners=False))
     except TimeTierError:
         found: dict[int, list[Link]] = {}  # one by one, so that only those that fail are missing
     for bucket, version in fences.items():

@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 import msgspec
 
 from ..blocks.block import FileBuilder, checksum
-from ..blocks.link import MAX_LINK_BYTES, Link, encode_link
+from ..blocks.link import MAX_LINK_BYTES, Block, Link, encode_link
 from ..blocks.rows import Rows
 from ..client.scripts import WriteRequest, write
 from ..effects import Script
@@ -27,6 +27,7 @@ from ..keys import system_timeline
 from ..messages import PUT
 from .cold_calls import choose_disk, copy_to_node
 from .garbage import Garbage
+from .kept_blocks import OldBlock, in_order
 from .plan import CutOffs, WindowPlan, make_link
 from .report import count_sizes
 from .run import SinkRun, TableSink
@@ -84,19 +85,26 @@ class Filing:
 
     # ------------------------------------------------------------ filling
 
-    def add_window(self, task: TableSink, cold_group: int, pending: Pending, window: WindowPlan, rows: Rows) -> None:
-        """Add a window's next generation. Raises TooLarge, InvalidRequest."""
+    def add_window(
+        self,
+        task: TableSink,
+        cold_group: int,
+        pending: Pending,
+        window: WindowPlan,
+        rows: Rows,
+        kept: Sequence[OldBlock] = (),
+    ) -> None:
+        """Add a window's next generation: rows, and blocks that stay as they are. Raises TooLarge, InvalidRequest."""
         settings = self._run.settings
         builder = self._file_of(task, cold_group).builder
-        blocks = builder.add(
-            rows,
-            bucket=pending.bucket,
-            window_start=window.start,
-            window_end=window.end,
-            generation=window.generation,
-            block_rows=settings.block_rows,
-            block_bytes=settings.block_bytes,
-        )
+        place = {"bucket": pending.bucket, "window_start": window.start, "window_end": window.end}
+        place["generation"] = window.generation
+        blocks: list[Block] = []
+        for part in in_order(rows, kept):
+            if isinstance(part, Rows):
+                blocks += builder.add(part, **place, block_rows=settings.block_rows, block_bytes=settings.block_bytes)
+            else:
+                blocks.append(builder.add_encoded(part.data, part.block, **place))
         cut_offs = task.cut_offs
         if window.old is not None and not window.parts:  # nothing was read for it
             cut_offs = CutOffs(window.old.event_before, window.old.written_before)
@@ -106,7 +114,8 @@ class Filing:
             table=task.table,
             cut_offs=cut_offs,
             run=self._run.run,
-            rows=rows,
+            owners=set(rows.owners).union(*[old.owners for old in kept]),
+            raw_bytes=rows.raw_bytes() + sum(old.decoded.raw_bytes() for old in kept),
             blocks=blocks,
             cold_group=cold_group,
         )

@@ -40,7 +40,7 @@ first and the last instant of int64 stay in the storage tier: links can't repres
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -48,7 +48,6 @@ import numpy as np
 import numpy.typing as npt
 
 from ..blocks.link import FORMAT, Block, Carried, Link
-from ..blocks.rows import Rows
 from ..erasures import Erasures
 from ..errors import ProtocolError
 from ..keys import MAX_TIMESTAMP, MIN_TIMESTAMP, item_keys_timestamps, split_item_key, split_timeline, timeline_hash
@@ -264,11 +263,15 @@ def make_link(
     table: bytes,
     cut_offs: CutOffs,
     run: str,
-    rows: Rows,
+    owners: Collection[bytes],
+    raw_bytes: int,
     blocks: list[Block],
     cold_group: int,
 ) -> Link:
-    """Return the link of the window's next generation, which `blocks` hold in a cold group."""
+    """Return the link of the window's next generation, which `blocks` hold in a cold group.
+
+    `owners`: those with rows in the blocks. `raw_bytes`: of these rows.
+    """
     event_before = min(cut_offs.event_before, window.end)  # selects the same rows, with fewer distinct cut-offs
     written_before = cut_offs.written_before
     read: dict[int, int] = {}
@@ -282,12 +285,12 @@ def make_link(
     carried = [(before, written_before, {owner_hash: read.pop(owner_hash)}) for owner_hash, before in begun.items()]
     own = dict(read)
     for rule in _rules(window.old) if window.old is not None else []:
-        owners = dict(
+        versions = dict(
             zip(np.frombuffer(rule.owners, "<u8").tolist(), np.frombuffer(rule.versions, "<i8").tolist(), strict=True)
         )
-        known.update(dict.fromkeys(owners, 0))
+        known.update(dict.fromkeys(versions, 0))
         covered = rule.event_before <= event_before and rule.written_before <= written_before
-        kept = {h: v for h, v in owners.items() if v > 0 and not (covered and v <= read.get(h, -1))}
+        kept = {h: v for h, v in versions.items() if v > 0 and not (covered and v <= read.get(h, -1))}
         if (rule.event_before, rule.written_before) == (event_before, written_before):
             own.update({h: max(v, own.get(h, 0)) for h, v in kept.items()})
         elif kept:
@@ -304,20 +307,20 @@ def make_link(
         written_before=written_before,
         owners=owners_column,
         versions=versions_column,
-        rows=len(rows),
-        raw_bytes=rows.raw_bytes(),
+        rows=sum(block.rows for block in blocks),
+        raw_bytes=raw_bytes,
         run=run,
         blocks=blocks,
-        carried=[Carried(event, written, *_columns(owners)) for event, written, owners in _folded(carried)],
+        carried=[Carried(event, written, *_columns(part)) for event, written, part in _folded(carried)],
         cold_group=cold_group,
         later=_later(window, table, own),
-        emptied=_emptied(owners_column, table, rows),
+        emptied=_emptied(owners_column, table, owners),
     )
 
 
-def _emptied(owners: bytes, table: bytes, rows: Rows) -> bytes:
-    """Return the bits of the owners (hashes) that have none of these rows, b"" if all have some."""
-    present = np.array([timeline_hash(table, owner) for owner in set(rows.owners)], dtype="<u8")
+def _emptied(owners: bytes, table: bytes, with_rows: Collection[bytes]) -> bytes:
+    """Return the bits of the owners (hashes) that are not `with_rows`, b"" if all are."""
+    present = np.array([timeline_hash(table, owner) for owner in with_rows], dtype="<u8")
     absent = ~np.isin(np.frombuffer(owners, "<u8"), present)
     return np.packbits(absent, bitorder="little").tobytes() if absent.any() else b""
 

@@ -23,7 +23,6 @@ from bisect import bisect_left
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
-from ..blocks.rows import Rows
 from ..effects import Script
 from ..erasures import Erasures
 from ..errors import InvalidRequest, TimeTierError
@@ -33,7 +32,7 @@ from ..pacing import Traffic, paced
 from ..view import View
 from .bucket_scan import BucketMoved, Gathered, ScanPlace, gather
 from .calls import SinkSettings, deletions, horizon_key
-from .cold_calls import read_block
+from .cold_calls import read_old_block
 from .dropped_files import take_dropped_files
 from .erasure import GRACE_SHARE, ColdErasure
 from .file_writer import Filing, Pending
@@ -41,6 +40,7 @@ from .garbage import Garbage
 from .hidden_rows import after_deletions
 from .horizons import spread_horizon
 from .idle import delete_idle
+from .kept_blocks import OldBlock, split_blocks
 from .merge import merge_window
 from .newest_only import keep_newest
 from .plan import WindowPlan, expired_links, next_horizon, windows_of
@@ -259,14 +259,15 @@ class _Run:
             windows = []
         for window in windows:
             try:
-                old_rows = yield from run.timed("read blocks", self._old_rows(window))
-                owners = {owner for rows in old_rows for owner in rows.owners}
+                blocks = yield from run.timed("read blocks", self._old_blocks(window))
+                owners = set[bytes]().union(*[old.owners for old in blocks])
                 others = yield from run.timed("scan", self._deletions(task, bucket, owners - wiped.keys()))
                 wiped |= {owner: up_to for owner, (up_to, _) in others.items()}
                 erasures |= {owner: spans for owner, (_, spans) in others.items() if spans}
+                kept, old_rows = split_blocks(window, blocks, wiped, horizon, erasures)
                 rows = merge_window(window, old_rows, wiped, horizon, erasures)
                 window.old = window.old and after_deletions(window.old, wiped, erasures)
-                self.filing.add_window(task, cold_group, pending, window, rows)
+                self.filing.add_window(task, cold_group, pending, window, rows, kept)
             except TimeTierError as error:
                 run.unlinked.add(bucket)
                 run.report.add_error(f"bucket {bucket}, window {window.start} is skipped: {error.message}")
@@ -289,12 +290,12 @@ class _Run:
             self.run.report.waiting_rows += waiting.rows
         return windows
 
-    def _old_rows(self, window: WindowPlan) -> Script[list[Rows]]:
-        found: list[Rows] = []
+    def _old_blocks(self, window: WindowPlan) -> Script[list[OldBlock]]:
+        found: list[OldBlock] = []
         for block in window.old.blocks if window.old is not None else []:
             assert window.old is not None
-            decoded = yield from read_block(self.run.view, window.old, block, self.run.settings)
-            found.append(decoded.all_rows())
+            old = yield from read_old_block(self.run.view, window.old, block, self.run.settings)
+            found.append(old)
         return found
 
     def _deletions(self, task: TableSink, bucket: int, owners: set[bytes]) -> Script[dict[bytes, tuple[int, Erasures]]]:

@@ -85,7 +85,7 @@ SINK_BUGS = [
     _bug(
         "rewritten file loses rows",
         "a rewrite keeps each row that is alive",
-        ("sink.script:_Run._old_rows", "found.append(decoded.all_rows())", "found[:] = [decoded.all_rows()]"),
+        ("sink.script:_Run._old_blocks", "found.append(old)", "found[:] = [old]"),
     ),
     _bug(
         "erased row forgets what hid it",

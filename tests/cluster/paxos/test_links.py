@@ -8,7 +8,7 @@ from itertools import count
 import msgspec
 import numpy as np
 import pytest
-from cold_links import BUCKET, FIRST, FOREVER, SYSTEM, link_of, rid
+from cold_links import ALICE, BUCKET, FIRST, FOREVER, SYSTEM, link_of, rid
 from replica_group import Group, write_message
 from timetier.cluster.blocks.link import RECORDS_AT, Block, Carried, Link, encode_link
 from timetier.cluster.blocks.needed_versions import DIRECT_LOOKUPS, NeededVersions
@@ -130,3 +130,27 @@ def test_the_blocks_of_an_owner_are_those_whose_range_has_it() -> None:
     link = link_with(0, {timeline_hash(b"t", name): 1 for name in names}, blocks=blocks)
     for name in names:
         assert link.blocks_of(name) == [block for block in blocks if block.first_owner <= name <= block.last_owner]
+
+
+def test_links_that_were_chosen_meanwhile_share_one_pass_of_eviction(monkeypatch: pytest.MonkeyPatch) -> None:
+    group = Group(1)
+    for window in range(20):
+        group.put(FIRST, ALICE, rid(next(_ids)), [(100 * window, b"", b"old")], seen=window)
+    group.put(FIRST, ALICE, rid(next(_ids)), [(5_000, b"", b"young")], seen=20)
+    replica = group.replica(FIRST)
+    passes: list[int] = []
+    evict = replica.chores._evict_table
+    with monkeypatch.context() as busy:
+        busy.setattr(replica.chores, "run", lambda now: False)
+        for window in range(20):
+            link = link_of(21, window=(100 * window, 100 * window + 100), event_before=5_000)
+            write(group, {link.key: encode_link(link)})
+
+    def counted(links: list[Link], now: float) -> object:
+        passes.append(len(links))
+        return evict(links, now)
+
+    monkeypatch.setattr(replica.chores, "_evict_table", counted)
+    group.run_until(lambda: not replica.chores.pending)
+    assert (passes, replica.core.counters.totals["rows_evicted"]) == ([20], 20)
+    assert not list(replica.core.engine.scan(b"C", b"D"))

@@ -92,7 +92,7 @@ def test_a_window_of_a_hundred_thousand_owners_sinks(tmp_path: Path) -> None:
             assert (await cluster.sink("t", 10, "second")).rows == 1
             (link,) = await links_of(cluster)
             assert (link.rows, len(encode_link(link)) > MAX_VALUE_BYTES) == (2, True)
-            (told,) = (await drive(strong_links(cluster.view, [0], SinkSettings()), cluster.client))[0]
-            assert told.blocks == link.blocks
+            (told,) = (await drive(strong_links(cluster.view, [0], SinkSettings(), owners=False), cluster.client))[0]
+            assert (told.blocks, told.owners) == (link.blocks, b"")
 
     asyncio.run(body())

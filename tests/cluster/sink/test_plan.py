@@ -109,7 +109,15 @@ class World:
                 block_rows=3,
             )
             link = make_link(
-                plan, bucket=0, table=TABLE, cut_offs=cut_offs, run="r", rows=rows, blocks=blocks, cold_group=0
+                plan,
+                bucket=0,
+                table=TABLE,
+                cut_offs=cut_offs,
+                run="r",
+                owners=set(rows.owners),
+                raw_bytes=rows.raw_bytes(),
+                blocks=blocks,
+                cold_group=0,
             )
             self.links[link.key] = decode_link(encode_link(link))
         self.files[builder.file] = builder.finish()
