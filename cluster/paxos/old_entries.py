@@ -20,7 +20,7 @@ A timeline is read anew in each slice, and is not kept in memory for a visit.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from dataclasses import dataclass
 from itertools import groupby, islice
 
@@ -31,6 +31,7 @@ from ..request_stamps import last_stamp
 from .catchup import CatchUp
 from .core import Core
 from .links import LinkIndex
+from .request_ids import FEW_ENTRIES
 from .rows import (
     VERSION_BYTES,
     Record,
@@ -146,14 +147,22 @@ class OldEntries:
 
     def _records(self, key: bytes, first: int, last: int, *, any_age: bool = False) -> list[tuple[int, Record]]:
         """Return a slice of the log records from `first` to `last`, up to the first that is young."""
+        engine, settings = self._core.engine, self._core.settings
+        rows: Iterable[tuple[bytes, bytes | None]] = ()
+        if last - first >= FEW_ENTRIES:
+            rows = engine.scan(log_key(key, first), log_key(key, last + 1))
+        elif names := [log_key(key, entry) for entry in range(first, last + 1)]:
+            rows = zip(names, engine.get_many(names), strict=True)
         found: list[tuple[int, Record]] = []
-        room = self._core.settings.chore_rows
-        for name, row in self._core.engine.scan(log_key(key, first), log_key(key, last + 1)) if first <= last else ():
+        room, now_us, keep_us = settings.chore_rows, self._core.wall_us(), 0 if any_age else settings.log_keep_s * 1e6
+        for name, row in rows:
+            if row is None:
+                continue
             record = decode_record(row)
-            if room <= 0 or not (any_age or self._is_old(record.written)):
+            if room <= 0 or abs(now_us - record.written) < keep_us:  # as `_is_old`
                 break
             found.append((log_entry(name), record))
-            room -= max(len(record.keys), 1)
+            room -= len(record.keys) or 1
         return found
 
     def _rows(self, key: bytes) -> Iterator[list[_Row]]:
@@ -205,8 +214,12 @@ class OldEntries:
                     self._delete_among(timeline, self._rows_of(key, items[at : at + core.settings.chore_rows]), last)
             else:
                 break
-            timeline.checked, timeline.floor = max(timeline.checked, last), max(timeline.floor, gone)
-            core.mark(timeline)
+            timeline.checked = max(timeline.checked, last)
+            if gone <= timeline.floor and core.holds(key):
+                core.unmarked[key] = timeline  # with many others, later: if that is lost, entries are checked again
+            else:
+                timeline.floor = max(timeline.floor, gone)
+                core.mark(timeline)
             if timeline.checked < end:
                 yield
                 timeline = core.glance(key)
@@ -222,6 +235,8 @@ class OldEntries:
 
     def _delete_among(self, timeline: Timeline, rows: list[_Row], last: int) -> None:
         """Delete those of some rows that are hidden at every version from `last` on."""
+        if not timeline.cleared and len({name[:-VERSION_BYTES] for name, _ in rows}) == len(rows):
+            return  # nearly always
         start, floor = len(rows_prefix(timeline.key)), timeline.floor
         doomed: list[bytes] = []
         for item, versions in groupby(rows, _item_of):

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from random import Random
 
 import pytest
 from cold_links import commit, link_of
 from memory_engine import MemoryEngine
 from replica_group import Group, key_of, write_message
 from scripted_group import ALICE, BUCKET, FIRST, SECOND, SYSTEM, THIRD, Scripted, open_accept, rid
+from storage_cluster import topology
 from timetier.cluster.admin.compare import DIFFERS, EQUAL, Told, verdict
 from timetier.cluster.erasures import Erasure, span_key
 from timetier.cluster.keys import item_key
@@ -20,6 +22,7 @@ from timetier.cluster.messages import (
     WIPE,
     AskRows,
     BeginRestore,
+    Fetch,
     Follow,
     Followed,
     Restore,
@@ -27,10 +30,12 @@ from timetier.cluster.messages import (
     pack_i64,
     pack_u32,
 )
-from timetier.cluster.paxos.rows import Meta, decode_record, encode_record, log_key, prefix_end
+from timetier.cluster.paxos.queries.slices import Pinned
+from timetier.cluster.paxos.rows import Meta, decode_record, encode_record, log_key, prefix_end, version_of
 from timetier.cluster.paxos.settings import Settings
 from timetier.cluster.paxos.trim_queue import SWEPT_KEY
-from timetier.cluster.request_stamps import stamp_at
+from timetier.cluster.request_stamps import LAST_STAMP, stamp_at, stamp_of
+from timetier.cluster.view import View
 
 KEEP_S = 2.0
 SETTINGS = Settings(log_keep_s=KEEP_S, chore_rows=3)
@@ -317,6 +322,28 @@ def test_a_new_request_needs_no_further_round_trip() -> None:
     assert not group.replica(FIRST).core.counters.totals["prepares"], "the mark has the right to round 0"
     assert group.put(SECOND, ALICE, stamped(101), [(1, b"", b"x")]) == (OK, 3)
     assert group.put(FIRST, ALICE, stamped(5), [(2, b"", b"x")], seen=2) == (OK, 4), "a late clock needs the version"
+
+
+def test_the_ids_of_a_client_differ_and_have_its_time() -> None:
+    clock = iter([1000.9, -5.0, 1e12])
+    view = View(topology(), now=lambda: 0.0, random=Random(1), wall_s=lambda: next(clock))
+    ids = [*view.next_request_ids(2), view.next_request_id(), view.next_request_id()]
+    assert [stamp_of(one) for one in ids] == [1000, 1000, 0, LAST_STAMP]
+    assert len({one[6:] for one in ids}) == 4 and {len(one) for one in ids} == {16}
+
+
+def test_a_link_that_is_being_read_does_not_outlive_its_tombstone() -> None:
+    group = Scripted(1, replace(SETTINGS, transfer_bytes=1))
+    for version, window in enumerate([(0, 100), (100, 200)]):
+        commit(group, FIRST, link_of(1, window=window), 100 + version, version)
+    change(group, DELETE, link_of(1).key, SYSTEM)
+    replica = group.replica(FIRST)
+    system = replica.core.timeline(SYSTEM)
+    pinned = Pinned(replica.core, system, system, system.chosen)
+    replica.catch_up.on_fetch(system, SECOND, Fetch(SYSTEM, 0))
+    assert [version_of(name) for name in replica.core.messages.pop()[2].row_keys] == [1, 3]
+    work(group, 3 * KEEP_S)
+    assert kinds_of(group, FIRST, SYSTEM) == "MR" and not pinned.holds()
 
 
 def test_a_mark_without_a_log_keeps_all_facts() -> None:
