@@ -29,6 +29,7 @@ QUIET_S = 0.1
 SILENCE_S = 0.3
 HASTY_S = 0.075  # in place of both at first: calls to a sealed batch wait, and a majority is enough
 LONGEST_POLL_S = 0.2
+LEAST_BATCHES = 64  # of a move, so that fewer than one call in a hundred meets a sealed bucket
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,7 +146,9 @@ class Mover:
                 self._buckets = max(1, self._buckets // 2)
             elif sealed_s < max(self._settings.sealed_s, 1.5 * least_s):
                 factor = 4 if sealed_s < self._settings.sealed_s / 2 else 2
-                self._buckets = min(self._settings.most_buckets, factor * self._buckets)
+                moving = len(moving_buckets(self._view.routing.static_map, growth.low, growth.high))
+                most = max(self._settings.first_batch, moving // LEAST_BATCHES)
+                self._buckets = min(self._settings.most_buckets, most, factor * self._buckets)
 
     # ------------------------------------------------------------ waiting
 

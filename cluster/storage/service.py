@@ -279,7 +279,6 @@ class StorageService:
 
     def _read(self, message: ReadFeed | ReadItems | ReadPages | ReadSpan, reply: Reply) -> bool:
         self._require_replica()
-        self._note_request(self._node.now())
         return self._reader.begin(message, reply)
 
     def _begin_restore(self, message: BeginRestore, reply: Reply) -> bool:

@@ -37,7 +37,7 @@ from ..helpers.background_load import BackgroundLoad
 
 NAMESPACE = "test-growth"
 BUCKETS = 1_024
-QUICK = 100.0  # MiB per second: without a rate the mover rests most of the time
+QUICK, CRAWL = 100.0, 1e-9  # MiB per second
 WORKERS = 6
 OWNERS = 600
 PER_OWNER = 5
@@ -152,7 +152,7 @@ def of_the_second_group() -> list[str]:
 
 def test_without_a_change_there_is_nothing_to_show_or_to_pause(cluster: Config) -> None:
     assert growth_status(NAMESPACE) == {"state": "none", "storage_groups": 1}
-    for what in ("pause", "resume", "roll back"):
+    for what in ("pause", "resume", "roll back", "rate"):
         with pytest.raises(InvalidRequest, match="is not changing"):
             order_mover(NAMESPACE, what)
     assert scale_storage(NAMESPACE, groups=1) == {"state": "none", "storage_groups": 1}
@@ -168,13 +168,15 @@ def test_a_group_whose_nodes_did_not_start_is_taken_back(cluster: Config) -> Non
 def test_a_group_comes_and_goes_while_everything_is_read_and_written(cluster: Config, folder: Path) -> None:
     with Load() as load:
         load.goes_on()
-        found: dict[str, Any] = scale_storage(NAMESPACE, groups=2, mb_per_s=QUICK)
+        found: dict[str, Any] = scale_storage(NAMESPACE, groups=2, mb_per_s=CRAWL)
         assert (found["from_groups"], found["storage_groups"], found["buckets"]) == (1, 2, BUCKETS // 2)
         assert order_mover(NAMESPACE, "pause")["state"] == "paused"
         assert len(of_the_second_group()) == 4
+        assert order_mover(NAMESPACE, "rate", mb_per_s=QUICK)["state"] == "paused"
         load.goes_on()
         ray.kill(find_actor(MOVER, NAMESPACE), no_restart=True)
-        assert growth_status(NAMESPACE)["state"] == "paused"
+        found = growth_status(NAMESPACE)
+        assert (found["state"], found["max_mb_per_s"]) == ("paused", QUICK)
         moved = asyncio.run(leave_a_batch_sealed())
         until(lambda: growth_status(NAMESPACE)["buckets_moved"] > moved, "the Router ends the step of a dead mover", 60)
         assert order_mover(NAMESPACE, "resume")["state"] in ("moving", "done")
@@ -183,7 +185,7 @@ def test_a_group_comes_and_goes_while_everything_is_read_and_written(cluster: Co
         load.goes_on()
         assert cluster_status(NAMESPACE)["state"] == "serving"
 
-        assert scale_storage(NAMESPACE, groups=1, mb_per_s=QUICK)["storage_groups"] == 1
+        assert scale_storage(NAMESPACE, groups=1)["storage_groups"] == 1
         until(lambda: done(1), "the second group is empty")
         until(lambda: not of_the_second_group(), "its actors are gone")
         load.goes_on()
@@ -221,11 +223,14 @@ def cold_files(folder: Path, group: int) -> list[Path]:
 
 
 def test_a_cold_group_comes_and_goes_while_its_blocks_are_read(cluster: Config, folder: Path) -> None:
-    for what in ("pause", "resume", "roll back"):
+    for what in ("pause", "resume", "roll back", "rate"):
         with pytest.raises(InvalidRequest, match="is not changing"):
             order_block_mover(NAMESPACE, what)
     asyncio.run(sink_cold_items())
-    assert scale_cold(NAMESPACE, groups=2)["cold_groups"] == 2
+    assert scale_cold(NAMESPACE, groups=2, mb_per_s=CRAWL)["cold_groups"] == 2
+    found = order_block_mover(NAMESPACE, "rate", 2 * CRAWL)
+    assert (found["state"], found["max_mb_per_s"]) == ("moving", 2 * CRAWL)
+    assert order_block_mover(NAMESPACE, "rate", 0.0)["max_mb_per_s"] is None
     until(lambda: cold_growth_status(NAMESPACE)["state"] == "done", "blocks have moved to the second group")
     assert cold_files(folder, 1)
     asyncio.run(read_cold_items())

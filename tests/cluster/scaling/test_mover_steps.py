@@ -12,7 +12,7 @@ from timetier.cluster.effects import CallFailed, Sleep
 from timetier.cluster.growth import Growth, moving_buckets
 from timetier.cluster.messages import Arrived, AskArrived, Pong, ReadItems, Write, unpack_i64
 from timetier.cluster.routing import Routing
-from timetier.cluster.scaling.mover import Mover
+from timetier.cluster.scaling.mover import LEAST_BATCHES, Mover
 from timetier.cluster.scaling.placement_log import turned_back, write_growth
 from timetier.cluster.view import View
 from topologies import small_topology
@@ -109,6 +109,15 @@ def test_a_batch_is_sealed_however_much_is_written_meanwhile() -> None:
         assert now_s < 30, "it waits for ever"
         step = script.send(0.0 if isinstance(step, Sleep) else [Arrived(7, 5_000, False, 0) for _ in step])
     assert now_s > 2, "first it waits until little is missing"
+
+
+def test_batches_grow_while_seals_are_short_but_stay_a_small_part_of_the_move() -> None:
+    view = View(small_topology(buckets=4_096, storage_groups=2, cache_nodes=1), now=lambda: 1.0, random=Random(1))
+    mover = Mover(view)
+    for version in range(1, 20, 2):
+        tell(mover, Growth(version, 1, 2, batch=8, sealed=True))
+        tell(mover, Growth(version + 1, 1, 2, batch=8))
+    assert mover._buckets == 2_048 // LEAST_BATCHES
 
 
 @pytest.mark.parametrize("told_by", ["node", "router"])

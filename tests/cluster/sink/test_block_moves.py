@@ -14,8 +14,10 @@ from cold_model import view_of
 from sink_world import SETTINGS, Crashed, UnsyncedFiles, World, crash_after
 from timetier.cluster.cold_growth import ColdGrowth
 from timetier.cluster.drive import drive
+from timetier.cluster.effects import Script, Sleep
 from timetier.cluster.keys import bucket_of, is_system
 from timetier.cluster.messages import DISK_LEAVES, AskDisks, Disks, Failure, FileWrite, FileWritten
+from timetier.cluster.pacing import LOOK_S
 from timetier.cluster.sink.block_moves import MoveReport, move_blocks
 
 
@@ -162,6 +164,38 @@ def test_a_group_that_is_removed_keeps_no_partial_file(tmp_path: Path) -> None:
         world.change(ColdGrowth(9, 1, 2, 1))
         assert (await world.move()).is_done
         assert not world.files("*.part")
+        await world.stop()
+
+    asyncio.run(run())
+
+
+@pytest.mark.long
+def test_a_move_follows_a_rate_that_changes_while_it_waits(tmp_path: Path) -> None:
+    async def run() -> None:
+        world = await grown(tmp_path)
+        world.change(ColdGrowth(2, 1, 1, 2, mb_per_s=1e-9))  # a block takes days
+        view, pauses_s = view_of(world.shape, 200), []
+
+        def impatient(script: Script[MoveReport]) -> Script[MoveReport]:
+            answer = None
+            while True:
+                try:
+                    effect = script.send(answer)
+                except StopIteration as stop:
+                    report: MoveReport = stop.value
+                    return report
+                if not isinstance(effect, Sleep):
+                    answer = yield effect
+                    continue
+                pauses_s.append(effect.seconds)
+                if len(pauses_s) == 5:
+                    world.change(ColdGrowth(3, 1, 1, 2), epoch=world.shape.epoch + 1)
+                    view.update(world.shape)
+
+        script = move_blocks(view, run="move", now_us=10_000_000_000, settings=SETTINGS)
+        report = await drive(impatient(script), world.network.carrier("sink"))
+        assert (report.errors, report.buckets_left, pauses_s) == ((), 0, [LOOK_S] * 5)
+        assert world.groups_of_links() == {0, 1}
         await world.stop()
 
     asyncio.run(run())

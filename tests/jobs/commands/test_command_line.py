@@ -401,6 +401,7 @@ def test_the_state_of_storage_groups_is_shown_without_any_change(shell: Shell) -
     assert shell.json("scale", "--status") == {"state": "none", "storage_groups": 1, "cold": cold}
     assert shell.run("scale", "--status").stdout == b"1 storage group; nothing moves\n1 cold group; nothing moves\n"
     assert_one_error_line(shell.run("scale", "--pause"), 1, "no number of groups is changing")
+    assert_one_error_line(shell.run("scale", "--rate", "0"), 1, "no number of groups is changing")
 
 
 @pytest.mark.parametrize(
@@ -410,6 +411,8 @@ def test_the_state_of_storage_groups_is_shown_without_any_change(shell: Shell) -
         ["--cache-nodes", "2", "--storage-groups", "2"],
         ["--storage-groups", "2", "--status"],
         ["--pause", "--resume"],
+        ["--pause", "--rate", "5"],
+        ["--cache-nodes", "2", "--rate", "5"],
     ],
 )
 def test_scale_does_one_thing_at_a_time(tmp_path: Path, options: list[str]) -> None:

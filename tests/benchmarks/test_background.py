@@ -1,0 +1,19 @@
+"""`benchmarks.background`: a small run does all kinds of work, and fails no read."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+from benchmark_run import quick_report
+from timetier.actors.local_ray import LocalRay
+from timetier.benchmarks.background import AIMS, in_words
+
+pytestmark = pytest.mark.long
+
+
+def test_a_small_run_gives_the_three_ratios(local_ray: LocalRay, ray_folder: Path) -> None:
+    report = quick_report("background", ray_folder=ray_folder)
+    assert AIMS.keys() < report.keys() and all(rate > 0 for rate in report["items_per_s"].values())
+    assert [found["failed"] for found in report["reads"].values()] == [0, 0]
+    assert "move to rejoin" in in_words(report)
