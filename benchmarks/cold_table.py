@@ -30,7 +30,7 @@ def lines_of(report: dict[str, Any]) -> Iterator[Line]:
 def _sink(found: dict[str, Any]) -> Iterator[tuple[str, str]]:
     cpu = ", ".join(f"{tier} {used:g} us" for tier, used in found["cpu_us_per_item"].items())
     yield (
-        "sink at full speed (no rests, no limits)",
+        "sink at full speed (no limits)",
         f"{found['items_per_s']:,} items/s, {found['raw_mb_per_s']:g} MB/s of raw data; CPU an item: {cpu}",
     )
     size = found["bytes_per_item"]

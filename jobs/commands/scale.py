@@ -9,7 +9,6 @@ import click
 
 from ...cluster import in_words
 from ...cluster.errors import InvalidRequest
-from ...cluster.growth import checked_rate
 from .common import ClusterOptions, cluster_options, progress, show, timeout_option
 
 
@@ -55,6 +54,8 @@ def scale(
         )
     if rate == 0 and has_groups:
         raise click.UsageError("--rate 0 lifts the limit of a move that is under way: pass it alone")
+    from ...cluster.growth import checked_rate
+
     mb_per_s = checked_rate(rate or 0.0)
     cluster.enter()
     if cache_nodes is not None:
