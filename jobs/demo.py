@@ -50,7 +50,7 @@ FOLLOWED = 1_000  # timelines whose newest items are read
 NEWEST = 20
 YEAR_US = 365 * 86_400_000_000
 RECOVERY_S = 600.0  # some seconds, but minutes on a busy machine
-FREEING_PAUSES_S = (0.0, 5.0, 15.0)  # storage nodes give space back some seconds after their last deletion
+FREEING_PAUSES_S = (0.0, 5.0, 10.0, 15.0)  # storage nodes give space back some seconds after their last deletion
 MICROSECONDS = 1e6
 
 Step = Callable[[str], contextlib.AbstractContextManager[Callable[[int, int | None], None]]]
