@@ -50,13 +50,13 @@ async def until_it_answers(store: AsyncStore, table: str) -> None:
             await asyncio.sleep(_POLL_S)
 
 
-async def until_evicted(store: AsyncStore) -> None:
+async def until_evicted(store: AsyncStore, timeout_s: float = _EVICTED_S) -> None:
     """Wait until the storage nodes have no pending work from a sink."""
-    deadline = time.monotonic() + _EVICTED_S
+    deadline = time.monotonic() + timeout_s
     while True:
         nodes = (await store.status())["nodes"]
         if not any(node.get("chores", 1) for name, node in nodes.items() if name.startswith("storage")):
             return
         if time.monotonic() > deadline:
-            raise RuntimeError(f"the storage nodes still evict rows {_EVICTED_S:.0f} s after the sink")
+            raise RuntimeError(f"the storage nodes still evict rows {timeout_s:.0f} s after the sink")
         await asyncio.sleep(2 * _POLL_S)
