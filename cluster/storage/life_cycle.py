@@ -56,6 +56,7 @@ class LifeCycle:
         self.engine: DurableEngine | None = None
         self.failed = "not started"
         self.votes_allowed = False
+        self.keeps_old_engines = False  # their last removal has failed
         self.rejoining: RejoinProgress | None = None
         self.step_of: Callable[[Replica], ReplicaStep]
         """Returns a function that runs work on one life of the replica, as a step. Set by `Steps`."""
@@ -280,9 +281,9 @@ class LifeCycle:
         logger.warning("%s has copied its data in %.1f s, and votes again", self._node.name, self._node.now() - began)
         await self.remove_old_engines()
 
-    async def remove_old_engines(self) -> bool:
-        """Remove the engines of earlier incarnations; True if all are gone. The current one must have all data."""
-        are_gone = True
+    async def remove_old_engines(self) -> None:
+        """Remove the engines of earlier incarnations. The current one must have all data and vote."""
+        has_failed = False
         for incarnation in range(1, self._identity.incarnation):
             try:
                 await asyncio.to_thread(self._home.remove, incarnation)
@@ -290,5 +291,5 @@ class LifeCycle:
                 logger.warning(
                     "%s can't remove its old database of incarnation %d: %s", self._node.name, incarnation, error
                 )
-                are_gone = False
-        return are_gone
+                has_failed = True
+        self.keeps_old_engines = has_failed

@@ -93,7 +93,8 @@ class Purges:
             await drive(script, self._node.carrier)
         await self._purge_rows(self._files)
         self._steps.require_life(replica)
-        if not await self._life.remove_old_engines():
+        await self._life.remove_old_engines()
+        if self._life.keeps_old_engines:
             raise Unavailable("the removal of its database from before a loss of data, which fails: see its log")
         await self._sweep(replica, began_us)
         self._node.counters.add("purges")
