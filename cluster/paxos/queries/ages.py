@@ -165,9 +165,8 @@ def _add_links(sums: _Sums, links: TableLinks, edges: list[int]) -> None:
     for link in links.links:
         raw_left, rows_left = link.raw_bytes, link.rows
         sums.sizes.blocks += len(link.blocks)
-        # Hashes don't compress; versions do.
-        owners = sum(len(part.owners) + len(part.versions) // 4 for part in (link, *link.carried))
-        sums.sizes.timelines += owners + _BLOCK_BYTES * len(link.blocks)
+        hashes = len(link.owners) + sum(len(part.owners) for part in link.carried)
+        sums.sizes.timelines += hashes + hashes // 4 + _BLOCK_BYTES * len(link.blocks)  # versions compress well
         for block in link.blocks:
             low, high = split_item_key(block.low)[0], split_item_key(block.high)[0] + 1
             raw = raw_left * block.rows // rows_left if rows_left else 0  # links have only total raw bytes

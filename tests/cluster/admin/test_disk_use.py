@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import subprocess
+from collections.abc import Callable
 from pathlib import Path
 from random import Random
 
@@ -133,7 +134,7 @@ def test_the_files_of_a_large_cold_disk_are_not_looked_at(tmp_path: Path, monkey
 def test_rows_take_in_the_tables_of_rocksdb_what_was_estimated(tmp_path: Path, kind: str) -> None:
     random = Random(3)
     words = [random.randbytes(3).hex().encode() for _ in range(200)]
-    values = {
+    values: dict[str, Callable[[], bytes]] = {
         "empty": bytes,
         "text": lambda: b" ".join(random.choices(words, k=15)),
         "random": lambda: random.randbytes(100),
