@@ -187,7 +187,7 @@ class Replica(Member):
         self.core.on_quarantine = self._on_quarantine
         for key in self.core.quarantine.keys:
             self._on_quarantine(key, [])
-        self._node_chores = {
+        self._node_chores: dict[str, Callable[[], bool]] = {
             "trimming the journal": self.core.journal.trim,
             "deleting what has moved to other groups": self.handover.delete_remains,
             "preparing the move of buckets": self.core.prepare_moves,

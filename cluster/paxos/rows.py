@@ -103,9 +103,9 @@ class Meta(msgspec.Struct):
         if row[_SHORT.size - 1] & 0x80:
             chosen = -_SHORT.unpack_from(row)[0]
             wiped, checked, forgotten, written, origin, promised, erasures = _short_decoder.decode(row[_SHORT.size :])
-            promise = (0, NO_BALLOT) if promised is None else (chosen + 1, promised)
+            entry = 0 if promised is None else chosen + 1
             rest = erasures, checked, forgotten, written, origin
-            return cls(chosen, chosen, chosen + 1, wiped, *promise, chosen + 1, 0, *rest)
+            return cls(chosen, chosen, chosen + 1, wiped, entry, promised or NO_BALLOT, chosen + 1, 0, *rest)
         chosen, floor, log_low, wiped, entry, number, replica, incarnation, boot, mark, size = _META.unpack_from(row)
         meta = cls(chosen, floor, log_low, wiped, entry, (number, (replica, incarnation, boot)), mark, size)
         if len(row) > (end := _META.size):

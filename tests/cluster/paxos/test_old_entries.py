@@ -26,7 +26,9 @@ from timetier.cluster.messages import (
     Follow,
     Followed,
     Restore,
+    State,
     TimelineState,
+    Written,
     pack_i64,
     pack_u32,
 )
@@ -70,7 +72,8 @@ def change(group: Scripted, kind: int, key: bytes, timeline: bytes = ALICE, requ
     version = group.chosen(FIRST, timeline)
     message = write_message(timeline, request_id or rid(500 + version), [(0, b"", b"")], seen=version)
     message.kinds, message.keys = bytes((kind,)), [key]
-    assert group.call(FIRST, message).outcomes[0] == OK
+    answer = group.call(FIRST, message)
+    assert isinstance(answer, Written) and answer.outcomes[0] == OK
 
 
 def restart(group: Scripted, *numbers: int) -> None:
@@ -341,7 +344,8 @@ def test_a_link_that_is_being_read_does_not_outlive_its_tombstone() -> None:
     system = replica.core.timeline(SYSTEM)
     pinned = Pinned(replica.core, system, system, system.chosen)
     replica.catch_up.on_fetch(system, SECOND, Fetch(SYSTEM, 0))
-    assert [version_of(name) for name in replica.core.messages.pop()[2].row_keys] == [1, 3]
+    piece = replica.core.messages.pop()[2]
+    assert isinstance(piece, State) and [version_of(name) for name in piece.row_keys] == [1, 3]
     work(group, 3 * KEEP_S)
     assert kinds_of(group, FIRST, SYSTEM) == "MR" and not pinned.holds()
 
@@ -361,7 +365,7 @@ def test_replicas_that_trim_at_different_times_are_equal() -> None:
     def compared() -> str:
         digests = [group.replica(n).digests.of(group.replica(n).core.timeline(ALICE), 4)[0] for n in ALL]
         assert None not in digests
-        return verdict({n: Told(4, 0, digest) for n, digest in zip(ALL, digests, strict=True)}, 3)
+        return verdict({n: Told(4, 0, digest or b"") for n, digest in zip(ALL, digests, strict=True)}, 3)
 
     group = Scripted(1, SETTINGS)
     group.put_many(FIRST, 1, 1)

@@ -15,7 +15,8 @@ from timetier.cluster.blocks.link import FORMAT, RECORDS_AT, Block, Link, encode
 from timetier.cluster.config.model import StorageConfig
 from timetier.cluster.erasures import span_key
 from timetier.cluster.keys import bucket_of, item_key, system_timeline, timeline_hash, timeline_key
-from timetier.cluster.messages import DELETE, ERASE, OK, PUT, WIPE, pack_i64
+from timetier.cluster.messages import DELETE, ERASE, OK, PUT, WIPE, Written, pack_i64
+from timetier.cluster.paxos.core import Core
 
 ITEMS = 12
 NOW = 1_700_000_000_000_000
@@ -23,10 +24,17 @@ WAYS = ("sunk", "shortened", "expired", "items", "spans", "wiped")
 CONSTANT_BYTES = 1_000  # facts of the replica, and summaries of its buckets
 
 
+def core_of(cluster: StorageCluster, number: int) -> Core:
+    replica = cluster.services[number]._life.replica
+    assert replica is not None
+    return replica.core
+
+
 async def write(cluster: StorageCluster, timeline: bytes, kind: int, key: bytes, value: bytes = b"") -> None:
     message = write_message(timeline, uuid.uuid4().bytes, [(0, b"", value)], kinds=bytes((kind,)), timeout_ms=60_000)
-    message.keys, message.seen = [key], pack_i64([cluster.services[0]._life.replica.core.timeline(timeline).chosen])
-    assert (await cluster.client.call("storage-0-0", message, 120.0)).outcomes[0] == OK
+    message.keys, message.seen = [key], pack_i64([core_of(cluster, 0).timeline(timeline).chosen])
+    answer = await cluster.client.call("storage-0-0", message, 120.0)
+    assert isinstance(answer, Written) and answer.outcomes[0] == OK
 
 
 async def live_and_go(cluster: StorageCluster, way: str) -> bytes:
@@ -62,7 +70,7 @@ def test_a_replica_keeps_at_most_200_bytes_of_a_timeline_without_items(tmp_path:
 
             def is_flat(number: int) -> bool:
                 sizes: Counter[bytes] = Counter()
-                for name, row in cluster.services[number]._life.engine.scan(b"\x00", b"\xff"):
+                for name, row in core_of(cluster, number).engine.scan(b"\x00", b"\xff"):
                     if name[:1] in b"JLT":
                         return False
                     if not (name[:1] == b"R" and name[5] == 0):  # links and horizons
