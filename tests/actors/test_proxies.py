@@ -23,7 +23,7 @@ def test_a_sink_is_submitted_past_the_proxy(variable: str, monkeypatch: pytest.M
     answers = {"GET": b'{"ray_version": "2.55.0"}', "POST": b'{"job_id": "sink-1", "submission_id": "sink-1"}'}
     with recording(answers) as jobs, recording() as proxy:
         monkeypatch.setenv(variable, proxy.url)
-        _Job("sink-1").submit(jobs.url, ["true"])
+        _Job("sink-1").submit(jobs.url, ["true"], "timetier")
     assert jobs.requests[-1] == "POST /api/jobs/"
     assert proxy.requests == []
 

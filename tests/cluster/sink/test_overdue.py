@@ -2,19 +2,20 @@
 
 import asyncio
 import time
+from pathlib import Path
 
 from tiers_model import POLICY, ThreeTiers
 from timetier.cluster.drive import drive
 from timetier.cluster.sink.overdue import LONGEST_GRACE_S, overdue_tables
 
 
-def test_items_are_overdue_some_time_after_cold_after_until_they_have_sunk(tmp_path):
-    async def main():
+def test_items_are_overdue_some_time_after_cold_after_until_they_have_sunk(tmp_path: Path) -> None:
+    async def main() -> None:
         async with ThreeTiers(tmp_path) as tiers:
             now_us = time.time_ns() // 1_000
             overdue_us = now_us + POLICY.cold_after + min(POLICY.cold_after, int(LONGEST_GRACE_S * 1e6))
 
-            async def found(minutes, waited_s=0.0):
+            async def found(minutes: int, waited_s: float = 0.0) -> list[str]:
                 script = overdue_tables(tiers.store.view, overdue_us + minutes * 60_000_000, waited_s)
                 return await drive(script, tiers.storage.client)
 

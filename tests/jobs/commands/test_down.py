@@ -5,6 +5,9 @@ import os
 import subprocess
 import sys
 import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
 
 import pytest
 from timetier.actors.local_ray import find_local_ray, stop_local_ray
@@ -21,7 +24,7 @@ default_table: {cold_after: 1s}
 """
 
 
-def test_overdue_items_raise_an_alarm_and_down_ends_a_running_sink_and_the_local_ray(tmp_path):
+def test_overdue_items_raise_an_alarm_and_down_ends_a_running_sink_and_the_local_ray(tmp_path: Path) -> None:
     data = tmp_path / "data"
     (tmp_path / "cluster.yaml").write_text(CONFIG)
     (tmp_path / "items.csv").write_text("who,at\n" + "".join(f"u{n},2020-01-01\n" for n in range(500)))
@@ -29,12 +32,12 @@ def test_overdue_items_raise_an_alarm_and_down_ends_a_running_sink_and_the_local
     environment["TIMETIER_DATA"] = str(data)
     program = [sys.executable, "-m", "timetier.jobs.command_line"]
 
-    def timetier(*arguments):
+    def timetier(*arguments: str) -> Any:
         done = subprocess.run([*program, *arguments, "--json"], env=environment, cwd=tmp_path, capture_output=True)
         assert done.returncode == 0, done.stderr.decode()
         return json.loads(done.stdout)
 
-    def status_with(condition):
+    def status_with(condition: Callable[[Any], object]) -> Any:
         deadline = time.monotonic() + 600
         while not condition(found := timetier("status")):
             assert time.monotonic() < deadline, found
@@ -45,6 +48,7 @@ def test_overdue_items_raise_an_alarm_and_down_ends_a_running_sink_and_the_local
     try:
         timetier("up", "--config", "cluster.yaml")
         head = find_local_ray(data)
+        assert head is not None
         timetier("load", "items.csv", "--table", "moments", "--owner", "who", "--time", "at")
         alarm = status_with(lambda found: found["router"]["sink"]["alarm"])["router"]["sink"]["alarm"]
         assert alarm.startswith("items of moments are long past cold_after")
