@@ -131,7 +131,7 @@ class _Sampler:
         }
         for tier in ("storage", "cold"):
             folders = list(self._folder.glob(f"{tier}-*-*"))
-            sample[f"{tier}_bytes"] = await asyncio.to_thread(sum, map(disk_bytes, folders))
+            sample[f"{tier}_bytes"] = sum([await asyncio.to_thread(disk_bytes, folder) for folder in folders])
         nodes = (await self._store.status())["nodes"]
         for tier in ("storage", "cache", "cold"):
             sizes = [node.get("rss_mb") for name, node in nodes.items() if name.startswith(tier)]

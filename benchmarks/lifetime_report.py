@@ -11,6 +11,13 @@ TIMELINE_BYTES = 200  # that a replica may keep of each timeline that ever was
 LEVEL = 0.1  # growth from the second year to the third up to which a figure counts as level
 _YEAR = 365
 _COLOURS = {"storage": "#bc4c00", "cold": "#0969da", "cache": "#1a7f37", "other": "#57606a"}
+_STYLE: Any = {
+    "svg.fonttype": "none",  # text stays text, which keeps the file small
+    "svg.hashsalt": "lifetime",
+    "font.size": 9,
+    "font.sans-serif": ["DejaVu Sans", "Arial"],
+    "lines.linewidth": 1.3,
+}
 
 
 def _of_year(report: dict[str, Any], name: str, year: int) -> list[float]:
@@ -99,8 +106,7 @@ def draw(report: dict[str, Any]) -> str:
     def column(name: str, factor: float = 1.0) -> list[float]:
         return [float("nan") if sample[name] is None else sample[name] * factor for sample in samples]
 
-    style = {"svg.fonttype": "none", "svg.hashsalt": "lifetime", "font.size": 9, "font.family": "sans-serif"}
-    with mpl.rc_context({**style, "font.sans-serif": ["DejaVu Sans", "Arial"], "lines.linewidth": 1.3}):
+    with mpl.rc_context(_STYLE):
         figure = Figure(figsize=(8, 7.5), layout="constrained")
         disks, memory, latency, age = figure.subplots(4, sharex=True, height_ratios=[2, 1, 1, 1])
         ssd_only = column("items", report["ssd_bytes_per_item"] * report["copies"] / 1e6)

@@ -16,7 +16,7 @@ record after its mark is answered from its mark, and is not loaded: most timelin
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import islice, pairwise
 
@@ -216,25 +216,23 @@ class Overlays:
 
 
 class _Windows:
-    """The links of a table in a bucket, indexed by owner and by time."""
+    """The links of a table in a bucket, by owner and by time.
+
+    It has no index of all owners: building that of a large bucket would take seconds, for each answer.
+    """
 
     def __init__(self, links: Sequence[Link]) -> None:
         self._links = links
-        self._of_owner: dict[int, list[int]] = {}  # owner hash -> its links' indices, oldest window first
-        for at, link in enumerate(links):
-            for owner_hash in link.owner_hashes().tolist():
-                self._of_owner.setdefault(owner_hash, []).append(at)
         self._starts = [link.window_start for link in links]
-        self._rules: tuple[bytes, dict[int, list[Rule]]] = b"", {}  # of the timeline looked up last
+        self._rules: tuple[bytes, dict[int, list[Rule] | None]] = b"", {}  # of the timeline looked up last
 
     def holds(self, key: bytes) -> bool:
         """Return whether blocks hold rows of a timeline."""
-        return _hash_of(key) in self._of_owner
+        return next(_naming(key, reversed(self._links)), None) is not None
 
     def span(self, key: bytes) -> tuple[int, int]:
         """Return (low, high): low <= timestamp < high for all windows that hold rows of a timeline."""
-        named = self._of_owner[_hash_of(key)]
-        return self._links[named[0]].window_start, self._links[named[-1]].window_end
+        return next(_naming(key, self._links)).window_start, next(_naming(key, reversed(self._links))).window_end
 
     def hidden_by(self, key: bytes, wiped: int, erasures: Erasures) -> _Deleted:
         """Return these deletions of a timeline, without the spans of which blocks hold no rows.
@@ -244,17 +242,28 @@ class _Windows:
         if not wiped and not erasures:
             return 0, ()
         owner_hash = _hash_of(key)
-        links = [self._links[at] for at in self._of_owner[owner_hash]]
+        links = list(_naming(key, self._links)) if erasures else []
         held = tuple(one for one in erasures if any(link.holds_deleted(owner_hash, 0, (one,)) for link in links))
         return wiped, held
 
     def rules_at(self, key: bytes, timestamp: int) -> list[Rule] | None:
         """Return the eviction rules at an instant, None where no block holds rows of the timeline."""
-        if self._rules[0] != key:
-            owner_hash = _hash_of(key)
-            self._rules = key, {at: self._links[at].rules_of(owner_hash) for at in self._of_owner[owner_hash]}
         at = bisect_right(self._starts, timestamp) - 1
-        return self._rules[1].get(at) if at >= 0 and timestamp < self._links[at].window_end else None
+        if at < 0 or timestamp >= self._links[at].window_end:
+            return None
+        if self._rules[0] != key:
+            self._rules = key, {}
+        known = self._rules[1]
+        if at not in known:
+            link, owner_hash = self._links[at], _hash_of(key)
+            known[at] = link.rules_of(owner_hash) if link.version_of(owner_hash) >= 0 else None
+        return known[at]
+
+
+def _naming(key: bytes, links: Iterable[Link]) -> Iterator[Link]:
+    """Yield the links that list a timeline."""
+    owner_hash = _hash_of(key)
+    return (link for link in links if link.version_of(owner_hash) >= 0)
 
 
 class _Timeline:

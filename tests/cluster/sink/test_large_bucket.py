@@ -78,7 +78,7 @@ def test_links_are_sent_once_and_never_more_than_fit_into_an_answer(
     asyncio.run(body())
 
 
-def test_a_window_of_a_hundred_thousand_owners_sinks(tmp_path: Path) -> None:
+def test_a_window_of_a_hundred_thousand_owners_sinks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def body() -> None:
         async with Cluster(tmp_path) as cluster:
             (key,) = neighbours(cluster, 1)
@@ -90,6 +90,7 @@ def test_a_window_of_a_hundred_thousand_owners_sinks(tmp_path: Path) -> None:
             await cluster.put(system_timeline(0), {link.key: encode_link(link)})
             await cluster.put(key, {item_key(1): b"second"})
             assert (await cluster.sink("t", 10, "second")).rows == 1
+            monkeypatch.delattr(Link, "owner_hashes")  # no step of a storage node may go through all owners
             (link,) = await links_of(cluster)
             assert (link.rows, len(encode_link(link)) > MAX_VALUE_BYTES) == (2, True)
             (told,) = (await drive(strong_links(cluster.view, [0], SinkSettings(), owners=False), cluster.client))[0]
