@@ -51,6 +51,7 @@ from .timeline import Timeline
 logger = logging.getLogger(__name__)
 
 _ROWS_PER_ITEM = 4  # one scan for many items may pass so many rows for each; a scan of its own costs as much
+_SLICE_BYTES = 1 << 20  # a link or a value may have megabytes
 _LIVE_ROWS = 1_000  # that a search for tombstones passes, and some more for each that it finds
 
 _Row = tuple[bytes, bytes]
@@ -171,12 +172,14 @@ class OldEntries:
         high = prefix_end(low)
         while low:
             part: list[_Row] = []
-            scan, low = self._core.engine.scan(low, high), b""
+            scan, low, size = self._core.engine.scan(low, high), b"", 0
             for row in scan:
-                if len(part) >= self._core.settings.chore_rows and _item_of(row) != _item_of(part[-1]):
+                is_full = len(part) >= self._core.settings.chore_rows or size >= _SLICE_BYTES
+                if is_full and _item_of(row) != _item_of(part[-1]):
                     low = row[0][:-VERSION_BYTES]
                     break
                 part.append(row)
+                size += len(row[1])
             yield part
 
     def _write(self, timeline: Timeline, doomed: list[bytes]) -> None:
@@ -207,11 +210,12 @@ class OldEntries:
                 gone = max([entry for entry, one in records if one.kinds.count(PUT) < len(one.kinds)], default=0)
                 gone = last if is_system(key) else gone  # nobody watches links
                 items = sorted({item for _, one in records for item in keys_with_rows(one.kinds, one.keys)})
-                for at in range(0, len(items) if last > 1 else 0, core.settings.chore_rows):
+                step = 1 if is_system(key) else core.settings.chore_rows  # links are large
+                for at in range(0, len(items) if last > 1 else 0, step):
                     if at:
                         yield
                         timeline = core.glance(key)
-                    self._delete_among(timeline, self._rows_of(key, items[at : at + core.settings.chore_rows]), last)
+                    self._delete_among(timeline, self._rows_of(key, items[at : at + step]), last)
             else:
                 break
             timeline.checked = max(timeline.checked, last)
@@ -285,7 +289,7 @@ class OldEntries:
                     room += _ROWS_PER_ITEM
                 elif not timeline.hides(name[start:-VERSION_BYTES], version):
                     last, room = min(last, version - (kind == DELETE)), room - 1
-                    if last <= wiped + 1 or room < 0:
+                    if last <= max(wiped, 1) or room < 0:  # at `wiped` + 1 an interrupted visit may have left some
                         return 0
             if number or len(rows) >= self._core.settings.chore_rows:
                 yield

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import replace
 from random import Random
 
+import msgspec
 import pytest
 from cold_links import commit, link_of
 from memory_engine import MemoryEngine
@@ -182,6 +184,25 @@ def test_links_that_were_replaced_or_deleted_go() -> None:
     assert [one.generation for one in group.replica(SECOND).links.of_table(BUCKET, b"t").links] == [2]
 
 
+def test_a_slice_reads_few_large_links(monkeypatch: pytest.MonkeyPatch) -> None:
+    def counted(low: bytes, high: bytes) -> Iterator[tuple[bytes, bytes]]:
+        for row in scan(low, high):
+            read[-1] += len(row[1])
+            yield row
+
+    group = Scripted(1, replace(SETTINGS, chore_rows=250))
+    for version in range(16):
+        link = msgspec.structs.replace(link_of(1, window=(100 * version, 100 * version + 100)), run="r" * 400_000)
+        commit(group, FIRST, link, 100 + version, version)
+    change(group, DELETE, link.key, SYSTEM)
+    group.run(1.5 * KEEP_S)
+    scan, read = group.members[FIRST].engine.scan, [0]
+    monkeypatch.setattr(group.members[FIRST].engine, "scan", counted)
+    while group.replica(FIRST).old_entries.run(group.now):
+        read.append(0)
+    assert max(read) < 3 << 20 and kinds_of(group, FIRST, SYSTEM) == "M" + 15 * "R"
+
+
 def test_hidden_rows_of_a_state_go() -> None:
     group = Scripted(1, SETTINGS)
     group.cut_off(THIRD)
@@ -252,6 +273,24 @@ def test_a_block_that_is_linked_after_its_tombstones_went_stays_hidden() -> None
     restart(group, FIRST)
     assert group.replica(FIRST).core.timeline(ALICE).hides(item_key(1), 1)
     assert "W" in kinds_of(group, FIRST), "the sink is told to rewrite the block"
+
+
+@pytest.mark.parametrize("how", ["restart", "purge"])
+def test_tombstones_go_after_a_visit_was_interrupted(how: str) -> None:
+    group = Scripted(1, SETTINGS)
+    group.put_many(FIRST, 1, 8)
+    for timestamp in range(1, 9):
+        change(group, DELETE, item_key(timestamp))
+    group.put_many(FIRST, 17, 17)
+    group.run(1.5 * KEEP_S)
+    while not group.replica(FIRST).core.timeline(ALICE).wiped:
+        group.replica(FIRST).old_entries.run(group.now)
+    if how == "restart":
+        restart(group, FIRST)
+    else:
+        group.replica(FIRST).old_entries.hurry()
+    work(group)
+    assert kinds_of(group, FIRST) == "LMRV"
 
 
 def test_tombstones_stay_above_live_items_and_blocks() -> None:
