@@ -196,5 +196,5 @@ class _Moves:
             closed &= all_told
             left.update(dict.fromkeys(files, group))
         self.report.old_files = len(left)
-        yield from self._garbage.note(left)
+        yield from self._garbage.note(left, are_late=True)
         return closed and not left

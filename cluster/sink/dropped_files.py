@@ -36,9 +36,14 @@ def _take(run: SinkRun, garbage: Garbage, timeline: bytes) -> Script[None]:
     before, has_deleted = b"", False
     while (page := (yield from _page(run, timeline, before))).items:
         files = {item.id.decode(): int(item.value) for item in page.items}
+        # A cold group is only removed when it has no files.
+        gone = [name for name, group in files.items() if group >= run.view.routing.topology.used_cold_groups]
+        for name in gone:
+            del files[name]
         found = yield from look_at(run, files, fenced=False)
-        yield from garbage.note(files)
-        dead = [item_key(0, name.encode()) for name, file in found.items() if file is None or not file.live_bytes]
+        yield from garbage.note(files, are_late=True)
+        gone += [name for name, file in found.items() if file is None or not file.live_bytes]
+        dead = [item_key(0, name.encode()) for name in gone]
         if dead:
             yield from _write(run, WriteRequest(timeline, bytes((DELETE,)) * len(dead), dead, [b""] * len(dead)))
             has_deleted = True

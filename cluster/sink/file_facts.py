@@ -45,7 +45,7 @@ from .run_record import Fenced
 _WRITES_AT_ONCE = 256
 _FILES_AT_ONCE = 16
 _BUCKETS_AT_ONCE = 256
-_OWN_NAME = re.compile(r".+-[0-9a-f]{8}-[0-9]{5,}\.arrow")  # of files that a run or a restore has written
+_OWN_NAME = re.compile(r".+-[0-9a-f]{8}-[0-9]{5,}\.arrow")
 _UNKNOWN_BYTES = 1 << 62  # so that the file never counts as fully linked, and its live blocks are rewritten
 
 
@@ -89,6 +89,11 @@ class NamedFile:
     table: bytes
     group: int
     live_bytes: int = 0
+
+
+def is_own(name: str) -> bool:
+    """Return whether a run or a restore may have written a file of this name."""
+    return _OWN_NAME.fullmatch(name) is not None
 
 
 def announce(run: SinkRun, groups: Iterable[int], *, partial: bool = False) -> Script[set[int]]:
@@ -184,7 +189,7 @@ def _files_on(node: str, disk: int, timeout_s: float) -> Script[list[str]]:
             raise Unavailable(f"{node} does not list disk {disk}: {reason_of(answer)}")
         names += answer.names
         if not answer.more or not answer.names or names[-1] <= cursor:
-            return [name for name in names if name.endswith(".arrow")]
+            return [name for name in names if is_own(name)]
 
 
 def named_files(run: SinkRun) -> Script[dict[str, NamedFile]]:
@@ -268,7 +273,7 @@ def _footer(run: SinkRun, name: str, nodes: Sequence[str], answer: object) -> Sc
         is_final &= damage is not None
         if damage != "missing":
             reasons.append(f"{node}: {reason_of(answer)}")
-    if reasons and is_final and _OWN_NAME.fullmatch(name):
+    if reasons and is_final and is_own(name):
         return FoundFile(b"", 0, _UNKNOWN_BYTES, list(range(run.view.routing.topology.buckets)))
     return "; ".join(reasons) or None
 

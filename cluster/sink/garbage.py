@@ -29,7 +29,7 @@ import msgspec
 
 from ..effects import Script
 from ..errors import TimeTierError
-from .file_facts import FoundFile, Listed, announce, list_files, look_at, named_files, remove_files
+from .file_facts import FoundFile, Listed, announce, is_own, list_files, look_at, named_files, remove_files
 from .run import SinkRun
 from .run_record import LostFile, SmallFile, UncleanRun
 
@@ -81,12 +81,15 @@ class Garbage:
         yield from self._judge([file for file in self._lost.values() if not file.dead_us])
         yield from self._remove_dead()
 
-    def note(self, files: Mapping[str, int]) -> Script[None]:
-        """Record that these files (with their cold groups) are about to lose blocks. Raises Fenced, Unavailable."""
-        now_us = self._run.time_us()
+    def note(self, files: Mapping[str, int], *, are_late: bool = False) -> Script[None]:
+        """Record that these files (with their cold groups) are about to lose blocks. Raises Fenced, Unavailable.
+
+        `are_late`: they may have lost them before this run, so a round of erasure has to wait for them.
+        """
+        now_us, epoch = self._run.time_us(), 0 if are_late else self._run.epoch.number
         fresh = [file for file in files if file not in self._lost]
         for file in fresh:
-            self._lost[file] = LostFile(file, files[file], now_us, epoch=self._run.epoch.number)
+            self._lost[file] = LostFile(file, files[file], now_us, epoch=epoch)
         if fresh:
             yield from self._run.epoch.write(lost=list(self._lost.values()))
             self._overflowed |= self._run.epoch.record.overflowed
@@ -133,7 +136,7 @@ class Garbage:
     @property
     def is_settled(self) -> bool:
         """Whether no link can arrive any more that this run does not write itself."""
-        in_doubt = any(file.doubtful for file in self._lost.values())
+        in_doubt = any(file.doubtful and is_own(file.file) for file in self._lost.values())
         return not (self._full or self._unclean or self._run.unclean or in_doubt)
 
     def dead_by(self, epoch: int) -> list[str]:

@@ -64,8 +64,8 @@ class LostFile(msgspec.Struct, frozen=True):
     """A file that lost blocks, or may soon.
 
     `dead_us`: 0 unless it is certain that no link names the file, nor ever will. `doubtful`: the run that noted it did
-    not end cleanly, so its links may still be in flight. `epoch`: of the run that noted it, 0 if it was found
-    in a list of files.
+    not end cleanly, so its links may still be in flight. `epoch`: of the run that noted it, 0 if it may have
+    lost blocks before that run.
     """
 
     file: str
