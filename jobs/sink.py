@@ -155,16 +155,25 @@ def _progress(run: str, last: list[SinkProgress]) -> dict[str, Any]:
     return told
 
 
-async def _is_admitted(store: ClusterStore, run: str, take_over: bool) -> bool:
-    """Return whether no other run is active; also True if the Router does not respond, since runs fence each other."""
+async def _other_run(store: ClusterStore, run: str, take_over: bool) -> str:
+    """Return the run that keeps this one out, or ""; also "" if the Router is silent, since runs fence each other."""
     try:
-        other = await store.router_call("admit_sink", run, take_over)
+        return str(await store.router_call("admit_sink", run, take_over))
     except Unavailable as error:
         print(f"can't ask the Router whether another run is active: {error}", file=sys.stderr)
-        return True
-    if other:
+        return ""
+
+
+def _give_way(run: str, other: str, purge: bool) -> bool:
+    """Say that another run is active. Return whether that is a success: it does not erase what a purge should."""
+    if not purge:
         print(f"the sink run {other} is active, so this one is not needed; --take-over would replace it")
-    return not other
+        return True
+    report = SinkReport(run)
+    report.add_error(f"not erased: the sink run {other} is active: purge again when it has ended, or pass --take-over")
+    print(report.to_json(), flush=True)
+    print(report.errors[0], file=sys.stderr)
+    return False
 
 
 async def _report(store: ClusterStore, report: dict[str, Any]) -> None:
@@ -186,8 +195,8 @@ async def _run(
 ) -> bool:
     now_us = time.time_ns() // 1_000
     async with await connect_async(namespace=namespace) as store:
-        if not await _is_admitted(store, run, take_over):
-            return not purge  # the other run does not erase what this one should
+        if other := await _other_run(store, run, take_over):
+            return _give_way(run, other, purge)
         if not tables:
             tables = await _tables_with_data(store)
         for doubt in _unit_doubts(store.view.routing.topology, tables, before) if isinstance(before, int) else ():

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from unittest.mock import AsyncMock
 
 import msgspec
 import pytest
@@ -89,3 +90,17 @@ def test_the_report_claims_erasure_only_after_a_purge() -> None:
     assert "cold files are erased up to 1970-01-02" in report_text(report)
     assert "no file of the cluster" not in report_text(report)
     assert "no file of the cluster" in report_text({**report, "purged": True})
+
+
+@pytest.mark.parametrize("purge", [False, True])
+def test_beside_an_active_run_only_a_purge_fails_and_says_why(monkeypatch: pytest.MonkeyPatch, purge: bool) -> None:
+    store = AsyncMock()
+    store.__aenter__.return_value.router_call.return_value = "nightly"
+    monkeypatch.setattr("timetier.jobs.sink.connect_async", AsyncMock(return_value=store))
+    result = CliRunner().invoke(main, ["--purge"] * purge)
+    assert result.exit_code == int(purge)
+    assert ("not needed" in result.output) != purge
+    if purge:
+        report = json.loads(result.stdout.splitlines()[0])
+        assert not report["purged"]
+        assert report["errors"][0].startswith("not erased: the sink run nightly is active")
