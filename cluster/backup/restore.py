@@ -200,9 +200,20 @@ class _Restoring:
         await self._verify()
         await self.control.set_restoring(self.restore, "")
         await self.nodes.wait_for_phase("")
+        await self._have_files_compared()
         self.report.seconds = self.view.now() - began_s
         self.report.mb_per_s = self.report.bytes / 1e6 / max(self.report.seconds, 1e-9)
         return self.report
+
+    async def _have_files_compared(self) -> None:
+        """Repeat the request from before the closing: a run of the sink may have met it while the cluster was empty."""
+        try:
+            await drive(compare_all_next(self.view, self.settings.calls, time.time_ns() // 1_000), self.carrier)
+        except TimeTierError as error:
+            self.report.warnings.append(
+                f"the sink may not know of the restored files ({error.message}): "
+                "run `timetier sink --check-files --purge`"
+            )
 
     def _check_shape(self) -> None:
         topology, manifest = self.view.routing.topology, self.manifest

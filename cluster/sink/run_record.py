@@ -252,8 +252,8 @@ def compare_all_next(view: View, settings: SinkSettings, now_us: int) -> Script[
     They may have deleted values, so a round of erasure is due, too. A run that is still active is fenced. `now_us`:
     microseconds since 1970. Raises Unavailable, ProtocolError.
     """
-    _, version = yield from read_record(view, settings)
-    if version:  # else there was no run, and the first one does so anyway
+    record, _ = yield from read_record(view, settings)
+    if (record.state, record.full, record.erasure) != (CLEAN, True, Rounds()):  # else it does so anyway, like the first
         epoch = Epoch(view, settings, "restore", now_us)
         yield from epoch.take()
         yield from epoch.write(state=CLEAN, full=True, erasure=Rounds())

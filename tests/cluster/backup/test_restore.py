@@ -9,15 +9,20 @@ from random import Random
 from typing import Any
 
 import pytest
-from backup_cluster import QUICK, Cluster, Pages
+from backup_cluster import QUICK, SINK, Cluster, Pages
 from storage_cluster import wait_for
 from timetier.cluster.backup.check import check_backup
 from timetier.cluster.backup.reader import find_backup
 from timetier.cluster.backup.restore import RestoreReport, restore_backup
 from timetier.cluster.backup.take import BackupReport, BackupSettings, take_backup
 from timetier.cluster.backup.target import Target
+from timetier.cluster.drive import drive
 from timetier.cluster.errors import VersionConflict
 from timetier.cluster.keys import item_key
+from timetier.cluster.sink.report import SinkReport
+from timetier.cluster.sink.run_record import read_record
+from timetier.cluster.sink.script import sink
+from timetier.cluster.topology import BEGINNING
 
 OWNERS = [b"owner-%d" % number for number in range(9)]
 SMALL_PARTS = BackupSettings(part_bytes=1 << 14)
@@ -114,3 +119,29 @@ def test_a_restored_cluster_has_every_timeline_as_it_was_whatever_its_groups(
                 assert kept == expected[timeline][1]
 
     asyncio.run(asyncio.wait_for(body(), 600))
+
+
+@pytest.mark.long
+def test_a_run_of_the_sink_just_before_the_closing_does_not_use_up_the_round_of_erasure(tmp_path: Path) -> None:
+    class Scheduled(Cluster):
+        async def run_sink(self, now_s: int) -> SinkReport:
+            script = sink(self.view, [], run="due", now_us=now_s * 10**6, settings=SINK, erase_within_s=1e6)
+            return await drive(script, self.client)
+
+        async def set_restoring(self, restore: str, phase: str) -> None:
+            if phase == BEGINNING:
+                assert (await self.run_sink(1_000)).erased_before == 1_000
+            await super().set_restoring(restore, phase)
+
+    async def body() -> None:
+        target = Target.of(str(tmp_path / "backups"))
+        async with Cluster(tmp_path / "a", buckets=16) as old:
+            await old.put(old.key("t", b"one"), {item_key(1): b"cold"})
+            await old.sink("t", 400, "first")
+            await backup(old, target)
+        async with Scheduled(tmp_path / "b", name="b", buckets=16) as new:
+            assert (await restore(new, target)).warnings == []
+            assert (await drive(read_record(new.view, SINK), new.client))[0].full
+            assert (await new.run_sink(2_000)).erased_before >= 2_000
+
+    asyncio.run(body())
