@@ -29,7 +29,7 @@ from .temporary_cluster import temporary_cluster
 
 NAMESPACE = "tt-lifetime"
 TABLE = "feed"
-DAYS = {"cold_after": 30, "window": 30, "retention": 730, "sink_every": 14, "erase_within": 100, "others": 6}
+DAYS = {"cold_after": 30, "window": 30, "retention": 730, "sink_every": 20, "erase_within": 160, "others": 6}
 _SAMPLES = 250
 _LEAST_SAMPLE_S = 1.0
 _START_S = 300.0

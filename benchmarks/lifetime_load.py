@@ -20,7 +20,7 @@ from timetier.cluster.errors import TimeTierError
 from .posts import post
 
 YEARS = 3
-_TICK_S = 0.02
+_TICK_S = 0.04
 _MOST_CALLS = 2_000  # under way; beyond that calls wait, and their latency shows it
 _ZIPF = 0.99
 _OLD_PAGES = 0.05  # share of the reads that begin at a random time
@@ -34,9 +34,9 @@ class Plan:
     """`seconds`: for three years. `owners`: active at a time, each for a year on average. Rates are per second."""
 
     seconds: float = 900.0
-    owners: int = 2_000
-    writes: int = 500
-    reads: int = 100
+    owners: int = 1_000
+    writes: int = 250
+    reads: int = 50
     value_bytes: int = 400
 
     def days(self, days: float) -> float:
