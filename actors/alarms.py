@@ -49,8 +49,8 @@ def alarms_of(router: Status, nodes: Iterable[Status], autoscaler: Status | None
         told.append((autoscaler["node"], autoscaler.get("alarm") or _about(autoscaler)))
     for node in nodes:
         own = list(node.get("alarms", ()))
-        if not own and node["node"] not in explained and (node["state"] not in SERVES or _holds_up(node)):
-            own = [_about(node)]
+        if node["node"] not in explained and (_holds_up(node) or (not own and node["state"] not in SERVES)):
+            own.insert(0, _about(node))
         told += [(node["node"], alarm) for alarm in (*own, *node.get("quarantine", ()))]
     if niced := {node["node"]: f"niceness {node['niceness']}" for node in nodes if node.get("niceness", 0) > 0}:
         told.append(

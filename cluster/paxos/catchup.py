@@ -3,15 +3,19 @@
 A state transfer comes in pieces and replaces what the receiver has, in one write. Rows that the sender has evicted are
 found only through cold links, so a state is installed only after the receiver has applied the bucket's system timeline
 as far as the sender had. Otherwise there would be a moment with neither row nor link.
+
+Pieces wait in memory, `incoming_bytes` at most. Beyond half of that, only rows that the receiver lacks are held
+(`kept_rows.py`). If even those don't fit, the timeline stays behind, with an alarm.
 """
 
 from __future__ import annotations
 
 from ..erasures import joined
-from ..keys import bucket_of, is_system, system_timeline
+from ..keys import bucket_of, is_system, owner_text, split_timeline, system_timeline
 from ..messages import NO_BALLOT, Accept, Entries, Fetch, Prepare, State
 from .acceptor import Acceptor
 from .core import Core
+from .kept_rows import is_kept, split_piece
 from .rows import (
     VERSION_BYTES,
     chore_key,
@@ -28,6 +32,8 @@ from .timeline import Incoming, Timeline
 
 TRANSFER_TAILS = 16  # limit of a tail during a transfer, in multiples of `log_keep_entries` and `log_keep_bytes`
 MAX_SENDING = 1_000
+MAX_ALARMS = 10
+_ROW_OVERHEAD = 100  # bytes of memory
 ROWS_PER_PIECE = 10_000  # that are looked at: millions may be hidden, and add nothing to its size
 
 
@@ -38,6 +44,7 @@ class CatchUp:
         self.core = core
         self.acceptor = acceptor
         self._incoming_bytes = 0
+        self._too_large: set[bytes] = set()  # timelines whose state alone did not fit in memory
         self._sending: dict[bytes, int] = {}  # timelines being sent in pieces -> version that the receiver will have
         self._sent_us: dict[bytes, int] = {}  # the same -> when the last piece was sent
         self._waiting: dict[int, set[bytes]] = {}  # bucket -> timelines whose state waits for its system timeline
@@ -187,6 +194,8 @@ class CatchUp:
                 self.core.counters.add("catch_up_bytes", sum(map(len, value.values)) + sum(map(len, value.keys)))
         if message.chosen > timeline.chosen:
             self.acceptor.fetch(timeline, sender, now)
+        elif self._too_large and message.values:
+            self._too_large.discard(timeline.key)  # another peer still had the entries
         self._release(timeline, now)
 
     def on_state(self, timeline: Timeline, sender: int, message: State, now: float) -> None:
@@ -207,15 +216,10 @@ class CatchUp:
             or (incoming.version, incoming.expected) != (message.version, message.cursor)
         ):
             return  # a piece of an abandoned transfer, or a duplicate
-        size = sum(map(len, message.row_keys)) + sum(map(len, message.rows)) + 100 * len(message.rows)
-        if self._incoming_bytes + size > self.core.settings.incoming_bytes:
+        if not self._hold(timeline, incoming, message):
             self.core.counters.add("transfers_postponed")
             self._forget(timeline)
             return
-        incoming.rows.extend(zip(message.row_keys, message.rows, strict=True))
-        incoming.size += size
-        self._incoming_bytes += size
-        self.core.counters.add("catch_up_bytes", size)
         incoming.needs_system = max(incoming.needs_system, message.needs_system)
         if message.next:
             incoming.expected = message.next
@@ -227,6 +231,37 @@ class CatchUp:
         incoming.ballot, incoming.origin, incoming.request_ids = message.ballot, message.origin, message.request_ids
         incoming.wiped, incoming.erasures, incoming.forgotten = message.wiped, message.erasures, message.forgotten
         self._install_when_possible(timeline, sender, now)
+
+    def _hold(self, timeline: Timeline, incoming: Incoming, piece: State) -> bool:
+        """Add the rows of a piece to a state. Return False if there is no room."""
+        limit = self.core.settings.incoming_bytes
+        rows = list(zip(piece.row_keys, piece.rows, strict=True))
+        size = sent = sum(map(len, piece.row_keys)) + sum(map(len, piece.rows)) + _ROW_OVERHEAD * len(rows)
+        if rows and not timeline.mending and self._incoming_bytes + size > limit // 2:
+            rows, runs = split_piece(self.core.engine, rows_prefix(timeline.key), timeline.chosen, rows)
+            incoming.kept += runs
+            size = sum([len(name) + len(row) + _ROW_OVERHEAD for name, row in rows])
+            size += sum([len(run.first) + len(run.last) + _ROW_OVERHEAD for run in runs])
+        if self._incoming_bytes + size > limit:
+            if incoming.size + size > limit and len(self._too_large) < MAX_ALARMS:
+                self._too_large.add(timeline.key)
+            return False
+        incoming.rows += rows
+        incoming.size += size
+        self._incoming_bytes += size
+        self.core.counters.add("catch_up_bytes", sent)
+        return True
+
+    def alarms(self) -> list[str]:
+        """Return what the node's status says of timelines that can't be copied."""
+        core = self.core
+        self._too_large = {
+            key for key in self._too_large if bucket_of(key) in core.owned or bucket_of(key) in core.coming
+        }
+        return [
+            f"can't copy {_in_words(key)} from a peer: it lacks more than fits in memory; raise storage.max_queued_mb"
+            for key in sorted(self._too_large)
+        ]
 
     def _install_when_possible(self, timeline: Timeline, sender: int, now: float) -> None:
         incoming = timeline.incoming
@@ -263,7 +298,7 @@ class CatchUp:
         promised and accepted.
         """
         assert self._is_wanted(timeline, incoming.version), "a state never takes a timeline back"
-        engine, key = self.core.engine, timeline.key
+        engine, key, kept = self.core.engine, timeline.key, incoming.kept
         if not is_system(key):
             # In the same write: what these rows leave out is found only through links, also after a crash.
             self.core.mark(self.core.timeline(system_timeline(bucket_of(key))))
@@ -271,7 +306,7 @@ class CatchUp:
         open_entry = incoming.version + 1 if stays else MAX_ENTRY
         prefix = rows_prefix(key)
         rows = engine.scan(prefix, prefix_end(prefix))
-        old = [name for name, _ in rows if version_of(name) < open_entry]
+        old = [name for name, _ in rows if version_of(name) < open_entry and not (kept and is_kept(kept, name))]
         old += [name for name, _ in engine.scan(log_key(key, 0), log_key(key, open_entry))]
         self.core.is_half_written = True
         for name in old:
@@ -316,6 +351,7 @@ class CatchUp:
             timeline.record = None
             timeline.learned = False
         timeline.mending = False
+        self._too_large.discard(key)
         self.core.ids.forget(timeline)
         self.core.trim_queue.replaced(key)
         self.core.mark(timeline)
@@ -374,3 +410,10 @@ class CatchUp:
             self.acceptor.on_accept(timeline, sender, message, now)
         elif isinstance(message, Prepare):
             self.acceptor.on_prepare(timeline, sender, message, now)
+
+
+def _in_words(key: bytes) -> str:
+    if is_system(key):
+        return f"the links of bucket {bucket_of(key)}"
+    _, table, owner = split_timeline(key)
+    return f"the timeline of owner {owner_text(owner)} in table {owner_text(table)}"

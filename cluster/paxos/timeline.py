@@ -16,6 +16,7 @@ import msgspec
 from ..erasures import Erasure, Erasures, is_erased, last_version, span_of, with_erasure
 from ..messages import ERASE, NO_BALLOT, NO_LIFE, WIPE, Accept, Ballot, Life, Prepare, Value
 from ..request_stamps import stamp_of
+from .kept_rows import Run
 from .rows import Meta, Record
 
 NOT_NOTED = -2  # of a timeline that was just loaded into memory
@@ -137,12 +138,14 @@ class Incoming:
     """A state transfer in progress: pieces of a timeline's state, installed together when complete.
 
     `expected`: the cursor of the next piece; any other would leave a gap. `due`: when that piece should have arrived.
+    `kept`: rows of the state that the receiver has already, and that are not in `rows`; see `kept_rows.py`.
     """
 
     version: int
     expected: bytes = b""
     due: float = 0.0
     rows: list[tuple[bytes, bytes]] = field(default_factory=list)
+    kept: list[Run] = field(default_factory=list)
     size: int = 0
     needs_system: int = 0
     complete: bool = False

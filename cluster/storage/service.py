@@ -377,6 +377,7 @@ class StorageService:
             "boot": self._node.identity.boot,
             "catch_up": dict(self._comparisons.figures),
             "takes_writes": not (self._disk.full or self._door.closed),
+            "alarms": [] if replica is None else replica.catch_up.alarms(),
             "quarantine": self._quarantine.alarms(),
             "space": self._purges.status(),
         }

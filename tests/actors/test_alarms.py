@@ -62,6 +62,12 @@ def test_an_autoscaler_that_can_not_work_raises_an_alarm(autoscaler: dict[str, A
     assert [one["alarm"] for one in alarms_of(ROUTER, healthy().values(), status)] == alarms
 
 
+def test_an_alarm_of_a_replica_does_not_hide_its_full_disk() -> None:
+    nodes = healthy()
+    nodes["storage-0-0"] |= FULL | {"alarms": ["can't copy"]}
+    assert [one["alarm"] for one in alarms_of(ROUTER, nodes.values())] == [FULL["reason"], "can't copy"]
+
+
 def test_one_full_replica_is_named_and_holds_nothing_up() -> None:
     assert told({"storage-1-2": FULL}) == ("serving", {"storage-1-2": FULL["reason"]})
 
