@@ -104,7 +104,9 @@ def item_view(
 def _gone(key: bytes, facts: TimelineFacts) -> _Gone:
     """Return which deletion of many items the item was part of."""
     erased = max([one.version for one in facts.erasures if one.covers(key)], default=0)
-    return _Gone(erased, "delete_range") if erased > facts.wiped else _Gone(facts.wiped, "delete_timeline")
+    if erased > facts.wiped:
+        return _Gone(erased, "delete_range")
+    return _Gone(facts.wiped, "delete_timeline or separate deletions")  # `wiped` also stands for old ones of any kind
 
 
 def _judge(

@@ -20,9 +20,10 @@ A timeline is read anew in each slice, and is not kept in memory for a visit.
 from __future__ import annotations
 
 import logging
+from bisect import bisect_left
 from collections.abc import Callable, Generator, Iterable, Iterator
 from dataclasses import dataclass
-from itertools import groupby, islice
+from itertools import groupby
 
 from ..errors import ProtocolError
 from ..keys import bucket_of, is_system, split_timeline, timeline_hash
@@ -132,7 +133,7 @@ class OldEntries:
             old = yield from self._old_records(timeline)
             timeline = core.glance(key)
             if old.deletes or (not is_system(key) and (timeline.erasures or old.last == timeline.chosen)):
-                yield from self._drop_deletions(timeline, old.last)
+                yield from self._drop_deletions(timeline, old.last, old.written)
                 timeline = core.glance(key)
             self._delete_records(timeline, old)
         record = timeline.record
@@ -211,11 +212,14 @@ class OldEntries:
                 gone = last if is_system(key) else gone  # nobody watches links
                 items = sorted({item for _, one in records for item in keys_with_rows(one.kinds, one.keys)})
                 step = 1 if is_system(key) else core.settings.chore_rows  # links are large
-                for at in range(0, len(items) if last > 1 else 0, step):
+                at = 0
+                while at < len(items) and last > 1:
                     if at:
                         yield
                         timeline = core.glance(key)
-                    self._delete_among(timeline, self._rows_of(key, items[at : at + step]), last)
+                    found, count = self._rows_of(key, items[at : at + step])
+                    self._delete_among(timeline, found, last)
+                    at += count
             else:
                 break
             timeline.checked = max(timeline.checked, last)
@@ -229,13 +233,28 @@ class OldEntries:
                 timeline = core.glance(key)
         return timeline
 
-    def _rows_of(self, key: bytes, items: list[bytes]) -> list[_Row]:
-        """Return all rows of some items (ascending), and maybe those of others. Mostly they lie side by side."""
+    def _rows_of(self, key: bytes, items: list[bytes]) -> tuple[list[_Row], int]:
+        """Return all rows of the first of some items (ascending), maybe with others, and of how many items."""
         scan, prefix, most = self._core.engine.scan, rows_prefix(key), _ROWS_PER_ITEM * len(items)
-        rows = list(islice(scan(prefix + items[0], prefix + items[-1] + b"\xff"), most))
-        if len(rows) < most:
-            return rows
-        return [row for item in items for row in scan(prefix + item, prefix + item + b"\xff")]
+        rows: list[_Row] = []
+        size = 0
+        for row in scan(prefix + items[0], prefix + items[-1] + b"\xff"):  # mostly they lie side by side
+            if size >= _SLICE_BYTES and _item_of(row) != _item_of(rows[-1]):
+                return rows, max(1, bisect_left(items, _item_of(row)[len(prefix) :]))
+            if len(rows) >= most:
+                break
+            rows.append(row)
+            size += len(row[1])
+        else:
+            return rows, len(items)
+        rows, size = [], 0
+        for count, item in enumerate(items):
+            if size >= _SLICE_BYTES:
+                return rows, count
+            for row in scan(prefix + item, prefix + item + b"\xff"):
+                rows.append(row)
+                size += len(row[1])
+        return rows, len(items)
 
     def _delete_among(self, timeline: Timeline, rows: list[_Row], last: int) -> None:
         """Delete those of some rows that are hidden at every version from `last` on."""
@@ -256,7 +275,7 @@ class OldEntries:
 
     # ---- tombstones and deleted spans
 
-    def _drop_deletions(self, timeline: Timeline, last: int) -> Iterator[None]:
+    def _drop_deletions(self, timeline: Timeline, last: int, written: int) -> Iterator[None]:
         """Drop what entries up to `last` have left to hide items, as far as `wiped` can hide those instead."""
         core, key = self._core, timeline.key
         if not is_system(key):  # no block holds links
@@ -266,6 +285,7 @@ class OldEntries:
                 return
             links = self._links.of_table(*split_timeline(key)[:2]).links
             timeline.wiped = max(timeline.wiped, last - 1)
+            timeline.written = max(timeline.written, written)
             timeline.erasures = tuple(one for one in timeline.erasures if one.version > timeline.wiped)
             core.mark(timeline)
             core.wipes.note(key, timeline.wiped, timeline.erasures, links)

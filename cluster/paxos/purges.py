@@ -2,7 +2,7 @@
 
 A purge adds no work of its own. It hurries the work that is recorded on disk, and waits for what was there when it
 began: visits (`old_entries.py`), chores and sweeps for expired rows. So later writes can't keep it from ending. It
-can't end while buckets move, or while something is in quarantine.
+can't end while buckets move or states are installed, or while something is in quarantine.
 """
 
 from __future__ import annotations
@@ -54,7 +54,8 @@ class Purges:
     def _purge(self, ticket: int) -> Iterator[bool]:
         """Yields True after each slice, and False while it waits."""
         handover, version = self._handover, self._handover.version
-        growth = handover.growth
+        growth, queue = handover.growth, self._core.trim_queue
+        states = queue.states  # one that is installed ends a visit, and may bring hidden rows: then begin again
         if self._core.quarantine.keys or (growth is not None and not growth.done) or handover.missing:
             return
         yield from self._visit_all()
@@ -66,7 +67,7 @@ class Purges:
         self._core.expiry.hurry()
         while self._core.expiry.is_hurried or handover.has_remains:
             yield False
-        if handover.version == version and not self._core.quarantine.keys:
+        if handover.version == version and queue.states == states and not self._core.quarantine.keys:
             self.done = ticket
 
     def _visit_all(self) -> Iterator[bool]:

@@ -40,10 +40,14 @@ class Due(NamedTuple):
 
 
 class TrimQueue:
-    """The queue of one replica. `visiting`: the timeline that is being looked at, b"" once its state is replaced."""
+    """The queue of one replica.
+
+    `visiting`: the timeline that is being looked at, b"" once its state is replaced. `states`: how many were replaced.
+    """
 
     def __init__(self, core: ReplicaState, journal: Journal) -> None:
         self.visiting = b""
+        self.states = 0
         self._core = core
         self._journal = journal
         self._number = 0
@@ -64,6 +68,7 @@ class TrimQueue:
 
     def replaced(self, timeline: bytes) -> None:
         """Process that a state takes the place of a timeline's rows."""
+        self.states += 1
         if timeline == self.visiting:
             self.visiting = b""
 

@@ -91,7 +91,14 @@ class Census:
         self._with_items.add(timeline.key)
         low, high = self._sunk.get(timeline.key, (blocks[0].low, b""))
         self._sunk[timeline.key] = min(low, *[one.low for one in blocks]), max(high, *[one.high for one in blocks])
-        if not link.holds_deleted(timeline_hash(table, owner), timeline.wiped, timeline.erasures):
+        owner_hash = timeline_hash(table, owner)
+        if timeline.wiped and link.generation > 1:
+            # `wiped` may stand for tombstones that the sink's replica still had, and that did not sink with the rest.
+            self._is_vague |= any(
+                rule.version <= timeline.wiped or rule.written_before <= timeline.written
+                for rule in link.rules_of(owner_hash)
+            )
+        if not link.holds_deleted(owner_hash, timeline.wiped, timeline.erasures):
             return []
         self._is_vague = True
         left = set(visible_blocks(link, owner, b"", b"", wiped=timeline.wiped, erasures=timeline.erasures)[0])

@@ -134,7 +134,7 @@ def test_late_writes_deletes_and_wipes_are_told_with_what_they_mask(tmp_path: Pa
         assert bob.wiped_version >= 1
         assert bob.version == wiped
         assert (bob.items[0].state, bob.items[0].tier) == (DELETED, COLD)
-        assert "delete_timeline" in bob.items[0].reason
+        assert "delete_timeline or separate deletions" in bob.items[0].reason
 
     run(tmp_path, body)
 

@@ -15,13 +15,15 @@ from scripted_group import ALICE, BUCKET, FIRST, SECOND, SYSTEM, THIRD, Scripted
 from storage_cluster import topology
 from timetier.cluster.admin.compare import DIFFERS, EQUAL, Told, verdict
 from timetier.cluster.erasures import Erasure, span_key
-from timetier.cluster.keys import item_key
+from timetier.cluster.keys import MIN_TIMESTAMP, item_key
 from timetier.cluster.messages import (
     DELETE,
     ERASE,
     OK,
     STALE,
     WIPE,
+    Ages,
+    AskAges,
     AskRows,
     BeginRestore,
     Fetch,
@@ -34,7 +36,8 @@ from timetier.cluster.messages import (
     pack_i64,
     pack_u32,
 )
-from timetier.cluster.paxos.queries.slices import Pinned
+from timetier.cluster.paxos.queries.slices import Pinned, in_one_slice
+from timetier.cluster.paxos.questions import slices as slices_of
 from timetier.cluster.paxos.rows import Meta, decode_record, encode_record, log_key, prefix_end, version_of
 from timetier.cluster.paxos.settings import Settings
 from timetier.cluster.paxos.trim_queue import SWEPT_KEY
@@ -97,6 +100,14 @@ def without_a_log(away: int | None = None) -> Scripted:
     assert kinds_of(group, FIRST) == "MV"
     group.cut = set()
     return group
+
+
+def catch_up(group: Scripted, timeline: bytes = ALICE) -> None:
+    """Have the third replica fetch what it has missed."""
+    group.cut = set()
+    assert group.replica(THIRD).note_behind(group.now, FIRST, timeline, group.chosen(FIRST, timeline))
+    group.pump(THIRD)
+    group.run(2.0)
 
 
 # ---- what goes
@@ -203,6 +214,26 @@ def test_a_slice_reads_few_large_links(monkeypatch: pytest.MonkeyPatch) -> None:
     assert max(read) < 3 << 20 and kinds_of(group, FIRST, SYSTEM) == "M" + 15 * "R"
 
 
+@pytest.mark.parametrize("apart", [1, 20], ids=["side by side", "far apart"])
+def test_a_slice_reads_few_large_values(monkeypatch: pytest.MonkeyPatch, apart: int) -> None:
+    def counted(low: bytes, high: bytes) -> Iterator[tuple[bytes, bytes]]:
+        for row in scan(low, high):
+            read[-1] += len(row[1])
+            yield row
+
+    group = Scripted(1, replace(SETTINGS, chore_rows=250))
+    assert group.put(FIRST, ALICE, rid(1), [(at, b"", b"x") for at in range(16 * apart)]) == (OK, 1)
+    work(group)
+    large = [(at * apart, b"", bytes(400_000)) for at in range(2, 16)]
+    assert group.put(FIRST, ALICE, rid(2), [(0, b"id", b"x"), *large]) == (OK, 2)
+    group.run(1.5 * KEEP_S)
+    scan, read = group.members[FIRST].engine.scan, [0]
+    monkeypatch.setattr(group.members[FIRST].engine, "scan", counted)
+    while group.replica(FIRST).old_entries.run(group.now):
+        read.append(0)
+    assert max(read) < 3 << 20 and kinds_of(group, FIRST).count("R") == 16 * apart + 1
+
+
 def test_hidden_rows_of_a_state_go() -> None:
     group = Scripted(1, SETTINGS)
     group.cut_off(THIRD)
@@ -273,6 +304,21 @@ def test_a_block_that_is_linked_after_its_tombstones_went_stays_hidden() -> None
     restart(group, FIRST)
     assert group.replica(FIRST).core.timeline(ALICE).hides(item_key(1), 1)
     assert "W" in kinds_of(group, FIRST), "the sink is told to rewrite the block"
+
+
+@pytest.mark.parametrize("has_sunk", [False, True])
+def test_a_count_is_not_exact_if_a_dropped_tombstone_may_not_have_sunk(has_sunk: bool) -> None:
+    group = Scripted(1, SETTINGS)
+    group.put_many(FIRST, 1, 1)
+    before = group.replica(FIRST).core.wall_us()
+    change(group, DELETE, item_key(1))
+    work(group)
+    cut_off = group.replica(FIRST).core.wall_us() if has_sunk else before
+    commit(group, FIRST, msgspec.structs.replace(link_of(2, generation=2), written_before=cut_off, emptied=b""), 100, 0)
+    floors = pack_i64([2]), pack_i64([MIN_TIMESTAMP])
+    question = AskAges(b"t", pack_u32([BUCKET]), b"", timelines=[ALICE], versions=floors[0], horizons=floors[1])
+    answer = in_one_slice(slices_of(group.replica(FIRST), question))[0]
+    assert isinstance(answer, Ages) and not answer.is_behind and answer.is_vague != has_sunk
 
 
 @pytest.mark.parametrize("how", ["restart", "purge"])
@@ -437,6 +483,26 @@ def test_a_purge_deletes_young_values_and_keeps_request_ids() -> None:
     assert group.put(SECOND, ALICE, rid(1), [(1, b"", b"secret")]) == (OK, 1)
 
 
+@pytest.mark.parametrize("slices", range(1, 8))
+def test_a_purge_deletes_the_values_that_a_state_brings_meanwhile(slices: int) -> None:
+    group = Scripted(1, replace(SETTINGS, log_keep_s=600.0))
+    for entry, value in enumerate((b"secret", b"new"), 1):
+        assert group.put(FIRST, ALICE, rid(entry), [(at, b"", value) for at in range(30)]) == (OK, entry)
+    group.run(0.1)
+    replica = group.replica(SECOND)
+    ticket = replica.begin_purge()
+    for _ in range(slices):
+        replica.run_chores(group.now)
+    assert not replica.has_purged(ticket)
+    replica.catch_up.mend(replica.core.timeline(ALICE), FIRST, group.now)
+    group.pump(SECOND)
+    group.run(0.1)
+    assert replica.core.counters.totals["states_installed"] == 1
+    work(group, 3.0)
+    assert replica.has_purged(ticket)
+    assert not [row for row in rows(group, SECOND, b"R").values() if b"secret" in row]
+
+
 def test_a_folder_of_an_earlier_format_is_swept_once_over_restarts() -> None:
     group = Scripted(1, SETTINGS)
     for entry in (1, 2):
@@ -460,3 +526,72 @@ def test_a_folder_of_an_earlier_format_is_swept_once_over_restarts() -> None:
     assert (len(rows(group, FIRST, b"L")), len(rows(group, FIRST, b"R"))) == (0, 600)
     restart(group, FIRST)
     assert not group.replica(FIRST).run_chores(group.now)
+
+
+# ---- states that are larger than the memory for them
+
+LITTLE_MEMORY = replace(SETTINGS, incoming_bytes=6_000, transfer_bytes=1_000)
+
+
+def with_a_large_timeline() -> Scripted:
+    """Return a group whose third replica is cut off at version 1."""
+    group = Scripted(1, LITTLE_MEMORY)
+    assert group.put(FIRST, ALICE, rid(1), [(at, b"", bytes(50)) for at in range(0, 400, 2)]) == (OK, 1)
+    group.run(0.2)
+    group.cut_off(THIRD)
+    return group
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_a_large_timeline_catches_up_without_the_log(seed: int) -> None:
+    group, random = with_a_large_timeline(), Random(seed)
+    for entry, at in enumerate(random.sample(range(400), 4), 2):
+        assert group.put(FIRST, ALICE, rid(entry), [(at, b"", b"new")]) == (OK, entry)
+    change(group, DELETE, item_key(2 * random.randrange(200)))
+    change(group, ERASE, span_key(item_key(300), item_key(340)))
+    work(group)
+    catch_up(group)
+    assert group.replica(THIRD).core.counters.totals["states_installed"] == 1
+    restart(group, THIRD)
+    assert rows(group, THIRD, b"R" + ALICE) == rows(group, FIRST, b"R" + ALICE)
+    assert group.chosen(THIRD) == 7 and group.shown(THIRD) == group.shown(FIRST)
+
+
+def test_many_links_catch_up_without_the_log() -> None:
+    group = Scripted(1, LITTLE_MEMORY)
+    links = [link_of(0, window=(100 * at, 100 * at + 100)) for at in range(40)]
+    for version, link in enumerate(links):
+        commit(group, FIRST, link, 100 + version, version)
+    group.run(0.2)
+    group.cut_off(THIRD)
+    change(group, DELETE, links[35].key, SYSTEM)
+    work(group)
+    catch_up(group, SYSTEM)
+    assert group.chosen(THIRD, SYSTEM) == 41
+    assert rows(group, THIRD, b"R" + SYSTEM) == rows(group, FIRST, b"R" + SYSTEM)
+
+
+def test_a_value_that_is_accepted_during_a_large_transfer_is_not_kept() -> None:
+    group = with_a_large_timeline()
+    assert group.put(FIRST, ALICE, rid(2), [(0, b"", b"new")]) == (OK, 2)
+    work(group)
+    group.holds = lambda _source, _target, message: isinstance(message, State) and not message.next
+    catch_up(group)
+    open_accept(group, THIRD, (5, group.replica(SECOND).core.life), b"w")
+    assert b"w" in [row[-1:] for row in rows(group, THIRD, b"R" + ALICE).values()]
+    group.release()
+    group.run(0.2)
+    assert rows(group, THIRD, b"R" + ALICE) == rows(group, FIRST, b"R" + ALICE)
+
+
+def test_a_replica_that_lacks_more_than_fits_raises_an_alarm() -> None:
+    group = with_a_large_timeline()
+    assert group.put(FIRST, ALICE, rid(2), [(at, b"", bytes(50)) for at in range(100)]) == (OK, 2)
+    work(group)
+    catch_up(group)
+    (alarm,) = group.replica(THIRD).catch_up.alarms()
+    assert group.chosen(THIRD) == 1 and "owner 'alice'" in alarm and "storage.max_queued_mb" in alarm
+    group.cut_off(THIRD)
+    change(group, WIPE, b"")
+    catch_up(group)
+    assert group.chosen(THIRD) == 3 and not group.replica(THIRD).catch_up.alarms()
