@@ -237,8 +237,9 @@ class CatchUp:
         limit = self.core.settings.incoming_bytes
         rows = list(zip(piece.row_keys, piece.rows, strict=True))
         size = sent = sum(map(len, piece.row_keys)) + sum(map(len, piece.rows)) + _ROW_OVERHEAD * len(rows)
-        if rows and not timeline.mending and self._incoming_bytes + size > limit // 2:
-            rows, runs = split_piece(self.core.engine, rows_prefix(timeline.key), timeline.chosen, rows)
+        if rows and not timeline.mending and self._incoming_bytes + size > limit * self.core.settings.whole_share:
+            last = incoming.rows[-1][0] if incoming.rows else b""
+            rows, runs = split_piece(self.core.engine, rows_prefix(timeline.key), timeline.chosen, rows, last)
             incoming.kept += runs
             size = sum([len(name) + len(row) + _ROW_OVERHEAD for name, row in rows])
             size += sum([len(run.first) + len(run.last) + _ROW_OVERHEAD for run in runs])

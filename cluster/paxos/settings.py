@@ -28,6 +28,7 @@ class Settings:
       cost little, and more would take a long step.
     * `flight_entries`: minimum number of entries of one step that are sent as one message.
     * `link_cache_bytes`: memory for parsed cold links (`links.py`).
+    * `whole_share`: of `incoming_bytes`, beyond which only the lacking rows of states are held (`kept_rows.py`).
     * `chore_rows`: rows that one slice of background work, or of a long answer, looks at.
     * `count_items`: items that one read counts, for a request that keeps only the newest.
     * `expire_rest_s`: how long rows that are written below a retention horizon wait for others, to be freed together.
@@ -54,6 +55,7 @@ class Settings:
     entry_bytes: int = 8 << 20
     transfer_bytes: int = 1 << 20
     incoming_bytes: int = 256 << 20
+    whole_share: float = 0.5
     message_bytes: int = 8 << 20
     flight_entries: int = 2
     journal_bytes: int = 256 << 20

@@ -203,6 +203,7 @@ class World:
         service._settings = replace(
             service._settings,
             transfer_bytes=shape.transfer_bytes,
+            whole_share=0.0 if shape.transfer_bytes == 300 else 0.5,
             chore_rows=shape.chore_rows,
             count_items=shape.count_items,
             mark_delay_s=0.1,
