@@ -220,6 +220,9 @@ class SinkRuns:
             if self._next_at > now:
                 await asyncio.sleep(min(self._next_at - now, self._longest_sleep_s))
                 continue
+            if self.under_way() is not None:  # it stays due: a whole further interval would fill the SSDs
+                await asyncio.sleep(self._poll_s)
+                continue
             last_start = now
             try:
                 await self.start(SinkOptions(), "schedule")

@@ -371,6 +371,21 @@ def test_runs_begin_on_schedule_and_one_that_is_at_work_is_not_overtaken(tmp_pat
     in_loop(body)
 
 
+def test_a_run_that_is_due_while_another_is_at_work_follows_it_at_once(tmp_path: Path) -> None:
+    async def body() -> None:
+        book = Book(tmp_path, configured(tmp_path, every=3_600))
+        long = (await book.runs.start(SinkOptions(), "hand"))["id"]
+        await until(lambda: book.runs.status()["next_at"])
+        book.now += 3_601
+        await asyncio.sleep(0.1)
+        assert book.runs.status()["next_at"] < book.now, "it stays due"
+        book.jobs.states[long] = (SUCCEEDED, "")
+        await until(lambda: book.state.runs[-1]["by"] == "schedule")
+        book.runs.stop()
+
+    in_loop(body)
+
+
 def test_a_schedule_that_is_always_due_and_always_refused_leaves_the_router_its_time(tmp_path: Path) -> None:
     """Everybody asks the Router on the loop on which it starts runs."""
 
