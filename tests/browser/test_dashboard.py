@@ -176,7 +176,7 @@ def reload_until(page: Page, found: Locator) -> None:
 def test_every_page_is_readable_on_any_screen(page: Page, width: int, scheme: Any) -> None:
     page.set_viewport_size({"width": width, "height": 800})
     page.emulate_media(color_scheme=scheme)
-    reload_until(page, page.get_by_text("all on SSDs"))
+    reload_until(page, page.get_by_text("apart from the disks"))
     for name, heading in HEADINGS.items():
         page.get_by_role("navigation").get_by_role("link", name=name).click()
         expect(page.get_by_role("heading", name=heading, exact=True)).to_be_visible()

@@ -104,6 +104,8 @@ async def main(namespace: str, address: str | None) -> dict[str, float]:
             await held.measure(name, getattr(table, name)(*arguments))
         await held.measure("delete_range", table.delete_range("ticking", before=5))
         await held.measure("iterate", _all_of(table))
+        await store.table("dropped").put("ticking", 1, b"x")
+        await held.measure("drop_table", store.drop_table("dropped"))
         for name in ("status", "tables", "sink_outlook", "close"):
             await held.measure(name, getattr(store, name)())
     return held.seconds
