@@ -7,6 +7,7 @@ from typing import Any
 
 import pyarrow as pa
 import pytest
+from timetier.cluster.admin.explain import MAX_ITEM_BLOCKS
 from timetier.cluster.admin.explanation import BOTH, COLD, LIVE, STORAGE
 from timetier.cluster.client.items import Item, Page
 from timetier.cluster.errors import InvalidRequest
@@ -128,7 +129,8 @@ class Reads(Session):
         assert live.keys() == expected.keys() or (len(expected) > 100 and live.keys() < expected.keys())
         for key, item in live.items():
             assert (item.version, item.size_bytes) == (expected[key].version, len(expected[key].value))
-            assert item.tier in (COLD, BOTH) or key not in timeline.cold or self._may_lag, item
+            may_miss = self._may_lag or len(expected) > MAX_ITEM_BLOCKS  # it reads only so many blocks
+            assert item.tier in (COLD, BOTH) or key not in timeline.cold or may_miss, item
             assert item.tier == STORAGE or key in timeline.maybe_cold, item
 
     def cold_dataset(self, table: str, *, asynchronous: bool = False, **options: Any) -> None:
