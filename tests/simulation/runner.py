@@ -17,7 +17,6 @@ import pytest
 from timetier.cluster.carriers import base as carriers
 from timetier.cluster.client import following
 from timetier.cluster.cold_growth import paused
-from timetier.cluster.paxos.replica import Replica
 from timetier.cluster.scaling.placement_log import resumed
 
 from .faults import Faults
@@ -207,14 +206,19 @@ class _Run:
                     return
             self.report("the log goes with the items", f"{SETTLE_S:g} s after the last write: {left}")
         elif not world.unsettled():
-            replicas = [found[0] for name in names if (found := world.replica(name))]
-            tickets = [replica.begin_purge() for replica in replicas]
+            lives = {name: found[0] for name in names if (found := world.replica(name))}
+            tickets = {name: replica.begin_purge() for name, replica in lives.items()}
+
+            def asked() -> list[str]:
+                """A ticket is of one life, and that may end: a purge reads rows that may be damaged."""
+                return [name for name, life in lives.items() if (now := world.replica(name)) and now[0] is life]
+
             growth = world.topology.growth
             if growth is not None and growth.version and not growth.done:
                 return
-            if not world.loop.run(lambda: all(map(Replica.has_purged, replicas, tickets)), SETTLE_S):
+            if not world.loop.run(lambda: all(lives[name].has_purged(tickets[name]) for name in asked()), SETTLE_S):
                 self.report("everything completes", "a purge does not end")
-            elif left := next(filter(None, (hidden_rows(world, name) for name in names)), ""):
+            elif left := next(filter(None, (hidden_rows(world, name) for name in asked())), ""):
                 self.report("a purge leaves no hidden value", left)
 
     def _finish_cold_moves(self) -> bool:
