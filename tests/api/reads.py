@@ -126,7 +126,7 @@ class Reads(Session):
         wanted = () if timestamp is None else key_of(table, timestamp, options.get("id", b""))[: 1 + ("id" in options)]
         expected = {key: row for key, row in items.items() if wanted and key[: len(wanted)] == wanted}
         live = {(item.timestamp, item.id): item for item in found.items if item.state == LIVE}
-        assert live.keys() == expected.keys() or (len(expected) > 100 and live.keys() < expected.keys())
+        assert live.keys() == expected.keys() or (len(expected) > MAX_ITEM_BLOCKS and live.keys() < expected.keys())
         for key, item in live.items():
             assert (item.version, item.size_bytes) == (expected[key].version, len(expected[key].value))
             may_miss = self._may_lag or len(expected) > MAX_ITEM_BLOCKS  # it reads only so many blocks
