@@ -1,0 +1,67 @@
+"""Reads the logs of all machines of the connected Ray. All functions block.
+
+A Ray task reads the folder of each other machine. So it needs no node there to be alive, and costs none of them time.
+"""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+from typing import Any
+
+import ray
+from ray.util.client import ray as ray_client
+from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+
+from ...cluster.logs.lines import Event
+from ...cluster.logs.reader import Found, Merger, Query, read_folder
+
+_LAST_EVENTS_S = 5.0
+_read_there: Any = ray.remote(read_folder)
+
+
+def last_events(data_dir: Path, count: int) -> list[Event]:
+    """Return the last events of the cluster, oldest first, from the machines that respond within a few seconds."""
+    return ClusterLogs(data_dir, Merger(Query(last=count))).read(_LAST_EVENTS_S)
+
+
+class ClusterLogs:
+    """Reads the logs again and again, each time what is new. `missing`: machines that the last read lacks, with why."""
+
+    def __init__(self, data_dir: Path, merger: Merger) -> None:
+        self._data_dir = data_dir
+        self._merger = merger
+        self.missing: dict[str, str] = {}
+
+    def read(self, timeout_s: float) -> list[Event]:
+        """Return the new events of all machines that respond in time, oldest first."""
+        deadline = time.monotonic() + timeout_s
+        list_nodes: Any = ray.nodes
+        machines = list_nodes()
+        alive = {machine["NodeID"]: machine["NodeManagerAddress"] for machine in machines if machine["Alive"]}
+        gone = {machine["NodeManagerAddress"] for machine in machines} - set(alive.values())
+        self.missing = dict.fromkeys(gone, "its Ray node has ended")
+        client: Any = ray_client
+        own = None if client.is_connected() else ray.get_runtime_context().get_node_id()
+        arguments = (self._data_dir, self._merger.query, self._merger.places)
+        tasks = {machine: _start_on(machine, *arguments) for machine in alive if machine != own}
+        found: list[Found] = []
+        for machine in sorted(alive, key=lambda machine: machine in tasks):  # this one first, while the others work
+            try:
+                if machine in tasks:
+                    found.append(ray.get(tasks[machine], timeout=max(0.1, deadline - time.monotonic())))
+                else:
+                    found.append(read_folder(*arguments))
+            except ray.exceptions.GetTimeoutError:
+                ray.cancel(tasks[machine], force=True)  # else workers would pile up behind a hung disk
+                self.missing[alive[machine]] = "it does not respond"
+            except OSError as error:  # also that of a task
+                self.missing[alive[machine]] = str(getattr(error, "cause", error))
+            except ray.exceptions.RayError:
+                self.missing[alive[machine]] = "Ray can't run a task there"
+        return self._merger.merge(found)
+
+
+def _start_on(machine: str, *arguments: Any) -> Any:
+    there = NodeAffinitySchedulingStrategy(machine, soft=False)
+    return _read_there.options(num_cpus=0, max_retries=0, scheduling_strategy=there).remote(*arguments)
