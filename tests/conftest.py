@@ -23,6 +23,7 @@ import pytest
 from hypothesis.internal.conjecture import providers
 from timetier.actors.runtime.local_ray import LocalRay, start_local_ray, stop_local_ray, use_local_ray
 from timetier.actors.runtime.processes import process_family
+from timetier.cluster.support.system_calls import usable_cpus
 
 # No deadlines: a busy machine is no failure.
 hypothesis.settings.register_profile("explore", deadline=None, derandomize=False, print_blob=True)
@@ -59,7 +60,7 @@ def pytest_cmdline_main(config: pytest.Config) -> None:
         options.markexpr = "not long"
         os.environ["PYTEST_ADDOPTS"] = f"{os.environ.get('PYTEST_ADDOPTS', '')} -m 'not long'"
     if options.numprocesses is None and everything and not (options.usepdb or options.collectonly):
-        options.numprocesses = min(len(os.sched_getaffinity(0)), 4)
+        options.numprocesses = min(usable_cpus(), 4)
     if options.numprocesses:
         options.dist = "loadgroup"
         # Each of them reads its options itself.

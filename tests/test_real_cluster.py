@@ -10,14 +10,27 @@ import sys
 from pathlib import Path
 from typing import Any
 
+import pytest
 from servers.recording_proxy import recording
 from timetier.actors.runtime.local_ray import find_local_ray, stop_local_ray
 from timetier.actors.runtime.processes import process_family
 
 COMMAND_S = 900
 
+# Each Python process of the cluster imports this first.
+LIKE_MACOS = """
+import os, select, socket
+del os.fdatasync, os.posix_fadvise, os.POSIX_FADV_DONTNEED, os.posix_fallocate, os.waitid, os.sched_getaffinity
+del select.epoll, socket.SO_PEERCRED
+"""
 
-def test_a_cluster_writes_sinks_survives_a_node_calls_no_other_host_and_leaves_nothing(tmp_path: Path) -> None:
+
+@pytest.mark.parametrize(
+    "prelude", [pytest.param("", id="here"), pytest.param(LIKE_MACOS, id="macOS", marks=pytest.mark.long)]
+)
+def test_a_cluster_writes_sinks_survives_a_node_calls_no_other_host_and_leaves_nothing(
+    tmp_path: Path, prelude: str
+) -> None:
     home, data = tmp_path / "home", tmp_path / "data"
     home.mkdir()
     bare = {
@@ -25,6 +38,10 @@ def test_a_cluster_writes_sinks_survives_a_node_calls_no_other_host_and_leaves_n
         for name, value in os.environ.items()
         if not name.startswith("RAY_") and not name.lower().endswith("_proxy")
     }
+    if prelude:
+        (tmp_path / "site").mkdir()
+        (tmp_path / "site/sitecustomize.py").write_text(prelude)
+        bare["PYTHONPATH"] = str(tmp_path / "site")
     with recording() as proxy:
         environment = (
             bare | proxy.as_proxy | {"HOME": str(home), "TIMETIER_DATA": str(data), "TIMETIER_TABLE": "moments"}

@@ -12,6 +12,7 @@ from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 from typing import NamedTuple, Protocol
 
+from ..support import system_calls
 from ..support.durable_file import NameOperations, SystemNameOperations, missing_folders, rename_durably
 
 PART = ".part"
@@ -95,10 +96,10 @@ class _SystemFile:
             view, offset = view[count:], offset + count
 
     def sync(self) -> None:
-        os.fsync(self._descriptor)
+        system_calls.sync(self._descriptor)
 
     def forget(self) -> None:
-        os.posix_fadvise(self._descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
+        system_calls.drop_cached_pages(self._descriptor)
 
     def set_modified(self, modified_ns: int) -> None:
         os.utime(self._descriptor, ns=(os.fstat(self._descriptor).st_atime_ns, modified_ns))

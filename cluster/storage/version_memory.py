@@ -26,6 +26,7 @@ from typing import Protocol
 from ..identity import Identity, has_identity
 from ..replica.state.native import open_cache
 from ..replica.state.version_cache import HEADER_BYTES, CacheOwner, VersionCache
+from ..support.system_calls import reserve
 
 logger = logging.getLogger(__name__)
 
@@ -85,7 +86,7 @@ class SharedVersions:
         try:
             if os.fstat(self._file).st_size != size_bytes:
                 os.ftruncate(self._file, 0)
-                os.posix_fallocate(self._file, 0, size_bytes)
+                reserve(self._file, size_bytes)
             self._memory = mmap.mmap(self._file, size_bytes)
         except OSError:
             self.remove()

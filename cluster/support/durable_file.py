@@ -13,6 +13,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Protocol
 
+from . import system_calls
+
 TEMPORARY_SUFFIX = ".tmp"
 FORMER_SUFFIX = ".former.part"  # a cold node removes files with this suffix when it starts
 
@@ -90,7 +92,7 @@ def write_durably(path: Path, data: bytes, *, mode: int = 0o600) -> None:
         with os.fdopen(descriptor, "wb") as file:
             file.write(data)
             file.flush()
-            os.fsync(file.fileno())
+            system_calls.sync(file.fileno())
         rename_durably(temporary, path)
     except OSError:
         temporary.unlink(missing_ok=True)
@@ -106,7 +108,7 @@ def sync_folder(folder: Path) -> None:
     """Make the names in `folder` durable. Raises OSError."""
     descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
-        os.fsync(descriptor)
+        system_calls.sync(descriptor)
     finally:
         os.close(descriptor)
 
@@ -161,4 +163,4 @@ def _copy(source: Path, target: Path) -> None:
         with os.fdopen(descriptor, "wb") as taken:
             shutil.copyfileobj(given, taken)
             taken.flush()
-            os.fsync(taken.fileno())
+            system_calls.sync(taken.fileno())

@@ -26,6 +26,8 @@ import msgspec
 
 Ts = TypeVarTuple("Ts")
 
+_select: Any = select  # has epoll only on Linux
+
 _READ_BYTES = 256 << 10  # as asyncio reads
 _EVENTS = 256  # of one turn; the kernel reports further ones in the next
 _WAKE_UP_BYTES = 4_096  # more than the wake-ups that fit into a socket
@@ -77,7 +79,7 @@ class _Selector(selectors.DefaultSelector):
         self.readers: dict[int, Callable[[], object]] = {}  # by file descriptor
         self.until = math.inf
         self._report = report
-        self._epoll = select.epoll.fromfd(os.dup(self.fileno()))  # events stay until they are handled, for both to see
+        self._epoll = _select.epoll.fromfd(os.dup(self.fileno()))  # events stay until they are handled, for both to see
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
         soon, readers, poll = self.soon, self.readers, self._epoll.poll
@@ -92,7 +94,7 @@ class _Selector(selectors.DefaultSelector):
             if not (events or soon):
                 return []
             for descriptor, event in events:
-                if event != select.EPOLLIN or descriptor not in readers:
+                if event != _select.EPOLLIN or descriptor not in readers:
                     return super().select(0)
                 readers[descriptor]()
 

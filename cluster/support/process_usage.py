@@ -9,6 +9,8 @@ import time
 import weakref
 from pathlib import Path
 
+from .system_calls import peak_resident_bytes
+
 
 class _Statistics:
     """The scheduler's figures for the calling thread. The file stays open, since each flush of a log reads it."""
@@ -41,5 +43,5 @@ def resident_mb() -> int:
     try:
         pages = int(Path("/proc/self/statm").read_text().split()[1])
     except OSError:  # a system without /proc reports only the peak so far
-        return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss >> 10
+        return peak_resident_bytes() >> 20
     return pages * resource.getpagesize() >> 20

@@ -10,7 +10,6 @@ memory is short, and the size of a load is bounded by the disk.
 
 from __future__ import annotations
 
-import os
 import tempfile
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -19,6 +18,8 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 import xxhash
+
+from ...cluster.support.system_calls import reserve
 
 _FIRST_SLOTS = 1 << 12
 MAPPED_BYTES = 16 << 20  # a column of this size or more lies in a file
@@ -158,7 +159,7 @@ def _zeros(shape: tuple[int, ...], kind: type[np.unsignedinteger[Any]]) -> npt.N
     if size >= MAPPED_BYTES:
         try:
             with tempfile.TemporaryFile() as file:  # the mapping keeps it
-                os.posix_fallocate(file.fileno(), 0, size)  # a full disk would end the process later
+                reserve(file.fileno(), size)  # a full disk would end the process later
                 return np.memmap(file, dtype=kind, mode="r+", shape=shape)
         except OSError:
             pass  # no room there: memory may have some

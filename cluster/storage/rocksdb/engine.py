@@ -36,7 +36,8 @@ from ...errors import Corrupt
 from ...identity import Refused
 from ...replica.state.engine import Engine
 from ...replica.state.engine import EngineFailed as EngineFailed
-from ...support.durable_file import write_durably
+from ...support.durable_file import sync_folder, write_durably
+from ...support.system_calls import fsync_reaches_the_medium
 from .engine_space import EngineSpace
 from .flush_watermark import WATERMARK_FILE, FlushWatermark, read_watermark
 from .wal_recovery import cut_log, require_flushed
@@ -220,6 +221,8 @@ class RocksEngine:
         try:
             reached = self._db.latest_sequence_number()  # later writes may miss this flush
             self._db.flush_wal(True)
+            if not fsync_reaches_the_medium():  # whether RocksDB goes further there depends on how it was built
+                sync_folder(self.folder)
         except Exception as error:
             raise self._refusal(f"RocksDB failed to flush its log: {error}", str(error)) from None
         self._watermark.note(reached)

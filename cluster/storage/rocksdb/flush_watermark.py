@@ -19,6 +19,7 @@ from pathlib import Path
 from struct import Struct
 
 from ...support.durable_file import write_durably
+from ...support.system_calls import sync_data
 
 WATERMARK_FILE = "FLUSHED"
 WRITTEN_EVERY_S = 0.1
@@ -57,7 +58,7 @@ class FlushWatermark:
             self.flushed = flushed
             if now - self._durable_at > DURABLE_EVERY_S:
                 self._durable_at = now
-                os.fdatasync(self._file.fileno())
+                sync_data(self._file.fileno())
 
     def close(self) -> None:
         """Close the file."""

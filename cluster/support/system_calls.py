@@ -1,0 +1,82 @@
+"""The system calls that Linux has and macOS lacks, each with what replaces it there. All raise OSError.
+
+A call is looked up by its name when it is used, so that a test on Linux can take the name away.
+"""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import os
+import resource
+import sys
+from typing import Any
+
+_os: Any = os  # which names these modules have depends on the system
+_fcntl: Any = fcntl
+
+_UNSUPPORTED = frozenset({errno.EINVAL, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTTY})
+_ZEROS_BYTES = 1 << 20
+
+
+def fsync_reaches_the_medium() -> bool:
+    """Return False on macOS, where `fsync` leaves data in the drive's cache, which a power failure empties."""
+    return not hasattr(fcntl, "F_FULLFSYNC")
+
+
+def sync(descriptor: int) -> None:
+    """Make a file or folder durable. On macOS this also flushes what earlier calls of `fsync` left in the drive."""
+    if not fsync_reaches_the_medium():
+        try:
+            fcntl.fcntl(descriptor, _fcntl.F_FULLFSYNC)
+            return
+        except OSError as error:
+            if error.errno not in _UNSUPPORTED:  # by a network file system, say, where `fsync` is all there is
+                raise
+    os.fsync(descriptor)
+
+
+def sync_data(descriptor: int) -> None:
+    """Make the content of a file durable, but not necessarily its times."""
+    if hasattr(os, "fdatasync") and fsync_reaches_the_medium():
+        _os.fdatasync(descriptor)
+    else:
+        sync(descriptor)
+
+
+def drop_cached_pages(descriptor: int) -> None:
+    """Make later reads of a file come from the disk. macOS only stops caching it, and may still use what it has."""
+    if hasattr(os, "posix_fadvise"):
+        _os.posix_fadvise(descriptor, 0, 0, _os.POSIX_FADV_DONTNEED)
+    elif hasattr(fcntl, "F_NOCACHE"):
+        fcntl.fcntl(descriptor, _fcntl.F_NOCACHE, 1)
+
+
+def reserve(descriptor: int, size: int) -> None:
+    """Fill an empty file with `size` zeros that have their place on the disk, so that it is safe to map it."""
+    if hasattr(os, "posix_fallocate"):
+        _os.posix_fallocate(descriptor, 0, size)
+        return
+    zeros, offset = memoryview(bytes(min(size, _ZEROS_BYTES))), 0
+    while offset < size:
+        offset += os.pwrite(descriptor, zeros[: size - offset], offset)
+
+
+def has_lost_a_child() -> bool:
+    """Return whether a child process has ended. Without `waitid`, its exit status is lost to others."""
+    try:
+        if hasattr(os, "waitid"):
+            return _os.waitid(_os.P_ALL, 0, _os.WEXITED | os.WNOHANG | _os.WNOWAIT) is not None
+        return os.waitpid(-1, os.WNOHANG)[0] != 0
+    except ChildProcessError:
+        return True
+
+
+def usable_cpus() -> int:
+    """Return the number of processors on which this process may run."""
+    return len(_os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+
+
+def peak_resident_bytes() -> int:
+    """Return the most memory that this process has used."""
+    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024)
