@@ -21,6 +21,7 @@ from collections.abc import Callable
 from pathlib import PurePath
 from typing import Any
 
+from ..cluster.support.system_calls import has_lost_a_child
 from .runtime.proxies import proxy_exceptions
 
 _PAUSE_S = 0.5
@@ -41,14 +42,6 @@ def with_retries(function: Callable[..., Any], must_give_up: Callable[[], bool])
             time.sleep(_PAUSE_S)
 
     return retrying
-
-
-def has_lost_a_child() -> bool:
-    """Return whether a child process has ended."""
-    try:
-        return os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT) is not None
-    except ChildProcessError:
-        return True
 
 
 def with_listen_port(command: list[str]) -> list[str]:

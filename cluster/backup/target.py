@@ -21,6 +21,7 @@ import pyarrow as pa
 import pyarrow.fs
 
 from ..errors import Corrupt, InvalidRequest, Unavailable
+from ..support import system_calls
 from ..support.durable_file import make_folder_durably, sync_folder
 from .redacted_uri import RedactedUri
 
@@ -107,7 +108,7 @@ class Target:
                         crc = int(google_crc32c.extend(crc, piece))
                     if self._is_local:
                         stream.flush()
-                        os.fsync(stream.fileno())
+                        system_calls.sync(stream.fileno())
                 if self._is_local:
                     sync_folder(Path(path).parent)
             except BaseException:

@@ -25,6 +25,7 @@ pauses double, retransmits on the old one."""
 _CHECK_S = 0.25
 _CLOCK_S = 0.02  # resolution of the kernel's times
 _INFO = struct.Struct("=3xB20xI24x2I84xI")  # of `struct tcp_info` in linux/tcp.h
+_TCP_INFO = 11  # linux/tcp.h
 _TCP_RTO_MAX_MS = 44  # linux/tcp.h, since 6.15
 _LONGEST_PAUSE_MS = 1_000
 _KEEPALIVE = (("TCP_KEEPIDLE", 4), ("TCP_KEEPINTVL", 1), ("TCP_KEEPCNT", 3))  # seconds, seconds, probes
@@ -97,7 +98,7 @@ class SilenceMonitor:
 
 
 def _facts(sock: socket.socket) -> _Facts:
-    info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _INFO.size)
+    info = sock.getsockopt(socket.IPPROTO_TCP, _TCP_INFO, _INFO.size)
     return _Facts._make(_INFO.unpack(info.ljust(_INFO.size, b"\0")))  # old kernels return less
 
 
