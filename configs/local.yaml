@@ -103,7 +103,7 @@ network:                      # addresses and certificates of the nodes
   tls_name: null              # DNS name in all certificates; null = each contains its node's address
 
 dashboard:                    # web pages for operators: `timetier dashboard`
-  host: 127.0.0.1             # address at which it listens; 0.0.0.0 = all, with a token from other machines
+  host: 127.0.0.1             # address at which it listens; 0.0.0.0 = all; it always needs its token
   port: 8270                  # if it is in use, another one is taken
 
 prices:                       # monthly prices of a GB, for `timetier tiers`: examples, replace them by your own

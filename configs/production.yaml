@@ -41,7 +41,7 @@ network:
   tls_name: null              # DNS name in all certificates; null = each contains its node's address
 
 dashboard:
-  host: 127.0.0.1             # <- 0.0.0.0 = also from other machines, with the token that `timetier dashboard` prints
+  host: 127.0.0.1             # <- 0.0.0.0 = also from other machines; `timetier dashboard` prints its token
   port: 8270                  # on the head
 
 prices: {}                    # <- monthly prices of a GB in each tier, for `timetier tiers`

@@ -22,8 +22,8 @@ from ...cluster.config.model import CacheRange, Config
 from ...cluster.errors import ConfigError, TimeTierError, Unavailable
 from ...cluster.scaling.cache_load import LoadMonitor, LoopUsage, ScalingRules
 from ...cluster.topology import Topology
-from ...cluster.version import __version__
 from ..runtime.names import AUTOSCALER, ROUTER, SERVING, SERVING_STATES
+from ..runtime.process_facts import process_facts
 from ..runtime.processes import become_session_leader
 from .actor_calls import CALL_S, call_actor, current_topology, find_actor, start_actor, wait_until_gone
 from .node_lifecycle import set_cache_nodes, stop_unpublished
@@ -78,8 +78,8 @@ class Autoscaler:
             "node": AUTOSCALER,
             "state": SERVING,
             "reason": self._reason,
-            "version": __version__,
             "pid": os.getpid(),
+            **process_facts(),
             "min": None if bounds is None else bounds.min,
             "max": None if bounds is None else bounds.max,
             "cache_nodes": self._nodes,

@@ -36,6 +36,7 @@ from ...cluster.carriers.base import Address, Reply, answer_frame
 from ...cluster.carriers.direct import DirectCarrier, DirectServer, host_id
 from ...cluster.config.budget import budget_mb, queued_mb, sends_mb
 from ...cluster.config.model import Config
+from ...cluster.dashboard.busiest import CALLS, Counts, Sampler
 from ...cluster.errors import TimeTierError, Unavailable
 from ...cluster.identity import FolderGone, FolderLocked, Identity, Refused, has_identity, open_identity
 from ...cluster.messages import (
@@ -63,6 +64,7 @@ from ...cluster.version import __version__
 from ..router.stub import Backoff, RouterStub, decode_topology, decode_topology_file, encode_topology_file
 from ..runtime.metrics import CountersExporter, Exporter, LatencyExporter, export_metrics
 from ..runtime.names import FINAL_STATES, REFUSED, SERVING, STARTING, STOPPED
+from ..runtime.process_facts import process_facts
 from ..runtime.processes import become_session_leader
 from ..runtime.ray_nodes import own_host, ray_session
 from ..runtime.tls import certificate_ends_at, client_tls, server_tls
@@ -109,6 +111,7 @@ class NodeActor:
         self._latencies = Latencies(
             {**dict.fromkeys((ReadFeed, ReadItems, ReadPages, ReadSpan), "reads"), Write: "writes"}
         )
+        self._sampler = Sampler()
         self.carrier: DirectCarrier
         self.topology: Topology
         self.identity: Identity | None = None
@@ -116,7 +119,6 @@ class NodeActor:
         self._server: DirectServer | None = None
         self._address = Address(spec.name, actor=spec.name)
         self._state, self._reason = STARTING, "starting"
-        self._started_at = time.monotonic()
         self._router = RouterStub(spec.namespace)
         self._background: set[asyncio.Task[None]] = set()
         self._loop = new_event_loop()
@@ -140,7 +142,7 @@ class NodeActor:
 
     async def call(self, frame: bytes) -> bytes:
         """Handle one frame of the Ray carrier; return the response (b"" for none). Raises ProtocolError."""
-        return await _run_on(self._loop, answer_frame(partial(_handle, self), frame))
+        return await _run_on(self._loop, answer_frame(partial(_handle_from_ray, self), frame))
 
     async def settled(self, timeout_s: float) -> dict[str, str]:
         """Wait for a final state, for up to `timeout_s` seconds; return `state`, `reason`, `version`, `cluster_id`."""
@@ -160,6 +162,14 @@ class NodeActor:
             return self._status()
 
         return await _run_on(self._loop, read())
+
+    async def take_sample(self) -> Counts:
+        """Return how often timelines were read and written since the last call, which only the dashboard makes."""
+
+        async def take() -> Counts:
+            return self._sampler.take()
+
+        return await _run_on(self._loop, take())
 
     async def stop(self) -> None:
         """Stop the background tasks and the service, and close the data folder."""
@@ -362,10 +372,10 @@ class NodeActor:
             "state": self._state,
             "reason": self._reason,
             "pid": os.getpid(),
+            **process_facts(),
             "niceness": os.getpriority(os.PRIO_PROCESS, 0),
             "rss_mb": resident_mb(),
             "budget_mb": budget_mb(self.tier, self.config),
-            "uptime_s": round(time.monotonic() - self._started_at, 3),
             "loop": loop_times(),
             "address": msgspec.to_builtins(self._address),
         }
@@ -429,8 +439,17 @@ async def _handle(node: NodeActor, message: Message) -> Message | None:
     return await node._service.handle(message)
 
 
+async def _handle_from_ray(node: NodeActor, message: Message) -> Message | None:
+    """Handle a request that has come through Ray, and so has not passed `_begin`."""
+    if type(message) in CALLS:
+        node._sampler.note(message)
+    return await _handle(node, message)
+
+
 def _begin(node: NodeActor, message: Message, reply: Reply) -> bool:
     """Pass a request to the service's synchronous fast path (`Service.begin`); return False if it did not take it."""
+    if type(message) in CALLS:
+        node._sampler.note(message)
     return node._service is not None and node._state != STOPPED and node._service.begin(message, reply)
 
 

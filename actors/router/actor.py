@@ -36,6 +36,7 @@ from ...cluster.support.counters import Counters
 from ...cluster.version import __version__
 from ..runtime.metrics import CountersExporter, export_metrics
 from ..runtime.names import ROUTER
+from ..runtime.process_facts import process_facts
 from ..runtime.processes import become_session_leader
 from ..runtime.ray_nodes import ray_session
 from .sink_jobs import SinkOptions
@@ -324,8 +325,8 @@ class Router:
             "node": ROUTER,
             "state": "serving",
             "reason": "",
-            "version": __version__,
             "pid": os.getpid(),
+            **process_facts(),
             "cluster_id": state.cluster_id,
             "epoch": state.epoch,
             "cache_nodes": topology.cache_nodes,

@@ -117,8 +117,8 @@ class DashboardConfig(Section):
         default="127.0.0.1",
         min_length=1,
         max_length=253,
-        description="address at which the dashboard listens, on the head; 0.0.0.0 = all: from other machines it needs "
-        "the token that `timetier dashboard` prints",
+        description="address at which the dashboard listens, on the head; 0.0.0.0 = all. It always needs the token "
+        "that `timetier dashboard` prints",
     )
     port: StrictInt = Field(
         default=8270, ge=0, le=65_535, description="port of the dashboard; if it is in use, another one is taken"

@@ -194,7 +194,7 @@ def test_the_dashboard_command_finds_a_cluster_whose_router_does_not_respond(
     router = start_actor(BrokenRouter, "router", namespace)
     try:
         monkeypatch.setattr(ClusterOptions, "enter", lambda _: None)
-        monkeypatch.setattr(dashboard, "dashboard_place", lambda _: {"address": "http://here/", "token": "t"})
+        monkeypatch.setattr(dashboard, "dashboard_place", lambda _: {"login": "http://here/", "token": "t"})
         result = CliRunner().invoke(dashboard.dashboard, ["--namespace", namespace])
         assert result.exit_code == 0, result.exception
     finally:
