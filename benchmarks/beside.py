@@ -50,7 +50,7 @@ from .harness.sink_runs import run_sink, until_evicted, until_it_answers
 
 QUIET, SCAN, SINK, DASHBOARD, TABS = "quiet", "scan", "sink", "dashboard", "tabs"
 PHASES = (QUIET, SCAN, SINK)
-OPEN_PAGES = ("", "tiers", "memory", "jobs", "nodes")
+OPEN_PAGES = ("", "tiers", "activity", "jobs", "nodes")
 READ_EVERY_S = 10.0  # as `refresh.js` does
 NAMESPACE = "beside"
 _START_S = 600.0
@@ -310,10 +310,13 @@ class WorkProcess:
 # ---------------------------------------------------------------- the dashboard
 
 
-async def keep_tabs(address: str) -> None:
-    """Read pages of the dashboard as open tabs of a browser do, until standard input is closed."""
+async def keep_tabs(login: str) -> None:
+    """Log in, and read pages of the dashboard as open tabs of a browser do, until standard input is closed."""
     os.nice(19)
-    async with aiohttp.ClientSession(raise_for_status=True) as session:
+    address = login.partition("?")[0]
+    async with aiohttp.ClientSession(raise_for_status=True, cookie_jar=aiohttp.CookieJar(unsafe=True)) as session:
+        async with session.get(login) as first:
+            await first.read()
 
         async def tab(number: int, page: str) -> None:
             await asyncio.sleep(number * READ_EVERY_S / len(OPEN_PAGES))
@@ -346,7 +349,7 @@ async def open_dashboard() -> AsyncIterator[None]:
 
     actor = start_dashboard(NAMESPACE)
     place: Any = await asyncio.to_thread(ray.get, actor.place.remote(), timeout=_START_S)
-    tabs = start_tabs(place["address"])
+    tabs = start_tabs(place["login"])
     try:
         await asyncio.sleep(_SETTLE_S)
         yield

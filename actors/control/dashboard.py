@@ -1,17 +1,17 @@
 """The actor that serves the dashboard: web pages for operators (`cluster/dashboard/`).
 
 Every ten seconds it asks for what `timetier status` shows, and keeps the last day of it in memory. Pages are built from
-that, so viewing them causes no calls to nodes, except for the measurement of tiers (`freshness.py`) and the
-look-up of a timeline. The actor also exports the state of the cluster as metrics. The cluster does not need it; Ray
-restarts it when it dies.
+that, so viewing them causes no calls to nodes, except for the measurement of tiers (`freshness.py`), the last events
+and the look-up of a timeline. The actor also exports the state of the cluster as metrics. The cluster does not need it;
+Ray restarts it when it dies.
 
-Only the list of backups is on disk, in the folder `dashboard` beside the Router's: no other actor records them.
+Only its token and the list of backups are on disk, in the folder `dashboard` beside the Router's.
 """
 
 from __future__ import annotations
 
 import asyncio
-import hmac
+import contextlib
 import logging
 import os
 import time
@@ -19,34 +19,45 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
+import ray
 from aiohttp import web
 
 from ...cluster.admin.disk_use import ask_space
 from ...cluster.admin.explain import explain
 from ...cluster.admin.tiers import Survey, survey
+from ...cluster.client.transport.read_requests import ReadQueries
+from ...cluster.client.transport.reads_and_writes import read_pages
 from ...cluster.config.model import Config
 from ...cluster.dashboard import pages
+from ...cluster.dashboard.activity import activity
 from ...cluster.dashboard.backups import BackupLog
+from ...cluster.dashboard.busiest import Busiest, Counts
 from ...cluster.dashboard.charts import clock
 from ...cluster.dashboard.freshness import SurveySchedule, is_outdated
-from ...cluster.dashboard.history import HOUR, SPANS_S, History
+from ...cluster.dashboard.history import SPANS_S, History, NodeLoad, node_loads
 from ...cluster.dashboard.jobs import jobs, next_sink
 from ...cluster.dashboard.summary import advice, headline
 from ...cluster.dashboard.tiers import tiers, totals
-from ...cluster.dashboard.timeline import timeline
+from ...cluster.dashboard.timeline import NEWEST, newest, timeline
 from ...cluster.errors import InvalidRequest, TimeTierError, Unavailable
+from ...cluster.keys import timeline_key
+from ...cluster.logs.lines import Event
+from ...cluster.logs.writer import hide
 from ...cluster.scripting.drive import drive
 from ...cluster.support.durable_file import make_folder_durably, write_durably
 from ..client.connection import ClusterStore, connect_async
 from ..router.sink_jobs import dashboard_url
 from ..router.stub import Backoff
+from ..runtime.actor_log import start_actor_log
 from ..runtime.metrics import export_metrics
 from ..runtime.names import DASHBOARD, ROUTER
 from ..runtime.processes import become_session_leader
 from ..runtime.ray_nodes import ON_THE_HEAD
-from .actor_calls import find_actor, start_actor
+from .actor_calls import find_actor, root_cause, start_actor
 from .cluster_metrics import ClusterMetrics
+from .dashboard_access import Access, load_token, replace_token
 from .dashboard_site import DashboardSite
+from .logs import last_events
 from .status import cluster_status, cold_rebalancing_status, rebalancing_status
 
 POLL_S = 10.0
@@ -54,6 +65,8 @@ _STATUS_TIMEOUT_S = 5.0
 _STALE_S = 3 * POLL_S  # a status of this age is stale
 _DISKS_EVERY_S = 60.0
 _LOOK_UP_S = 15.0
+_NEWEST_S = 5.0
+_EVENTS = 50
 _AGES_EVERY_S = 3_600.0  # for the metrics
 _AGES_RETRY_S = 300.0
 _AGES_ERROR = 0.25  # relative error; a few buckets are then enough, however much data there is
@@ -61,11 +74,6 @@ _LONGEST_NAME = 1_024
 _NICENESS = 5  # the data path comes first
 
 logger = logging.getLogger(__name__)
-
-
-def token_of(secret: str) -> str:
-    """Return the token with which the dashboard can be read from anywhere. `secret`: the cluster's, hex."""
-    return hmac.digest(bytes.fromhex(secret), b"dashboard", "sha256").hex()[:32]
 
 
 class Dashboard:
@@ -80,6 +88,13 @@ class Dashboard:
         self._status: dict[str, Any] = {"state": "starting", "router": router, "nodes": [], "alarms": []}
         self._status_at_s = 0.0
         self._logs: dict[str, tuple[int, str]] = {}  # pid and address, by node
+        self._loads: dict[str, NodeLoad] = {}
+        self._busiest = Busiest()
+        self._events: list[Event] = []
+        self._events_problem = ""
+        self._events_due_s = 0.0
+        self._reading_events = asyncio.Lock()
+        self._token_file: Path
         self._backups = BackupLog()
         self._backups_file: Path
         self._saving = asyncio.Lock()
@@ -96,18 +111,37 @@ class Dashboard:
         self._ray = ""
         self._site: DashboardSite | None = None
         self._store: ClusterStore
-        self._place: asyncio.Future[dict[str, str]] = asyncio.get_running_loop().create_future()
+        self._place: asyncio.Future[str] = asyncio.get_running_loop().create_future()  # the address
         self._metrics = ClusterMetrics()
         work = (self._run(), self._measure_ages(), self._measure_disks(), export_metrics([self._metrics]))
         self._tasks = [asyncio.get_running_loop().create_task(each) for each in work]
 
     async def place(self) -> dict[str, str]:
-        """Return `address` and `token`, once the server listens."""
-        return await asyncio.shield(self._place)
+        """Return `address`, `token` and `login`, an address that logs in once. Waits until the server listens."""
+        address = await asyncio.shield(self._place)
+        assert self._site is not None
+        access = self._site.access
+        return {"address": address, "token": access.token, "login": f"{address}?login={access.new_code()}"}
+
+    async def rotate_token(self) -> dict[str, str]:
+        """Replace the token, which ends all sessions and addresses that log in; return `place`. Raises Unavailable."""
+        await asyncio.shield(self._place)
+        assert self._site is not None
+        async with self._saving:
+            try:
+                token = await asyncio.to_thread(replace_token, self._token_file)
+            except OSError as error:
+                raise Unavailable(
+                    f"can't write {self._token_file} ({error.strerror}): the token is as before"
+                ) from None
+            hide(token)
+            self._site.access = Access(token)
+        logger.info("the token was replaced, and all sessions have ended")
+        return await self.place()
 
     async def report_backup(self, report: dict[str, Any]) -> None:
         """Record a progress report of a backup, see `BackupLog.take`. Raises InvalidRequest."""
-        await self.place()
+        await asyncio.shield(self._place)
         try:
             has_changed = self._backups.take(report, time.time())
         except ValueError as error:
@@ -130,6 +164,7 @@ class Dashboard:
         while not self._place.done():
             try:
                 self._store = await connect_async(namespace=self._namespace)
+                start_actor_log(Path(self._store.config.data_dir), DASHBOARD)
                 await asyncio.to_thread(self._read_backups, self._store.config)
                 place = await self._serve(self._store.config)
                 await self._poll_status()  # so that the first page that anybody sees is complete
@@ -141,14 +176,17 @@ class Dashboard:
             await asyncio.sleep(POLL_S)
             await self._poll_status()
 
-    async def _serve(self, config: Config) -> dict[str, str]:
-        token = token_of(self._store.view.routing.topology.secret)
+    async def _serve(self, config: Config) -> str:
+        self._token_file = Path(config.data_dir) / DASHBOARD / "token"
+        token = await asyncio.to_thread(load_token, self._token_file)
+        hide(token)
         self._site = DashboardSite(
             token,
             {
                 "/": ("overview.html", self._overview),
                 "/tiers": ("tiers.html", self._tiers),
                 "/memory": ("memory.html", self._memory),
+                "/activity": ("activity.html", self._activity),
                 "/jobs": ("jobs.html", self._jobs),
                 "/nodes": ("nodes.html", self._nodes),
                 "/timeline": ("timeline.html", self._timeline),
@@ -157,7 +195,7 @@ class Dashboard:
         host = config.dashboard.host
         port = await self._site.start(host, config.dashboard.port)
         shown = "127.0.0.1" if host in ("0.0.0.0", "::") else host
-        return {"address": f"http://{f'[{shown}]' if ':' in shown else shown}:{port}/", "token": token}
+        return f"http://{f'[{shown}]' if ':' in shown else shown}:{port}/"
 
     def _read_backups(self, config: Config) -> None:
         self._backups_file = Path(config.data_dir) / DASHBOARD / "backups.json"
@@ -184,10 +222,12 @@ class Dashboard:
                 self._rebalancing = await asyncio.to_thread(rebalancing_status, self._namespace)
             if topology.cold_growth is not None:
                 self._cold_rebalancing = await asyncio.to_thread(cold_rebalancing_status, self._namespace)
+            self._loads = node_loads(pages.actors_of(self._status), pages.actors_of(found))
             self._status, self._status_at_s, self._problem = found, time.time(), ""
             self._history.add(self._status_at_s, found["nodes"])
             self._metrics.set_status(found, self._rebalancing, self._cold_rebalancing)
-            await asyncio.to_thread(self._find_logs, [found["router"], *found["nodes"]])
+            await asyncio.to_thread(self._find_logs, pages.actors_of(found))
+            self._busiest.add(time.monotonic(), await asyncio.to_thread(self._take_samples, found["nodes"]))
         except Exception as error:  # of any kind: pages show it, with the last known status
             self._problem = str(error) or type(error).__name__
             self._metrics.drop_status()
@@ -224,6 +264,17 @@ class Dashboard:
                 if actor is not None:
                     self._logs[name] = pid, f"{self._ray}/#/actors/{actor._actor_id.hex()}"
 
+    def _take_samples(self, nodes: Iterable[Mapping[str, Any]]) -> list[Counts]:
+        """Take the counts of timelines from the nodes that clients call, as far as they answer."""
+        names = [node["node"] for node in nodes if node.get("tier") in ("cache", "storage")]
+        pending = [actor.take_sample.remote() for name in names if (actor := find_actor(name, self._namespace))]
+        taken = []
+        deadline = time.monotonic() + _STATUS_TIMEOUT_S
+        for answer in pending:
+            with contextlib.suppress(ray.exceptions.RayError):  # the status tells
+                taken.append(ray.get(answer, timeout=max(0.05, deadline - time.monotonic())))
+        return taken
+
     # ------------------------------------------------------------ pages
 
     def _frame(self, request: web.Request, content: dict[str, Any]) -> dict[str, Any]:
@@ -238,7 +289,7 @@ class Dashboard:
         return {
             "namespace": self._namespace,
             "page": request.path.lstrip("/") or "./",
-            "span": _span(request),
+            "span": self._span(request),
             "headline": summary,
             "is_well": found["state"] == "serving" and not found["alarms"] and not is_stale,
             "alarms": [
@@ -260,10 +311,24 @@ class Dashboard:
         now_s = time.time()
         data = totals(self._survey, self._store.config.prices, self._store.view.routing.topology, now_s)
         details = {"data": data, "waits": self._survey_problem, "next": next_sink(self._status["router"], now_s)}
-        return self._frame(request, {**pages.overview(self._status, self._history, _span(request), now_s), **details})
+        return self._frame(
+            request, {**pages.overview(self._status, self._history, self._span(request), now_s), **details}
+        )
 
     async def _memory(self, request: web.Request) -> dict[str, Any]:
-        return self._frame(request, pages.memory(self._status, self._history, _span(request), time.time()))
+        return self._frame(request, pages.memory(self._status, self._history, self._span(request), time.time()))
+
+    async def _activity(self, request: web.Request) -> dict[str, Any]:
+        async with self._reading_events:  # once for all who look
+            if time.monotonic() >= self._events_due_s:
+                try:
+                    self._events = await asyncio.to_thread(last_events, Path(self._store.config.data_dir), _EVENTS)
+                    self._events_problem = ""
+                except (TimeTierError, OSError, ray.exceptions.RayError) as error:
+                    self._events_problem = f"The logs can't be read at the moment: {root_cause(error)}"
+                self._events_due_s = time.monotonic() + POLL_S / 2
+        events = {"events": self._events, "events_problem": self._events_problem}
+        return self._frame(request, {**activity(self._status["nodes"], self._busiest), **events})
 
     async def _jobs(self, request: web.Request) -> dict[str, Any]:
         now_s = time.time()
@@ -271,7 +336,8 @@ class Dashboard:
         return self._frame(request, jobs(self._status, backups, self._rebalancing, self._cold_rebalancing, now_s))
 
     async def _nodes(self, request: web.Request) -> dict[str, Any]:
-        content = pages.nodes(self._status, {name: url for name, (_, url) in self._logs.items()}, self._on_disk)
+        logs = {name: url for name, (_, url) in self._logs.items()}
+        content = pages.nodes(self._status, logs, self._on_disk, self._loads)
         measured_s = max(1.0, time.time() - self._on_disk_at_s) if self._on_disk else 0.0
         return self._frame(request, {**content, "measured_s": measured_s})
 
@@ -323,14 +389,29 @@ class Dashboard:
         try:
             async with asyncio.timeout(_LOOK_UP_S), self._looking_up:
                 script = explain(self._store.view, table, owner.encode(), None, None, now_us=now_us)
-                return timeline(await drive(script, self._store.carrier), now_us)
+                found = await drive(script, self._store.carrier)
         except TimeoutError:
             raise Unavailable(f"no answer within {_LOOK_UP_S:.0f} s") from None
+        return timeline(found, now_us) | await self._newest(table, owner, found.per_second)
 
+    async def _newest(self, table: str, owner: str, per_second: int) -> dict[str, Any]:
+        """Read the newest items. If that fails, the rest of the page may tell why."""
+        view = self._store.view
+        queries = ReadQueries(
+            [timeline_key(table.encode(), owner.encode(), view.routing.topology.buckets)], [b""], [NEWEST]
+        )
+        try:
+            async with self._looking_up:
+                read = await drive(read_pages(view, queries, _NEWEST_S, own=True), self._store.carrier)
+        except TimeTierError as error:
+            return {"newest_problem": error.message}
+        if read.errors:
+            return {"newest_problem": read.errors[0].message}
+        return {"newest": newest(read.items[0], per_second)}
 
-def _span(request: web.Request) -> str:
-    wanted = request.query.get("span", HOUR)
-    return wanted if wanted in SPANS_S else HOUR
+    def _span(self, request: web.Request) -> str:
+        wanted = request.query.get("span", "")
+        return wanted if wanted in SPANS_S else self._history.first_span()
 
 
 def start_dashboard(namespace: str) -> Any:

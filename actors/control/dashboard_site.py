@@ -1,28 +1,23 @@
-"""The web server of the dashboard: who may read it, and its pages.
-
-Requests from the head's own machine need no token; all others need the cluster's. Requests through a proxy, and those
-of another site's page in a local browser (DNS rebinding), do not count as local.
-"""
+"""The web server of the dashboard: logging in (`dashboard_access.py`), and its pages."""
 
 from __future__ import annotations
 
-import hmac
 import logging
 from collections.abc import Awaitable, Callable
-from ipaddress import ip_address
 from typing import Any
+from urllib.parse import urlencode
 
 from aiohttp import web
 
 from ...cluster.dashboard.rendering import STATIC, Renderer
+from .dashboard_access import Access
 
-COOKIE = "timetier_token"
-_LOCAL_NAMES = frozenset({"localhost", "127.0.0.1", "::1"})
+_CREDENTIALS = ("login", "token")  # in the query of an address
 _HEADERS = {
     "Content-Security-Policy": "default-src 'none'; style-src 'self'; script-src 'self'; img-src 'self'; "
     "connect-src 'self'; form-action 'self'; base-uri 'none'; frame-ancestors 'none'",
     "X-Content-Type-Options": "nosniff",
-    "Referrer-Policy": "same-origin",
+    "Referrer-Policy": "no-referrer",
     "Cache-Control": "no-store",
 }
 _MAX_BODY_BYTES = 4_096
@@ -37,7 +32,7 @@ class DashboardSite:
     """Serves pages. `pages`: for each address, the template and the function that returns its content."""
 
     def __init__(self, token: str, pages: dict[str, tuple[str, Content]]) -> None:
-        self._token = token
+        self.access = Access(token)
         self._pages = pages
         self._renderer = Renderer()
         self._files = {path.name: (path.read_bytes(), _TYPES[path.suffix]) for path in STATIC.iterdir()}
@@ -73,42 +68,38 @@ class DashboardSite:
         return web.Response(body=body, content_type=content_type, charset="utf-8", headers=_HEADERS)
 
     async def _page(self, request: web.Request) -> web.Response:
-        if (given := request.query.get("token")) is not None and self._is_token(given):
-            return self._log_in(request.path)  # redirects, to remove the token from the address
-        if not (_is_local(request) or self._is_token(request.cookies.get(COOKIE, ""))):
-            return self._html(self._renderer.render("token.html", {}), 403)
+        access, query = self.access, request.query
+        is_admitted = access.admits(request.cookies, request.headers.get("Authorization", ""))
+        if any(name in query for name in _CREDENTIALS):
+            if access.spend(query.get("login", "")) or access.is_token(query.get("token", "")) or is_admitted:
+                rest = urlencode([pair for pair in query.items() if pair[0] not in _CREDENTIALS])
+                return self._log_in(request.path + (f"?{rest}" if rest else ""))  # which clears the address bar
+            return self._ask(spent="login" in query, wrong="token" in query)
+        if not is_admitted:
+            # A browser keeps the cookie back if another site has linked here, but sends it after a link of our own.
+            return self._ask(from_elsewhere=request.headers.get("Sec-Fetch-Site") == "cross-site")
         template, content = self._pages[request.path]
         try:
             return self._html(self._renderer.render(template, await content(request)))
         except Exception:
             logger.exception("the page %s can't be shown", request.path)
-            return self._html("This page can't be shown at the moment; the log of the actor `dashboard` says why.", 500)
+            return self._html("This page can't be shown at the moment; `timetier logs dashboard` says why.", 500)
 
     async def _submit_token(self, request: web.Request) -> web.Response:
         given = (await request.post()).get("token")
-        if not isinstance(given, str) or not self._is_token(given.strip()):
-            return self._html(self._renderer.render("token.html", {"wrong": True}), 403)
+        if not isinstance(given, str) or not self.access.is_token(given):
+            return self._ask(wrong=True)
         return self._log_in("/")
 
-    def _log_in(self, address: str) -> web.Response:
-        response = web.Response(status=303, headers={**_HEADERS, "Location": address})
-        response.set_cookie(COOKIE, self._token, httponly=True, samesite="Strict")
-        return response
+    def _ask(self, **why: bool) -> web.Response:
+        return self._html(self._renderer.render("token.html", why), 403)
 
-    def _is_token(self, given: str) -> bool:
-        return hmac.compare_digest(given.encode(), self._token.encode())
+    def _log_in(self, address: str) -> web.Response:
+        # Relative, since a proxy may serve the pages below a path of its own.
+        response = web.Response(status=303, headers={**_HEADERS, "Location": f".{address}"})
+        response.set_cookie(self.access.cookie, self.access.session, httponly=True, samesite="Strict")
+        return response
 
     @staticmethod
     def _html(text: str, status: int = 200) -> web.Response:
         return web.Response(text=text, status=status, content_type="text/html", headers=_HEADERS)
-
-
-def _is_local(request: web.Request) -> bool:
-    """Return whether a request comes directly from this machine, and its Host header names this machine."""
-    name = request.host.rpartition(":")[0] if not request.host.endswith("]") and ":" in request.host else request.host
-    is_proxied = "X-Forwarded-For" in request.headers or "Forwarded" in request.headers
-    try:
-        is_local = ip_address(request.remote or "").is_loopback
-    except ValueError:
-        return False
-    return is_local and not is_proxied and name.strip("[]") in _LOCAL_NAMES

@@ -76,28 +76,30 @@ def line_chart(
             is_drawing = True
         last = points[-1][1] if points else None
         drawn.append(ChartLine(name, "".join(steps), "" if last is None else formatter(last)))
+    is_short = span_s < 3_600
+    parts = 5 if is_short else 4  # so that labels are whole minutes apart
     return Chart(
         title,
         drawn,
         [formatter(level) for level in (top, top / 2, 0.0)],
-        [clock(now_s - span_s * share) for share in (1.0, 0.75, 0.5, 0.25, 0.0)],
+        [clock(now_s - span_s * part / parts) for part in range(parts, -1, -1)],
         ["time (UTC)", *(name for name, _ in lines)],
-        _rows(lines, formatter),
+        _rows(lines, formatter, is_short),
     )
 
 
-def clock(at_s: float) -> str:
+def clock(at_s: float, *, seconds: bool = False) -> str:
     """Return a time of day in UTC."""
-    return time.strftime("%H:%M", time.gmtime(at_s))
+    return time.strftime("%H:%M:%S" if seconds else "%H:%M", time.gmtime(at_s))
 
 
-def _rows(lines: Sequence[tuple[str, Values]], formatter: Formatter) -> list[list[str]]:
+def _rows(lines: Sequence[tuple[str, Values]], formatter: Formatter, seconds: bool) -> list[list[str]]:
     """Return evenly spaced values of each line, the last one first."""
     points = lines[0][1] if lines else ()
     every = max(1, -(-len(points) // _ROWS))
     return [
         [
-            clock(points[at][0]),
+            clock(points[at][0], seconds=seconds),
             *("none" if (value := values[at][1]) is None else formatter(value) for _, values in lines),
         ]
         for at in range(len(points) - 1, -1, -every)

@@ -14,9 +14,9 @@ from typing import Any
 
 from ..support.latencies import quantile_s
 
-HOUR, DAY = "hour", "day"
-SPANS_S = {HOUR: 3_600.0, DAY: 86_400.0}
-_STEPS_S = {HOUR: 10.0, DAY: 300.0}
+MINUTES, HOUR, DAY = "minutes", "hour", "day"
+SPANS_S = {MINUTES: 600.0, HOUR: 3_600.0, DAY: 86_400.0}
+_STEPS_S = {MINUTES: 10.0, HOUR: 10.0, DAY: 300.0}
 
 _FIGURES = {
     "cache": {
@@ -68,6 +68,27 @@ class Point:
     cache_nodes: float
 
 
+@dataclass(frozen=True, slots=True)
+class NodeLoad:
+    """What a process did between its last two reports. `processor`: 1 = one core. `calls_per_s`: from anybody."""
+
+    processor: float
+    calls_per_s: float | None
+
+
+def node_loads(before: Iterable[Mapping[str, Any]], after: Iterable[Mapping[str, Any]]) -> dict[str, NodeLoad]:
+    """Return the load of each actor that has two reports of one process. Arguments: the status of each actor."""
+    known = {(node["node"], node.get("pid")): node for node in before if "cpu_s" in node}
+    loads = {}
+    for node in after:
+        old = known.get((node["node"], node.get("pid")))
+        if old is not None and (seconds := node["uptime_s"] - old["uptime_s"]) > 0:
+            calls, old_calls = (one.get("figures", {}).get("server_calls") for one in (node, old))
+            calls_per_s = None if calls is None else (calls - (old_calls or 0)) / seconds
+            loads[node["node"]] = NodeLoad((node["cpu_s"] - old["cpu_s"]) / seconds, calls_per_s)
+    return loads
+
+
 class History:
     """Totals at regular intervals: short ones for the last hour, long ones for the last day."""
 
@@ -108,8 +129,12 @@ class History:
             for at, count in enumerate(counts):
                 total[at] += 0.0 if first else count if restarted else count - known[at]
 
+    def first_span(self) -> str:
+        """Return the span to show unless another is chosen: the shortest, as long as that holds all there is."""
+        return HOUR if len(self._kept[HOUR]) > len(self._kept[MINUTES]) else MINUTES
+
     def points(self, span: str) -> list[Point]:
-        """Return what was done in each interval of the last hour or day, oldest first."""
+        """Return what was done in each interval of one of `SPANS_S`, oldest first."""
         return [_point(before, after) for before, after in pairwise(self._kept[span]) if after.at_s > before.at_s]
 
 

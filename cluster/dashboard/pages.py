@@ -7,7 +7,7 @@ from typing import Any
 
 from ..support import formatting
 from .charts import Chart, Formatter, line_chart, milliseconds, percent, rate
-from .history import HOUR, SPANS_S, History
+from .history import HOUR, SPANS_S, History, NodeLoad
 from .summary import STATES, WORKS
 
 Status = Mapping[str, Any]
@@ -20,7 +20,7 @@ _TIERS = (
 
 
 class _Charts:
-    """Draws fields of the history's points over the last hour or day."""
+    """Draws fields of the history's points over one of its spans."""
 
     def __init__(self, history: History, span: str, now_s: float) -> None:
         self._points = history.points(span)
@@ -111,9 +111,18 @@ def memory(found: Status, history: History, span: str, now_s: float) -> dict[str
     }
 
 
-def nodes(found: Status, logs: Mapping[str, str], on_disk: Mapping[str, int]) -> dict[str, Any]:
-    """Return each node with its state, memory and disks. `logs`: address of each one's log. `on_disk`: its bytes."""
-    actors = [found["router"], *filter(None, [found.get("autoscaler")]), *found["nodes"]]
+def actors_of(found: Status) -> list[Status]:
+    """Return the status of each actor that the page of nodes lists."""
+    return [found["router"], *filter(None, [found.get("autoscaler")]), *found["nodes"]]
+
+
+def nodes(
+    found: Status, logs: Mapping[str, str], on_disk: Mapping[str, int], loads: Mapping[str, NodeLoad]
+) -> dict[str, Any]:
+    """Return each node with its state, process, load, memory and disks.
+
+    By node: `logs`: the address of its page in Ray's dashboard; `on_disk`: its bytes.
+    """
     return {
         "nodes": [
             {
@@ -123,10 +132,17 @@ def nodes(found: Status, logs: Mapping[str, str], on_disk: Mapping[str, int]) ->
                 "doing": _doing(node),
                 "disks": _disks(node, on_disk.get(node["node"])),
                 "log": logs.get(node["node"], ""),
+                "work": _work(loads.get(node["node"])),
             }
-            for node in actors
+            for node in actors_of(found)
         ]
     }
+
+
+def _work(load: NodeLoad | None) -> dict[str, str]:
+    if load is None:
+        return {}
+    return {"processor": percent(load.processor), "calls": "" if load.calls_per_s is None else rate(load.calls_per_s)}
 
 
 def _disks(node: Status, nbytes: int | None) -> list[dict[str, str]]:

@@ -18,6 +18,7 @@ PAGES = (
     ("./", "Overview"),
     ("tiers", "Tiers"),
     ("memory", "Memory tier"),
+    ("activity", "Activity"),
     ("jobs", "Jobs"),
     ("nodes", "Nodes and disks"),
     ("timeline", "Look up a timeline"),
@@ -45,6 +46,7 @@ class Renderer:
         )
         self._templates.globals.update(
             number=_number,
+            count=formatting.count,
             money=formatting.money,
             instant=_instant,
             size=formatting.size,

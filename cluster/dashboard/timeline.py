@@ -1,4 +1,4 @@
-"""What the page that looks up a timeline shows: where its items are, as a picture."""
+"""What the page that looks up a timeline shows: where its items are, as a picture, and the newest of them."""
 
 from __future__ import annotations
 
@@ -6,9 +6,12 @@ from collections.abc import Sequence
 from typing import Any
 
 from ..admin.explanation import AGREES, Explanation
+from ..packed_items import Item
 from ..support import formatting
 
 WIDTH = 600
+NEWEST = 10  # items that are shown
+_LONGEST_TEXT = 200  # characters of a value or an id
 
 TimeRange = tuple[int, int, str, str]
 """First and last timestamp, number of items, size."""
@@ -67,3 +70,23 @@ def timeline(found: Explanation, now_us: int) -> dict[str, Any]:
         "last": "now" if last == now else when(last),
         "border": x(border) if first < border < last else None,
     }
+
+
+def newest(items: Sequence[Item], per_second: int) -> list[dict[str, Any]]:
+    """Return items as short texts, newest first. `per_second`: units of their timestamps."""
+    return [
+        {
+            "time_us": item.timestamp * 1_000_000 // per_second,
+            "timestamp": item.timestamp,
+            "id": _text(item.id),
+            "value": _text(item.value),
+            "size": formatting.size(len(item.value)),
+        }
+        for item in sorted(items, key=lambda item: (item.timestamp, item.id), reverse=True)
+    ]
+
+
+def _text(value: bytes) -> str:
+    """Return the beginning of any bytes as one line, with escapes for what is not printable text."""
+    text = formatting.one_line(value[: 4 * _LONGEST_TEXT + 4].decode(errors="backslashreplace"))
+    return text if len(text) <= _LONGEST_TEXT else text[:_LONGEST_TEXT] + "\N{HORIZONTAL ELLIPSIS}"

@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import os
 import re
 import shutil
+import socket
 import time
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
 import ray
+from click.testing import CliRunner
 from playwright.sync_api import Browser, Locator, Page, Route, expect, sync_playwright
 from timetier import connect
 from timetier.actors.client.connection import connect_async
@@ -25,6 +29,8 @@ from timetier.cluster.scripting.drive import drive
 from timetier.cluster.sink.plan import chosen_cut_offs
 from timetier.cluster.sink.script import TableSink, sink
 from timetier.cluster.sink.settings import SinkSettings
+from timetier.jobs.commands.common import ClusterOptions
+from timetier.jobs.commands.dashboard import dashboard, dashboard_place
 
 pytestmark = pytest.mark.browser
 
@@ -42,6 +48,7 @@ HEADINGS = {
     "Overview": "Where everything is",
     "Tiers": "Data and reads by age",
     "Memory tier": "How much the memory tier spares the others",
+    "Activity": "Busiest timelines",
     "Jobs": "Backups",
     "Nodes and disks": "Nodes and disks",
     "Look up a timeline": "Look up a timeline",
@@ -151,7 +158,8 @@ def page(browser: Browser, address: str) -> Iterator[Page]:
     found.on("pageerror", lambda error: problems.append(str(error)))
     found.on("dialog", lambda dialog: problems.append(dialog.message))  # a script of a user's text
     found.set_default_timeout(PATIENCE_MS)
-    found.goto(address)
+    found.goto(dashboard_place(NAMESPACE)["login"])
+    assert found.url == address
     yield found
     context.close()
     assert not problems
@@ -208,6 +216,43 @@ def test_texts_of_users_stay_text(page: Page) -> None:
         shown = owner.replace("\N{RIGHT-TO-LEFT OVERRIDE}", "\\u202e")
         expect(page.locator("#where")).to_have_text(f"Where the items of {shown} are")
         expect(page.get_by_role("heading", name="Cold tier")).to_be_visible()
+        expect(page.get_by_role("cell", name=re.compile("^good morning.*…$"))).to_have_count(10)
+
+
+def test_the_busiest_timeline_the_slowest_calls_and_events_are_shown(page: Page) -> None:
+    with connect(namespace=NAMESPACE) as store:
+        for _ in range(300):
+            store.table("moments").timeline(NASTY[0], limit=1)
+    page.goto("activity")
+    first = page.get_by_role("region", name="Busiest timelines").get_by_role("row").nth(1)
+    reload_until(page, first.get_by_role("link", name=NASTY[0]))
+    expect(page.get_by_role("region", name="Slowest calls")).to_contain_text("write of")
+    expect(page.get_by_role("region", name="Last events")).to_contain_text("started")
+    first.get_by_role("link").click()
+    expect(page.locator("#where")).to_have_text(f"Where the items of {NASTY[0]} are")
+    page.goto("nodes")
+    for name in ("router", "storage-0-0", "cache-0-0", "cold-0-0"):
+        for words in (socket.gethostname(), "version", "0 restarts", "of a core"):
+            expect(page.locator(f"#{name}")).to_contain_text(words)
+
+
+def test_a_new_token_logs_out_an_open_page(
+    browser: Browser, address: str, config: Config, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    old = dashboard_place(NAMESPACE)
+    with browser.new_context() as context:
+        page = context.new_page()
+        page.goto(old["login"])
+        monkeypatch.setattr(ClusterOptions, "enter", lambda _: None)
+        result = CliRunner().invoke(dashboard, ["--namespace", NAMESPACE, "--rotate-token", "--json"])
+        new = json.loads(result.stdout)
+        page.evaluate("document.dispatchEvent(new Event('visibilitychange'))")  # instead of waiting ten seconds
+        for token, words in ((old["token"], "This is not the token"), (new["token"], "Where everything is")):
+            page.get_by_label("Token").fill(token, timeout=PATIENCE_MS)
+            page.get_by_role("button", name="Open").click()
+            expect(page.get_by_text(words)).to_be_visible()
+        assert page.url == address
+    assert (Path(config.data_dir) / "dashboard" / "token").read_text().strip() == new["token"]
 
 
 def test_a_keyboard_is_enough(page: Page) -> None:

@@ -28,6 +28,7 @@ async function refresh() {
   if (document.hidden) return;
   try {
     const answer = await fetch(location.href, { signal: AbortSignal.timeout(10000) });
+    if (answer.status === 403) return location.reload(); // the token was replaced: ask for the new one
     if (!answer.ok) throw new Error(answer.statusText);
     const page = new DOMParser().parseFromString(await answer.text(), "text/html");
     update(main, page.getElementById("main"));

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from timetier.cluster.dashboard.history import DAY, HOUR, History
+from timetier.cluster.dashboard.history import DAY, HOUR, MINUTES, History, NodeLoad, node_loads
 from timetier.cluster.support.latencies import Latencies, quantile_s
 
 
@@ -55,6 +55,17 @@ def test_only_a_day_is_kept() -> None:
     history = History()
     for step in range(0, 200_000, 10):
         history.add(float(step), [])
+    assert len(history.points(MINUTES)) == 60
+    assert (History().first_span(), history.first_span()) == (MINUTES, HOUR)
     assert len(history.points(HOUR)) == 360
     assert len(history.points(DAY)) == 288
     assert history.points(DAY)[0].at_s >= 200_000 - 86_400 - 600
+
+
+def test_the_load_of_a_node_is_that_between_two_reports_of_one_process() -> None:
+    def report(name: str, pid: int, uptime_s: float, cpu_s: float, **figures: int) -> dict[str, Any]:
+        return {"node": name, "pid": pid, "uptime_s": uptime_s, "cpu_s": cpu_s, "figures": figures}
+
+    before = [report("a", 1, 10, 4, server_calls=50), report("b", 2, 1, 1), report("c", 3, 1, 1), report("d", 4, 1, 1)]
+    after = [report("a", 1, 20, 9, server_calls=250), report("b", 2, 11, 2), report("c", 9, 5, 0), {"node": "d"}]
+    assert node_loads(before, after) == {"a": NodeLoad(0.5, 20.0), "b": NodeLoad(0.1, None)}

@@ -115,7 +115,7 @@ def test_texts_of_users_and_nodes_stay_text() -> None:
         ("tiers.html", tiers(measured(), prices, SHAPE, 0.0)),
         ("tiers.html", {**tiers(None, prices, SHAPE, 0.0), "waits": NASTY}),
         ("jobs.html", jobs(found, [backup], {}, {}, 0.0)),
-        ("nodes.html", nodes(found, {}, {})),
+        ("nodes.html", nodes(found, {}, {}, {})),
         ("timeline.html", {"table": NASTY, "owner": NASTY, "tables": [NASTY], "error": NASTY}),
         ("timeline.html", {"table": NASTY, "owner": NASTY, "tables": [], **timeline(explained(), 100 * DAY_US)}),
     ):
@@ -212,4 +212,4 @@ def test_a_chart_has_gaps_where_nothing_is_known() -> None:
     assert chart.lines[0].path.count("M") == 2
     assert chart.lines[0].last == "8"
     assert chart.summary == "Calls: reads 8"
-    assert chart.rows[0] == ["00:00", "8"]
+    assert chart.rows[0] == ["00:00:40", "8"]

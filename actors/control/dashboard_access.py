@@ -1,0 +1,90 @@
+"""Who may read the dashboard: its token, the sessions of browsers, and the codes of addresses that log in.
+
+Every request has to prove the token, also one from this machine: it may come from another user, or through a proxy.
+Addresses get into logs, histories and lists of processes, so they carry a code that works once, and not the token.
+"""
+
+from __future__ import annotations
+
+import hmac
+import logging
+import re
+import secrets
+import time
+from collections.abc import Mapping
+from pathlib import Path
+
+from ...cluster.support.durable_file import make_folder_durably, write_durably
+
+COOKIE = "timetier_token"  # in which a program may send the token itself
+CODE_S = 3_600.0
+MOST_CODES = 100
+
+logger = logging.getLogger(__name__)
+
+
+class Access:
+    """What one token admits. Sessions derive from it, so they outlive a restart, and end when it is replaced."""
+
+    def __init__(self, token: str) -> None:
+        self.token = token
+        # Browsers send a cookie to all ports of a host, so each dashboard needs a name of its own.
+        self.cookie = f"timetier_{self._derive(b'name')[:12]}"
+        self.session = self._derive(b"session")
+        self._codes: dict[str, float] = {}  # when each ends, oldest first
+
+    def _derive(self, purpose: bytes) -> str:
+        return hmac.digest(self.token.encode(), purpose, "sha256").hex()
+
+    def new_code(self) -> str:
+        """Return a code that logs in once, within `CODE_S`."""
+        if len(self._codes) >= MOST_CODES:
+            del self._codes[next(iter(self._codes))]
+        code = secrets.token_hex(16)
+        self._codes[code] = time.monotonic() + CODE_S
+        return code
+
+    def spend(self, code: str) -> bool:
+        """Return whether a code logs in; it never does again."""
+        return code in self._codes and time.monotonic() < self._codes.pop(code)
+
+    def is_token(self, given: str) -> bool:
+        """Return whether this is the token."""
+        return _equal(given.strip(), self.token)
+
+    def admits(self, cookies: Mapping[str, str], authorization: str) -> bool:
+        """Return whether a request with these cookies and this header `Authorization` may read pages."""
+        scheme, _, given = authorization.partition(" ")
+        return (
+            _equal(cookies.get(self.cookie, ""), self.session)
+            or self.is_token(cookies.get(COOKIE, ""))
+            or (scheme.lower() == "bearer" and self.is_token(given))
+        )
+
+
+def _equal(given: str, wanted: str) -> bool:
+    return given.isascii() and hmac.compare_digest(given, wanted)
+
+
+def load_token(path: Path) -> str:
+    """Return the token of a file; a new one if that is missing or damaged."""
+    try:
+        if re.fullmatch("[0-9a-f]{32}", token := path.read_text(errors="replace").strip()):
+            return token
+    except FileNotFoundError:
+        pass  # the first start
+    except OSError as error:
+        logger.warning("can't read the dashboard's token: %s", error)
+    try:
+        return replace_token(path)
+    except OSError as error:  # the dashboard is needed most when a disk is full
+        logger.warning("can't save the dashboard's token, so it lasts only as long as this process: %s", error)
+        return secrets.token_hex(16)
+
+
+def replace_token(path: Path) -> str:
+    """Save a new token, and return it. Raises OSError; then the file is as before."""
+    token = secrets.token_hex(16)
+    make_folder_durably(path.parent)
+    write_durably(path, f"{token}\n".encode())
+    return token

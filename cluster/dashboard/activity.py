@@ -1,0 +1,48 @@
+"""What the page Activity shows: the busiest timelines, the slowest calls and the last events."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+from urllib.parse import urlencode
+
+from ..support import formatting
+from .busiest import Busiest
+from .charts import milliseconds, rate
+
+_SLOWEST = 10
+
+
+def activity(nodes: Sequence[Mapping[str, Any]], busiest: Busiest) -> dict[str, Any]:
+    """Return the busiest timelines and the slowest calls. `nodes`: the status of each node."""
+    rows = busiest.rows()
+    most = max((row["reads_per_s"] + row["writes_per_s"] for row in rows), default=1.0)
+    calls = [{**call, "node": node["node"]} for node in nodes for call in node.get("slow_calls", ())]
+    calls.sort(key=lambda call: -call["seconds"])
+    return {
+        "busiest": [
+            {
+                **_named(row["table"], row["owner"]),
+                "reads": rate(row["reads_per_s"]),
+                "writes": rate(row["writes_per_s"]),
+                "share": (row["reads_per_s"] + row["writes_per_s"]) / most,
+            }
+            for row in rows
+        ],
+        "slowest": [
+            {
+                **call,
+                **_named(call["table"], call["owner"].encode(errors="backslashreplace")),
+                "took": milliseconds(call["seconds"]),
+            }
+            for call in calls[:_SLOWEST]
+        ],
+    }
+
+
+def _named(table: str, owner: bytes) -> dict[str, str]:
+    """Return the names of a timeline, and the `link` that looks it up; "" if its owner can't be typed."""
+    text = owner.decode(errors="backslashreplace")
+    can_link = table and owner and text.encode() == owner
+    link = f"timeline?{urlencode({'table': table, 'owner': text})}" if can_link else ""
+    return {"table": table, "owner": formatting.one_line(text), "link": link}
