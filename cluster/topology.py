@@ -6,7 +6,7 @@ import msgspec
 
 from .carriers.base import Address
 from .cold_rebalancing import ColdRebalancing
-from .keys import is_internal
+from .keys import digest_seed, is_internal
 from .rebalancing import Rebalancing
 
 FORMAT = 2  # of this document and of the data folders; a node rejects a greater one
@@ -47,6 +47,8 @@ class Topology(msgspec.Struct, frozen=True):
     Node names are `storage-G-R`, `cache-G-N` and `cold-G-R` (group, replica or number).
     `default_table`: policy of tables that are not listed, or None if only listed ones exist.
     `secret`: shared by all members, hex; used for the direct carrier's challenge and response.
+    `other_secret`: accepted by nodes too, while the secret is rotated. `seed`: see `digest_seed`.
+    `config`: the configuration in force, see `Config.for_nodes`; a node applies it when it starts.
     `restoring`: while it is set, reads and writes are rejected.
     `growth`: the last state of a change of the number of storage groups; while it lasts, `storage_groups` counts the
     groups that are to be removed, and those that are being filled. Likewise `cold_growth` and `cold_groups`.
@@ -74,6 +76,14 @@ class Topology(msgspec.Struct, frozen=True):
     restoring: Restoring | None = None
     growth: Rebalancing | None = None
     cold_growth: ColdRebalancing | None = None
+    other_secret: str = ""
+    seed: int | None = None
+    config: str = ""
+
+    @property
+    def digest_seed(self) -> int:
+        """The seed of timeline digests. It outlasts a rotation of the secret, since version caches are built on it."""
+        return digest_seed(self.secret) if self.seed is None else self.seed
 
     @property
     def first_cold_groups(self) -> int:

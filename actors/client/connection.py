@@ -8,8 +8,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import copyreg
+import logging
 import os
 import threading
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -42,6 +44,8 @@ _SLACK_S = 5.0  # added to the time that the Router itself may wait
 _FIRST_CALL_S = 60.0  # with `ray://` Ray starts a process for each client, which takes long on a busy machine
 _LEAVE_S = 30.0  # how long closing waits for Ray, which may not respond
 
+logger = logging.getLogger(__name__)
+
 
 class ReconnectingStub(RouterStub):
     """A `RouterStub` that looks up the Router again after each failure: it may run in a new Ray by then."""
@@ -67,13 +71,14 @@ class ReconnectingStub(RouterStub):
 class RouterSource:
     """Source of a client's topology: long polls to the Router (see `cluster/client/transport/topology_poller.py`).
 
-    After a restart of Ray, the cluster has a new secret, which `carrier` needs for its next connections.
+    `known`: the client's first topology. `on_config`: gets the configuration whenever it has been replaced.
     """
 
-    def __init__(self, stub: ReconnectingStub, carrier: Carrier, cluster_id: str) -> None:
+    def __init__(self, stub: ReconnectingStub, known: Topology, on_config: Callable[[Config], None]) -> None:
         self._stub = stub
-        self._carrier = carrier
-        self._cluster_id = cluster_id
+        self._cluster_id = known.cluster_id
+        self._config = known.config
+        self._on_config = on_config
 
     async def fetch(self, known_epoch: int, timeout_s: float) -> Topology | None:
         """Return the topology once its epoch exceeds `known_epoch`, or None after `timeout_s`. Raises Unavailable."""
@@ -81,8 +86,9 @@ class RouterSource:
         if data is None:
             return None
         topology = decode_topology(data)
-        if isinstance(self._carrier, DirectCarrier) and topology.cluster_id == self._cluster_id:
-            self._carrier.secret = bytes.fromhex(topology.secret)
+        if topology.config != self._config and topology.cluster_id == self._cluster_id:
+            self._on_config(Config.of_running_cluster(await self._stub.call("config")))
+            self._config = topology.config
         return topology
 
 
@@ -159,7 +165,7 @@ class _Hold:
 class ClusterStore(AsyncStore):
     """An `AsyncStore` of a cluster in Ray that also gives jobs access to the Router.
 
-    `config`: the cluster's configuration at the time of connecting. `place`: lets other processes find the cluster.
+    `config`: the cluster's configuration. `place`: lets other processes find the cluster.
     """
 
     def __init__(
@@ -171,12 +177,22 @@ class ClusterStore(AsyncStore):
         ray: RayLocation,
         hold: _Hold,
     ) -> None:
-        source = RouterSource(stub, carrier, topology.cluster_id)
+        source = RouterSource(stub, topology, self._reconfigure)
         super().__init__(carrier, topology, source, settings=settings_of(config.client))
         self.config = config
         self.place = ClusterLocation(ray, topology.namespace, topology.cluster_id)
         self._stub = stub
         self._hold = hold
+
+    def _reconfigure(self, config: Config) -> None:
+        """Follow a replaced configuration. The limits of batches and queues stay as they were."""
+        if isinstance(self.carrier, DirectCarrier) and config.network != self.config.network:
+            try:
+                self.carrier.tls = client_tls(config.network)
+            except ConfigError as error:
+                logger.warning("continuing with the former certificate authority: %s", error.message)
+        self.config = config
+        self.view.settings = settings_of(config.client)
 
     async def _release(self) -> None:
         self._stub.close()

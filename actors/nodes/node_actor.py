@@ -35,6 +35,7 @@ import msgspec
 from ...cluster.carriers.base import Address, Reply, answer_frame
 from ...cluster.carriers.direct import DirectCarrier, DirectServer, host_id
 from ...cluster.config.budget import budget_mb, queued_mb, sends_mb
+from ...cluster.config.changes import fingerprint
 from ...cluster.config.model import Config
 from ...cluster.dashboard.busiest import CALLS, Counts, Sampler
 from ...cluster.errors import TimeTierError, Unavailable
@@ -66,14 +67,15 @@ from ..runtime.metrics import CountersExporter, Exporter, LatencyExporter, expor
 from ..runtime.names import FINAL_STATES, REFUSED, SERVING, STARTING, STOPPED
 from ..runtime.process_facts import process_facts
 from ..runtime.processes import become_session_leader
-from ..runtime.ray_nodes import own_host, ray_session
-from ..runtime.tls import certificate_ends_at, client_tls, server_tls
+from ..runtime.ray_nodes import own_host, ray_session, was_restarted
+from ..runtime.tls import Certificates, certificate_ends_at
 
 T = TypeVar("T")
 
 _LONGEST_BASE_BYTES = 48  # a socket's path is limited to 107 bytes
 _TOPOLOGY_FILE = "topology.json"
 _SETTLE_POLL_S = 0.02
+_NEWS_S = 3.0  # how long a start waits for the Router, if it has a saved topology
 _RETRY_AFTER_S = 0.2  # hint for callers of a node that does not serve yet
 _REPORTED_BY_ACTOR = frozenset({"name", "counters"})  # as `node` and `figures`
 
@@ -105,7 +107,9 @@ class NodeActor:
     def __init__(self, spec: NodeSpec) -> None:
         become_session_leader()
         self.spec = spec
-        self.config = Config.of_running_cluster(spec.config)
+        self._configure(spec.config)
+        self._was_restarted = was_restarted()
+        self._certificates: Certificates | None = None
         self.folder = Path(self.config.data_dir) / spec.name
         self.counters = Counters()
         self._latencies = Latencies(
@@ -171,6 +175,13 @@ class NodeActor:
 
         return await _run_on(self._loop, take())
 
+    async def check_certificates(self, config: str) -> bool:
+        """Return whether a restart with `config` would read other TLS files. Raises ConfigError if unusable."""
+        network = Config.of_running_cluster(config).network
+        found = Certificates(network, own_host(network))
+        found.check(self._certificates)
+        return self._certificates is not None and found.digest != self._certificates.digest
+
     async def stop(self) -> None:
         """Stop the background tasks and the service, and close the data folder."""
         await _run_on(self._loop, self._stop())
@@ -225,15 +236,18 @@ class NodeActor:
 
     async def _bring_up(self) -> None:
         await self._find_topology()
+        if self._was_restarted and self.topology.config:  # `spec` has that of the first start
+            self._configure(self.topology.config)
+        self._certificates = Certificates(self.config.network, own_host(self.config.network))
         secret = bytes.fromhex(self.topology.secret)
         self.carrier = DirectCarrier(
             secret,
             host_id=host_id(),
             max_queue_bytes=sends_mb(self.tier, self.config) << 20,
-            tls=client_tls(self.config.network),
+            tls=self._certificates.client,
         )
         self.carrier.update(self.topology.addresses)
-        await self._listen()
+        await self._listen(self._certificates)
         can_wait = self.tier != "cache"  # the mover notifies storage nodes directly
         self._spawn(self._router.follow(self.topology.epoch, self._update_topology, self._register, can_wait=can_wait))
         self._spawn(export_metrics(self._metrics(), self.measure))
@@ -258,11 +272,23 @@ class NodeActor:
         path = self.folder / _TOPOLOGY_FILE
         try:
             self.topology = decode_topology_file(await asyncio.to_thread(path.read_bytes), ray_session())
+            await self._ask_for_news()
         except FileNotFoundError:
             self.topology = decode_topology(await self._call_router("topology", -1, 1.0))
         except Unavailable as error:
             logger.warning("%s: %s; requesting the topology from the Router instead", path, error.message)
             self.topology = decode_topology(await self._call_router("topology", -1, 1.0))
+
+    async def _ask_for_news(self) -> None:
+        """Prefer the Router's topology: secret and configuration may have changed while this node was away."""
+        with contextlib.suppress(TimeTierError):
+            found = decode_topology(await self._router.call("topology", -1, 1.0, timeout_s=_NEWS_S))
+            if found.cluster_id == self.topology.cluster_id and found.epoch > self.topology.epoch:
+                self.topology = found
+
+    def _configure(self, config: str) -> None:
+        self.config = Config.of_running_cluster(config)
+        self._fingerprint = fingerprint(self.config)
 
     async def _open_folder(self) -> None:
         backoff = Backoff()
@@ -302,7 +328,7 @@ class NodeActor:
                 logger.warning("%s can't start yet: %s", self.spec.name, self._reason)
                 await asyncio.sleep(backoff.next_s())
 
-    async def _listen(self) -> None:
+    async def _listen(self, certificates: Certificates) -> None:
         """Listen on the port of the known topology if possible, so that peers can reconnect immediately."""
         known = self.topology.addresses.get(self.spec.name)
         ports = [known.tcp_port, 0] if known is not None and known.tcp_port else [0]
@@ -316,9 +342,10 @@ class NodeActor:
                 tcp_host=own_host(self.config.network),
                 tcp_port=port,
                 max_reply_bytes=queued_mb(self.tier, self.config) << 20,
-                tls=server_tls(self.config.network),
+                tls=certificates.server,
                 latencies=self._latencies,
             )
+            server.accept(*_secrets_of(self.topology))
             try:
                 await server.start()
             except OSError as error:
@@ -350,6 +377,9 @@ class NodeActor:
             # The Router has lost its state and created another cluster, which this node's data does not belong to.
             raise Unavailable(f"the Router belongs to another cluster ({topology.cluster_id})")
         known, self.topology = self.topology, topology
+        if self._server is not None and _secrets_of(topology) != _secrets_of(known):
+            self._server.accept(*_secrets_of(topology))
+            self.carrier.use_secret(bytes.fromhex(topology.secret))
         self.carrier.update(topology.addresses)
         if self._service is not None:
             self._service.update(topology)
@@ -378,6 +408,8 @@ class NodeActor:
             "budget_mb": budget_mb(self.tier, self.config),
             "loop": loop_times(),
             "address": msgspec.to_builtins(self._address),
+            "config": self._fingerprint,
+            "former_connections": 0 if self._server is None else self._server.former_connections(),
         }
         if hasattr(self, "topology"):
             status["epoch"] = self.topology.epoch
@@ -451,6 +483,11 @@ def _begin(node: NodeActor, message: Message, reply: Reply) -> bool:
     if type(message) in CALLS:
         node._sampler.note(message)
     return node._service is not None and node._state != STOPPED and node._service.begin(message, reply)
+
+
+def _secrets_of(topology: Topology) -> list[bytes]:
+    """Return the secrets that a node accepts, first the one in use."""
+    return [bytes.fromhex(secret) for secret in (topology.secret, topology.other_secret) if secret]
 
 
 def _only_buckets_moved(old: Topology, new: Topology) -> bool:

@@ -49,6 +49,14 @@ def ray_session() -> str:
     return str(connected.node.session_name)
 
 
+def was_restarted() -> bool:
+    """Return whether this process is an actor that Ray has restarted: its arguments are those of its first start."""
+    if not ray.is_initialized():
+        return False
+    context = ray.get_runtime_context()
+    return bool(context.get_actor_id() and context.was_current_actor_reconstructed)
+
+
 def nodes_away(zones: ZonesConfig | None, places: Mapping[str, NodePlace]) -> dict[str, str]:
     """Return the nodes whose place has no live Ray node, each with the reason."""
     if zones is None:

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import re
 import ssl
 from collections.abc import Iterator
 from datetime import UTC, datetime
+from hashlib import blake2b
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -15,6 +17,8 @@ from ...cluster.errors import ConfigError
 
 if TYPE_CHECKING:
     from ...cluster.config.model import NetworkConfig
+
+_FLIGHTS = 4  # of each side: more than any handshake has
 
 logger = logging.getLogger(__name__)
 
@@ -47,6 +51,54 @@ def client_tls(network: NetworkConfig) -> NodeTls | None:
     except OSError as error:
         raise ConfigError(f"network.tls_ca={network.tls_ca}: {error}") from None
     return NodeTls(context, network.tls_name or "")
+
+
+class Certificates:
+    """The TLS files of a node, as they are now. `host`: the node's address. Raises ConfigError.
+
+    `digest` changes when one of the files does.
+    """
+
+    def __init__(self, network: NetworkConfig, host: str) -> None:
+        self.server = server_tls(network)
+        self.client = client_tls(network)
+        self._network = network
+        self._host = host
+        files = [path.read_bytes() for path in (network.tls_cert, network.tls_ca) if path is not None]
+        self.digest = blake2b(b"".join(files), digest_size=16).digest()
+
+    def check(self, running: Certificates | None) -> None:
+        """Raise ConfigError unless these work, also beside nodes and clients that still have the `running` ones."""
+        network = self._network
+        if why := self._why_refuses(self):
+            raise ConfigError(f"network.tls_cert={network.tls_cert} can't be used with {network.tls_ca}: {why}")
+        if running is None or running._why_refuses(running):  # an expired certificate must not block its renewal
+            return
+        if why := running._why_refuses(self):
+            raise ConfigError(
+                f"network.tls_cert={network.tls_cert} would be refused by nodes and clients that are running ({why}): "
+                "first restart with a network.tls_ca that holds both authorities; keep the name in the certificate"
+            )
+        if why := self._why_refuses(running):
+            raise ConfigError(
+                f"network.tls_ca={network.tls_ca} and network.tls_name would refuse the nodes that are running "
+                f"({why}): keep the former authority and name until all nodes have new certificates"
+            )
+
+    def _why_refuses(self, node: Certificates) -> str:
+        """Shake hands in memory with a node that has other files. Return the error, "" if there is none."""
+        if self.client is None or node.server is None:
+            return ""
+        up, down = ssl.MemoryBIO(), ssl.MemoryBIO()
+        client = self.client.context.wrap_bio(down, up, server_hostname=self.client.name or node._host)
+        server = node.server.wrap_bio(up, down, server_side=True)
+        try:
+            for side in (client, server) * _FLIGHTS:
+                with contextlib.suppress(ssl.SSLWantReadError):
+                    side.do_handshake()
+        except ssl.SSLError as error:
+            return getattr(error, "verify_message", "") or str(error)
+        return ""
 
 
 def certificate_ends_at(network: NetworkConfig) -> float | None:

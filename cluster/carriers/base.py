@@ -76,6 +76,13 @@ def is_at_work(carrier: Carrier, node: str) -> bool:
     return check is not None and check(node)
 
 
+def use_secret(carrier: Carrier, secret: str) -> None:
+    """Let a carrier connect with another secret (hex), if it needs one."""
+    use: Callable[[bytes], None] | None = getattr(carrier, "use_secret", None)
+    if use is not None:
+        use(bytes.fromhex(secret))
+
+
 def no_fast_path(message: Message, reply: Reply) -> bool:
     """Leave every message to the handler: a `Begin` for nodes without a fast path."""
     return False

@@ -130,6 +130,13 @@ class DirectCarrier:
         peer = self._peers.get(node)
         return peer is not None and peer.connection is not None and peer.connection.is_at_work()
 
+    def use_secret(self, secret: bytes) -> None:
+        """Connect with this secret from now on. Calls in flight end on their old connections."""
+        if secret != self.secret:
+            self.secret = check_secret(secret)
+            for peer in self._peers.values():
+                peer.retire()
+
     def update(self, addresses: Mapping[str, Address]) -> None:
         """Replace the addresses; connections to removed or moved nodes are closed."""
         if self._closed:
@@ -169,6 +176,7 @@ class Peer:
         self._not_before_s = 0.0
         self._reason = ""  # of the last failure
         self._last: ClientConnection | None = None
+        self._retired: set[ClientConnection] = set()
 
     async def connect(self, timeout_s: float) -> ClientConnection:
         """Return the connection; all callers share one attempt. Raises CallError(sent=False)."""
@@ -192,12 +200,22 @@ class Peer:
 
     def lost(self, connection: ClientConnection, reason: str) -> None:
         """Remove a connection that has ended."""
+        self._retired.discard(connection)
         if self.connection is connection:
             self.connection = None
             self._reason = reason
 
+    def retire(self) -> None:
+        """Leave the connection to its calls in flight; the next call opens another one."""
+        if (connection := self.connection) is not None:
+            self.connection = None
+            self._retired.add(connection)
+            connection.end_when_idle()
+
     def close(self, reason: str) -> None:
-        """Close the connection and cancel the attempt."""
+        """Close the connections and cancel the attempt."""
+        for connection in list(self._retired):
+            connection.end(reason)
         self._reason = reason
         self._not_before_s = float("inf")
         if self._attempt is not None:
@@ -212,6 +230,8 @@ class Peer:
             await asyncio.wait({self._attempt})
         if self._last is not None:
             await self._last.ended
+        for connection in list(self._retired):
+            await connection.ended
 
     def _attempt_or_none(self) -> asyncio.Task[None] | None:
         """Return the current attempt, or a new one; None during the back-off."""
@@ -360,6 +380,15 @@ class ClientConnection(FrameConnection):
         """Close, and fail the calls in flight at once."""
         self.close(reason)
         self._fail_calls(reason)
+
+    def end_when_idle(self) -> None:
+        """Close once no call is in flight. It polls, so that responses need no further check."""
+        if self.closing:
+            return
+        if self._calls:
+            self.loop.call_later(_CHECK_S, self.end_when_idle)
+        else:
+            self.end("the secret was replaced")
 
     def opened(self) -> None:
         if not self.ready.done():

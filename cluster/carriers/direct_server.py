@@ -83,6 +83,7 @@ class DirectServer:
         self.handler = handler
         self.begin = begin
         self.secret = check_secret(secret)
+        self.other_secrets: tuple[bytes, ...] = ()
         self.name = name
         self.unix_path = unix_path or ""
         self.tcp_host = tcp_host or ""
@@ -156,6 +157,17 @@ class DirectServer:
         self.tasks.clear()
         await asyncio.gather(*(connection.ended for connection in connections))
 
+    def accept(self, secret: bytes, *others: bytes) -> None:
+        """Accept only these secrets from now on, and close the connections that were made with any other."""
+        self.secret, self.other_secrets = check_secret(secret), tuple(map(check_secret, others))
+        for connection in list(self.members):
+            if not connection.is_accepted():
+                connection.drop("refused_handshakes", "its secret was replaced")
+
+    def former_connections(self) -> int:
+        """Return the number of connections that were made with one of the other secrets."""
+        return sum(connection.proven_secret != self.secret for connection in self.members)
+
     def reply_bytes(self) -> int:
         """Return the size of the replies that peers have not read."""
         return sum(connection.queued_bytes() for connection in self.members)
@@ -219,8 +231,8 @@ class ServerConnection(FrameConnection):
     """One peer of a `DirectServer`."""
 
     def __init__(self, server: DirectServer) -> None:
-        handshake = ServerHandshake(server.secret, server.name, os.urandom(NONCE_BYTES))
-        super().__init__(handshake, server.counters, server.log, server.max_frame_bytes)
+        self._challenge = ServerHandshake(server.secret, server.name, os.urandom(NONCE_BYTES), server.other_secrets)
+        super().__init__(self._challenge, server.counters, server.log, server.max_frame_bytes)
         self._server = server
         self._in_flight = 0
         self._taking = False  # `take_frames` is running
@@ -243,8 +255,19 @@ class ServerConnection(FrameConnection):
         strangers[self] = None
         self._count_open()
 
+    @property
+    def proven_secret(self) -> bytes:
+        """The secret with which the peer has passed the handshake."""
+        return self._challenge.secret
+
+    def is_accepted(self) -> bool:
+        """Return whether the server still accepts that secret."""
+        return self.proven_secret in (self._server.secret, *self._server.other_secrets)
+
     def opened(self) -> None:
         server = self._server
+        if not self.is_accepted():
+            raise FrameError("refused_handshakes", "its secret was replaced during the handshake")
         if len(server.members) >= server.max_connections:
             raise FrameError("refused_handshakes", f"the limit of {server.max_connections} connections is reached")
         if server.at_work >= server.max_handlers:

@@ -16,6 +16,7 @@ import hashlib
 import hmac
 import os
 import threading
+from collections.abc import Sequence
 
 from ..errors import InvalidRequest
 from .framing import FrameError
@@ -41,13 +42,15 @@ def check_secret(secret: bytes) -> bytes:
 class ServerHandshake:
     """The server's side, which sends `greeting` first. `name`: its node name, "" accepts any target.
 
-    `nonce`: 32 random bytes, used for this connection only.
+    `nonce`: 32 random bytes, used for this connection only. `others`: secrets that are accepted too. `secret`: once
+    `done`, the one that the client has proven.
     """
 
-    def __init__(self, secret: bytes, name: str, nonce: bytes) -> None:
+    def __init__(self, secret: bytes, name: str, nonce: bytes, others: Sequence[bytes] = ()) -> None:
         self.done = False
         self.greeting = _PREFIX + nonce
-        self._secret = secret
+        self.secret = secret
+        self._accepted = (secret, *others)
         self._nonce = nonce
         self._target = _digest(name) if name else b""
         self._received = b""
@@ -60,13 +63,17 @@ class ServerHandshake:
             return b""
         client_nonce = self._received[len(_PREFIX) : _GREETING_BYTES]
         target = self._received[_GREETING_BYTES:-_PROOF_BYTES]
-        proof = _proof(self._secret, b"client", target, self._nonce, client_nonce)
-        if not hmac.compare_digest(proof, self._received[-_PROOF_BYTES:]):
+        for secret in self._accepted:
+            proof = _proof(secret, b"client", target, self._nonce, client_nonce)
+            if hmac.compare_digest(proof, self._received[-_PROOF_BYTES:]):
+                self.secret = secret
+                break
+        else:
             raise _refusal("wrong secret")
         if self._target and target != self._target:
             raise _refusal("the peer expects another node, its address list is stale")
         self.done = True
-        return _proof(self._secret, b"server", target, self._nonce, client_nonce)
+        return _proof(self.secret, b"server", target, self._nonce, client_nonce)
 
 
 class ClientHandshake:

@@ -186,6 +186,10 @@ class Config(Section):
         """
         return self.model_dump_json(exclude={"sink": {"every"}} if as_given and self.sink.omits_schedule() else None)
 
+    def for_nodes(self) -> str:
+        """Return `to_json` without the sections that only the Router reads."""
+        return self.model_dump_json(exclude={"tables", "default_table", "backup"})
+
     @classmethod
     def from_json(cls, text: str | bytes) -> Config:
         """Parse the output of `to_json`. Raises ConfigError."""

@@ -23,7 +23,7 @@ from ..config import defaults
 from ..config.budget import IDS_PER_TIMELINE
 from ..errors import InvalidRequest, TimeTierError, Unavailable
 from ..identity import Identity
-from ..keys import MIN_TIMESTAMP, digest_seed, item_key
+from ..keys import MIN_TIMESTAMP, item_key
 from ..messages import (
     ApplyRebalancing,
     AskAccepted,
@@ -414,7 +414,7 @@ class StorageService:
         """Create the replica of a new life over its engine."""
         identity, topology = self._node.identity, self._node.topology
         owned = self._placement.buckets_at_start(engine)
-        owner = owner_of(identity, topology.buckets, owned, digest_seed(topology.secret))
+        owner = owner_of(identity, topology.buckets, owned, topology.digest_seed)
         replica = Replica(
             replica=self.number,
             replicas=topology.storage_replicas,

@@ -25,7 +25,7 @@ from ...blocks.block import DecodedBlock
 from ...blocks.block_cache import BlockCache
 from ...errors import Corrupt, ProtocolError, Unavailable
 from ...incarnations import Incarnations
-from ...keys import bucket_of, digest_seed, priority_index, timeline_digest
+from ...keys import bucket_of, priority_index, timeline_digest
 from ...messages import OK, AskVersions, Checked, Failure, Message, Settle, Settled, Versions, pack_i64, unpack_i64
 from ...routing import Routing
 from ...scripting.effects import Call, CallFailed, Script, Sleep
@@ -81,7 +81,7 @@ class StrongReader:
         self.suspicion.set_topology(routing.topology)
         self._routing = routing
         self._planner = RoundPlanner(routing, self.suspicion)
-        self._digest_seed = digest_seed(routing.topology.secret)
+        self._digest_seed = routing.topology.digest_seed
         self._clock = clock
         self._random = random
         self._settling: set[bytes] = set()
@@ -102,7 +102,7 @@ class StrongReader:
     def update(self, routing: Routing) -> None:
         """Use another routing from the next batch on."""
         self._routing = routing
-        self._digest_seed = digest_seed(routing.topology.secret)
+        self._digest_seed = routing.topology.digest_seed
         self._planner.routing = routing
         self._block_reader.routing = routing
         self.suspicion.set_topology(routing.topology)

@@ -7,7 +7,7 @@ import contextlib
 import logging
 from typing import Protocol
 
-from ...carriers.base import Carrier
+from ...carriers.base import Carrier, use_secret
 from ...errors import TimeTierError
 from ...scripting.view import View
 from ...topology import Topology
@@ -56,6 +56,8 @@ class TopologyPoller:
         if topology.epoch <= known.epoch:
             return False
         self._view.update(topology)
+        if topology.secret != known.secret:  # it was rotated, or Ray has restarted
+            use_secret(self._carrier, topology.secret)
         self._carrier.update(topology.addresses)
         return True
 
