@@ -23,7 +23,7 @@ spec:
           restartPolicy: Never
           containers:
             - name: sink
-              image: rayproject/ray:2.60.0-py311   # <- the image of the RayCluster
+              image: timetier:0.2.0   # <- the image of the RayCluster
               command:
                 - ray
                 - job

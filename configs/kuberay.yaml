@@ -1,8 +1,10 @@
-# TimeTier on Kubernetes with KubeRay 1.5.1 or later: three zones with a Pod each, and the head in a Pod of its own. The
-# loss of any one of them stops nothing. docs/operate/machines.md tells how such a cluster is operated.
+# TimeTier on Kubernetes with KubeRay 1.5.1 or later: three zones with a Pod each, and the head in a Pod of its own.
+# Reads and writes go on when any one Pod is lost. If the head loses its volumes, too, all Pods restart; no data are
+# lost. docs/operate/machines.md tells how such a cluster is operated.
 #
-# 1. Build an image with Ray and TimeTier, from a checkout of TimeTier:
+# 1. Build an image with Ray and TimeTier, from a checkout of TimeTier. The compiler is for its C modules.
 #        FROM rayproject/ray:2.61.0-py311
+#        RUN sudo apt-get update && sudo apt-get install -y --no-install-recommends gcc libc6-dev
 #        COPY --chown=ray . /tmp/timetier
 #        RUN pip install --no-cache-dir /tmp/timetier
 # 2. Set the values marked with <-, here and in kuberay-sink.yaml, which moves old items to the cold tier. Then:
@@ -10,13 +12,14 @@
 # 3. The cluster starts by itself. Commands run in the head:
 #        kubectl exec svc/timetier-head-svc -- timetier status
 #
-# A changed image or template applies to new Pods only: delete the head's Pod and those of all zones, since all need the
-# same version. Volumes stay.
+# A changed image or template applies to new Pods only. For another image run `timetier down` in the head, then delete
+# its Pod and those of all zones, since all need the same version. Volumes stay.
 apiVersion: ray.io/v1
 kind: RayCluster
 metadata:
   name: timetier
 spec:
+  rayVersion: "2.61.0"          # <- that of the image; KubeRay makes no Pod in token mode without it
   authOptions:
     mode: token                 # KubeRay makes a random token, and keeps it in the Secret `timetier`
   headGroupSpec:
@@ -32,19 +35,31 @@ spec:
             image: &image timetier:0.2.0   # <- the image of step 1
             # KubeRay runs this before `ray start`. Once Ray and all zones are there, it starts what does not run yet.
             command: ["(until timetier up --config /etc/timetier/timetier.yaml; do sleep 20; done &)"]
-            env: &environment
-              - {name: RAY_worker_niceness, value: "0"}   # at Ray's default of 15 any busy program starves nodes
-              - {name: RAY_gcs_rpc_server_reconnect_timeout_s, value: "86400"}   # nodes serve while the head is away
+            env:
+              # Fault tolerance of Ray's control store: a new head Pod finds the running nodes in it, and leaves them
+              # alone. `gcsFaultToleranceOptions` does the same only with a Redis, or behind an alpha feature gate.
+              - {name: RAY_gcs_storage, value: rocksdb}
+              - {name: RAY_gcs_storage_path, value: /var/lib/gcs/2.61.0}   # <- a new folder for each rayVersion
+              # Nodes serve for a day while the head is away.
+              - &patience {name: RAY_gcs_rpc_server_reconnect_timeout_s, value: "86400"}
+              # At Ray's default of 15 any busy program starves nodes.
+              - &niceness {name: RAY_worker_niceness, value: "0"}
+              # Else Ray and the kernel kill nodes first, whichever program has filled the memory.
+              - &monitor {name: RAY_memory_monitor_refresh_ms, value: "0"}
+              - &score {name: RAY_worker_oom_score_adjustment, value: "0"}
             resources:
               requests: {cpu: "1", memory: 4Gi}
               limits: {memory: 4Gi}
             volumeMounts:
               - {name: data, mountPath: /var/lib/timetier}
+              - {name: gcs, mountPath: /var/lib/gcs}
               - {name: config, mountPath: /etc/timetier}
               - {name: shm, mountPath: /dev/shm}
         volumes:
-          - name: data          # the Router's state: without it the cluster can't be started again
+          - name: data          # the Router's state, of which the storage nodes have copies
             persistentVolumeClaim: {claimName: timetier-head}
+          - name: gcs
+            persistentVolumeClaim: {claimName: timetier-gcs}
           - name: config
             configMap: {name: timetier}
           - &shm
@@ -68,7 +83,7 @@ spec:
             - &node
               name: ray-worker
               image: *image
-              env: *environment
+              env: [*patience, *niceness, *monitor, *score]
               resources:        # <- at least what `timetier status` shows as budget_mb, and 2 GiB for Ray
                 requests: {cpu: "4", memory: 9Gi}
                 limits: {memory: 9Gi}
@@ -154,11 +169,17 @@ spec:
     - {name: http, port: 8270}
 ---
 # Volumes: SSDs for the storage tier, cheap disks for the cold tier. With a storage class whose volumeBindingMode is
-# WaitForFirstConsumer each is created in the zone of its Pod.
+# WaitForFirstConsumer each is created in the zone of its Pod. Give the head's two a class that is replicated across
+# zones, if there is one: else its Pod is away as long as its zone.
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata: {name: timetier-head}
 spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}
+---
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata: {name: timetier-gcs}
+spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 5Gi}}}
 ---
 apiVersion: v1
 kind: PersistentVolumeClaim

@@ -21,6 +21,7 @@ from timetier.jobs.sink import main
 
 CONFIGS = Path(__file__).parent.parent.parent / "configs"
 TEXTS = {str: str}
+LABEL = re.compile(r"[A-Za-z0-9]([-\w.]{0,61}[A-Za-z0-9])?", re.ASCII)
 UNITS = {"Mi": 1 << 20, "Gi": 1 << 30}
 
 # The fields of a RayCluster that the manifest uses, and their types, as in KubeRay's schema.
@@ -60,6 +61,7 @@ RAY_CLUSTER = {
     "kind": str,
     "metadata": {"name": str},
     "spec": {
+        "rayVersion": str,
         "authOptions": {"mode": str},
         "headGroupSpec": {"rayStartParams": TEXTS, "template": TEMPLATE},
         "workerGroupSpecs": [GROUP],
@@ -80,6 +82,36 @@ def misfits(value: Any, schema: Any, path: str = "") -> list[str]:
     unknown = [f"{path}.{name}" for name in value if name not in schema]
     known = [name for name in value if name in schema]
     return unknown + [wrong for name in known for wrong in misfits(value[name], schema[name], f"{path}.{name}")]
+
+
+def objections(cluster: dict[str, Any]) -> list[str]:
+    """Return why KubeRay's operator would make no Pod for a RayCluster that fits the schema.
+
+    These are the rules of its `validation.go` for the fields in `RAY_CLUSTER`.
+    """
+    spec, name = cluster["spec"], cluster["metadata"]["name"]
+    head, workers = spec["headGroupSpec"], spec["workerGroupSpecs"]
+    groups = [head, *workers]
+    variables = environment(head) if head["template"]["spec"]["containers"] else {}
+    version = re.match(r"v?(\d+)\.(\d+)", spec.get("rayVersion", ""))
+    has_tokens = version is not None and (int(version[1]), int(version[2])) >= (2, 52)
+    labels = [label for group in workers for label in group.get("labels", {}).items()]
+    kept = {
+        "name": len(name) <= 53 and re.fullmatch(r"[a-z]([-a-z0-9]*[a-z0-9])?", name),
+        "containers": all(group["template"]["spec"]["containers"] for group in groups),
+        "replicas": all(0 <= group.get("minReplicas", -1) <= group.get("maxReplicas", -1) for group in workers),
+        "labels as an option": all("labels" not in group["rayStartParams"] for group in groups),
+        "labels": all(LABEL.fullmatch(key.split("/")[-1]) and LABEL.fullmatch(value or "a") for key, value in labels),
+        "Redis without its options": not {"RAY_REDIS_ADDRESS", "REDIS_USERNAME"} & set(variables)
+        and "redis-username" not in head["rayStartParams"],
+        "autoscaler": variables.get("RAY_enable_autoscaler_v2") not in ("1", "true"),
+        "token": has_tokens or spec.get("authOptions", {}).get("mode") != "token",
+    }
+    return [rule for rule, is_kept in kept.items() if not is_kept]
+
+
+def environment(group: dict[str, Any]) -> dict[str, str]:
+    return {found["name"]: found["value"] for found in group["template"]["spec"]["containers"][0]["env"]}
 
 
 class Manifest:
@@ -128,6 +160,55 @@ def test_the_cluster_has_only_fields_and_options_that_kuberay_and_ray_know(manif
 def test_a_field_that_kuberay_does_not_know_is_found() -> None:
     found = {"kind": 1, "metadata": {"nmae": "a"}, "spec": {"workerGroupSpecs": [{"labels": {"a": 1}}]}}
     assert misfits(found, RAY_CLUSTER) == [".kind", ".metadata.nmae", ".spec.workerGroupSpecs[0].labels.a"]
+
+
+def test_the_operator_accepts_the_cluster(manifest: Manifest) -> None:
+    assert objections(manifest.cluster) == []
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "rule"),
+    [
+        ('rayVersion: "2', '# "2', "token"),
+        ('rayVersion: "2', 'rayVersion: "2.51.9" # "', "token"),
+        ('rayVersion: "2', 'rayVersion: "latest" # "', "token"),
+        ("  name: timetier", "  name: 1timetier", "name"),
+        ("  name: timetier", "  name: " + "t" * 54, "name"),
+        ("containers:\n            - *node", "containers: []", "containers"),
+        ("minReplicas: 1", "minReplicas: 2", "replicas"),
+        ("maxReplicas: 1", "", "replicas"),
+        ('num-cpus: "0"', "labels: zone=a", "labels as an option"),
+        ("labels: {zone: a}", "labels: {zone: a b}", "labels"),
+        ("name: RAY_gcs_storage,", "name: RAY_REDIS_ADDRESS,", "Redis without its options"),
+        ("RAY_gcs_storage, value: rocksdb", 'RAY_enable_autoscaler_v2, value: "1"', "autoscaler"),
+    ],
+)
+def test_what_the_operator_rejects_is_found(old: str, new: str, rule: str) -> None:
+    cluster = next(yaml.safe_load_all((CONFIGS / "kuberay.yaml").read_text().replace(old, new, 1)))
+    assert objections(cluster) == [rule]
+
+
+def test_the_image_has_the_stated_ray_and_a_compiler_before_timetier_is_installed(manifest: Manifest) -> None:
+    recipe = re.findall(r"^# +((?:FROM|RUN|COPY) .*)", (CONFIGS / "kuberay.yaml").read_text(), re.MULTILINE)
+    assert recipe[0].startswith(f"FROM rayproject/ray:{manifest.cluster['spec']['rayVersion']}-")
+    assert {"gcc", "libc6-dev"} <= set(" ".join(recipe[:-1]).split())
+    assert recipe[-1].startswith("RUN pip install")
+    pods = [manifest.head, *manifest.zones, sink_job()]
+    assert len({pod["template"]["spec"]["containers"][0]["image"] for pod in pods}) == 1
+
+
+def test_ray_has_the_settings_of_the_page_on_machines_and_its_control_store_on_a_volume(manifest: Manifest) -> None:
+    page = (CONFIGS.parent / "docs" / "operate" / "machines.md").read_text()
+    settings = dict(re.findall(r"\b(RAY_[a-z_]+)=(\S+)", page))
+    head = environment(manifest.head)
+    store = Path(head["RAY_gcs_storage_path"])
+    assert head == {**settings, "RAY_gcs_storage_path": str(store)}
+    assert (head["RAY_gcs_storage"], head["RAY_memory_monitor_refresh_ms"]) == ("rocksdb", "0")
+    assert "persistentVolumeClaim" in mounts(manifest.head)[str(store.parent)]
+    assert store.name == manifest.cluster["spec"]["rayVersion"]
+    assert not store.is_relative_to(manifest.config.data_dir), "a copy of the data must get a new Ray session"
+    for group in manifest.zones:
+        assert environment(group) == {name: value for name, value in head.items() if "gcs_storage" not in name}
 
 
 def test_each_zone_gets_its_replicas_and_room_for_them(manifest: Manifest) -> None:

@@ -7,8 +7,8 @@
         zones.start("b")                          # the machine is switched on again
 
 A zone is a *machine* with its own address (of 127.0.0.0/8, or one of `addresses`), its own temporary folders and the
-label `zone=NAME`. With network namespaces, pass `addresses` and `wrap`; then a zone can also be partitioned. Only the
-head is never killed: Ray itself does not survive that.
+label `zone=NAME`. With network namespaces, pass `addresses` and `wrap`; then a zone can also be partitioned. The head
+can be killed and started, too, if its control store is durable.
 
 Processes are identified by their session and by the TMPDIR that only their zone has, so no other process is ever ended.
 If this process is killed itself, a watchdog ends them. This module does not import Ray at its top: Ray reads its
@@ -59,6 +59,7 @@ class RayZones:
     `Wrap`; not used for the head. `labels`: further labels of a zone's Ray node; a `zone` among them replaces its name
     there, for several machines in one zone. `num_cpus`: of each. `health_check_s`: interval of Ray's health checks
     (Ray's own default: 3 s); a node is declared dead after five failures, and has ten seconds to answer each check.
+    `durable_head`: with the fault tolerance that `docs/operate/machines.md` sets up.
     """
 
     def __init__(
@@ -71,6 +72,7 @@ class RayZones:
         labels: Mapping[str, Mapping[str, str]] | None = None,
         num_cpus: int = 1,
         health_check_s: float = 1.0,
+        durable_head: bool = False,
     ) -> None:
         self.folder = folder.absolute()
         self.zones = list(zones)
@@ -82,6 +84,12 @@ class RayZones:
         self._labels = {zone: {"zone": zone, **(labels or {}).get(zone, {})} for zone in self.zones}
         self._num_cpus = num_cpus
         self._health_check_s = health_check_s
+        durable = {
+            "RAY_gcs_storage": "rocksdb",
+            "RAY_gcs_storage_path": str(self.folder / "gcs"),
+            "RAY_gcs_rpc_server_reconnect_timeout_s": "86400",
+        }
+        self._settings = durable if durable_head else {}
         self._temp = Path(tempfile.mkdtemp(prefix="tz", dir="/tmp"))  # short, since the path of a socket is limited
         self._leaders: dict[str, tuple[int, str]] = {}  # of each started machine: pid, start time
         self._watcher: subprocess.Popen[bytes] | None = None
@@ -139,6 +147,9 @@ class RayZones:
         Raises AssertionError with the end of its log if it does not join.
         """
         assert zone not in self._leaders, f"zone {zone} runs"
+        if zone == HEAD:
+            self._start_head()
+            return
         labels = ",".join(f"{name}={value}" for name, value in self._labels[zone].items())
         options = [f"--address={self.address}", f"--labels={labels}", f"--num-cpus={self._num_cpus}"]
         self._start_ray(zone, options, self._wrap)
@@ -170,6 +181,7 @@ class RayZones:
             "RAY_AUTH_TOKEN_PATH": str(self.folder / "token"),
             "RAY_USAGE_STATS_ENABLED": "0",
             "RAY_ADDRESS": self.address,
+            **self._settings,
         }
 
     def use(self) -> None:
@@ -193,16 +205,16 @@ class RayZones:
     # ------------------------------------------------------------ machinery
 
     def _start_head(self) -> None:
-        ports = _free_ports(3)
+        ports = _free_ports(2)
+        self.address = self.address or f"{self.addresses[HEAD]}:{ports[0]}"
         options = [
             "--head",
-            f"--port={ports[0]}",
+            f"--port={self.address.rpartition(':')[2]}",
             f"--ray-client-server-port={ports[1]}",
             "--include-dashboard=false",
             "--num-cpus=1",
         ]
         self._start_ray(HEAD, options, lambda zone, command: command)
-        self.address = f"{self.addresses[HEAD]}:{ports[0]}"
 
     def _start_ray(self, machine: str, options: list[str], wrap: Wrap) -> None:
         for attempt in range(1, _ATTEMPTS + 1):
