@@ -7,6 +7,8 @@ token, so that only users who can read the data folder may use the cluster.
 A copy of a data folder contains the description, too, but of the original's Ray. So the head keeps a file of its folder
 open and locked, `<data folder>/ray/running`: in a moved folder this is the same file, in a copy it is another one.
 
+`jobs/supervisor.py` restarts it after a crash. Whoever cleans up after a crash first keeps the evidence (`endings.py`).
+
 This module must not import Ray at the top: Ray reads its authentication settings once, so `use_local_ray` must set
 them before the first `import ray`.
 """
@@ -32,8 +34,10 @@ import msgspec
 
 from ...cluster.errors import ConfigError, Unavailable
 from ...cluster.support.durable_file import make_folder_durably, private_opener, write_durably
-from .processes import process_family, send_signal, start_time, wait_for_exit
+from .endings import CRASH, REBOOT, VITAL_PARTS, Ending, crash_reason, keep_logs, read_ending, write_ending
+from .processes import children_named, is_of_earlier_boot, process_family, send_signal, start_time, wait_for_exit
 from .proxies import proxy_exceptions
+from .supervisor_lock import supervisor_dismissed
 
 _LONGEST_TEMP_DIR = 38  # bytes: Ray adds about 60 for its sockets, and a socket's path is limited to 107
 _RAY_OWN_PORTS = range(10002, 20000)  # Ray's proxy for `ray://` clients allocates these
@@ -64,6 +68,12 @@ _LOW_IDLE_CPU = {
     "RAY_LOG_MONITOR_MANY_FILES_THRESHOLD": "0",  # look for new log files twice a second, not ten times
     "METRICS_RECORD_INTERVAL_S": "60",  # memory of its dashboard's processes, which is slow to add up
 }
+_SPARE_NODES = {
+    # When any program fills the machine's memory, Ray kills its own workers, restartable ones first, and has the kernel
+    # prefer them, too. With these defaults the kernel kills the largest process.
+    "RAY_memory_monitor_refresh_ms": "0",
+    "RAY_worker_oom_score_adjustment": "0",
+}
 
 
 class LocalRay(msgspec.Struct, frozen=True):
@@ -73,7 +83,7 @@ class LocalRay(msgspec.Struct, frozen=True):
     `temp_dir`: private folder of its sockets and logs, removed when it is stopped. `address`: for `ray.init`; empty
     until the head is ready. `client_address`: for `ray://`. `dashboard_port`: on this machine. `mark`: inode number of
     the file that the head keeps open, 0 if an earlier version has started it. `data_dir`: path of the folder at that
-    time.
+    time. `parts`: pid and start time of its `VITAL_PARTS`, where the system lists them.
     """
 
     pid: int
@@ -84,6 +94,15 @@ class LocalRay(msgspec.Struct, frozen=True):
     address: str = ""
     mark: int = 0
     data_dir: str = ""
+    parts: dict[str, tuple[int, str]] = msgspec.field(default_factory=dict)
+
+    def lost_parts(self) -> list[str]:
+        """Return the vital parts that have ended. The head exits only if they did so with an error."""
+        return [name for name, (pid, started) in sorted(self.parts.items()) if start_time(pid) != started]
+
+    def is_whole(self) -> bool:
+        """Return whether the head and its vital parts are running."""
+        return _is_running(self) and not self.lost_parts()
 
     @property
     def client_address(self) -> str:
@@ -93,9 +112,45 @@ class LocalRay(msgspec.Struct, frozen=True):
 def find_local_ray(data_dir: Path) -> LocalRay | None:
     """Return the local Ray of this data folder if it is running and ready, else None."""
     record = _read_record(data_dir)
-    if record is None or not record.address or not _is_running(record):
+    if record is None or not record.address or not record.is_whole():
         return None
     return record if _is_own(data_dir, record) else None
+
+
+def has_crashed(data_dir: Path) -> bool:
+    """Return whether the local Ray of this data folder is lost, and nobody has cleaned up after it yet."""
+    record = _ready_record(data_dir)
+    return record is not None and not record.is_whole()
+
+
+def last_ending(data_dir: Path) -> Ending | None:
+    """Return the last end of the cluster in this data folder's Ray, even if nobody has recorded it yet."""
+    record, last = _ready_record(data_dir), read_ending(data_dir)
+    if record is None or record.is_whole() or (last is not None and last.ray == record.temp_dir):
+        return last
+    signs = (_marker_path(data_dir), _log_path(data_dir), _logs_of_ray(record) / "debug_state.txt")
+    at = max(map(_changed_at, signs))
+    logs = f"{time.strftime('%Y%m%d-%H%M%S', time.gmtime(at))}-{record.pid}"
+    if is_of_earlier_boot(record.started):
+        return Ending(at, REBOOT, "the machine was restarted", logs, ray=record.temp_dir)
+    head_log = ""
+    with contextlib.suppress(OSError):
+        head_log = _log_path(data_dir).read_text(errors="replace")
+    reason = crash_reason(head_log, record.lost_parts() if _is_running(record) else [])
+    return Ending(at, CRASH, reason, logs, ray=record.temp_dir)
+
+
+def note_ending(data_dir: Path, cause: str, reason: str) -> None:
+    """Record that the cluster in this data folder's Ray is ended on purpose, unless it has ended already."""
+    record, last = _ready_record(data_dir), last_ending(data_dir)
+    if record is not None and (last is None or last.ray != record.temp_dir):
+        write_ending(data_dir, Ending(time.time(), cause, reason, ray=record.temp_dir))
+
+
+def note_sign_of_life(data_dir: Path) -> None:
+    """Record that the local Ray has been running until now: after a power cut nothing else tells when it ended."""
+    with contextlib.suppress(OSError):
+        os.utime(_marker_path(data_dir))
 
 
 def remark_on_copy(data_dir: Path) -> str:
@@ -158,7 +213,7 @@ def start_local_ray(
         if not token.exists() or (record is not None and not _is_own(data_dir, record)):
             # The token of a copy must not give access to the original.
             write_durably(token, secrets.token_hex(32).encode())
-        stop_local_ray(data_dir)  # cleans up after one that never became ready or was killed
+        _stop(data_dir)  # cleans up after one that never became ready or was killed
         quick_ends = 0
         while True:
             began = time.monotonic()
@@ -172,16 +227,25 @@ def start_local_ray(
 
 
 def stop_local_ray(data_dir: Path) -> bool:
-    """Stop the local Ray of this data folder with all its processes. Return False if its head was not running.
+    """Stop the local Ray of this data folder with all its processes, and its supervisor.
 
-    Raises Unavailable when it does not end.
+    Return False if its head was not running. Raises Unavailable when it does not end.
     """
+    with supervisor_dismissed(data_dir):
+        return _stop(data_dir)
+
+
+def _stop(data_dir: Path) -> bool:
     record = _read_record(data_dir)
     if record is None:
         return False
     was_running = False
     if _is_own(data_dir, record):
         was_running = _is_running(record)
+        if has_crashed(data_dir) and (ending := last_ending(data_dir)) is not None:
+            write_ending(data_dir, ending)
+            if ending.logs:
+                keep_logs(data_dir, ending.logs, [_log_path(data_dir), *_logs_of_ray(record).glob("*")])
         _end(record)
     _record_path(data_dir).unlink(missing_ok=True)
     return was_running
@@ -193,8 +257,8 @@ def _end(record: LocalRay) -> None:
     head = {record.pid: record.started}
     running = {**head, **process_family(record.pid, record.started, environment)}
     try:
-        # The head stops its processes itself. Without a head, each of them gets the signal.
-        was_running = _is_running(record)
+        # The head stops its processes itself. After a crash, each of them gets the signal.
+        was_running = record.is_whole()
         send_signal(head if was_running else running, signal.SIGTERM)
         is_ready = was_running and bool(record.address)  # before that it may not handle SIGTERM
         if not wait_for_exit(running, _END_S if is_ready else _END_ORPHANS_S):
@@ -239,8 +303,12 @@ def _start(data_dir: Path, num_cpus: int | None, client_port: int | None, deadli
         _check_free(client_port)
         ports[1] = client_port
     temp_dir = _short_temp_dir()
-    log_path = _folder(data_dir) / "head.log"
-    with open(log_path, "wb", opener=private_opener) as log, _marker_path(data_dir).open("wb") as marker:
+    log_path = _log_path(data_dir)
+    with (
+        open(log_path, "wb", opener=private_opener) as log,
+        _marker_path(data_dir).open("wb") as marker,
+        _kept_from_cleaners(temp_dir) as kept,
+    ):
         fcntl.flock(marker, fcntl.LOCK_EX)  # the head inherits the lock, and holds it until it ends
         process = subprocess.Popen(
             _command(temp_dir, ports, num_cpus),
@@ -250,7 +318,7 @@ def _start(data_dir: Path, num_cpus: int | None, client_port: int | None, deadli
             start_new_session=True,
             cwd=data_dir,
             env=_child_environment(data_dir, temp_dir),
-            pass_fds=[marker.fileno()],
+            pass_fds=[marker.fileno(), kept],
         )
         number = os.fstat(marker.fileno()).st_ino
     record = LocalRay(
@@ -272,13 +340,26 @@ def _start(data_dir: Path, num_cpus: int | None, client_port: int | None, deadli
             if deadline.is_over():
                 raise Unavailable(f"the local Ray was not ready in time; {_log_tail(log_path)}")
             deadline.pause("the local Ray to be ready")
-        record = msgspec.structs.replace(record, address=ready.read_text().strip())
+        parts = children_named(process.pid, VITAL_PARTS)
+        record = msgspec.structs.replace(record, address=ready.read_text().strip(), parts=parts)
         write_durably(_record_path(data_dir), msgspec.json.encode(record))
     except BaseException:
         _end(record)
         _record_path(data_dir).unlink(missing_ok=True)
         raise
     return record
+
+
+@contextlib.contextmanager
+def _kept_from_cleaners(folder: str) -> Iterator[int]:
+    """Yield a descriptor that locks a folder: else systemd-tmpfiles removes what is in it after some days."""
+    descriptor = os.open(folder, os.O_RDONLY)
+    try:
+        with contextlib.suppress(OSError):  # not all file systems can lock folders
+            fcntl.flock(descriptor, fcntl.LOCK_SH)
+        yield descriptor
+    finally:
+        os.close(descriptor)
 
 
 def _targets(metrics_port: int) -> bytes:
@@ -322,6 +403,7 @@ def _child_environment(data_dir: Path, temp_dir: str) -> dict[str, str]:
     mine = {k: v for k, v in os.environ.items() if k not in {"RAY_ADDRESS", "RAY_AUTH_TOKEN"}}
     return {
         **_LOW_IDLE_CPU,
+        **_SPARE_NODES,
         **mine,
         **settings_of_local_ray(data_dir),
         "TMPDIR": str(_inner_tmp(temp_dir)),  # removed when the Ray is stopped, with the files of killed processes
@@ -363,6 +445,27 @@ def _record_path(data_dir: Path) -> Path:
 
 def _marker_path(data_dir: Path) -> Path:
     return _folder(data_dir) / "running"
+
+
+def _log_path(data_dir: Path) -> Path:
+    return _folder(data_dir) / "head.log"
+
+
+def _logs_of_ray(record: LocalRay) -> Path:
+    return _inner(record.temp_dir) / "session_latest" / "logs"
+
+
+def _changed_at(path: Path) -> float:
+    try:
+        return path.stat().st_mtime
+    except OSError:
+        return 0.0
+
+
+def _ready_record(data_dir: Path) -> LocalRay | None:
+    """Return the record of this folder's own Ray if that has become ready, whether it still runs or not."""
+    record = _read_record(data_dir)
+    return record if record is not None and record.address and _is_own(data_dir, record) else None
 
 
 def _is_own(data_dir: Path, record: LocalRay) -> bool:

@@ -10,6 +10,7 @@ import os
 import signal
 import subprocess
 import time
+from collections.abc import Container
 from pathlib import Path
 
 _POLL_S = 0.05
@@ -62,6 +63,22 @@ def process_family(leader: int, leader_started: str, environment: str) -> dict[i
     return {pid: since for pid, since in found.items() if since.startswith(boot + ":") and pid != os.getpid()}
 
 
+def children_named(parent: int, names: Container[str]) -> dict[str, tuple[int, str]]:
+    """Return the running children of a process whose program has one of the names: name -> pid and `start_time`."""
+    found = {}
+    for path in Path("/proc").glob("[0-9]*"):
+        pid = int(path.name)
+        with contextlib.suppress(OSError):  # it has ended meanwhile
+            if int(_stat(pid)[1]) == parent and (name := os.fsdecode((path / "comm").read_bytes()).strip()) in names:
+                found[name] = (pid, start_time(pid))
+    return found
+
+
+def is_of_earlier_boot(started: str) -> bool:
+    """Return whether the machine has been restarted since a `start_time`. False without /proc."""
+    return Path("/proc/self").exists() and started.partition(":")[0] not in ("", start_time(os.getpid()).split(":")[0])
+
+
 def send_signal(processes: dict[int, str], number: signal.Signals) -> None:
     """Send a signal to those processes that still run. Raises PermissionError."""
     for pid, since in processes.items():
@@ -82,4 +99,5 @@ def wait_for_exit(processes: dict[int, str], timeout_s: float) -> bool:
 
 def _stat(pid: int) -> list[str]:
     """Return the fields of /proc/PID/stat, from `state` on. Raises FileNotFoundError or ProcessLookupError."""
-    return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()  # the name before them may contain spaces
+    text = Path(f"/proc/{pid}/stat").read_text(errors="replace")
+    return text.rpartition(")")[2].split()  # the name before them may contain any bytes

@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+import contextlib
+import os
 import tempfile
 from pathlib import Path
 
 import click
 
-from ...actors.runtime.local_ray import find_local_ray, remark_on_copy, start_local_ray, stop_local_ray
-from ...actors.runtime.ray_session import default_data_dir
+from ...actors.runtime.endings import DOWN, note_start
+from ...actors.runtime.local_ray import find_local_ray, note_ending, remark_on_copy, start_local_ray, stop_local_ray
+from ...actors.runtime.ray_session import default_data_dir, is_connected, locate_ray
+from ...actors.runtime.supervisor_lock import find_supervisor, supervisor_dismissed
 from ...cluster.errors import ConfigError, Unavailable
 from ...cluster.support import formatting
 from ...cluster.support.durable_file import make_folder_durably
-from .common import ClusterOptions, cluster_options, enter, json_option, note, progress, show
+from .common import NAMESPACE, ClusterOptions, cluster_options, enter, json_option, note, one_line, progress, show
 from .dashboard import dashboard_place
 from .status import headline_and_alarms
 
@@ -26,6 +30,7 @@ _OF_RAY_DATA = {
     "_dataset_stats_actor",
     "_dataset_stats_summary_actor",
     "ray.dataset",
+    "ray_data_shuffle_disk",
 }
 
 
@@ -53,22 +58,52 @@ _OF_RAY_DATA = {
     envvar="TIMETIER_RAY_CLIENT_PORT",
     help="Port of the local Ray for ray:// clients.  [default: $TIMETIER_RAY_CLIENT_PORT or any free one]",
 )
+@click.option(
+    "--foreground",
+    is_flag=True,
+    help="Keep running until SIGTERM or Ctrl-C, and then stop the cluster; for systemd and containers.",
+)
+# Passed by the supervisor: its data folder, spelled as at the first start, whereas --data-dir resolves links.
+@click.option("--supervised", type=click.Path(path_type=Path), hidden=True)
 @cluster_options
 def up(
     config_file: Path | None,
     timeout_s: float,
     client_port: int | None,
+    foreground: bool,
+    supervised: Path | None,
     cluster: ClusterOptions,
 ) -> int:
     """Start a cluster in the background.
 
-    Without --address it also starts a local Ray for the data folder. If the cluster runs already, it starts only the
-    actors that are missing. The exit status is 0 if all of them serve.
+    Without --address it also starts a local Ray for the data folder, and a supervisor that restarts both if Ray
+    crashes. If the cluster runs already, it starts only the actors that are missing. The exit status is 0 if all of
+    them serve.
     """
     from ...cluster.config.model import load_config
+    from ..supervisor import RUNS_IN_PART, Orders, supervise_in_background, supervise_in_foreground
 
+    if foreground and cluster.address is not None:
+        raise click.UsageError("--foreground runs a local Ray: leave out --address, and unset RAY_ADDRESS")
+    cluster = cluster._replace(data_dir=supervised or cluster.data_dir)
     config = None if config_file is None else load_config(config_file, data_dir=cluster.data_dir)
     folder = cluster.data_dir or (Path(config.data_dir) if config is not None else default_data_dir())
+    namespace = cluster.given_namespace or (NAMESPACE if config is None else config.namespace)
+    orders = Orders(str(folder.absolute()), namespace, timeout_s, client_port)
+    if foreground:
+        _make_data_folder(folder)
+        make_folder_durably(folder / "ray")
+        options = [f"--config={config_file}"] * (config_file is not None) + ["--json"] * cluster.as_json
+        return supervise_in_foreground(orders, options, note)
+    environment = dict(os.environ)  # before Ray changes it
+
+    def supervise() -> None:
+        if cluster.address is None and not supervised:
+            try:
+                supervise_in_background(orders, environment)
+            except OSError as error:
+                note(f"nothing restarts the local Ray if it crashes: no supervisor can be started ({error.strerror})")
+
     client_address = ""
     if cluster.address is None:
         _make_data_folder(folder)
@@ -76,6 +111,7 @@ def up(
         client_address = start_local_ray(
             folder, client_port=client_port, timeout_s=timeout_s, report=note
         ).client_address
+        note_start(folder)
     try:
         enter(folder, cluster.address)
         from ...actors.control.launch import start_cluster
@@ -94,30 +130,54 @@ def up(
                 timeout_s=timeout_s,
                 progress=report_start,
             )
-    except BaseException:
-        note("actors that have started keep running: `timetier up` starts the rest, `timetier down` stops them")
+    except BaseException as error:
+        if isinstance(error, Unavailable) and cluster.address is None and _has_nodes(folder, namespace):
+            supervise()  # one broken disk must not cost the other nodes their restarts
+            if supervised:
+                note(f"timetier: {one_line(error.message)}")
+                _start_dashboard(namespace)
+                return RUNS_IN_PART
+        if not supervised:
+            note("actors that have started keep running: `timetier up` starts the rest, `timetier down` stops them")
         raise
-    address = _start_dashboard(found["namespace"])
+    supervise()
+    address, login = _start_dashboard(found["namespace"])
     lines = [*headline_and_alarms(found), "", f"data:       {folder}"]
-    lines += [f"dashboard:  {address}"] if address else []
+    lines += [f"dashboard:  {login}"] if login else []
     lines += [f"Ray:        {client_address}"] if client_address else []
     lines += ["more:       `timetier status`, `timetier --help`"]
     text = "\n".join(lines)
     show(
-        {**found, "data_dir": str(folder), "dashboard": address, "ray_client": client_address},
+        {
+            **found,
+            "data_dir": str(folder),
+            "dashboard": address,
+            "dashboard_login": login,
+            "ray_client": client_address,
+        },
         text,
         as_json=cluster.as_json,
     )
-    return 0 if found["state"] == "serving" else 1
+    return 0 if found["state"] == "serving" else RUNS_IN_PART if supervised else 1
 
 
-def _start_dashboard(namespace: str) -> str:
-    """Start the dashboard and return its address, "" if that fails: the cluster does not need it."""
+def _has_nodes(folder: Path, namespace: str) -> bool:
+    """Return whether the local Ray runs, with more of the cluster than its Router."""
+    if find_local_ray(folder) is None or not is_connected():
+        return False
+    from ...actors.control.actor_calls import running_actors
+
+    return len(running_actors(namespace)) > 1
+
+
+def _start_dashboard(namespace: str) -> tuple[str, str]:
+    """Start the dashboard; return its address and one that logs in, "" if that fails: the cluster does not need it."""
     try:
-        return dashboard_place(namespace)["address"]
+        found = dashboard_place(namespace)
+        return found["address"], found["login"]
     except Unavailable as error:
         note(error.message)
-        return ""
+        return "", ""
 
 
 def _make_data_folder(folder: Path) -> None:
@@ -137,9 +197,18 @@ def _make_data_folder(folder: Path) -> None:
 def down(cluster: ClusterOptions) -> None:
     """Stop the cluster; its data is kept.
 
-    Stops all its actors, a running sink, and the local Ray if there is one.
+    Stops all its actors, a running sink, and the local Ray with its supervisor if there is one.
     """
     folder = cluster.data_dir or default_data_dir()
+    is_local = cluster.address is None or locate_ray(cluster.address, folder).settings is not None
+    supervisor = find_supervisor(folder) if is_local else None
+    # That of a cluster in another namespace goes on, as that cluster does.
+    stays = supervisor is not None and supervisor.namespace != cluster.namespace and find_local_ray(folder) is not None
+    with supervisor_dismissed(folder) if is_local and not stays else contextlib.nullcontext():
+        _stop(cluster, folder, is_local=is_local)
+
+
+def _stop(cluster: ClusterOptions, folder: Path, *, is_local: bool) -> None:
     if cluster.address is None and find_local_ray(folder) is None:
         remark = remark_on_copy(folder)
         stop_local_ray(folder)  # cleans up after one that was killed
@@ -149,6 +218,8 @@ def down(cluster: ClusterOptions) -> None:
     from ...actors.control.launch import stop_cluster
 
     stopped = stop_cluster(cluster.namespace)
+    if is_local and stopped:
+        note_ending(folder, DOWN, "it was stopped by `timetier down`")
     ray_stopped = cluster.address is None and _stop_own_ray(folder)
     text = f"stopped {len(stopped)} actors" + (" and the local Ray" if ray_stopped else "") + "; data is kept"
     show({"stopped": stopped, "ray_stopped": ray_stopped}, text, as_json=cluster.as_json)

@@ -1,0 +1,86 @@
+"""How often Ray has restarted each actor of a cluster, and why its last process ended. From Ray's own tables."""
+
+from __future__ import annotations
+
+import logging
+from typing import Any
+
+import ray
+from ray.core.generated import common_pb2, gcs_pb2
+
+from ..runtime.ray_session import is_ray_client
+
+REASONS = {
+    "out_of_memory": "Ray killed it because its machine was almost out of memory",
+    "killed": "it was killed, by a signal or by the kernel for lack of memory, or it crashed",
+    "signal": "it was stopped by a signal",
+    "ray_node_lost": "its machine left the Ray cluster",
+    "requested": "it was restarted on request",
+    "error": "it ended with an error",
+    "unknown": "Ray does not tell why",
+}
+"""The causes of an end, and the same for people."""
+
+_ASK_S = 10.0
+
+logger = logging.getLogger(__name__)
+_messages: Any = gcs_pb2
+_common: Any = common_pb2
+
+
+def node_ends(namespace: str) -> dict[str, dict[str, Any]]:
+    """Return `restarts` and `last_end` of each actor, by name; nothing if Ray does not tell. Blocks.
+
+    `last_end`: None before the first restart, else `at` (seconds since 1970, or None), `cause` and `reason`.
+    """
+    try:
+        if not is_ray_client():
+            return _read(namespace)
+        task: Any = ray.remote(num_cpus=0, max_retries=0)(_read)  # `ray://` has no access to the tables
+        return dict(ray.get(task.remote(namespace), timeout=_ASK_S))
+    except (ray.exceptions.RayError, AttributeError) as error:  # the tables are not a public API
+        logger.debug("Ray does not tell why actors have ended: %s", error)
+        return {}
+
+
+def _read(namespace: str) -> dict[str, dict[str, Any]]:
+    internals: Any = ray
+    tables = internals._private.state.state._connect_and_get_accessor()
+    rows = [row for state in ("ALIVE", "RESTARTING") for row in tables.get_actor_table(None, state)]
+    return {
+        actor.name: {
+            "restarts": actor.num_restarts,
+            "last_end": _last_end(tables, actor) if actor.num_restarts else None,
+        }
+        for actor in map(_messages.ActorTableData.FromString, rows)
+        if actor.ray_namespace == namespace and actor.name
+    }
+
+
+def _last_end(tables: Any, actor: Any) -> dict[str, Any]:
+    earlier = getattr(actor, "previous_incarnations", ())  # older versions of Ray don't keep them
+    if not earlier:
+        return describe_end(None, is_machine_lost=False)
+    row = tables.get_worker_info(ray.WorkerID(earlier[-1].worker_id))
+    is_lost = any(node["NodeID"] == earlier[-1].node_id.hex() and not node["Alive"] for node in ray.nodes())
+    return describe_end(_messages.WorkerTableData.FromString(row) if row else None, is_machine_lost=is_lost)
+
+
+def describe_end(worker: Any, *, is_machine_lost: bool) -> dict[str, Any]:
+    """Return the `last_end` of a process. `worker`: its row in Ray's table, None if there is none."""
+    has_ended = worker is not None and not worker.is_alive
+    at_ms = worker.end_time_ms if has_ended else 0
+    kind = _common.WorkerExitType.Name(worker.exit_type) if has_ended else ""
+    if kind == "NODE_OUT_OF_MEMORY":
+        cause = "out_of_memory"
+    elif is_machine_lost:
+        cause = "ray_node_lost"
+    elif not has_ended:
+        cause = "unknown"
+    elif "connection error" in worker.exit_detail:  # all that Ray sees of a process that had no time for a last word
+        cause = "killed"
+    elif "SIGTERM" in worker.exit_detail or "by a signal" in worker.exit_detail:
+        cause = "signal"
+    else:
+        cause = "requested" if kind.startswith("INTENDED_") else "error"
+    return {"at": at_ms / 1000 or None, "cause": cause, "reason": REASONS[cause]}

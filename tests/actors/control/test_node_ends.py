@@ -1,0 +1,61 @@
+"""Why an actor's process has ended is read from Ray, and told in our words."""
+
+from __future__ import annotations
+
+import os
+import signal
+from pathlib import Path
+from typing import Any
+
+import pytest
+import ray
+from ray.core.generated import gcs_pb2
+from support.waiting import until
+from timetier.actors.control.actor_calls import start_actor
+from timetier.actors.control.node_ends import REASONS, describe_end, node_ends
+
+
+def test_each_end_of_an_actor_is_told_and_the_kernel_does_not_prefer_it(ray_session: None, namespace: str) -> None:
+    class Node:
+        async def pid(self) -> int:
+            return os.getpid()
+
+    node = start_actor(Node, "cache-0-0", namespace)
+
+    def pid() -> int:
+        return int(ray.get(node.pid.options(max_task_retries=-1).remote(), timeout=600))
+
+    def end_after(restarts: int) -> Any:
+        until(lambda: node_ends(namespace).get("cache-0-0", {}).get("restarts") == restarts)
+        pid()
+        until(lambda: node_ends(namespace)["cache-0-0"]["last_end"]["at"])
+        return node_ends(namespace)["cache-0-0"]["last_end"]["cause"]
+
+    try:
+        assert Path(f"/proc/{pid()}/oom_score_adj").read_text() in ("0\n", Path("/proc/self/oom_score_adj").read_text())
+        assert node_ends(namespace) == {"cache-0-0": {"restarts": 0, "last_end": None}}
+        os.kill(pid(), signal.SIGKILL)
+        assert end_after(1) == "killed"
+        ray.kill(node, no_restart=False)
+        assert end_after(2) == "requested"
+        os.kill(pid(), signal.SIGTERM)
+        assert end_after(3) == "signal"
+    finally:
+        ray.kill(node)
+
+
+@pytest.mark.parametrize(
+    ("row", "is_machine_lost", "cause"),
+    [
+        ({"exit_type": "NODE_OUT_OF_MEMORY", "exit_detail": "Ray's long text"}, False, "out_of_memory"),
+        ({"exit_type": "USER_ERROR"}, False, "error"),
+        ({"is_alive": True}, True, "ray_node_lost"),
+        (None, True, "ray_node_lost"),
+        (None, False, "unknown"),
+    ],
+)
+def test_other_ends(row: dict[str, Any] | None, is_machine_lost: bool, cause: str) -> None:
+    messages: Any = gcs_pb2
+    worker = None if row is None else messages.WorkerTableData(**row)
+    found = describe_end(worker, is_machine_lost=is_machine_lost)
+    assert found == {"at": None, "cause": cause, "reason": REASONS[cause]}
