@@ -42,7 +42,7 @@ def own_host(network: NetworkConfig) -> str:
 
 
 def ray_session() -> str:
-    """Return the session name of the connected Ray, which changes each time its head is started."""
+    """Return the session name of the connected Ray, which changes when its head starts without a control store."""
     from ray._private import worker
 
     connected: Any = worker.global_worker
