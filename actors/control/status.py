@@ -24,6 +24,7 @@ from ..runtime.ray_nodes import nodes_away
 from ..runtime.ray_session import connect_ray
 from .actor_calls import call_actor, current_topology, find_actor, root_cause, running_actors, running_router
 from .alarms import alarms_of, state_of
+from .node_ends import node_ends
 
 STATUS_S = 10.0
 _AWAY_S = 0.05  # time-out for a node whose place has no Ray node: only a process that outlived its raylet can respond
@@ -65,6 +66,9 @@ def cluster_status(
     names = [*expected, *(name for name in running if name not in {*expected, ROUTER})]
     away = nodes_away(zones, places)
     states = actor_statuses(namespace, [ROUTER, *[AUTOSCALER] * follows_load, *names], away, patience_s)
+    for name, ends in node_ends(namespace).items():
+        if name in states:
+            states[name] |= ends
     for name, place in places.items():
         if name in states:  # nodes may have been admitted since the topology was read
             states[name] |= {"zone": place.zone, "host": place.host}

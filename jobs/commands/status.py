@@ -7,11 +7,12 @@ from typing import Any
 
 import click
 
-from ...actors.runtime.local_ray import find_local_ray, remark_on_copy
+from ...actors.runtime.local_ray import find_local_ray
 from ...actors.runtime.ray_session import default_data_dir
 from ...cluster.dashboard.summary import headline
 from .common import ClusterOptions, cluster_options, enter, one_line, show, table_of
 from .disk import disks_table
+from .endings import ending_lines, local_history, not_running_text
 from .scrub import SCRUB_HEADINGS, scrub_row
 from .sink import STARTED_BY
 
@@ -31,16 +32,13 @@ def status(figures: bool, cluster: ClusterOptions) -> int:
     folder = cluster.data_dir or default_data_dir()
     if cluster.address is None and find_local_ray(folder) is None:
         found: dict[str, Any] = {"namespace": cluster.namespace, "state": "down", "router": None, "nodes": []}
-        show(
-            found,
-            f"no cluster is running in {folder}{remark_on_copy(folder)}: start it with `timetier up`",
-            as_json=cluster.as_json,
-        )
+        found |= local_history(folder)
+        show(found, not_running_text(folder, found), as_json=cluster.as_json)
         return 1
     enter(folder, cluster.address)
     from ...actors.control.status import cluster_status
 
-    found = cluster_status(cluster.namespace)
+    found = cluster_status(cluster.namespace) | (local_history(folder) if cluster.address is None else {})
     show(found, status_text(found, figures=figures), as_json=cluster.as_json)
     return 0 if found["state"] == "serving" else 1
 
@@ -60,6 +58,7 @@ def status_text(found: dict[str, Any], *, figures: bool = False) -> str:
         for row, actor in zip(rows, actors, strict=True):
             row.insert(1, "/".join(part for part in (actor.get("zone"), actor.get("host")) if part))
     lines = [*headline_and_alarms(found), "", table_of(headings, rows)]
+    lines += ending_lines(found)
     if learners := [actor for actor in found["nodes"] if actor.get("rejoin")]:
         headings = ["learner", "phase", "from", "timelines", "bytes", "buckets"]
         lines += ["", table_of(headings, [_rejoin_row(actor) for actor in learners])]
