@@ -12,7 +12,7 @@ from typing import Any
 
 import msgspec
 
-from ..errors import Corrupt
+from ..errors import Corrupt, TimeTierError, Unavailable
 from ..keys import MAX_BATCH_ITEMS
 from ..messages import CORRUPT, MISPLACED, OK, QUARANTINED, UNAVAILABLE, Damage, FoundItems, Pages, pack_i64
 from ..packed_items import NO_ITEM, array_head, packed_array
@@ -183,16 +183,20 @@ def outcome_of(read: Read) -> int:
 
 
 def damages_of(reads: Mapping[int, Read]) -> list[Damage]:
-    """Return the damage reports of reads, by their index, at most `MAX_DAMAGES`."""
-    damages = []
+    """Return why reads are CORRUPT or UNAVAILABLE, by their index: at most `MAX_DAMAGES`, the corrupt ones first."""
+    damages, delays = [], []
     for index, read in reads.items():
         error = read.answer
+        if error is not None and not isinstance(error, TimeTierError):
+            continue
         if isinstance(error, Corrupt):
             fields = error.fields
             damages.append(Damage(index, fields.get("file", ""), fields.get("offset", 0), error.message))
             if len(damages) == MAX_DAMAGES:
                 break
-    return damages
+        elif len(delays) < MAX_DAMAGES and (why := error.message if type(error) is Unavailable else read.waits_for):
+            delays.append(Damage(index, "", 0, why))
+    return damages + delays[: MAX_DAMAGES - len(damages)]
 
 
 def _beyond(sizes: list[int]) -> Iterable[int]:

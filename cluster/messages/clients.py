@@ -44,7 +44,7 @@ class Written(Message):
 
 
 class Damage(Part):
-    """Reason why read number `index` of a message is CORRUPT. `file`, `offset`: the block without a good copy."""
+    """Why read number `index` of a message is CORRUPT or UNAVAILABLE. `file`, `offset`: a block without a good copy."""
 
     index: int
     file: str
@@ -69,7 +69,7 @@ class ReadPages(Message):
 class Pages(Message):
     """Response to `ReadPages`. `items`: of each page, oldest first (packed by the node, see `packed_items`).
 
-    `more`: 1 if older items may exist. `damages`: for some of the reads that are CORRUPT.
+    `more`: 1 if older items may exist. `damages`: for some of the reads that are CORRUPT or UNAVAILABLE.
     """
 
     outcomes: bytes
@@ -92,7 +92,7 @@ class ReadItems(Message):
 class FoundItems(Message):
     """Response to `ReadItems`. `items`: None if there is none (packed by the node, see `packed_items`).
 
-    `damages`: for some of the reads that are CORRUPT.
+    `damages`: for some of the reads that are CORRUPT or UNAVAILABLE.
     """
 
     outcomes: bytes

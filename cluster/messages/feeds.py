@@ -64,7 +64,7 @@ class FeedPart(Message):
 
     `items`: newest first, packed by the node. `places`: uint32, the index of the timeline of each item. `more`: older
     items than these may exist; if not, these are all. `failed`: uint32, indices of timelines that could not be read,
-    and `outcomes` says why. `damages`: for some of those that are CORRUPT.
+    and `outcomes` says why. `damages`: for some of those that are CORRUPT or UNAVAILABLE.
     """
 
     places: bytes

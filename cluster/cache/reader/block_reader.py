@@ -116,24 +116,27 @@ class BlockReader:
         wanted: Callable[[], bool] = lambda: True,
         *,
         ahead: Sequence[LinkRef] = (),
+        on_delay: Callable[[str], None] = lambda why: None,
     ) -> Script[list[tuple[LinkRef, DecodedBlock]]]:
         """Read the blocks of `refs`, with the rows of `owner` at least, at most MAX_PARALLEL_BLOCKS at a time.
 
         `wanted`: whether a caller still waits for them. `ahead`: blocks that may be needed next: as many as there is
-        room for are requested once, in parallel, and returned if that succeeds. Raises StartOver if a file is
-        missing on all replicas, Corrupt if every copy is damaged, Unavailable at the deadline (monotonic seconds), or
-        if no caller waits any more.
+        room for are requested once, in parallel, and returned if that succeeds. `on_delay`: gets the reason
+        whenever a block has to be requested again. Raises StartOver if a file is missing on all replicas, Corrupt if
+        every copy is damaged, Unavailable at the deadline (monotonic seconds), or if no caller waits any more.
         """
         blocks = []
         for first in range(0, len(refs), MAX_PARALLEL_BLOCKS):
             attempts = [self._attempt(ref, owner) for ref in refs[first : first + MAX_PARALLEL_BLOCKS]]
             room = MAX_PARALLEL_BLOCKS - len(attempts)
             attempts += [self._attempt(ref, owner, ahead=True) for ref in ahead[:room]]
-            yield from self._read_some(attempts, deadline, wanted)
+            yield from self._read_some(attempts, deadline, wanted, on_delay)
             blocks += [(attempt.ref, attempt.block) for attempt in attempts if attempt.block is not None]
         return blocks
 
-    def _read_some(self, attempts: list[_Attempt], deadline: float, wanted: Callable[[], bool]) -> Script[None]:
+    def _read_some(
+        self, attempts: list[_Attempt], deadline: float, wanted: Callable[[], bool], on_delay: Callable[[str], None]
+    ) -> Script[None]:
         rounds, pause_s = 0, self._back_off_s  # in each round all replicas are tried
         while True:
             open_attempts = [a for a in attempts if a.block is None and not (a.ahead and a.tried)]
@@ -141,8 +144,7 @@ class BlockReader:
                 return
             left_s = deadline - self._clock()
             if left_s <= 0:
-                first = next(attempt.ref for attempt in open_attempts if not attempt.ahead)
-                raise Unavailable(f"no replica returned the block of {first.file} at offset {first.offset} in time")
+                raise Unavailable(self._why_late(next(attempt for attempt in open_attempts if not attempt.ahead)))
             if not wanted():
                 self._counters.add("abandoned_block_reads", len(open_attempts))
                 raise Unavailable("no caller waits for these blocks any more")
@@ -156,12 +158,19 @@ class BlockReader:
                         raise
                 if attempt.block is not None and attempt.block.nbytes > _LARGE_BYTES:
                     yield Sleep(0.0)  # decoding was slow: let other tasks run before the next step
-                if attempt.block is None and not attempt.ahead and attempt.tried == len(attempt.order):
-                    self._restart_or_raise(attempt)
-                    needs_pause = True
+                if attempt.block is None and not attempt.ahead:
+                    on_delay(self._why_late(attempt))
+                    if attempt.tried == len(attempt.order):
+                        self._restart_or_raise(attempt)
+                        needs_pause = True
             if needs_pause:
                 yield Sleep(pause_s)
                 rounds, pause_s = rounds + 1, pause_s * 2
+
+    def _why_late(self, attempt: _Attempt) -> str:
+        ref = attempt.ref
+        group = self.routing.cold_group_with(ref.bucket, ref.cold_group)
+        return f"no node of cold group {group} returned the block of {ref.file} at offset {ref.offset} in time"
 
     def _attempt(self, ref: LinkRef, owner: bytes, *, ahead: bool = False) -> _Attempt:
         order = self._suspicion.last(self.routing.cold_order(ref.bucket, ref.window_start, ref.cold_group))
@@ -221,7 +230,7 @@ class BlockReader:
         if not attempt.dead:
             if attempt.missing and attempt.away:
                 # Most likely a later generation has replaced it. If not, it is on the disk that is out of service.
-                raise StartOver(f"{attempt.ref.file} is on no readable disk, but a link refers to it")
+                raise StartOver(f"{attempt.ref.file} is on no readable disk of the cold tier, but a link refers to it")
             if attempt.missing:
                 # A later generation has replaced it.
                 ref = attempt.ref

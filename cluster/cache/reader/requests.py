@@ -76,6 +76,8 @@ class Read:
 
     `after`: only for parts, the least item key wanted. `oldest`: return the oldest items from that key on, not the
     newest; the answer may have fewer than `limit` even if more exist.
+
+    `waits_for`: the reason that its caller gets if the deadline passes before there is an answer.
     """
 
     timeline: bytes
@@ -90,6 +92,7 @@ class Read:
     in_part: bool = False
     after: bytes = b""
     oldest: bool = False
+    waits_for: str = ""
 
     def is_covered_by(self, page: CachedPage) -> bool:
         """Return whether a page has everything that the read needs."""

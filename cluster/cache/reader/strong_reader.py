@@ -19,6 +19,7 @@ Unavailable.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from random import Random
 
 from ...blocks.block import DecodedBlock
@@ -299,7 +300,9 @@ class StrongReader:
             self._fail(slot.reads, Moved("the timeline belongs to another storage group by now"), step)
             slot.reads = []
             return False
-        why = f"no majority reported the version in time; last: {slot.why or 'an entry stayed open'}"
+        last = slot.why or "an entry stayed open"
+        why = f"no majority of storage group {slot.order[0].split('-')[1]} reported the version in time; last: {last}"
+        _wait_for(slot.reads, why)
         slot.reads = self._fail_expired(slot.reads, why, step)
         return bool(slot.reads)
 
@@ -402,8 +405,10 @@ class StrongReader:
         self._cache_page(work)
         work.reads = self._fail_expired(work.reads, "older items or cold blocks were not read in time", step)
         if work.reads and work.pending:
+            _wait_for(work.reads, "the cold tier did not return its blocks in time")
             step.then.append(ReadJob(self._read_blocks(work), work.reads, heavy=True))
         elif work.reads:
+            _wait_for(work.reads, "the storage tier did not return older items in time")
             for page, reads in work.remaining_by_page():
                 step.then.append(ReadJob(self._round([self._slot(work.slot.timeline, page, reads)]), reads))
 
@@ -456,7 +461,9 @@ class StrongReader:
                     if self._clock() >= deadline or not wanted():
                         raise Unavailable("the deleted items of cold blocks were not passed in time")
                 refs = work.needed()[:_MAX_BLOCKS_HELD]
-                found = yield from self._block_reader.read(refs, work.owner, deadline, wanted, ahead=work.ahead())
+                found = yield from self._block_reader.read(
+                    refs, work.owner, deadline, wanted, ahead=work.ahead(), on_delay=partial(_wait_for, work.reads)
+                )
                 for merged_range in work.pending:
                     for ref, block in found:
                         merged_range.add(ref, block)
@@ -500,6 +507,11 @@ class StrongReader:
 def _prove_none(pages: Sequence[CachedPage]) -> Script[list[int]]:
     yield Sleep(0)
     return list(range(len(pages)))
+
+
+def _wait_for(reads: list[Read], why: str) -> None:
+    for read in reads:
+        read.waits_for = why
 
 
 def _reads_of(slots: list[TimelineRead]) -> list[Read]:

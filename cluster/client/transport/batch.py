@@ -15,7 +15,7 @@ from typing import Any, Generic, Protocol, TypeVar, cast
 from ... import errors
 from ...errors import Rejected, TimeTierError, TooLarge, Unavailable, VersionConflict
 from ...keys import MAX_BATCH_ITEMS, is_system, owner_text, split_timeline
-from ...messages import MISPLACED, QUARANTINED, STALE, UNAVAILABLE, Failure, Message
+from ...messages import MISPLACED, QUARANTINED, STALE, UNAVAILABLE, UNKNOWN, Failure, Message
 from ...scripting.effects import Call, CallFailed, Script, Sleep
 from ...scripting.suspicion import hint_s
 from ...scripting.view import View
@@ -51,11 +51,12 @@ class Batch(ABC, Generic[Q, R]):
     `timeout_s`: how long the batch continues without a sign of progress from the store; longer while pings are slow. It
     ends after `MAX_TIMEOUT_FACTOR` times that in any case. `slack_s`: additional time-out for each request of a
     message. `stays`: whether a node that answers pings gets its requests a second time before another node does, which
-    would have to start from scratch.
+    would have to start from scratch. `unavailable`: the reason for that outcome, if the node gives none.
     """
 
     slack_s = 0.0
     stays = False
+    unavailable = "no majority of the replicas responded in time, or the node is overloaded"
 
     def __init__(self, view: View, requests: Sequence[Q], timeout_s: float) -> None:
         self.view = view
@@ -69,6 +70,7 @@ class Batch(ABC, Generic[Q, R]):
         self.must_wait = False
         self._tried: dict[int, set[str]] = {}
         self._reasons: dict[int, str] = {}
+        self._causes: dict[int, str] = {}  # what a node said it waited for, which tells more than any later failure
         self._hints: dict[int, float] = {}  # retry hint of the last node, in seconds
         self._retry_at: dict[str, float] = {}  # when each node that gave a hint may be tried again
         self._busy_s = 0.0
@@ -294,8 +296,8 @@ class Batch(ABC, Generic[Q, R]):
                 tried.clear()
                 self.must_wait = True
 
-    def retry_outcome(self, node: str, index: int, outcome: int) -> None:
-        """Retry a single request after this outcome."""
+    def retry_outcome(self, node: str, index: int, outcome: int, cause: str = "") -> None:
+        """Retry a single request after this outcome. `cause`: why it is UNAVAILABLE, if that is known."""
         if outcome == QUARANTINED:
             self._take_quarantine(node, index)
             return
@@ -303,8 +305,12 @@ class Batch(ABC, Generic[Q, R]):
             self.view.on_stale()
             self._is_moving = True
             reason = f"it does not own that bucket; the client's topology has epoch {self.view.routing.topology.epoch}"
+        elif outcome == UNAVAILABLE and cause:
+            reason = self._causes[index] = cause
         elif outcome == UNAVAILABLE:
-            reason = "no majority of the replicas responded in time, or the node is overloaded"
+            reason = self.unavailable
+        elif outcome == UNKNOWN:
+            reason = "no majority of the replicas confirmed it in time"
         elif outcome == STALE:
             reason = "the timeline changes faster than its writes arrive"
         else:
@@ -326,10 +332,10 @@ class Batch(ABC, Generic[Q, R]):
     def _give_up(self) -> None:
         for index in self.pending:
             what = describe_timeline(self.requests[index].timeline)
-            last = self._reasons.get(index, "no answer yet")
+            detail = self._causes.get(index) or f"last: {self._reasons.get(index, 'no answer yet')}"
             why = "the store was closed" if self.view.closing else f"no answer within {seconds(self.timeout_s)}"
             hint_s = self._hints.get(index, self.view.settings.back_off_max_s)
-            self.results[index] = self.timeout_error(index, f"{what}: {why} (last: {last})", hint_s)
+            self.results[index] = self.timeout_error(index, f"{what}: {why} ({detail})", hint_s)
 
 
 def call_patience_s(view: View, now: float, timeout_s: float) -> float:

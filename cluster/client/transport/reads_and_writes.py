@@ -36,6 +36,7 @@ from ...messages import (
     CONFLICT,
     CORRUPT,
     COUNTING,
+    ERASE,
     FULL,
     INVALID,
     MISPLACED,
@@ -94,6 +95,7 @@ __all__ = ["WriteRequest", "query_status", "read_items", "read_pages", "write"]
 _STATUS_CALLS = 64  # concurrent status requests
 _SLOW_BYTES_PER_S = 2 << 20  # minimum write speed: the time-out of a large request grows accordingly
 _READ_SLACK_S = 0.001  # additional time-out for each read in a message
+_NOT_COUNTED = "counting the items to keep needs the storage group, and the cold tier for those that have sunk"
 
 
 def write(view: View, requests: Sequence[WriteRequest], timeout_s: float) -> Script[list[int | TimeTierError]]:
@@ -367,13 +369,16 @@ class _WriteBatch(Batch[WriteRequest, int]):
         else:
             if outcome not in (UNAVAILABLE, MISPLACED, QUARANTINED):
                 self.mark_unknown([index])
-            self.retry_outcome(node, index, outcome)
+            # An append is written even if it can't be counted.
+            is_counted = request.keep_last and request.kinds[0] == ERASE
+            self.retry_outcome(node, index, outcome, _NOT_COUNTED if is_counted else "")
 
 
 class ReadBatch(Batch[ReadQuery, bool]):
     """A batch of reads. Subclasses keep the results; `results` only marks the requests that have one, or an error."""
 
     slack_s = _READ_SLACK_S
+    unavailable = "it is overloaded, or the nodes that it asked did not respond in time"
 
     def candidates(self, index: int) -> list[str]:
         timeline = self.requests[index].timeline
@@ -398,6 +403,12 @@ class ReadBatch(Batch[ReadQuery, bool]):
             by_node.setdefault(node, []).append(index)
         return by_node
 
+    def retry(self, node: str, indices: Sequence[int], reason: str, *, wait: bool = False) -> None:
+        # Reads need no cache node, so its failure must not hide that of a storage node.
+        earlier = {index: self._reasons.get(index, "") for index in indices} if node.startswith("cache-") else {}
+        super().retry(node, indices, reason, wait=wait)
+        self._reasons.update({index: why for index, why in earlier.items() if why.startswith("storage-")})
+
     def _not_ok(self, node: str, index: int, outcome: int, damage: Damage | None) -> None:
         what = describe_timeline(self.requests[index].timeline)
         if outcome == INVALID:
@@ -405,7 +416,7 @@ class ReadBatch(Batch[ReadQuery, bool]):
         elif outcome == CORRUPT:
             self.results[index] = _corrupt(what, damage)
         else:
-            self.retry_outcome(node, index, outcome)
+            self.retry_outcome(node, index, outcome, "" if damage is None else damage.reason)
 
 
 class _PageBatch(ReadBatch):
