@@ -25,6 +25,16 @@ groups:
             Most replicas of a storage group are away or have full disks. `timetier status` names them and the reasons.
             Bring back one of them, or free disk space; the group then works again by itself.
 
+      - alert: TimeTierColdDataUnavailable
+        expr: max(min_over_time({__name__=~"ray_timetier_outages(_1)?", fails="cold reads"}[2m])) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: Old items that have sunk can't be read
+          description: >-
+            All nodes of a cold group are away, or the same disk is out on all of them. `timetier status` names them and
+            the reasons. Bring back one of them; reads then work again by themselves.
+
       - alert: TimeTierNodeAway
         expr: max by (node) (max_over_time({__name__=~"ray_timetier_serves(_1)?"}[2m])) == 0
         for: 5m
@@ -54,6 +64,26 @@ groups:
           description: >-
             Old items stay in the storage tier, which grows. `timetier status` has the error. Remove its cause, then run
             `timetier sink`, which does the remaining work.
+
+      - alert: TimeTierBackupOverdue
+        expr: max(min_over_time({__name__=~"ray_timetier_alarms(_1)?", kind="backup"}[2m])) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: A backup is overdue, or has failed
+          description: >-
+            A restore would lose everything since the last one. `timetier status` has its age and the error. Remove the
+            cause, then run `timetier backup`.
+
+      - alert: TimeTierMovePaused
+        expr: max(min_over_time({__name__=~"ray_timetier_alarms(_1)?", kind="move"}[2m])) > 0
+        for: 6h
+        labels: {severity: warning}
+        annotations:
+          summary: A change of the number of groups has been paused for hours
+          description: >-
+            Until it has ended, no other one of that tier can begin. `timetier scale --resume` continues it, `timetier
+            scale --roll-back` undoes it.
 
       - alert: TimeTierDiskNearlyFull
         expr: min by (node) (max_over_time({__name__=~"ray_timetier_disk_free_share(_1)?"}[2m])) < 0.1

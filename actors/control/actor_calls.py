@@ -16,6 +16,7 @@ from ...cluster.errors import TimeTierError, Unavailable
 from ...cluster.topology import Topology
 from ..router.stub import check_version, decode_topology
 from ..runtime.names import ACTOR_NAMES, ROUTER
+from ..runtime.ray_errors import root_cause as root_cause
 from ..runtime.ray_session import connect_ray
 
 CALL_S = 60.0
@@ -87,7 +88,7 @@ def call_actor(handle: Any, method: str, *arguments: Any, timeout_s: float = CAL
     except ray.exceptions.RayTaskError as error:
         if isinstance(error.cause, TimeTierError):
             raise error.cause from None
-        raise Unavailable(f"{who} failed in {method}: {error.cause}") from None
+        raise Unavailable(f"{who} failed in {method}: {root_cause(error)}") from None
     except ray.exceptions.GetTimeoutError:
         raise Unavailable(f"{who} did not respond to {method} within {timeout_s:.0f} s") from None
     except ray.exceptions.RayError as error:
@@ -120,9 +121,3 @@ def wait_until_gone(namespace: str, names: Iterable[str], deadline: float) -> No
             left = ", ".join(sorted(gone & set(running_actors(namespace))))
             raise Unavailable(f"{left} did not end in time")
         time.sleep(0.02)
-
-
-def root_cause(error: Exception) -> str:
-    """Return the most informative line of a Ray error: the last one of its traceback."""
-    lines = [line.strip() for line in str(error).splitlines() if line.strip()]
-    return lines[-1] if lines else type(error).__name__

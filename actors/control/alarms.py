@@ -1,7 +1,7 @@
 """Derive the state and the alarms of a cluster from the status of its actors. Does not use Ray.
 
 A node that responds may still block work: a replica with a full disk votes but accepts no writes, and a full cold disk
-keeps everything from sinking. The group decides: it works as long as a majority of its replicas does.
+keeps everything from sinking. What a group can do is decided in `availability.py`; here it is put into words.
 
 To add an alarm, write a rule like `_low_priority` and list it in `_RULES`, by severity. `timetier status`, the
 dashboard and the metric `timetier_alarms` then show it. A problem that a node can describe by itself needs no rule:
@@ -15,32 +15,54 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from ...cluster.config.defaults import SINK_FILE_MB
-from ..runtime.names import SERVING, SERVING_STATES
-
-Status = Mapping[str, Any]
-"""Status of an actor: `node`, `state`, `reason` and metrics."""
+from ...cluster.topology import Topology
+from ..runtime.names import SERVING, SERVING_STATES, STARTING
+from .availability import (
+    COLD_ROOM_BYTES,
+    Group,
+    Status,
+    groups_of,
+    lost_by,
+    takes_files,
+    takes_writes,
+    unreadable_disks,
+    usable_disks,
+    works,
+)
 
 _NICENESS_REMEDY = "start Ray without `nice`, and with RAY_worker_niceness=0 in its environment, on every machine"
-COLD_ROOM_BYTES = SINK_FILE_MB << 20  # default size of a file of the sink
-KINDS = ("storage group", "cold group", "sink", "router", "autoscaler", "processor", "node")
+KINDS = (
+    "storage group",
+    "cold group",
+    "sink",
+    "backup",
+    "move",
+    "router",
+    "autoscaler",
+    "processor",
+    "installation",
+    "node",
+)
 """Kinds of alarms, for the metric. The actor of an alarm begins with its kind, or else it is a node."""
 
 
-def state_of(router: Status, nodes: Sequence[Status]) -> str:
-    """Return the state of a running cluster: `serving` or `degraded`.
+def state_of(router: Status, nodes: Sequence[Status], topology: Topology | None = None) -> str:
+    """Return the state of a running cluster: `serving` or `degraded`. `topology`: None if nobody can tell it.
 
-    It is `serving` if every actor serves and every storage group accepts reads and writes. During a restore groups that
-    serve no requests are ignored: this is intended, and reported separately.
+    It is `serving` if every actor serves and every group that has data accepts reads and writes. During a restore
+    groups that serve no requests are ignored: this is intended, and reported separately.
     """
-    good = nodes and all(actor["state"] in SERVING_STATES for actor in (router, *nodes))
-    is_blocked = not router.get("restoring") and any(map(_why_blocked, _groups(nodes, "storage")))
+    good = nodes and all(map(works, (router, *nodes)))
+    is_blocked = not router.get("restoring") and any(map(_why_blocked, groups_of(nodes, topology)))
     return SERVING if good and not is_blocked else "degraded"
 
 
-def alarms_of(router: Status, nodes: Iterable[Status], autoscaler: Status | None = None) -> list[dict[str, str]]:
+def alarms_of(
+    router: Status, nodes: Iterable[Status], autoscaler: Status | None = None, topology: Topology | None = None
+) -> list[dict[str, str]]:
     """Return the alarms, each with `actor` (a node or a group) and `alarm` (a text), the most severe first."""
-    reports = _Reports(router, list(nodes), autoscaler)
+    listed = list(nodes)
+    reports = _Reports(router, listed, autoscaler, topology, groups_of(listed, topology))
     return [{"actor": actor, "alarm": alarm} for rule in _RULES for actor, alarm in rule(reports)]
 
 
@@ -61,33 +83,49 @@ class _Reports(NamedTuple):
     router: Status
     nodes: list[Status]
     autoscaler: Status | None
+    topology: Topology | None
+    groups: list[Group]
 
 
 _Alarms = Iterator[tuple[str, str]]
 """What a rule yields: the actor that an alarm is about, and its text."""
 
 
-def _blocked_storage_groups(reports: _Reports) -> _Alarms:
-    for group in _groups(reports.nodes, "storage"):
+def _blocked_groups(reports: _Reports) -> _Alarms:
+    for group in reports.groups:
         if why := _why_blocked(group):
-            yield _name(group), why
+            yield group.name, why
 
 
 def _full_cold_groups(reports: _Reports) -> _Alarms:
-    for group in _groups(reports.nodes, "cold"):
-        if why := _why_nothing_sinks(group):
-            yield _name(group), why
+    for group in reports.groups:
+        if group.tier == "cold" and group.gets_data and not lost_by(group) and not takes_files(group):
+            yield group.name, _why_nothing_sinks(group)
 
 
-def _sink(reports: _Reports) -> _Alarms:
-    """The Router words this alarm, see `router/sink_runs.py`."""
-    if alarm := reports.router.get("sink", {}).get("alarm", ""):
-        yield "sink", alarm
+def _jobs(reports: _Reports) -> _Alarms:
+    """The Router words these alarms, see `router/sink_runs.py`."""
+    for job in ("sink", "backup"):
+        if alarm := reports.router.get(job, {}).get("alarm", ""):
+            yield job, alarm
+
+
+def _paused_moves(reports: _Reports) -> _Alarms:
+    if reports.topology is None:
+        return
+    storage, cold = reports.topology.growth, reports.topology.cold_growth
+    if storage is not None and storage.is_under_way and storage.paused:
+        before = storage.high if storage.back else storage.low
+        yield "move", f"the change from {before} to {storage.goal} storage groups is paused"
+    if cold is not None and cold.is_under_way and cold.paused:
+        yield "move", f"the change from {cold.before} to {cold.goal} cold groups is paused"
 
 
 def _router(reports: _Reports) -> _Alarms:
     if reports.router.get("state", SERVING) not in SERVING_STATES:
         yield reports.router["node"], _describe(reports.router)
+    if alarm := reports.router.get("copies", {}).get("alarm", ""):
+        yield reports.router["node"], alarm
 
 
 def _autoscaler(reports: _Reports) -> _Alarms:
@@ -98,12 +136,14 @@ def _autoscaler(reports: _Reports) -> _Alarms:
 
 def _single_nodes(reports: _Reports) -> _Alarms:
     """Yield the alarms that nodes report, and nodes that don't work unless their group's alarm says so already."""
-    explained = {node["node"] for group in _groups(reports.nodes, "storage") if _why_blocked(group) for node in group}
+    explained = {node["node"] for group in reports.groups if _why_blocked(group) for node in group.nodes}
+    empty = {(group.tier, str(group.number)) for group in reports.groups if not group.has_data}
     for node in reports.nodes:
+        tier, number, _ = node["node"].split("-")
+        if node["state"] in (STARTING, "joining") and (tier.replace("cache", "storage"), number) in empty:
+            continue  # the group is being added
         own = node.get("alarms", ())
-        if node["node"] not in explained and (
-            _refuses_writes(node) or (not own and node["state"] not in SERVING_STATES)
-        ):
+        if node["node"] not in explained and (not node.get("takes_writes", True) or (not own and not works(node))):
             yield node["node"], _describe(node)
         for alarm in (*own, *node.get("quarantine", ())):
             yield node["node"], alarm
@@ -116,58 +156,64 @@ def _low_priority(reports: _Reports) -> _Alarms:
         yield "processor", f"{problem}: {_NICENESS_REMEDY}"
 
 
-_RULES = (_blocked_storage_groups, _full_cold_groups, _sink, _router, _autoscaler, _single_nodes, _low_priority)
+def _without_c_modules(reports: _Reports) -> _Alarms:
+    if slow := [node["node"] for node in reports.nodes if node.get("native") is False]:
+        yield "installation", f"the modules in C are missing or turned off, so these are slower: {', '.join(slow)}"
+
+
+_RULES = (
+    _blocked_groups,
+    _router,
+    _full_cold_groups,
+    _jobs,
+    _autoscaler,
+    _single_nodes,
+    _paused_moves,
+    _low_priority,
+    _without_c_modules,
+)
 
 
 # ---------------------------------------------------------------- reasons
 
 
-def _groups(nodes: Iterable[Status], tier: str) -> list[list[Status]]:
-    found: dict[str, list[Status]] = {}
-    for node in nodes:
-        kind, group, _ = node["node"].split("-")
-        if kind == tier:
-            found.setdefault(group, []).append(node)
-    return list(found.values())
-
-
-def _name(group: Sequence[Status]) -> str:
-    tier, number, _ = group[0]["node"].split("-")
-    return f"{tier} group {number}"
-
-
-def _refuses_writes(node: Status) -> bool:
-    """Return whether a voting storage replica accepts no writes."""
-    return not node.get("takes_writes", True)
-
-
-def _why_blocked(group: Sequence[Status]) -> str:
-    """Return why a storage group serves no requests or accepts no writes; "" if it does both."""
-    majority = len(group) // 2 + 1
-    voting = [node for node in group if node["state"] in SERVING_STATES]
-    writing = [node for node in voting if not _refuses_writes(node)]
-    if len(writing) >= majority:
+def _why_blocked(group: Group) -> str:
+    """Return why a group that has data serves no requests or accepts no writes; "" if it does both."""
+    lost, size = lost_by(group), len(group.nodes)
+    if lost == "cold reads":
+        disks = unreadable_disks(group)
+        reasons = _by_reason({node["node"]: _describe_cold(node, disks) for node in group.nodes})
+        if any(map(usable_disks, group.nodes)):
+            return f"some of its items can't be read, because their disk serves on no node: {reasons}"
+        return f"its items can't be read, and nothing can sink to it: {reasons}"
+    if lost not in ("calls", "writes"):
         return ""
-    reasons = _by_reason({node["node"]: _describe(node) for node in group if node not in writing})
-    if len(voting) >= majority:
-        return f"accepts no writes: {len(writing)} of {len(group)} replicas do, and it needs {majority}: {reasons}"
-    return f"serves no requests: {len(voting)} of {len(group)} replicas vote, and it needs {majority}: {reasons}"
+    reasons = _by_reason({node["node"]: _describe(node) for node in group.nodes if not takes_writes(node)})
+    if lost == "writes":
+        writing = sum(map(takes_writes, group.nodes))
+        return f"accepts no writes: {writing} of {size} replicas do, and it needs {group.majority}: {reasons}"
+    voting = sum(map(works, group.nodes))
+    return f"serves no requests: {voting} of {size} replicas vote, and it needs {group.majority}: {reasons}"
 
 
-def _why_nothing_sinks(group: Sequence[Status]) -> str:
-    """Return why no disk has room for a file on all nodes of a cold group, which each store a copy; "" if one has."""
-    wrong: dict[str, str] = {}
-    fit: set[int] | None = None
-    for node in group:
-        disks = node.get("disks", ()) if node["state"] in SERVING_STATES else ()
-        room = {disk["disk"] for disk in disks if disk["state"] == "serving" and disk["free_bytes"] >= COLD_ROOM_BYTES}
-        fit = room if fit is None else fit & room
-        reasons = [_describe_disk(disk) for disk in disks if disk["disk"] not in room]
-        if reasons or not disks:
-            wrong[node["node"]] = ", ".join(reasons) or _describe(node)
-    if fit or not wrong:
-        return ""
+def _why_nothing_sinks(group: Group) -> str:
+    away = {node["node"]: _describe_cold(node, set()) for node in group.nodes if not usable_disks(node)}
+    if away:
+        return f"nothing can sink, because a file needs all nodes of the group: {_by_reason(away)}"
+    wrong = {
+        node["node"]: _describe_cold(node, unfit)
+        for node in group.nodes
+        if (unfit := {disk["disk"] for disk in node.get("disks", ())} - usable_disks(node, COLD_ROOM_BYTES))
+    }
     return f"nothing can sink, because no disk has room on all nodes of the group: {_by_reason(wrong)}"
+
+
+def _describe_cold(node: Status, disks: set[int]) -> str:
+    """Describe these disks of a cold node; or else the node, if it does not work or has none of them."""
+    if not works(node):
+        return _describe(node)
+    described = [_describe_disk(disk) for disk in node.get("disks", ()) if disk["disk"] in disks]
+    return ", ".join(described or node.get("alarms", ())) or _describe(node)
 
 
 def _describe_disk(disk: Mapping[str, Any]) -> str:
@@ -178,7 +224,9 @@ def _describe_disk(disk: Mapping[str, Any]) -> str:
 
 def _describe(node: Status) -> str:
     reason = node.get("reason") or "no reason given"
-    return reason if node["state"] in SERVING_STATES else f"{node['state']}: {reason}"
+    if works(node) or reason == node["state"]:
+        return str(reason)
+    return f"{node['state']}: {reason}"
 
 
 def _by_reason(reasons: Mapping[str, str]) -> str:

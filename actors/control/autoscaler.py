@@ -25,6 +25,7 @@ from ...cluster.topology import Topology
 from ..runtime.names import AUTOSCALER, ROUTER, SERVING, SERVING_STATES
 from ..runtime.process_facts import process_facts
 from ..runtime.processes import become_session_leader
+from ..runtime.ray_errors import root_cause
 from .actor_calls import CALL_S, call_actor, current_topology, find_actor, start_actor, wait_until_gone
 from .node_lifecycle import set_cache_nodes, stop_unpublished
 
@@ -101,7 +102,7 @@ class Autoscaler:
                 self._reason = error.message
                 logger.info("the number of cache nodes stays: %s", self._reason)
             except Exception as error:  # of any kind: the next attempt may succeed
-                self._reason = repr(error)
+                self._reason = root_cause(error)
                 logger.exception("the number of cache nodes stays")
             await asyncio.sleep(POLL_S)
 

@@ -25,6 +25,7 @@ from ..router.sink_jobs import ENDED
 from ..router.sink_runs import SILENT_S
 from ..runtime.names import BLOCK_MOVER
 from ..runtime.processes import become_session_leader
+from ..runtime.ray_errors import root_cause
 from .actor_calls import start_actor
 from .node_lifecycle import remove_surplus
 
@@ -92,7 +93,7 @@ class BlockMover:
                 self._reason = error.message
                 logger.warning("can't move blocks, will retry: %s", self._reason)
             except Exception as error:  # of any kind: the next attempt may succeed
-                self._reason = repr(error)
+                self._reason = root_cause(error)
                 logger.exception("can't move blocks, will retry")
             pause_s = min(2 * pause_s, _LONGEST_PAUSE_S)
             await self._pause(pause_s)

@@ -27,6 +27,7 @@ from ...cluster.scripting.drive import drive
 from ..client.connection import ClusterStore, connect_async
 from ..runtime.names import MOVER
 from ..runtime.processes import become_session_leader
+from ..runtime.ray_errors import root_cause
 from .actor_calls import start_actor
 from .idle_exit import IdleExit
 from .node_lifecycle import remove_surplus
@@ -126,7 +127,7 @@ class BucketMover:
                 logger.warning("can't move buckets, will retry: %s", self._reason)
                 await asyncio.sleep(RETRY_S)
             except Exception as error:  # of any kind: the next attempt may succeed
-                self._reason = repr(error)
+                self._reason = root_cause(error)
                 logger.exception("can't move buckets, will retry")
                 await asyncio.sleep(RETRY_S)
         ray.kill(ray.get_runtime_context().current_actor, no_restart=True)

@@ -10,6 +10,7 @@ from ...cluster.ages import AGES_S
 from ..runtime.metrics import TaggedGauges
 from ..runtime.names import SERVING_STATES
 from .alarms import count_by_kind
+from .availability import FAILURES
 
 
 class ClusterMetrics(TaggedGauges):
@@ -23,6 +24,8 @@ class ClusterMetrics(TaggedGauges):
         names = [(str(actor["node"]), float(actor["state"] in SERVING_STATES)) for actor in actors]
         self.put("serves", [({"tier": name.partition("-")[0], "node": name}, serves) for name, serves in names])
         self.put("alarms", [({"kind": kind}, count) for kind, count in count_by_kind(status["alarms"]).items()])
+        failing = {outage["fails"]: len(outage["actors"]) for outage in status.get("outages", ())}
+        self.put("outages", [({"fails": fails}, failing.get(fails, 0)) for fails in FAILURES])
         left = {"storage": _buckets_left(rebalancing), "cold": _buckets_left(cold_rebalancing)}
         self.put("buckets_to_move", [({"tier": tier}, count) for tier, count in left.items() if count is not None])
 
@@ -39,7 +42,7 @@ class ClusterMetrics(TaggedGauges):
 
     def drop_status(self) -> None:
         """Drop the status, since the current one is unknown: missing values raise an alert, stale ones would not."""
-        for name in ("serves", "alarms", "buckets_to_move"):
+        for name in ("serves", "alarms", "outages", "buckets_to_move"):
             self.values.pop(name, None)
 
 

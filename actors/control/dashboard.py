@@ -52,8 +52,9 @@ from ..runtime.actor_log import start_actor_log
 from ..runtime.metrics import export_metrics
 from ..runtime.names import DASHBOARD, ROUTER
 from ..runtime.processes import become_session_leader
+from ..runtime.ray_errors import root_cause
 from ..runtime.ray_nodes import ON_THE_HEAD
-from .actor_calls import find_actor, root_cause, start_actor
+from .actor_calls import find_actor, start_actor
 from .cluster_metrics import ClusterMetrics
 from .dashboard_access import Access, load_token, replace_token
 from .dashboard_site import DashboardSite
@@ -229,7 +230,7 @@ class Dashboard:
             await asyncio.to_thread(self._find_logs, pages.actors_of(found))
             self._busiest.add(time.monotonic(), await asyncio.to_thread(self._take_samples, found["nodes"]))
         except Exception as error:  # of any kind: pages show it, with the last known status
-            self._problem = str(error) or type(error).__name__
+            self._problem = root_cause(error)
             self._metrics.drop_status()
             logger.warning("can't get the cluster's status: %s", self._problem)
 
@@ -295,7 +296,7 @@ class Dashboard:
             "alarms": [
                 {
                     **alarm,
-                    "advice": advice(alarm["actor"], states.get(alarm["actor"], "")),
+                    "advice": advice(alarm["actor"], found),
                     "is_node": alarm["actor"] in states,
                 }
                 for alarm in found["alarms"]

@@ -18,12 +18,15 @@ from ...cluster.config.placement import NodePlace
 from ...cluster.errors import TimeTierError
 from ...cluster.rebalancing import describe, moving_buckets
 from ...cluster.routing import Routing
-from ..router.stub import check_version
+from ...cluster.topology import Topology
+from ..router.stub import check_version, decode_topology
 from ..runtime.names import AUTOSCALER, AWAY, BLOCK_MOVER, DASHBOARD, MOVER, ROUTER
+from ..runtime.ray_errors import root_cause
 from ..runtime.ray_nodes import nodes_away
 from ..runtime.ray_session import connect_ray
-from .actor_calls import call_actor, current_topology, find_actor, root_cause, running_actors, running_router
+from .actor_calls import call_actor, current_topology, find_actor, running_actors, running_router
 from .alarms import alarms_of, state_of
+from .availability import ABSENT, outages_of
 from .node_ends import node_ends
 
 STATUS_S = 10.0
@@ -38,8 +41,9 @@ def cluster_status(
 ) -> dict[str, Any]:
     """Return `namespace`, `state` (`serving`, `degraded`, `down`), `router` and `nodes`: the status of each actor.
 
-    `alarms`: problems that need attention, even if all nodes serve; each has `actor` and `alarm`, a text. `autoscaler`:
-    the status of that actor, None if the number of cache nodes does not follow the load.
+    `alarms`: problems that need attention, even if all nodes serve; each has `actor` and `alarm`, a text. `outages`:
+    what can't be done, see `outages_of`. `autoscaler`: the status of that actor, None if the number of cache nodes does
+    not follow the load.
 
     Nodes of a cluster with zones have `zone` and `host` ("" = any machine of the zone); they are `away` while their
     place has no live Ray node. Without the Router only running nodes are listed. An actor that does not respond within
@@ -49,18 +53,19 @@ def cluster_status(
     helpers = (MOVER, BLOCK_MOVER, AUTOSCALER, DASHBOARD)  # they don't always run
     running = [name for name in running_actors(namespace) if name not in helpers]
     router = find_actor(ROUTER, namespace)
-    expected: list[str] = []
+    topology: Topology | None = None
     zones: ZonesConfig | None = None
     follows_load = False
     places: dict[str, NodePlace] = {}
     if router is not None and _responds(router, patience_s):
         try:
-            expected = current_topology(router, patience_s).node_names()
+            topology = current_topology(router, patience_s)
             places = call_actor(router, "places", timeout_s=patience_s)
             config = Config.from_json(call_actor(router, "config", timeout_s=patience_s))
             zones, follows_load = config.zones, config.cache.follows_load
         except TimeTierError:
-            expected = []  # the Router's own status has the reason
+            topology = None  # the Router's own status has the reason
+    expected = [] if topology is None else topology.node_names()
     if follows_load:  # nodes that are being added or removed are not failures
         running = [name for name in running if not name.startswith("cache-")]
     names = [*expected, *(name for name in running if name not in {*expected, ROUTER})]
@@ -73,12 +78,36 @@ def cluster_status(
         if name in states:  # nodes may have been admitted since the topology was read
             states[name] |= {"zone": place.zone, "host": place.host}
     nodes = [states[name] for name in names]
-    router_state = states[ROUTER]
-    state = state_of(router_state, nodes) if running else "down"
-    autoscaler = states.get(AUTOSCALER)
-    alarms = alarms_of(router_state, nodes, autoscaler)
-    found = {"namespace": namespace, "state": state, "alarms": alarms}
-    return {**found, "router": router_state, "nodes": nodes, "autoscaler": autoscaler}
+    topology = topology or _topology_of_nodes(namespace, nodes, patience_s)
+    found = assess(states[ROUTER], nodes, states.get(AUTOSCALER), topology)
+    return {"namespace": namespace, **found, **({} if running else {"state": "down"})}
+
+
+def assess(
+    router: dict[str, Any], nodes: list[dict[str, Any]], autoscaler: dict[str, Any] | None, topology: Topology | None
+) -> dict[str, Any]:
+    """Return the actors' reports together with what follows from them: `state`, `alarms` and `outages`."""
+    return {
+        "state": state_of(router, nodes, topology),
+        "alarms": alarms_of(router, nodes, autoscaler, topology),
+        "outages": outages_of(router, nodes, topology),
+        "router": router,
+        "nodes": nodes,
+        "autoscaler": autoscaler,
+    }
+
+
+def _topology_of_nodes(namespace: str, nodes: list[dict[str, Any]], timeout_s: float) -> Topology | None:
+    """Return the newest topology that a node has, if any: without the Router it tells which nodes are missing."""
+    newest = max((node for node in nodes if "epoch" in node), key=lambda node: node["epoch"], default=None)
+    handle = None if newest is None else find_actor(newest["node"], namespace)
+    if handle is None:
+        return None
+    try:
+        return decode_topology(call_actor(handle, "known_topology", timeout_s=timeout_s, who="a node"))
+    except TimeTierError as error:
+        logger.info("no topology is known: %s", error.message)
+        return None
 
 
 def _responds(router: Any, timeout_s: float) -> bool:
@@ -106,7 +135,7 @@ def actor_statuses(
         if handle is not None:
             pending[name] = handle.status.remote()
         elif name not in absent:
-            found[name] = {"node": name, "state": "absent", "reason": "the actor is not running"}
+            found[name] = {"node": name, **ABSENT}
         else:
             found[name] = {"node": name, "state": AWAY, "reason": absent[name]}
     deadline = time.monotonic() + patience_s
@@ -130,12 +159,8 @@ def rebalancing_status(namespace: str = "timetier", *, address: str | None = Non
     rebalancing = topology.growth
     if rebalancing is None:
         return {"state": "none", "storage_groups": topology.storage_groups}
-    mover = find_actor(MOVER, namespace)
-    if mover is not None and not rebalancing.done:
-        try:
-            return dict(ray.get(mover.status.remote(), timeout=_ASK_S))
-        except ray.exceptions.RayError as error:
-            logger.info("the mover does not respond: %s", error)
+    if not rebalancing.done and (progress := _progress_of(MOVER, namespace)):
+        return progress
     static_map = Routing(topology).static_map
     return describe(rebalancing, len(moving_buckets(static_map, rebalancing.low, rebalancing.high)))
 
@@ -147,10 +172,15 @@ def cold_rebalancing_status(namespace: str = "timetier", *, address: str | None 
     rebalancing = topology.cold_growth
     if rebalancing is None:
         return {"state": "none", "cold_groups": topology.cold_groups}
-    mover = find_actor(BLOCK_MOVER, namespace)
-    if mover is not None and rebalancing.is_under_way:
-        try:
-            return {**dict(ray.get(mover.status.remote(), timeout=_ASK_S)), **describe_cold(rebalancing)}
-        except ray.exceptions.RayError as error:
-            logger.info("the block mover does not respond: %s", error)
-    return describe_cold(rebalancing)
+    progress = _progress_of(BLOCK_MOVER, namespace) if rebalancing.is_under_way else {}
+    return progress | describe_cold(rebalancing)
+
+
+def _progress_of(mover: str, namespace: str) -> dict[str, Any]:
+    """Return the status of a mover; {} if it does not run or respond."""
+    handle = find_actor(mover, namespace)
+    try:
+        return {} if handle is None else dict(call_actor(handle, "status", timeout_s=_ASK_S, who=f"the {mover}"))
+    except TimeTierError as error:
+        logger.info("%s", error.message)
+        return {}

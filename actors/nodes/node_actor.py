@@ -182,6 +182,10 @@ class NodeActor:
         found.check(self._certificates)
         return self._certificates is not None and found.digest != self._certificates.digest
 
+    async def known_topology(self) -> bytes:
+        """Return the node's topology, encoded, once its status has an `epoch`: for when the Router is away."""
+        return msgspec.msgpack.encode(self.topology)
+
     async def stop(self) -> None:
         """Stop the background tasks and the service, and close the data folder."""
         await _run_on(self._loop, self._stop())

@@ -5,6 +5,7 @@ from __future__ import annotations
 _CLUSTER = {
     "serves": "1 if the node does its work, 0 if not: `timetier status` has the reason",
     "alarms": "alarms of the cluster by kind, as `timetier status` prints them",
+    "outages": "groups, or the Router, because of which calls fail, by what `fails`",
     "tier_bytes_bucket": "bytes in a tier of items up to an age of `le` seconds: one copy, estimated every hour",
     "buckets_to_move": "buckets that have yet to move because the number of groups was changed",
 }

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 WORKS = frozenset({"serving", "voting"})  # states of nodes that do their work
@@ -21,13 +21,26 @@ STATES = {
 }
 """The meaning of each state in which a node does not work."""
 
+_OUTAGES = {  # by what fails: in some groups, and in all
+    "calls": ("part of the data can't be read or written", "no data can be read or written"),
+    "writes": ("part of the data can be read but not written", "data can be read but not written"),
+    "timelines": ("timelines in quarantine can't be read or written",) * 2,
+    "cold reads": ("old items that have sunk can't be read",) * 2,
+    "connections": ("new clients can't connect",) * 2,
+}
+
 _ADVICE = {
     "storage group": "As soon as a majority of its nodes works, so does the group: what each of them lacks is above.",
-    "cold group": 'Free space on these disks, or replace them: see "timetier disk".',
     "sink": 'The next run does what this one has left; "timetier sink" starts one now.',
+    "backup": "Until a backup succeeds, a restore loses everything since the last one.",
+    "move": '"timetier scale --resume" continues it, "timetier scale --roll-back" undoes it.',
+    "installation": "Install a C compiler and then timetier again, unset TIMETIER_NATIVE, and restart these nodes.",
 }
 _ADVICE_BY_STATE = {
-    "unreachable": "Ray restarts a process that has ended, within a minute. If this lasts longer, read its log.",
+    "unreachable": (
+        "Ray restarts a process that has ended, within a minute, but not one that hangs. If this lasts longer, read "
+        "its log, and kill the process."
+    ),
     "absent": '"timetier up" starts what does not run.',
     "refused": 'When the cause is gone, run "timetier up".',
     "away": "Start a machine of this zone; the node follows by itself.",
@@ -46,15 +59,42 @@ def headline(found: Mapping[str, Any]) -> str:
     counted = f"{working} of {len(nodes)} nodes work"
     if found["router"].get("restoring"):
         return f"The cluster is being restored from a backup, and takes no calls until then; {counted}."
-    stopped = [alarm["actor"] for alarm in alarms if alarm["actor"].startswith("storage group")]
-    if stopped:
-        return f"Part of the data can't be read or written: see {', '.join(stopped)}; {counted}."
-    if found["state"] == "serving" and not alarms:
+    outages = found.get("outages", [])
+    lost = [f"{_OUTAGES[one['fails']][one['everywhere']]}: see {', '.join(one['actors'])}" for one in outages]
+    if [one["fails"] for one in outages] == ["connections"]:
+        lost.insert(0, "connected clients can read and write all data")
+    if lost:
+        sentence = "; ".join([*lost, counted])
+        return f"{sentence[0].upper()}{sentence[1:]}."
+    if alarms:
+        attention = f"{len(alarms)} thing{'s' * (len(alarms) != 1)} need{'s' * (len(alarms) == 1)} attention"
+        return f"All data can be read and written, but {attention}; {counted}."
+    if found["state"] == "serving":
         return f"All is well: {counted}."
-    attention = f"{len(alarms)} thing{'s' * (len(alarms) != 1)} need{'s' * (len(alarms) == 1)} attention"
-    return f"All data can be read and written, but {attention}; {counted}."
+    return f"All data can be read and written; {counted}, the others are starting."
 
 
-def advice(actor: str, state: str) -> str:
-    """Return what to do about an alarm; "" if its text says so. `state`: of the actor, if that is a node."""
-    return _ADVICE.get(actor.rstrip("0123456789 "), "") or _ADVICE_BY_STATE.get(state, "")
+def advice(actor: str, found: Mapping[str, Any]) -> str:
+    """Return what to do about an alarm of `actor`; "" if its text says so. `found`: the result of `cluster_status`."""
+    kind, _, number = actor.rpartition(" ")
+    if kind == "cold group":
+        return _cold_advice([node for node in found["nodes"] if node["node"].startswith(f"cold-{number}-")])
+    actors = [found["router"], found.get("autoscaler"), *found["nodes"]]
+    state = next((one["state"] for one in actors if one and one["node"] == actor), "")
+    return _ADVICE.get(kind or actor, "") or _ADVICE_BY_STATE.get(state, "")
+
+
+def _cold_advice(nodes: Sequence[Mapping[str, Any]]) -> str:
+    """Return the advice for the worst of what the nodes of a cold group lack."""
+    disks = [disk for node in nodes for disk in node.get("disks", ())]
+    if any(disk["state"] == "failed" for disk in disks):
+        return 'Bring these disks back, or replace them: see "timetier disk".'
+    # Without the Router, nodes that don't run are not listed.
+    states = [node["state"] for node in nodes if node["state"] not in WORKS] if nodes else ["absent"]
+    if states:
+        return f"Reads need one of its nodes, the sink all of them. {_ADVICE_BY_STATE.get(states[0], '')}".strip()
+    if any(disk["state"] == "absent" for disk in disks):
+        return 'Mount these disks, or replace them: see "timetier disk".'
+    if any(disk["state"] == "replacing" for disk in disks):
+        return "A disk works again when it is filled."
+    return "If disks are full, free space on them, or add a cold group." if disks else ""

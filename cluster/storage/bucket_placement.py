@@ -225,6 +225,7 @@ class BucketPlacement:
                 "buckets_moved": placement.growth.moved,
                 "buckets": len(moving),
                 "buckets_missing": len(placement.missing),
+                "is_sealed": placement.growth.sealed,
                 "is_emptied": not replica.owned,
                 "reason": self.reason,
             }

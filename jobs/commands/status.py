@@ -9,7 +9,7 @@ import click
 
 from ...actors.runtime.local_ray import find_local_ray
 from ...actors.runtime.ray_session import default_data_dir
-from ...cluster.dashboard.summary import headline
+from ...cluster.dashboard.summary import advice, headline
 from .common import ClusterOptions, cluster_options, enter, one_line, show, table_of
 from .disk import disks_table
 from .endings import ending_lines, local_history, not_running_text
@@ -44,8 +44,14 @@ def status(figures: bool, cluster: ClusterOptions) -> int:
 
 
 def headline_and_alarms(found: dict[str, Any]) -> list[str]:
-    """Return one line on the whole cluster, and one for each alarm."""
-    return [headline(found), *(f"ALARM {a['actor']}: {one_line(a['alarm'])}" for a in found.get("alarms", ()))]
+    """Return one line on the whole cluster, and one for each alarm; each advice follows the last alarm that has it."""
+    alarms = found.get("alarms", ())
+    last = {advice(alarm["actor"], found): alarm for alarm in alarms}
+    lines = [headline(found)]
+    for alarm in alarms:
+        lines.append(f"ALARM {alarm['actor']}: {one_line(alarm['alarm'])}")
+        lines += [f"      {text}" for text, its in last.items() if text and its is alarm]
+    return lines
 
 
 def status_text(found: dict[str, Any], *, figures: bool = False) -> str:

@@ -84,3 +84,24 @@ tests:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 8m
         exp_samples: [{labels: '{alertname="TimeTierQuarantine"}', value: 1}]
+
+  - name: the cold tier can't be read, a backup is overdue, and a move stays paused
+    interval: 1m
+    input_series:
+      - {series: 'ray_timetier_serves{node="router"}', values: 1x400}
+      - {series: 'ray_timetier_outages{fails="cold reads"}', values: 0x4 1x10 0x385}
+      - {series: 'ray_timetier_outages{fails="connections"}', values: 1x400}
+      - {series: 'ray_timetier_alarms_1{kind="backup"}', values: 0x19 1x20 0x359}
+      - {series: 'ray_timetier_alarms{kind="move"}', values: 1x400}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 4m
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 12m
+        exp_samples: [{labels: '{alertname="TimeTierColdDataUnavailable"}', value: 1}]
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 35m
+        exp_samples: [{labels: '{alertname="TimeTierBackupOverdue"}', value: 1}]
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 6h10m
+        exp_samples: [{labels: '{alertname="TimeTierMovePaused"}', value: 1}]

@@ -8,9 +8,15 @@ from typing import Any
 
 import pytest
 from clusters.storage_cluster import StorageCluster
+from support.topologies import small_topology
 from support.waiting import wait_for
-from timetier.actors.control.alarms import COLD_ROOM_BYTES, alarms_of, state_of
+from timetier.actors.control.alarms import alarms_of, count_by_kind, state_of
+from timetier.actors.control.availability import COLD_ROOM_BYTES
+from timetier.actors.control.status import assess
+from timetier.cluster.cold_rebalancing import ColdRebalancing
 from timetier.cluster.config.model import StorageConfig
+from timetier.cluster.dashboard.summary import advice, headline
+from timetier.cluster.rebalancing import Rebalancing
 from timetier.jobs.commands.status import status_text
 
 ROUTER = {"node": "router", "state": "serving", "reason": ""}
@@ -119,6 +125,11 @@ def test_a_router_that_is_gone_is_an_alarm() -> None:
     nodes = list(healthy().values())
     assert alarms_of(router, nodes) == [{"actor": "router", "alarm": "absent: the actor is not running"}]
     assert state_of(router, nodes) == "degraded"
+    assert headline(assess(router, nodes, None, None)).startswith(
+        "Connected clients can read and write all data; new clients can't connect: see router;"
+    )
+    lagging = {**ROUTER, "copies": {"alarm": "too few copies"}}
+    assert alarms_of(lagging, nodes) == [{"actor": "router", "alarm": "too few copies"}]
 
 
 def test_real_replicas_on_full_disks_raise_the_alarm_until_there_is_room(tmp_path: Path) -> None:
@@ -131,15 +142,14 @@ def test_real_replicas_on_full_disks_raise_the_alarm_until_there_is_room(tmp_pat
         async with StorageCluster(tmp_path, config, free_bytes=lambda _: free_mib * MIB) as cluster:
 
             def text() -> str:
-                nodes = [{"node": one.name, **one.status()} for one in cluster.services.values()]
-                found = {"namespace": "t", "state": state_of(ROUTER, nodes), "router": ROUTER, "nodes": nodes}
-                return status_text({**found, "alarms": alarms_of(ROUTER, nodes)})
+                nodes = [{"node": one.name, **one.status(), "native": True} for one in cluster.services.values()]
+                return status_text(assess(ROUTER, nodes, None, None))
 
             await wait_for(lambda: "ALARM" not in text(), "all replicas to vote", 60)
             free_mib = 4
             await wait_for(lambda: "ALARM storage group 0: accepts no writes" in text(), "the alarm", 60)
             assert "storage.disk_reserve_mb" in text()
-            assert text().startswith("Part of the data can't be read or written: see storage group 0")
+            assert text().startswith("Data can be read but not written: see storage group 0")
             free_mib = 64
             await wait_for(lambda: "ALARM" not in text(), "its end", 60)
             assert text().startswith("All is well")
@@ -155,3 +165,77 @@ def test_nodes_that_ray_has_niced_are_an_alarm_with_the_remedy() -> None:
     assert "without `nice`" in alarm  # which a local cluster inherits from `nice timetier up`
     assert "RAY_worker_niceness=0" in alarm
     assert alarms == {}
+
+
+def assessed(changes: dict[str, dict[str, Any]], router: dict[str, Any] = ROUTER, **shape: object) -> dict[str, Any]:
+    """The status of the cluster when some nodes tell something else. `shape`: changes of its topology."""
+    nodes = [status | changes.get(name, {}) for name, status in healthy().items()]
+    return assess(router, nodes, None, small_topology(buckets=128, storage_groups=2, cache_nodes=1, **shape))
+
+
+@pytest.mark.parametrize(
+    ("shape", "alarm"),
+    [
+        ({"growth": Rebalancing(3, 1, 2, moved=4, paused=True)}, "from 1 to 2 storage groups is paused"),
+        ({"growth": Rebalancing(3, 1, 2, moved=4, paused=True, back=True)}, "from 2 to 1 storage groups is paused"),
+        ({"cold_growth": ColdRebalancing(2, 1, 1, 2, paused=True)}, "from 1 to 2 cold groups is paused"),
+        ({"growth": Rebalancing(3, 1, 2, moved=4)}, ""),
+        ({"growth": Rebalancing(3, 1, 2, moved=4, paused=True, done=True)}, ""),
+    ],
+)
+def test_a_paused_move_is_shown_with_the_command_that_continues_it(shape: dict[str, Any], alarm: str) -> None:
+    lines = status_text(assessed({}, **shape)).splitlines()
+    if alarm:
+        assert lines[1] == f"ALARM move: the change {alarm}"
+        assert "timetier scale --resume" in lines[2]
+    else:
+        assert lines[0].startswith("All is well")
+
+
+def test_an_overdue_backup_and_missing_c_modules_are_alarms_of_their_own_kinds() -> None:
+    router = {**ROUTER, "backup": {"alarm": "the last backup is 3 days old"}}
+    found = assessed({"storage-0-1": {"native": False}, "cache-0-0": {"native": False}}, router)
+    assert found["state"] == "serving"
+    assert {kind for kind, count in count_by_kind(found["alarms"]).items() if count} == {"backup", "installation"}
+    lines = status_text(found).splitlines()
+    assert lines[0].startswith("All data can be read and written, but 2 things need attention")
+    assert lines[1] == "ALARM backup: the last backup is 3 days old"
+    assert lines[3].endswith("are slower: storage-0-1, cache-0-0")
+    assert "Install a C compiler" in lines[4]
+    assert assessed({}, {**ROUTER, "backup": {"alarm": ""}})["alarms"] == []
+
+
+def test_cold_items_can_be_read_while_each_disk_serves_on_some_node() -> None:
+    first, second = ({"disks": [disk(n, state="failed"), disk(1 - n)]} for n in range(2))
+    assert assessed({"cold-0-0": first, "cold-0-1": second, "cold-0-2": AWAY})["outages"] == []
+    filling = {"disks": [disk(0, state="replacing"), disk(1)]}
+    found = assessed({"cold-0-0": first, "cold-0-1": filling, "cold-0-2": AWAY})
+    assert headline(found).startswith("Old items that have sunk can't be read: see cold group 0;")
+    assert "cold-0-0: disk 0 is failed; cold-0-1: disk 0 is replacing; cold-0-2: unreach" in found["alarms"][0]["alarm"]
+    assert "timetier disk" in advice("cold group 0", found)
+
+
+def test_a_cold_node_without_disks_serves_unless_it_reports_an_alarm() -> None:
+    well: dict[str, dict[str, Any]] = {f"cold-0-{n}": {"disks": []} for n in range(3)}
+    assert assessed(well)["alarms"] == []
+    found = assessed({name: {"disks": [], "alarms": ["its bucket can't be reached"]} for name in well})
+    assert [outage["fails"] for outage in found["outages"]] == ["cold reads"]
+    assert "its bucket can't be reached" in found["alarms"][0]["alarm"]
+
+
+def test_a_cold_group_that_is_being_emptied_needs_no_room_but_is_read() -> None:
+    def leaving(status: dict[str, Any]) -> dict[str, Any]:
+        nodes = [*healthy().values(), *({"node": f"cold-1-{n}", **status} for n in range(3))]
+        change = ColdRebalancing(2, 2, 2, 1)
+        return assess(ROUTER, nodes, None, small_topology(storage_groups=2, cold_groups=2, cold_growth=change))
+
+    assert leaving({"state": "serving", "disks": [disk(0, 0)]})["alarms"] == []
+    assert leaving(AWAY)["outages"] == [{"fails": "cold reads", "actors": ["cold group 1"], "everywhere": False}]
+
+
+def test_a_timeline_that_a_majority_has_in_quarantine_is_in_the_headline() -> None:
+    alice, bob = ({"quarantine": [f"timeline of owner {who} is in quarantine until"]} for who in ("alice", "bob"))
+    assert assessed({"storage-0-0": alice, "storage-0-1": bob})["outages"] == []
+    for other in (alice, AWAY):
+        found = assessed({"storage-0-0": alice, "storage-0-1": other})
+        assert headline(found).startswith("Timelines in quarantine can't be read or written: see storage group 0")

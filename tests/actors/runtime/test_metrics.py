@@ -95,7 +95,8 @@ def test_the_end_of_a_certificate_or_its_authority_is_known(
 def test_the_state_of_the_cluster_is_exported_and_forgotten_when_it_is_unknown() -> None:
     nodes = [{"node": "storage-0-0", "state": "voting"}, {"node": "cold-0-1", "state": "unreachable"}]
     alarms = [{"actor": actor, "alarm": "x"} for actor in ("cold-0-1", "storage group 0", "storage group 1", "sink")]
-    found = {"router": {"node": "router", "state": "serving"}, "nodes": nodes, "alarms": alarms}
+    found: dict[str, object] = {"router": {"node": "router", "state": "serving"}, "nodes": nodes, "alarms": alarms}
+    found["outages"] = [{"fails": "cold reads", "actors": ["cold group 0", "cold group 2"], "everywhere": False}]
     metrics = ClusterMetrics()
 
     def exported(name: str, tag: str) -> dict[str, float]:
@@ -106,6 +107,7 @@ def test_the_state_of_the_cluster_is_exported_and_forgotten_when_it_is_unknown()
     )
     assert exported("serves", "node") == {"router": 1, "storage-0-0": 1}
     assert exported("alarms", "kind") == {"storage group": 2, "sink": 1, "node": 1}
+    assert exported("outages", "fails") == {"cold reads": 2}
     assert exported("buckets_to_move", "tier") == {"storage": 7, "cold": 4}
     metrics.set_status(found, {"state": "starting"}, {"state": "done"})
     assert [tags["tier"] for tags, _ in metrics.values["buckets_to_move"]] == ["cold"]

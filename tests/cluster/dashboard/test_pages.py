@@ -49,7 +49,10 @@ def frame(found: dict[str, Any], /, **content: Any) -> dict[str, Any]:
     [
         ({}, "All is well: 5 of 5 nodes work."),
         ({"alarms": [{"actor": "sink", "alarm": "late"}]}, "All data can be read and written, but 1 thing needs"),
-        ({"state": "degraded", "alarms": [{"actor": "storage group 0", "alarm": "x"}]}, "Part of the data can't be"),
+        (
+            {"outages": [{"fails": "calls", "actors": ["storage group 0"], "everywhere": False}]},
+            "Part of the data can't be",
+        ),
         ({"state": "down"}, "No cluster is running."),
     ],
 )
@@ -185,9 +188,10 @@ def test_the_next_run_of_the_sink_is_told() -> None:
 
 
 def test_alarms_come_with_advice() -> None:
-    assert "majority" in advice("storage group 12", "")
-    assert "Ray restarts" in advice("storage-0-1", "unreachable")
-    assert advice("processor", "") == ""
+    found = cluster(nodes=[{"node": "storage-0-1", "state": "unreachable"}])
+    assert "majority" in advice("storage group 12", found)
+    assert "Ray restarts" in advice("storage-0-1", found)
+    assert advice("processor", found) == ""
 
 
 def test_the_picture_of_a_timeline_shows_the_age_at_which_items_sink() -> None:
