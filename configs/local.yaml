@@ -82,6 +82,15 @@ sink:                         # the job that moves old items to the cold tier
   orphan_grace: 10m           # how long a cold file is kept after its last block was replaced, or after its run crashed
   rest: 0                     # without effect: the nodes throttle the sink
 
+backup:                       # backups that the cluster takes by itself
+  uri: null                   # their folder, as the head sees it, or a URI such as s3://bucket/folder; null = none
+  every: 24h                  # time between the starts of two backups; null = by cron, or only manually
+  cron: null                  # instead of every: minute, hour, day of month, month, day of week, such as "30 1 * * *"
+  time_zone: UTC              # time zone of cron, such as Europe/Berlin
+  keep: 7                     # number of this cluster's backups that are kept; null = all
+  max_age: null               # age of the last backup that raises an alarm; null = when two in a row are missing
+  mb_per_s: null              # maximum MB per second read from the cluster; null = no limit
+
 client:                       # time-outs of the client, and limits for merging concurrent calls
   timeout_s: 5                # seconds after which a call fails if the store makes no progress on it
   attempt_timeout_s: 0.5      # seconds without a response after which a request goes to the next node

@@ -33,6 +33,11 @@ sink:                         # moves old items to the cold tier
   cron: "30 3 * * *"          # <- daily, at an hour with little load
   time_zone: UTC              # <- such as Europe/Berlin
 
+backup:                       # see docs/operate/backup.md
+  uri: null                   # a place outside the cluster, such as s3://bucket/timetier; null = no backups
+  every: 24h                  # time between the starts of two backups
+  keep: 7                     # older ones are removed
+
 network:
   tcp_host: auto              # nodes listen and are reached at the address that Ray has for their machine
   tls_cert: null              # <- PEM files on every machine, if others can read the network: see docs/operate/security.md

@@ -1,29 +1,38 @@
-"""Reports the progress of a backup to the dashboard. The backup does not depend on it: failures are only logged."""
+"""Reports a backup to the dashboard and to the Router. The backup does not depend on them: failures are only logged."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from types import TracebackType
 from typing import Any
 
 from ...cluster.backup.take import BackupProgress, BackupReport
 from ...cluster.dashboard.backups import FAILED, INTERRUPTED, REPORT_PERIOD_S, RUNNING, SUCCEEDED
+from ...cluster.errors import TimeTierError
 from ..runtime.blocking_calls import in_thread, ray_future
-from ..runtime.names import DASHBOARD
+from ..runtime.names import DASHBOARD, ROUTER
 from ..runtime.ray_session import get_actor, is_ray_client
 
 _TIMEOUT_S = 5.0
+_LAST_ATTEMPTS = 6  # a Router that is restarting should still learn the outcome
+_PAUSE_S = 2.0
 
 logger = logging.getLogger(__name__)
 
 
 class BackupReports:
-    """Context manager that reports every few seconds, and the outcome at the end. `place`: to show to operators."""
+    """Context manager that reports every few seconds, and the outcome at the end. `place`: to show to operators.
 
-    def __init__(self, namespace: str, name: str, place: str) -> None:
+    `run`: the Router's name for a scheduled backup. If the Router has given that one up, the block is cancelled.
+    """
+
+    def __init__(self, namespace: str, name: str, place: str, run: str = "") -> None:
         self._namespace = namespace
-        self._report: dict[str, Any] = {"name": name, "place": place, "state": RUNNING}
+        self._report: dict[str, Any] = {"name": name, "place": place, "state": RUNNING, "error": ""}
+        self._report |= {"run": run, "began_at": time.time()}
+        self._outcome = SUCCEEDED
         self._task: asyncio.Task[None] | None = None
 
     def progress(self, progress: BackupProgress) -> None:
@@ -33,9 +42,14 @@ class BackupReports:
     def finish(self, report: BackupReport) -> None:
         """Record the result, for the final report."""
         self._report |= {"items": report.items, "bytes": report.storage_bytes + report.cold_bytes}
+        self._report["error"] = "; ".join(report.warnings)
+
+    def skip(self, state: str) -> None:
+        """Record that no backup was taken, and the state that tells the Router why."""
+        self._outcome = state
 
     async def __aenter__(self) -> BackupReports:
-        self._task = asyncio.create_task(self._send_regularly())
+        self._task = asyncio.create_task(self._send_regularly(asyncio.current_task()))
         return self
 
     async def __aexit__(
@@ -43,20 +57,33 @@ class BackupReports:
     ) -> None:
         assert self._task is not None, "it was entered"
         self._task.cancel()
-        self._report["state"] = SUCCEEDED if error is None else FAILED if isinstance(error, Exception) else INTERRUPTED
-        self._report["error"] = "" if error is None else str(error) or type(error).__name__
-        await self._send()
+        self._report["state"] = self._outcome
+        if error is not None:
+            self._report["state"] = FAILED if isinstance(error, Exception) else INTERRUPTED
+            self._report["error"] = error.message if isinstance(error, TimeTierError) else type(error).__name__
+        if self._outcome == SUCCEEDED:
+            await self._send(DASHBOARD)
+        for _ in range(_LAST_ATTEMPTS if self._report["run"] else 0):
+            if await self._send(ROUTER) is not None:
+                return
+            await asyncio.sleep(_PAUSE_S)
+        await self._send(ROUTER)
 
-    async def _send_regularly(self) -> None:
+    async def _send_regularly(self, backup: asyncio.Task[Any] | None) -> None:
         while True:
-            await self._send()
+            if await self._send(ROUTER) is False and backup is not None:
+                backup.cancel()
+            if "done" in self._report or not self._report["run"]:  # else it may still be skipped
+                await self._send(DASHBOARD)
             await asyncio.sleep(REPORT_PERIOD_S)
 
-    async def _send(self) -> None:
+    async def _send(self, name: str) -> Any:
+        """Return the response of the actor, None if there is none."""
         report = dict(self._report)
         try:
             async with asyncio.timeout(_TIMEOUT_S):
-                dashboard = await in_thread(get_actor, DASHBOARD, self._namespace)
-                await ray_future(lambda: dashboard.report_backup.remote(report), blocks=is_ray_client())
+                actor = await in_thread(get_actor, name, self._namespace)
+                return await ray_future(lambda: actor.report_backup.remote(report), blocks=is_ray_client())
         except Exception as error:
-            logger.info("can't report the backup to the dashboard: %s", error)
+            logger.info("can't report the backup to the %s: %s", name, error)
+            return None

@@ -1,4 +1,4 @@
-"""Run the sink in the Ray cluster: as a Ray job if there is a dashboard, else as a Ray task.
+"""Run the sink, or a backup, in the Ray cluster: as a Ray job if there is a dashboard, else as a Ray task.
 
 Ray's job server is part of its dashboard. All functions block, so an actor calls them in a thread.
 """
@@ -85,13 +85,21 @@ class RunningSink(Protocol):
 
 def start_sink(namespace: str, options: SinkOptions, run: str) -> RunningSink:
     """Start a run in the connected Ray cluster. `run`: its name, and the id of the Ray job. Raises Unavailable."""
-    arguments = options.arguments(namespace, run)
+    return start_program(options.arguments(namespace, run), namespace, run)
+
+
+def start_program(arguments: list[str], namespace: str, run: str) -> RunningSink:
+    """Start the program of a run, whose name begins with `sink-` or `backup-`. Raises Unavailable."""
     dashboard = dashboard_url()
     if not dashboard:
-        return _Task(arguments)
+        return _Task(arguments, _work_of(run))
     job = _Job(run)
     job.submit(dashboard, arguments, namespace)
     return job
+
+
+def _work_of(run: str) -> str:
+    return "backup" if run.startswith("backup-") else "sink"
 
 
 def find_job(run: str) -> RunningSink:
@@ -100,23 +108,24 @@ def find_job(run: str) -> RunningSink:
 
 
 def stop_sink_jobs(namespace: str, deadline: float) -> None:
-    """End the Ray jobs that a cluster has started for its sink, and wait until they are gone. Raises Unavailable.
+    """End the Ray jobs that a cluster has started for its sink and its backups, and wait until they are gone.
 
-    `deadline`: monotonic seconds.
+    `deadline`: monotonic seconds. Raises Unavailable.
     """
     jobs = [job for job in map(_Job, _running_jobs()) if job.is_sink_of(namespace)]
     for job in jobs:
         job.stop()
     while left := [job.run for job in jobs if job.run in _running_jobs()]:
         if time.monotonic() > deadline:
-            raise Unavailable(f"the sink did not end in time: stop it with `ray job stop {left[0]}`")
+            raise Unavailable(f"the {_work_of(left[0])} did not end in time: stop it with `ray job stop {left[0]}`")
         time.sleep(_POLL_S)
 
 
 def _running_jobs() -> list[str]:
-    """Return the ids of the running jobs that may be sink runs, without asking the job server, which takes longer."""
+    """Return the ids of the running jobs that may be our runs, without asking the job server, which takes longer."""
     names = [actor["name"] for actor in list_named_actors(all_namespaces=True) if actor["namespace"] == _SUPERVISORS]
-    return [name.removeprefix(_SUPERVISOR_PREFIX) for name in names if name.startswith(f"{_SUPERVISOR_PREFIX}sink-")]
+    ours = (f"{_SUPERVISOR_PREFIX}sink-", f"{_SUPERVISOR_PREFIX}backup-")
+    return [name.removeprefix(_SUPERVISOR_PREFIX) for name in names if name.startswith(ours)]
 
 
 def dashboard_url() -> str | None:
@@ -167,16 +176,17 @@ class _Job:
 
     def __init__(self, run: str) -> None:
         self.run = run
+        self._work = _work_of(run)
 
     def submit(self, dashboard: str, arguments: list[str], namespace: str) -> None:
         try:
             _client(dashboard).submit_job(
                 entrypoint=f"exec {shlex.join(arguments)}",
                 submission_id=self.run,
-                metadata={"job_name": "timetier sink", "timetier_namespace": namespace},
+                metadata={"job_name": f"timetier {self._work}", "timetier_namespace": namespace},
             )
         except _CLIENT_ERRORS as error:
-            raise Unavailable(f"Ray's job server at {dashboard} did not accept the sink: {error}") from None
+            raise Unavailable(f"Ray's job server at {dashboard} did not accept the {self._work}: {error}") from None
 
     def is_sink_of(self, namespace: str) -> bool:
         try:
@@ -190,7 +200,7 @@ class _Job:
         try:
             _client(dashboard).stop_job(self.run)
         except _CLIENT_ERRORS as error:
-            raise Unavailable(f"Ray's job server at {dashboard} can't stop the sink: {error}") from None
+            raise Unavailable(f"Ray's job server at {dashboard} can't stop the {self._work}: {error}") from None
 
     def state(self) -> tuple[str, str]:
         dashboard = _job_server()
@@ -215,10 +225,10 @@ class _Task:
 
     kind = TASK
 
-    def __init__(self, arguments: list[str]) -> None:
+    def __init__(self, arguments: list[str], work: str = "sink") -> None:
         address = ray.get_runtime_context().gcs_address
         run = ray.remote(num_cpus=0, max_retries=0)(_run_program)
-        self._result = run.options(name="timetier sink").remote(arguments, address)
+        self._result = run.options(name=f"timetier {work}").remote(arguments, address)
 
     def stop(self) -> None:
         ray.cancel(self._result)  # interrupts `subprocess.run`, which kills its child

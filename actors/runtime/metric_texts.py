@@ -17,6 +17,8 @@ _SINK = {
     "sink_last_errors": "errors of the last run of the sink",
     "sink_runs_failed": "runs of the sink that failed",
     "sink_runs_succeeded": "runs of the sink that succeeded",
+    "backup_alarm": "1 if the last scheduled backup failed, or the last complete one is too old",
+    "backup_succeeded_at": "time when the last complete backup began, in seconds since 1970",
     "sunk_items": "items moved to the cold tier",
     "sunk_bytes": "bytes written to the cold tier by the sink, one copy",
     "sunk_raw_bytes": "bytes moved to the cold tier, before encoding",

@@ -5,13 +5,18 @@ Start with `format.py`, then `take.py` or `restore.py`.
 | file | subject |
 |---|---|
 | `target.py` | the folder of backups: writes and reads whole files, by name |
+| `listing.py` | lists a folder in the same way on every file system |
+| `leases.py` | keeps pruning apart from backups and restores |
 | `redacted_uri.py` | the backup URI without its credentials (pure) |
 | `format.py` | content of a backup: manifest, parts with timelines and items, list of cold files |
 | `dump.py` | timelines of one storage group at a strong snapshot (script) |
 | `cold_files.py` | copies cold files out of a cluster, and into one, verified on the way |
 | `take.py` | takes a backup |
+| `prune.py` | removes old backups, and the cold files that none needs |
 | `reader.py` | reads a backup and checks everything that it reads |
 | `check.py` | checks a backup without restoring it |
 | `link_rewriter.py` | rewrites links for a restored cluster, whose blocks may be in other files |
-| `restore.py` | restores a backup |
+| `restore.py` | restores a backup to an empty cluster |
+| `table_items.py` | the items of one table as they were visible at a backup |
+| `table_restore.py` | restores one table or timeline into a running cluster |
 """

@@ -4,6 +4,7 @@
     URI/NAME/timelines-00001.arrow    a row for each timeline (or piece of one): version, wiped, request ids
     URI/NAME/items-00001.arrow        the items of these timelines in the storage tier, in the same order
     URI/NAME/cold-files.arrow         the cold files that the links name
+    URI/NAME/lease.*                  empty files, see `leases.py`
     URI/cold/FILE.arrow               unchanged cold files, shared by all backups of this folder
 
 Parts are numbered; files with the same number belong together. A bucket's own timeline (table and owner empty) comes
@@ -228,6 +229,11 @@ def decode_part(timelines: bytes, items: bytes, name: str, buckets: int) -> Iter
         )
     if next(rows, None) is not None:
         raise Corrupt(f"{name} of the backup is damaged: it has items without a timeline")
+
+
+def buckets_in(timelines: bytes, name: str) -> set[int]:
+    """Return the buckets of which a part has anything. Raises Corrupt."""
+    return {facts["bucket"] for facts in _records(timelines, TIMELINES, name)}
 
 
 def _rows(items: bytes, name: str) -> Iterator[tuple[bytes, bytes, bytes]]:

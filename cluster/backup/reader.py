@@ -36,7 +36,7 @@ def complete_backups(target: Target, *, leave_out_damaged: bool = False) -> list
         try:
             found.append(read_manifest(target, folder))
         except (Corrupt, InvalidRequest) as error:
-            if not leave_out_damaged:
+            if not leave_out_damaged and target.size(f"{folder}/{MANIFEST}") is not None:  # else it was just pruned
                 raise type(error)(f"{error.message}; to choose another backup, pass --name") from None
     return sorted(found, key=lambda manifest: (manifest.began_us, manifest.name), reverse=True)
 
@@ -49,13 +49,16 @@ def read_manifest(target: Target, name: str) -> Manifest:
     return decode_manifest(b"".join(target.raw_pieces(file)), file)
 
 
-def find_backup(target: Target, name: str | None) -> Manifest:
-    """Return the named backup, or the latest complete one. Raises Corrupt, InvalidRequest."""
+def find_backup(target: Target, name: str | None, cluster_id: str = "") -> Manifest:
+    """Return the named backup, or the latest complete one: of this cluster, if it has any.
+
+    Raises Corrupt, InvalidRequest.
+    """
     if name is not None:
         return read_manifest(target, name)
     complete = complete_backups(target)
     if complete:
-        return complete[0]
+        return next((manifest for manifest in complete if manifest.cluster_id == cluster_id), complete[0])
     folders, files = target.entries()
     if MANIFEST in files:
         raise InvalidRequest(f"{target.uri} is the folder of one backup: pass the folder above it, and --name")
@@ -122,7 +125,7 @@ class ColdSource:
     def block(self, name: str, offset: int, length: int) -> bytes:
         """Return the bytes of a block, unchecked. Raises Corrupt if the file is missing."""
         if name not in self._places:
-            raise Corrupt(f"cold file {name} of the backup is missing in {self._target.uri}")
+            raise Corrupt(f"cold file {name} of the backup is missing in {self._target.uri}{self._remedy}")
         place = self._places[name][0]
         opened = self._opened.get(name)
         if opened is None:

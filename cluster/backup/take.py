@@ -48,6 +48,7 @@ from .format import (
     encode_manifest,
     encode_part,
 )
+from .leases import BACKUP, Lease, is_being_pruned, is_lease
 from .reader import complete_backups, read_cold_files
 from .target import BackupFile, Target
 
@@ -56,6 +57,8 @@ _OBJECT_BYTES = 100  # memory for a row, or an entry's request ids, in addition 
 _REREAD_PAUSE_S = 0.2
 _IDLE_ROUNDS = 40  # rounds in a row without progress, until the backup fails
 _ROUND_PAUSE_S = 0.25
+_PRUNING_POLL_S = 1.0
+_CLOCKS_DIFFER_US = 300_000_000
 _SCATTERED_BYTES = 64 << 10  # of a page, in later rounds: most of it would be of other buckets
 
 
@@ -78,7 +81,7 @@ class BackupReport:
     """Result of a backup.
 
     `bytes`: read from the cluster. `files_kept`: cold files that existed from an earlier backup. `buckets_again`:
-    buckets read more than once, because a sink was running.
+    buckets read more than once, because a sink was running. `removed`, `cold_files_removed`: by pruning afterwards.
     """
 
     name: str
@@ -94,6 +97,9 @@ class BackupReport:
     buckets_again: int = 0
     seconds: float = 0.0
     mb_per_s: float = 0.0
+    removed: list[str] = field(default_factory=list)
+    cold_files_removed: int = 0
+    warnings: list[str] = field(default_factory=list)
 
 
 @dataclass(frozen=True, slots=True)
@@ -176,6 +182,19 @@ class _BackupRun:
         self.left = np.ones(view.routing.topology.buckets, np.bool_)  # buckets that are still to be read
 
     async def run(self) -> BackupReport:
+        await self._leftovers()  # before anything is written there
+        lease = Lease(self.target, self.name, BACKUP, self.view.routing.topology.cluster_id)
+        await asyncio.to_thread(lease.begin)
+        try:
+            while await asyncio.to_thread(is_being_pruned, self.target):  # noqa: ASYNC110 (it is another process)
+                await asyncio.sleep(_PRUNING_POLL_S)
+            await self._take(lease)
+            await asyncio.to_thread(self._require_latest)
+        finally:
+            await asyncio.to_thread(lease.end)
+        return self.report
+
+    async def _take(self, lease: Lease) -> None:
         began_s, began_us = self.view.now(), time.time_ns() // 1_000
         await self._inspect_target()
         await self._take_all()
@@ -215,22 +234,42 @@ class _BackupRun:
             cold_bytes=report.cold_bytes,
             first_cold_groups=topology.first_cold_groups,
         )
+        lease.check()
         await self._write(MANIFEST, [encode_manifest(manifest)])
         report.seconds = self.view.now() - began_s
         report.mb_per_s = (report.storage_bytes + report.copied_bytes) / 1e6 / max(report.seconds, 1e-9)
-        return report
 
-    async def _inspect_target(self) -> None:
-        """Find out what exists from earlier backups. Raises InvalidRequest if this backup does."""
+    def _require_latest(self) -> None:
+        """Check that a restore would find this backup, or one that began after it. Raises Unavailable."""
+        where = f"backup {self.name} was written to {self.target.uri}"
+        try:
+            found = complete_backups(self.target)
+        except (Corrupt, InvalidRequest) as error:
+            self.report.warnings.append(f"a restore needs its --name: {error.message}")
+            found = complete_backups(self.target, leave_out_damaged=True)
+        if all(manifest.name != self.name for manifest in found):
+            raise Unavailable(f"{where}, but is not found by listing that folder: a restore needs its --name")
+        if found[0].began_us > time.time_ns() // 1_000 + _CLOCKS_DIFFER_US:
+            raise Unavailable(
+                f"{where}, but {found[0].name} counts as the latest, since it is dated in the future: check the "
+                "clocks, or remove that backup"
+            )
+
+    async def _leftovers(self) -> list[str]:
+        """Return the parts of an interrupted backup of this name. Raises InvalidRequest if the name is taken."""
         folders, files = await asyncio.to_thread(self.target.entries, self.name)
         if folders or MANIFEST in files:
             raise InvalidRequest(f"a backup {self.name} exists already in {self.target.uri}: choose another name")
-        others = [file for file in files if not PART_NAME.fullmatch(file)]
+        others = [file for file in files if not (PART_NAME.fullmatch(file) or is_lease(file))]
         if others:
             raise InvalidRequest(
                 f"{self.target.uri}/{self.name} holds {others[0]}, which is not part of a backup: choose another name"
             )
-        for file in files:  # of an interrupted one
+        return [file for file in files if not is_lease(file)]
+
+    async def _inspect_target(self) -> None:
+        """Find out what exists from earlier backups."""
+        for file in await self._leftovers():
             await asyncio.to_thread(self.target.remove, f"{self.name}/{file}")
         for manifest in await asyncio.to_thread(complete_backups, self.target, leave_out_damaged=True):
             fits = manifest.cold == COPIED or not self.settings.copy_cold

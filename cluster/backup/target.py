@@ -9,11 +9,12 @@ umask. An existing folder keeps its mode.
 
 from __future__ import annotations
 
+import math
 import os
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import Any, BinaryIO, NamedTuple
 
 import google_crc32c
 import msgspec
@@ -23,6 +24,7 @@ import pyarrow.fs
 from ..errors import Corrupt, InvalidRequest, Unavailable
 from ..support import system_calls
 from ..support.durable_file import make_folder_durably, sync_folder
+from .listing import list_folder
 from .redacted_uri import RedactedUri
 
 PIECE_BYTES = 4 << 20
@@ -36,6 +38,13 @@ class BackupFile(msgspec.Struct, frozen=True):
     name: str
     size: int
     crc: int
+
+
+class ListedFile(NamedTuple):
+    """A file in a listing. `written_s`: seconds since 1970; infinite if the file system does not tell."""
+
+    size: int
+    written_s: float
 
 
 class Target:
@@ -74,21 +83,30 @@ class Target:
 
     def entries(self, folder: str = "") -> tuple[list[str], dict[str, int]]:
         """Return the sorted names of a folder's folders, and its files with their sizes. Raises Unavailable."""
-        selector = pa.fs.FileSelector(self._path(folder), allow_not_found=True)
         with self._errors(f"list {folder or 'the files'}"):
-            found = self.filesystem.get_file_info(selector)
+            found = list_folder(self.filesystem, self._path(folder))
         folders = sorted(entry.base_name for entry in found if entry.type == pa.fs.FileType.Directory)
         files = {entry.base_name: int(entry.size) for entry in found if entry.type == pa.fs.FileType.File}
         return folders, files
 
     def find(self) -> dict[str, tuple[str, int]]:
         """Return all files below the folder by their base name: path and size of each. Raises Unavailable."""
-        selector = pa.fs.FileSelector(self.path, recursive=True, allow_not_found=True)
+        return {entry.base_name: (name, int(entry.size)) for name, entry in self._files_below()}
+
+    def tree(self) -> dict[str, dict[str, ListedFile]]:
+        """Return the files that lie directly in each of the folder's folders. Raises Unavailable."""
+        folders: dict[str, dict[str, ListedFile]] = {}
+        for name, entry in self._files_below():
+            if name.count("/") == 1:
+                written_s = math.inf if entry.mtime_ns is None else entry.mtime_ns / 1e9
+                folders.setdefault(name.partition("/")[0], {})[entry.base_name] = ListedFile(entry.size, written_s)
+        return folders
+
+    def _files_below(self) -> list[tuple[str, Any]]:
         with self._errors("list the files"):
-            found = self.filesystem.get_file_info(selector)
+            found = list_folder(self.filesystem, self.path, recursive=True)
         start = len(self.path) + 1
-        files = [entry for entry in found if entry.type == pa.fs.FileType.File]
-        return {entry.base_name: (entry.path[start:], int(entry.size)) for entry in files}
+        return [(entry.path[start:], entry) for entry in found if entry.type == pa.fs.FileType.File]
 
     # ------------------------------------------------------------ writing
 
@@ -126,10 +144,20 @@ class Target:
         return self.filesystem.open_output_stream(path, compression=None)
 
     def remove(self, name: str) -> None:
-        """Remove a file, if it exists. Raises Unavailable."""
+        """Remove a file, if it exists; on a local disk durably. Raises Unavailable."""
         if self.size(name) is not None:
-            with self._errors(f"remove {name}"):
+            with self._errors(f"remove {name}"), suppress(FileNotFoundError):
                 self.filesystem.delete_file(self._path(name))
+                if self._is_local:
+                    sync_folder(Path(self._path(name)).parent)
+
+    def remove_if_empty(self, folder: str) -> None:
+        """Remove a folder that holds nothing; on S3, removing its last file has left a marker. Raises Unavailable."""
+        with suppress(OSError, pa.ArrowException):
+            if self._is_local:
+                Path(self._path(folder)).rmdir()
+            elif self.entries(folder) == ([], {}):
+                self.filesystem.delete_dir(self._path(folder))
 
     # ------------------------------------------------------------ reading
 

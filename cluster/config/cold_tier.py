@@ -2,22 +2,19 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any
+from typing import Annotated
 
 from pydantic import (
-    AfterValidator,
     Field,
     StrictBool,
     StrictFloat,
     StrictInt,
-    ValidationInfo,
-    field_validator,
     model_validator,
 )
 
 from . import defaults
 from .fields import Duration, FullPath, Replicas, Seconds, Section
-from .schedule import Schedule, check_cron, time_zone
+from .scheduled import ScheduledSection
 
 
 class ColdConfig(Section):
@@ -84,20 +81,9 @@ class ColdConfig(Section):
         return self
 
 
-class SinkConfig(Section):
+class SinkConfig(ScheduledSection):
     """The scheduled job that moves old items from the storage tier to the cold tier."""
 
-    every: Duration | None = Field(
-        default=86_400.0,
-        ge=1,
-        description="time between the starts of two runs; null = by `cron`, or only manually",
-    )
-    cron: Annotated[str, AfterValidator(check_cron)] | None = Field(
-        default=None,
-        max_length=200,
-        description="schedule, instead of `every`: minute, hour, day of month, month, day of week, such as 30 3 * * *",
-    )
-    time_zone: str = Field(default="UTC", max_length=100, description="time zone of `cron`, such as Europe/Berlin")
     block_rows: StrictInt = Field(
         default=defaults.SINK_BLOCK_ROWS, ge=16, le=1_048_576, description="maximum number of rows in a block"
     )
@@ -168,30 +154,6 @@ class SinkConfig(Section):
         description="maximum file parts written to and blocks read from cold nodes per second; null = no limit",
     )
 
-    @field_validator("time_zone")
-    @classmethod
-    def _known_zone(cls, name: str, info: ValidationInfo) -> str:
-        if not (info.context or {}).get("skips_time_zone"):
-            time_zone(name)
-        return name
-
-    @model_validator(mode="after")
-    def _one_schedule(self) -> SinkConfig:
-        if self.every is not None and self.cron is not None:
-            raise ValueError("every and cron are both set: set one of them to null")
-        return self
-
-    @model_validator(mode="before")
-    @classmethod
-    def _cron_replaces_the_default(cls, values: Any) -> Any:
-        return {"every": None, **values} if isinstance(values, dict) and values.get("cron") is not None else values
-
     def omits_schedule(self) -> bool:
         """Return whether the schedule is the default one because none was given, not even null."""
         return self.cron is None and "every" not in self.model_fields_set
-
-    def schedule(self) -> Schedule | None:
-        """Return the schedule of the sink, None if it runs only manually."""
-        if self.every is None and self.cron is None:
-            return None
-        return Schedule(every_s=self.every, cron=self.cron, zone=self.time_zone)

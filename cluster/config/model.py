@@ -18,6 +18,7 @@ from ..carriers.base import Address
 from ..errors import ConfigError
 from ..topology import TablePolicy, Topology
 from . import defaults
+from .backups import BackupConfig
 from .cold_tier import ColdConfig, SinkConfig
 from .connections import ClientConfig, DashboardConfig, NetworkConfig, ZonesConfig
 from .fields import Duration, FullPath, Section, parse_duration
@@ -27,6 +28,7 @@ from .yaml_file import ConfigDocument, describe_errors, read_document
 
 __all__ = [
     "LOCAL_CONFIG",
+    "BackupConfig",
     "CacheConfig",
     "CacheRange",
     "ClientConfig",
@@ -90,6 +92,7 @@ class Config(Section):
     cache: CacheConfig = Field(default=CacheConfig(), description="the memory tier")
     cold: ColdConfig = Field(default=ColdConfig(), description="the cold tier")
     sink: SinkConfig = Field(default=SinkConfig(), description="the job that moves old items to the cold tier")
+    backup: BackupConfig = Field(default=BackupConfig(), description="scheduled backups")
     client: ClientConfig = Field(
         default=ClientConfig(), description="time-outs of the client, and limits for merging calls"
     )
@@ -197,7 +200,7 @@ class Config(Section):
 
     @classmethod
     def of_running_cluster(cls, text: str | bytes) -> Config:
-        """Parse like `from_json`, for a node or a client: only the Router's machine needs the sink's time zone."""
+        """Parse like `from_json`, for a node or a client: only the Router's machine needs the time zones."""
         return cls._parse(text, {"skips_time_zone": True})
 
     @classmethod

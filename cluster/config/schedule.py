@@ -1,4 +1,4 @@
-"""Schedule of the sink: at intervals, or by a cron expression. *Pure*: the current time is an argument."""
+"""Schedule of the sink or of backups: at intervals, or by a cron expression. *Pure*: the time is an argument."""
 
 from __future__ import annotations
 

@@ -8,6 +8,7 @@ intention. So this records the position of every field, rejects repeated keys, a
 from __future__ import annotations
 
 import difflib
+import re
 import types
 from collections.abc import Iterator
 from dataclasses import dataclass, field
@@ -174,6 +175,7 @@ def _shown(value: object) -> str:
         text = repr(value)
     else:
         text = {"None": "null", "True": "true", "False": "false"}.get(str(value), str(value))
+    text = re.sub(r"://.*[@?].*", "://***", text)  # a URI may hold credentials
     return text if len(text) <= MAX_VALUE_CHARS else text[:MAX_VALUE_CHARS] + "..."
 
 

@@ -1,14 +1,15 @@
 """Commands that back up a cluster, check a backup, and restore one.
 
-They do the work in their own process instead of a Ray job: they use the credentials and folders of the user who runs
-them, Ctrl-C ends them, and they work where Ray has no job server. `ray job submit -- timetier backup URI` runs one as
-a Ray job.
+Unlike scheduled backups, they do the work in their own process: they use the credentials and folders of the user who
+runs them, and Ctrl-C ends them.
 """
 
 from __future__ import annotations
 
+import os
 import time
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
+from contextlib import ExitStack, asynccontextmanager
 from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -16,13 +17,17 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from ...cluster.errors import InvalidRequest
+from ...cluster.support.formatting import count
 from .common import ByteRate, ClusterOptions, cluster_options, note, progress, progress_in_steps, run_async, show
 
 if TYPE_CHECKING:
     from ...actors.client.connection import ClusterStore
     from ...cluster.backup.check import CheckReport
+    from ...cluster.backup.format import Manifest
     from ...cluster.backup.restore import RestoreReport
-    from ...cluster.backup.take import BackupProgress, BackupReport
+    from ...cluster.backup.table_restore import TableChoice, TableRestoreReport
+    from ...cluster.backup.take import BackupReport
+    from ...cluster.backup.target import Target
 
 
 _MB = 1_000_000
@@ -54,21 +59,28 @@ rate_option = click.option(
 
 
 @click.command()
-@click.argument("uri")
+@click.argument("uri", required=False)
 @click.option(
     "--copy-cold/--reference-cold",
     default=True,
     help="Copy the cold files too, or only reference them: a restore then needs the cold folders.  [default: copy]",
 )
 @click.option("--verify", is_flag=True, help="Check an existing backup instead of writing one; needs no cluster.")
+@click.option(
+    "--keep",
+    type=click.IntRange(min=1),
+    metavar="N",
+    help="Then remove all but the N newest backups of this cluster.  [default: all; without URI as configured]",
+)
 @name_option
 @cold_from_option
 @rate_option
 @cluster_options
 def backup(
-    uri: str,
+    uri: str | None,
     copy_cold: bool,
     verify: bool,
+    keep: int | None,
     name: str | None,
     cold_from: str | None,
     mb_per_s: float | None,
@@ -78,26 +90,37 @@ def backup(
 
     Reads, writes and the sink continue meanwhile. URI is the folder that holds all backups: a local one, or any that
     pyarrow can open, such as s3://bucket/folder, gs://bucket/folder or hdfs://host/folder. Cold files that an earlier
-    backup has copied there are not copied again.
+    backup has copied there are not copied again. Without URI: backup.uri of the configuration.
     """
-    uri = _absolute(uri)
+    uri = None if uri is None else _absolute(uri)
     if verify:
+        if uri is None or keep is not None:
+            raise click.UsageError("--verify needs the URI of the backups, and takes no --keep")
         return _verify(uri, name, None if cold_from is None else _absolute(cold_from), cluster.as_json)
     if cold_from is not None:
         raise click.UsageError("--cold-from can only be used with --verify or `timetier restore`")
     cluster.enter()
 
-    with progress("backing up buckets") as advance:
-        report = run_async(
-            _run_backup(
-                cluster.namespace,
+    from ...actors.client.connection import connect_async
+    from ..backup import run_backup
+
+    async def run() -> BackupReport | None:
+        async with await connect_async(namespace=cluster.namespace) as store:
+            return await run_backup(
+                store,
                 uri,
                 name=name,
                 copy_cold=copy_cold,
-                mb_per_s=mb_per_s or 0.0,
+                keep=keep,
+                mb_per_s=mb_per_s,
                 progress=lambda p: advance(p.buckets_done, p.buckets),
             )
-        )
+
+    with progress("backing up buckets") as advance:
+        report = run_async(run())
+    assert report is not None, "only a scheduled one is skipped"
+    for warning in report.warnings:
+        note(f"timetier: {warning}")
     show(_report_json(report), _backup_text(report), as_json=cluster.as_json)
     return 0
 
@@ -123,6 +146,11 @@ def _verify(uri: str, name: str | None, cold_from: str | None, as_json: bool) ->
     help="Let watches resume from plain version numbers again, once no program holds a version from before the "
     "restore. Needs no URI.",
 )
+@click.option("--table", metavar="NAME", help="Restore only this table, into the running cluster.")
+@click.option("--owner", help="With --table: only the timeline of this owner.")
+@click.option("--as", "into", metavar="NAME", help="With --table: write the items to this table instead.")
+@click.option("--overwrite", is_flag=True, help="With --table: replace timelines that have changed since the backup.")
+@click.option("--undelete", is_flag=True, help="With --table: bring back timelines that were deleted since the backup.")
 @name_option
 @cold_from_option
 @rate_option
@@ -131,24 +159,43 @@ def restore(
     uri: str | None,
     abandon: bool,
     trust_versions: bool,
+    table: str | None,
+    owner: str | None,
+    into: str | None,
+    overwrite: bool,
+    undelete: bool,
     name: str | None,
     cold_from: str | None,
     mb_per_s: float | None,
     cluster: ClusterOptions,
 ) -> int:
-    """Restore a backup into an empty cluster.
+    """Restore a backup, or one table of it.
 
-    URI is the folder that holds the backups. The cluster may have other numbers of groups than the one that was backed
-    up. It serves no requests until every replica holds the data of the backup. If the command is interrupted, run it
-    again to resume.
+    URI is the folder that holds the backups. If the command is interrupted, run it again to resume.
+
+    A whole backup needs an empty cluster, which may have other numbers of groups than the one that was backed up. It
+    serves no requests until every replica holds the data of the backup.
+
+    With --table the cluster goes on serving. Timelines that were changed or deleted since the backup are left as they
+    are, and the exit status is 1, unless you pass --overwrite or --undelete.
     """
     if abandon + trust_versions + (uri is not None) != 1:
         raise click.UsageError("pass the URI of the backups, or --abandon, or --trust-versions")
+    if table is None and (owner is not None or into is not None or overwrite or undelete):
+        raise click.UsageError("--owner, --as, --overwrite and --undelete need --table")
     if uri is None:
+        if table is not None:
+            raise click.UsageError("--table needs the URI of the backups")
         cluster.enter()
         return (_abandon if abandon else _trust)(cluster.namespace, cluster.as_json)
     uri, cold_from = _absolute(uri), None if cold_from is None else _absolute(cold_from)
     cluster.enter()
+
+    if table is not None:
+        from ...cluster.backup.table_restore import TableChoice
+
+        choice = TableChoice(table, None if owner is None else os.fsencode(owner), into, overwrite, undelete)
+        return _restore_table(cluster, uri, name, cold_from, mb_per_s or 0.0, choice)
 
     is_closed = False
     with progress_in_steps("restoring") as advance:
@@ -178,6 +225,35 @@ def restore(
     note(_VERSIONS_NOTE)
     show(_report_json(report), _restore_text(report), as_json=cluster.as_json)
     return 0
+
+
+def _restore_table(
+    cluster: ClusterOptions, uri: str, name: str | None, cold_from: str | None, mb_per_s: float, choice: TableChoice
+) -> int:
+    from ...cluster.backup.table_restore import restore_table
+    from ...cluster.backup.target import Target
+
+    target, elsewhere = Target.of(uri), None if cold_from is None else Target.of(cold_from)
+
+    async def run() -> TableRestoreReport:
+        async with _backup_in_use(cluster.namespace, target, name) as (store, manifest):
+            return await restore_table(
+                store.view,
+                store.carrier,
+                target,
+                manifest,
+                choice,
+                elsewhere=elsewhere,
+                bytes_per_s=mb_per_s * _MB,
+                progress=advance,
+            )
+
+    with progress("restoring parts") as advance:
+        report = run_async(run())
+    for warning in report.warnings:
+        note(f"timetier: {warning}")
+    show(_report_json(report), _table_text(report), as_json=cluster.as_json)
+    return 1 if report.left_out else 0
 
 
 def _abandon(namespace: str, as_json: bool) -> int:
@@ -218,37 +294,25 @@ class _RouterControl:
         await self._store.router_call("set_restoring", restore, phase)
 
 
-async def _run_backup(
-    namespace: str,
-    uri: str,
-    *,
-    name: str | None = None,
-    copy_cold: bool = True,
-    mb_per_s: float = 0.0,
-    progress: Callable[[BackupProgress], None] = lambda _: None,
-) -> BackupReport:
-    """Back up the cluster of a Ray namespace to a folder of backups. `name`: None to use the current time."""
+@asynccontextmanager
+async def _backup_in_use(
+    namespace: str, target: Target, name: str | None
+) -> AsyncIterator[tuple[ClusterStore, Manifest]]:
+    """Connect to a cluster, find the backup to restore (`name`; None: the last complete one), and keep it unpruned."""
+    import asyncio
+
     from ...actors.client.connection import connect_async
-    from ...cluster.backup.take import BackupSettings, backup_name, take_backup
-    from ...cluster.backup.target import Target
+    from ...cluster.backup.leases import kept_for_restore
+    from ...cluster.backup.reader import find_backup, read_manifest
 
-    target = Target.of(uri)
-    settings = BackupSettings(copy_cold=copy_cold, bytes_per_s=mb_per_s * _MB)
-    chosen = name or backup_name(time.time_ns() // 1_000)
     async with await connect_async(namespace=namespace) as store:
-        from ...actors.client.backup_reports import BackupReports  # needs Ray, which is connected now
-
-        async with BackupReports(namespace, chosen, target.uri) as reports:
-
-            def report_progress(now: BackupProgress) -> None:
-                reports.progress(now)
-                progress(now)
-
-            report = await take_backup(
-                store.view, store.carrier, target, chosen, settings=settings, progress=report_progress
-            )
-            reports.finish(report)
-            return report
+        cluster_id = store.view.routing.topology.cluster_id
+        manifest = await asyncio.to_thread(find_backup, target, name, cluster_id)
+        with ExitStack() as stack:
+            if not await asyncio.to_thread(stack.enter_context, kept_for_restore(target, manifest.name, cluster_id)):
+                note(f"timetier: {target.uri} can't be written, so nothing keeps this backup from being pruned")
+            await asyncio.to_thread(read_manifest, target, manifest.name)  # it may have been pruned until now
+            yield store, manifest
 
 
 async def _run_restore(
@@ -261,17 +325,12 @@ async def _run_restore(
     progress: Callable[[str, int, int], None] = lambda what, done, total: None,
 ) -> RestoreReport:
     """Restore a backup (`name`; None: the last complete one) to the empty cluster of a Ray namespace."""
-    import asyncio
-
-    from ...actors.client.connection import connect_async
-    from ...cluster.backup.reader import find_backup
     from ...cluster.backup.restore import RestoreSettings, restore_backup
     from ...cluster.backup.target import Target
 
     target = Target.of(uri)
     elsewhere = None if cold_from is None else Target.of(cold_from)
-    manifest = await asyncio.to_thread(find_backup, target, name)
-    async with await connect_async(namespace=namespace) as store:
+    async with _backup_in_use(namespace, target, name) as (store, manifest):
         settings = RestoreSettings(
             bytes_per_s=mb_per_s * _MB, request_id_entries=store.config.storage.request_id_entries
         )
@@ -324,7 +383,7 @@ def _run_check(
 # ---------------------------------------------------------------- output
 
 
-def _report_json(report: BackupReport | RestoreReport | CheckReport) -> dict[str, Any]:
+def _report_json(report: BackupReport | RestoreReport | TableRestoreReport | CheckReport) -> dict[str, Any]:
     """Return a report as one JSON object."""
     from ...cluster.backup.check import CheckReport
 
@@ -339,11 +398,12 @@ def _backup_text(report: BackupReport) -> str:
     again = (
         f"; {report.buckets_again} buckets were read again because a sink was running" if report.buckets_again else ""
     )
+    removed = f"; removed {count(len(report.removed), 'backup')} and {count(report.cold_files_removed, 'cold file')}"
     return (
         f"backup {report.name} in {report.uri}: {report.timelines:,} timelines, {report.items:,} items in the storage "
         f"tier ({_size(report.storage_bytes)}), {report.files:,} cold files ({_size(report.cold_bytes)}; "
         f"{report.files_copied:,} copied, {report.files_kept:,} kept){again}\n"
-        f"{report.seconds:.1f} s, {report.mb_per_s:.1f} MB/s"
+        f"{report.seconds:.1f} s, {report.mb_per_s:.1f} MB/s{removed if report.removed else ''}"
     )
 
 
@@ -354,6 +414,28 @@ def _restore_text(report: RestoreReport) -> str:
         f"{report.files:,} cold files ({report.files_written:,} written); every replica was read back and compared\n"
         f"{_size(report.bytes)} in {report.seconds:.1f} s, {report.mb_per_s:.1f} MB/s"
     )
+
+
+def _table_text(report: TableRestoreReport) -> str:
+    """Describe what the restore of a table has written, and what it has left out."""
+    lines = [
+        f"restored {count(report.restored, 'timeline')} with {count(report.items, 'item')} from backup {report.name} "
+        f"to table {report.into} in {report.seconds:.1f} s; {report.unchanged:,} needed no change"
+    ]
+    if report.changed:
+        lines.append(
+            f"left out {count(report.changed, 'timeline')} with other items than in the backup: --overwrite replaces "
+            "these, --as NAME restores beside them"
+        )
+    if report.deleted:
+        lines.append(
+            f"left out {count(report.deleted, 'timeline')} deleted since the backup, perhaps to be erased: pass "
+            "--undelete to bring them back"
+        )
+    if report.left_out:
+        more = ", ..." if report.changed + report.deleted > len(report.left_out) else ""
+        lines.append(f"owners left out: {', '.join(map(repr, report.left_out))}{more}")
+    return "\n".join(lines)
 
 
 def _check_text(report: CheckReport) -> str:

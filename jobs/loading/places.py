@@ -21,6 +21,7 @@ from urllib.parse import unquote
 import pyarrow as pa
 import pyarrow.fs
 
+from ...cluster.backup.listing import list_folder
 from ...cluster.backup.redacted_uri import RedactedUri
 from ...cluster.errors import InvalidRequest
 from .unpacking import keep_copy, open_member
@@ -172,7 +173,7 @@ def _below(filesystem: Any, folder: str) -> Iterator[str]:
 
 
 def _entries(filesystem: Any, folder: str, *, recursive: bool) -> list[Any]:
-    found = filesystem.get_file_info(pa.fs.FileSelector(folder, recursive=recursive, allow_not_found=True))
+    found = list_folder(filesystem, folder, recursive=recursive)
     return sorted(found, key=lambda entry: entry.path)
 
 

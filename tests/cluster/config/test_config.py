@@ -12,6 +12,7 @@ import yaml
 from pydantic import BaseModel, ValidationError
 from timetier.cluster.config.model import (
     LOCAL_CONFIG,
+    BackupConfig,
     CacheConfig,
     CacheRange,
     ClientConfig,
@@ -33,7 +34,7 @@ from timetier.cluster.topology import TablePolicy
 DAY_S = 86_400
 SECTIONS = [
     *(Config, StorageConfig, CacheConfig, ColdConfig, SinkConfig, ClientConfig),
-    *(ZonesConfig, NetworkConfig, TableConfig, CacheRange),
+    *(ZonesConfig, NetworkConfig, TableConfig, CacheRange, BackupConfig),
 ]
 
 

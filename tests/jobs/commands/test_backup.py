@@ -12,14 +12,15 @@ from typing import Any
 
 import pytest
 from support.permissions import readable_by_others
+from support.waiting import until
 from timetier import Store, Table, VersionConflict, connect
 from timetier.actors.control.launch import start_cluster, stop_cluster
 from timetier.actors.runtime.local_ray import LocalRay
-from timetier.cluster.config.model import Config, load_config
+from timetier.cluster.config.model import BackupConfig, Config, load_config
 from timetier.jobs.command_line import commands
 from timetier.jobs.commands.common import run_command
 
-OLD, NEW = "test-backup-old", "test-backup-new"
+OLD, NEW, SCHEDULED = "test-backup-old", "test-backup-new", "test-backup-scheduled"
 OWNERS = [f"owner-{number}" for number in range(20)]
 ITEMS = 40
 
@@ -152,3 +153,34 @@ def test_the_drill(ray_session: None, local_ray: LocalRay, tmp_path: Path) -> No
         values = [item.value for item in table.iterate(OWNERS[4])]
         assert values == [b"yes", *(row[2] for row in expected["commits", OWNERS[4]][1])]
         assert shell.run(NEW, "restore", "--abandon")["abandoned"] == ""
+
+
+def test_scheduled_backups_are_pruned_and_a_deleted_timeline_comes_back(
+    ray_session: None, local_ray: LocalRay, tmp_path: Path
+) -> None:
+    shell, folder = Commands(local_ray.address, tmp_path), tmp_path / "backups"
+    config = config_of(tmp_path, SCHEDULED, 1)
+    config = config.model_copy(update={"backup": BackupConfig(uri=str(folder), every=1.0, keep=1)})
+
+    def complete() -> set[str]:
+        return {path.parent.name for path in folder.glob("*/manifest.json")}
+
+    with cluster(config) as store:
+        fill(store)
+        expected = [item[:3] for item in store.table("moments").iterate(OWNERS[0])]
+        first = until(complete, "a backup is taken")
+        until(lambda: complete() and not complete() & first, "the next one replaces it")
+    manual = config.backup.model_copy(update={"every": None})
+    with cluster(config.model_copy(update={"backup": manual})) as store:
+        status = shell.run(SCHEDULED, "status")["router"]["backup"]
+        assert (status["alarm"], status["running"], status["last_at"] > 0) == ("", "", True)
+        report = shell.run(SCHEDULED, "backup", "--name", "by-hand")
+        assert report["removed"]
+        assert complete() == {"by-hand"}
+        assert shell.run(SCHEDULED, "status")["router"]["backup"]["last_at"] > status["last_at"]
+        store.table("moments").delete_timeline(OWNERS[0])
+        command = ["restore", "backups", "--table", "moments"]
+        assert shell.run(SCHEDULED, *command, status=1)["left_out"] == [OWNERS[0]]
+        assert shell.run(SCHEDULED, *command, "--owner", OWNERS[0], "--undelete")["items"] == ITEMS
+        assert [item[:3] for item in store.table("moments").iterate(OWNERS[0])] == expected
+        assert shell.run(SCHEDULED, *command, "--as", "copy")["restored"] == len(OWNERS)

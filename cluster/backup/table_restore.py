@@ -1,0 +1,319 @@
+"""Restores one table, or one timeline, from a backup into a running cluster, by ordinary conditional writes.
+
+The unit is the timeline: it gets exactly the items of the backup, or is left as it is. Each write is conditional on the
+version at which the timeline was compared, so nothing that a client writes meanwhile is overwritten.
+
+A long timeline takes several writes, of chunks that are the same in every run. A timeline that holds exactly the first
+chunks, one in each of its last versions, was left by an interrupted restore, and is continued. So no record is needed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Generator, Iterable
+from contextlib import closing
+from dataclasses import dataclass, field
+
+from ..carriers.base import Carrier
+from ..client.arguments import table_bytes
+from ..client.current_versions import current_versions
+from ..client.transport.read_requests import PageResults, ReadQueries
+from ..client.transport.reads_and_writes import WriteRequest, read_pages, write
+from ..errors import InvalidRequest, TimeTierError, Unavailable, VersionConflict
+from ..keys import item_key, owner_bytes, owner_text, timeline_key, timestamp_floor
+from ..messages import PUT, WIPE
+from ..packed_items import Item
+from ..scripting.drive import drive
+from ..scripting.view import View
+from .cold_files import rate_limiter
+from .format import Manifest
+from .reader import ColdSource, require_all
+from .table_items import TableItems
+from .target import Target
+
+CHUNK_ITEMS = 900
+_CHUNK_BYTES = 1 << 20
+_GROUP_TIMELINES = 250  # handled at once,
+_GROUP_ITEMS = 5_000  # if their first chunks have no more items
+_GROUP_BYTES = 4 << 20  # and bytes than this
+_TIMEOUT_S = 60.0
+_PAUSE_S = 0.2
+_EXAMPLES = 10
+
+_Chunk = list[tuple[bytes, bytes]]
+
+
+@dataclass(frozen=True, slots=True)
+class TableChoice:
+    """What to restore. `owner`: None for all. `into`: another name for the table.
+
+    `overwrite`: replace timelines that have other items now. `undelete`: bring back timelines that are empty now, in
+    `table` or in `into`.
+    """
+
+    table: str
+    owner: str | bytes | None = None
+    into: str | None = None
+    overwrite: bool = False
+    undelete: bool = False
+
+
+@dataclass(slots=True)
+class TableRestoreReport:
+    """Result of restoring a table.
+
+    Timelines: `restored`; `unchanged`, as in the backup already; and left out: `changed` since, or `deleted` since.
+    `left_out`: the first of their owners. `items`: written. `items_expired`: not written, since the table's retention
+    has passed them since the backup.
+    """
+
+    name: str
+    table: str
+    into: str
+    restored: int = 0
+    unchanged: int = 0
+    changed: int = 0
+    deleted: int = 0
+    left_out: list[str] = field(default_factory=list)
+    items: int = 0
+    items_expired: int = 0
+    seconds: float = 0.0
+    warnings: list[str] = field(default_factory=list)
+
+
+@dataclass(slots=True)
+class _Timeline:
+    """A timeline that is being restored. `chunk`: the next one, [] at the end. `version`: as last seen or written."""
+
+    owner: bytes
+    key: bytes
+    rest: Generator[_Chunk, None, None]
+    chunk: _Chunk
+    version: int = 0
+    wipes: bool = False
+
+    def advance(self) -> None:
+        self.chunk = next(self.rest, [])
+
+
+async def restore_table(
+    view: View,
+    carrier: Carrier,
+    target: Target,
+    manifest: Manifest,
+    choice: TableChoice,
+    *,
+    elsewhere: Target | None = None,
+    bytes_per_s: float = 0.0,
+    progress: Callable[[int, int], None] = lambda done, total: None,
+) -> TableRestoreReport:
+    """Restore a table or a timeline. `progress`: called with (parts done, total).
+
+    Raises InvalidRequest, and then nothing was written; Corrupt, Unavailable, OutcomeUnknown: run it again.
+    """
+    began_s = view.now()
+    into = choice.table if choice.into is None else choice.into
+    table, _ = table_bytes(choice.table), table_bytes(into)
+    owner = None if choice.owner is None else owner_bytes(choice.owner)
+    now, then = view.routing.policy(into), manifest.tables.get(choice.table, manifest.default_table)
+    if then is not None and then.per_second != now.per_second:
+        raise InvalidRequest(
+            f"table {into!r} has another timestamp_unit than {choice.table!r} in the backup: restore it --as a table "
+            "with the same unit"
+        )
+    await asyncio.to_thread(require_all, target, manifest)
+    source = await asyncio.to_thread(ColdSource, target, manifest, elsewhere)
+    report = TableRestoreReport(manifest.name, choice.table, into)
+    with closing(source), closing(TableItems(target, manifest, source, table, owner)) as items:
+        run = _TableRestore(view, carrier, choice, items, report, bytes_per_s)
+        is_found = False
+        while owners := await asyncio.to_thread(items.next_owners):
+            is_found = True
+            for start in range(0, len(owners), _GROUP_TIMELINES):
+                await run.restore(owners[start : start + _GROUP_TIMELINES])
+                progress(items.parts_done, len(manifest.parts))
+    if not is_found:
+        whose = "" if owner is None else f" of {owner_text(owner)}"
+        raise InvalidRequest(f"backup {manifest.name} has no timeline{whose} in table {choice.table!r}")
+    if report.items_expired:
+        report.warnings.append(
+            f"{report.items_expired:,} items have expired in table {into!r} since the backup: to get them, restore "
+            "--as a table with a longer retention"
+        )
+    report.seconds = view.now() - began_s
+    return report
+
+
+class _TableRestore:
+    """Compares and writes the timelines of one `restore_table`."""
+
+    def __init__(
+        self,
+        view: View,
+        carrier: Carrier,
+        choice: TableChoice,
+        items: TableItems,
+        report: TableRestoreReport,
+        bytes_per_s: float,
+    ) -> None:
+        self.view = view
+        self.carrier = carrier
+        self.choice = choice
+        self.items = items
+        self.report = report
+        self.limiter = rate_limiter(bytes_per_s, view.now)
+
+    async def restore(self, owners: list[bytes]) -> None:
+        keys = self._keys(self.report.into, owners)
+        floors = await self._floors(keys)
+        group: list[_Timeline] = []
+        count = size = 0
+        for owner, key in zip(owners, keys, strict=True):
+            one = _Timeline(owner, key, self._chunks(owner, floors[key]), [])
+            one.advance()
+            group.append(one)
+            count, size = count + len(one.chunk), size + _size(one.chunk)
+            if count >= _GROUP_ITEMS or size >= _GROUP_BYTES or owner == owners[-1]:
+                await self._restore_group(group, floors)
+                group, count, size = [], 0, 0
+
+    async def _restore_group(self, group: list[_Timeline], floors: dict[bytes, bytes]) -> None:
+        choice, report = self.choice, self.report
+        pages = await self._read([one.key for one in group], b"", [len(one.chunk) + 1 for one in group])
+        deleted = await self._deleted_in_the_original([one.owner for one in group])
+        wanted = []
+        for at, one in enumerate(group):
+            one.version, has_items = pages.versions[at], bool(pages.items[at])
+            is_deleted = one.owner in deleted or (one.version > 0 and not (has_items or pages.more[at]))
+            has_backup = bool(one.chunk)
+            is_beginning = await self._skip_what_is_there(one, pages[at : at + 1])
+            if is_beginning and not one.chunk:
+                report.unchanged += 1
+            elif is_deleted and has_backup and not choice.undelete:
+                report.deleted += 1
+                self._leave_out(one)
+            elif is_beginning:
+                wanted.append(one)
+            elif choice.overwrite:
+                one.rest.close()
+                one.rest, one.wipes = self._chunks(one.owner, floors[one.key], counts=False), True
+                one.advance()
+                wanted.append(one)
+            else:
+                report.changed += 1
+                self._leave_out(one)
+        for one in await self._write(wanted):
+            while await self._write([one]):
+                pass
+
+    def _chunks(self, owner: bytes, floor: bytes, *, counts: bool = True) -> Generator[_Chunk, None, None]:
+        """Yield a timeline's items in the backup from `floor` on, newest first. `counts`: note those below it."""
+        chunk: _Chunk = []
+        size = 0
+        for key, value in self.items.items(owner):
+            if key < floor:
+                self.report.items_expired += counts
+                continue
+            if len(chunk) >= CHUNK_ITEMS or size >= _CHUNK_BYTES:
+                yield chunk
+                chunk, size = [], 0
+            chunk.append((key, value))
+            size += len(key) + len(value)
+        if chunk:
+            yield chunk
+
+    async def _skip_what_is_there(self, one: _Timeline, page: PageResults) -> bool:
+        """Advance past the chunks that the timeline has. Return whether it has nothing else, and may get the rest."""
+        held: list[Item] = page.items[0]
+        versions: list[set[int]] = []  # of the items of each chunk
+        before = _key_of(held[-1]) if held else b""
+        while True:
+            while page.more[0] and len(held) <= len(one.chunk):
+                page = await self._read([one.key], before, [len(one.chunk) + 1])
+                if page.versions[0] != one.version or (page.more[0] and not page.items[0]):
+                    return False
+                held += page.items[0]
+                before = _key_of(held[-1]) if held else before
+            if not held:
+                first = one.version - len(versions) + 1
+                return not one.chunk or all(found == {first + at} for at, found in enumerate(versions))
+            count = len(one.chunk)
+            if not count or [(_key_of(item), item.value) for item in held[:count]] != one.chunk:
+                return False
+            versions.append({item.version for item in held[:count]})
+            held = held[count:]
+            one.advance()
+
+    async def _deleted_in_the_original(self, owners: list[bytes]) -> set[bytes]:
+        """Return the owners that a copy of the table would bring back: they had items, and have none now."""
+        table = self.choice.table
+        if self.choice.undelete or table == self.report.into or self.view.routing.topology.policy(table) is None:
+            return set()
+        pages = await self._read(self._keys(table, owners), b"", [1] * len(owners))
+        columns = zip(owners, pages.versions, pages.items, pages.more, strict=True)
+        return {owner for owner, version, items, more in columns if version and not (items or more)}
+
+    async def _write(self, timelines: list[_Timeline]) -> list[_Timeline]:
+        """Write the next chunk of each timeline. Return those that have more."""
+        if not timelines:
+            return []
+        requests = []
+        for one in timelines:
+            rows = [(b"", b"")] * one.wipes + one.chunk  # the old items go in the same write as the first new ones come
+            kinds = bytes([WIPE] * one.wipes + [PUT] * len(one.chunk))
+            keys, values = [key for key, _ in rows], [value for _, value in rows]
+            requests.append(WriteRequest(one.key, kinds, keys, values, if_version=one.version))
+        await self.limiter(sum(request.size_bytes for request in requests))
+        outcomes = await drive(write(self.view, requests, _TIMEOUT_S), self.carrier)
+        going_on = []
+        for one, outcome in zip(timelines, outcomes, strict=True):
+            if isinstance(outcome, VersionConflict):
+                self.report.changed += 1
+                self._leave_out(one)
+            elif isinstance(outcome, TimeTierError):
+                raise outcome
+            else:
+                self.report.items += len(one.chunk)
+                one.version, one.wipes = outcome, False
+                one.advance()
+                self.report.restored += not one.chunk
+                going_on += [one] * bool(one.chunk)
+        return going_on
+
+    def _leave_out(self, one: _Timeline) -> None:
+        one.rest.close()
+        if len(self.report.left_out) < _EXAMPLES:
+            self.report.left_out.append(one.owner.decode(errors="backslashreplace"))
+
+    async def _floors(self, keys: list[bytes]) -> dict[bytes, bytes]:
+        """Return for each timeline the item key below which its items have expired. Raises Unavailable."""
+        horizons: dict[bytes, int] = {}
+        ends_s = self.view.now() + _TIMEOUT_S
+        while True:
+            unknown = [key for key in keys if key not in horizons]
+            found = await drive(current_versions(self.view, unknown, self.view.settings.timeout_s), self.carrier)
+            horizons |= found.horizons
+            if len(horizons) == len(keys):
+                return {key: timestamp_floor(horizon) for key, horizon in horizons.items()}
+            if self.view.now() > ends_s:
+                raise Unavailable("the storage nodes can't tell which items have expired: run the command again")
+            await self._read(unknown, b"", [1] * len(unknown))  # finds out which replicas respond, and what has moved
+            await asyncio.sleep(_PAUSE_S)
+
+    async def _read(self, keys: list[bytes], before: bytes, limits: list[int]) -> PageResults:
+        queries = ReadQueries(keys, [before] * len(keys), limits)
+        pages = await drive(read_pages(self.view, queries, _TIMEOUT_S, own=True), self.carrier)
+        if pages.errors:
+            raise pages.errors[min(pages.errors)]
+        return pages
+
+    def _keys(self, table: str, owners: Iterable[bytes]) -> list[bytes]:
+        return [timeline_key(table.encode(), owner, self.view.routing.topology.buckets) for owner in owners]
+
+
+def _key_of(item: Item) -> bytes:
+    return item_key(item.timestamp, item.id)
+
+
+def _size(chunk: _Chunk) -> int:
+    return sum(len(key) + len(value) for key, value in chunk)

@@ -1,0 +1,47 @@
+"""The section of scheduled backups."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from pydantic import Field, StrictInt, ValidationInfo, field_validator, model_validator
+
+from .fields import Duration
+from .scheduled import ScheduledSection
+
+
+class BackupConfig(ScheduledSection):
+    """Backups that the cluster takes by itself, if it has a `uri`."""
+
+    uri: str | None = Field(
+        default=None,
+        min_length=1,
+        max_length=4_096,
+        repr=False,  # it may hold credentials
+        description="folder of the backups, as the head sees it, or a URI such as s3://bucket/folder; null = none",
+    )
+    keep: StrictInt | None = Field(
+        default=7, ge=1, le=100_000, description="number of this cluster's backups that are kept; null = all"
+    )
+    max_age: Duration | None = Field(
+        default=None,
+        ge=1,
+        description="age of the last backup that raises an alarm; null = when two in a row are missing",
+    )
+    mb_per_s: StrictInt | None = Field(
+        default=None, ge=1, le=65_536, description="maximum MB per second read from the cluster; null = no limit"
+    )
+
+    @field_validator("uri")
+    @classmethod
+    def _absolute(cls, uri: str | None, info: ValidationInfo) -> str | None:
+        if uri is None or "://" in uri:
+            return uri
+        folder: Path = (info.context or {}).get("folder", Path())
+        return str((folder / Path(uri).expanduser()).absolute())
+
+    @model_validator(mode="after")
+    def _has_a_destination(self) -> BackupConfig:
+        if self.uri is None and (self.cron is not None or self.max_age is not None):
+            raise ValueError("uri is null, so no backup would be taken: write a folder, or one like s3://bucket/folder")
+        return self

@@ -1,0 +1,107 @@
+"""Take one backup and prune the old ones: the program that the Router starts on schedule, and `timetier backup`."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import sys
+import time
+from collections.abc import Callable
+
+import click
+
+from ..actors.client.backup_reports import BackupReports
+from ..actors.client.connection import ClusterStore, connect_async
+from ..actors.router.backup_runs import EMPTY
+from ..cluster.backup.prune import prune_backups
+from ..cluster.backup.reader import complete_backups
+from ..cluster.backup.redacted_uri import RedactedUri
+from ..cluster.backup.take import BackupProgress, BackupReport, BackupSettings, backup_name, take_backup
+from ..cluster.backup.target import Target
+from ..cluster.errors import InvalidRequest, TimeTierError, Unavailable
+from ..cluster.scripting.drive import drive
+from ..cluster.sink.settings import SinkSettings
+from ..cluster.sink.storage_calls import tables_in_use
+
+_NICENESS = 10  # as the sink's
+_MB = 1_000_000
+
+
+async def run_backup(
+    store: ClusterStore,
+    uri: str | None,
+    *,
+    name: str | None = None,
+    run: str = "",
+    copy_cold: bool = True,
+    keep: int | None = None,
+    mb_per_s: float | None = None,
+    progress: Callable[[BackupProgress], None] = lambda _: None,
+) -> BackupReport | None:
+    """Back up a cluster, prune, and report it. Return None if a scheduled `run` has found nothing to back up.
+
+    `uri`: None for the configured one, which also brings its `keep` and `mb_per_s`. `name`: None for the current time.
+    """
+    config, topology = store.config.backup, store.view.routing.topology
+    if uri is None:
+        if config.uri is None:
+            raise InvalidRequest("pass the URI of the backups, or set backup.uri in the configuration")
+        uri, keep, mb_per_s = config.uri, keep or config.keep, mb_per_s or config.mb_per_s
+    name = name or backup_name(time.time_ns() // 1_000)
+    async with BackupReports(topology.namespace, name, RedactedUri(uri).shown, run) as reports:
+        target = await asyncio.to_thread(Target.of, uri)
+        if run and await _is_new(store, target):
+            reports.skip(EMPTY)
+            return None
+
+        def report_progress(now: BackupProgress) -> None:
+            reports.progress(now)
+            progress(now)
+
+        settings = BackupSettings(copy_cold=copy_cold, bytes_per_s=(mb_per_s or 0) * _MB)
+        report = await take_backup(store.view, store.carrier, target, name, settings=settings, progress=report_progress)
+        if keep is not None:
+            try:
+                pruned = await asyncio.to_thread(prune_backups, target, topology.cluster_id, keep, spare=name)
+            except Unavailable as error:
+                report.warnings.append(f"old backups were not removed: {error.message}")
+            else:
+                report.removed, report.cold_files_removed = pruned.removed, pruned.cold_files_removed
+                report.warnings += pruned.warnings
+        reports.finish(report)
+        return report
+
+
+async def _is_new(store: ClusterStore, target: Target) -> bool:
+    """Return whether the cluster has neither data nor a backup.
+
+    It may be waiting for a restore from this very folder, where its empty backup would become the latest.
+    """
+    if await drive(tables_in_use(store.view, SinkSettings(), any_will_do=True), store.carrier):
+        return False
+    backups = await asyncio.to_thread(complete_backups, target, leave_out_damaged=True)
+    return all(manifest.cluster_id != store.view.routing.topology.cluster_id for manifest in backups)
+
+
+async def _run(namespace: str, run: str) -> None:
+    async with await connect_async(namespace=namespace) as store:
+        report = await run_backup(store, None, name=run.removeprefix("backup-"), run=run)
+    print("the cluster is empty" if report is None else f"backup {report.name} in {report.uri} is complete")
+
+
+@click.command()
+@click.option("--namespace", default="timetier", help="Ray namespace of the cluster.")
+@click.option("--run", required=True, help="The Router's name for this run.")
+def main(namespace: str, run: str) -> None:
+    """Take the backup that the configuration describes."""
+    try:
+        asyncio.run(_run(namespace, run))
+    except TimeTierError as error:
+        sys.exit(f"timetier backup: {error}")
+    except asyncio.CancelledError:
+        sys.exit("timetier backup: the Router has started another one instead")
+
+
+if __name__ == "__main__":
+    os.nice(_NICENESS)
+    main()
