@@ -19,6 +19,7 @@ from .commands.data import delete, get, put, timeline
 from .commands.disk import disk
 from .commands.explain import explain
 from .commands.load import load
+from .commands.logs import logs
 from .commands.owners import owners
 from .commands.scale import scale
 from .commands.scrub import scrub
@@ -31,7 +32,7 @@ from .demo import demo
 
 _SECTIONS: dict[str, tuple[click.Command, ...]] = {
     "Try it": (demo, bench),
-    "Run a cluster": (up, down, status, dashboard, scale),
+    "Run a cluster": (up, down, status, logs, dashboard, scale),
     "Write and read": (load, put, get, timeline, delete),
     "Inspect data and set policies": (tables, owners, explain, tiers, map_command),
     "Maintain data": (sink, backup, restore, verify, repair, scrub, disk),

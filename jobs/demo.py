@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from ..cluster.errors import InvalidRequest, Unavailable
+from ..cluster.logs.lines import FOLDER as LOGS
 from ..cluster.support import formatting
 from ..cluster.support.durable_file import make_folder_durably
 from .commands.common import json_option, keep_stdout_clean, note, progress, show, table_of
@@ -138,7 +139,7 @@ def run_demo(data_dir: Path | None, step: Step, *, seed: int = 0) -> DemoReport:
     Raises InvalidRequest when the folder is not empty, Unavailable when the cluster does not start.
     """
     began = time.perf_counter()
-    if data_dir is not None and data_dir.exists() and any(data_dir.iterdir()):
+    if data_dir is not None and data_dir.exists() and any(path.name != LOGS for path in data_dir.iterdir()):
         raise InvalidRequest(f"{data_dir} is not empty: pass a new or empty folder, or none for a temporary one")
     report = DemoReport(seed=seed)
     with _own_cluster(data_dir, step) as store:

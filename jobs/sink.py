@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import asyncio
 import json
+import logging
 import os
 import re
 import sys
 import time
 import uuid
+from pathlib import Path
 from typing import Any
 
 import click
@@ -23,11 +25,13 @@ from ..cluster.client.times import timestamp_of
 from ..cluster.client.timestamp_units import unit_warning
 from ..cluster.errors import InvalidRequest, TimeTierError, Unavailable
 from ..cluster.keys import MAX_TIMESTAMP, MIN_TIMESTAMP
+from ..cluster.logs.writer import start_log, stop_log
 from ..cluster.scripting.drive import drive
 from ..cluster.sink.plan import CutOffs, chosen_cut_offs, wait_limit_of
 from ..cluster.sink.script import SinkProgress, SinkReport, TableSink, sink
 from ..cluster.sink.settings import SinkSettings, settings_of
 from ..cluster.sink.storage_calls import tables_in_use
+from ..cluster.support import formatting
 from ..cluster.topology import Topology
 from .time_argument import TIME
 
@@ -36,6 +40,8 @@ _REPORT_PERIOD_S = 0.5
 _HEARTBEAT_S = 5.0  # a run that sends no report for long is considered dead
 _REPORTED_ERRORS = 10
 _REPORTED_ERROR_CHARS = 500
+
+logger = logging.getLogger("timetier.jobs.sink")  # `__name__` is `__main__` in a job
 
 
 def run_name() -> str:
@@ -204,13 +210,16 @@ async def _run(
     async with await connect_async(namespace=namespace) as store:
         if other := await _other_run(store, run, take_over):
             return _give_way(run, other, purge)
+        start_log(Path(store.config.data_dir), "sink")
         if not tables:
             tables = await _tables_with_data(store)
         for warning in _unit_warnings(store.view.routing.topology, tables, before) if isinstance(before, int) else ():
             print(warning, file=sys.stderr)
         max_wait_s = store.config.sink.max_wait
         tasks = tables_to_sink(store.view.routing.topology, tables, before, by_event_time, now_us, max_wait_s)
+        logger.info("run %s begins%s, for the tables %s", run, " a purge" * purge, ", ".join(tables) or "(none)")
         report = await run_sink(store, tasks, run, now_us, check_files=check_files, purge=purge)
+        _log_end(run, report)
         print(report.to_json(), flush=True)
         errors = [error[:_REPORTED_ERROR_CHARS] for error in report.errors[:_REPORTED_ERRORS]]
         state = "failed" if errors else "succeeded"
@@ -220,6 +229,21 @@ async def _run(
         for error in report.errors:
             print(error, file=sys.stderr)
         return not report.errors
+
+
+def _log_end(run: str, report: SinkReport) -> None:
+    for error in report.errors[:_REPORTED_ERRORS]:
+        logger.error("run %s: %s", run, error)
+    logger.info(
+        "run %s has ended after %s: sank %s into %s (%s), removed %s; %s",
+        run,
+        formatting.seconds(report.seconds),
+        formatting.count(report.rows, "row"),
+        formatting.count(report.files, "file"),
+        formatting.size(report.cold_bytes),
+        formatting.count(report.removed_files, "file"),
+        formatting.count(len(report.errors), "error"),
+    )
 
 
 async def _tables_with_data(store: AsyncStore) -> tuple[str, ...]:
@@ -257,6 +281,8 @@ def main(
     except TimeTierError as error:
         print(f"timetier sink: {error}", file=sys.stderr)
         ok = False
+    finally:
+        stop_log()
     sys.exit(0 if ok else 1)
 
 

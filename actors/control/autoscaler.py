@@ -22,6 +22,7 @@ from ...cluster.config.model import CacheRange, Config
 from ...cluster.errors import ConfigError, TimeTierError, Unavailable
 from ...cluster.scaling.cache_load import LoadMonitor, LoopUsage, ScalingRules
 from ...cluster.topology import Topology
+from ..runtime.actor_log import start_actor_log
 from ..runtime.names import AUTOSCALER, ROUTER, SERVING, SERVING_STATES
 from ..runtime.process_facts import process_facts
 from ..runtime.processes import become_session_leader
@@ -109,7 +110,11 @@ class Autoscaler:
     def _adjust(self) -> None:
         """Measure the load, and change the number of nodes if needed."""
         router = self._router()
-        bounds = self._bounds = self._bounds or Config.from_json(call_actor(router, "config")).cache.bounds
+        if self._bounds is None:
+            config = Config.from_json(call_actor(router, "config"))
+            start_actor_log(config.data_dir, AUTOSCALER)
+            self._bounds = config.cache.bounds
+        bounds = self._bounds
         topology = current_topology(router, _TOPOLOGY_S)
         nodes = self._nodes = topology.cache_nodes
         if topology.growth is not None and not topology.growth.done:

@@ -17,12 +17,15 @@ import ray
 
 from ...cluster.cold_rebalancing import ColdRebalancing, describe_cold
 from ...cluster.errors import TimeTierError
+from ...cluster.logs.writer import flush_log
 from ...cluster.scripting.drive import drive
 from ...cluster.sink.block_moves import MoveReport, move_blocks
 from ...cluster.sink.settings import settings_of
+from ...cluster.support.formatting import size
 from ..client.connection import ClusterStore, connect_async
 from ..router.sink_jobs import ENDED
 from ..router.sink_runs import SILENT_S
+from ..runtime.actor_log import start_actor_log
 from ..runtime.names import BLOCK_MOVER
 from ..runtime.processes import become_session_leader
 from ..runtime.ray_errors import root_cause
@@ -79,6 +82,7 @@ class BlockMover:
             self._wake.clear()
             try:
                 async with await connect_async(namespace=self._namespace) as store:
+                    start_actor_log(store.config.data_dir, BLOCK_MOVER)
                     while await self._move(store):
                         pause_s = _FIRST_PAUSE_S if self._report.moved_bytes else min(2 * pause_s, _LONGEST_PAUSE_S)
                         self._moved_bytes += self._report.moved_bytes
@@ -97,6 +101,8 @@ class BlockMover:
                 logger.exception("can't move blocks, will retry")
             pause_s = min(2 * pause_s, _LONGEST_PAUSE_S)
             await self._pause(pause_s)
+        logger.info("ends: nothing is left to move")
+        flush_log()
         ray.kill(ray.get_runtime_context().current_actor, no_restart=True)
 
     async def _pause(self, pause_s: float) -> None:
@@ -132,6 +138,10 @@ class BlockMover:
         )
         self._report = report = await drive(script, store.carrier)
         self._reason = report.interrupted_by or "; ".join(report.errors[:1])
+        if report.moved_bytes:
+            logger.info("has moved %s of blocks", size(report.moved_bytes))
+        if self._reason:
+            logger.warning("its run has ended early, and is repeated: %s", self._reason)
         if not self._reason and report.old_files:
             self._reason = f"{report.old_files} old files are kept for readers that began before they were replaced"
         return not (report.is_done and await store.router_call("finish_cold", growth.version))

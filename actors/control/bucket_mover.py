@@ -19,12 +19,15 @@ import msgspec
 import ray
 
 from ...cluster.errors import TimeTierError, Unavailable
+from ...cluster.logs.writer import flush_log
 from ...cluster.rebalancing import Rebalancing, describe, moving_buckets
 from ...cluster.routing import Routing
 from ...cluster.scaling.mover import Mover, move_buckets
 from ...cluster.scaling.placement_log import change, paused, resumed, to_groups, turned_back, with_rate
 from ...cluster.scripting.drive import drive
+from ...cluster.support.formatting import count
 from ..client.connection import ClusterStore, connect_async
+from ..runtime.actor_log import start_actor_log
 from ..runtime.names import MOVER
 from ..runtime.processes import become_session_leader
 from ..runtime.ray_errors import root_cause
@@ -60,6 +63,7 @@ class BucketMover:
         self._reason = "starting"
         self._began: tuple[float, int] | None = None  # when the first batch was seen, and how much had moved then
         self._has_order = asyncio.Event()
+        self._logged_tenths = -1
         self._exit = IdleExit()
         self._task = asyncio.get_running_loop().create_task(self._run())
 
@@ -106,6 +110,7 @@ class BucketMover:
         async with self._connecting:
             if self._store is None:
                 self._store = await connect_async(namespace=self._namespace)
+                start_actor_log(self._store.config.data_dir, MOVER)
             return self._store
 
     async def _run(self) -> None:
@@ -130,6 +135,8 @@ class BucketMover:
                 self._reason = root_cause(error)
                 logger.exception("can't move buckets, will retry")
                 await asyncio.sleep(RETRY_S)
+        logger.info("ends: nothing is left to move")
+        flush_log()
         ray.kill(ray.get_runtime_context().current_actor, no_restart=True)
 
     async def _is_idle(self) -> bool:
@@ -149,6 +156,14 @@ class BucketMover:
         if self._began is None and growth.batch:
             self._began = time.monotonic(), growth.moved
         await store.router_call("publish_growth", msgspec.msgpack.encode(growth), timeout_s=CALL_S)
+        self._log_progress()
+
+    def _log_progress(self) -> None:
+        state = self._state()
+        if (tenths := int(10 * state["share"])) != self._logged_tenths:
+            self._logged_tenths = tenths
+            moved = f"{state['buckets_moved']:,} of {state['buckets']:,}"
+            logger.info("%s buckets have moved, for %s", moved, count(state["storage_groups"], "storage group"))
 
     def _state(self) -> dict[str, Any]:
         growth, store = self._growth, self._store

@@ -37,7 +37,11 @@ class ClusterLogs:
         """Return the new events of all machines that respond in time, oldest first."""
         deadline = time.monotonic() + timeout_s
         list_nodes: Any = ray.nodes
-        machines = list_nodes()
+        try:
+            machines = list_nodes()
+        except ray.exceptions.RayError:
+            self.missing = {"all machines": "Ray's head does not respond"}
+            return []
         alive = {machine["NodeID"]: machine["NodeManagerAddress"] for machine in machines if machine["Alive"]}
         gone = {machine["NodeManagerAddress"] for machine in machines} - set(alive.values())
         self.missing = dict.fromkeys(gone, "its Ray node has ended")

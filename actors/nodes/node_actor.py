@@ -40,6 +40,9 @@ from ...cluster.config.model import Config
 from ...cluster.dashboard.busiest import CALLS, Counts, Sampler
 from ...cluster.errors import TimeTierError, Unavailable
 from ...cluster.identity import FolderGone, FolderLocked, Identity, Refused, has_identity, open_identity
+from ...cluster.logs.node_events import StateLog, peers_of, watch_peer
+from ...cluster.logs.slow_calls import SlowCalls
+from ...cluster.logs.writer import flush_log
 from ...cluster.messages import (
     Message,
     Ping,
@@ -63,8 +66,9 @@ from ...cluster.support.process_usage import loop_times, resident_mb
 from ...cluster.topology import Topology
 from ...cluster.version import __version__
 from ..router.stub import Backoff, RouterStub, decode_topology, decode_topology_file, encode_topology_file
+from ..runtime.actor_log import start_actor_log
 from ..runtime.metrics import CountersExporter, Exporter, LatencyExporter, export_metrics
-from ..runtime.names import FINAL_STATES, REFUSED, SERVING, STARTING, STOPPED
+from ..runtime.names import FINAL_STATES, REFUSED, SERVING, SERVING_STATES, STARTING, STOPPED
 from ..runtime.process_facts import process_facts
 from ..runtime.processes import become_session_leader
 from ..runtime.ray_nodes import own_host, ray_session, was_restarted
@@ -111,11 +115,14 @@ class NodeActor:
         self._was_restarted = was_restarted()
         self._certificates: Certificates | None = None
         self.folder = Path(self.config.data_dir) / spec.name
+        start_actor_log(self.config.data_dir, spec.name)
+        self._state_log = StateLog(self._status, SERVING_STATES | {STARTING, "joining"})
         self.counters = Counters()
         self._latencies = Latencies(
             {**dict.fromkeys((ReadFeed, ReadItems, ReadPages, ReadSpan), "reads"), Write: "writes"}
         )
         self._sampler = Sampler()
+        self._slow_calls = SlowCalls(self._latencies)
         self.carrier: DirectCarrier
         self.topology: Topology
         self.identity: Identity | None = None
@@ -189,9 +196,12 @@ class NodeActor:
     async def stop(self) -> None:
         """Stop the background tasks and the service, and close the data folder."""
         await _run_on(self._loop, self._stop())
+        logger.info("stopped")
+        await asyncio.to_thread(flush_log)
 
     async def retire(self) -> None:
         """Stop, and rename the data folder, since this node leaves the cluster: if it returns, it starts empty."""
+        logger.info("leaves the cluster")
         await self.stop()
         if self.identity is not None:
             now = time.strftime("%Y%m%d-%H%M%S", time.gmtime())
@@ -215,6 +225,7 @@ class NodeActor:
     # ------------------------------------------------------------ start-up
 
     async def _run(self) -> None:
+        self._spawn(self._state_log.run())
         try:
             await self._bring_up()
         except Exception as error:
@@ -269,6 +280,9 @@ class NodeActor:
                 await asyncio.to_thread(self.identity.mark_formatted)
             self.allow_votes()
         self._state, self._reason = SERVING, ""
+        self._state_log.check()
+        for peer in peers_of(self.spec.name, self.topology):
+            self._spawn(watch_peer(self.carrier, peer))
         self._spawn(keep_in_huge_pages())
 
     async def _find_topology(self) -> None:
@@ -425,6 +439,7 @@ class NodeActor:
                 status["state"], status["reason"] = inner.get("state", SERVING), inner.get("reason", "")
             status.update({k: v for k, v in inner.items() if k not in status and k not in _REPORTED_BY_ACTOR})
         status["latencies"] = self._latencies.read()
+        status["slow_calls"] = self._slow_calls.read()
         status["figures"] = self._figures()
         return status
 

@@ -323,7 +323,7 @@ class ServerConnection(FrameConnection):
             raise FrameError("malformed_frames", str(error)) from None
         self._in_flight += 1
         server.at_work += 1
-        reply = _ServerReply(self, call_id, server.latencies.kinds.get(type(message)), perf_counter())
+        reply = _ServerReply(self, call_id, server.latencies.kinds.get(type(message)), perf_counter(), message)
         try:
             if not server.begin(message, reply):
                 server.tasks.add(self.loop.create_task(self._answer(message, reply)))
@@ -372,7 +372,9 @@ class ServerConnection(FrameConnection):
         self._server.at_work -= 1
         self._in_flight -= 1
         if call.kind is not None:
-            self._server.latencies.add(call.kind, perf_counter() - call.began, failed=isinstance(answer, _FAILED))
+            took_s = perf_counter() - call.began
+            self._server.latencies.add(call.kind, took_s, failed=isinstance(answer, _FAILED), request=call.request)
+        call.request = None  # a timer may keep the reply for long
         try:
             if call.call_id:  # 0 for a one-way frame
                 self._reply(call.call_id, encode_reply(answer))
@@ -423,6 +425,7 @@ class _ServerReply(msgspec.Struct, eq=False):
     call_id: int
     kind: str | None
     began: float
+    request: Message | None
     is_open: bool = True
 
     def __call__(self, answer: Message | Exception | None) -> None:

@@ -1,5 +1,5 @@
 """The logs of a cluster's processes: text files in the folder `logs` of each machine's data folder.
 
 Code logs through the standard `logging`. Read `lines.py` first (what a line holds, and what never), then `writer.py`
-and `reader.py`. `slow_calls.py` and `node_events.py` find what a node logs beside the messages of its service.
+and `reader.py`. `slow_calls.py`, `node_events.py` and `topology_changes.py` find events that no other code logs.
 """

@@ -27,6 +27,7 @@ _FRAMES = 12
 _CAUSES = 3
 # Values are bytes wherever a node has them, so an error that quotes one does so as a literal, possibly cut off.
 _BYTES = re.compile(r"""(?<![^\s(\[{=,:])b(['"])(?:\\.|(?!\1)[^\\\n])*\1?""")
+_SECRET = re.compile(r"[0-9a-f]{64,}")  # the form of the cluster's, present or past
 _LOGIN = re.compile(r"(?<=://)[^\s/]+(?=@)")
 _SETTING = re.compile(r"(?i)([?&][\w-]{0,40}(?:token|secret|password|key|sig)[\w-]{0,40}=)[^\s&]+")
 _HIDDEN = "***"
@@ -79,6 +80,7 @@ def safe_text(text: str, secrets: Iterable[str] = ()) -> str:
     """
     for secret in secrets:
         text = text.replace(secret, _HIDDEN)
+    text = _SECRET.sub(_HIDDEN, text)
     text = _SETTING.sub(rf"\1{_HIDDEN}", _LOGIN.sub(_HIDDEN, _BYTES.sub(f"b'{_HIDDEN}'", text)))
     return _shortened(one_line(_shortened(text)))
 

@@ -22,7 +22,7 @@ from pathlib import Path
 
 from ..support.durable_file import make_folder_durably, private_opener
 from ..version import __version__
-from .lines import FILE_NAME, FOLDER, Event, error_text, files_of, safe_text
+from .lines import FILE_NAME, FOLDER, Event, error_text, files_of, parse, safe_text
 
 FILE_BYTES = 2 << 20
 FOLDER_BYTES = 200 << 20  # the oldest files go beyond it: sooner or later those of nodes that were removed
@@ -31,18 +31,22 @@ WINDOW_S = 600.0
 SAME_TEXT, SAME_PLACE = 10, 100  # most lines in a window: with one text, and from one place in the code
 _RETRY_S = 1.0
 _FLUSH_S = 1.0
+_HEAD_BYTES = 1_024
 _LOGGERS = ("timetier", "asyncio")  # the latter reports errors of tasks and callbacks
 
 logger = logging.getLogger(__name__)
 _secrets: set[str] = set()
 
 
-def start_log(data_dir: Path, node: str) -> None:
-    """Send what this process logs to the log of `node`, and log its start. Does nothing if it goes there already."""
+def start_log(data_dir: Path, node: str, *, makes_folder: bool = True) -> None:
+    """Send what this process logs to the log of `node`, and log its start. Does nothing if it goes there already.
+
+    Without `makes_folder`, lines wait until something else has created the data folder.
+    """
     if any((log.folder, log.node) == (data_dir / FOLDER, node) for log in _logs()):
         return
     stop_log()
-    log = LogFile(data_dir, node)
+    log = LogFile(data_dir, node, makes_folder=makes_folder)
     logging.getLogger(_LOGGERS[0]).setLevel(logging.INFO)
     for name in _LOGGERS:
         logging.getLogger(name).addHandler(log)
@@ -91,7 +95,7 @@ class _Window:
 class LogFile(logging.Handler):
     """The log of one node. Unlike `RotatingFileHandler` it never blocks, and bounds floods."""
 
-    def __init__(self, data_dir: Path, node: str) -> None:
+    def __init__(self, data_dir: Path, node: str, *, makes_folder: bool = True) -> None:
         super().__init__(logging.INFO)
         self.folder, self.node = data_dir / FOLDER, node
         self._changed = threading.Condition()  # guards the next four; never held during I/O
@@ -99,7 +103,7 @@ class LogFile(logging.Handler):
         self._lost = 0
         self._windows: dict[tuple[str, int], _Window] = {}
         self._is_closed = False
-        self._has_written = False
+        self._makes_folder = makes_folder
         threading.Thread(target=self._run, name="log", daemon=True).start()
 
     def emit(self, record: logging.LogRecord) -> None:
@@ -179,11 +183,11 @@ class LogFile(logging.Handler):
         """Append lines to the file. Return how many of them are there in whole."""
         written = 0
         with contextlib.suppress(OSError):
-            if not self._has_written:  # only once: a data folder that is removed or moved must not come back
+            if self._makes_folder:
                 make_folder_durably(self.folder)
+                self._makes_folder = False  # a data folder that is removed or moved must not come back
                 _prune(self.folder)
             self.folder.mkdir(mode=0o700, exist_ok=True)
-            self._has_written = True
             paths = files_of(self.folder, self.node)
             while written < len(lines):
                 with open(paths[0], "ab+", buffering=0, opener=private_opener) as file:
@@ -213,9 +217,17 @@ def _rotate(descriptor: int, paths: list[Path]) -> None:
 def _prune(folder: Path) -> None:
     """Remove the files that were written longest ago, while all logs together exceed `FOLDER_BYTES`."""
     with contextlib.suppress(OSError):  # another process rotates or prunes: the next time will do
-        files = [(path.stat(), path) for path in folder.iterdir() if FILE_NAME.fullmatch(path.name)]
+        files = [(path.stat(), path) for path in folder.iterdir() if _is_log(path)]
         total = 0
         for found, path in sorted(files, key=lambda file: -file[0].st_mtime_ns):
             total += found.st_size
             if total > FOLDER_BYTES:
                 path.unlink()
+
+
+def _is_log(path: Path) -> bool:
+    """Return whether a file is a log of ours: the folder may have had those of other programs before."""
+    if not (FILE_NAME.fullmatch(path.name) and path.is_file()):
+        return False
+    with path.open("rb") as file:
+        return any(map(parse, file.read(_HEAD_BYTES).splitlines()[:2]))  # a full disk may have cut off the first line

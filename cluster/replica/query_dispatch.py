@@ -17,6 +17,7 @@ goes to the caller alone: a query proposes no entry, and a bad one must not take
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Sequence, Set
 from typing import Any, NamedTuple, NoReturn, TypeVar
 
@@ -62,6 +63,8 @@ Answer = tuple[Message, int]
 
 V = TypeVar("V", Checked, Versions)
 _ATTEMPTS = 8  # for an answer about many timelines; each attempt excludes the one that has just failed
+
+logger = logging.getLogger(__name__)
 
 
 class QueryHandler(NamedTuple):
@@ -180,6 +183,7 @@ def _mend(replica: Replica, message: RepairTimelines, now: float) -> Answer:
     replica.require_owned(message.timelines)
     if message.source not in replica.core.peers:
         raise InvalidRequest(f"replica {message.source} is not a peer of replica {replica.core.replica}")
+    logger.warning("repair: replaces %d timelines by those of replica %d", len(message.timelines), message.source)
     for key in message.timelines:
         replica.core.set_subject(key)
         replica.catch_up.mend(replica.core.timeline(key), message.source, now)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from typing import Any
 
 from ..errors import TimeTierError
@@ -15,6 +16,8 @@ from .steps import Steps
 
 FIRST_PAUSE_S = 0.5
 AGAIN_S = 2.0  # longest pause while a timeline is behind
+
+logger = logging.getLogger(__name__)
 
 
 class AntiEntropy:
@@ -52,6 +55,10 @@ class AntiEntropy:
             self.figures["rounds"] += complete
             if complete:
                 self.figures.pop("reason", None)
+            if behind and not self.figures["behind"]:
+                logger.info("%s catches up: it is behind its peers in about %d timelines", self._node.name, behind)
+            elif self.figures["behind"] and complete and not behind:
+                logger.info("%s has caught up with its peers", self._node.name)
             self.figures["behind"] = behind
             # Requests and responses get lost, and transfers are postponed: if anything was behind, compare again soon.
             pause_s = interval_s if complete and not behind else min(interval_s, AGAIN_S)

@@ -118,7 +118,8 @@ class OldEntries:
             except StopIteration as stop:
                 return bool(stop.value)
             except ProtocolError as error:
-                logger.warning("trimming timeline %r is postponed: %s", key, error)  # a link of a later format
+                # A link of a later format.
+                logger.warning("trimming a timeline of bucket %d is postponed: %s", bucket_of(key), error)
                 return False
             except Exception as error:
                 core.contain(key, error)

@@ -24,6 +24,7 @@ class World:
         self.kills = 0
         self.looks = 0
         self.view = self.carrier = None
+        self.config = SimpleNamespace(data_dir="")
         ray = SimpleNamespace(kill=self._kill, get_runtime_context=lambda: SimpleNamespace(current_actor=None))
         for module in (mover, block_mover):
             monkeypatch.setattr(module, "ray", ray)

@@ -23,6 +23,7 @@ from timetier.actors.runtime.names import MOVER, ROUTER
 from timetier.cluster.config.model import Config, load_config
 from timetier.cluster.errors import InvalidRequest, VersionConflict
 from timetier.cluster.keys import MAX_TIMESTAMP
+from timetier.cluster.logs.reader import last_events_in
 from timetier.cluster.scaling.mover import Mover
 from timetier.cluster.scaling.placement_log import change, resumed
 from timetier.cluster.scripting.drive import drive
@@ -186,6 +187,13 @@ def test_a_group_comes_and_goes_while_everything_is_read_and_written(cluster: Co
     kept = {path.name.partition(".removed-")[0] for path in folder.glob("storage-1-*.removed-*")}
     assert kept == {f"storage-1-{replica}" for replica in range(3)}
     until(lambda: not list(folder.glob("storage-1-*/engine*")), "their data is gone, which nobody would erase")
+    until(lambda: logged(folder, "mover", "buckets have moved, for 2 storage groups"), "the mover has logged")
+    assert logged(folder, "router", "the move of buckets to 2 storage groups is paused")
+    assert logged(folder, "storage-1-0", "leaves the cluster")
+
+
+def logged(folder: Path, node: str, text: str) -> bool:
+    return any(text in event.text for event in last_events_in(folder, 10_000, (node,)))
 
 
 COLD_ITEMS = {f"old-{owner}": {at: b"value %d" % at for at in range(20)} for owner in range(60)}
@@ -235,4 +243,5 @@ def test_a_cold_group_comes_and_goes_while_its_blocks_are_read(cluster: Config, 
     until(lambda: "cold-1-0" not in running_actors(NAMESPACE), "the second group has ended")
     asyncio.run(read_cold_items())
     assert [path.name.partition(".removed-")[0] for path in folder.glob("cold-1-*")] == ["cold-1-0"]
+    assert logged(folder, "block-mover", "has moved")
     assert cluster_status(NAMESPACE)["state"] == "serving"

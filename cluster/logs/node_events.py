@@ -1,0 +1,104 @@
+"""Logs the changes of a node that its status shows, and which of its peers respond.
+
+It watches from outside, so the paths of reads and writes do nothing for it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import re
+from collections.abc import Callable, Collection, Mapping
+from typing import Any
+
+from ..carriers.base import Carrier
+from ..errors import TimeTierError
+from ..messages import Ping
+from ..support.formatting import duration
+from ..topology import Topology
+
+STATUS_PERIOD_S = 2.0
+PING_PERIOD_S = 1.0
+PING_S = 5.0
+FIRST_CONTACT_S = 30.0  # nodes start at about the same time, so at first a silent peer is no news
+_NUMBERS = re.compile(r"\d[\d.,]*")
+
+logger = logging.getLogger(__name__)
+
+
+class StateLog:
+    """Logs a node's state, reason and alarms when they change in more than their numbers, and whom it suspects.
+
+    `status`: returns that of the node. `usual`: states that are no warning.
+    """
+
+    def __init__(self, status: Callable[[], Mapping[str, Any]], usual: Collection[str]) -> None:
+        self._status = status
+        self._usual = usual
+        self._state = "starting: starting"
+        self._alarms: dict[str, str] = {}
+        self._suspected: set[str] = set()
+
+    async def run(self) -> None:
+        """Check every few seconds, until cancelled."""
+        while True:
+            await asyncio.sleep(STATUS_PERIOD_S)
+            self.check()
+
+    def check(self) -> None:
+        """Log what has changed since the last check."""
+        try:
+            status = self._status()
+        except Exception:  # of any kind, such as that of a database that is being reopened
+            logger.exception("can't determine its state at the moment")
+            return
+        state = status["state"] + (f": {status['reason']}" if status["reason"] else "")
+        if _gist(state) != self._state:
+            self._state = _gist(state)
+            logger.log(logging.INFO if status["state"] in self._usual else logging.WARNING, "is %s", state)
+        before, self._alarms = self._alarms, {_gist(alarm): alarm for alarm in map(str, status.get("alarms", ()))}
+        for gist in self._alarms.keys() - before.keys():
+            logger.warning("alarm: %s", self._alarms[gist])
+        for gist in before.keys() - self._alarms.keys():
+            logger.info("the alarm is over: %s", before[gist])
+        suspected, self._suspected = self._suspected, set(status.get("suspected", ()))
+        for peer in sorted(self._suspected - suspected):
+            logger.warning("lost its peer %s: reads get no response from it", peer)
+        for peer in sorted(suspected - self._suspected):
+            logger.info("found its peer %s again", peer)
+
+
+def _gist(text: str) -> str:
+    return _NUMBERS.sub("", text)
+
+
+def peers_of(node: str, topology: Topology) -> list[str]:
+    """Return the other replicas of a node's group. A cache node has none: its status names the nodes that it lost."""
+    tier, group, _ = node.split("-")
+    if tier == "cache":
+        return []
+    if tier == "cold":
+        names = [topology.cold_node(int(group), replica) for replica in range(topology.cold_replicas)]
+    else:
+        names = [topology.storage_node(int(group), replica) for replica in range(topology.storage_replicas)]
+    return [name for name in names if name != node]
+
+
+async def watch_peer(carrier: Carrier, peer: str) -> None:
+    """Log when a peer stops and begins to respond, until cancelled. Nothing else depends on what this finds."""
+    now = asyncio.get_running_loop().time
+    heard_s = now()
+    responds: bool | None = None
+    while True:
+        try:
+            await carrier.call(peer, Ping(), PING_S)
+        except TimeTierError as error:
+            if responds or (responds is None and now() - heard_s >= FIRST_CONTACT_S):
+                logger.warning("lost its peer %s: %s", peer, error)
+                responds = False
+        else:
+            if not responds:
+                again = "" if responds is None else f" after {duration(now() - heard_s)}"
+                logger.info("found its peer %s%s", peer, again)
+            responds, heard_s = True, now()
+        await asyncio.sleep(PING_PERIOD_S)

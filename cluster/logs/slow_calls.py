@@ -1,0 +1,76 @@
+"""The slowest calls of a node: kept for its status, and logged if they are slow indeed."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable
+from operator import itemgetter
+from typing import Any
+
+from ..errors import InvalidRequest
+from ..keys import split_timeline
+from ..support.formatting import count, seconds
+from ..support.latencies import Latencies
+
+LOGGED_S = 1.0
+KEPT, KEPT_MINUTES = 10, 10
+_by_seconds = itemgetter("seconds")
+
+logger = logging.getLogger(__name__)
+
+
+class SlowCalls:
+    """Gets from `latencies` only the calls that are among the slowest of their minute. `read` it every few seconds."""
+
+    def __init__(self, latencies: Latencies, wall_s: Callable[[], float] = time.time) -> None:
+        self._latencies = latencies
+        self._wall_s = wall_s
+        self._minutes: dict[int, list[dict[str, Any]]] = {}
+        latencies.on_slow, latencies.slow_s = self._add, 0.0
+
+    def read(self) -> list[dict[str, Any]]:
+        """Return the slowest calls of the last minutes, slowest first, ready for JSON.
+
+        `table`, `owner`: of the first of the call's `timelines`.
+        """
+        self._this_minute()
+        return sorted((call for calls in self._minutes.values() for call in calls), key=_by_seconds)[::-1][:KEPT]
+
+    def _this_minute(self) -> list[dict[str, Any]]:
+        now = int(self._wall_s() // 60)
+        if now not in self._minutes:
+            kept = {minute: calls for minute, calls in self._minutes.items() if now - KEPT_MINUTES < minute < now}
+            self._minutes = {**kept, now: []}
+            self._latencies.slow_s = 0.0
+        return self._minutes[now]
+
+    def _add(self, kind: str, duration_s: float, failed: bool, message: Any) -> None:
+        timelines = getattr(message, "timelines", None) or [getattr(message, "timeline", b"")]
+        try:
+            table, owner = (name.decode(errors="backslashreplace") for name in split_timeline(timelines[0])[1:])
+        except InvalidRequest:
+            table = owner = ""
+        what = kind.removesuffix("s")
+        calls = self._this_minute()
+        calls.append(
+            {
+                "time_us": round(self._wall_s() * 1e6),
+                "seconds": duration_s,
+                "call": what,
+                "table": table,
+                "owner": owner,
+                "timelines": len(timelines),
+                "failed": failed,
+            }
+        )
+        calls.sort(key=_by_seconds, reverse=True)
+        del calls[KEPT:]
+        if len(calls) == KEPT:
+            self._latencies.slow_s = min(calls[-1]["seconds"], LOGGED_S)
+        if duration_s >= LOGGED_S:
+            ended = "failed after" if failed else "took"
+            size = count(len(timelines), "timeline")
+            logger.warning(
+                "slow %s: %s %s; %s, first: table %r, owner %r", what, ended, seconds(duration_s), size, table, owner
+            )
