@@ -14,9 +14,10 @@ from typing import Any
 import ray
 
 from ...cluster.config.model import Config
-from ...cluster.errors import ConfigError, TimeTierError
+from ...cluster.errors import ConfigError, TimeTierError, Unavailable
 from ...cluster.identity import Refused
-from ..router.actor import Router
+from ..router.actor import RETRY_S, Router
+from ..router.copies import Copies
 from ..router.sink_jobs import stop_sink_jobs
 from ..router.storage_access import StorageAccess
 from ..router.stub import check_version
@@ -120,20 +121,23 @@ def _start_router(namespace: str, folder: Path, config: Config | None, deadline:
     existed = find_actor(ROUTER, namespace) is not None
     wanted = None if config is None else config.to_json(as_given=True)
     machines = alive_machines(None if config is None else config.zones)
-    # On the head: its state is there, and Ray does not work without the head anyway.
+    # On the head: its own file is there, and Ray does not work without the head anyway.
     options = {"max_concurrency": CONCURRENT_CALLS, "resources": ON_THE_HEAD}
-    router = start_actor(Router, ROUTER, namespace, namespace, str(folder), wanted, machines, StorageAccess, **options)
-    greeting = router.hello.remote()
-    while (left_s := deadline - time.monotonic()) > REPORT_EVERY_S:
-        if ray.wait([greeting], timeout=REPORT_EVERY_S)[0]:
-            break
-        report(0, 1, f"waiting for the Router, up to {left_s:.0f} s")
-    hello = call_actor(router, "hello", timeout_s=max(1.0, left_s))
-    check_version(hello["version"])
+    arguments = namespace, str(folder), wanted, machines, StorageAccess, Copies
+    router = start_actor(Router, ROUTER, namespace, *arguments, **options)
+    hello = _greet(router, deadline, report)
+    reported_at = 0.0
+    while hello.get("waits") and (left_s := deadline - time.monotonic()) > 2 * RETRY_S:
+        if time.monotonic() > reported_at + REPORT_EVERY_S:
+            report(0, 1, f"waiting up to {left_s:.0f} s: {hello['reason']}")
+            reported_at = time.monotonic()
+        time.sleep(RETRY_S)
+        hello = _greet(router, deadline, report)
     if hello["reason"]:
-        ray.kill(router, no_restart=True)
-        wait_until_gone(namespace, [ROUTER], deadline)
-        raise Refused(f"router: {hello['reason']}")
+        if not (existed and hello.get("waits")):  # else a running cluster needs it as soon as the machines are back
+            ray.kill(router, no_restart=True)
+            wait_until_gone(namespace, [ROUTER], deadline + CALL_S)
+        raise (Unavailable if hello.get("waits") else Refused)(f"router: {hello['reason']}")
     if existed:
         running = Config.from_json(call_actor(router, "config"))
         if Path(running.data_dir) != folder:
@@ -151,6 +155,18 @@ def _start_router(namespace: str, folder: Path, config: Config | None, deadline:
                 f"the cluster of namespace {namespace!r} runs with another configuration: run `timetier down` first"
             )
     return router
+
+
+def _greet(router: Any, deadline: float, report: Progress) -> dict[str, Any]:
+    """Return the Router's `hello`. Raises Unavailable, and ConfigError if it runs another version."""
+    greeting = router.hello.remote()
+    while (left_s := deadline - time.monotonic()) > REPORT_EVERY_S:
+        if ray.wait([greeting], timeout=REPORT_EVERY_S)[0]:
+            break
+        report(0, 1, f"waiting for the Router, up to {left_s:.0f} s")
+    hello: dict[str, Any] = call_actor(router, "hello", timeout_s=max(1.0, left_s))
+    check_version(hello["version"])
+    return hello
 
 
 def _remove_refused(namespace: str, names: Iterable[str], deadline: float) -> None:

@@ -5,8 +5,10 @@ formatted (see `state.py`), pushes changes by long polling, and starts the sink 
 While buckets move between storage groups, it finishes the steps of a mover that has died (`storage_access.py`).
 Without the Router reads and writes continue: nodes and clients keep their last topology.
 
-A Router whose state is damaged, or belongs to another cluster, keeps running and rejects all calls except `hello` and
-`status`: if it exited, Ray would only restart it, and a new state would create a new cluster on old data.
+Its state is also kept on the machines of storage nodes, and recovered from there (`copies.py`).
+
+A Router whose state is damaged in all copies, or belongs to another cluster, keeps running and rejects all calls
+except `hello` and `status`: if it exited, Ray would only restart it.
 """
 
 from __future__ import annotations
@@ -17,9 +19,9 @@ import logging
 import os
 import random
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import msgspec
 import ray
@@ -28,7 +30,7 @@ from ...cluster.carriers.base import Address
 from ...cluster.cold_rebalancing import paused, resized, turned_back, with_rate
 from ...cluster.config.model import Config
 from ...cluster.config.placement import NodePlace
-from ...cluster.errors import InvalidRequest, TimeTierError
+from ...cluster.errors import InvalidRequest, OutcomeUnknown, TimeTierError, Unavailable
 from ...cluster.identity import Refused
 from ...cluster.rebalancing import Rebalancing
 from ...cluster.support.admission import overloaded
@@ -45,9 +47,14 @@ from .state import RouterState
 from .table_policies import changes_after_drop
 
 if TYPE_CHECKING:
+    from .copies import Copies
     from .storage_access import StorageAccess
 
+T = TypeVar("T")
+
 MAX_POLL_S = 60.0
+RETRY_S = 1.0  # between attempts to recover the state
+LAST_COPY_S = 3.0  # for copying the last records when the cluster stops
 REMOVAL_S = 90.0  # longest time for which a removal blocks the admission of groups
 SPREAD_S = 0.4  # notifications of moved buckets that are not urgent are spread over this time
 MAX_POLLS = 5_000  # concurrent long polls: half of the calls that the actor accepts
@@ -59,8 +66,8 @@ class Router:
     """The actor `router` in the cluster's namespace: detached, and always restarted by Ray, with its saved state.
 
     `config`, `machines`: see `RouterState.open`. `storage_access`: None for a Router that never calls storage nodes.
-    It is an argument because Ray imports this module in every process that looks up the actor, including the nodes,
-    which should not pay for code that only the Router runs.
+    `copies`: None for one that has its own file only. These two are arguments because Ray imports this module in every
+    process that looks up the actor, including the nodes, which should not pay for code that only the Router runs.
     """
 
     def __init__(
@@ -70,6 +77,7 @@ class Router:
         config: str | None,
         machines: Sequence[NodePlace] = (),
         storage_access: type[StorageAccess] | None = None,
+        copies: Callable[[Path], Copies] | None = None,
     ) -> None:
         if ray.is_initialized() and ray.get_runtime_context().get_actor_id():
             become_session_leader()  # calls to moved buckets wait for this actor, just when Ray is busy starting nodes
@@ -78,31 +86,75 @@ class Router:
         self._reason = ""
         self._polls = 0
         self._last_move_epoch = 0
+        self._notified_epoch = 0
         self._removals: dict[str, float] = {}
         self._counters = Counters()
         self._background: set[asyncio.Task[None]] = set()
         self._supervisor: asyncio.Task[None] | None = None
+        self._namespace, self._storage_access = namespace, storage_access
+        self._copies: Copies | None = None
+        self._is_waiting = False  # for the machines that have its state
+        self._is_working = False
+        self._has_tried = asyncio.Event()
+        self._publishing = asyncio.Lock()
         try:
             parsed = None if config is None else Config.from_json(config)
-            self._state = RouterState.open(Path(data_dir), namespace, parsed, machines, ray_session())
+            if copies is None:
+                self._serve(RouterState.open(Path(data_dir), namespace, parsed, machines, ray_session()))
+            else:
+                self._copies = copies(Path(data_dir))
+                self._spawn(self._recover(self._copies, parsed, machines))
         except (TimeTierError, OSError) as error:
-            self._reason = str(error)
-            logger.error("the Router refuses to serve: %s", self._reason)
-            return
-        self._storage = None if storage_access is None else storage_access(self._state, self.topology)
+            self._refuse(error)
+
+    async def _recover(self, copies: Copies, config: Config | None, machines: Sequence[NodePlace]) -> None:
+        while self._state is None:
+            try:
+                self._serve(await copies.open(self._namespace, config, machines, ray_session()))
+            except Unavailable as error:
+                if error.message != self._reason:
+                    logger.warning("%s", error.message)
+                self._reason, self._is_waiting = error.message, True
+                self._has_tried.set()
+                await asyncio.sleep(RETRY_S)
+            except Exception as error:  # of any kind: callers wait for the outcome
+                self._refuse(error)
+                return
+        await copies.keep_current(self._on_change)
+
+    def _refuse(self, error: Exception) -> None:
+        self._state, self._reason, self._is_waiting = None, str(error) or type(error).__name__, False
+        logger.error("the Router refuses to serve: %s", self._reason)
+        self._has_tried.set()
+
+    def _serve(self, state: RouterState) -> None:
+        self._state, self._reason, self._is_waiting = state, "", False
+        self._storage = None if self._storage_access is None else self._storage_access(state, self.topology)
         find_overdue = None if self._storage is None else self._storage.find_overdue
-        self._sinks = SinkRuns(namespace, self._state, self._counters, find_overdue=find_overdue)
-        self._sinks.begin()
+        self._sinks = SinkRuns(self._namespace, state, self._counters, find_overdue=find_overdue)
         self._spawn(export_metrics([CountersExporter(ROUTER, ROUTER, "", self._counters)]))
+        self._begin_work()
+        self._has_tried.set()
+
+    def _begin_work(self) -> None:
+        """Start what runs on its own, once the state is confirmed: by an old policy the sink might delete items."""
+        if self._is_working or (self._copies is not None and not self._copies.is_confirmed):
+            return
+        self._is_working = True
+        self._sinks.begin()
         self._supervise_moves()
 
     async def hello(self) -> dict[str, Any]:
-        """Return the `version` of the package, and the `reason` why the Router refuses to serve ("" = it serves)."""
-        return {"version": __version__, "reason": self._reason}
+        """Return the `version` of the package, and the `reason` why the Router does not serve ("" = it serves).
+
+        `waits`: that reason passes when other machines are there.
+        """
+        await self._has_tried.wait()
+        return {"version": __version__, "reason": self._reason, "waits": self._is_waiting}
 
     async def config(self) -> str:
         """Return the cluster's configuration, as JSON."""
-        return self._open().config.to_json()
+        return (await self._opened()).config.to_json()
 
     async def topology(self, known_epoch: int, timeout_s: float, can_wait: bool = False) -> bytes | None:
         """Return the encoded `Topology` once its epoch exceeds `known_epoch`; None after about `timeout_s` seconds.
@@ -113,10 +165,10 @@ class Router:
         `can_wait`: no call waits for this caller to learn that buckets have moved. Notifying all at once would keep the
         processors busy just when the calls to these buckets resume.
         """
-        state = self._open()
-        if known_epoch > state.epoch:
+        state = await self._opened()
+        if known_epoch > state.epoch and self._is_working:  # else the caller's topology may be the newer one
             state.lift_epoch(known_epoch)
-        if known_epoch == state.epoch:
+        if known_epoch >= state.epoch:
             if self._polls >= MAX_POLLS:
                 raise overloaded(f"the Router already has {self._polls} long polls")
             wait_s = min(timeout_s, MAX_POLL_S) * random.uniform(0.75, 1.0)
@@ -134,11 +186,11 @@ class Router:
 
     async def places(self) -> dict[str, NodePlace]:
         """Return the place of each node; empty without zones."""
-        return self._open().places
+        return (await self._opened()).places
 
     async def register(self, address: bytes) -> int:
         """Register the address of a node (an encoded `Address`). Return the first epoch that includes it."""
-        state = self._open()
+        state = await self._opened()
         try:
             parsed = msgspec.msgpack.decode(address, type=Address)
         except msgspec.MsgspecError as error:
@@ -149,29 +201,27 @@ class Router:
 
     async def admit_cache_nodes(self, count: int, machines: Sequence[NodePlace]) -> dict[str, NodePlace]:
         """Let cache nodes register before they are published; see `RouterState.admit_cache_nodes`."""
-        return self._open().admit_cache_nodes(count, machines)
+        return await self._commit(lambda state: state.admit_cache_nodes(count, machines))
 
     async def admit_storage_groups(self, count: int, machines: Sequence[NodePlace]) -> dict[str, NodePlace]:
         """Add storage groups without any bucket; see `RouterState.admit_storage_groups`. Waits for removals."""
-        state = self._open()
         await self._wait_for_removals()
-        epoch = state.epoch
-        places = state.admit_storage_groups(count, machines)
-        if state.epoch != epoch:
-            await self._notify()
-        return places
+        return await self._commit(lambda state: state.admit_storage_groups(count, machines))
 
     async def admit_cold_groups(self, count: int, machines: Sequence[NodePlace]) -> dict[str, NodePlace]:
         """Add cold groups without any file; see `RouterState.admit_cold_groups`. Waits for removals."""
-        state = self._open()
         await self._wait_for_removals()
-        places = state.admit_cold_groups(count, machines)
-        await self._notify()
-        return places
+        return await self._commit(lambda state: state.admit_cold_groups(count, machines))
 
     async def begin_removal(self, removal: str) -> None:
         """Admit no groups until `end_removal`, or for `REMOVAL_S`: their old nodes would look alive, and then stop."""
         self._removals[removal] = time.monotonic() + REMOVAL_S
+        try:
+            # The caller removes what the topology does not list: wait for an admission that is being copied.
+            await self._commit(lambda state: None)
+        except TimeTierError:
+            await self.end_removal(removal)
+            raise
 
     async def end_removal(self, removal: str) -> None:
         """Admit groups again."""
@@ -196,8 +246,7 @@ class Router:
         `mb_per_s`: limit of copying for each node, 0 for the limits of the sink; "rate" changes only that. Raises
         InvalidRequest.
         """
-        state = self._open()
-        present = state.topology().cold_groups
+        present = (await self._confirmed()).topology().cold_groups
         orders = {
             "scale": lambda last: resized(last, present, groups, mb_per_s),
             "pause": lambda last: paused(last, True),
@@ -205,14 +254,11 @@ class Router:
             "roll back": turned_back,
             "rate": lambda last: with_rate(last, mb_per_s),
         }
-        state.change_cold(orders[what])
-        await self._notify()
+        await self._commit(lambda state: state.change_cold(orders[what]))
 
     async def finish_cold(self, version: int) -> bool:
         """Record that this version of the cold rebalancing is complete; see `RouterState.finish_cold`."""
-        found = self._open().finish_cold(version)
-        await self._notify()
-        return found
+        return await self._commit(lambda state: state.finish_cold(version))
 
     async def publish_growth(self, growth: bytes) -> int:
         """Record and publish an encoded `Rebalancing`. Return the first epoch that includes it."""
@@ -224,101 +270,102 @@ class Router:
 
         `storage_groups`: see `RouterState.publish_cache_nodes`.
         """
-        state = self._open()
-        if state.publish_cache_nodes(count, storage_groups):
-            await self._notify()
-        return state.epoch
+        await self._commit(lambda state: state.publish_cache_nodes(count, storage_groups))
+        return self._open().epoch
 
     async def forget_absent(self) -> int:
         """Drop the addresses of nodes that no longer belong to the cluster. Return the epoch."""
-        state = self._open()
+        state = await self._opened()
         if state.forget_absent():
             await self._notify()
         return state.epoch
 
     async def set_restoring(self, restore: str, phase: str) -> int:
         """Close the cluster for a restore, or reopen it; see `RouterState.set_restoring`. Return the epoch."""
-        state = self._open()
-        if state.set_restoring(restore, phase):
-            await self._notify()
-        return state.epoch
+        await self._commit(lambda state: state.set_restoring(restore, phase))
+        return self._open().epoch
 
     async def set_table(self, name: str, changes: dict[str, Any] | None, is_empty: bool) -> int:
         """Change a table's policy; see `RouterState.set_table`. Return the first epoch that includes it."""
-        state = self._open()
-        if state.set_table(name, changes, is_empty=is_empty):
-            await self._notify()
-        return state.epoch
+        await self._commit(lambda state: state.set_table(name, changes, is_empty=is_empty))
+        return self._open().epoch
 
     async def unset_table(self, name: str, keep_unit: bool) -> int:
         """Remove the policy override of a dropped table; see `changes_after_drop`. Return as `set_table`."""
-        state = self._open()
-        changes = changes_after_drop(state.config, state.set_tables, name, keep_unit=keep_unit)
-        return await self.set_table(name, changes, True)
+
+        def unset(state: RouterState) -> None:
+            changes = changes_after_drop(state.config, state.set_tables, name, keep_unit=keep_unit)
+            state.set_table(name, changes, is_empty=True)
+
+        await self._commit(unset)
+        return self._open().epoch
 
     async def plan_table(
         self, name: str, changes: dict[str, Any] | None, is_empty: bool
     ) -> tuple[dict[str, Any] | None, dict[str, Any] | None]:
         """Return the policy of a table before and after `set_table`, as in the configuration."""
-        before, after = self._open().plan_table(name, changes, is_empty=is_empty)
+        before, after = (await self._opened()).plan_table(name, changes, is_empty=is_empty)
         return None if before is None else before.model_dump(), None if after is None else after.model_dump()
 
     async def set_tables(self) -> dict[str, dict[str, Any]]:
         """Return the policies that were set and replace the configured ones, by table, as in the configuration."""
-        return {name: dict(one.policy) for name, one in self._open().set_tables.items()}
+        return {name: dict(one.policy) for name, one in (await self._opened()).set_tables.items()}
 
     async def may_format(self, node: str) -> bool:
         """Return whether `node` may format an empty data folder: until it reports that it has done so."""
-        return self._open().may_format(node)
+        return await self._commit_for_node(lambda state: state.may_format(node))
 
     async def formatted(self, node: str) -> None:
         """Record durably that `node` has formatted its folder; only then may it vote."""
-        self._open().formatted(node)
+        await self._commit_for_node(lambda state: state.formatted(node))
 
     async def lose(self, node: str) -> None:
         """Let a cold node whose folder was lost start with an empty one. Raises InvalidRequest."""
-        self._open().lose(node)
+        await self._commit(lambda state: state.lose(node))
 
     async def is_lost(self, node: str) -> bool:
         """Return whether `node` may start with an empty folder, and copy its files from its peers."""
-        return self._open().is_lost(node)
+        return (await self._confirmed()).is_lost(node)
 
     async def report_run(self, report: dict[str, Any]) -> None:
         """Record the progress of a sink run (`run`, `state` and figures)."""
-        self._open()
+        await self._confirmed()
         self._sinks.report(report)
+        await self._flush()
 
     async def runs(self) -> list[dict[str, Any]]:
         """Return the last 20 sink runs, oldest first."""
-        return self._open().runs
+        return (await self._opened()).runs
 
     async def start_sink(self, options: SinkOptions) -> dict[str, Any]:
         """Start a run of the sink manually; return its `kind` (`job`, or `task` if Ray has no dashboard) and `id`.
 
         Raises Unavailable while another run is active, unless `options.take_over`.
         """
-        self._open()
+        await self._confirmed()
         return await self._sinks.start(options, "hand")
 
     async def interrupt_sink(self) -> None:
         """End the active runs of the sink, and start no others: the cluster is about to stop."""
-        self._open()
+        await self._opened()
         await self._sinks.interrupt()
 
     async def admit_sink(self, run: str, take_over: bool) -> str:
         """Admit a run that has just started, in any way: return "", or the name of another run that is active."""
-        self._open()
+        await self._confirmed()
         return await self._sinks.admit(run, take_over=take_over)
 
     async def sink_state(self, run_id: str) -> dict[str, str]:
         """Return the `state` and `reason` of a run."""
-        self._open()
+        await self._opened()
         return await self._sinks.state(run_id)
 
     async def status(self) -> dict[str, Any]:
         """Return state and metrics as a JSON object."""
+        await self._has_tried.wait()
         if self._state is None:
-            return {"node": ROUTER, "state": "refused", "reason": self._reason, "version": __version__}
+            word = "starting" if self._is_waiting else "refused"
+            return {"node": ROUTER, "state": word, "reason": self._reason, "version": __version__}
         state = self._state
         topology = state.topology()
         return {
@@ -336,6 +383,7 @@ class Router:
             "growth": None if topology.growth is None else msgspec.to_builtins(topology.growth),
             "restoring": None if topology.restoring is None else msgspec.to_builtins(topology.restoring),
             "places": {node: msgspec.to_builtins(place) for node, place in state.places.items()},
+            "copies": {"current": [], "alarm": ""} if self._copies is None else self._copies.status(),
             "runs": state.runs,
             "sink": self._sinks.status(),
             "figures": self._counters.read(),
@@ -343,16 +391,54 @@ class Router:
 
     async def stop(self) -> None:
         """Stop background tasks; the state is already on disk."""
+        if self._state is not None:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(LAST_COPY_S):
+                    await self._flush()
         for task in self._background:
             task.cancel()
         if self._state is not None:
             self._sinks.stop()
 
     async def _publish_growth(self, growth: Rebalancing) -> None:
-        if self._open().publish_growth(growth):
+        state = await self._confirmed()
+        async with self._publishing:
+            if state.is_progress(growth):  # calls wait for it
+                has_changed = state.publish_growth(growth)
+            else:
+                has_changed = await self._commit(lambda draft: draft.publish_growth(growth))
+        if has_changed:
             if growth.batch:
-                self._last_move_epoch = self._open().epoch
+                self._last_move_epoch = state.epoch
             self._supervise_moves()
+            await self._notify()
+
+    async def _commit(self, change: Callable[[RouterState], T]) -> T:
+        """Make a change that counts only once a majority has it; see `Copies.commit`."""
+        state = await self._opened()
+        try:
+            return change(state) if self._copies is None else await self._copies.commit(change)
+        finally:
+            await self._on_change()
+
+    async def _commit_for_node(self, change: Callable[[RouterState], T]) -> T:
+        """Like `_commit`, for a change that may be repeated: nodes do that after Unavailable."""
+        try:
+            return await self._commit(change)
+        except OutcomeUnknown as error:
+            raise Unavailable(error.message) from None
+
+    async def _flush(self) -> None:
+        if self._copies is not None:
+            await self._copies.flush()
+            await self._on_change()
+
+    async def _on_change(self) -> None:
+        """Act on the state, which a round may have confirmed, or replaced by a newer one."""
+        self._begin_work()
+        if self._open().epoch != self._notified_epoch:
+            if self._is_working:
+                self._supervise_moves()
             await self._notify()
 
     def _supervise_moves(self) -> None:
@@ -364,11 +450,22 @@ class Router:
 
     async def _notify(self) -> None:
         """Wake up the long polls that wait for a later epoch."""
+        self._notified_epoch = self._open().epoch
         async with self._changed:
             self._changed.notify_all()
 
+    async def _confirmed(self) -> RouterState:
+        """Return the state, once a majority has shown that it is the newest. Raises Unavailable."""
+        return self._open() if self._is_working else await self._commit(lambda state: self._open())
+
+    async def _opened(self) -> RouterState:
+        await self._has_tried.wait()
+        return self._open()
+
     def _open(self) -> RouterState:
         if self._state is None:
+            if self._is_waiting or not self._has_tried.is_set():
+                raise Unavailable(self._reason or "the Router is starting", retry_after_s=RETRY_S)
             raise Refused(self._reason)
         return self._state
 

@@ -1,10 +1,14 @@
 """The durable state of the Router: one checksummed JSON file, which is replaced durably before any response.
 
+The copies on other machines are kept by `copies.py`, which makes changes on a `draft`, and then `install`s that.
+
 This module does not use Ray. The file holds the cluster's secret, so only its owner may read it.
 """
 
 from __future__ import annotations
 
+import contextlib
+import logging
 import secrets
 import time
 import uuid
@@ -26,6 +30,7 @@ from ...cluster.static_map import load_map
 from ...cluster.static_map.map import SHIPPED_BUCKETS, StaticMap
 from ...cluster.support.durable_file import make_folder_durably, write_durably
 from ...cluster.topology import BEGINNING, COPYING, Restoring, Topology
+from .register import NO_BALLOT, Ballot, Copy
 from .table_policies import PolicyChange, PolicyOverride, apply_to, effective, surviving_overrides, with_policy
 
 FORMAT = 2
@@ -36,6 +41,13 @@ MAX_CACHE_NODES = 64  # per storage group, as the configuration allows
 _RETRY_AFTER_S = 1.0
 MAX_REPORT_BYTES = 16_384
 GRANTED, FORMATTED, LOST = "granted", "formatted", "lost"
+_EPOCH_GAP = 1_000  # a former Router may have published epochs that it had not copied yet
+
+logger = logging.getLogger(__name__)
+
+
+class Damaged(Refused):
+    """A file of the Router's folder is damaged or missing, and can be replaced by a copy."""
 
 
 class _State(msgspec.Struct):
@@ -60,6 +72,7 @@ class _State(msgspec.Struct):
     cold_growth: ColdRebalancing | None = None  # the last change of that number
     format: int = FIRST_FORMAT
     tables: dict[str, PolicyOverride] = {}  # policies that replace the configured ones
+    ballot: Ballot = NO_BALLOT  # of the last copy that this state includes
 
 
 class _File(msgspec.Struct):
@@ -71,10 +84,12 @@ class RouterState:
     """The durable state of the Router.
 
     Every method that makes a change returns after the change is on disk. If the write fails, it raises Unavailable, and
-    nothing has changed.
+    nothing has changed. `on_save` is called after each such change. Without `is_saved`, changes stay in memory.
     """
 
-    def __init__(self, path: Path, state: _State, static_map: StaticMap) -> None:
+    def __init__(self, path: Path, state: _State, static_map: StaticMap, *, is_saved: bool = True) -> None:
+        self.is_saved = is_saved
+        self.on_save: Callable[[], None] = lambda: None
         self._path = path
         self._state = state
         self._static_map = static_map
@@ -82,6 +97,7 @@ class RouterState:
         self._nodes = frozenset(self._shape().node_names())
         self._admitted: frozenset[str] = frozenset()  # cache nodes that are starting, and are not in the topology yet
         self._on_disk = msgspec.json.encode(state)
+        self._base = _decode(self._on_disk)  # what it was when it was opened, drafted or last copied
 
     @classmethod
     def open(
@@ -116,18 +132,101 @@ class RouterState:
             made = cls(path, created, static_map)
             made._save()
             return made
-        state = _read(path)
-        if state.namespace != namespace:
-            raise Refused(
-                f"{data_dir} belongs to the cluster of namespace {state.namespace!r}, not {namespace!r}: "
-                "use a separate data folder for each cluster"
-            )
+        opened = cls.load(data_dir, namespace, ray_session)
+        assert opened is not None, "its file exists"
+        if config is not None:
+            opened.configure(config, machines)
+        return opened
+
+    @classmethod
+    def load(cls, data_dir: Path, namespace: str, ray_session: str) -> RouterState | None:
+        """Like `open` with the stored configuration, but return None if there is no state. Also raises Damaged."""
+        path = data_dir / "router" / "state.json"
+        if not path.exists():
+            return None
+        state = _in_folder(_read(path), data_dir, namespace)
         opened = cls(path, state, _read_map(path.with_name(MAP_FILE), state.map_checksum))
         opened._join_ray_session(ray_session)
-        # The folder may have been moved, so its current path replaces the configured one.
-        wanted = opened.config if config is None else config.replacing(opened.config)
-        opened._apply_config(wanted.model_copy(update={"data_dir": data_dir.absolute()}), machines)
+        opened._base = _decode(opened.encode())
         return opened
+
+    @classmethod
+    def recover(
+        cls, data_dir: Path, namespace: str, copy: Copy, maps: Iterable[bytes], ray_session: str
+    ) -> RouterState:
+        """Like `load`, but from a copy, and one of these encoded maps. It is not saved before its first `install`."""
+        path = data_dir / "router" / "state.json"
+        state = _of_copy(copy, data_dir, namespace)
+        opened = cls(path, state, _find_map(maps, state), is_saved=False)
+        make_folder_durably(path.parent)
+        write_durably(path.with_name(MAP_FILE), opened.encoded_map())
+        opened._join_ray_session(ray_session)
+        opened._state.epoch += _EPOCH_GAP
+        opened._base = _decode(opened.encode())
+        return opened
+
+    # ------------------------------------------------------------ copies
+
+    @property
+    def ballot(self) -> Ballot:
+        """The ballot of the last copy that this state includes."""
+        return self._state.ballot
+
+    def encode(self) -> bytes:
+        """Return the value of a copy."""
+        return msgspec.json.encode(self._state)
+
+    def encoded_map(self) -> bytes:
+        """Return the static map, which is kept beside each copy."""
+        return self._static_map.to_bytes()
+
+    def draft(self, found: Copy | None = None) -> RouterState:
+        """Return a twin whose changes stay in memory. `found`: replaces its content if it is newer. Raises Refused."""
+        own = self._state
+        draft = RouterState(self._path, _decode(self.encode()), self._static_map, is_saved=False)
+        draft._admitted = self._admitted
+        if found is not None and found.ballot > own.ballot:
+            logger.info("the Router takes a newer state from its copies")
+            draft._state = _of_copy(found, self._path.parents[1], own.namespace)
+            if draft._state.ray_session != own.ray_session:
+                draft._join_ray_session(own.ray_session)
+                draft._state.secret, draft._state.addresses = own.secret, dict(own.addresses)  # nodes may use them
+            draft._replace(_merged(self._base, _decode(self.encode()), draft._state))
+            draft._state.epoch += _EPOCH_GAP
+        return draft
+
+    def install(self, draft: RouterState, ballot: Ballot) -> None:
+        """Take over a draft that was copied under this ballot, and keep what has changed here since it was made."""
+        self._replace(_merged(draft._base, self._state, _decode(draft.encode())))
+        self._state.ballot, self._admitted, self._base = ballot, draft._admitted, draft._state
+        self.is_saved, self._on_disk = True, self.encode()
+        try:
+            self._write(self._on_disk)
+        except OSError as error:  # the change counts all the same, and the next start finds it in the copies
+            logger.warning("the Router can't save its state in %s: %s", self._path, error.strerror)
+
+    def install_if_equal(self, draft: RouterState) -> bool:
+        """Take over a draft that has nothing new to be copied. Return whether it is one."""
+        if draft._state == self._state:
+            self._admitted = draft._admitted
+        return draft._state == self._state
+
+    def _replace(self, state: _State) -> None:
+        self._state, self.config = state, Config.from_json(state.config)
+        self._nodes = frozenset(self._shape().node_names())
+
+    # ------------------------------------------------------------ content
+
+    def has_config(self, config: Config) -> bool:
+        """Return whether `configure` would change nothing."""
+        return self._successor(config).to_json() == self._state.config
+
+    def configure(self, config: Config, machines: Iterable[NodePlace]) -> None:
+        """Replace the configuration; see `open`. Raises Refused, ConfigError."""
+        self._apply_config(self._successor(config), machines)
+
+    def _successor(self, config: Config) -> Config:
+        return config.replacing(self.config).model_copy(update={"data_dir": self._path.parents[1].absolute()})
 
     @property
     def cluster_id(self) -> str:
@@ -178,6 +277,7 @@ class RouterState:
     def register(self, address: Address) -> bool:
         """Register the address of a node. Return whether it has changed (the epoch is higher then)."""
         self._check_node(address.name)
+        self._base.addresses.pop(address.name, None)  # so that no copy replaces it, even if it is the known one
         if self._state.addresses.get(address.name) == address:
             return False
         self._state.addresses[address.name] = address
@@ -261,6 +361,13 @@ class RouterState:
             self._state.storage_groups = wanted
             self._change_groups()
         return places
+
+    def is_progress(self, growth: Rebalancing) -> bool:
+        """Return whether a state of the rebalancing only says how far it has come, which the storage nodes know."""
+        known = self._state.growth
+        if known is None or not known.is_under_way or growth.done:
+            return False
+        return (growth.turns, growth.paused) == (known.turns, known.paused)
 
     def publish_growth(self, growth: Rebalancing) -> bool:
         """Record a state of the rebalancing, unless a later one is known. Return whether it has changed.
@@ -532,14 +639,60 @@ class RouterState:
 
         Otherwise a change that was reported as failed would later count as made.
         """
-        state = msgspec.json.encode(self._state)
+        if not self.is_saved:
+            return
+        state = self.encode()
         try:
-            write_durably(self._path, msgspec.json.encode(_File(zlib.crc32(state), msgspec.Raw(state))))
+            self._write(state)
         except OSError as error:
-            self._state = msgspec.json.decode(self._on_disk, type=_State)
+            self._replace(_decode(self._on_disk))
             reason = f"the Router can't save its state in {self._path}: {error.strerror}: free some space"
             raise Unavailable(reason, retry_after_s=_RETRY_AFTER_S) from None
         self._on_disk = state
+        self.on_save()
+
+    def _write(self, state: bytes) -> None:
+        write_durably(self._path, msgspec.json.encode(_File(zlib.crc32(state), msgspec.Raw(state))))
+
+
+def cluster_of(copy: Copy) -> str:
+    """Return the id of the cluster whose state this is."""
+    return _decode(copy.value).cluster_id
+
+
+def _decode(value: bytes) -> _State:
+    return msgspec.json.decode(value, type=_State)
+
+
+def _of_copy(copy: Copy, data_dir: Path, namespace: str) -> _State:
+    state = _check_format(_decode(copy.value), "the copy of the Router's state")
+    state.ballot = copy.ballot
+    return _in_folder(state, data_dir, namespace)
+
+
+def _in_folder(state: _State, data_dir: Path, namespace: str) -> _State:
+    """Return the state with the current path of its folder, which may have been moved. Raises Refused."""
+    if state.namespace != namespace:
+        raise Refused(
+            f"{data_dir} belongs to the cluster of namespace {state.namespace!r}, not {namespace!r}: "
+            "use a separate data folder for each cluster"
+        )
+    state.config = Config.from_json(state.config).model_copy(update={"data_dir": data_dir.absolute()}).to_json()
+    return state
+
+
+def _merged(base: _State, own: _State, other: _State) -> _State:
+    """Return `other`, with the changes from `base` to `own`: those that the Router makes without a majority."""
+    fields = [name for name in _State.__struct_fields__ if getattr(own, name) != getattr(base, name)]
+    merged = msgspec.structs.replace(other, **{name: getattr(own, name) for name in fields})
+    gone = base.addresses.keys() - own.addresses.keys()
+    merged.addresses = {name: address for name, address in other.addresses.items() if name not in gone}
+    merged.addresses |= {name: one for name, one in own.addresses.items() if base.addresses.get(name) != one}
+    if other.growth is not None and merged.growth is not None and other.growth.version > merged.growth.version:
+        merged.growth = other.growth
+    # An epoch names one topology, so a mixture of two needs a new one.
+    merged.epoch = max(own.epoch, other.epoch) + (base.epoch not in (own.epoch, other.epoch))
+    return merged
 
 
 def _places(
@@ -575,13 +728,17 @@ def _read(path: Path) -> _State:
     try:
         file = msgspec.json.decode(path.read_bytes(), type=_File)
         if zlib.crc32(file.state) != file.crc:
-            raise Refused(f"{path} is damaged (its checksum does not match): {remedy}")
+            raise Damaged(f"{path} is damaged (its checksum does not match): {remedy}")
         state = msgspec.json.decode(file.state, type=_State)
     except msgspec.MsgspecError as error:
-        raise Refused(f"{path} is damaged ({error}): {remedy}") from None
+        raise Damaged(f"{path} is damaged ({error}): {remedy}") from None
+    return _check_format(state, str(path))
+
+
+def _check_format(state: _State, what: str) -> _State:
     if state.format > FORMAT:
         raise Refused(
-            f"{path} has format {state.format}, but this program supports up to {FORMAT}: use a newer TimeTier"
+            f"{what} has format {state.format}, but this program supports up to {FORMAT}: use a newer TimeTier"
         )
     return state
 
@@ -592,12 +749,23 @@ def _read_map(path: Path, checksum: str) -> StaticMap:
     try:
         found = StaticMap.from_bytes(path.read_bytes(), str(path))
     except FileNotFoundError:
-        raise Refused(f"{path} is missing: {remedy}") from None
+        raise Damaged(f"{path} is missing: {remedy}") from None
     except Corrupt as error:
-        raise Refused(f"{error.message}; {remedy}") from None
+        raise Damaged(f"{error.message}; {remedy}") from None
     if found.checksum != checksum:
-        raise Refused(f"{path} is not the map of this cluster ({found.checksum} instead of {checksum}): {remedy}")
+        raise Damaged(f"{path} is not the map of this cluster ({found.checksum} instead of {checksum}): {remedy}")
     return found
+
+
+def _find_map(maps: Iterable[bytes], state: _State) -> StaticMap:
+    """Return the map of a state: one of these, or else the one that this version builds. Raises Refused."""
+    for encoded in maps:
+        with contextlib.suppress(Corrupt):
+            if (found := StaticMap.from_bytes(encoded, MAP_FILE)).checksum == state.map_checksum:
+                return found
+    if (found := load_map(Config.from_json(state.config).buckets)).checksum == state.map_checksum:
+        return found
+    raise Refused(f"no machine of this Ray has the static map of this cluster: restore router/{MAP_FILE} from a copy")
 
 
 def _refuse_orphans(data_dir: Path) -> None:

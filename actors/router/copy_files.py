@@ -1,0 +1,113 @@
+"""The copies of the Router's state on one machine: `DATA/router-copies/storage-0-R.copy`, with the static map.
+
+They lie beside the folders of the storage nodes, not in them, and need no running node: the state says which nodes to
+start, and a node's folder that is wiped or put back takes no promise with it. They hold the cluster's secret, so only
+their owner may read them. This module does not use Ray.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import os
+import zlib
+from pathlib import Path
+from typing import NamedTuple
+
+import msgspec
+
+from ...cluster.identity import IDENTITY_FILE, Refused, has_identity
+from ...cluster.support.durable_file import make_folder_durably, private_opener, write_durably
+from .register import Copy, Kept, Request, handle
+
+FOLDER = "router-copies"
+_CRC_BYTES = 4
+
+
+class _File(msgspec.Struct):
+    cluster_id: str
+    kept: Kept
+
+
+class _Owner(msgspec.Struct):
+    cluster_id: str
+
+
+class Found(NamedTuple):
+    """What a data folder holds: `copies` of a Router's state, static `maps`, and the names of `nodes` with data."""
+
+    copies: list[Copy]
+    maps: list[bytes]
+    nodes: list[str]
+
+
+class CopyFiles:
+    """The files in one data folder. All methods block. On other machines than its own the Router runs it as an actor.
+
+    `may_create`: whether a missing data folder is created, as on a machine whose nodes have never started.
+    """
+
+    def __init__(self, data_dir: str, may_create: bool) -> None:
+        self._data_dir = Path(data_dir)
+        self._folder = self._data_dir / FOLDER
+        self._may_create = may_create
+
+    def ask(self, keeper: str, cluster_id: str, request: Request, static_map: bytes = b"") -> Kept:
+        """Handle a request to the keeper beside this storage node, durably. `static_map`: is stored, too, if given.
+
+        Raises OSError, and Refused if the node or the copy belong to another cluster.
+        """
+        if not self._folder.is_dir():
+            if not self._may_create:
+                self._data_dir.stat()  # it was moved or removed under the running cluster
+            make_folder_durably(self._folder)
+        path = self._folder / f"{keeper}.copy"
+        with open(path.with_suffix(".lock"), "ab", opener=private_opener) as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)  # a former Router may still be running
+            before = _read(path) or _File(self._owner(keeper) or cluster_id, Kept())
+            if before.cluster_id != cluster_id:
+                raise Refused(f"its machine holds data of cluster {before.cluster_id}")
+            if static_map:
+                write_durably(path.with_suffix(".map"), static_map)
+            kept = handle(before.kept, request)
+            if kept != before.kept:
+                body = msgspec.msgpack.encode(_File(cluster_id, kept))
+                write_durably(path, _crc(body) + body)
+            return kept
+
+    def scan(self) -> Found:
+        """Return all traces of a cluster, for a Router that has no state. Raises OSError."""
+        files = [_read(path) for path in _listed(self._folder) if path.suffix == ".copy"]
+        return Found(
+            [file.kept.copy for file in files if file is not None and file.kept.copy is not None],
+            [path.read_bytes() for path in _listed(self._folder) if path.suffix == ".map"],
+            [path.name for path in _listed(self._data_dir) if os.access(path, os.X_OK) and has_identity(path)],
+        )
+
+    def _owner(self, node: str) -> str:
+        """Return the cluster of a node's folder; "" if it has none, or if it is damaged, which the node reports."""
+        with contextlib.suppress(OSError, msgspec.MsgspecError):
+            return msgspec.json.decode((self._data_dir / node / IDENTITY_FILE).read_bytes(), type=_Owner).cluster_id
+        return ""
+
+
+def _listed(folder: Path) -> list[Path]:
+    """Unlike `glob`, this does not take a folder that can't be read for an empty one."""
+    try:
+        return sorted(folder.iterdir())
+    except FileNotFoundError:
+        return []
+
+
+def _read(path: Path) -> _File | None:
+    """Return None for a file that is missing or damaged: its keeper has lost its disk."""
+    try:
+        content = path.read_bytes()
+    except FileNotFoundError:
+        return None
+    body = content[_CRC_BYTES:]
+    return msgspec.msgpack.decode(body, type=_File) if body and content[:_CRC_BYTES] == _crc(body) else None
+
+
+def _crc(body: bytes) -> bytes:
+    return zlib.crc32(body).to_bytes(_CRC_BYTES)
