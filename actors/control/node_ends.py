@@ -24,6 +24,7 @@ REASONS = {
 _ASK_S = 10.0
 
 logger = logging.getLogger(__name__)
+_ray: Any = ray
 _messages: Any = gcs_pb2
 _common: Any = common_pb2
 
@@ -44,8 +45,7 @@ def node_ends(namespace: str) -> dict[str, dict[str, Any]]:
 
 
 def _read(namespace: str) -> dict[str, dict[str, Any]]:
-    internals: Any = ray
-    tables = internals._private.state.state._connect_and_get_accessor()
+    tables = _ray._private.state.state._connect_and_get_accessor()
     rows = [row for state in ("ALIVE", "RESTARTING") for row in tables.get_actor_table(None, state)]
     return {
         actor.name: {
@@ -62,7 +62,7 @@ def _last_end(tables: Any, actor: Any) -> dict[str, Any]:
     if not earlier:
         return describe_end(None, is_machine_lost=False)
     row = tables.get_worker_info(ray.WorkerID(earlier[-1].worker_id))
-    is_lost = any(node["NodeID"] == earlier[-1].node_id.hex() and not node["Alive"] for node in ray.nodes())
+    is_lost = any(node["NodeID"] == earlier[-1].node_id.hex() and not node["Alive"] for node in _ray.nodes())
     return describe_end(_messages.WorkerTableData.FromString(row) if row else None, is_machine_lost=is_lost)
 
 

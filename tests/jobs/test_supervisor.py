@@ -42,13 +42,16 @@ for line in sys.stdin:
             pass
 """
 RAY_DATA = """
-from timetier.actors.runtime.ray_session import connect_ray
+import timetier
 
-connect_ray()
+store = timetier.connect()
 import ray.data
 
-assert len(ray.data.range(1, override_num_blocks=1).take_all()) == 1
+dataset = ray.data.range(1, override_num_blocks=1)
+assert len(dataset.take_all()) == 1
 assert {actor["namespace"] for actor in ray.util.list_named_actors(all_namespaces=True)} - {"timetier"}
+print("has run", flush=True)
+input()
 """
 
 
@@ -71,6 +74,10 @@ class Machine:
 
     def json(self, *arguments: str, status: int = 0) -> Any:
         return json.loads(self.run(*arguments, "--json", status=status))
+
+    def program(self, code: str) -> subprocess.Popen[str]:
+        command = [sys.executable, "-c", code]
+        return subprocess.Popen(command, env=self.environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
 
     def head(self) -> LocalRay:
         found = find_local_ray(self.data)
@@ -99,13 +106,7 @@ def test_a_client_goes_on_after_a_crash_whose_logs_are_kept_and_down_ends_all_af
     machine.run("up", "--config", str(machine.config))
     first, supervisor = machine.head(), find_supervisor(machine.data)
     assert supervisor is not None
-    with subprocess.Popen(
-        [sys.executable, "-c", CLIENT],
-        env=machine.environment,
-        stdin=subprocess.PIPE,
-        stdout=subprocess.PIPE,
-        text=True,
-    ) as client:
+    with machine.program(CLIENT) as client:
         try:
             assert client.stdout is not None
             print(1, file=client.stdin, flush=True)
@@ -127,8 +128,13 @@ def test_a_client_goes_on_after_a_crash_whose_logs_are_kept_and_down_ends_all_af
     assert {"head.log", "gcs_server.out", "raylet.out"} <= kept
     assert any(name.startswith("worker-") for name in kept)
 
-    subprocess.run([sys.executable, "-c", RAY_DATA], env=machine.environment, check=True, timeout=COMMAND_S)
-    assert machine.json("down")["ray_stopped"]
+    with machine.program(RAY_DATA) as program:
+        try:
+            assert program.stdout is not None
+            assert "has run\n" in iter(program.stdout.readline, "")
+            assert machine.json("down")["ray_stopped"], "though that program is still connected"
+        finally:
+            program.kill()
     assert is_gone(second)
     assert start_time(supervisor.pid) != supervisor.started
     assert "it was stopped by `timetier down`" in machine.run("status", status=1)
