@@ -41,6 +41,7 @@ from ..runtime.names import ROUTER
 from ..runtime.process_facts import process_facts
 from ..runtime.processes import become_session_leader
 from ..runtime.ray_nodes import ray_session
+from .backup_runs import BackupRuns
 from .sink_jobs import SinkOptions
 from .sink_runs import SinkRuns
 from .state import RouterState
@@ -132,6 +133,7 @@ class Router:
         self._storage = None if self._storage_access is None else self._storage_access(state, self.topology)
         find_overdue = None if self._storage is None else self._storage.find_overdue
         self._sinks = SinkRuns(self._namespace, state, self._counters, find_overdue=find_overdue)
+        self._backups = BackupRuns(self._namespace, state, self._counters)
         self._spawn(export_metrics([CountersExporter(ROUTER, ROUTER, "", self._counters)]))
         self._begin_work()
         self._has_tried.set()
@@ -142,6 +144,7 @@ class Router:
             return
         self._is_working = True
         self._sinks.begin()
+        self._backups.begin()
         self._supervise_moves()
 
     async def hello(self) -> dict[str, Any]:
@@ -346,9 +349,14 @@ class Router:
         return await self._sinks.start(options, "hand")
 
     async def interrupt_sink(self) -> None:
-        """End the active runs of the sink, and start no others: the cluster is about to stop."""
+        """End the active runs of the sink and of backups, and start no others: the cluster is about to stop."""
         await self._opened()
-        await self._sinks.interrupt()
+        await asyncio.gather(self._sinks.interrupt(), self._backups.interrupt())
+
+    async def report_backup(self, report: dict[str, Any]) -> bool:
+        """Record the state of a backup; see `BackupRuns.report`."""
+        await self._confirmed()
+        return self._backups.report(report)
 
     async def admit_sink(self, run: str, take_over: bool) -> str:
         """Admit a run that has just started, in any way: return "", or the name of another run that is active."""
@@ -386,6 +394,7 @@ class Router:
             "copies": {"current": [], "alarm": ""} if self._copies is None else self._copies.status(),
             "runs": state.runs,
             "sink": self._sinks.status(),
+            "backup": self._backups.status(),
             "figures": self._counters.read(),
         }
 
@@ -399,6 +408,7 @@ class Router:
             task.cancel()
         if self._state is not None:
             self._sinks.stop()
+            self._backups.stop()
 
     async def _publish_growth(self, growth: Rebalancing) -> None:
         state = await self._confirmed()

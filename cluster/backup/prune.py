@@ -168,6 +168,8 @@ class _Pruning:
 
     def _hold_cold(self, name: str, why: str) -> None:
         self.knows_needed = False
+        if self.target.size(f"{name}/{MANIFEST}") is None:
+            return  # its own cluster has just pruned it
         self.report.warnings.append(f"no cold file is pruned until you mend or remove the folder {name}: {why}")
 
     def _remove(self, file: str, size: int) -> None:
