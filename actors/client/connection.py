@@ -307,6 +307,8 @@ async def _open_held(place: RayLocation | None, namespace: str, carrier: str, ho
     stub = ReconnectingStub(namespace)
     hello = await stub.call("hello", timeout_s=_FIRST_CALL_S)
     check_version(hello["version"])
+    if hello.get("waits"):
+        raise Unavailable(f"the Router of namespace {namespace!r} does not serve yet: {hello['reason']}")
     if hello["reason"]:
         raise ConfigError(f"the Router of namespace {namespace!r} refuses to serve: {hello['reason']}")
     config = Config.of_running_cluster(await stub.call("config", timeout_s=_FIRST_CALL_S))

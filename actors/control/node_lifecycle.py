@@ -185,8 +185,8 @@ def _why_not_ready(answer: Any, cluster_id: str) -> str | None:
         return f"{found['state']}: {found['reason']}"
     if found["cluster_id"] != cluster_id:
         return (
-            f"it holds data of cluster {found['cluster_id']}, but the Router belongs to cluster {cluster_id}: restore "
-            "the folder `router` of the former from a copy, or choose an empty data folder"
+            f"it holds data of cluster {found['cluster_id']}, but the Router belongs to cluster {cluster_id}: run "
+            "`timetier down` and remove the folder `router`, so that it is recovered, or choose an empty data folder"
         )
     return None
 

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import os
+import shutil
+import signal
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -179,6 +182,7 @@ def test_a_cluster_starts_again_with_a_zone_missing_and_the_zone_joins_later(
     b1 = {"storage-0-1", "storage-1-0", "cold-0-1", "cache-1-0"}
     zones.until(lambda now: _state_of(now, b1, {"away"}), "the nodes of zone b are away, and no others")
     assert {"storage-0-0", "storage-0-1", "router"} <= set(call(stop_cluster, NAMESPACE))
+    shutil.rmtree(zones.config.data_dir / "router")  # the other two zones have its state
     begun = time.monotonic()
     with pytest.raises(Unavailable, match=r"4 of 11 nodes do not serve: .*storage-0-1.*: zone b, machine b1, has no"):
         call(start_cluster, None, namespace=NAMESPACE, data_dir=zones.config.data_dir)
@@ -187,6 +191,25 @@ def test_a_cluster_starts_again_with_a_zone_missing_and_the_zone_joins_later(
     zones.ray.start("b1")
     zones.until(lambda now: all(state["state"] in SERVING_STATES for state in now.values()), "all is well")
     assert call(zone_traffic.lost, NAMESPACE, written) == []
+
+
+def test_a_router_that_loses_its_folder_recovers_it_from_the_zones(zones: Zones, serving: dict[str, Any]) -> None:
+    before = zones.until(lambda now: len(now["router"]["copies"]["current"]) == 3, "each zone has a copy")
+    zones.driver.call(zone_traffic.begin_traffic, NAMESPACE)
+    _more_writes(zones, 100)
+    pid = before["router"]["pid"]
+    os.kill(pid, signal.SIGSTOP)
+    shutil.rmtree(zones.config.data_dir / "router")
+    os.kill(pid, signal.SIGKILL)
+    after = zones.until(lambda now: now["router"].get("pid", pid) != pid, "the Router is back")
+    for field in ("cluster_id", "places", "folders", "registered"):
+        assert after["router"][field] == before["router"][field]
+    epoch = after["router"]["epoch"]
+    after = zones.until(lambda now: all(one.get("epoch", 0) >= epoch for one in now.values()), "all nodes follow it")
+    assert [node for node in before if after[node]["pid"] != before[node]["pid"]] == ["router"]
+    _more_writes(zones, 100)
+    report = zones.driver.call(zone_traffic.end_traffic, NAMESPACE)
+    assert (report.wrong, report.failed) == ([], [])
 
 
 def _state_of(now: dict[str, dict[str, Any]], nodes: set[str], states: set[str]) -> bool:
