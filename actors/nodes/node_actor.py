@@ -71,6 +71,7 @@ from ..runtime.metrics import CountersExporter, Exporter, LatencyExporter, expor
 from ..runtime.names import FINAL_STATES, REFUSED, SERVING, SERVING_STATES, STARTING, STOPPED
 from ..runtime.process_facts import process_facts
 from ..runtime.processes import become_session_leader
+from ..runtime.ray_errors import root_cause
 from ..runtime.ray_nodes import own_host, ray_session, was_restarted
 from ..runtime.tls import Certificates, certificate_ends_at
 
@@ -231,7 +232,7 @@ class NodeActor:
         except Exception as error:
             # After any error the node keeps running to report it, and does not serve.
             self._state = REFUSED
-            self._reason = str(error) if isinstance(error, TimeTierError) else f"{type(error).__name__}: {error}"
+            self._reason = root_cause(error)
             logger.exception("%s does not serve", self.spec.name)
             if self.identity is not None:
                 self.identity.close()

@@ -40,6 +40,7 @@ from ..runtime.metrics import CountersExporter, export_metrics
 from ..runtime.names import ROUTER
 from ..runtime.process_facts import process_facts
 from ..runtime.processes import become_session_leader
+from ..runtime.ray_errors import root_cause
 from ..runtime.ray_nodes import ray_session
 from .backup_runs import BackupRuns
 from .sink_jobs import SinkOptions
@@ -124,7 +125,7 @@ class Router:
         await copies.keep_current(self._on_change)
 
     def _refuse(self, error: Exception) -> None:
-        self._state, self._reason, self._is_waiting = None, str(error) or type(error).__name__, False
+        self._state, self._reason, self._is_waiting = None, root_cause(error), False
         logger.error("the Router refuses to serve: %s", self._reason)
         self._has_tried.set()
 

@@ -5,6 +5,7 @@ Ray's job server is part of its dashboard. All functions block, so an actor call
 
 from __future__ import annotations
 
+import logging
 import os
 import shlex
 import socket
@@ -18,6 +19,8 @@ import ray
 from ray.util import list_named_actors
 
 from ...cluster.errors import Unavailable
+from ..runtime.ray_errors import root_cause
+from .sink_failures import job_server_problem, with_reason
 
 PENDING, RUNNING, SUCCEEDED, FAILED = "pending", "running", "succeeded", "failed"
 INTERRUPTED = "interrupted"  # by a stop of the cluster, or of its job
@@ -31,6 +34,8 @@ _SUPERVISORS = "SUPERVISOR_ACTOR_RAY_NAMESPACE"  # of the actors that Ray keeps 
 _SUPERVISOR_PREFIX = "_ray_internal_job_actor_"
 # Errors of Ray's job client. OSError covers those of `requests`, whose ConnectionError is not Python's.
 _CLIENT_ERRORS = (RuntimeError, ValueError, OSError, ray.exceptions.RayError)
+
+logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -139,7 +144,7 @@ def dashboard_url() -> str | None:
     try:
         found = _internal_kv_get(ray_constants.DASHBOARD_ADDRESS, namespace=ray_constants.KV_NAMESPACE_DASHBOARD)
     except ray.exceptions.RayError as error:
-        raise Unavailable(f"can't get the address of Ray's job server: {error}") from None
+        raise Unavailable(f"can't get the address of Ray's job server: {root_cause(error)}") from None
     # A Ray without a dashboard may still report an address, where nothing listens.
     return f"http://{found.decode()}" if found and _is_open(found.decode()) else None
 
@@ -171,6 +176,11 @@ def _client(dashboard: str) -> Any:
     return DirectClient(dashboard)
 
 
+def _refusal(dashboard: str, what: str, error: Exception) -> Unavailable:
+    logger.info("Ray's job server %s: %s", what, error)
+    return Unavailable(f"Ray's job server at {dashboard} {what}: {job_server_problem(error)}")
+
+
 class _Job:
     kind = JOB
 
@@ -186,7 +196,7 @@ class _Job:
                 metadata={"job_name": f"timetier {self._work}", "timetier_namespace": namespace},
             )
         except _CLIENT_ERRORS as error:
-            raise Unavailable(f"Ray's job server at {dashboard} did not accept the {self._work}: {error}") from None
+            raise _refusal(dashboard, f"did not accept the {self._work}", error) from None
 
     def is_sink_of(self, namespace: str) -> bool:
         try:
@@ -200,7 +210,7 @@ class _Job:
         try:
             _client(dashboard).stop_job(self.run)
         except _CLIENT_ERRORS as error:
-            raise Unavailable(f"Ray's job server at {dashboard} can't stop the {self._work}: {error}") from None
+            raise _refusal(dashboard, f"can't stop the {self._work}", error) from None
 
     def state(self) -> tuple[str, str]:
         dashboard = _job_server()
@@ -213,11 +223,11 @@ class _Job:
                 return SUCCEEDED, ""
             if status.value == "STOPPED":
                 return INTERRUPTED, ""
-            return FAILED, client.get_job_logs(self.run)[-_LOG_TAIL_BYTES:].strip()
+            return FAILED, with_reason(client.get_job_logs(self.run))[-_LOG_TAIL_BYTES:]
         except _CLIENT_ERRORS as error:
             if "does not exist" in str(error):
                 return FAILED, "Ray has no record of its job any more"
-            raise Unavailable(f"Ray's job server at {dashboard} can't report the state: {error}") from None
+            raise _refusal(dashboard, "can't report the state", error) from None
 
 
 class _Task:
@@ -240,8 +250,8 @@ class _Task:
         try:
             status, log = ray.get(self._result)
         except ray.exceptions.RayError as error:
-            return FAILED, str(error)[-_LOG_TAIL_BYTES:]
-        return (SUCCEEDED, "") if status == 0 else (FAILED, log)
+            return FAILED, root_cause(error)
+        return (SUCCEEDED, "") if status == 0 else (FAILED, with_reason(log))
 
 
 def _run_program(arguments: list[str], address: str) -> tuple[int, str]:

@@ -25,6 +25,7 @@ from ...cluster.keys import check_timestamp
 from ...cluster.support import formatting
 from ...cluster.support.counters import Counters
 from ...cluster.support.iso_times import iso_ns
+from ..runtime.ray_errors import root_cause
 from .sink_jobs import (
     ENDED,
     FAILED,
@@ -159,7 +160,7 @@ class SinkRuns:
             try:
                 started = await asyncio.to_thread(self._start, self._namespace, options, run)
             except Exception as error:  # after any error: an entry that is not followed would block all later runs
-                self._end(run, FAILED, str(error) or type(error).__name__)
+                self._end(run, FAILED, root_cause(error))
                 raise
             self._follow(run, started)
             self._record({"run": run, "state": PENDING, "kind": started.kind})
@@ -332,7 +333,7 @@ class SinkRuns:
             try:
                 state, reason = await asyncio.to_thread(found.state)
             except Exception as error:  # the query failed, which does not mean that the run has: keep following it
-                reason = str(error) or type(error).__name__
+                reason = root_cause(error)
             else:  # also a job that takes long to start: Ray has a limit for that
                 return (state, reason) if state in ENDED else None
         else:

@@ -18,6 +18,7 @@ from ...cluster.topology import FORMAT, Topology
 from ...cluster.version import __version__
 from ..runtime.blocking_calls import in_thread, ray_future
 from ..runtime.names import ROUTER
+from ..runtime.ray_errors import root_cause
 from ..runtime.ray_session import get_actor, is_ray_client
 
 _POLL_S = 30.0
@@ -114,10 +115,10 @@ class RouterStub:
         except RayTaskError as error:
             if isinstance(error.cause, TimeTierError):
                 raise error.cause from None
-            raise Unavailable(f"the Router failed in {method}: {error.cause}") from None
+            raise Unavailable(f"the Router failed in {method}: {root_cause(error)}") from None
         except (RayError, ConnectionError) as error:
             self._handle = None
-            raise Unavailable(f"the Router is unavailable ({type(error).__name__})") from None
+            raise Unavailable(f"the Router is unavailable: {root_cause(error)}") from None
 
     async def topology(self) -> Topology:
         """Return the current topology. Raises the errors of `call`."""

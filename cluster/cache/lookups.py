@@ -184,7 +184,8 @@ def outcome_of(read: Read) -> int:
 
 def damages_of(reads: Mapping[int, Read]) -> list[Damage]:
     """Return why reads are CORRUPT or UNAVAILABLE, by their index: at most `MAX_DAMAGES`, the corrupt ones first."""
-    damages, delays = [], []
+    damages: list[Damage] = []
+    delays: list[Damage] = []
     for index, read in reads.items():
         error = read.answer
         if error is not None and not isinstance(error, TimeTierError):

@@ -16,6 +16,7 @@ from timetier.actors.control.alarms import alarms_of
 from timetier.actors.router.sink_jobs import FAILED, INTERRUPTED, RUNNING, SUCCEEDED, SinkOptions
 from timetier.actors.router.sink_runs import SILENT_S, SinkRuns, alarm_of, run_name
 from timetier.actors.router.state import RouterState
+from timetier.actors.runtime.ray_errors import root_cause
 from timetier.cluster.config.model import Config, SinkConfig, TableConfig, load_config
 from timetier.cluster.config.schedule import Schedule
 from timetier.cluster.errors import InvalidRequest, Unavailable
@@ -229,7 +230,7 @@ def test_whatever_ray_raises_bars_no_later_run(tmp_path: Path, error: Exception)
         with pytest.raises(type(error)):
             await book.runs.start(SinkOptions(), "schedule")
         assert book.runs.under_way() is None
-        assert str(error) in book.runs.status()["alarm"]
+        assert book.runs.status()["alarm"].endswith(root_cause(error))
         book.jobs.refuses = ""
 
         run = (await book.runs.start(SinkOptions(), "schedule"))["id"]
