@@ -12,6 +12,7 @@ import click
 from .. import __version__
 from .commands.backup import backup, restore
 from .commands.bench import bench
+from .commands.changes import config, restart
 from .commands.cluster import down, map_command, up
 from .commands.common import run_command
 from .commands.dashboard import dashboard
@@ -32,7 +33,7 @@ from .demo import demo
 
 _SECTIONS: dict[str, tuple[click.Command, ...]] = {
     "Try it": (demo, bench),
-    "Run a cluster": (up, down, status, logs, dashboard, scale),
+    "Run a cluster": (up, down, status, logs, dashboard, config, restart, scale),
     "Write and read": (load, put, get, timeline, delete),
     "Inspect data and set policies": (tables, owners, explain, tiers, map_command),
     "Maintain data": (sink, backup, restore, verify, repair, scrub, disk),

@@ -40,6 +40,7 @@ from .autoscaler import start_autoscaler, stop_autoscaler
 from .block_mover import start_block_mover
 from .bucket_mover import start_bucket_mover
 from .node_lifecycle import REPORT_EVERY_S, Progress, node_spec, start_node, wait_until_ready
+from .running_config import refuse_another
 from .status import STATUS_S, actor_statuses, cluster_status
 
 
@@ -150,10 +151,8 @@ def _start_router(namespace: str, folder: Path, config: Config | None, deadline:
                 f"the cluster of namespace {namespace!r} runs in {running.data_dir}, not in {folder}: pass that "
                 "folder, or choose another namespace"
             )
-        if config is not None and running.to_json() != config.replacing(running).to_json():
-            raise ConfigError(
-                f"the cluster of namespace {namespace!r} runs with another configuration: run `timetier down` first"
-            )
+        if config is not None:
+            refuse_another(router, running, config)
     return router
 
 

@@ -160,6 +160,28 @@ class Router:
         """Return the cluster's configuration, as JSON."""
         return (await self._opened()).config.to_json()
 
+    async def replace_config(self, config: str, machines: Sequence[NodePlace], is_proven: bool) -> None:
+        """Put another configuration in force; see `RouterState.replace_config`."""
+        parsed = Config.from_json(config)
+        await self._commit(lambda state: state.replace_config(parsed, machines, is_proven=is_proven))
+
+    async def former_config(self) -> str:
+        """Return the configuration that `replace_config` has replaced, as JSON; "" if there is none."""
+        return (await self._confirmed()).changes.former_config
+
+    async def rotation(self) -> str:
+        """Return the last step of the secret's rotation; see `changes.py`."""
+        return (await self._confirmed()).changes.rotation
+
+    async def rotate_secret(self, step: str) -> None:
+        """See `RouterState.rotate_secret`."""
+        await self._commit(lambda state: state.rotate_secret(step))
+
+    async def hold_sink(self, hold_s: float) -> str:
+        """See `SinkRuns.hold`."""
+        await self._opened()
+        return self._sinks.hold(hold_s)
+
     async def topology(self, known_epoch: int, timeout_s: float, can_wait: bool = False) -> bytes | None:
         """Return the encoded `Topology` once its epoch exceeds `known_epoch`; None after about `timeout_s` seconds.
 
@@ -450,6 +472,7 @@ class Router:
         if self._open().epoch != self._notified_epoch:
             if self._is_working:
                 self._supervise_moves()
+                self._sinks.follow_schedule()
             await self._notify()
 
     def _supervise_moves(self) -> None:

@@ -85,6 +85,9 @@ class SinkRuns:
         self._tasks: set[asyncio.Task[None]] = set()
         self._next_at: float | None = None
         self._began = wall_s()
+        self._planned: str | None = None  # the schedule that `_planner` follows
+        self._planner: asyncio.Task[None] | None = None
+        self._held_until = 0.0  # monotonic
 
     @property
     def schedule(self) -> Schedule | None:
@@ -98,10 +101,23 @@ class SinkRuns:
         for entry in self._state.runs:
             if entry["state"] not in ENDED:
                 self._follow(entry["run"], self._find(entry["run"]) if entry.get("kind") == JOB else None)
-        if self.schedule is not None:
-            self._spawn(self._start_on_schedule(self.schedule))
+        self.follow_schedule()
+
+    def follow_schedule(self) -> None:
+        """Follow the configured schedule, if it is another one. The former task ends by itself: it may be mid-start."""
+        schedule = self.schedule
+        if str(schedule) == self._planned:
+            return
+        self._planned, self._planner, self._next_at, self._overdue = str(schedule), None, None, []
+        if schedule is not None:
+            self._planner = self._spawn(self._start_on_schedule(schedule))
         elif self._find_overdue is not None:
-            self._spawn(self._check_overdue(self._find_overdue))
+            self._planner = self._spawn(self._check_overdue(self._find_overdue))
+
+    def hold(self, hold_s: float) -> str:
+        """Start no scheduled run for this long, since nodes restart. Return the active run, "" if there is none."""
+        self._held_until = time.monotonic() + hold_s
+        return str((self.under_way() or {}).get("run", ""))
 
     async def interrupt(self) -> None:
         """End the active runs, and start no others. That is no failure: the next run does the remaining work."""
@@ -212,14 +228,15 @@ class SinkRuns:
         last = self._state.runs[-1] if self._state.runs else {}
         if last.get("state") == INTERRUPTED and last.get("by") == "schedule":
             last_start -= schedule.every_s or 0.0  # it counts as missed
-        while True:
+        while self._planner is asyncio.current_task():
             self._export_metrics()
             now = self._wall_s()
             self._next_at = schedule.next_after(now, last_start)
             if self._next_at > now:
                 await asyncio.sleep(min(self._next_at - now, self._longest_sleep_s))
                 continue
-            if self.under_way() is not None:  # it stays due: a whole further interval would fill the SSDs
+            # It stays due: a whole further interval would fill the SSDs.
+            if self.under_way() is not None or time.monotonic() < self._held_until:
                 await asyncio.sleep(self._poll_s)
                 continue
             last_start = now
@@ -238,7 +255,7 @@ class SinkRuns:
 
     async def _check_overdue(self, find: Callable[[float], Awaitable[list[str]]]) -> None:
         """Without a schedule nothing else would show that the SSDs fill up."""
-        while True:
+        while self._planner is asyncio.current_task():
             topology = self._state.topology()
             policies = [one for one in (*topology.tables.values(), topology.default_table) if one is not None]
             shortest_s = min([one.cold_after / one.per_second for one in policies], default=_OVERDUE_POLLS[1])
@@ -254,7 +271,7 @@ class SinkRuns:
             except Exception as error:  # nodes that do not respond have their own alarms
                 logger.info("can't check for overdue items, will retry: %s", error)
                 continue
-            if self._state.runs == runs:  # else a run has begun meanwhile
+            if self._state.runs == runs and self.schedule is None:  # else a run, or a schedule, has begun meanwhile
                 self._overdue = found
                 self._export_metrics()
 
@@ -358,10 +375,11 @@ class SinkRuns:
         self._state.report_run(report)
         self._export_metrics()
 
-    def _spawn(self, work: Any) -> None:
-        task = asyncio.get_running_loop().create_task(work)
+    def _spawn(self, work: Any) -> asyncio.Task[None]:
+        task: asyncio.Task[None] = asyncio.get_running_loop().create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
+        return task
 
 
 def run_name(now: float) -> str:

@@ -30,6 +30,7 @@ from ...cluster.static_map import load_map
 from ...cluster.static_map.map import SHIPPED_BUCKETS, StaticMap
 from ...cluster.support.durable_file import make_folder_durably, write_durably
 from ...cluster.topology import BEGINNING, COPYING, Restoring, Topology
+from .changes import Changes, successor
 from .register import NO_BALLOT, Ballot, Copy
 from .table_policies import PolicyChange, PolicyOverride, apply_to, effective, surviving_overrides, with_policy
 
@@ -73,6 +74,7 @@ class _State(msgspec.Struct):
     format: int = FIRST_FORMAT
     tables: dict[str, PolicyOverride] = {}  # policies that replace the configured ones
     ballot: Ballot = NO_BALLOT  # of the last copy that this state includes
+    changes: Changes = Changes()
 
 
 class _File(msgspec.Struct):
@@ -226,7 +228,7 @@ class RouterState:
         self._apply_config(self._successor(config), machines)
 
     def _successor(self, config: Config) -> Config:
-        return config.replacing(self.config).model_copy(update={"data_dir": self._path.parents[1].absolute()})
+        return successor(config, self.config).model_copy(update={"data_dir": self._path.parents[1].absolute()})
 
     @property
     def cluster_id(self) -> str:
@@ -544,15 +546,35 @@ class RouterState:
         self._state.scheduled_at = at
         self._save()
 
+    @property
+    def changes(self) -> Changes:
+        """What is recorded about changes of the configuration and of the secret."""
+        return self._state.changes
+
+    def replace_config(self, config: Config, machines: Iterable[NodePlace], *, is_proven: bool) -> None:
+        """Like `configure`, but so that it can be undone. `is_proven`: all nodes run the present configuration."""
+        if config.to_json() != self._state.config:
+            former = self._state.config if is_proven else self.changes.former_config or self._state.config
+            self._apply_config(config, machines, former)
+
+    def rotate_secret(self, step: str) -> None:
+        """Take the step of a rotation that follows `step`, unless it has been taken."""
+        state = self._state
+        if state.changes.rotation == step:
+            state.changes, state.secret = state.changes.rotated(state.secret, lambda: secrets.token_hex(32))
+            state.epoch += 1
+            self._save()
+
     def _join_ray_session(self, ray_session: str) -> None:
         if self._state.ray_session != ray_session:
             self._state.ray_session = ray_session
             self._state.secret = secrets.token_hex(32)
+            self._state.changes = Changes(self.changes.former_config)
             self._state.addresses = {}
             self._state.epoch += 1
             self._save()
 
-    def _apply_config(self, config: Config, machines: Iterable[NodePlace]) -> None:
+    def _apply_config(self, config: Config, machines: Iterable[NodePlace], former: str = "") -> None:
         text = config.to_json()
         if text == self._state.config:
             return
@@ -581,14 +603,16 @@ class RouterState:
             if getattr(new, name) != getattr(old, name):
                 self.config = old_config
                 raise Refused(
-                    f"the configuration has {name}={getattr(new, name)}, but this cluster was created with "
-                    f"{getattr(old, name)}, which can't be changed: restore that value, or choose another data folder"
+                    f"the configuration has {name.replace('_', '.')}={getattr(new, name)}, but this cluster was "
+                    f"created with {getattr(old, name)}, which can't be changed: restore that value, or choose another "
+                    "data folder"
                 )
         self._state.cache_nodes = cache_nodes
         self._state.tables = surviving_overrides(self._state.tables, config)
         self._nodes = frozenset(self._shape().node_names())
         self._state.addresses = {k: v for k, v in self._state.addresses.items() if k in self._nodes}
         self._state.config = text
+        self._state.changes = msgspec.structs.replace(self.changes, former_config=former)
         self._state.places = {**self._state.places, **places}
         self._state.epoch += 1
         self._save()
@@ -609,7 +633,7 @@ class RouterState:
         )
         shipped = self.config.buckets == SHIPPED_BUCKETS
         return msgspec.structs.replace(
-            apply_to(shape, state.tables),
+            state.changes.publish(apply_to(shape, state.tables), self.config),
             storage_groups=state.storage_groups or shape.storage_groups,
             growth=state.growth,
             cold_groups=state.cold_groups or shape.cold_groups,

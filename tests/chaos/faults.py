@@ -57,6 +57,7 @@ class Faults:
             "pause": self._pause,
             "wipe": self._wipe,
             "restart": self._restart,
+            "rolling": self._rolling_restart,
             "cut": self._cut,
             "flap": self._flap,
             "busy": self._busy,
@@ -81,7 +82,7 @@ class Faults:
     @staticmethod
     def _target(fault: Fault) -> str:
         tier = fault.kind.tier
-        if tier == "router":
+        if tier in ("router", "cluster"):
             return tier
         if tier == "machine":
             return f"{BUSY[fault.target]} processes"
@@ -106,6 +107,10 @@ class Faults:
         self._system.restart(window.target)
         # Ray takes a moment to end it; until then it would seem to serve already.
         _WAIT.wait(1.0)
+
+    def _rolling_restart(self, fault: Fault, window: Window) -> None:
+        window.began = time.monotonic()
+        window.note = f"{self._system.change_all(HEAL_S, self._tell)} nodes"
 
     def _pause(self, fault: Fault, window: Window) -> None:
         process = self._system.process(window.target)

@@ -19,7 +19,7 @@ FLAP_SHARE = 0.2  # of a run
 
 @dataclass(frozen=True, slots=True)
 class Kind:
-    """A kind of fault. `tier`: whom it hits: `storage`, `cache`, `cold`, `router`, `zone` or `machine`.
+    """A kind of fault. `tier`: whom it hits: `storage`, `cache`, `cold`, `router`, `zone`, `machine` or `cluster`.
 
     `first`: it belongs to those that every run has, if there is time. `cuts`: it needs a network that can be cut.
     """
@@ -51,6 +51,7 @@ KINDS = {
         Kind("pause-cold", "cold", 5, 10, "SIGSTOP of a cold node, SIGCONT later"),
         Kind("kill-router", "router", 0, 0, "kill -9 of the Router; Ray starts it again"),
         Kind("restart-storage", "storage", 0, 0, "Ray ends the actor of a storage node and starts it again"),
+        Kind("rolling-restart", "cluster", 0, 0, "a new secret, then `timetier restart` with a changed configuration"),
     )
 }
 
@@ -69,7 +70,7 @@ class Fault:
 
     def describe(self) -> str:
         """Return a readable description."""
-        where = {"router": "", "machine": f" with {BUSY[self.target]} processes"}.get(
+        where = {"router": "", "cluster": "", "machine": f" with {BUSY[self.target]} processes"}.get(
             self.kind.tier, f" of {self.kind.tier} {self.target}"
         )
         length = f" for {self.hold_s:.1f} s" if self.hold_s else ""

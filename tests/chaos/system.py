@@ -165,6 +165,25 @@ class System:
 
         ray.kill(ray.get_actor(node, namespace=self.namespace), no_restart=False)
 
+    def change_all(self, timeout_s: float, tell: Callable[[str], None]) -> int:
+        """Rotate the secret, and restart each node with another configuration. Return their number.
+
+        Raises TimeoutError if that stops halfway.
+        """
+        from timetier.actors.control.restart import restart_cluster
+        from timetier.actors.control.rotation import rotate_secret
+        from timetier.actors.control.running_config import shown_config
+        from timetier.cluster.errors import Unavailable
+
+        try:
+            rotate_secret(self.namespace, timeout_s=timeout_s, tell=tell)
+            config = shown_config(self.namespace)[0]
+            cache = config.cache.model_copy(update={"budget_mb": config.cache.budget_mb + 1})
+            changed = config.model_copy(update={"cache": cache})
+            return len(restart_cluster(self.namespace, config=changed, timeout_s=timeout_s, tell=tell)["restarted"])
+        except Unavailable as error:
+            raise TimeoutError(error.message) from None
+
     def verify(self) -> dict[str, Any]:
         """What `timetier verify` says of the replicas, with its exit status."""
         done = subprocess.run(

@@ -1,0 +1,287 @@
+"""Restart the nodes of a running cluster one at a time, perhaps with another configuration. All functions block.
+
+The configuration is replaced at the Router first, which publishes it with the topology. From then on each node that
+Ray restarts takes it, for whatever reason, and reports its fingerprint. So a restart keeps no record of its own: what
+is left to do shows in the nodes' status. `restart_rules.py` decides when the next node may go.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import ray
+
+from ...cluster.config.changes import changed_keys, check_while_running, fingerprint
+from ...cluster.config.model import Config
+from ...cluster.errors import ConfigError, InvalidRequest, TimeTierError, Unavailable
+from ...cluster.topology import Topology
+from ..router.changes import successor
+from ..runtime.names import AUTOSCALER, DASHBOARD, FINAL_STATES, SERVING_STATES
+from ..runtime.ray_nodes import alive_machines, nodes_away
+from .actor_calls import STOP_S, call_actor, current_topology, find_actor, running_router
+from .autoscaler import start_autoscaler, stop_autoscaler
+from .change_lock import change_lock
+from .node_lifecycle import REPORT_EVERY_S, node_spec, start_node, stop_unpublished
+from .restart_rules import Status, in_order, why_not_now, why_not_serving
+from .running_config import running_config
+from .status import actor_statuses
+
+_POLL_S = 0.2
+_HOLD_S = 120.0  # longer than any step between two renewals; after a crash the sink's schedule resumes by itself
+
+
+def restart_cluster(
+    namespace: str = "timetier",
+    *,
+    nodes: Sequence[str] = (),
+    config: Config | None = None,
+    undo: bool = False,
+    timeout_s: float = 600.0,
+    tell: Callable[[str], None] = lambda text: None,
+) -> dict[str, list[str]]:
+    """Restart `nodes`, by default all. Return those `restarted`, the keys `changed`, and the nodes that are `older`.
+
+    `config` replaces the configuration; `undo` returns to the one before. Nodes that have it already are then left
+    alone, unless nothing at all changes. `timeout_s`: for each wait. `tell`: gets lines of progress.
+
+    Raises ConfigError or InvalidRequest before anything has changed. Raises Unavailable when no further node may go,
+    or one does not come back.
+    """
+    router = running_router(namespace)
+    with change_lock(namespace):
+        restart = _Restart(namespace, router, timeout_s, tell)
+        try:
+            return restart.run(nodes, config, undo=undo)
+        finally:
+            with contextlib.suppress(TimeTierError):  # the hold expires anyway
+                call_actor(router, "hold_sink", 0.0, timeout_s=STOP_S)
+
+
+def wait_while(obstacle: Callable[[], str], timeout_s: float, tell: Callable[[str], None]) -> str:
+    """Wait until `obstacle` returns "". Return the last one after `timeout_s`. A Router that is away is one, too."""
+    began = told_at = time.monotonic()
+    while True:
+        try:
+            why = obstacle()
+        except Unavailable as error:
+            why = error.message
+        now = time.monotonic()
+        if not why or now - began > timeout_s:
+            return why
+        if now - told_at > REPORT_EVERY_S:
+            told_at = now
+            tell(f"waiting, up to {began + timeout_s - now:.0f} s: {why}")
+        time.sleep(_POLL_S)
+
+
+class _Restart:
+    """One rolling restart."""
+
+    def __init__(self, namespace: str, router: Any, timeout_s: float, tell: Callable[[str], None]) -> None:
+        self._namespace = namespace
+        self._router = router
+        self._timeout_s = timeout_s
+        self._tell = tell
+        self._config = Config.from_json(call_actor(router, "config"))
+        self._topology: Topology
+        self._states: dict[str, dict[str, Any]] = {}
+        self._pending: list[str] = []
+        self._next = ""
+
+    def run(self, nodes: Sequence[str], given: Config | None, *, undo: bool) -> dict[str, list[str]]:
+        """See `restart_cluster`."""
+        self._look()
+        if unknown := [name for name in nodes if name not in self._states]:
+            raise InvalidRequest(f"this cluster has no node {unknown[0]!r}: `timetier status` lists its nodes")
+        former = self._config
+        wanted = self._former() if undo else former if given is None else successor(given, former)
+        if not undo:
+            check_while_running(wanted, former, running_config(self._router, former))
+        self._pending = list(dict.fromkeys(nodes or self._states))
+        renewed = self._check_certificates(wanted)
+        changed = changed_keys(former, wanted)
+        if not nodes and (undo or given is not None):
+            unfinished = [name for name in self._states if name in renewed or self._is_behind(name, wanted)]
+            self._pending = unfinished if unfinished or changed or undo else self._pending
+        self._refuse_sole_replicas()
+        if why := wait_while(self._why_not_begin, self._timeout_s, self._tell):
+            raise Unavailable(f"nothing was changed or restarted: {why}")
+        if changed:
+            # `--undo` returns to a configuration that all nodes have run.
+            is_proven = not undo and not self._older() and not any(map(self._has_failed, self._states.values()))
+            call_actor(self._router, "replace_config", wanted.to_json(), alive_machines(wanted.zones), is_proven)
+            self._config = wanted
+            if wanted.dashboard != former.dashboard:
+                self._restart_actor(DASHBOARD)
+        self._follow_cache_nodes()
+        restarted = self._restart_pending()
+        self._look()
+        return {"restarted": restarted, "changed": changed, "older": self._older()}
+
+    # ------------------------------------------------------------ before the first node goes
+
+    def _former(self) -> Config:
+        text = call_actor(self._router, "former_config")
+        if not text:
+            raise InvalidRequest("there is nothing to undo: `timetier restart` has not changed the configuration")
+        former, now = Config.from_json(text), self._config
+        # The numbers of groups follow `timetier scale`, which is not undone.
+        storage = former.storage.model_copy(update={"groups": now.storage.groups})
+        cold = former.cold.model_copy(update={"groups": now.cold.groups})
+        former = former.model_copy(update={"storage": storage, "cold": cold, "data_dir": now.data_dir})
+        check_while_running(former, now, now)
+        return former
+
+    def _check_certificates(self, wanted: Config) -> set[str]:
+        """Let each node that responds check the files on its machine. Return the nodes whose files have changed."""
+        renewed = set()
+        for name in self._pending if wanted.network.tls_cert is not None else ():
+            if "config" in self._states[name] and (node := find_actor(name, self._namespace)) is not None:
+                try:
+                    if call_actor(node, "check_certificates", wanted.to_json(), who=name):
+                        renewed.add(name)
+                except ConfigError as error:
+                    raise ConfigError(f"nothing was changed or restarted: {name}: {error.message}") from None
+        return renewed
+
+    def _refuse_sole_replicas(self) -> None:
+        for tier, replicas in (("storage", self._config.storage.replicas), ("cold", self._config.cold.replicas)):
+            for name in self._pending:
+                if replicas == 1 and name.startswith(tier) and self._states[name]["state"] in SERVING_STATES:
+                    raise ConfigError(
+                        f"{tier}.replicas = 1: no other node can serve while {name} restarts: run `timetier down`, "
+                        "then `timetier up`"
+                    )
+
+    def _why_not_begin(self) -> str:
+        """Return what would stop the restart halfway. A node that does not serve is no obstacle if it goes first."""
+        self._look()
+        excused = [name for name in self._pending if why_not_serving(self._states[name])]
+        for name in self._pending:
+            if why := why_not_now(name, self._states, self._topology, excused):
+                return f"{name} can't be restarted: {why}"
+        return ""
+
+    # ------------------------------------------------------------ the restart
+
+    def _follow_cache_nodes(self) -> None:
+        """Start or stop cache nodes and the autoscaler, as `cache.nodes` says."""
+        cache, autoscaler = self._config.cache, find_actor(AUTOSCALER, self._namespace)
+        if not cache.follows_load:
+            if autoscaler is not None:
+                stop_autoscaler(self._namespace)
+        elif autoscaler is None:
+            start_autoscaler(self._namespace)
+        else:
+            found = actor_statuses(self._namespace, [AUTOSCALER])[AUTOSCALER]
+            if (found.get("min"), found.get("max")) != (cache.bounds.min, cache.bounds.max):
+                self._restart_actor(AUTOSCALER)
+        before = set(self._states)
+        self._look()
+        self._pending += [name for name in self._states if name not in before]
+        if not cache.follows_load:  # else the autoscaler does it
+            stop_unpublished(self._namespace, time.monotonic() + self._timeout_s)
+
+    def _restart_pending(self) -> list[str]:
+        restarted: list[str] = []
+        while True:
+            if why := wait_while(self._choose_next, self._timeout_s, self._tell):
+                raise Unavailable(f"stopped after {len(restarted)} nodes, run this again to finish: {why}")
+            if not (name := self._next):
+                return restarted
+            self._tell(f"restarting {name} ({len(restarted) + 1} of {len(restarted) + len(self._pending)})")
+            if why := self._restart_node(name):
+                raise Unavailable(
+                    f"stopped at {name}: fix the cause and run this again, or return to the former configuration "
+                    f"with `timetier restart --undo`: {name} {why}"
+                )
+            self._pending.remove(name)
+            restarted.append(name)
+
+    def _choose_next(self) -> str:
+        """Set `_next` to a node that may go now, or "" if none is left. Return the obstacle if all have to wait."""
+        self._look()
+        self._next = ""
+        sink_run = call_actor(self._router, "hold_sink", _HOLD_S)
+        reasons = []
+        for name in in_order(self._pending, self._states):
+            why = why_not_now(name, self._states, self._topology)
+            if sink_run and not name.startswith("cache-") and self._states[name]["state"] in SERVING_STATES:
+                why = why or f"the sink run {sink_run} needs it"
+            if not why:
+                self._next = name
+                return ""
+            reasons.append(f"{name} can't be restarted: {why}")
+        return next(iter(reasons), "")
+
+    def _restart_node(self, name: str) -> str:
+        """Restart a node, and wait until it serves. Return why it does not, "" if it does."""
+        was_whole = not why_not_serving(self._states[name])
+        began = self._end_process(name)
+        failure = ""
+
+        def obstacle() -> str:
+            nonlocal failure, began
+            with contextlib.suppress(Unavailable):  # a node restarts without the Router, too
+                call_actor(self._router, "hold_sink", _HOLD_S, timeout_s=STOP_S)
+            state = actor_statuses(self._namespace, [name])[name]
+            if state["state"] == "absent" and name not in current_topology(self._router).node_names():
+                return ""  # the autoscaler has removed it
+            if state.get("uptime_s", 0.0) > time.monotonic() - began:
+                return "has not ended yet"
+            if state["state"] in FINAL_STATES and state["config"] != fingerprint(self._config):
+                began = self._end_process(name)
+                return "has started with its former configuration, because the Router did not respond"
+            if self._has_failed(state) or (was_whole and not state.get("takes_writes", True)):
+                failure = why_not_serving(state)
+                return ""
+            return why_not_serving(state) if was_whole or state["state"] not in SERVING_STATES else ""
+
+        return wait_while(obstacle, self._timeout_s, lambda text: self._tell(f"{name}: {text}")) or failure
+
+    def _end_process(self, name: str) -> float:
+        """Stop a node and let Ray restart it, or create it if it is absent. Return a time before its new start.
+
+        The actor stays, with its name and its reserved processors: if this process dies, nothing is missing.
+        """
+        node = find_actor(name, self._namespace)
+        if node is None:
+            began = time.monotonic()
+            place = call_actor(self._router, "places").get(name)
+            if name in current_topology(self._router).node_names():
+                start_node(node_spec(name, self._namespace, self._config.to_json()), self._config.zones, place)
+            return began
+        try:
+            ray.wait([node.stop.remote()], timeout=STOP_S)
+        finally:
+            began = time.monotonic()
+            ray.kill(node, no_restart=False)
+        return began
+
+    def _restart_actor(self, name: str) -> None:
+        if (handle := find_actor(name, self._namespace)) is not None:
+            ray.kill(handle, no_restart=False)
+
+    # ------------------------------------------------------------ the state of the nodes
+
+    def _look(self) -> None:
+        """Read the topology, and then the status of its nodes."""
+        self._topology = current_topology(self._router)
+        away = nodes_away(self._config.zones, call_actor(self._router, "places"))
+        self._states = actor_statuses(self._namespace, self._topology.node_names(), away)
+        self._pending = [name for name in self._pending if name in self._states]  # others were removed meanwhile
+
+    def _older(self) -> list[str]:
+        current = fingerprint(self._config)
+        return sorted(name for name, state in self._states.items() if state.get("config", current) != current)
+
+    def _is_behind(self, name: str, wanted: Config) -> bool:
+        state = self._states[name]
+        return state.get("config") != fingerprint(wanted) or self._has_failed(state)
+
+    @staticmethod
+    def _has_failed(state: Status) -> bool:
+        return state["state"] in FINAL_STATES - SERVING_STATES

@@ -1,0 +1,55 @@
+"""The configuration that a cluster runs with, and whether all nodes have it. All functions block."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from ...cluster.backup.redacted_uri import RedactedUri
+from ...cluster.config.changes import changed_keys, fingerprint, name_keys
+from ...cluster.config.model import Config, TableConfig
+from ...cluster.errors import ConfigError
+from ..router.changes import successor
+from .actor_calls import call_actor, current_topology, running_router
+from .status import actor_statuses
+
+
+def running_config(router: Any, configured: Config) -> Config:
+    """Return the Router's configuration with what `timetier scale` and `timetier tables set` have changed since."""
+    topology = current_topology(router)
+    growth, cold_growth = topology.growth, topology.cold_growth
+    storage_groups = topology.storage_groups if growth is None or growth.done else growth.goal
+    cold_groups = topology.cold_groups if cold_growth is None else cold_growth.goal
+    cache_nodes = configured.cache.nodes if configured.cache.follows_load else topology.cache_nodes
+    policies = {name: TableConfig.model_validate(one) for name, one in call_actor(router, "set_tables").items()}
+    changes = {
+        "storage": configured.storage.model_copy(update={"groups": storage_groups}),
+        "cold": configured.cold.model_copy(update={"groups": cold_groups}),
+        "cache": configured.cache.model_copy(update={"nodes": cache_nodes}),
+        "tables": configured.tables | policies,
+    }
+    return configured.model_copy(update=changes)
+
+
+def shown_config(namespace: str) -> tuple[Config, list[str], list[str]]:
+    """Return `running_config` without credentials, the nodes that run an older one, and those that don't respond."""
+    router = running_router(namespace)
+    configured = Config.from_json(call_actor(router, "config"))
+    config = running_config(router, configured)
+    if config.backup.uri is not None:
+        backup = config.backup.model_copy(update={"uri": RedactedUri(config.backup.uri).shown})
+        config = config.model_copy(update={"backup": backup})
+    states = actor_statuses(namespace, current_topology(router).node_names())
+    current = fingerprint(configured)
+    older = sorted(name for name, state in states.items() if state.get("config", current) != current)
+    return config, older, sorted(name for name, state in states.items() if "config" not in state)
+
+
+def refuse_another(router: Any, configured: Config, given: Config) -> None:
+    """Raise ConfigError, with the keys, unless `given` is what the cluster was started with, or what it runs with."""
+    given = successor(given, configured)
+    keys = changed_keys(configured, given)
+    if keys and changed_keys(running_config(router, configured), given):
+        raise ConfigError(
+            f"the cluster of namespace {configured.namespace!r} runs with another configuration, which differs in "
+            f"{name_keys(keys)}: apply yours with `timetier restart --config`"
+        )

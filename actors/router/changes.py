@@ -1,0 +1,55 @@
+"""What the Router records about changes of a running cluster: its configuration, and its secret. *Pure*.
+
+The secret is rotated in three steps. `actors/control/rotation.py` takes each only when all nodes know the one before:
+
+1. `ANNOUNCED`: nodes accept the new secret beside the old one.
+2. `SWITCHED`: nodes and clients connect with the new one; the old one is still accepted.
+3. `AT_REST`: nodes close the connections that were made with the old one, and accept it no more.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import msgspec
+from msgspec.structs import replace
+
+from ...cluster.backup.redacted_uri import RedactedUri
+from ...cluster.config.model import Config
+from ...cluster.keys import digest_seed
+from ...cluster.topology import Topology
+
+AT_REST, ANNOUNCED, SWITCHED = "", "announced", "switched"
+
+
+class Changes(msgspec.Struct, frozen=True):
+    """`former_config`: what `timetier restart --undo` returns to, as JSON; "" if there is none.
+
+    `rotation`: the last step that was taken. `other_secret`, `seed`: see `Topology`.
+    """
+
+    former_config: str = ""
+    rotation: str = AT_REST
+    other_secret: str = ""
+    seed: int | None = None
+
+    def publish(self, shape: Topology, config: Config) -> Topology:
+        """Return a topology with what nodes and clients need to know of these changes."""
+        return replace(shape, config=config.for_nodes(), other_secret=self.other_secret, seed=self.seed)
+
+    def rotated(self, secret: str, new_secret: Callable[[], str]) -> tuple[Changes, str]:
+        """Return the record and the secret after the next step of a rotation."""
+        if self.rotation == AT_REST:
+            seed = digest_seed(secret) if self.seed is None else self.seed
+            return replace(self, rotation=ANNOUNCED, other_secret=new_secret(), seed=seed), secret
+        if self.rotation == ANNOUNCED:
+            return replace(self, rotation=SWITCHED, other_secret=secret), self.other_secret
+        return replace(self, rotation=AT_REST, other_secret=""), secret
+
+
+def successor(config: Config, kept: Config) -> Config:
+    """Return `config` as the successor of `kept`, with the credentials that `timetier config show` has left out."""
+    config = config.replacing(kept)
+    if kept.backup.uri is None or config.backup.uri != RedactedUri(kept.backup.uri).shown:
+        return config
+    return config.model_copy(update={"backup": config.backup.model_copy(update={"uri": kept.backup.uri})})

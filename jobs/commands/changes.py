@@ -1,0 +1,113 @@
+"""Commands that show and change what a running cluster is configured with: config, restart."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import click
+
+from ...cluster.support import formatting
+from .common import ClusterOptions, cluster_options, note, show, timeout_option
+
+
+@click.group()
+def config() -> None:
+    """Show the configuration, or rotate the cluster's secret."""
+
+
+@config.command("show")
+@cluster_options
+def show_config(cluster: ClusterOptions) -> None:
+    """Print the configuration that the cluster runs with.
+
+    The output is YAML with every key, which `timetier up --config` and `timetier restart --config` accept. It includes
+    what `timetier scale` and `timetier tables set` have changed, and no credentials.
+    """
+    cluster.enter()
+    from ...actors.control.running_config import shown_config
+    from ...cluster.config.changes import to_yaml
+
+    found, older, silent = shown_config(cluster.namespace)
+    remarks = [f"# {_older(older)}"] if older else []
+    remarks += [f"# not known for nodes that do not respond: {', '.join(silent)}"] if silent else []
+    result = {"config": json.loads(found.to_json()), "older": older, "not_responding": silent}
+    show(result, "\n".join([*remarks, to_yaml(found).rstrip()]), as_json=cluster.as_json)
+
+
+@config.command("rotate-secret")
+@click.option(
+    "--without", metavar="NODE", multiple=True, help="Don't wait for this node, whose machine is gone. Repeatable."
+)
+@timeout_option("all nodes to confirm each step")
+@cluster_options
+def rotate_secret(without: tuple[str, ...], timeout_s: float, cluster: ClusterOptions) -> None:
+    """Replace the secret of nodes and clients.
+
+    Connected clients get the new one, and no call fails. Afterwards the old one opens nothing, and the connections
+    that were made with it are closed. If this is interrupted, run it again.
+    """
+    cluster.enter()
+    from ...actors.control import rotation
+
+    rotation.rotate_secret(cluster.namespace, without=without, timeout_s=timeout_s, tell=_tell)
+    text = "the secret is replaced; the old one is no longer accepted"
+    if without:
+        text += f", except by {', '.join(without)} until the Router is reached from there"
+    show({"rotated": True, "without": list(without)}, text, as_json=cluster.as_json)
+
+
+@click.command()
+@click.argument("nodes", metavar="[NODE]...", nargs=-1)
+@click.option(
+    "--config",
+    "config_file",
+    type=click.Path(exists=True, dir_okay=False, resolve_path=True, path_type=Path),
+    help="Configuration file (YAML) that replaces the running one.",
+)
+@click.option("--undo", is_flag=True, help="Return to the configuration before the last --config.")
+@click.option(
+    "--timeout",
+    "timeout_s",
+    metavar="SECONDS",
+    type=click.FloatRange(min=1.0),
+    default=600.0,
+    show_default=True,
+    help="How long to wait until a node may go, and then again until it serves.",
+)
+@cluster_options
+def restart(
+    nodes: tuple[str, ...], config_file: Path | None, undo: bool, timeout_s: float, cluster: ClusterOptions
+) -> None:
+    """Restart nodes one at a time, without an outage.
+
+    Restarts the named nodes, or all. Each reads its certificates anew. A node goes only while the others of its group
+    serve, no data move and no sink runs. If this is interrupted, run it again.
+    """
+    if undo and config_file is not None:
+        raise click.UsageError("pass --config or --undo, not both")
+    from ...cluster.config.model import load_config
+
+    given = None if config_file is None else load_config(config_file, data_dir=cluster.data_dir)
+    if given is not None:  # the file selects the cluster, as for `timetier up`
+        namespace = cluster.given_namespace or given.namespace
+        given = given.model_copy(update={"namespace": namespace})
+        cluster = cluster._replace(data_dir=Path(given.data_dir), given_namespace=namespace)
+    cluster.enter()
+    from ...actors.control.restart import restart_cluster
+    from ...cluster.config.changes import name_keys
+
+    found = restart_cluster(cluster.namespace, nodes=nodes, config=given, undo=undo, timeout_s=timeout_s, tell=_tell)
+    count = len(found["restarted"])
+    lines = [f"restarted {count} node{'s' * (count != 1)}"]
+    lines += [f"changed: {name_keys(found['changed'])}"] if found["changed"] else []
+    lines += [_older(found["older"])] if found["older"] else []
+    show(found, "\n".join(lines), as_json=cluster.as_json)
+
+
+def _older(nodes: list[str]) -> str:
+    return f"still with an older configuration, until `timetier restart`: {', '.join(nodes)}"
+
+
+def _tell(text: str) -> None:
+    note(formatting.one_line(text))
