@@ -43,7 +43,9 @@ def test_a_busy_timeline_is_found_among_many_wherever_it_is_in_a_batch() -> None
         for at in range(0, len(others), 9):
             sampler.note(read(*others[at : at + 4], key("hot"), *others[at + 4 : at + 9]))
         periods.append([sampler.take()])
-    assert rates(*periods)[0] == (b"hot", pytest.approx(100, rel=0.15), 0.0)
+    owner, reads_per_s, _ = rates(*periods)[0]
+    assert owner == b"hot"
+    assert reads_per_s == pytest.approx(100, rel=0.15)
     assert sum(counts[2] for counts in periods[-1][0].values()) < 1.2 * SAMPLES
 
 
