@@ -406,3 +406,16 @@ async def test_the_copies_follow_a_cluster_that_gets_zones(machines: Folders, ea
     await until_copied(await machines.start(machines.config))
     await machines.lose("a")
     assert (await topology(await machines.start())).cluster_id == first.cluster_id
+
+
+@on_a_loop
+async def test_a_copied_data_folder_has_copies_of_its_own(machines: Folders, lazy: None, tmp_path: Path) -> None:
+    await machines.start(machines.config.model_copy(update={"zones": None}))
+    await machines.kill()
+    other = Folders(tmp_path / "other")
+    shutil.copytree(machines.folder / "a", other.folder / "a", ignore=shutil.ignore_patterns("router"))
+    machines.session = "second"
+    router = await other.start()
+    await router.set_table("chats", POLICY, True)
+    assert Config.from_json(await router.config()).data_dir == other.folder / "a"
+    assert await (await machines.start()).set_tables() == {}
