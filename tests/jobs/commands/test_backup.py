@@ -160,24 +160,24 @@ def test_scheduled_backups_are_pruned_and_a_deleted_timeline_comes_back(
 ) -> None:
     shell, folder = Commands(local_ray.address, tmp_path), tmp_path / "backups"
     config = config_of(tmp_path, SCHEDULED, 1)
-    config = config.model_copy(update={"backup": BackupConfig(uri=str(folder), every=1.0, keep=1)})
 
     def complete() -> set[str]:
         return {path.parent.name for path in folder.glob("*/manifest.json")}
 
+    def status() -> Any:
+        return shell.run(SCHEDULED, "status")["router"]["backup"]
+
     with cluster(config) as store:
         fill(store)
         expected = [item[:3] for item in store.table("moments").iterate(OWNERS[0])]
-        first = until(complete, "a backup is taken")
-        until(lambda: complete() and not complete() & first, "the next one replaces it")
-    manual = config.backup.model_copy(update={"every": None})
-    with cluster(config.model_copy(update={"backup": manual})) as store:
-        status = shell.run(SCHEDULED, "status")["router"]["backup"]
-        assert (status["alarm"], status["running"], status["last_at"] > 0) == ("", "", True)
-        report = shell.run(SCHEDULED, "backup", "--name", "by-hand")
-        assert report["removed"]
+        shell.run(SCHEDULED, "backup", "backups", "--name", "old")
+    with cluster(config.model_copy(update={"backup": BackupConfig(uri=str(folder), keep=1)})) as store:
+        until(lambda: complete() - {"old"}, "a backup is taken")
+        first = until(lambda: not (found := status())["running"] and found, "its job ends")
+        assert (first["alarm"], first["last_at"] > 0, "old" in complete()) == ("", True, False)
+        assert shell.run(SCHEDULED, "backup", "--name", "by-hand")["removed"]
         assert complete() == {"by-hand"}
-        assert shell.run(SCHEDULED, "status")["router"]["backup"]["last_at"] > status["last_at"]
+        assert status()["last_at"] > first["last_at"]
         store.table("moments").delete_timeline(OWNERS[0])
         command = ["restore", "backups", "--table", "moments"]
         assert shell.run(SCHEDULED, *command, status=1)["left_out"] == [OWNERS[0]]
