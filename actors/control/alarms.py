@@ -140,7 +140,7 @@ def _single_nodes(reports: _Reports) -> _Alarms:
     empty = {(group.tier, str(group.number)) for group in reports.groups if not group.has_data}
     for node in reports.nodes:
         tier, number, _ = node["node"].split("-")
-        if node["state"] in (STARTING, "joining") and (tier.replace("cache", "storage"), number) in empty:
+        if _is_starting(node) and (tier.replace("cache", "storage"), number) in empty:
             continue  # the group is being added
         own = node.get("alarms", ())
         if node["node"] not in explained and (not node.get("takes_writes", True) or (not own and not works(node))):
@@ -175,6 +175,11 @@ _RULES = (
 
 
 # ---------------------------------------------------------------- reasons
+
+
+def _is_starting(node: Status) -> bool:
+    """Return whether a node is on its way to work. Ray counts no `restarts` before an actor's first process runs."""
+    return node["state"] in (STARTING, "joining") or (node["state"] == "unreachable" and "restarts" not in node)
 
 
 def _why_blocked(group: Group) -> str:

@@ -69,7 +69,7 @@ class Failing(Cluster):
         super().__init__(loop, folder, shape, lambda: NOW_US + int(loop.time() * 1e6), pytest.fail)
         self.store: AsyncStore
         self._disks = {f"{tier}-{g}-{n}": _Disk() for tier in ("storage", "cold") for g in range(2) for n in range(3)}
-        self._told: dict[str, dict[str, str]] = {}  # by `cluster_status`, of nodes whose service does not respond
+        self._told: dict[str, dict[str, Any]] = {}  # by `cluster_status`, of nodes whose service does not respond
 
     async def start_storage_node(self, name: str, **options: Any) -> StorageService:
         return await super().start_storage_node(name, free_bytes=self._disks[name].free_bytes, **options)
@@ -118,7 +118,7 @@ class Failing(Cluster):
                     for disk in self.cold[name]._files.disks:
                         disk.measure()
             elif how == "halted":
-                self._told[name] = {"state": "unreachable", "reason": "no response within 10 s"}
+                self._told[name] = {"state": "unreachable", "reason": "no response within 10 s", "restarts": 0}
                 for other in ["client", *self.nodes]:
                     self.network.hold(name, other)
             elif how == "starting":

@@ -239,3 +239,12 @@ def test_a_timeline_that_a_majority_has_in_quarantine_is_in_the_headline() -> No
     for other in (alice, AWAY):
         found = assessed({"storage-0-0": alice, "storage-0-1": other})
         assert headline(found).startswith("Timelines in quarantine can't be read or written: see storage group 0")
+
+
+def test_nodes_of_a_new_group_that_ray_has_yet_to_create_are_no_alarm() -> None:
+    new = ["storage-1-0", "storage-1-1", "storage-1-2", "cache-1-0"]
+    added = Rebalancing(0, 1, 2)
+    found = assessed(dict.fromkeys(new, AWAY), growth=added)
+    assert headline(found) == "All data can be read and written; 7 of 11 nodes work, the others are starting."
+    hung = assessed({name: {**AWAY, "restarts": 0} for name in new}, growth=added)
+    assert ([alarm["actor"] for alarm in hung["alarms"]], hung["outages"]) == (new, [])
