@@ -138,7 +138,8 @@ class _Restart:
     def _check_certificates(self, wanted: Config) -> set[str]:
         """Let each node that responds check the files on its machine. Return the nodes whose files have changed."""
         renewed = set()
-        for name in self._pending if wanted.network.tls_cert is not None else ():
+        concerned = self._pending if wanted.network == self._config.network else self._states  # any node may restart
+        for name in concerned if wanted.network.tls_cert is not None else ():
             if "config" in self._states[name] and (node := find_actor(name, self._namespace)) is not None:
                 try:
                     if call_actor(node, "check_certificates", wanted.to_json(), who=name):
@@ -235,10 +236,11 @@ class _Restart:
             if state["state"] in FINAL_STATES and state["config"] != fingerprint(self._config):
                 began = self._end_process(name)
                 return "has started with its former configuration, because the Router did not respond"
-            if self._has_failed(state) or (was_whole and not state.get("takes_writes", True)):
+            is_up = state["state"] in SERVING_STATES
+            if self._has_failed(state) or (was_whole and is_up and not state.get("takes_writes", True)):
                 failure = why_not_serving(state)
                 return ""
-            return why_not_serving(state) if was_whole or state["state"] not in SERVING_STATES else ""
+            return why_not_serving(state) if was_whole or not is_up else ""
 
         return wait_while(obstacle, self._timeout_s, lambda text: self._tell(f"{name}: {text}")) or failure
 

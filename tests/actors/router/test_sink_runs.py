@@ -380,6 +380,24 @@ def test_a_run_that_is_due_while_another_is_at_work_follows_it_at_once(tmp_path:
     in_loop(body)
 
 
+def test_a_replaced_schedule_is_followed_and_a_restart_holds_its_runs(tmp_path: Path) -> None:
+    async def body() -> None:
+        book = Book(tmp_path)
+        book.state.replace_config(configured(tmp_path, every=3_600.0), [], is_proven=True)
+        book.runs.follow_schedule()
+        assert await wait_for(lambda: book.runs.status()["next_at"]) == book.now + 3_600
+        assert book.runs.hold(600) == ""
+        book.now += 3_601
+        await asyncio.sleep(0.1)
+        assert book.runs.under_way() is None
+        book.runs.hold(0)
+        run = (await wait_for(book.runs.under_way))["run"]
+        assert book.runs.hold(0) == run
+        book.runs.stop()
+
+    in_loop(body)
+
+
 def test_a_schedule_that_is_always_due_and_always_refused_leaves_the_router_its_time(tmp_path: Path) -> None:
     """Everybody asks the Router on the loop on which it starts runs."""
 

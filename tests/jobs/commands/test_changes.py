@@ -192,6 +192,7 @@ def test_a_rotation_survives_a_crash_and_a_silent_node_and_then_the_old_secret_o
     assert opened_by(old, old.secret) == old.node_names()
     silent, in_force = nodes("pid")["cold-0-2"], nodes("config")
     monkeypatch.setattr("timetier.actors.control.status.actor_statuses.__defaults__", (None, 2.0))
+    monkeypatch.setattr("timetier.actors.control.rotation.CLIENTS_S", 1.0)  # the silent node's connections stay
     with Traffic("rotation") as traffic:
         call_actor(router, "rotate_secret", "")  # a rotation that got this far
         former_router = cluster_status(NAMESPACE)["router"]["pid"]
