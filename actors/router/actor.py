@@ -32,10 +32,13 @@ from ...cluster.config.model import Config
 from ...cluster.config.placement import NodePlace
 from ...cluster.errors import InvalidRequest, OutcomeUnknown, TimeTierError, Unavailable
 from ...cluster.identity import Refused
+from ...cluster.logs.topology_changes import topology_changes
+from ...cluster.logs.writer import flush_log
 from ...cluster.rebalancing import Rebalancing
 from ...cluster.support.admission import overloaded
 from ...cluster.support.counters import Counters
 from ...cluster.version import __version__
+from ..runtime.actor_log import start_actor_log
 from ..runtime.metrics import CountersExporter, export_metrics
 from ..runtime.names import ROUTER
 from ..runtime.process_facts import process_facts
@@ -83,6 +86,7 @@ class Router:
     ) -> None:
         if ray.is_initialized() and ray.get_runtime_context().get_actor_id():
             become_session_leader()  # calls to moved buckets wait for this actor, just when Ray is busy starting nodes
+        start_actor_log(data_dir, ROUTER, makes_folder=False)  # a cluster that is refused leaves no folder
         self._changed = asyncio.Condition()
         self._state: RouterState | None = None
         self._reason = ""
@@ -131,6 +135,8 @@ class Router:
 
     def _serve(self, state: RouterState) -> None:
         self._state, self._reason, self._is_waiting = state, "", False
+        self._logged = state.topology()
+        logger.info("serves the cluster %s in the namespace %r", state.cluster_id, self._namespace)
         self._storage = None if self._storage_access is None else self._storage_access(state, self.topology)
         find_overdue = None if self._storage is None else self._storage.find_overdue
         self._sinks = SinkRuns(self._namespace, state, self._counters, find_overdue=find_overdue)
@@ -432,6 +438,8 @@ class Router:
         if self._state is not None:
             self._sinks.stop()
             self._backups.stop()
+        logger.info("stopped")
+        flush_log()
 
     async def _publish_growth(self, growth: Rebalancing) -> None:
         state = await self._confirmed()
@@ -485,6 +493,9 @@ class Router:
     async def _notify(self) -> None:
         """Wake up the long polls that wait for a later epoch."""
         self._notified_epoch = self._open().epoch
+        before, self._logged = self._logged, self._open().topology()
+        for change in topology_changes(before, self._logged):
+            logger.info("%s", change)
         async with self._changed:
             self._changed.notify_all()
 

@@ -309,6 +309,10 @@ class SinkRuns:
         if counts and report["state"] == SUCCEEDED:
             self._overdue = []  # until the next check
         self._record({**report, **({"ended_at": self._wall_s()} if counts else {})})
+        if counts:
+            level = logging.ERROR if report["state"] == FAILED else logging.INFO
+            why = f": {report['errors'][0]}" if report.get("errors") else ""
+            logger.log(level, "the sink run %s has ended: %s%s", report["run"], report["state"], why)
         if counts and report["state"] != INTERRUPTED:
             self._counters.add("sink_runs_failed" if report["state"] == FAILED else "sink_runs_succeeded")
             for total, figure in _SUNK.items():

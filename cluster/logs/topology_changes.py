@@ -25,6 +25,10 @@ def topology_changes(old: Topology, new: Topology) -> Iterator[str]:
             yield "the restore has ended: the cluster serves again"
         else:
             yield f"the cluster is closed for the restore {new.restoring.restore}: {new.restoring.phase}"
+    if new.secret != old.secret:
+        yield "the cluster uses a new secret"
+    if new.config != old.config:
+        yield "the configuration has changed"
     for table in sorted(old.tables.keys() | new.tables.keys()):
         if old.tables.get(table) != new.tables.get(table):
             yield f"the policy of table {table!r} has changed"
