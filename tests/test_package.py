@@ -167,7 +167,7 @@ def test_a_storage_node_imports_only_what_it_needs() -> None:
     folders = {name.split(".")[2] for name in modules if name.startswith("timetier.cluster.") and name.count(".") > 2}
     assert folders <= {
         *("blocks", "cache", "replica", "storage"),
-        *("carriers", "config", "messages", "scripting", "static_map", "support"),
+        *("carriers", "config", "logs", "messages", "scripting", "static_map", "support"),
     }
 
 
