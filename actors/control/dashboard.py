@@ -31,7 +31,6 @@ from ...cluster.config.model import Config
 from ...cluster.dashboard import pages
 from ...cluster.dashboard.activity import activity
 from ...cluster.dashboard.backups import BackupLog
-from ...cluster.dashboard.busiest import Busiest, Counts
 from ...cluster.dashboard.charts import clock
 from ...cluster.dashboard.freshness import SurveySchedule, is_outdated
 from ...cluster.dashboard.history import SPANS_S, History, NodeLoad, node_loads
@@ -41,6 +40,7 @@ from ...cluster.dashboard.tiers import tiers, totals
 from ...cluster.dashboard.timeline import NEWEST, newest, timeline
 from ...cluster.errors import InvalidRequest, TimeTierError, Unavailable
 from ...cluster.keys import timeline_key
+from ...cluster.logs.busiest import Busiest, Counts
 from ...cluster.logs.lines import Event
 from ...cluster.logs.writer import hide
 from ...cluster.scripting.drive import drive

@@ -37,9 +37,9 @@ from ...cluster.carriers.direct import DirectCarrier, DirectServer, host_id
 from ...cluster.config.budget import budget_mb, queued_mb, sends_mb
 from ...cluster.config.changes import fingerprint
 from ...cluster.config.model import Config
-from ...cluster.dashboard.busiest import CALLS, Counts, Sampler
 from ...cluster.errors import TimeTierError, Unavailable
 from ...cluster.identity import FolderGone, FolderLocked, Identity, Refused, has_identity, open_identity
+from ...cluster.logs.busiest import CALLS, Counts, Sampler
 from ...cluster.logs.node_events import StateLog, peers_of, watch_peer
 from ...cluster.logs.slow_calls import SlowCalls
 from ...cluster.logs.writer import flush_log

@@ -1,6 +1,5 @@
 """Content of the web pages for operators. No network and no Ray: the server is in `actors/control/`.
 
 Read `pages.py` first. It, `tiers.py`, `activity.py`, `jobs.py` and `timeline.py` compute the values of each page, which
-`rendering.py` puts into `templates/`. `history.py` keeps the figures over time, and `charts.py` draws them. Nodes
-import `busiest.py`, to sample their calls.
+`rendering.py` puts into `templates/`. `history.py` keeps the figures over time, and `charts.py` draws them.
 """

@@ -6,8 +6,8 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 from urllib.parse import urlencode
 
+from ..logs.busiest import Busiest
 from ..support import formatting
-from .busiest import Busiest
 from .charts import milliseconds, rate
 
 _SLOWEST = 10

@@ -6,12 +6,12 @@ import re
 from typing import Any
 
 from timetier.cluster.dashboard.activity import activity
-from timetier.cluster.dashboard.busiest import Busiest
 from timetier.cluster.dashboard.history import NodeLoad
 from timetier.cluster.dashboard.pages import nodes
 from timetier.cluster.dashboard.rendering import Renderer
 from timetier.cluster.dashboard.timeline import newest
 from timetier.cluster.keys import timeline_key
+from timetier.cluster.logs.busiest import Busiest
 from timetier.cluster.logs.lines import Event
 from timetier.cluster.packed_items import Item
 

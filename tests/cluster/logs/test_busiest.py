@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from timetier.cluster.dashboard.busiest import SAMPLES, SPAN_S, Busiest, Counts, Sampler
 from timetier.cluster.keys import system_timeline, timeline_key
+from timetier.cluster.logs.busiest import SAMPLES, SPAN_S, Busiest, Counts, Sampler
 from timetier.cluster.messages import ReadPages, ReadSpan, Write
 
 
