@@ -73,9 +73,9 @@ class Routing:
             if rebalancing is None
             else owners_during(static_map, rebalancing)
         )
-        change = topology.cold_growth
+        goal = topology.goal_cold_groups
         self._storage_view = self._storage_owners.data  # faster access to single elements than the array
-        self._cold_view = static_map.owners(topology.cold_groups if change is None else change.goal).data
+        self._cold_view = (static_map.owners(len(goal)) + np.uint16(goal.start)).data
         self._first_cold_view = static_map.owners(topology.first_cold_groups).data
         self._storage_names = [
             [topology.storage_node(group, replica) for replica in range(topology.storage_replicas)]

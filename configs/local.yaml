@@ -48,9 +48,12 @@ cache:                        # the memory tier: pages of hot timelines, proven 
   block_reads: 32             # cold blocks that a node may read at a time, over all its readers
   stall_ms: 20                # time after which a slow batch of reads no longer delays the next one
 
-cold:                         # the cold tier: immutable Arrow blocks on cheap disks
+cold:                         # the cold tier: immutable Arrow blocks on cheap disks, or in an object store
+  url: null                   # s3://BUCKET/PREFIX, gs://... or az://...; null = on the disks of the cold nodes
+  endpoint: null              # address of the object store's server, such as https://HOST:9000; null = the cloud's
+  region: null                # region of the object store; null = that of the environment
   groups: 1                   # number of cold groups that share the buckets, at most buckets / 50
-  replicas: 3                 # copies of each block, 1 or 3
+  replicas: 3                 # nodes of each group, 1 or 3; on disks each has a copy of every block
   disks: 1                    # number of folders per cold node, one per disk
   disk_dirs: null             # a folder on each disk, such as [/mnt/a, /mnt/b]; null = below the data folder
   rebuild_mb_per_s: null      # maximum MiB per second at which a node refills disks and repairs files; null = no limit

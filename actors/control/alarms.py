@@ -118,7 +118,7 @@ def _paused_moves(reports: _Reports) -> _Alarms:
         before = storage.high if storage.back else storage.low
         yield "move", f"the change from {before} to {storage.goal} storage groups is paused"
     if cold is not None and cold.is_under_way and cold.paused:
-        yield "move", f"the change from {cold.before} to {cold.goal} cold groups is paused"
+        yield "move", f"the change {reports.topology.cold_change} is paused"
 
 
 def _router(reports: _Reports) -> _Alarms:

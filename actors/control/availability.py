@@ -67,8 +67,8 @@ def groups_of(nodes: Iterable[Status], topology: Topology | None) -> list[Group]
             owns = owners is None or index in owners
             groups.append(Group(tier, index, own, owns, owns))
         elif tier == "cold":
-            holding, filling = (index + 1, index + 1) if topology is None else _cold_groups(topology)
-            groups.append(Group(tier, index, own, index < holding, index < filling))
+            holds = topology is None or index in topology.used_cold_groups
+            groups.append(Group(tier, index, own, holds, topology is None or index in topology.goal_cold_groups))
     return sorted(groups, key=lambda group: (group.tier == "cold", group.number))
 
 
@@ -84,12 +84,6 @@ def _owning_groups(topology: Topology, nodes: Iterable[Status]) -> set[int]:
         batch = moving_buckets(routing.static_map, growth.low, growth.high)[growth.span]
         owners.update(routing.static_map.owners(growth.goal)[batch].tolist())
     return owners
-
-
-def _cold_groups(topology: Topology) -> tuple[int, int]:
-    """Return how many cold groups may have blocks, and how many get new ones."""
-    change = topology.cold_growth
-    return (topology.cold_groups, topology.cold_groups) if change is None else (change.groups, change.goal)
 
 
 # ---------------------------------------------------------------- nodes

@@ -263,9 +263,11 @@ def remove_surplus(namespace: str) -> list[str]:
 
 def _stop_surplus(namespace: str, router: Any) -> list[str]:
     topology = current_topology(router)
-    groups = {"storage": topology.storage_groups, "cache": topology.storage_groups, "cold": topology.cold_groups}
+    hot = range(topology.storage_groups)
+    groups = {"storage": hot, "cache": hot, "cold": topology.all_cold_groups}
     # By group only: surplus cache nodes of other groups may be starting, see `set_cache_nodes`.
-    surplus = [name for name in running_actors(namespace) if _group_of(name) >= groups.get(name.partition("-")[0], 0)]
+    nodes = [name for name in running_actors(namespace) if _group_of(name) >= 0]
+    surplus = [name for name in nodes if _group_of(name) not in groups.get(name.partition("-")[0], ())]
     _drain(namespace, [name for name in surplus if name.startswith("cache-")], time.monotonic() + DRAIN_S)
     _stop_nodes(namespace, surplus, "retire")
     call_actor(router, "forget_absent")

@@ -128,9 +128,11 @@ class _Restart:
         if not text:
             raise InvalidRequest("there is nothing to undo: `timetier restart` has not changed the configuration")
         former, now = Config.from_json(text), self._config
-        # The numbers of groups follow `timetier scale`, which is not undone.
+        # The numbers of groups and the cold tier's store follow `timetier scale`, which is not undone.
         storage = former.storage.model_copy(update={"groups": now.storage.groups})
         cold = former.cold.model_copy(update={"groups": now.cold.groups})
+        if cold.url != now.cold.url:
+            cold = cold.with_prefix(now.cold.prefix)
         former = former.model_copy(update={"storage": storage, "cold": cold, "data_dir": now.data_dir})
         check_while_running(former, now, now)
         return former

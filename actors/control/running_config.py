@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from ...cluster.backup.redacted_uri import RedactedUri
-from ...cluster.config.changes import changed_keys, fingerprint, name_keys
+from ...cluster.config.changes import changed_keys, check_while_running, fingerprint, name_keys
 from ...cluster.config.model import Config, TableConfig
 from ...cluster.errors import ConfigError
 from ..router.changes import successor
@@ -16,14 +16,14 @@ from .status import actor_statuses
 def running_config(router: Any, configured: Config) -> Config:
     """Return the Router's configuration with what `timetier scale` and `timetier tables set` have changed since."""
     topology = current_topology(router)
-    growth, cold_growth = topology.growth, topology.cold_growth
+    growth = topology.growth
     storage_groups = topology.storage_groups if growth is None or growth.done else growth.goal
-    cold_groups = topology.cold_groups if cold_growth is None else cold_growth.goal
+    cold = configured.cold.with_prefix(topology.goal_prefix)
     cache_nodes = configured.cache.nodes if configured.cache.follows_load else topology.cache_nodes
     policies = {name: TableConfig.model_validate(one) for name, one in call_actor(router, "set_tables").items()}
     changes = {
         "storage": configured.storage.model_copy(update={"groups": storage_groups}),
-        "cold": configured.cold.model_copy(update={"groups": cold_groups}),
+        "cold": cold.model_copy(update={"groups": len(topology.goal_cold_groups)}),
         "cache": configured.cache.model_copy(update={"nodes": cache_nodes}),
         "tables": configured.tables | policies,
     }
@@ -48,7 +48,9 @@ def refuse_another(router: Any, configured: Config, given: Config) -> None:
     """Raise ConfigError, with the keys, unless `given` is what the cluster was started with, or what it runs with."""
     given = successor(given, configured)
     keys = changed_keys(configured, given)
-    if keys and changed_keys(running_config(router, configured), given):
+    if keys and changed_keys(running := running_config(router, configured), given):
+        if given.cold.url not in (configured.cold.url, running.cold.url):
+            check_while_running(given, configured, running)  # raises: `restart` would refuse it, too
         raise ConfigError(
             f"the cluster of namespace {configured.namespace!r} runs with another configuration, which differs in "
             f"{name_keys(keys)}: apply yours with `timetier restart --config`"

@@ -27,7 +27,8 @@ import msgspec
 import ray
 
 from ...cluster.carriers.base import Address
-from ...cluster.cold_rebalancing import paused, resized, turned_back, with_rate
+from ...cluster.cold_placement import ObjectPrefix
+from ...cluster.cold_rebalancing import paused, turned_back, with_rate
 from ...cluster.config.model import Config
 from ...cluster.config.placement import NodePlace
 from ...cluster.errors import InvalidRequest, OutcomeUnknown, TimeTierError, Unavailable
@@ -240,10 +241,12 @@ class Router:
         await self._wait_for_removals()
         return await self._commit(lambda state: state.admit_storage_groups(count, machines))
 
-    async def admit_cold_groups(self, count: int, machines: Sequence[NodePlace]) -> dict[str, NodePlace]:
+    async def admit_cold_groups(
+        self, count: int, machines: Sequence[NodePlace], prefix: ObjectPrefix | None = None
+    ) -> dict[str, NodePlace]:
         """Add cold groups without any file; see `RouterState.admit_cold_groups`. Waits for removals."""
         await self._wait_for_removals()
-        return await self._commit(lambda state: state.admit_cold_groups(count, machines))
+        return await self._commit(lambda state: state.admit_cold_groups(count, machines, prefix))
 
     async def begin_removal(self, removal: str) -> None:
         """Admit no groups until `end_removal`, or for `REMOVAL_S`: their old nodes would look alive, and then stop."""
@@ -272,21 +275,24 @@ class Router:
                 async with asyncio.timeout(left_s), self._changed:
                     await self._changed.wait_for(lambda: not self._removals)
 
-    async def change_cold(self, what: str, groups: int, mb_per_s: float) -> None:
-        """Begin to change the number of cold groups ("scale"), or "pause", "resume" or "roll back" the current change.
+    async def change_cold(self, what: str, groups: int, mb_per_s: float, prefix: ObjectPrefix | None = None) -> None:
+        """Begin to move blocks to admitted cold groups ("scale"), or "pause", "resume" or "roll back" the current move.
 
         `mb_per_s`: limit of copying for each node, 0 for the limits of the sink; "rate" changes only that. Raises
         InvalidRequest.
         """
-        present = (await self._confirmed()).topology().cold_groups
-        orders = {
-            "scale": lambda last: resized(last, present, groups, mb_per_s),
-            "pause": lambda last: paused(last, True),
-            "resume": lambda last: paused(last, False),
-            "roll back": turned_back,
-            "rate": lambda last: with_rate(last, mb_per_s),
-        }
-        await self._commit(lambda state: state.change_cold(orders[what]))
+
+        def change(state: RouterState) -> None:
+            orders = {
+                "scale": lambda last: state.topology().moving_cold(groups, prefix, mb_per_s),
+                "pause": lambda last: paused(last, True),
+                "resume": lambda last: paused(last, False),
+                "roll back": turned_back,
+                "rate": lambda last: with_rate(last, mb_per_s),
+            }
+            state.change_cold(orders[what])
+
+        await self._commit(change)
 
     async def finish_cold(self, version: int) -> bool:
         """Record that this version of the cold rebalancing is complete; see `RouterState.finish_cold`."""

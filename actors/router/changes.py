@@ -15,7 +15,9 @@ import msgspec
 from msgspec.structs import replace
 
 from ...cluster.backup.redacted_uri import RedactedUri
-from ...cluster.config.model import Config
+from ...cluster.cold_placement import ColdPlacement, name_of
+from ...cluster.config.model import ColdConfig, Config
+from ...cluster.identity import Refused
 from ...cluster.keys import digest_seed
 from ...cluster.topology import Topology
 
@@ -53,3 +55,25 @@ def successor(config: Config, kept: Config) -> Config:
     if kept.backup.uri is None or config.backup.uri != RedactedUri(kept.backup.uri).shown:
         return config
     return config.model_copy(update={"backup": config.backup.model_copy(update={"uri": kept.backup.uri})})
+
+
+def configured_placements(shape: Topology, wanted: ColdConfig, known: ColdConfig) -> tuple[ColdPlacement, ...]:
+    """Return `cold_placements` once `wanted` replaces `known`. Raises Refused.
+
+    A configuration never moves blocks. It may still name the store that `timetier scale` has moved them from, or follow
+    that move. While it keeps the URL, it may give the server's new address.
+    """
+    if wanted.url != known.url and wanted.prefix != shape.goal_prefix:
+        present = known.with_prefix(shape.goal_prefix)
+        key = next(key for key in ("url", "endpoint", "region") if getattr(wanted, key) != getattr(present, key))
+        raise Refused(
+            f"the configuration has cold.{key}={getattr(wanted, key) or 'null'}, but this cluster has "
+            f"{getattr(present, key) or 'null'}: write that value, and move the cold tier from "
+            f"{name_of(shape.goal_prefix)} with `timetier scale --cold-url` or `--cold-disks` while the cluster runs"
+        )
+    if wanted.prefix == known.prefix:
+        return shape.cold_placements
+    return tuple(
+        replace(one, prefix=wanted.prefix) if one.prefix is not None and one.prefix.url == wanted.url else one
+        for one in shape.cold_placements
+    )

@@ -20,7 +20,8 @@ from typing import Any
 import msgspec
 
 from ...cluster.carriers.base import Address
-from ...cluster.cold_rebalancing import ColdRebalancing, finished, resized
+from ...cluster.cold_placement import ColdPlacement, ObjectPrefix
+from ...cluster.cold_rebalancing import ColdRebalancing, finished
 from ...cluster.config.model import Config, load_config
 from ...cluster.config.placement import NodePlace, place_nodes
 from ...cluster.errors import Corrupt, InvalidRequest, Unavailable
@@ -29,13 +30,11 @@ from ...cluster.rebalancing import Rebalancing
 from ...cluster.static_map import load_map
 from ...cluster.static_map.map import SHIPPED_BUCKETS, StaticMap
 from ...cluster.support.durable_file import make_folder_durably, write_durably
-from ...cluster.topology import BEGINNING, COPYING, Restoring, Topology
-from .changes import Changes, successor
+from ...cluster.topology import BEGINNING, COPYING, FIRST_FORMAT, FORMAT, SCALED_FORMAT, Restoring, Topology
+from .changes import Changes, configured_placements, successor
 from .register import NO_BALLOT, Ballot, Copy
 from .table_policies import PolicyChange, PolicyOverride, apply_to, effective, surviving_overrides, with_policy
 
-FORMAT = 2
-FIRST_FORMAT = 1  # of a cluster whose numbers of groups have never changed: it needs no field of format 2
 MAP_FILE = "static.map"
 MAX_RUNS = 20
 MAX_CACHE_NODES = 64  # per storage group, as the configuration allows
@@ -75,6 +74,7 @@ class _State(msgspec.Struct):
     tables: dict[str, PolicyOverride] = {}  # policies that replace the configured ones
     ballot: Ballot = NO_BALLOT  # of the last copy that this state includes
     changes: Changes = Changes()
+    cold_placements: tuple[ColdPlacement, ...] = ()  # see `Topology`; only a new cluster takes them from `config`
 
 
 class _File(msgspec.Struct):
@@ -124,12 +124,13 @@ class RouterState:
         if not path.exists():
             _refuse_orphans(data_dir)
             first = config or load_config(None, data_dir=data_dir).model_copy(update={"namespace": namespace})
-            places = _places(first, first.cache.bounds.min, machines, {})
+            shape = first.topology(cluster_id="", namespace="", epoch=0, addresses={}, secret="")
+            places = _places_of(first, shape, machines, {})
             make_folder_durably(path.parent)
             static_map = load_map(first.buckets)
             write_durably(path.with_name(MAP_FILE), static_map.to_bytes())
             created = _State(uuid.uuid4().hex, namespace, first.to_json(), secrets.token_hex(32), static_map.checksum)
-            created.places = places
+            created.places, created.cold_placements, created.format = places, shape.cold_placements, shape.format
             created.ray_session = ray_session
             made = cls(path, created, static_map)
             made._save()
@@ -309,6 +310,10 @@ class RouterState:
         self._check_node(node)
         if not node.startswith("cold-"):
             raise InvalidRequest(f"{node} is not a cold node: only cold nodes can be refilled by a command")
+        if node in _in_object_store(self._shape()):
+            raise InvalidRequest(
+                f"{node} has no files of its own, and needs no refill: its group is in an object store"
+            )
         if self.config.cold.replicas == 1:
             raise InvalidRequest(f"{node} has no other replica to copy its files from: restore its folder")
         if self._state.folders.get(node) == FORMATTED:
@@ -384,21 +389,28 @@ class RouterState:
         self._change_groups()
         return True
 
-    def admit_cold_groups(self, count: int, machines: Iterable[NodePlace]) -> dict[str, NodePlace]:
+    def admit_cold_groups(
+        self, count: int, machines: Iterable[NodePlace], prefix: ObjectPrefix | None = None
+    ) -> dict[str, NodePlace]:
         """Add cold groups without any file, so that their nodes can start. Return the places of all nodes.
 
-        Until blocks are ordered to move there, another call replaces them, or removes them again. Raises
-        InvalidRequest, and ConfigError if there is no room for them.
+        `prefix`: where they store; None: on disks. Until blocks are ordered to move there, another call replaces them,
+        or removes them again. Raises InvalidRequest, and ConfigError if there is no room for them.
         """
-        shape = self._shape()
-        growth = shape.cold_growth or ColdRebalancing(0, shape.cold_groups, shape.cold_groups, shape.cold_groups)
-        if growth.is_under_way:
-            resized(growth, growth.goal, count, 0.0)  # raises InvalidRequest for a third number
         self._static_map.owners(count)  # raises InvalidRequest for an impossible number
-        shape = msgspec.structs.replace(shape, cold_groups=max(count, growth.groups))
+        old = self._shape()
+        shape = old.admitting_cold(count, prefix)
+        for group in shape.all_cold_groups:
+            # A node serves the store that it was started for, so an earlier one of the same name has to be gone.
+            if group in old.all_cold_groups:
+                is_taken = old.prefix_of(group) != shape.prefix_of(group)
+            else:
+                is_taken = any(node in self._state.addresses for node in shape.cold_nodes(group))
+            if is_taken:
+                raise InvalidRequest(f"the former nodes of cold group {group} still run: run `timetier scale` again")
         places = _places_of(self.config, shape, machines, self._state.places)
         self._state.places = {**self._state.places, **places}
-        self._set_cold(growth, shape.cold_groups)
+        self._set_cold(shape)
         return places
 
     def change_cold(self, to: Callable[[ColdRebalancing | None], ColdRebalancing]) -> ColdRebalancing:
@@ -407,9 +419,7 @@ class RouterState:
         `to`: computes it from the previous state. Raises InvalidRequest.
         """
         growth = to(self._state.cold_growth)
-        if growth.groups > self._shape().cold_groups:
-            raise InvalidRequest(f"the nodes of {growth.groups} cold groups have not been started")
-        self._set_cold(growth, growth.groups)
+        self._set_cold(self._shape().with_cold_growth(growth))
         return growth
 
     def finish_cold(self, version: int) -> bool:
@@ -420,20 +430,22 @@ class RouterState:
         growth = self._state.cold_growth
         if growth is None or growth.version != version:
             return False
-        self._set_cold(finished(growth), growth.goal)
+        self._set_cold(self._shape().with_cold_growth(finished(growth)))
         return True
 
-    def _set_cold(self, growth: ColdRebalancing, groups: int) -> None:
-        as_created = {growth.first, growth.before, growth.goal, groups} == {groups}
-        wanted = None if as_created else growth
-        if (wanted, groups) != (self._state.cold_growth, self._shape().cold_groups):
-            self._state.cold_growth, self._state.cold_groups = wanted, groups
+    def _set_cold(self, shape: Topology) -> None:
+        old, state = self._shape(), self._state
+        if shape != old:
+            gone = _in_object_store(old) - _in_object_store(shape)  # a node with disks would need a machine, too
+            state.places = {node: place for node, place in state.places.items() if node not in gone}
+            state.cold_growth, state.cold_groups = shape.cold_growth, shape.cold_groups
+            state.cold_placements = shape.cold_placements
             self._change_groups()
 
     def _change_groups(self) -> None:
         """Save changed numbers of groups. Nodes that are removed may start with new folders if they are added again."""
         is_first = self._state.growth is None and self._state.cold_growth is None
-        self._state.format = FIRST_FORMAT if is_first else FORMAT
+        self._state.format = FORMAT if self._state.cold_placements else FIRST_FORMAT if is_first else SCALED_FORMAT
         nodes = frozenset(self._shape().node_names())
         self._state.folders = {name: state for name, state in self._state.folders.items() if name in nodes}
         self._state.epoch += 1
@@ -579,10 +591,10 @@ class RouterState:
         if text == self._state.config:
             return
         old = self._shape()
-        cold_goal = old.cold_groups if old.cold_growth is None else old.cold_growth.goal
+        placements = configured_placements(old, config.cold, self.config.cold)
         for tier, wanted, known, goal in (
             ("storage", config.storage.groups, self.config.storage.groups, self._goal(old.storage_groups)),
-            ("cold", config.cold.groups, self.config.cold.groups, cold_goal),
+            ("cold", config.cold.groups, self.config.cold.groups, len(old.goal_cold_groups)),
         ):
             if wanted not in (known, goal):  # it may follow `timetier scale`
                 raise Refused(
@@ -595,11 +607,12 @@ class RouterState:
             cache_nodes = min(max(old.cache_nodes, bounds.min), bounds.max)
         elif config.cache.nodes != self.config.cache.nodes:
             cache_nodes = None  # a new configured number replaces that of `timetier scale`
-        groups = self._state.storage_groups, self._state.cold_groups
-        places = _places(config, cache_nodes or bounds.min, machines, self._state.places, *groups)
+        shape = msgspec.structs.replace(old, cache_nodes=cache_nodes or bounds.min)
+        places = _places_of(config, shape, machines, self._state.places)
         self.config, old_config = config, self.config
         new = self._shape()
-        for name in ("buckets", "storage_replicas", "cold_replicas", "cold_disks"):
+        has_disks = any(placement.prefix is None for placement in old.placements)
+        for name in ("buckets", "storage_replicas", "cold_replicas", *["cold_disks"] * has_disks):
             if getattr(new, name) != getattr(old, name):
                 self.config = old_config
                 raise Refused(
@@ -607,7 +620,7 @@ class RouterState:
                     f"created with {getattr(old, name)}, which can't be changed: restore that value, or choose another "
                     "data folder"
                 )
-        self._state.cache_nodes = cache_nodes
+        self._state.cache_nodes, self._state.cold_placements = cache_nodes, placements
         self._state.tables = surviving_overrides(self._state.tables, config)
         self._nodes = frozenset(self._shape().node_names())
         self._state.addresses = {k: v for k, v in self._state.addresses.items() if k in self._nodes}
@@ -638,6 +651,7 @@ class RouterState:
             growth=state.growth,
             cold_groups=state.cold_groups or shape.cold_groups,
             cold_growth=state.cold_growth,
+            cold_placements=state.cold_placements,
             format=state.format,
             cache_nodes=state.cache_nodes or shape.cache_nodes,
             restoring=state.restoring,
@@ -719,32 +733,17 @@ def _merged(base: _State, own: _State, other: _State) -> _State:
     return merged
 
 
-def _places(
-    config: Config,
-    cache_nodes: int,
-    machines: Iterable[NodePlace],
-    placed: Mapping[str, NodePlace],
-    storage_groups: int | None = None,
-    cold_groups: int | None = None,
-) -> dict[str, NodePlace]:
-    """Return the place of each node of a cluster with this configuration and `cache_nodes` per group.
-
-    `storage_groups`, `cold_groups`: None for the configured number. Empty without zones. Raises ConfigError.
-    """
-    shape = config.topology(cluster_id="", namespace="", epoch=0, addresses={}, secret="")
-    shape = msgspec.structs.replace(
-        shape,
-        cache_nodes=cache_nodes,
-        storage_groups=storage_groups or shape.storage_groups,
-        cold_groups=cold_groups or shape.cold_groups,
-    )
-    return _places_of(config, shape, machines, placed)
-
-
 def _places_of(
     config: Config, shape: Topology, machines: Iterable[NodePlace], placed: Mapping[str, NodePlace]
 ) -> dict[str, NodePlace]:
-    return {} if config.zones is None else place_nodes(config.zones, shape.node_names(), machines, placed)
+    """Return the place of each node of a topology; empty without zones. Raises ConfigError."""
+    if config.zones is None:
+        return {}
+    return place_nodes(config.zones, shape.node_names(), machines, placed, _in_object_store(shape))
+
+
+def _in_object_store(shape: Topology) -> set[str]:
+    return {node for group in shape.all_cold_groups if shape.prefix_of(group) for node in shape.cold_nodes(group)}
 
 
 def _read(path: Path) -> _State:

@@ -57,8 +57,7 @@ def storage_groups(topology: Topology) -> list[list[str]]:
 
 def cold_groups(topology: Topology) -> list[list[str]]:
     """Return the nodes of each cold group."""
-    replicas = range(topology.cold_replicas)
-    return [[topology.cold_node(group, replica) for replica in replicas] for group in range(topology.cold_groups)]
+    return [topology.cold_nodes(group) for group in topology.all_cold_groups]
 
 
 def ask_space(view: View, silent: dict[str, str] | None = None) -> Script[dict[str, SpaceUsed]]:

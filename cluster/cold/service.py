@@ -462,8 +462,7 @@ class ColdService:
     @property
     def _is_leaving(self) -> bool:
         """Whether this node's group is to be removed, once its blocks have moved to others."""
-        rebalancing = self.topology.cold_growth
-        return rebalancing is not None and self.group >= rebalancing.goal
+        return self.topology.is_leaving(self.group)
 
     async def _write(self, store: FileStore, message: FileWrite) -> FileWritten:
         if self._is_leaving:

@@ -26,6 +26,7 @@ _FIXED = {
     "cold.disks": _NEW_CLUSTER,
     "storage.groups": "keep it, and change it with `timetier scale --storage-groups`",
     "cold.groups": "keep it, and change it with `timetier scale --cold-groups`",
+    "cold.url": "keep it, and move the cold tier with `timetier scale --cold-url` or `--cold-disks`",
     "zones.label": f"Ray restarts a node with the labels of its first start: {_OUTAGE}",
     "zones.host_label": f"Ray restarts a node with the labels of its first start: {_OUTAGE}",
 }
@@ -51,9 +52,11 @@ def name_keys(keys: list[str]) -> str:
 def check_while_running(new: Config, configured: Config, running: Config) -> None:
     """Raise ConfigError, with each key, if a rolling restart can't apply `new`.
 
-    `running`: `configured` with the numbers that `timetier scale` has set; either value is accepted.
+    `running`: `configured` with what `timetier scale` has set; either value is accepted.
     """
     wanted, known, present = _values(new), _values(configured), _values(running)
+    if running.cold.url is not None:
+        known["cold.disks"] = new.cold.disks  # for a later move to disks; the Router knows whether any is still in use
     problems = [
         f"{key} = {json.dumps(wanted.get(key))}, but the cluster runs with {json.dumps(present.get(key))}: {remedy}"
         for key, remedy in _FIXED.items()

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Annotated
 
 from pydantic import (
+    AfterValidator,
     Field,
     StrictBool,
     StrictFloat,
@@ -12,17 +13,33 @@ from pydantic import (
     model_validator,
 )
 
+from ..cold_placement import ObjectPrefix, checked_endpoint, checked_region, checked_url
 from . import defaults
 from .fields import Duration, FullPath, Replicas, Seconds, Section
 from .scheduled import ScheduledSection
 
+_FOR_DISKS = ("disks", "disk_dirs", "disk_timeout_s", "rebuild_mb_per_s", "rejoin", "read_threads")
+
 
 class ColdConfig(Section):
-    """The cold tier: immutable Arrow blocks on cheap disks."""
+    """The cold tier: immutable Arrow blocks on cheap disks, or in an object store."""
 
+    url: Annotated[str, AfterValidator(checked_url)] | None = Field(
+        default=None,
+        description="prefix in an object store: s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or az://CONTAINER/PREFIX; "
+        "null = on the disks of the cold nodes",
+    )
+    endpoint: Annotated[str, AfterValidator(checked_endpoint)] | None = Field(
+        default=None, description="address of the object store's server, such as https://HOST:9000; null = the cloud's"
+    )
+    region: Annotated[str, AfterValidator(checked_region)] | None = Field(
+        default=None, description="region of the object store; null = that of the environment"
+    )
     groups: StrictInt = Field(default=1, ge=1, le=1_000, description="number of cold groups that share the buckets")
     replicas: Replicas = Field(
-        default=3, description="copies of each block; 3 tolerate the loss of any one, 1 tolerates none"
+        default=3,
+        description="nodes of each group, which on disks have a copy of each block; 3 tolerate the loss of any one, "
+        "1 tolerates none",
     )
     disks: StrictInt = Field(default=1, ge=1, le=64, description="number of folders per cold node, one per disk")
     disk_dirs: list[FullPath] | None = Field(
@@ -79,6 +96,28 @@ class ColdConfig(Section):
             if len(set(self.disk_dirs)) != self.disks:
                 raise ValueError("disk_dirs lists a folder twice: each disk needs its own")
         return self
+
+    @model_validator(mode="after")
+    def _server_of_a_url(self) -> ColdConfig:
+        for name in ("endpoint", "region"):
+            if self.url is None and getattr(self, name) is not None:
+                raise ValueError(f"{name} is that of an object store, but there is no cold.url: add it, or remove this")
+        return self
+
+    @property
+    def prefix(self) -> ObjectPrefix | None:
+        """The configured prefix. `timetier scale` may have moved the blocks since: the topology says where they are."""
+        return None if self.url is None else ObjectPrefix(self.url, self.endpoint or "", self.region or "")
+
+    def with_prefix(self, prefix: ObjectPrefix | None) -> ColdConfig:
+        """Return this section with another store."""
+        values = {name: getattr(prefix, name, "") or None for name in ObjectPrefix.__struct_fields__}
+        return self.model_copy(update=values)
+
+    def unused_keys(self) -> list[str]:
+        """Return the keys that are set, but have no effect in an object store. A move to disks would use them."""
+        fields = type(self).model_fields
+        return [f"cold.{name}" for name in _FOR_DISKS if self.url and getattr(self, name) != fields[name].default]
 
 
 class SinkConfig(ScheduledSection):

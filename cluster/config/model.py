@@ -15,8 +15,9 @@ from typing import Annotated, Any
 from pydantic import Field, StrictFloat, StrictInt, ValidationError, field_validator, model_validator
 
 from ..carriers.base import Address
+from ..cold_placement import ColdPlacement
 from ..errors import ConfigError
-from ..topology import TablePolicy, Topology
+from ..topology import FIRST_FORMAT, FORMAT, TablePolicy, Topology
 from . import defaults
 from .backups import BackupConfig
 from .cold_tier import ColdConfig, SinkConfig
@@ -159,6 +160,7 @@ class Config(Section):
     ) -> Topology:
         """Create the topology of a cluster with this configuration. The arguments are what it does not contain."""
         tables, default_table = table_policies(self)
+        prefix = self.cold.prefix
         return Topology(
             cluster_id=cluster_id,
             namespace=namespace,
@@ -174,6 +176,8 @@ class Config(Section):
             default_table=default_table,
             addresses=addresses,
             secret=secret,
+            format=FIRST_FORMAT if prefix is None else FORMAT,
+            cold_placements=() if prefix is None else (ColdPlacement(0, self.cold.groups, prefix),),
         )
 
     def replacing(self, kept: Config) -> Config:

@@ -3,7 +3,8 @@
 Data is stored on the disks of one machine, so a node is placed once, for good. The Router keeps the decisions; only
 nodes without a place get one. Replica r of group g is placed in zone number (g + r) modulo the number of zones: the
 replicas of a group are in different zones, and over several groups each zone gets an equal share of all replica
-numbers. Cache nodes are distributed in the same way.
+numbers. Nodes without data (cache nodes, and cold nodes of an object store) are distributed in the same way, and run on
+any machine of their zone.
 
 Within a zone a node goes to the machine with the fewest nodes of its tier. Machines are identified by a label that is
 the same after each restart (`zones.host_label`); without one a zone has a single machine.
@@ -11,7 +12,7 @@ the same after each restart (`zones.host_label`); without one a zone has a singl
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -44,21 +45,27 @@ def machines_of(zones: ZonesConfig, labels: Iterable[Mapping[str, str]]) -> list
 
 
 def place_nodes(
-    zones: ZonesConfig, nodes: Sequence[str], machines: Iterable[NodePlace], placed: Mapping[str, NodePlace]
+    zones: ZonesConfig,
+    nodes: Sequence[str],
+    machines: Iterable[NodePlace],
+    placed: Mapping[str, NodePlace],
+    in_object_store: Collection[str] = (),
 ) -> dict[str, NodePlace]:
     """Return the place of each of `nodes` (`TIER-GROUP-NUMBER`): that of `placed`, or a new one on one of `machines`.
 
-    Raises ConfigError if a required zone has no machine, or two that can't be distinguished, and if two
-    replicas of a group would share a zone (unless `zones.allow_shared_zones`).
+    `in_object_store`: the cold nodes that have no data. Raises ConfigError if a required zone has no machine, or two
+    that can't be distinguished, and if two replicas of a group would share a zone (unless `zones.allow_shared_zones`).
     """
     for_caches = list(machines)
     for_data = [machine for machine in for_caches if machine.host or zones.host_label is None]
     places = {node: placed[node] for node in nodes if node in placed}
     for node, place in places.items():
-        if zones.host_label is not None and not place.host and _tier(node) != CACHE:
+        if node in in_object_store:
+            places[node] = NodePlace(place.zone)  # an earlier node of this name may have had disks
+        elif zones.host_label is not None and not place.host and _tier(node) != CACHE:
             places[node] = NodePlace(place.zone, _only_host(node, place.zone, zones, for_data))
     for node in nodes:
-        if node not in places and _tier(node) == CACHE:
+        if node not in places and (_tier(node) == CACHE or node in in_object_store):
             places[node] = NodePlace(_zone_of(node, zones, for_caches))
         elif node not in places:
             zone = _zone_of(node, zones, for_data)

@@ -29,6 +29,8 @@ MAX_VALUE_CHARS = 80
 TAG = "\0"
 """Begins the name of each alternative form of a field. Places of errors contain these names; YAML can't."""
 
+_MAY_BE_SECRET = re.compile(r"cold\.\w*(ur[il]|endpoint|region|key|secret|token|password|credential).*", re.IGNORECASE)
+
 FieldPath = tuple[str | int, ...]
 
 
@@ -156,7 +158,8 @@ def _describe(document: ConfigDocument, model: type[BaseModel], problem: dict[st
     expected = f"write {_expected(info)} ({info.description})" if info else message
     if kind == "missing":
         return f"{document.at(place)}: {_dotted(place)} is missing: {expected}"
-    subject = f"{document.at(place)}: {_dotted(place)} = {_shown(document.value(place, problem['input']))}: "
+    value = "***" if _MAY_BE_SECRET.fullmatch(_dotted(place)) else _shown(document.value(place, problem["input"]))
+    subject = f"{document.at(place)}: {_dotted(place)} = {value}: "
     if kind == "extra_forbidden":
         return subject + _unknown_field(model, place)
     if isinstance(problem["input"], dict | BaseModel):  # a whole section: the message of the check names the field

@@ -186,7 +186,7 @@ class _BlockMover:
         run = self._run
         topology = run.view.routing.topology
         assert topology.cold_growth is not None, "this run has not been stopped"
-        leaving = range(topology.cold_growth.goal, topology.cold_groups)
+        leaving = [group for group in topology.all_cold_groups if topology.is_leaving(group)]
         if not leaving:
             return True
         # In this order: a node that takes no new file and has none will never have one.

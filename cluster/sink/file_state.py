@@ -161,7 +161,7 @@ def files_on_disks(run: SinkRun) -> Script[tuple[dict[str, int], list[str]]]:
     files: dict[str, int] = {}
     unlisted: list[str] = []
     timeout_s = run.settings.call_timeout_s
-    for group in range(run.view.routing.topology.used_cold_groups):
+    for group in run.view.routing.topology.used_cold_groups:
         nodes = run.cold_nodes(group)
         answers = yield [Call(node, FileRemove([], run.epoch.number, partial=True), timeout_s) for node in nodes]
         refused = _refusals(nodes, answers)

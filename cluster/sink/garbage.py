@@ -245,7 +245,7 @@ class GarbageCollector:
 
     def _remove_orphans(self) -> Script[None]:
         """Remove unnamed files of runs that did not end, and drop the runs that have nothing left to judge."""
-        groups = range(self._run.view.routing.topology.used_cold_groups)
+        groups = self._run.view.routing.topology.used_cold_groups
         fenced_groups = yield from announce(self._run, groups)
         open_runs = set() if fenced_groups >= set(groups) else {run.prefix for run in self._unclean}
         for group in sorted(fenced_groups):
@@ -281,7 +281,7 @@ class GarbageCollector:
         Return whether there is no file at all.
         """
         run = self._run
-        groups = range(run.view.routing.topology.used_cold_groups)
+        groups = run.view.routing.topology.used_cold_groups
         fenced_groups = yield from announce(run, groups)
         is_complete = fenced_groups >= set(groups)
         listed: dict[str, tuple[int, ListedFile]] = {}
@@ -368,7 +368,8 @@ def _take_notes(run: SinkRun, garbage: GarbageCollector, timeline: bytes) -> Scr
     while (page := (yield from _read_notes(run, timeline, before))).items:
         files = {item.id.decode(): int(item.value) for item in page.items}
         # A cold group is only removed when it has no files.
-        gone = [name for name, group in files.items() if group >= run.view.routing.topology.used_cold_groups]
+        used = run.view.routing.topology.used_cold_groups
+        gone = [name for name, group in files.items() if group not in used]
         for name in gone:
             del files[name]
         found = yield from inspect_files(run, files, fenced=False)

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from timetier.actors.router.state import FIRST_FORMAT, FORMAT, RouterState
+from timetier.actors.router.state import RouterState
 from timetier.cluster.carriers.base import Address
 from timetier.cluster.config.model import Config, load_config
 from timetier.cluster.config.placement import NodePlace
@@ -19,6 +19,7 @@ from timetier.cluster.rebalancing import Rebalancing, moving_buckets
 from timetier.cluster.routing import Routing
 from timetier.cluster.scaling.placement_log import to_groups, turned_back
 from timetier.cluster.static_map import load_map
+from timetier.cluster.topology import FIRST_FORMAT, FORMAT, SCALED_FORMAT
 
 BUCKETS = 512
 MAP = load_map(BUCKETS)
@@ -186,10 +187,10 @@ def test_the_format_stays_the_first_one_until_the_number_of_groups_changes(state
     state.publish_cache_nodes(2)
     assert (stored_format(tmp_path), state.topology().format) == (FIRST_FORMAT, FIRST_FORMAT)
     state.admit_storage_groups(2, [])
-    assert (stored_format(tmp_path), state.topology().format) == (FORMAT, FORMAT)
+    assert (stored_format(tmp_path), state.topology().format) == (SCALED_FORMAT, SCALED_FORMAT)
     for growth in [*growing(), *shrinking(9)]:
         state.publish_growth(growth)
-    assert stored_format(tmp_path) == FORMAT, "one group again, but a version of its own for the placement"
+    assert stored_format(tmp_path) == SCALED_FORMAT, "one group again, but a version of its own for the placement"
 
 
 def rewrite(folder: Path, **changes: object) -> None:

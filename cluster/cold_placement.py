@@ -1,0 +1,89 @@
+"""Where cold groups store their files: on disks, or under a prefix in an object store (*pure*).
+
+A cluster at rest has one placement. While its blocks move to another store it has two, whose groups have different
+numbers: links name the group, and so the store.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+
+import msgspec
+
+_MAX_CHARS = 512  # keys of objects have up to 1,024 bytes
+_URL = re.compile(r"(s3|gs|az)://[A-Za-z0-9][\w.-]*(/(?!\.\.?(/|$))[\w.=+-]+)*", re.ASCII)
+_ENDPOINT = re.compile(r"https?://([\w.-]+|\[[0-9A-Fa-f:.]+\])(:\d{1,5})?(/[\w.-]+)*", re.ASCII)
+_REGION = re.compile(r"[A-Za-z0-9][\w-]{0,63}", re.ASCII)
+_NO_CREDENTIALS = "without credentials, which the nodes take from their environment"
+
+
+class ObjectPrefix(msgspec.Struct, frozen=True):
+    """A prefix in an object store. It never contains credentials, so it may be shown.
+
+    `url`: such as `s3://bucket/prefix`, without a slash at its end. `endpoint`, `region`: "" for the client's default.
+    """
+
+    url: str
+    endpoint: str = ""
+    region: str = ""
+
+    def overlaps(self, other: ObjectPrefix) -> bool:
+        """Return whether both may contain the same object: two endpoints can be names of one server."""
+        return f"{self.url}/".startswith(f"{other.url}/") or other.url.startswith(f"{self.url}/")
+
+
+class ColdPlacement(msgspec.Struct, frozen=True):
+    """Cold groups with consecutive numbers from `start`. `prefix`: where they store; None: on their nodes' disks."""
+
+    start: int
+    groups: int
+    prefix: ObjectPrefix | None = None
+
+    @property
+    def numbers(self) -> range:
+        return range(self.start, self.start + self.groups)
+
+
+def lowest_free(taken: Iterable[int], groups: int) -> int:
+    """Return the first of the lowest `groups` consecutive numbers that are not taken."""
+    start = 0
+    for number in sorted(taken):
+        if start <= number < start + groups:
+            start = number + 1
+    return start
+
+
+def name_of(prefix: ObjectPrefix | None) -> str:
+    """Return where cold groups store, for a message."""
+    return "disks" if prefix is None else prefix.url
+
+
+# The errors below never quote the text, which may hold credentials.
+
+
+def checked_url(url: str) -> str:
+    """Return the URL of a prefix in its normal form. Raises ValueError."""
+    return _checked(
+        _URL,
+        url,
+        f"write s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or az://CONTAINER/PREFIX, with letters, digits and ._=+- in "
+        f"names, and {_NO_CREDENTIALS}",
+    )
+
+
+def checked_endpoint(endpoint: str) -> str:
+    """Return the address of a server in its normal form. Raises ValueError."""
+    return _checked(_ENDPOINT, endpoint, f"write https://HOST:PORT or http://HOST:PORT, {_NO_CREDENTIALS}")
+
+
+def checked_region(region: str) -> str:
+    """Return the name of a region. Raises ValueError."""
+    return _checked(_REGION, region, "write a name such as eu-west-1")
+
+
+def _checked(pattern: re.Pattern[str], text: str, remedy: str) -> str:
+    text = text.removesuffix("/")
+    if len(text) > _MAX_CHARS or not pattern.fullmatch(text):
+        raise ValueError(remedy)
+    return text
