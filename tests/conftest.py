@@ -21,6 +21,8 @@ from pathlib import Path
 import hypothesis
 import pytest
 from hypothesis.internal.conjecture import providers
+from servers.faulty_proxy import Proxy, faulty_proxy
+from servers.minio_server import ENVIRONMENT, Minio, serve_minio
 from timetier.actors.runtime.local_ray import LocalRay, start_local_ray, stop_local_ray, use_local_ray
 from timetier.actors.runtime.processes import process_family
 from timetier.cluster.support.system_calls import usable_cpus
@@ -34,6 +36,11 @@ hypothesis.settings.load_profile("fixed")
 _FOLDER = Path(tempfile.mkdtemp(prefix="tt"))
 use_local_ray(_FOLDER)
 
+# Every process of the tests has dummy keys: none uses those of a real cloud, or asks a metadata service for some.
+for _name in [name for name in os.environ if name.startswith("AWS_")]:
+    del os.environ[_name]
+os.environ.update(ENVIRONMENT, AWS_EC2_METADATA_DISABLED="true")
+
 # The tests start hundreds of Python processes, and compiling what they import is most of what each of them does.
 if sys.dont_write_bytecode:
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
@@ -43,7 +50,7 @@ if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:  # by a shell that runs th
     signal.signal(signal.SIGINT, signal.default_int_handler)  # the commands that they start and interrupt
 
 _ZONES = "tests/actors/control/test_zones.py"  # has a Ray of its own
-_LONG = ("browser", "prometheus", "native")
+_LONG = ("browser", "prometheus", "minio", "native")
 # Groups of tests: what takes longest begins first.
 _FIRST = ("tests/test_real_cluster.py", "ray", _ZONES, "tests/simulation/", "tests/cluster/")
 
@@ -82,6 +89,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
         path = item.nodeid.partition("::")[0]
         with_ray = "local_ray" in getattr(item, "fixturenames", ())
+        if "minio" in getattr(item, "fixturenames", ()):
+            item.add_marker(pytest.mark.minio)
         if with_ray or any(item.get_closest_marker(name) for name in _LONG):
             item.add_marker(pytest.mark.long)
         with_ray = with_ray or (path.startswith("tests/actors/") and path != _ZONES)
@@ -136,6 +145,20 @@ def ray_session(local_ray: LocalRay) -> Iterator[None]:
         ray.init(local_ray.address, log_to_driver=False, configure_logging=False)
     yield
     ray.shutdown()
+
+
+@pytest.fixture(scope="session")
+def minio() -> Iterator[Minio]:
+    """A real S3 server. Each test takes a prefix of its own: `minio.new_url()`."""
+    with tempfile.TemporaryDirectory(prefix="minio") as folder, serve_minio(Path(folder)) as server:
+        yield server
+
+
+@pytest.fixture
+def minio_proxy(minio: Minio) -> Iterator[Proxy]:
+    """Another endpoint of that server, which counts requests and can be made slow or broken."""
+    with faulty_proxy(minio.port) as proxy:
+        yield proxy
 
 
 @pytest.fixture
