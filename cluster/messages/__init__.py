@@ -39,6 +39,7 @@ from .feeds import *
 from .inspection import *
 from .native import decode_answer
 from .owners import *
+from .ownership import *
 from .peers import *
 from .readers import *
 from .rebalancing import *

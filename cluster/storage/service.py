@@ -28,6 +28,7 @@ from ..messages import (
     ApplyRebalancing,
     AskAccepted,
     AskCompactionTurn,
+    AskFolderStamp,
     AskLives,
     AskMoving,
     AskReads,
@@ -40,6 +41,7 @@ from ..messages import (
     Check,
     CopyEntries,
     Fetch,
+    FolderStamp,
     Lives,
     Message,
     PeerBatch,
@@ -77,6 +79,7 @@ from .data_folder import DataFolder, OpenEngine, remove_engine, rocks_opener
 from .disk_space import DiskSpace
 from .file_purger import FilePurger
 from .flusher import IN_PLACE_S
+from .folder_stamp import folder_stamp
 from .life_cycle import REOPEN_S, LifeCycle
 from .pending_requests import weight
 from .restore_gate import RestoreGate, is_refused
@@ -136,6 +139,7 @@ class StorageService:
         versions: VersionMemory | None = None,
         flush_in_place_s: float = IN_PLACE_S,
         erase_within_s: float = defaults.ERASE_WITHIN_S,
+        folder_stamp: Callable[[Path], str] = folder_stamp,
     ) -> None:
         """Create the service; `start` opens its data.
 
@@ -165,6 +169,7 @@ class StorageService:
         self._versions = versions or PrivateVersions(config.version_cache_mb << 20)
         self._random = random.Random(seed)
         self._wall_us = wall_us
+        self._folder_stamp = folder_stamp
         self._settings = settings_of(config)
         self._reader = _new_reader(node, self._random.getrandbits(32), wall_us)
         self._quarantine = Quarantine()
@@ -221,6 +226,8 @@ class StorageService:
         match message:
             case AskLives():
                 return self._lives()
+            case AskFolderStamp():
+                return FolderStamp(self._folder_stamp(self._node.identity.folder))
             case AskRestore():
                 replica = self._require_replica()
                 replica.require_voting()

@@ -1,0 +1,55 @@
+"""The two objects that name the owner of a prefix, as a cold node reads and writes them; see `sink/ownership.py`."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+import msgspec
+
+from ..errors import InvalidRequest, Unavailable
+from ..messages import AskMarkers, Marker, Markers, Pong, PutMarker
+from .store import NoSuchKey, ObjectStore
+
+MARKER_KEYS = {1: "owner-1.json", 2: "owner-2.json"}
+OWNER_REASON = "owner"
+"""Field `reason` of Unavailable if the sender may not write or remove: no other node will decide otherwise."""
+
+_MAX_BYTES = 4_096
+
+
+async def require_owner(store: ObjectStore, url: str, tokens: Collection[str]) -> None:
+    """Raise Unavailable unless both markers have one of these tokens.
+
+    Call it for each message, after it has arrived. Then its sender chose what to remove while it was the owner, and
+    the removal can't hit an object of a later owner, however late it is carried out. So no clock is involved.
+    """
+    found = await _read(store)
+    if len(found) < len(MARKER_KEYS) or any(marker.token not in tokens for marker in found):
+        message = f"this run may not write or remove under {url}: another run or cluster has claimed it"
+        raise Unavailable(message, reason=OWNER_REASON)
+
+
+async def answer_markers(store: ObjectStore, message: AskMarkers | PutMarker) -> Markers | Pong:
+    """Carry out a request about the markers. Raises Unavailable, InvalidRequest."""
+    if isinstance(message, PutMarker):
+        if message.number not in MARKER_KEYS:
+            raise InvalidRequest(f"number={message.number}: a marker has the number 1 or 2")
+        await store.put(MARKER_KEYS[message.number], msgspec.json.encode(message.marker))
+        return Pong()
+    if found := await _read(store):
+        return Markers(found)
+    if all(one.name.startswith("probe/") for one in await store.list("")):  # what `up` tries, or has left behind
+        return Markers([], is_vacant=True)
+    return Markers(await _read(store))  # the listing may show a claim that has been made meanwhile
+
+
+async def _read(store: ObjectStore) -> list[Marker]:
+    found = []
+    for key in MARKER_KEYS.values():
+        try:
+            found.append(msgspec.json.decode((await store.get(key, 0, _MAX_BYTES)).data, type=Marker))
+        except NoSuchKey:
+            continue
+        except (msgspec.MsgspecError, ValueError):
+            found.append(Marker(""))  # nobody has this token
+    return found

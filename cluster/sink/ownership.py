@@ -1,0 +1,229 @@
+"""Which cluster may write and remove under a prefix in an object store. *Pure* (scripts, see `effects.py`).
+
+A copy of a data folder has the cluster's id and links, so its sink would remove the original's newer objects. A cluster
+owns a prefix only if both of these hold:
+
+- **Its folders are the recorded ones.** A Paxos record has the stamps of the folders of storage group 0, which a copy
+  of their files does not keep. A majority must match. While it does, the others are recorded anew, so that machines can
+  be replaced one after the other.
+- **The two markers under the prefix have its tokens.** Each run records a new token, and then writes it there. That
+  shuts out what keeps the stamps: clones of whole disks, and old copies put back in place. Until the original's next
+  run nothing tells them from it, and whoever runs first stays the owner.
+
+No PUT is conditional. A claim writes the first marker, reads the second, writes the second, and reads the first: the
+splitter of Lamport ("A fast mutual exclusion algorithm", 1987). Of claims that overlap at most one succeeds, and one
+PUT that arrives late can leave the prefix without an owner, but never gives it to a loser. Nodes compare the markers
+with the tokens in each message that writes or removes (`objects/markers.py`).
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from ..client.transport.read_requests import ReadQueries
+from ..client.transport.reads_and_writes import WriteRequest, read_items, write
+from ..cold_placement import name_of
+from ..errors import ProtocolError, Rejected, TimeTierError, Unavailable
+from ..keys import item_key, timeline_key
+from ..messages import PUT, AskFolderStamp, AskMarkers, FolderStamp, Marker, Markers, Pong, PutMarker
+from ..scripting.effects import Call, CallFailed, Script, Sleep, reason_of
+from ..scripting.view import View
+from .settings import SinkSettings
+
+MAX_TOKENS = 16  # earlier ones count, too, since their PUTs may arrive late
+MAX_PREFIXES = 8
+_KEY = item_key(0, b"claims")
+
+
+class NotOwner(Rejected):
+    """This cluster surely does not own the prefix. The message says why, and what to do."""
+
+
+class _Claim(msgspec.Struct, frozen=True):
+    """The record of one prefix. `tokens`: newest first. `stamps`: by replica, "" if unknown."""
+
+    tokens: list[str] = []
+    stamps: list[str] = []
+
+
+# ---------------------------------------------------------------- claims
+
+
+def claim_prefix(view: View, settings: SinkSettings, group: int, *, adopt: bool = False) -> Script[list[str]]:
+    """Advance the token of a cold group's prefix, or claim an empty one. Return the tokens for writes and removals.
+
+    `adopt`: take it from whoever owns it. Raises NotOwner; Unavailable if that can't be decided now.
+    """
+    url = name_of(view.routing.topology.prefix_of(group))
+    failure = "it was not tried"
+    for attempt in range(settings.attempts):
+        if attempt:
+            yield Sleep(settings.back_off_s * 2**attempt * view.random.random())
+        node, markers = yield from _read_markers(view, settings, group)
+        claims, version = yield from _read_claims(view, settings)  # afterwards: it has each own token that was seen
+        stamps = yield from _read_stamps(view, settings)
+        last = claims.pop(url, _Claim())
+        if not (adopt or markers.is_vacant):
+            _require_own(view, url, markers, last, stamps)
+        elif adopt or not _is_majority(_matches(last.stamps, stamps), stamps):
+            last = _Claim()  # its tokens may be the original's
+        seen = [marker.token for marker in markers.found if marker.token in last.tokens]
+        tokens = list(dict.fromkeys([view.random.randbytes(16).hex(), *seen, *last.tokens]))[:MAX_TOKENS]
+        claim = _Claim(tokens, _updated(last.stamps, stamps))
+        failure = yield from _write_claims(view, settings, {url: claim, **claims}, version)
+        failure = failure or (yield from _write_markers(view, settings, node, claim, adopt))
+        if not failure:
+            return tokens
+    raise Unavailable(f"{url} can't be claimed: {failure}")
+
+
+def check_prefix(view: View, settings: SinkSettings, group: int) -> Script[None]:
+    """Like `claim_prefix`, but leave the token as it is, so that a run in progress goes on."""
+    _, markers = yield from _read_markers(view, settings, group)
+    if markers.is_vacant:
+        yield from claim_prefix(view, settings, group)
+        return
+    url = name_of(view.routing.topology.prefix_of(group))
+    claims, _ = yield from _read_claims(view, settings)
+    _require_own(view, url, markers, claims.get(url, _Claim()), (yield from _read_stamps(view, settings)))
+
+
+def tokens_while_closed(view: View, settings: SinkSettings, group: int) -> Script[list[str]]:
+    """Return the tokens of the last claim, if these folders made it. Raises as `claim_prefix`.
+
+    For a restore, during which the record can't be read. It has claimed the prefix before, and removes nothing.
+    """
+    _, markers = yield from _read_markers(view, settings, group)
+    stamps = yield from _read_stamps(view, settings)
+    topology = view.routing.topology
+    tokens = [marker.token for marker in markers.found if marker.cluster_id == topology.cluster_id]
+    for marker in markers.found or [Marker("")]:
+        _require_own(view, name_of(topology.prefix_of(group)), markers, _Claim(tokens, marker.stamps), stamps)
+    return tokens
+
+
+def follow_folders(view: View, settings: SinkSettings) -> Script[bool]:
+    """Record the stamps of replaced folders. Return whether all nodes told theirs. Raises Unavailable."""
+    claims, version = yield from _read_claims(view, settings)
+    stamps = yield from _read_stamps(view, settings)
+    followed = {
+        url: _Claim(claim.tokens, _updated(claim.stamps, stamps))
+        for url, claim in claims.items()
+        if _is_majority(_matches(claim.stamps, stamps), stamps)
+    }
+    wanted = claims | followed
+    if wanted != claims and (failure := (yield from _write_claims(view, settings, wanted, version))):
+        raise Unavailable(failure)
+    return all(stamps)
+
+
+def _require_own(view: View, url: str, markers: Markers, claim: _Claim, stamps: list[str]) -> None:
+    """Raise NotOwner, or Unavailable if it depends on a node that is silent."""
+    other = next((marker for marker in markers.found if marker.token not in claim.tokens), None)
+    matches = _matches(claim.stamps, stamps)
+    if not markers.found:
+        why = "it has objects, but no marker of their owner"
+    elif other is not None and not other.token:
+        why = "the marker of its owner is damaged"
+    elif other is not None and other.cluster_id != view.routing.topology.cluster_id:
+        why = f"it belongs to cluster {other.cluster_id[:32]!r} of namespace {other.namespace[:64]!r}"
+    elif not _is_majority(matches + stamps.count(""), stamps):
+        why = "its data folders are not those of the owner: they were copied or moved"
+    elif other is not None:
+        why = "another copy of this cluster has claimed it, or its data folders were put back"
+    elif not _is_majority(matches, stamps):
+        raise Unavailable(f"the owner of {url} is unknown while a node of storage group 0 is away")
+    else:
+        return
+    raise NotOwner(
+        f"this cluster does not own {url}, so it only reads there ({why}): give it an empty prefix by `timetier scale "
+        "--cold-url`, or, if no other cluster needs these objects, run `timetier adopt`"
+    )
+
+
+# ---------------------------------------------------------------- markers
+
+
+def _read_markers(view: View, settings: SinkSettings, group: int) -> Script[tuple[str, Markers]]:
+    """Return the markers, and the node that has read them. Raises Unavailable."""
+    topology, reasons = view.routing.topology, []
+    for node in sorted(topology.cold_nodes(group), key=view.is_suspect):
+        (answer,) = yield [Call(node, AskMarkers(), settings.call_timeout_s)]
+        if isinstance(answer, Markers):
+            return node, answer
+        if isinstance(answer, CallFailed):
+            view.suspect(node)
+        reasons.append(reason_of(answer))
+    url = name_of(topology.prefix_of(group))
+    raise Unavailable(f"the owner of {url} is unknown: {'; '.join(dict.fromkeys(reasons))}")
+
+
+def _write_markers(view: View, settings: SinkSettings, node: str, claim: _Claim, adopt: bool) -> Script[str]:
+    """Pass the splitter with the newest token. Return why that failed, else "". No PUT is sent twice."""
+    topology = view.routing.topology
+    marker = Marker(claim.tokens[0], topology.cluster_id, topology.namespace, claim.stamps)
+    for number in (1, 2):
+        (answer,) = yield [Call(node, PutMarker(number, marker), settings.call_timeout_s)]
+        if isinstance(answer, Pong):
+            (answer,) = yield [Call(node, AskMarkers(), settings.call_timeout_s)]
+        if not isinstance(answer, Markers):
+            view.suspect(node)
+            return f"{node}: {reason_of(answer)}"
+        if number == 1:
+            passes = adopt or all(found.token in claim.tokens for found in answer.found)
+        else:
+            passes = answer.found == [marker, marker]
+        if not passes:
+            return "another run or cluster is claiming it"
+    return ""
+
+
+# ---------------------------------------------------------------- stamps
+
+
+def _read_stamps(view: View, settings: SinkSettings) -> Script[list[str]]:
+    """Return the stamps by replica, "" for a node that is silent. Raises Unavailable without a majority."""
+    answers = yield [Call(node, AskFolderStamp(), settings.call_timeout_s) for node in view.routing.storage_nodes(0)]
+    stamps = [answer.text if isinstance(answer, FolderStamp) else "" for answer in answers]
+    if not _is_majority(len(stamps) - stamps.count(""), stamps):
+        raise Unavailable(f"storage group 0 does not identify its folders: {reason_of(answers[stamps.index('')])}")
+    return stamps
+
+
+def _matches(recorded: list[str], stamps: list[str]) -> int:
+    return sum(old == new != "" for old, new in zip(recorded, stamps, strict=False))
+
+
+def _is_majority(count: int, stamps: list[str]) -> bool:
+    return 2 * count > len(stamps)
+
+
+def _updated(recorded: list[str], stamps: list[str]) -> list[str]:
+    return [new or old for old, new in zip(recorded or stamps, stamps, strict=True)]
+
+
+# ---------------------------------------------------------------- the record
+
+
+def _timeline(view: View) -> bytes:
+    return timeline_key(b"_timetier", b"prefixes", view.routing.topology.buckets)
+
+
+def _read_claims(view: View, settings: SinkSettings) -> Script[tuple[dict[str, _Claim], int]]:
+    """Return the claims by URL, latest first, and the record's version. Raises Unavailable, ProtocolError."""
+    results = yield from read_items(view, ReadQueries([_timeline(view)], [_KEY]), settings.write_timeout_s)
+    if results.errors:
+        raise Unavailable(f"the record of owned prefixes can't be read: {results.errors[0].message}")
+    (item,) = results.items
+    try:
+        return msgspec.json.decode(b"{}" if item is None else item.value, type=dict[str, _Claim]), results.versions[0]
+    except msgspec.MsgspecError as error:
+        raise ProtocolError(f"malformed record of owned prefixes: {error}") from None
+
+
+def _write_claims(view: View, settings: SinkSettings, claims: dict[str, _Claim], version: int) -> Script[str]:
+    """Replace this version of the record. Return why that failed or may have, else ""."""
+    value = msgspec.json.encode(dict(list(claims.items())[:MAX_PREFIXES]))
+    request = WriteRequest(_timeline(view), bytes((PUT,)), [_KEY], [value], if_version=version)
+    (outcome,) = yield from write(view, [request], settings.write_timeout_s)
+    return f"its record can't be written: {outcome.message}" if isinstance(outcome, TimeTierError) else ""
