@@ -124,8 +124,9 @@ def _paused_moves(reports: _Reports) -> _Alarms:
 def _router(reports: _Reports) -> _Alarms:
     if reports.router.get("state", SERVING) not in SERVING_STATES:
         yield reports.router["node"], _describe(reports.router)
-    if alarm := reports.router.get("copies", {}).get("alarm", ""):
-        yield reports.router["node"], alarm
+    for part in ("copies", "prefix"):
+        if alarm := reports.router.get(part, {}).get("alarm", ""):
+            yield reports.router["node"], alarm
 
 
 def _autoscaler(reports: _Reports) -> _Alarms:

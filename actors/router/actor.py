@@ -153,6 +153,8 @@ class Router:
         self._is_working = True
         self._sinks.begin()
         self._backups.begin()
+        if self._storage is not None:
+            self._spawn(self._storage.prefixes.keep_checking())
         self._supervise_moves()
 
     async def hello(self) -> dict[str, Any]:
@@ -230,6 +232,8 @@ class Router:
             raise InvalidRequest(f"malformed address: {error}") from None
         if state.register(parsed):
             await self._notify()
+        if self._storage is not None:
+            self._storage.prefixes.note_start(parsed.name)
         return state.epoch
 
     async def admit_cache_nodes(self, count: int, machines: Sequence[NodePlace]) -> dict[str, NodePlace]:
@@ -293,6 +297,11 @@ class Router:
             state.change_cold(orders[what])
 
         await self._commit(change)
+
+    async def check_prefixes(self) -> dict[str, str]:
+        """Return why the cluster does not own its prefixes in object stores; see `PrefixWatch.check`."""
+        await self._confirmed()
+        return {} if self._storage is None else await self._storage.prefixes.check()
 
     async def finish_cold(self, version: int) -> bool:
         """Record that this version of the cold rebalancing is complete; see `RouterState.finish_cold`."""
@@ -427,6 +436,7 @@ class Router:
             "restoring": None if topology.restoring is None else msgspec.to_builtins(topology.restoring),
             "places": {node: msgspec.to_builtins(place) for node, place in state.places.items()},
             "copies": {"current": [], "alarm": ""} if self._copies is None else self._copies.status(),
+            "prefix": {"alarm": "" if self._storage is None else self._storage.prefixes.alarm},
             "runs": state.runs,
             "sink": self._sinks.status(),
             "backup": self._backups.status(),

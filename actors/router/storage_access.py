@@ -1,5 +1,5 @@
-"""The Router's own two tasks in the storage tier: find items that are overdue for the sink, and finish the steps of a
-bucket mover that has died.
+"""The Router's own tasks in the storage tier: find items that are overdue for the sink, finish the steps of a bucket
+mover that has died, and check who owns the cluster's prefixes (`prefix_watch.py`).
 
 The Router does not connect as a client does, because a client's first step is to look up the Router. It already has the
 topology, the secret and the configuration, so it calls the storage nodes directly.
@@ -26,6 +26,7 @@ from ...cluster.scripting.view import View, settings_of
 from ...cluster.sink.overdue import overdue_tables
 from ...cluster.topology import Topology
 from ..runtime.tls import client_tls
+from .prefix_watch import PrefixWatch
 from .state import RouterState
 from .stub import decode_topology
 
@@ -40,6 +41,7 @@ class StorageAccess:
     def __init__(self, state: RouterState, poll: Callable[[int, float], Awaitable[bytes | None]]) -> None:
         self._state = state
         self._poll = poll
+        self.prefixes = PrefixWatch(state.topology, self.connect)
 
     async def find_overdue(self, waited_s: float) -> list[str]:
         """Return the result of `overdue_tables`. Raises TimeTierError."""

@@ -36,7 +36,10 @@ _KEY = item_key(0, b"claims")
 
 
 class NotOwner(Rejected):
-    """This cluster surely does not own the prefix. The message says why, and what to do."""
+    """This cluster surely does not own the prefix. The message has `url`, `why`, and what to do."""
+
+    url: str = ""
+    why: str = ""
 
 
 class _Claim(msgspec.Struct, frozen=True):
@@ -137,7 +140,9 @@ def _require_own(view: View, url: str, markers: Markers, claim: _Claim, stamps: 
         return
     raise NotOwner(
         f"this cluster does not own {url}, so it only reads there ({why}): give it an empty prefix by `timetier scale "
-        "--cold-url`, or, if no other cluster needs these objects, run `timetier adopt`"
+        "--cold-url`, or, if no other cluster needs these objects, run `timetier adopt`",
+        url=url,
+        why=why,
     )
 
 

@@ -1,0 +1,70 @@
+"""The command that makes a cluster the owner of its prefix in an object store."""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+import click
+
+from ...cluster.errors import InvalidRequest, TimeTierError
+from .common import ClusterOptions, cluster_options, note, one_line, run_async, show
+
+if TYPE_CHECKING:
+    from ...cluster.scripting.effects import Script
+    from ...cluster.scripting.view import View
+    from ...cluster.sink.settings import SinkSettings
+
+
+@click.command()
+@click.option("--yes", is_flag=True, help="Don't ask for confirmation.")
+@cluster_options
+def adopt(yes: bool, cluster: ClusterOptions) -> None:
+    """Make this cluster the owner of its prefix.
+
+    Only the owner of a prefix in an object store writes and removes there. A cluster whose data folders were copied,
+    moved or put back only reads. Adopt the prefix if this cluster replaces the owner for good: its sink then removes
+    every cold file there that it has no link to. To keep both clusters, use `timetier scale --cold-url` instead.
+    """
+    if cluster.as_json and not yes:
+        raise click.UsageError("--json requires --yes")
+    cluster.enter()
+    from ...cluster.sink.ownership import NotOwner, check_prefix, claim_prefix
+
+    try:
+        url = run_async(_run(cluster.namespace, check_prefix))
+    except NotOwner as refusal:
+        url = refusal.url
+        note(one_line(f"this cluster does not own {url}: {refusal.why}", sys.stderr))
+    else:
+        show({"url": url, "adopted": False}, f"this cluster already owns {url}", as_json=cluster.as_json)
+        return
+    note(
+        "Once it does, its sink removes every cold file there that this cluster has no link to: all of them, if it is "
+        "a new cluster. The former owner then loses these items, and so do backups that only reference the files."
+    )
+    if not yes:
+        click.confirm(f"adopt {url}?", abort=True, err=True)
+    run_async(_run(cluster.namespace, lambda *arguments: claim_prefix(*arguments, adopt=True), url))
+    text = f"this cluster owns {url} now; `timetier sink --check-files` tells whether files are missing there"
+    show({"url": url, "adopted": True}, text, as_json=cluster.as_json)
+
+
+async def _run(namespace: str, script: Callable[[View, SinkSettings, int], Script[object]], agreed: str = "") -> str:
+    """Run a script on the prefix that gets new blocks, and return its URL. `agreed`: the URL that it must have."""
+    from ...actors.client.connection import connect_async
+    from ...cluster.scripting.drive import drive
+    from ...cluster.sink.settings import SinkSettings
+
+    async with await connect_async(namespace=namespace) as store:
+        topology = store.view.routing.topology
+        if topology.goal_prefix is None:
+            raise InvalidRequest("this cluster writes its cold files to disks: it has no prefix to adopt")
+        if agreed not in ("", topology.goal_prefix.url):
+            raise InvalidRequest(f"the cluster has begun to move away from {agreed}: nothing was adopted")
+        await drive(script(store.view, SinkSettings(), topology.goal_cold_groups.start), store.carrier)
+        with contextlib.suppress(TimeTierError):  # else the alarm ends a minute later
+            await store.router_call("check_prefixes")
+        return topology.goal_prefix.url
