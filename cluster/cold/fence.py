@@ -25,6 +25,14 @@ _MAX_BYTES = 64
 _WAIT_S = 30.0  # for work of earlier epochs to end
 
 
+def check_epoch(epoch: int, known: int) -> None:
+    """Raise VersionConflict if `known` is the later epoch."""
+    if epoch < known:
+        raise VersionConflict(
+            f"epoch {epoch} of the sink is outdated: a run with epoch {known} has begun", version=known
+        )
+
+
 class EpochFence:
     """Admits work by epoch. All methods block and may be called from several threads."""
 
@@ -71,11 +79,7 @@ class EpochFence:
                 raise Unavailable(
                     "an earlier run of the sink is still writing to a disk, which may hang", retry_after_s=1.0
                 )
-            known = self._known()  # a later one may have arrived meanwhile
-            if epoch < known:
-                raise VersionConflict(
-                    f"epoch {epoch} of the sink is outdated: a run with epoch {known} has begun", version=known
-                )
+            check_epoch(epoch, self._known())  # a later one may have arrived meanwhile
             self._at_work[epoch] = self._at_work.get(epoch, 0) + 1
 
     def _known(self) -> int:

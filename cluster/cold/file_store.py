@@ -56,9 +56,14 @@ class FileEntry(NamedTuple):
     age_s: int
 
 
+def is_name(file: str) -> bool:
+    """Return whether `file` is a valid file name."""
+    return _NAME.fullmatch(file) is not None and not file.endswith(_PART)
+
+
 def check_name(file: str) -> str:
     """Return `file` if it is a valid file name. Raises InvalidRequest."""
-    if not _NAME.fullmatch(file) or file.endswith(_PART):
+    if not is_name(file):
         raise InvalidRequest(f"file={file!r}: pass 1 to 128 of a-z 0-9 . _ -, beginning with a letter or digit")
     return file
 
@@ -239,7 +244,7 @@ class FileStore:
         under that name, a checksum that does not match), TooLarge, Unavailable (disk full or out).
         """
         target = self._set[disk]
-        _check_piece(check_name(file), offset, data)
+        check_piece(check_name(file), offset, data)
         with target.writing, target.work(f"write {file}"):
             target.require()
             part = self._part_for(target, file, offset)
@@ -353,15 +358,7 @@ class FileStore:
         Raises Corrupt, whose field `reason` is "missing" (no such file), "short" (the file ends too early) or
         "checksum"; InvalidRequest; Unavailable (the disk is out).
         """
-        data = self._read(file, offset, length, MAX_PIECE_BYTES)
-        if len(data) != length:
-            raise Corrupt(f"{file} is truncated: {len(data)} of {length} bytes at {offset}", reason="short")
-        found = checksum(data)
-        if found != crc:
-            raise Corrupt(
-                f"{file}: {length} bytes at {offset} have checksum {found:08x}, not {crc:08x}", reason="checksum"
-            )
-        return data
+        return check_block(file, offset, length, crc, self._read(file, offset, length))
 
     def cached_block(self, file: str, offset: int, length: int, crc: int) -> bytes | None:
         """Return the bytes of a block, checked, if the operating system has them in memory. Never waits for a disk.
@@ -378,17 +375,16 @@ class FileStore:
 
     def read_piece(self, file: str, offset: int, length: int) -> tuple[StoredFile, bytes]:
         """Return up to `length` bytes, unchecked, to copy a file. Raises as `read_block`."""
-        return self.find(file), self._read(file, offset, length, MAX_PIECE_BYTES)
+        return self.find(file), self._read(file, offset, length)
 
-    def _read(self, file: str, offset: int, length: int, most: int) -> bytes:
-        if offset < 0 or not 0 < length <= most:
-            raise InvalidRequest(f"{length} bytes at {offset}: pass an offset >= 0 and 1 to {most} bytes")
+    def _read(self, file: str, offset: int, length: int) -> bytes:
+        check_range(offset, length)
         disk = self._disk_of(file)
         try:
             with disk.work(f"read {file}", may_miss=True), self._system.open(disk.folder / file) as opened:
                 return opened.read(length, offset)
         except FileNotFoundError:
-            raise _missing(file, f"disk-{disk.ordinal}") from None
+            raise missing(file, f"on disk-{disk.ordinal}") from None
 
     def read_from_disk(self, file: str, offset: int, length: int) -> tuple[int, bytes]:
         """Return (actual size of the file, up to `length` bytes at `offset`).
@@ -404,7 +400,7 @@ class FileStore:
                 opened.forget()
                 return opened.facts().size, data
         except FileNotFoundError:
-            raise _missing(file, f"disk-{disk.ordinal}") from None
+            raise missing(file, f"on disk-{disk.ordinal}") from None
 
     def find(self, file: str) -> StoredFile:
         """Return where a file is stored.
@@ -418,7 +414,7 @@ class FileStore:
             out = [disk for disk in self.disks if disk.away is None or file in disk.away]
             if out:  # a disk that may come back with the file, rather than one that certainly lacks it
                 raise min(out, key=lambda disk: disk.state == DISK_REPLACING).out()
-        raise _missing(file, "any disk")
+        raise missing(file, "on any disk")
 
     def disk_of(self, file: str) -> int | None:
         """Return the ordinal of the disk that has a file, None if it can't be read."""
@@ -444,7 +440,7 @@ class FileStore:
             with disk.work(f"read {file}", may_miss=True), self._system.open(disk.folder / file) as opened:
                 layout = read_layout(lambda offset, length: opened.read(length, offset), opened.facts().size)
         except FileNotFoundError:
-            raise _missing(file, f"disk-{disk.ordinal}") from None
+            raise missing(file, f"on disk-{disk.ordinal}") from None
         layout.check_name(file)
         return stored, layout.file_index
 
@@ -565,7 +561,24 @@ class FileStore:
         return self._set[stored.disk if stored else disk % len(self.disks)]
 
 
-def _check_piece(file: str, offset: int, data: bytes) -> None:
+def check_range(offset: int, length: int) -> None:
+    """Raise InvalidRequest unless this much may be read at once."""
+    if offset < 0 or not 0 < length <= MAX_PIECE_BYTES:
+        raise InvalidRequest(f"{length} bytes at {offset}: pass an offset >= 0 and 1 to {MAX_PIECE_BYTES} bytes")
+
+
+def check_block(file: str, offset: int, length: int, crc: int, data: bytes) -> bytes:
+    """Return `data` if it is this block. Raises Corrupt with the reason "short" or "checksum"."""
+    if len(data) != length:
+        raise Corrupt(f"{file} is truncated: {len(data)} of {length} bytes at {offset}", reason="short")
+    found = checksum(data)
+    if found != crc:
+        raise Corrupt(f"{file}: {length} bytes at {offset} have checksum {found:08x}, not {crc:08x}", reason="checksum")
+    return data
+
+
+def check_piece(file: str, offset: int, data: bytes) -> None:
+    """Raise TooLarge or InvalidRequest unless this piece may be written."""
     if len(data) > MAX_PIECE_BYTES:
         raise TooLarge(f"a piece of {len(data)} bytes, the limit is {MAX_PIECE_BYTES}", limit=MAX_PIECE_BYTES)
     if not 0 <= offset <= MAX_FILE_BYTES - len(data):
@@ -576,8 +589,9 @@ def _part_path(disk: Disk, file: str) -> Path:
     return disk.folder / (check_name(file) + _PART)
 
 
-def _missing(file: str, place: str) -> Corrupt:
-    return Corrupt(f"{file} is missing on {place}", reason="missing")
+def missing(file: str, where: str) -> Corrupt:
+    """Return the error for a file that does not exist."""
+    return Corrupt(f"{file} is missing {where}", reason="missing")
 
 
 def _size_and_checksum(opened: OpenFile) -> tuple[int, int]:

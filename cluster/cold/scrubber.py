@@ -85,6 +85,20 @@ class ScrubRound(msgspec.Struct):
     compared: bool = False
     mb_per_s: float = 0.0
 
+    def progress(self, files: int, nbytes: int, mb_per_s: float) -> dict[str, Any]:
+        """Return the figures that `status` shows of a round in progress. `files`, `nbytes`: of all files."""
+        return {
+            "began_at": round(self.began_at, 3),
+            "files": self.files,
+            "files_total": max(files, self.files),
+            "bytes": self.nbytes,
+            "bytes_total": max(nbytes, self.nbytes),
+            "mb_per_s": round(mb_per_s, 3),
+            "found": self.found,
+            "repaired": self.repaired,
+            "errors": self.errors,
+        }
+
     def figures(self) -> dict[str, Any]:
         """Return the figures that `status` shows of a finished round."""
         return {
@@ -199,17 +213,7 @@ class Scrubber:
             "last": state.last.figures() if state.last else None,
         }
         if now is not None:
-            figures["round"] = {
-                "began_at": round(now.began_at, 3),
-                "files": now.files,
-                "files_total": max(files, now.files),
-                "bytes": now.nbytes,
-                "bytes_total": max(nbytes, now.nbytes),
-                "mb_per_s": round(self._speed(now), 3),
-                "found": now.found,
-                "repaired": now.repaired,
-                "errors": now.errors,
-            }
+            figures["round"] = now.progress(files, nbytes, self._speed(now))
         return figures
 
     # ------------------------------------------------------------ rounds

@@ -1,4 +1,4 @@
-"""A cold node: serves blocks, stores files, repairs itself from its peers.
+"""A cold node with disks: serves blocks, stores files, repairs itself from its peers.
 
 Disks are slow and may hang, so all I/O runs in threads, and each disk has its own, in lanes: reads share `read_threads`
 threads behind a bounded queue, everything else has one thread, so neither a long file nor another disk delays a read.
@@ -12,7 +12,6 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
-import math
 import time
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -20,22 +19,18 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from ..blocks.block import DecodedBlock, checksum, decode_block
-from ..blocks.block_cache import BlockCache
-from ..carriers.base import Carrier, Reply, call_fast_path
+from ..carriers.base import Carrier, call_fast_path
 from ..carriers.connection import host_id
 from ..config import defaults
 from ..errors import Corrupt, InvalidRequest, TimeTierError, Unavailable
 from ..messages import (
-    DISK_LEAVES,
     AskDisks,
     AskFilePaths,
     AskSpace,
-    BlockBytes,
     BlockRead,
     DiskList,
     DiskReplace,
     DiskRetry,
-    Disks,
     FileFacts,
     FileInfo,
     FileList,
@@ -43,7 +38,6 @@ from ..messages import (
     FilePiece,
     FileRead,
     FileRemove,
-    Files,
     FileWrite,
     FileWritten,
     Message,
@@ -53,14 +47,13 @@ from ..messages import (
     SpaceUsed,
     Status,
     StatusRequest,
-    pack_i64,
-    pack_u32,
 )
 from ..scripting.rate_limits import TokenBucket
 from ..support.background_work import LONGEST_DELAY_S, BackgroundWork
 from ..support.counters import Counters
 from ..support.folder_size import FolderSize, folder_size
 from ..topology import Topology
+from .base_service import FILE_OVERHEAD_BYTES, BaseColdService, Decoding, facts_of, listing_of
 from .disk import Disk
 from .disk_lanes import DiskLanes
 from .disk_manager import DiskManager
@@ -75,42 +68,20 @@ from .scrubber import Scrubber, ScrubSettings
 
 MAX_QUEUED_READS = 1_024
 MAX_QUEUED_WRITES = 64
-_LEAVING = "its cold group is to be removed"
 
 MAX_FILES = 2_000  # a disk with more is not walked for `AskSpace`: the node's index of files is used
 _DATA_SUFFIXES = (".arrow", ".part")
 _ROUNDING_BYTES = 2_048  # half a block of the file system
-_FILE_OVERHEAD_BYTES = 1_700  # of a file: its schema, twice
 
 logger = logging.getLogger(__name__)
 T = TypeVar("T")
 
 
-class _Decoding:
-    """A block that is being read. `until`: how long a caller waits for it. `waiting`: for rows of an owner."""
-
-    __slots__ = ("until", "waiting")
-
-    def __init__(self, until: float) -> None:
-        self.until = until
-        self.waiting: list[tuple[BlockRead, Reply]] = []
-
-    def fail(self, error: Exception) -> None:
-        for _, reply in self.waiting:
-            reply(error)
-
-
-def _part_of(block: DecodedBlock, message: BlockRead) -> BlockBytes:
-    part = block.columns_of(message.owner)
-    return BlockBytes(part, True, checksum(part))
-
-
-class ColdService:
+class ColdService(BaseColdService):
     """One replica of a cold group (see `cluster/service.py` for the methods).
 
     `folder`: its data folder, with a folder for each of its `disks`. `read_threads`: concurrent block reads.
-    `block_cache_bytes`: size of the cache of decoded blocks, which serves readers of other owners in the same blocks; 0
-    disables it. `scrub`: when all files are read and checked; None for never.
+    `scrub`: when all files are read and checked; None for never.
     """
 
     def __init__(
@@ -144,14 +115,11 @@ class ColdService:
         """
         if read_threads < 1:
             raise InvalidRequest(f"read_threads={read_threads}: pass 1 or more")
-        self.name = name
-        self.group = group
+        super().__init__(name, group, topology, counters, block_cache_bytes, clock)
         self.replica = replica
         self.folder = Path(folder)
-        self.topology = topology
         self.carrier = carrier
         self.disks = disks
-        self.counters = counters
         self._files = FileStore(
             self.folder,
             disks,
@@ -165,12 +133,8 @@ class ColdService:
         self._writes = DiskLanes(f"{name}-write", disks, 1, MAX_QUEUED_WRITES)
         self._epochs = EpochFence(files or SystemFiles(), self.folder)
         self._store: FileStore | None = None
-        self._decoded: BlockCache[DecodedBlock] = BlockCache(block_cache_bytes)
-        self._decoding: dict[tuple[str, int, int, int], _Decoding] = {}
         self._has_decoded = False  # a block, in this turn of the loop
-        self._clock = clock
         self._background = BackgroundWork(clock, counters)
-        self._state, self._reason = "starting", ""
         self._upkeep = DiskLanes(f"{name}-upkeep", disks, 1, MAX_QUEUED_WRITES)
         copying = TokenBucket((rebuild_mb_per_s or 0) * (1 << 20), clock())
         self.disk_manager = self._new_disk_manager(copying, disk_timeout_s, wall_s, on_whole)
@@ -246,10 +210,6 @@ class ColdService:
         for lane in (self._reads, self._writes, self._upkeep):
             await lane.close()
 
-    def update(self, topology: Topology) -> None:
-        """Use a new topology."""
-        self.topology = topology
-
     def status(self) -> dict[str, Any]:
         """Return state, files, bytes, queues and counters."""
         files, size = self._store.totals() if self._store is not None else (0, 0)
@@ -280,20 +240,6 @@ class ColdService:
 
     # ------------------------------------------------------------ requests
 
-    def begin(self, message: Message, reply: Reply) -> bool:
-        """Start to read one owner's part of a block. Return False for other messages. Raises what `handle` does."""
-        if not isinstance(message, BlockRead) or not message.owner:
-            return False
-        store = self._open_store()
-        self.counters.add("block_reads")
-        self._background.throttle.note_request(self._clock())
-        block = self._decoded.get(message.file, message.offset) or self._decode_cached(store, message)
-        if block is not None:
-            reply(_part_of(block, message))
-        else:
-            self._decode(store, message).waiting.append((message, reply))
-        return True
-
     async def handle(self, message: Message) -> Message | None:
         """Respond to one message. Raises InvalidRequest for one that is not for a cold node."""
         if isinstance(message, BlockRead):
@@ -310,7 +256,7 @@ class ColdService:
             async with self._background.job(LONGEST_DELAY_S):
                 return await self._write(store, message)
         if isinstance(message, FileList):
-            return await self._list(store, message)
+            return listing_of(*store.list_files(message.cursor))
         if isinstance(message, FileInfo):
             return await self._describe(store, message)
         if isinstance(message, FileRead):
@@ -322,7 +268,7 @@ class ColdService:
             self.scrubber.begin(message.mb_per_s)
             return Pong()
         if isinstance(message, AskDisks):
-            return self._disks()
+            return self._unless_leaving(self.disk_manager.answer())
         if isinstance(message, AskSpace):
             return await _space_used(self.folder, store.disks, self._reads)
         if isinstance(message, DiskList):
@@ -334,23 +280,15 @@ class ColdService:
         if isinstance(message, AskFilePaths):
             paths = [store.place(file) for file in message.files]
             return FilePaths(host_id(), [str(path) if path is not None else "" for path in paths])
-        raise InvalidRequest(f"{self.name} is a cold node: it does not support {type(message).__name__} messages")
+        raise self._unsupported(message)
 
     def _open_store(self) -> FileStore:
-        if self._store is None or self._state != "serving":
-            raise Unavailable(f"{self.name} does not serve: {self._reason or self._state}")
-        return self._store
+        self._require_serving()
+        return self._files
 
-    async def _read_block(self, message: BlockRead) -> BlockBytes:
-        """Return a whole block. Raises Corrupt, InvalidRequest, Unavailable."""
-        store = self._open_store()
-        self.counters.add("block_reads")
-        found: bytes | Corrupt | Unavailable
-        try:
-            found = await self._read_checked(store, message, bytes, _Decoding(self._deadline(message)))
-        except Corrupt as error:
-            found = error
-        return BlockBytes(self._result_or_raise(message, found))
+    def _at_hand(self, message: BlockRead) -> DecodedBlock | None:
+        self._background.throttle.note_request(self._clock())
+        return self._decoded.get(message.file, message.offset) or self._decode_cached(self._files, message)
 
     def _decode_cached(self, store: FileStore, message: BlockRead) -> DecodedBlock | None:
         """Decode a small block at once if that needs no disk, one per turn of the loop; others need a thread.
@@ -377,57 +315,25 @@ class ColdService:
     def _next_turn(self) -> None:
         self._has_decoded = False
 
-    def _decode(self, store: FileStore, message: BlockRead) -> _Decoding:
-        """Read and decode a block, without a task; concurrent requests for the same block share one read."""
-        place = message.file, message.offset, message.length, message.crc
-        until = self._deadline(message)
-        decoding = self._decoding.get(place)
-        if decoding is None:
-            decoding = _Decoding(until)
-            decode = partial(decode_block, format=message.format)
-            try:
-                answer = self._read_checked(store, message, decode, decoding)
-            except Corrupt as error:
-                self._result_or_raise(message, error)
-                raise
-            self._decoding[place] = decoding
-            answer.add_done_callback(partial(self._finish_decoding, message, decoding, self._clock()))
-        decoding.until = max(decoding.until, until)
-        return decoding
-
     def _finish_decoding(
         self,
         message: BlockRead,
-        decoding: _Decoding,
+        decoding: Decoding,
         began: float,
         answer: asyncio.Future[DecodedBlock | Corrupt | Unavailable],
     ) -> None:
-        """Keep a decoded block, and respond to all requests that wait for it."""
         self._background.throttle.note_disk(began, self._clock())
-        del self._decoding[message.file, message.offset, message.length, message.crc]
-        try:
-            block = self._result_or_raise(message, answer.result())
-        except asyncio.CancelledError:
-            decoding.fail(Unavailable(f"{self.name} does not serve: stopped"))
-        except Exception as error:
-            decoding.fail(error)
-        else:
-            self._decoded.put(message.file, message.offset, block)
-            for request, reply in decoding.waiting:
-                reply(_part_of(block, request))
-
-    def _deadline(self, message: BlockRead) -> float:
-        """Return the time, by `clock`, at which the caller stops waiting for a block."""
-        return self._clock() + message.timeout_ms / 1_000 if message.timeout_ms else math.inf
+        super()._finish_decoding(message, decoding, began, answer)
 
     def _read_checked(
-        self, store: FileStore, message: BlockRead, then: Callable[[bytes], T], wanted: _Decoding
+        self, message: BlockRead, then: Callable[[bytes], T], wanted: Decoding
     ) -> asyncio.Future[T | Corrupt | Unavailable]:
         """Start to read a block; return the result of `then` on its bytes, called in the thread that has checked them.
 
         A read that no caller waits for any more when a thread gets to it is skipped: it would delay reads that are
         still wanted. Raises Corrupt, Unavailable as `FileStore.find`.
         """
+        store = self._files
 
         def work() -> T | Corrupt | Unavailable:
             if self._clock() > wanted.until:
@@ -439,34 +345,12 @@ class ColdService:
 
         return self._reads.start(work, disk=store.find(message.file).disk)
 
-    def _result_or_raise(self, message: BlockRead, found: T | Corrupt | Unavailable) -> T:
-        """Return the result of a read, or raise its error; a damaged block joins the repair queue."""
-        if isinstance(found, Corrupt):
-            self.counters.add("crc_failures")
-            whole = found.fields.get("reason") != "checksum"
-            self.repairs.add(Repair(message.file, message.offset, message.length, message.crc, whole))
-            raise found
-        if isinstance(found, Unavailable):
-            self.counters.add("abandoned_reads")
-            raise found
-        self.counters.add("block_read_bytes", message.length)
-        return found
-
-    def _disks(self) -> Disks:
-        found = self.disk_manager.answer()
-        if not self._is_leaving:
-            return found
-        count = len(found.states)
-        return Disks(bytes([DISK_LEAVES]) * count, pack_i64([0] * count), [_LEAVING] * count)
-
-    @property
-    def _is_leaving(self) -> bool:
-        """Whether this node's group is to be removed, once its blocks have moved to others."""
-        return self.topology.is_leaving(self.group)
+    def _note_damage(self, message: BlockRead, error: Corrupt) -> None:
+        whole = error.fields.get("reason") != "checksum"
+        self.repairs.add(Repair(message.file, message.offset, message.length, message.crc, whole))
 
     async def _write(self, store: FileStore, message: FileWrite) -> FileWritten:
-        if self._is_leaving:
-            raise Unavailable(f"{self.name} accepts no new files: {_LEAVING}")
+        self._require_staying()
 
         def work() -> tuple[int, int]:
             with self._epochs.admitted(message.epoch):
@@ -480,15 +364,6 @@ class ColdService:
             self.counters.add("files_written")
         return FileWritten(size, crc)
 
-    async def _list(self, store: FileStore, message: FileList) -> Files:
-        entries, more = store.list_files(message.cursor)
-        return Files(
-            names=[entry.name for entry in entries],
-            sizes=pack_i64([entry.size for entry in entries]),
-            ages_s=pack_i64([entry.age_s for entry in entries]),
-            more=more,
-        )
-
     async def _describe(self, store: FileStore, message: FileInfo) -> FileFacts:
         try:
             stored, index = await self._on_disk_of(self._reads, store, message.file, lambda: store.index(message.file))
@@ -496,9 +371,7 @@ class ColdService:
             if error.fields.get("reason") != MISSING:
                 self.repairs.add(Repair.of_file(message.file))
             raise
-        buckets = sorted({entry.bucket for entry in index.blocks})
-        block_bytes = sum(block.length for block in index.blocks)
-        return FileFacts(stored.size, stored.disk, index.table, pack_u32(buckets), len(index.blocks), block_bytes)
+        return facts_of(stored.size, stored.disk, index)
 
     async def _read_piece(self, store: FileStore, message: FileRead) -> FilePiece:
         stored, data = await self._on_disk_of(
@@ -562,4 +435,4 @@ async def _space_used(folder: Path, disks: Sequence[Disk], lanes: DiskLanes) -> 
     except OSError as error:
         raise Unavailable(f"can't measure {error.filename}: {error.strerror}") from error
     nbytes, data_bytes, files = map(sum, zip(*sizes, strict=True))
-    return SpaceUsed(nbytes, max(0, data_bytes - files * _FILE_OVERHEAD_BYTES))
+    return SpaceUsed(nbytes, max(0, data_bytes - files * FILE_OVERHEAD_BYTES))

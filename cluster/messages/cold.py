@@ -43,7 +43,7 @@ class FileWrite(Message):
     """A part of a new file at `offset`. The last part makes it durable under its name, if `crc` matches.
 
     `epoch`: of the run of the sink that writes it, 0 for other writers. A node rejects epochs lower than one it has
-    seen.
+    seen. `tokens`: in an object store, show that the sender owns the prefix (`objects/markers.py`).
     """
 
     file: str
@@ -53,6 +53,7 @@ class FileWrite(Message):
     last: bool
     crc: int  # CRC32C of the whole file, as the writer computed it
     epoch: int = 0
+    tokens: list[str] = []
 
 
 class FileWritten(Message):
@@ -82,11 +83,13 @@ class FileRemove(Message):
 
     `epoch`: as in `FileWrite`; without files, the request only announces the epoch. `partial`: also remove all files
     that were not written to the end; Unavailable while the node is making a copy of a file that it does not have.
+    `tokens`: as in `FileWrite`.
     """
 
     files: list[str]
     epoch: int = 0
     partial: bool = False
+    tokens: list[str] = []
 
 
 class FileInfo(Message):

@@ -17,6 +17,7 @@ from ...blocks.block_cache import BlockCache
 from ...errors import Corrupt, Unavailable
 from ...messages import BlockBytes, BlockRead, Failure, LinkRef, Message
 from ...messages.cold import DISK_REASON
+from ...objects.store import STORE_REASON
 from ...routing import Routing
 from ...scripting.effects import Call, CallFailed, Script, Sleep
 from ...scripting.suspicion import Suspicion
@@ -37,7 +38,8 @@ class _Attempt:
     """The search for one good copy. `dead`, `away`, `missing`, `damaged`: counts of copies tried without success.
 
     `ahead`: a read-ahead: the block is not needed yet, so only one copy is tried, and a failure is ignored.
-    `away`: the disk is out of service or being refilled; its node may not have the file either.
+    `away`: the disk is out of service or being refilled; its node may not have the file either. Or the
+    object store fails: `trouble` is then what the node has said about it.
     """
 
     ref: LinkRef
@@ -50,6 +52,7 @@ class _Attempt:
     damaged: int = 0
     block: DecodedBlock | None = None
     ahead: bool = False
+    trouble: str = ""
 
     @property
     def node(self) -> str:
@@ -126,6 +129,8 @@ class BlockReader:
         every copy is damaged, Unavailable at the deadline (monotonic seconds), or if no caller waits any more.
         """
         blocks = []
+        if ahead and self.routing.topology.cold_placements:  # in an object store, a wrong guess costs money
+            ahead = [ref for ref in ahead if self.routing.topology.prefix_of(self._group_of(ref)) is None]
         for first in range(0, len(refs), MAX_PARALLEL_BLOCKS):
             attempts = [self._attempt(ref, owner) for ref in refs[first : first + MAX_PARALLEL_BLOCKS]]
             room = MAX_PARALLEL_BLOCKS - len(attempts)
@@ -169,8 +174,13 @@ class BlockReader:
 
     def _why_late(self, attempt: _Attempt) -> str:
         ref = attempt.ref
-        group = self.routing.cold_group_with(ref.bucket, ref.cold_group)
+        if attempt.trouble:
+            return f"the block of {ref.file} at offset {ref.offset} can't be read: {attempt.trouble}"
+        group = self._group_of(ref)
         return f"no node of cold group {group} returned the block of {ref.file} at offset {ref.offset} in time"
+
+    def _group_of(self, ref: LinkRef) -> int:
+        return self.routing.cold_group_with(ref.bucket, ref.cold_group)
 
     def _attempt(self, ref: LinkRef, owner: bytes, *, ahead: bool = False) -> _Attempt:
         order = self._suspicion.last(self.routing.cold_order(ref.bucket, ref.window_start, ref.cold_group))
@@ -203,6 +213,9 @@ class BlockReader:
         elif isinstance(reply, Failure) and reply.fields.get("reason") == DISK_REASON:
             self._suspicion.trust(node)  # its other disks work
             attempt.away += 1
+        elif isinstance(reply, Failure) and reply.fields.get("reason") == STORE_REASON:
+            self._suspicion.trust(node)
+            attempt.away, attempt.trouble = attempt.away + 1, reply.message
         else:
             attempt.dead += 1
             is_late = isinstance(reply, CallFailed) and reply.sent and left_s < self._timeouts.usual_s

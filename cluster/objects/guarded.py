@@ -1,0 +1,212 @@
+"""What a node puts around its object store, because requests cost money and may take long.
+
+- Each request is counted, and only so many are under way: more are refused at once.
+- A GET that is late is sent a second time, and so is a request other than a PUT that failed for a passing reason. At
+  most one request in ten is such a repetition.
+- After some failures in a row, requests of that kind fail at once with the last error. One is let through after each
+  pause, which grows with the outage (a circuit breaker).
+- Failed and slow requests in a row are the store's `trouble`, until it answers in time again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import builtins
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, TypeVar
+
+from ..errors import Unavailable
+from ..support.admission import overloaded
+from ..support.counters import Counters
+from .store import LIST_PAGE, PASSING, NoSuchKey, ObjectInfo, ObjectPart, ObjectStore, store_error
+
+KINDS = ("get", "put", "list", "remove")
+MAX_REQUESTS = 256  # of one kind under way
+MAX_GET_BYTES = 128 << 20  # under way. Small GETs don't count, so that copies of files leave room for pages.
+_SMALL_BYTES = 256 << 10
+SLOW_S = 2.0  # for a request, plus the time for its bytes
+_SLOW_BYTES_PER_S = 2 << 20
+_LATE_S = 0.2  # a GET is late after this, and after four times the usual time, plus the time for its bytes
+_LATE_BYTES_PER_S = 8 << 20
+_REPEAT_SHARE = 0.1
+_REPEAT_BURST = 10.0
+_ALARM_AFTER = 3  # failed or slow requests in a row
+_REFUSE_AFTER = 5  # failures in a row
+_KEYS = 3  # failures for fewer keys than this say nothing about other keys
+_SHORTEST_PAUSE_S = 0.25
+_LONGEST_PAUSE_S = 10.0
+_FORGET_S = 30.0  # trouble of a kind that is not tried any more ends with any answer this much later
+_NO_OBJECT = "probe/none"
+
+T = TypeVar("T")
+
+
+@dataclass(slots=True)
+class _Streak:
+    """Failed or slow requests of one kind in a row. `error`, `key`, `last`: of the latest. `keys`: some that failed."""
+
+    error: Unavailable
+    key: str
+    began: float
+    last: float = 0.0
+    length: int = 0
+    failures: int = 0
+    keys: set[str] = field(default_factory=set)
+    tried: float = 0.0
+
+
+class GuardedStore:
+    """Implements `ObjectStore` around another. Call it on one event loop. `clock`: monotonic seconds."""
+
+    def __init__(self, store: ObjectStore, counters: Counters, clock: Callable[[], float]) -> None:
+        self._store = store
+        self._counters = counters
+        self._clock = clock
+        self._under_way = dict.fromkeys(KINDS, 0)
+        self._get_bytes = 0
+        self._streaks: dict[str, _Streak] = {}
+        self._usual_s = 0.0  # moving average of small GETs
+        self._repeats = _REPEAT_BURST  # that may be sent now
+        for name in ("gets", "puts", "lists", "removes", "get_bytes", "put_bytes", "failures", "repeats"):
+            counters.add(f"object_{name}", 0)
+
+    async def get(self, key: str, offset: int = 0, length: int | None = None) -> ObjectPart:
+        nbytes = length or 0
+        large = nbytes if nbytes > _SMALL_BYTES else 0
+        if large and self._get_bytes + large > MAX_GET_BYTES:
+            raise overloaded(f"this node is overloaded: it waits for {self._get_bytes} bytes of the object store")
+        send = partial(self._send, "get", key, partial(self._store.get, key, offset, length), nbytes)
+        self._get_bytes += large
+        try:
+            return await self._twice(send, max(_LATE_S, 4 * self._usual_s) + nbytes / _LATE_BYTES_PER_S)
+        finally:
+            self._get_bytes -= large
+
+    async def put(self, key: str, data: bytes | memoryview) -> None:
+        await self._send("put", key, partial(self._store.put, key, data), len(data))
+        self._counters.add("object_put_bytes", len(data))
+
+    async def list(self, folder: str, after: str = "", limit: int = LIST_PAGE) -> builtins.list[ObjectInfo]:
+        return await self._twice(partial(self._send, "list", folder, partial(self._store.list, folder, after, limit)))
+
+    async def remove(self, key: str) -> None:
+        await self._twice(partial(self._send, "remove", key, partial(self._store.remove, key)))
+
+    # ------------------------------------------------------------ health
+
+    @property
+    def trouble(self) -> Unavailable | None:
+        """The latest error, while the store is slow or fails."""
+        streaks = [streak for streak in self._streaks.values() if streak.length >= _ALARM_AFTER]
+        return max(streaks, key=lambda streak: streak.last).error if streaks else None
+
+    async def check(self) -> None:
+        """Send a small GET if the latest requests went wrong, so that `trouble` begins and ends without traffic."""
+        if self._streaks:
+            streak = self._streaks.get("get")
+            with suppress(NoSuchKey, Unavailable):
+                key = streak.key if streak else _NO_OBJECT
+                await self._send("get", key, partial(self._store.get, key, 0, 1))
+
+    def status(self) -> dict[str, Any]:
+        """Return the store's state, and the requests and bytes since the start."""
+        trouble, totals = self.trouble, self._counters.totals
+        self._counters.set("object_store_trouble", int(trouble is not None))
+        return {
+            "state": trouble.fields.get("trouble", "failed") if trouble else "ok",
+            "reason": trouble.message if trouble else "",
+            "requests": {kind: totals[f"object_{kind}s"] for kind in KINDS},
+            "read_bytes": totals["object_get_bytes"],
+            "written_bytes": totals["object_put_bytes"],
+            "failures": totals["object_failures"],
+        }
+
+    def _note_bad(self, kind: str, key: str, error: Unavailable) -> _Streak:
+        streak = self._streaks.setdefault(kind, _Streak(error, key, self._clock()))
+        streak.error, streak.key, streak.last = error, key, self._clock()
+        streak.length += 1
+        return streak
+
+    def _note_slow(self, kind: str, key: str, slow_s: float) -> None:
+        message = f"the object store is slow: a {kind.upper()} takes more than {slow_s:.0f} s"
+        self._note_bad(kind, key, store_error("slow", message))
+
+    def _note_answer(self, kind: str, *, in_time: bool) -> None:
+        if in_time:
+            recent = self._clock() - _FORGET_S
+            self._streaks = {k: streak for k, streak in self._streaks.items() if k != kind and streak.last > recent}
+        elif kind in self._streaks:
+            self._streaks[kind].failures = 0  # slow is not dead
+
+    # ------------------------------------------------------------ requests
+
+    async def _twice(self, send: Callable[[], Awaitable[T]], late_s: float | None = None) -> T:
+        """Return the first answer to a request, which is sent again if it fails, or has no answer after `late_s`."""
+        self._repeats = min(_REPEAT_BURST, self._repeats + _REPEAT_SHARE)
+        sent = [asyncio.ensure_future(send())]
+        try:
+            await asyncio.wait(sent, timeout=late_s)
+            if self._repeats >= 1 and (not sent[0].done() or self._may_pass(sent[0].exception())):
+                self._repeats -= 1
+                self._counters.add("object_repeats")
+                sent.append(asyncio.ensure_future(send()))
+            while True:
+                for request in sent:
+                    if request.done() and not isinstance(request.exception(), Unavailable):
+                        return request.result()
+                if not (waiting := [request for request in sent if not request.done()]):
+                    return sent[0].result()
+                await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            for request in sent:
+                if not request.cancel() and not request.cancelled():
+                    request.exception()  # else asyncio would log it
+
+    def _may_pass(self, error: BaseException | None) -> bool:
+        """Return whether a request that ended so is worth sending again at once."""
+        is_passing = isinstance(error, Unavailable) and error.fields.get("trouble") in PASSING
+        return is_passing and self.trouble is None
+
+    async def _send(self, kind: str, key: str, request: Callable[[], Awaitable[T]], nbytes: int = 0) -> T:
+        self._admit(kind, key)
+        self._counters.add(f"object_{kind}s")
+        self._under_way[kind] += 1
+        began, slow_s = self._clock(), SLOW_S + nbytes / _SLOW_BYTES_PER_S
+        timer = asyncio.get_running_loop().call_later(slow_s, self._note_slow, kind, key, slow_s)
+        try:
+            found = await request()
+        except NoSuchKey:
+            self._note_answer(kind, in_time=self._clock() - began < slow_s)
+            raise
+        except Unavailable as error:
+            self._counters.add("object_failures")
+            streak = self._note_bad(kind, key, Unavailable(error.message, **error.fields))  # without the traceback
+            streak.failures, streak.tried = streak.failures + 1, self._clock()
+            if len(streak.keys) < _KEYS:
+                streak.keys.add(key)
+            raise
+        finally:
+            timer.cancel()
+            self._under_way[kind] -= 1
+        took_s = self._clock() - began
+        self._note_answer(kind, in_time=took_s < slow_s)
+        if isinstance(found, ObjectPart):
+            self._counters.add("object_get_bytes", len(found.data))
+            if nbytes <= _SMALL_BYTES:
+                self._usual_s += (took_s - self._usual_s) / 8
+        return found
+
+    def _admit(self, kind: str, key: str) -> None:
+        """Raise Unavailable unless a request may be sent now."""
+        streak, now = self._streaks.get(kind), self._clock()
+        if self._under_way[kind] >= MAX_REQUESTS:
+            if streak is not None:
+                raise Unavailable(streak.error.message, **streak.error.fields)
+            raise overloaded(f"this node is overloaded: {MAX_REQUESTS} requests wait for the object store")
+        if streak and streak.failures >= _REFUSE_AFTER and (key in streak.keys or len(streak.keys) == _KEYS):
+            if now < streak.tried + min(max(_SHORTEST_PAUSE_S, (now - streak.began) / 4), _LONGEST_PAUSE_S):
+                raise Unavailable(streak.error.message, **streak.error.fields)
+            streak.tried = now
