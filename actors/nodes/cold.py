@@ -4,19 +4,27 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import logging
 import os
 import socket
 import sys
 from collections.abc import Iterable
+from contextlib import suppress
 from hashlib import blake2b
 from pathlib import Path
 
+from ...cluster.cold.object_service import ObjectColdService
 from ...cluster.cold.scrubber import ScrubSettings
 from ...cluster.cold.service import ColdService
 from ...cluster.identity import has_identity
+from ...cluster.logs.writer import flush_log
+from ...cluster.objects.cloud import open_store
 from ...cluster.service import Service
+from ...cluster.topology import Topology
 from ..router.stub import Backoff
-from .node_actor import NodeActor, NodeSpec
+from .node_actor import TOPOLOGY_FILE, NodeActor, NodeSpec
+
+logger = logging.getLogger(__name__)
 
 
 def are_mounted(places: Iterable[Path]) -> bool:
@@ -25,16 +33,27 @@ def are_mounted(places: Iterable[Path]) -> bool:
 
 
 class ColdNode(NodeActor):
-    """Actor that stores one copy of each block of its group, and serves reads of blocks."""
+    """Actor that serves reads of its group's blocks: from its own copy on disks, or from an object store."""
 
     tier = "cold"
     keeps_identity = True
 
     def __init__(self, spec: NodeSpec) -> None:
         self._claims: list[socket.socket] = []
+        self._place: str | None = None  # once it is chosen: the URL of the object store, "" for disks
         super().__init__(spec)
 
     def make_service(self) -> Service:
+        if (prefix := self.topology.prefix_of(self.spec.group)) is not None:
+            return ObjectColdService(
+                self.spec.name,
+                self.spec.group,
+                self.topology,
+                open_store(prefix.url, prefix.endpoint, prefix.region),
+                counters=self.counters,
+                block_cache_bytes=self.config.cold.block_cache_mb << 20,
+                spool=self.folder,
+            )
         assert self.identity is not None, "the folder is open before the service is made"
         return ColdService(
             self.spec.name,
@@ -56,7 +75,14 @@ class ColdNode(NodeActor):
         )
 
     async def _open_folder(self) -> None:
-        """Open the folder, and claim the disks outside of it: a copy of the data folder would use the same ones."""
+        """Open the folder, and claim the disks outside of it: a copy of the data folder would use the same ones.
+
+        A node of an object store has no data, and so needs no identity.
+        """
+        self._place = self._place_in(self.topology)
+        if self._place:
+            return
+        await asyncio.to_thread(_remove_if_unused, self.folder)  # a node of an object store may have had this name
         await super()._open_folder()
         backoff = Backoff()
         for place in self.config.cold.disk_dirs or ():
@@ -67,6 +93,24 @@ class ColdNode(NodeActor):
                 )
                 await asyncio.sleep(backoff.next_s())
             self._claims.append(claim)
+
+    def _place_in(self, topology: Topology) -> str:
+        prefix = topology.prefix_of(self.spec.group)
+        return prefix.url if prefix is not None else ""
+
+    def _update_topology(self, topology: Topology) -> None:
+        """Follow the topology. If the node began with a saved one of an earlier group of this number, restart it."""
+        super()._update_topology(topology)
+        if self.spec.group in topology.all_cold_groups and self._place not in (None, self._place_in(topology)):
+            self._save_topology()
+            logger.warning("restarts: its group stores elsewhere than its saved topology said")
+            flush_log()
+            os._exit(1)
+
+    async def retire(self) -> None:
+        await super().retire()
+        if self._place:
+            await asyncio.to_thread(_remove_if_unused, self.folder)
 
     async def may_learn(self) -> bool:
         """Return whether an empty folder may be refilled: if the operator declared it lost, or all disks are mounted.
@@ -89,6 +133,16 @@ class ColdNode(NodeActor):
         """Record that all disks are refilled: from now on an empty folder counts as a loss again."""
         if self.identity is not None and self.identity.learning:
             self._spawn(asyncio.to_thread(self.identity.end_learning))
+
+
+def _remove_if_unused(folder: Path) -> None:
+    """Remove a node's folder if all it has is a saved topology."""
+    with suppress(OSError):
+        paths = list(folder.iterdir())
+        if paths and all(path.name.startswith(TOPOLOGY_FILE) for path in paths):
+            for path in paths:
+                path.unlink()
+            folder.rmdir()
 
 
 def _claim(folder: Path) -> socket.socket | None:

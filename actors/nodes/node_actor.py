@@ -78,7 +78,7 @@ from ..runtime.tls import Certificates, certificate_ends_at
 T = TypeVar("T")
 
 _LONGEST_BASE_BYTES = 48  # a socket's path is limited to 107 bytes
-_TOPOLOGY_FILE = "topology.json"
+TOPOLOGY_FILE = "topology.json"
 _SETTLE_POLL_S = 0.02
 _NEWS_S = 3.0  # how long a start waits for the Router, if it has a saved topology
 _RETRY_AFTER_S = 0.2  # hint for callers of a node that does not serve yet
@@ -288,7 +288,7 @@ class NodeActor:
 
     async def _find_topology(self) -> None:
         """Read the topology saved beside the data, or else request it from the Router, however long that takes."""
-        path = self.folder / _TOPOLOGY_FILE
+        path = self.folder / TOPOLOGY_FILE
         try:
             self.topology = decode_topology_file(await asyncio.to_thread(path.read_bytes), ray_session())
             await self._ask_for_news()
@@ -409,7 +409,7 @@ class NodeActor:
         """Save the topology beside the data. It only speeds up the next start, so a failure is only logged."""
         try:
             make_folder_durably(self.folder)
-            write_durably(self.folder / _TOPOLOGY_FILE, encode_topology_file(self.topology, ray_session()))
+            write_durably(self.folder / TOPOLOGY_FILE, encode_topology_file(self.topology, ray_session()))
         except OSError as error:
             logger.warning("%s can't save its topology: %s", self.spec.name, error)
 
