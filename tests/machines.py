@@ -163,6 +163,10 @@ class Machines:
         send_signal(found, signal.SIGTERM)
         wait_for_exit(found, _STOP_S)
         self._end(machine, self._programs)
+        # Ray sees the processes of all machines here. With its old files it would take them for a head that still runs,
+        # and number its sockets differently from theirs.
+        shutil.rmtree(self._folder / machine / "r")
+        (self._folder / machine / "r").mkdir()
 
     def close(self) -> None:
         """End and remove everything, except `folder`."""
