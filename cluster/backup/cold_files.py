@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import tempfile
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple
@@ -28,6 +28,7 @@ from ..messages import (
     raise_failure,
     unpack_i64,
 )
+from ..objects.markers import OWNER_REASON
 from ..scripting.drive import drive
 from ..scripting.rate_limits import TokenBucket
 from ..scripting.view import View
@@ -36,6 +37,7 @@ from ..sink.settings import SinkSettings
 from .format import ColdFile
 
 _PIECE_BYTES = 2 << 20
+_OBJECT_PIECE_BYTES = 8 << 20  # each is a request that costs money
 _ATTEMPTS = 3
 _PAUSE_S = 0.5
 _LAST_PIECE_TIMEOUT_FACTOR = 6  # answered only after an fsync and reading the whole file again
@@ -111,12 +113,14 @@ def check_cold_file(path: Path, name: str) -> CheckedFile:
 class ColdTier:
     """The cold nodes of a running cluster, as used by a backup or a restore.
 
-    `max_wait_s`: how long a node that a file is written to may be unavailable.
+    `max_wait_s`: how long a node that a file is written to may be unavailable. Of a group in an object store, any one
+    node answers for all. `tokens`: by group, those that let it write there (`sink/ownership.py`).
     """
 
     def __init__(
         self, view: View, carrier: Carrier, settings: SinkSettings, limiter: RateLimiter, *, max_wait_s: float = 0.0
     ) -> None:
+        self.tokens: dict[int, list[str]] = {}
         self._view = view
         self._carrier = carrier
         self._settings = settings
@@ -126,8 +130,10 @@ class ColdTier:
 
     def nodes(self, group: int) -> list[str]:
         """Return the names of the nodes of a cold group."""
-        topology = self._view.routing.topology
-        return [topology.cold_node(group, replica) for replica in range(topology.cold_replicas)]
+        return self._view.routing.topology.cold_nodes(group)
+
+    def _has_objects(self, group: int) -> bool:
+        return self._view.routing.topology.prefix_of(group) is not None
 
     # ------------------------------------------------------------ out
 
@@ -140,24 +146,32 @@ class ColdTier:
         for attempt in range(_ATTEMPTS):
             if attempt:
                 await asyncio.sleep(_PAUSE_S * 2 ** (attempt - 1))
-            missing = 0
+            if group not in self._view.routing.topology.all_cold_groups:
+                return None  # its blocks have moved
+            missing, has_objects = 0, self._has_objects(group)
             for node in sorted(self.nodes(group), key=self._view.is_suspect):
                 try:
-                    await self._fetch_from(node, file, spool)
+                    await self._fetch_from(node, file, spool, _OBJECT_PIECE_BYTES if has_objects else _PIECE_BYTES)
                     checked = await asyncio.to_thread(check_cold_file, spool, file)
                     return ColdFile(file, checked.size, checked.crc, group)
                 except TimeTierError as error:
                     reason = error
-                    missing += isinstance(error, Corrupt) and error.fields.get("reason") == "missing"
+                    missing += _is_missing(error)
+                    if has_objects and isinstance(error, Corrupt):  # the other nodes would read the same object
+                        if missing:
+                            return None
+                        break
+                    if has_objects:
+                        self._view.suspect(node)
             if missing == len(self.nodes(group)):
                 return None
         raise reason
 
-    async def _fetch_from(self, node: str, file: str, spool: Path) -> None:
+    async def _fetch_from(self, node: str, file: str, spool: Path, piece_bytes: int) -> None:
         offset, size = 0, 1
         with spool.open("wb") as opened:
             while offset < size:
-                piece = await self._call(node, FileRead(file, offset, _PIECE_BYTES))
+                piece = await self._call(node, FileRead(file, offset, piece_bytes))
                 if not isinstance(piece, FilePiece) or checksum(piece.data) != piece.crc or not piece.data:
                     raise Unavailable(f"{node}: malformed response to FileRead")
                 await asyncio.to_thread(opened.write, piece.data)
@@ -165,13 +179,17 @@ class ColdTier:
                 offset += len(piece.data)
                 await self._limiter(len(piece.data))
 
-    async def sizes(self, group: int) -> dict[str, int]:
-        """Return the size of each file that any responding node of a group has. Raises Unavailable if none responds."""
+    async def sizes(self, group: int, files: Iterable[str]) -> dict[str, int]:
+        """Return the sizes of those files that any responding node of a group has. Raises Unavailable if none does."""
         found: dict[str, int] = {}
         failed: list[TimeTierError] = []
+        if group not in self._view.routing.topology.all_cold_groups:
+            return found
         for node in self.nodes(group):
             try:
                 found |= await self._list(node)
+                if self._has_objects(group):  # a listing may lack the newest
+                    return {file: found.get(file) or await self._size(node, file) for file in files}
             except Unavailable as error:
                 failed.append(error)
         if len(failed) == len(self.nodes(group)):
@@ -191,12 +209,14 @@ class ColdTier:
             try:
                 return await self._put(file, open_pieces)
             except Unavailable as error:
-                if self._view.now() > ends_s:
+                if self._view.now() > ends_s or error.fields.get("reason") == OWNER_REASON:
                     raise Unavailable(f"{file.name} can't be written ({error.message})") from None
             await asyncio.sleep(_PAUSE_S)
 
     async def _put(self, file: ColdFile, open_pieces: Callable[[], Iterator[bytes]]) -> bool:
         nodes = self.nodes(file.group)
+        if self._has_objects(file.group):
+            return await self._put_object(file, open_pieces, min(nodes, key=self._view.is_suspect))
         lacking = [node for node in nodes if (await self._list(node)).get(file.name) != file.size]
         if not lacking:
             return False
@@ -205,6 +225,19 @@ class ColdTier:
         for node in lacking:
             await self._send(node, file, disk, open_pieces())
             self._listed[node][file.name] = file.size
+        return True
+
+    async def _put_object(self, file: ColdFile, open_pieces: Callable[[], Iterator[bytes]], node: str) -> bool:
+        nodes = self.nodes(file.group)
+        try:
+            # A listing may show what is gone. One that lacks the file only costs a second PUT of the same bytes.
+            if file.name in await self._list(node) and await self._size(node, file.name) == file.size:
+                return False
+            await self._send(node, file, 0, open_pieces())
+        except Unavailable:
+            self._view.suspect(node)
+            self._view.trust(nodes[(nodes.index(node) + 1) % len(nodes)])  # even if all have failed
+            raise
         return True
 
     async def _disk_of(self, file: ColdFile, nodes: list[str], having: list[str]) -> int:
@@ -221,7 +254,8 @@ class ColdTier:
         while (piece := await asyncio.to_thread(next, pieces, None)) is not None:
             last = offset + len(piece) == file.size
             timeout_factor = _LAST_PIECE_TIMEOUT_FACTOR if last else 1
-            answer = await self._call(node, FileWrite(file.name, disk, offset, piece, last, file.crc), timeout_factor)
+            message = FileWrite(file.name, disk, offset, piece, last, file.crc, tokens=self.tokens.get(file.group, []))
+            answer = await self._call(node, message, timeout_factor)
             if not isinstance(answer, FileWritten) or (last and (answer.size, answer.crc) != (file.size, file.crc)):
                 raise Unavailable(f"{node}: unexpected response to FileWrite")
             offset += len(piece)
@@ -244,6 +278,18 @@ class ColdTier:
             self._listed[node] = found
         return self._listed[node]
 
+    async def _size(self, node: str, file: str) -> int:
+        """Return the size of a file by reading one byte of it; 0 if it is missing."""
+        try:
+            piece = await self._call(node, FileRead(file, 0, 1))
+        except Corrupt as error:
+            if _is_missing(error):
+                return 0
+            raise
+        if not isinstance(piece, FilePiece):
+            raise ProtocolError(f"{node}: unexpected response to FileRead")
+        return piece.size
+
     async def _call(self, node: str, message: Message, timeout_factor: int = 1) -> Message:
         try:
             answer = await self._carrier.call(node, message, self._settings.call_timeout_s * timeout_factor)
@@ -251,3 +297,7 @@ class ColdTier:
             raise Unavailable(f"{node}: {error.message}") from None
         raise_failure(answer)
         return answer
+
+
+def _is_missing(error: TimeTierError) -> bool:
+    return isinstance(error, Corrupt) and error.fields.get("reason") == "missing"

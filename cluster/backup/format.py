@@ -27,13 +27,14 @@ from ..errors import Corrupt, InvalidRequest
 from ..keys import bucket_of, item_ids, item_key, item_keys_timestamps, split_timeline, timeline_key
 from ..messages import DELETE, PUT, TimelineState
 from ..replica.state.rows import VERSION_BYTES, decode_row, encode_row, version_of
-from ..topology import TablePolicy
+from ..topology import TablePolicy, Topology
 from .target import BackupFile
 
 FORMAT = 2  # 1 had no deleted spans
 MANIFEST = "manifest.json"
 COLD_FOLDER = "cold"
 COPIED, REFERENCED = "copied", "referenced"
+RENUMBERED = -1  # as `first_cold_groups`: no cluster has this shape, so every restore rewrites the links
 _NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9._-]{0,79}")
 PART_NAME = re.compile(r"(timelines|items)-[0-9]+\.arrow|cold-files\.arrow")
 _BATCH_ROWS = 16_384
@@ -96,7 +97,8 @@ class Manifest(msgspec.Struct, frozen=True):
     """Description of one backup. Times: microseconds since 1970.
 
     `cold`: `COPIED` or `REFERENCED`. `tables`, `default_table`: policies of the cluster when the backup was taken.
-    `map_checksum`: of the cluster's map from buckets to groups. `first_cold_groups`: see `Topology`; 0: `cold_groups`.
+    `map_checksum`: of the cluster's map from buckets to groups. `first_cold_groups`: see `Topology`; 0: `cold_groups`;
+    `RENUMBERED` unless `has_plain_groups`.
     """
 
     format: int
@@ -138,6 +140,11 @@ class Manifest(msgspec.Struct, frozen=True):
 class _Checksummed(msgspec.Struct):
     crc32c: int
     backup: msgspec.Raw
+
+
+def has_plain_groups(topology: Topology) -> bool:
+    """Return whether the cold groups have consecutive numbers from 0, as those of one store, of whichever kind."""
+    return [placement.start for placement in topology.placements] == [0]
 
 
 def check_backup_name(name: str) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import dataclass
 from typing import Any
 
 from ..errors import Corrupt, InvalidRequest
@@ -21,6 +22,8 @@ from .format import (
 from .target import Target
 
 _OPEN_FILES = 16
+_AHEAD_BYTES = 4 << 20
+_GAP_BYTES = 64 << 10
 
 
 def complete_backups(target: Target, *, leave_out_damaged: bool = False) -> list[Manifest]:
@@ -94,13 +97,22 @@ def require_all(target: Target, manifest: Manifest) -> None:
             raise Corrupt(f"{stored.name} of the backup has {sizes[stored.name]} bytes, not {stored.size}")
 
 
+@dataclass(slots=True)
+class _OpenFile:
+    """A file that blocks are read from. `data`: what was read last, at `offset`."""
+
+    file: Any
+    offset: int = 0
+    data: bytes = b""
+
+
 class ColdSource:
     """Location of the cold files of a backup: in the backup, or anywhere below `elsewhere`, by their names."""
 
     def __init__(self, target: Target, manifest: Manifest, elsewhere: Target | None) -> None:
         self.files = {file.name: file for file in read_cold_files(target, manifest)}
         self._target = elsewhere or target
-        self._opened: dict[str, Any] = {}  # files that blocks are read from
+        self._opened: dict[str, _OpenFile] = {}
         has_location = elsewhere is not None or manifest.cold == COPIED
         self._remedy = "" if has_location else ": it only names its cold files, so pass their location by --cold-from"
         if elsewhere is not None:
@@ -123,18 +135,26 @@ class ColdSource:
         return self._target.pieces(file.stored_at(place))
 
     def block(self, name: str, offset: int, length: int) -> bytes:
-        """Return the bytes of a block, unchecked. Raises Corrupt if the file is missing."""
+        """Return the bytes of a block, unchecked. Raises Corrupt if the file is missing.
+
+        While a file is read in order, each read is larger than the last: in an object store it is a request.
+        """
         if name not in self._places:
             raise Corrupt(f"cold file {name} of the backup is missing in {self._target.uri}{self._remedy}")
         place = self._places[name][0]
         opened = self._opened.get(name)
         if opened is None:
             if len(self._opened) >= _OPEN_FILES:
-                self._opened.pop(next(iter(self._opened))).close()
-            opened = self._opened[name] = self._target.open(place)
-        return self._target.read_at(opened, place, offset, length)
+                self._opened.pop(next(iter(self._opened))).file.close()
+            opened = self._opened[name] = _OpenFile(self._target.open(place))
+        start, held = offset - opened.offset, len(opened.data)
+        if start < 0 or start + length > held:
+            ahead = min(4 * held, _AHEAD_BYTES) if 0 <= start <= held + _GAP_BYTES else 0
+            opened.data = self._target.read_at(opened.file, place, offset, max(length, ahead))
+            opened.offset, start = offset, 0
+        return opened.data[start : start + length]
 
     def close(self) -> None:
         """Close the files that blocks were read from."""
         while self._opened:
-            self._opened.popitem()[1].close()
+            self._opened.popitem()[1].file.close()

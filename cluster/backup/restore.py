@@ -1,6 +1,7 @@
-"""Restores a backup to an empty cluster, which may have other numbers of storage and cold groups.
+"""Restores a backup to an empty cluster, which may have other numbers of groups, and another store for cold files.
 
 1. Check that all parts exist, that the number of buckets is the same, and that every storage replica is empty.
+   Claim the prefix, if the cold groups are in an object store: another cluster's is refused.
    Record that version numbers will be reused (`client/watch_marks.py`).
 2. The Router closes the cluster durably (`Topology.restoring`). Each replica confirms that it knows this and is still
    empty, and marks that durably. Only then does the phase `COPYING` begin.
@@ -43,12 +44,14 @@ from ..rebalancing import Rebalancing
 from ..replica.upkeep.restores import DIGEST_BYTES, BucketDigest
 from ..scaling.placement_log import read_rebalancing
 from ..scripting.drive import drive
+from ..scripting.effects import Script
 from ..scripting.view import View
+from ..sink.ownership import NotOwner, claim_prefix, tokens_while_closed
 from ..sink.run_record import compare_all_next
 from ..sink.settings import SinkSettings
 from ..topology import BEGINNING, COPYING, TablePolicy
 from .cold_files import ColdTier, RateLimiter, rate_limiter
-from .format import Manifest
+from .format import Manifest, has_plain_groups
 from .link_rewriter import FILE_BYTES, LinkRewriter
 from .reader import ColdSource, read_part, require_all
 from .target import Target
@@ -222,7 +225,9 @@ class _RestoreRun:
         topology, manifest = self.view.routing.topology, self.manifest
         _require_no_rebalancing(topology.growth)
         if topology.cold_growth is not None and topology.cold_growth.is_under_way:
-            raise InvalidRequest("the number of cold groups is changing: restore the backup when that is done")
+            raise InvalidRequest(
+                f"the cluster is changing {topology.cold_change}: restore the backup when that is done"
+            )
         if topology.buckets != manifest.buckets:
             raise InvalidRequest(
                 f"backup {manifest.name} has {manifest.buckets} buckets, this cluster has {topology.buckets}: "
@@ -260,6 +265,7 @@ class _RestoreRun:
                     raise InvalidRequest(
                         f"{node} is not empty{before}: restore the backup to a cluster without any data"
                     )
+            await self._get_tokens(claim_prefix)
             now_us = time.time_ns() // 1_000
             await drive(compare_all_next(self.view, self.settings.calls, now_us), self.carrier)
             doubt = distrust_versions_request(self.manifest.buckets, self.restore)
@@ -273,8 +279,23 @@ class _RestoreRun:
                 await self.control.set_restoring(self.restore, "")  # nothing was restored anywhere
             raise
         self.progress("closing", 0, 1)
+        await self._get_tokens(tokens_while_closed)  # a run of the sink may have advanced them meanwhile
         await self.control.set_restoring(self.restore, COPYING)
         await self.nodes.wait_for_phase(COPYING)
+
+    async def _get_tokens(self, script: Callable[[View, SinkSettings, int], Script[list[str]]]) -> None:
+        """Get the right to write to the cluster's object store, if it has one. Raises InvalidRequest, Unavailable."""
+        topology = self.view.routing.topology
+        if topology.goal_prefix is not None:
+            groups = topology.goal_cold_groups
+            try:
+                tokens = await drive(script(self.view, self.settings.calls, groups.start), self.carrier)
+            except NotOwner as error:
+                raise InvalidRequest(
+                    f"this cluster does not own {error.url} ({error.why}): restore the backup to a new cluster whose "
+                    "cold.url is an empty prefix"
+                ) from None
+            self.cold.tokens = dict.fromkeys(groups, tokens)
 
     # ------------------------------------------------------------ copying
 
@@ -289,7 +310,7 @@ class _RestoreRun:
     async def _copy_cold(self, source: ColdSource) -> LinkRewriter | None:
         """Copy the cold files to their nodes. Return None if the links stay as they are."""
         routing = self.view.routing
-        if routing.topology.cold_shape != self.manifest.cold_shape:
+        if routing.topology.cold_shape != self.manifest.cold_shape or not has_plain_groups(routing.topology):
             return LinkRewriter(routing, self.manifest, source, self.cold, self.limiter, self.settings.file_bytes)
         for done, file in enumerate(source.files.values()):
             self.progress("cold files", done, len(source.files))

@@ -40,6 +40,7 @@ from .format import (
     MANIFEST,
     PART_NAME,
     REFERENCED,
+    RENUMBERED,
     BackupPart,
     ColdFile,
     Manifest,
@@ -47,6 +48,7 @@ from .format import (
     encode_cold_files,
     encode_manifest,
     encode_part,
+    has_plain_groups,
 )
 from .leases import BACKUP, Lease, is_being_pruned, is_lease
 from .reader import complete_backups, read_cold_files
@@ -197,8 +199,11 @@ class _BackupRun:
     async def _take(self, lease: Lease) -> None:
         began_s, began_us = self.view.now(), time.time_ns() // 1_000
         await self._inspect_target()
+        groups = self.view.routing.topology.all_cold_groups
         await self._take_all()
         topology = self.view.routing.topology
+        # Links that were read early may name groups that are gone by now.
+        has_all = {*groups, *(file.group for file in self.files.values())} <= set(topology.all_cold_groups)
         self.parts += await self._flush()
         if not self.settings.copy_cold:
             await self._check_files_exist()
@@ -232,7 +237,7 @@ class _BackupRun:
             storage_bytes=report.storage_bytes,
             cold_file_count=report.files,
             cold_bytes=report.cold_bytes,
-            first_cold_groups=topology.first_cold_groups,
+            first_cold_groups=topology.first_cold_groups if has_all and has_plain_groups(topology) else RENUMBERED,
         )
         lease.check()
         await self._write(MANIFEST, [encode_manifest(manifest)])
@@ -484,8 +489,10 @@ class _BackupRun:
 
     async def _check_files_exist(self) -> None:
         """Check that files that are only named still exist at the end. Raises Unavailable."""
-        groups = {file.group for file in self.files.values()}
-        sizes = {group: await self.cold.sizes(group) for group in sorted(groups)}
+        names: dict[int, list[str]] = {}
+        for file in self.files.values():
+            names.setdefault(file.group, []).append(file.name)
+        sizes = {group: await self.cold.sizes(group, names[group]) for group in sorted(names)}
         for file in self.files.values():
             if sizes[file.group].get(file.name) != file.size:
                 raise Unavailable(
