@@ -28,6 +28,10 @@ class ObjectPrefix(msgspec.Struct, frozen=True):
     endpoint: str = ""
     region: str = ""
 
+    def is_short_for(self, other: ObjectPrefix) -> bool:
+        """Return whether this is `other`, perhaps with its endpoint or region left out."""
+        return self.url == other.url and self.endpoint in ("", other.endpoint) and self.region in ("", other.region)
+
     def overlaps(self, other: ObjectPrefix) -> bool:
         """Return whether both may contain the same object: two endpoints can be names of one server."""
         return f"{self.url}/".startswith(f"{other.url}/") or other.url.startswith(f"{self.url}/")

@@ -54,7 +54,7 @@ logger = logging.getLogger(__name__)
 # ---------------------------------------------------------------- starting
 
 
-def admit(router: Any, method: str, count: int) -> tuple[str, Topology, dict[str, NodePlace]]:
+def admit(router: Any, method: str, count: int, *more: Any) -> tuple[str, Topology, dict[str, NodePlace]]:
     """Call one of the Router's `admit_` methods. Return configuration, topology, and the places of all nodes.
 
     Raises ConfigError if there is no room for them, InvalidRequest for an impossible number.
@@ -62,7 +62,7 @@ def admit(router: Any, method: str, count: int) -> tuple[str, Topology, dict[str
     config = call_actor(router, "config")
     zones = Config.from_json(config).zones
     machines = [] if zones is None else alive_machines(zones)
-    places = call_actor(router, method, count, machines, timeout_s=_ADMIT_S)
+    places = call_actor(router, method, count, machines, *more, timeout_s=_ADMIT_S)
     return config, current_topology(router), places
 
 

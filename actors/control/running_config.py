@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Any
 
 from ...cluster.backup.redacted_uri import RedactedUri
+from ...cluster.cold_placement import name_of
 from ...cluster.config.changes import changed_keys, check_while_running, fingerprint, name_keys
 from ...cluster.config.model import Config, TableConfig
-from ...cluster.errors import ConfigError
+from ...cluster.errors import ConfigError, TimeTierError, Unavailable
 from ..router.changes import successor
+from ..runtime.store_trial import try_object_store
 from .actor_calls import call_actor, current_topology, running_router
 from .status import actor_statuses
 
@@ -42,6 +45,35 @@ def shown_config(namespace: str) -> tuple[Config, list[str], list[str]]:
     current = fingerprint(configured)
     older = sorted(name for name, state in states.items() if state.get("config", current) != current)
     return config, older, sorted(name for name, state in states.items() if "config" not in state)
+
+
+def cold_tier_remarks(namespace: str, *, is_given: bool) -> Iterator[str]:
+    """Try the object stores of a running cluster, and yield what an operator should know about its cold tier.
+
+    `is_given`: the operator has just passed the configuration.
+    """
+    router = running_router(namespace)
+    config, topology = Config.from_json(call_actor(router, "config")), current_topology(router)
+    if is_given and config.cold.prefix != topology.goal_prefix:
+        yield (
+            f"cold.url = {config.cold.url or 'null'} is out of date, and has no effect: `timetier scale` has moved the "
+            f"cold tier to {name_of(topology.goal_prefix)}; `timetier config show` prints the present values"
+        )
+    elif is_given and (keys := config.cold.unused_keys()):
+        yield f"without effect while the cold tier is in an object store: {name_keys(keys)}"
+    prefixes = [placement.prefix for placement in topology.placements if placement.prefix is not None]
+    try:
+        foreign = call_actor(router, "check_prefixes") if prefixes else {}  # claims those that are empty
+    except Unavailable:
+        foreign = {}  # the trial names the cause
+    for prefix in prefixes:
+        if foreign.get(prefix.url):
+            yield foreign[prefix.url]
+            continue
+        try:
+            try_object_store(prefix, config.zones)
+        except TimeTierError as error:
+            yield f"recent items are served, but the object store fails: {error.message}"
 
 
 def refuse_another(router: Any, configured: Config, given: Config) -> None:

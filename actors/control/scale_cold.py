@@ -1,50 +1,92 @@
-"""Add cold groups to a running cluster, or remove them. All functions block.
+"""Add cold groups to a running cluster, remove them, or replace them by groups in another store. All functions block.
 
-New groups begin without any file. Once their nodes serve, the Router records the new number of groups, and the actor
+New groups begin without any file. Once their nodes serve, the Router records them as the goal, and the actor
 `block-mover` moves the blocks (`block_mover.py`). Finally it stops the empty groups and itself.
 """
 
 from __future__ import annotations
 
 import time
-from typing import Any
+from typing import Any, Final, Literal
 
-from .actor_calls import call_actor, running_router
+from ...cluster.cold_placement import ObjectPrefix
+from ...cluster.config.model import Config
+from ...cluster.errors import InvalidRequest
+from ...cluster.topology import Topology
+from ..runtime.store_trial import try_object_store
+from .actor_calls import call_actor, current_topology, running_router
 from .block_mover import start_block_mover
 from .idle_exit import accepting_actor
 from .node_lifecycle import Progress, admit, remove_surplus, start_nodes
 from .status import cold_rebalancing_status
 
+DISKS: Final = "disks"
 _WAKE_S = 600.0  # includes the start of a process
 
 
 def scale_cold(
     namespace: str = "timetier",
     *,
-    groups: int,
+    groups: int | None = None,
+    to: ObjectPrefix | Literal["disks"] | None = None,
     mb_per_s: float = 0.0,
     address: str | None = None,
     timeout_s: float = 600.0,
     progress: Progress | None = None,
 ) -> dict[str, Any]:
-    """Begin to change the number of cold groups, and return its progress (`cold_rebalancing_status`).
+    """Begin to change the number of cold groups, their store, or both. Return the progress (`cold_rebalancing_status`).
 
-    `mb_per_s`: limit of copying for each node, 0 for the limits of the sink.
+    `groups`, `to`: None to keep it. `mb_per_s`: limit of copying for each node, 0 for the limits of the sink.
 
-    Nodes of new groups serve before any block moves. Raises ConfigError if there is no room for them, InvalidRequest
-    for an impossible number, Unavailable when a node does not serve in time; nothing has moved then, and a call with
-    the former number removes the new groups.
+    Nodes of new groups serve before any block moves. Raises ConfigError if there is no room for them or the object
+    store refuses, InvalidRequest for an impossible goal, Unavailable when the store or a node does not serve in time;
+    nothing has moved then, and a call with the former values removes the new groups.
     """
     deadline = time.monotonic() + timeout_s
     router = running_router(namespace, address)
-    config, topology, places = admit(router, "admit_cold_groups", groups)
+    topology = current_topology(router)
+    groups, prefix = _goal(topology, groups, to)
+    topology.admitting_cold(groups, prefix)  # raises InvalidRequest, before a store is touched
+    used = topology.used_cold_groups
+    new_prefix = None if prefix in map(topology.prefix_of, used) else prefix
+    if new_prefix is not None:
+        try_object_store(new_prefix, Config.from_json(call_actor(router, "config")).zones, timeout_s)
+    if any(topology.prefix_of(group) != prefix for group in topology.all_cold_groups if group not in used):
+        _withdraw(router, namespace)  # an earlier call has failed, and left groups for another store
+    else:
+        remove_surplus(namespace)  # the new nodes may get their names
+    config, topology, places = admit(router, "admit_cold_groups", groups, prefix)
     growth = topology.cold_growth
-    if growth is None or (growth.goal == groups and not growth.is_under_way):
+    if growth is None or ((growth.goal, topology.goal_prefix) == (groups, prefix) and not growth.is_under_way):
         remove_surplus(namespace)  # nodes of groups that had been admitted, but never got a block
         return cold_rebalancing_status(namespace)
     names = [name for name in topology.node_names() if name.startswith("cold-")]
     start_nodes(namespace, config, topology, names, places, deadline, progress)
-    return _order(router, namespace, "scale", groups, mb_per_s)
+    if new_prefix and call_actor(router, "check_prefixes", timeout_s=timeout_s).get(new_prefix.url):
+        _withdraw(router, namespace)
+        raise InvalidRequest(f"{new_prefix.url} is not free: it has objects of others. Choose an empty prefix")
+    return _order(router, namespace, "scale", groups, mb_per_s, prefix)
+
+
+def _withdraw(router: Any, namespace: str) -> None:
+    """Remove the groups that were admitted, but have got no order, with their nodes."""
+    topology = current_topology(router)
+    admit(router, "admit_cold_groups", len(topology.goal_cold_groups), topology.goal_prefix)
+    remove_surplus(namespace)
+
+
+def _goal(
+    topology: Topology, groups: int | None, to: ObjectPrefix | Literal["disks"] | None
+) -> tuple[int, ObjectPrefix | None]:
+    """Return the number of groups and their store, with the present values for what the caller has left out."""
+    prefix = topology.goal_prefix if to is None else to if isinstance(to, ObjectPrefix) else None
+    for group in (topology.goal_cold_groups.start, *topology.used_cold_groups):
+        known = topology.prefix_of(group)
+        if prefix == known or (prefix is not None and known is not None and prefix.is_short_for(known)):
+            if group in topology.goal_cold_groups:
+                return groups or len(topology.goal_cold_groups), known
+            return groups or len(topology.used_cold_groups) - len(topology.goal_cold_groups), known  # a way back
+    return groups or len(topology.goal_cold_groups), prefix
 
 
 def order_block_mover(
@@ -52,13 +94,15 @@ def order_block_mover(
 ) -> dict[str, Any]:
     """Apply "pause", "resume" or "roll back" to the current rebalancing, or set its "rate". Return the new state.
 
-    Raises InvalidRequest if the number of cold groups is not changing, Unavailable.
+    Raises InvalidRequest if no blocks are to move, Unavailable.
     """
     return _order(running_router(namespace, address), namespace, what, mb_per_s=mb_per_s)
 
 
-def _order(router: Any, namespace: str, what: str, groups: int = 0, mb_per_s: float = 0.0) -> dict[str, Any]:
-    call_actor(router, "change_cold", what, groups, mb_per_s)
+def _order(
+    router: Any, namespace: str, what: str, groups: int = 0, mb_per_s: float = 0.0, prefix: ObjectPrefix | None = None
+) -> dict[str, Any]:
+    call_actor(router, "change_cold", what, groups, mb_per_s, prefix)
     deadline = time.monotonic() + _WAKE_S
     accepting_actor(lambda: start_block_mover(namespace), "wake", deadline=deadline, who="the block mover")
     return cold_rebalancing_status(namespace)

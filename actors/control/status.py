@@ -12,6 +12,7 @@ from typing import Any
 
 import ray
 
+from ...cluster.cold_placement import name_of
 from ...cluster.cold_rebalancing import describe_cold
 from ...cluster.config.model import Config, ZonesConfig
 from ...cluster.config.placement import NodePlace
@@ -171,9 +172,16 @@ def cold_rebalancing_status(namespace: str = "timetier", *, address: str | None 
     topology = current_topology(router)
     rebalancing = topology.cold_growth
     if rebalancing is None:
-        return {"state": "none", "cold_groups": topology.cold_groups}
+        return {"state": "none", "cold_groups": topology.cold_groups, **_cold_stores(topology)}
     progress = _progress_of(BLOCK_MOVER, namespace) if rebalancing.is_under_way else {}
-    return progress | describe_cold(rebalancing)
+    return progress | describe_cold(rebalancing) | _cold_stores(topology)
+
+
+def _cold_stores(topology: Topology) -> dict[str, str]:
+    """Return the `store` that blocks move to and `from_store`, each a URL or "disks"; {} if both are disks."""
+    goal, growth = topology.goal_prefix, topology.cold_growth
+    before = goal if growth is None else topology.prefix_of(growth.before_start)
+    return {"store": name_of(goal), "from_store": name_of(before)} if goal or before else {}
 
 
 def _progress_of(mover: str, namespace: str) -> dict[str, Any]:

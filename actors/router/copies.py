@@ -24,6 +24,7 @@ from ...cluster.config.placement import NodePlace, selector
 from ...cluster.errors import OutcomeUnknown, TimeTierError, Unavailable
 from ...cluster.identity import Refused
 from ..runtime.blocking_calls import in_thread
+from ..runtime.store_trial import try_object_store
 from .copy_files import Found
 from .machines import Machines
 from .register import Answers, Copy, Kept, NoMajority, Read, Step, Write, is_quorum, newest, run_round
@@ -89,6 +90,7 @@ class Copies:
             state = self._recovered(found, namespace, ray_session)
             if state is None:
                 _check_is_new(found, self._data_dir, is_restarted)
+                await _try_store_of_new_cluster(config)
                 state = RouterState.open(self._data_dir, namespace, config, machines, ray_session)
         self._state = state
         state.on_save = self._is_behind.set
@@ -360,6 +362,15 @@ class Copies:
                 call.cancel()
                 self._why[name] = "its machine does not respond"
         return answers
+
+
+async def _try_store_of_new_cluster(config: Config | None) -> None:
+    """Raise Refused if its object store fails: once the cluster exists, only a move could correct a wrong URL."""
+    if config is not None and config.cold.prefix is not None:
+        try:
+            await in_thread(try_object_store, config.cold.prefix, config.zones)
+        except TimeTierError as error:
+            raise Refused(f"no cluster was created: {error.message}") from None
 
 
 def _check_is_new(found: Found, data_dir: Path, is_restarted: bool) -> None:

@@ -18,7 +18,7 @@ from . import defaults
 from .fields import Duration, FullPath, Replicas, Seconds, Section
 from .scheduled import ScheduledSection
 
-_FOR_DISKS = ("disks", "disk_dirs", "disk_timeout_s", "rebuild_mb_per_s", "rejoin", "read_threads")
+_FOR_DISKS = ("disks", "disk_dirs", "disk_timeout_s", "rebuild_mb_per_s", "rejoin", "read_threads", "scrub_every")
 
 
 class ColdConfig(Section):

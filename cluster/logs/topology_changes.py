@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from ..cold_placement import name_of
 from ..support.formatting import count
 from ..topology import Topology
 
@@ -45,7 +46,8 @@ def _blocks(topology: Topology) -> str:
     move = topology.cold_growth
     if move is None:
         return ""
-    return f"the move of blocks to {count(move.goal, 'cold group')} {_stage(move.is_under_way, move.paused)}"
+    store = f" on {name_of(topology.goal_prefix)}" if topology.cold_placements else ""
+    return f"the move of blocks to {count(move.goal, 'cold group')}{store} {_stage(move.is_under_way, move.paused)}"
 
 
 def _stage(is_under_way: bool, paused: bool) -> str:

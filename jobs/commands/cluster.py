@@ -141,6 +141,7 @@ def up(
             note("actors that have started keep running: `timetier up` starts the rest, `timetier down` stops them")
         raise
     supervise()
+    _remark_on_cold_tier(found["namespace"], is_given=config is not None)
     address, login = _start_dashboard(found["namespace"])
     lines = [*headline_and_alarms(found), "", f"data:       {folder}"]
     lines += [f"dashboard:  {login}"] if login else []
@@ -168,6 +169,14 @@ def _has_nodes(folder: Path, namespace: str) -> bool:
     from ...actors.control.actor_calls import running_actors
 
     return len(running_actors(namespace)) > 1
+
+
+def _remark_on_cold_tier(namespace: str, *, is_given: bool) -> None:
+    from ...actors.control.running_config import cold_tier_remarks
+
+    with contextlib.suppress(Unavailable):  # of the Router, which the status reports
+        for remark in cold_tier_remarks(namespace, is_given=is_given):
+            note(one_line(remark))
 
 
 def _start_dashboard(namespace: str) -> tuple[str, str]:

@@ -1,15 +1,29 @@
-"""The command that changes the number of cache nodes, storage groups or cold groups of a running cluster."""
+"""The command that changes the numbers of cache nodes and groups of a running cluster, and its cold tier's store."""
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
 import click
 
+from ...cluster.cold_placement import ObjectPrefix, checked_endpoint, checked_region, checked_url
 from ...cluster.errors import InvalidRequest
 from ...cluster.support import formatting
 from .common import ByteRate, ClusterOptions, cluster_options, progress, show, timeout_option
+
+
+def checked_by(check: Callable[[str], str]) -> Callable[[click.Context, click.Parameter, str | None], str]:
+    """Return the callback of an option whose value is not quoted in errors, since it may hold credentials."""
+
+    def callback(context: click.Context, parameter: click.Parameter, text: str | None) -> str:
+        try:
+            return "" if text is None else check(text)
+        except ValueError as error:
+            raise click.BadParameter(str(error)) from None
+
+    return callback
 
 
 @click.command()
@@ -19,10 +33,19 @@ from .common import ByteRate, ClusterOptions, cluster_options, progress, show, t
 )
 @click.option("--cold-groups", type=click.IntRange(1, 1_000), help="Number of cold groups; files move to or from them.")
 @click.option(
+    "--cold-url",
+    metavar="URL",
+    callback=checked_by(checked_url),
+    help="Move the cold tier to this prefix in an object store: s3://BUCKET/PREFIX, gs://... or az://...",
+)
+@click.option("--cold-endpoint", metavar="URL", callback=checked_by(checked_endpoint), help="The server of --cold-url.")
+@click.option("--cold-region", metavar="NAME", callback=checked_by(checked_region), help="The region of --cold-url.")
+@click.option("--cold-disks", is_flag=True, help="Move the cold tier from its object store to the nodes' disks.")
+@click.option(
     "--rate",
     type=ByteRate("MiB/s", min=0),
     metavar="MiB/s",
-    help="Maximum rate at which each node copies data, in MiB/s or with a unit: 10MB/s. Without a number of groups "
+    help="Maximum rate at which each node copies data, in MiB/s or with a unit: 10MB/s. Alone, "
     "it changes the limit of the move under way, and 0 removes that limit.",
 )
 @click.option("--status", is_flag=True, help="Show the progress of a change of groups.")
@@ -35,25 +58,33 @@ def scale(
     cache_nodes: int | None,
     storage_groups: int | None,
     cold_groups: int | None,
+    cold_url: str,
+    cold_endpoint: str,
+    cold_region: str,
+    cold_disks: bool,
     rate: float | None,
     timeout_s: float,
     cluster: ClusterOptions,
     **orders: bool,
 ) -> int:
-    """Add or remove cache nodes, storage groups or cold groups.
+    """Add or remove nodes and groups, or move the cold tier.
 
     Reads and writes continue meanwhile. Cache nodes hold no durable data, so they change at once; if the configuration
     has bounds for them (cache.nodes), the number must be within these, and the autoscaler may change it later. When
-    the number of groups changes, data moves in the background, also after this command has ended. The numbers persist
-    across `timetier down` and `up`.
+    the number of groups or the cold tier's store changes, data moves in the background, also after this command has
+    ended. The changes persist across `timetier down` and `up`.
     """
-    numbers = (cache_nodes, storage_groups, cold_groups)
-    has_groups = storage_groups is not None or cold_groups is not None
+    if (cold_endpoint or cold_region) and not cold_url:
+        raise click.UsageError("--cold-endpoint and --cold-region go with --cold-url")
+    if cold_url and cold_disks:
+        raise click.UsageError("pass --cold-url or --cold-disks, not both")
+    has_cold = bool(cold_groups or cold_url or cold_disks)
+    has_groups = storage_groups is not None or has_cold
     orders["rate"] = rate is not None and not has_groups
-    if sum(number is not None for number in numbers) + sum(orders.values()) != 1:
+    if sum(map(bool, (cache_nodes, storage_groups, has_cold, *orders.values()))) != 1:
         raise click.UsageError(
-            "pass one of --cache-nodes, --storage-groups, --cold-groups, --status, --pause, --resume and --roll-back; "
-            "or --rate, alone or with a number of groups"
+            "pass one of --cache-nodes, --storage-groups, --cold-groups, --cold-url, --cold-disks, --status, --pause, "
+            "--resume and --roll-back; or --rate, alone or with what starts a move"
         )
     if rate == 0 and has_groups:
         raise click.UsageError("--rate 0 lifts the limit of a move that is under way: pass it alone")
@@ -69,10 +100,11 @@ def scale(
         order = next(name for name, is_wanted in orders.items() if is_wanted).replace("_", " ")
         _control_move(order, mb_per_s, timeout_s, cluster)
     else:
+        prefix = ObjectPrefix(cold_url, cold_endpoint, cold_region) if cold_url else None
         start = (
             partial(scale.scale_storage, groups=storage_groups)
             if storage_groups is not None
-            else partial(scale_cold.scale_cold, groups=cold_groups or 1)
+            else partial(scale_cold.scale_cold, groups=cold_groups, to=scale_cold.DISKS if cold_disks else prefix)
         )
         with progress("starting nodes") as advance:
             start(
@@ -147,9 +179,11 @@ def _storage_text(found: dict[str, Any]) -> str:
 def _cold_text(found: dict[str, Any]) -> str:
     """Return the progress of a change of cold groups as text."""
     groups = found.get("cold_groups")
+    store, from_store = found.get("store"), found.get("from_store")
+    goal = f"{groups} cold group{'s' * (groups != 1)}" + (f" on {store}" if store else "")
     if found["state"] in ("none", "done"):
-        return f"{groups} cold group{'s' * (groups != 1)}; nothing moves"
-    lines = [f"{found['state']}: from {found['from_groups']} to {groups} cold group{'s' * (groups != 1)}"]
+        return f"{goal}; nothing moves"
+    lines = [f"{found['state']}: from {found['from_groups'] if from_store == store else from_store} to {goal}"]
     if found.get("buckets_left") is not None:
         lines[0] += (
             f", {found['buckets_left']:,} buckets left; {formatting.size(found['moved_bytes'])} of blocks have moved"
