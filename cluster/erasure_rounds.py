@@ -17,6 +17,7 @@ class ErasureRound(msgspec.Struct, frozen=True):
 
     `due_us`: when it should have begun. `bucket`: the next one in step `BLOCKS`. `file`: the last one done in step
     `FILES`. `epoch`: of the run that ended that step. `skipped`: a block that it could not rewrite, and why.
+    `quiet_us`: until then a file from before step `REMOVAL` may still turn up in an object store.
     """
 
     began_us: int
@@ -26,6 +27,7 @@ class ErasureRound(msgspec.Struct, frozen=True):
     file: str = ""
     epoch: int = 0
     skipped: str = ""
+    quiet_us: int | msgspec.UnsetType = msgspec.UNSET
 
 
 class ErasureRounds(msgspec.Struct, frozen=True):

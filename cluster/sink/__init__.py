@@ -6,6 +6,7 @@ Start with `script.py`, which lists the steps of a run, then `plan.py`, which sa
 - Policies of tables: `horizons.py` (`retention`), `auto_delete.py` (`idle_after`, `keep_last`).
 - Removing data: `garbage.py` with `file_state.py`; `erasure.py` with `hidden_rows.py`.
 - Shared by a run: `run.py`, `run_record.py` (epoch and fencing), `settings.py`, `report.py`, and the calls to nodes
-  (`storage_calls.py`, `cold_calls.py`).
+  (`storage_calls.py`, `cold_calls.py`, and `object_calls.py`, which says what differs for an object store).
+- `ownership.py`: which cluster may write and remove under a prefix in an object store.
 - Other entry points: `block_moves.py` (rebalancing of the cold tier), `overdue.py` (for an alarm).
 """

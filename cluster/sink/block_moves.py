@@ -1,9 +1,9 @@
 """Moves cold blocks to the groups that the static map gives to their buckets. *Pure* (a script, see `effects.py`).
 
-This is done while the number of cold groups changes (`cold_rebalancing.py`). Blocks are copied byte for byte into files
-of the new group, as the sink writes its files: a link is written only when all nodes of the group have the file on
-disk, verified, and on condition that no other link of the bucket was written meanwhile. The old files become garbage,
-which readers with an old link can still use for a while.
+This is done while the number of cold groups or their store changes (`cold_rebalancing.py`). Blocks are copied byte for
+byte into files of the new group, as the sink writes its files: a link is written only when the group has the file,
+verified, and on condition that no other link of the bucket was written meanwhile. The old files become garbage, which
+readers with an old link can still use for a while. Under a prefix that another cluster owns they stay.
 
 A run takes an epoch like a run of the sink. So whichever starts later fences the other, which does no harm. After a
 crash the next run continues with the links that still name other groups.
@@ -20,13 +20,13 @@ from ..scripting.effects import Script
 from ..scripting.rate_limits import RateLimits, Traffic, rate_limited
 from ..scripting.view import View
 from ..topology import TablePolicy
-from .cold_calls import are_leaving, fetch_blocks
+from .cold_calls import STORE_BLOCKS_AT_ONCE, are_leaving, fetch_blocks
 from .file_state import announce, list_files, versioned_links
 from .file_writer import FileWriter, PendingLinks
-from .garbage import GarbageCollector
+from .garbage import GarbageCollector, take_dropped_files
 from .plan import CutOffs
 from .report import SinkReport
-from .run import SinkRun, TableSink
+from .run import ObjectStores, SinkRun, TableSink
 from .run_record import CLEAN, UNCLEAN, Epoch, Fenced
 from .settings import SinkSettings
 
@@ -41,6 +41,7 @@ class MoveReport:
     `buckets_left`: buckets with blocks that have yet to move, -1 while unknown. `moved_bytes`: of blocks, without their
     copies. `old_files`: files that groups which are to be removed still have. `is_done`: all blocks are where they
     belong, and these groups are empty for good. `interrupted_by`: the run of the sink that ended this one.
+    `waits_for`: what else keeps a group from being removed.
     """
 
     buckets_left: int = -1
@@ -49,6 +50,7 @@ class MoveReport:
     is_done: bool = False
     interrupted_by: str = ""
     errors: tuple[str, ...] = ()
+    waits_for: str = ""
 
 
 def move_blocks(
@@ -69,12 +71,14 @@ def move_blocks(
         topology = view.routing.topology
         if topology.cold_growth is None or not topology.cold_growth.mb_per_s:
             return settings.limits
-        copies = topology.cold_replicas + 1  # each block is read once, too
+        copies = (topology.cold_replicas if topology.goal_prefix is None else 1) + 1  # each block is read once, too
         return RateLimits(cold_bytes_per_s=topology.cold_growth.mb_per_s * _MIB * copies)
 
     began_s = view.now()
     epoch = Epoch(view, settings, run, now_us)
-    shared = SinkRun(view, settings, run, (), now_us, began_s, epoch, SinkReport(run))
+    shared = SinkRun(
+        view, settings, run, (), now_us, began_s, epoch, SinkReport(run), ObjectStores(settings.orphan_grace_s)
+    )
     mover = _BlockMover(shared, progress)
     yield from rate_limited(mover.execute(), limits, view.now, Traffic())
     mover.report.errors = tuple(shared.report.errors)
@@ -100,7 +104,10 @@ class _BlockMover:
             return
         self._garbage.recall()
         try:
+            if run.object_groups:  # a listing may miss these files
+                yield from take_dropped_files(run, self._garbage)
             yield from self._garbage.begin(check_files=False)
+            self._writer.skip_unclaimed()
             misplaced = yield from self._find_misplaced()
             self._report_progress(misplaced)
             for table in sorted(misplaced):
@@ -149,12 +156,12 @@ class _BlockMover:
         policy = run.view.routing.topology.policy(table.decode()) or TablePolicy(1, 1, 1)
         task = TableSink(table, policy, CutOffs(0, 0))
         run.unlinked.clear()
-        while misplaced[table] and not self._must_stop():
+        while misplaced[table] and not self._must_stop() and not any(map(run.url_of, self._writer.refused)):
             bucket = misplaced[table].pop(0)
             try:
                 yield from self._move_bucket(task, bucket)
             except TimeTierError as error:
-                run.report.add_error(f"the blocks of bucket {bucket} did not move: {error.message}")
+                run.add_error(f"the blocks of bucket {bucket} did not move", error)
             self._report_progress(misplaced)
         yield from self._writer.flush_all(task)
 
@@ -164,10 +171,12 @@ class _BlockMover:
         ((version, links),) = (yield from versioned_links(run, [bucket])).values()
         pending = PendingLinks(bucket, version, [], [])
         group = run.view.routing.cold_group_of(bucket)
-        for link in links:
-            if link.table != task.table or not self._is_misplaced(link):
+        links = [link for link in links if link.table == task.table]
+        for at, link in enumerate(links):
+            if not self._is_misplaced(link):
                 continue
-            data = yield from fetch_blocks(run.view, link, run.settings)
+            later = filter(self._is_misplaced, links[at + 1 : at + STORE_BLOCKS_AT_ONCE])
+            data = yield from fetch_blocks(run, link, later)
             self._writer.add_copy(task, group, pending, link, data)
             self.report.moved_bytes += sum(map(len, data))
             following = yield from self._writer.flush_if_full(task, group, pending)
@@ -192,11 +201,23 @@ class _BlockMover:
         # In this order: a node that takes no new file and has none will never have one.
         closed = (yield from announce(run, leaving, partial=True)) >= set(leaving)
         closed &= yield from are_leaving([node for group in leaving for node in run.cold_nodes(group)], run.settings)
+        in_store = bool(run.url_of(leaving[0]))  # all that leave have one placement
+        if in_store:
+            # Nobody will look there again. So the record must rule out links in flight, and the listing late PUTs.
+            if not self._garbage.is_settled or run.time_us() < run.stores.quiet_us:
+                self.report.waits_for = "writes of an earlier run may still take effect in the object store"
+            elif not closed:
+                self.report.waits_for = "not all nodes of the old groups know yet that they leave"
+            closed &= not self.report.waits_for
         left: dict[str, int] = {}
         for group in leaving:
             files, all_listed = yield from list_files(run, group)
             closed &= all_listed
             left.update(dict.fromkeys(files, group))
+        if in_store:
+            left |= {name: group for name, group in self._garbage.in_stores().items() if group in leaving}
+            left = {name: left[name] for name in (yield from self._garbage.adopt(left, run.epoch.number))}
+        else:
+            yield from self._garbage.note(left, are_late=True)
         self.report.old_files = len(left)
-        yield from self._garbage.note(left, are_late=True)
         return closed and not left

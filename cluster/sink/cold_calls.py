@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Sequence
+from itertools import chain, islice
 
+import msgspec
 import xxhash
 
 from .. import errors
-from ..blocks.block import DecodedBlock, checksum, decode_block, verify
+from ..blocks.block import checksum, verify
 from ..blocks.link import Block, Link
 from ..errors import Corrupt, TimeTierError, Unavailable, VersionConflict
 from ..messages import (
@@ -24,35 +26,63 @@ from ..messages import (
 )
 from ..scripting.effects import Call, CallFailed, Script, Sleep, reason_of
 from ..scripting.view import View
-from .merge import OldBlock
+from .object_calls import ask_store, attempts_of, give_up, node_for, patient_call, tokens_for
+from .run import SinkRun
+from .run_record import Fenced
 from .settings import SinkSettings
 
+STORE_BLOCKS_AT_ONCE = 32
 _BLOCKS_AT_ONCE = 8
 _NEAR_MOST_FREE = 0.95  # disks with at least this share of the most free space share the files
 
 
-def read_block(view: View, link: Link, block: Block, settings: SinkSettings) -> Script[DecodedBlock]:
-    """Return a block from any cold replica that has it intact. Raises Unavailable, Corrupt."""
-    return decode_block((yield from _fetch_block(view, link, block, settings)), link.format)
+def fetch_blocks(
+    run: SinkRun, link: Link, following: Iterable[Link] = (), *, singly: bool = False
+) -> Script[list[bytes]]:
+    """Return all blocks of a link, encoded, from cold replicas that have them intact. Raises Unavailable, Corrupt.
 
-
-def read_old_block(view: View, link: Link, block: Block, settings: SinkSettings) -> Script[OldBlock]:
-    """Like `read_block`, but also return the encoded block."""
-    data = yield from _fetch_block(view, link, block, settings)
-    decoded = decode_block(data, link.format)
-    return OldBlock(block, data, decoded, decoded.owners())
-
-
-def fetch_blocks(view: View, link: Link, settings: SinkSettings) -> Script[list[bytes]]:
-    """Return all blocks of a link, encoded, from cold replicas that have them intact. Raises Unavailable, Corrupt."""
-    node = min(view.routing.cold_order(link.bucket, link.window_start, link.cold_group), key=view.is_suspect)
+    `following`: the links whose blocks are needed next. `singly`: read from disks one block at a time.
+    """
+    view, settings = run.view, run.settings
+    if run.url_of(_group_of(run, link)):
+        return (yield from _fetch_from_store(run, link, following))
     found: list[bytes] = []
+    if singly:
+        for block in link.blocks:
+            found.append((yield from _fetch_block(view, link, block, settings)))
+        return found
+    node = min(view.routing.cold_order(link.bucket, link.window_start, link.cold_group), key=view.is_suspect)
     for start in range(0, len(link.blocks), _BLOCKS_AT_ONCE):
         part = link.blocks[start : start + _BLOCKS_AT_ONCE]
         calls = [Call(node, BlockRead(b.file, b.offset, b.length, b.crc), settings.call_timeout_s) for b in part]
         for block, answer in zip(part, (yield calls), strict=True):
             is_good = isinstance(answer, BlockBytes) and checksum(answer.data) == block.crc
             found.append(answer.data if is_good else (yield from _fetch_block(view, link, block, settings)))
+    return found
+
+
+def _group_of(run: SinkRun, link: Link) -> int:
+    return run.view.routing.cold_group_with(link.bucket, link.cold_group)
+
+
+def _fetch_from_store(run: SinkRun, link: Link, following: Iterable[Link]) -> Script[list[bytes]]:
+    """Ask for many blocks together, also of the following links: the node reads neighbours with one request."""
+    group, answers = _group_of(run, link), run.stores.blocks
+    later = (block for other in following if _group_of(run, other) == group for block in other.blocks)
+    found: list[bytes] = []
+    for at, block in enumerate(link.blocks):
+        if (block.file, block.offset) not in answers:
+            part = islice(chain(link.blocks[at:], later), STORE_BLOCKS_AT_ONCE)
+            reads = [BlockRead(b.file, b.offset, b.length, b.crc) for b in part]
+            answers.clear()
+            places = [(read.file, read.offset) for read in reads]
+            answers.update(zip(places, (yield from ask_store(run, group, reads, BlockBytes)), strict=True))
+        answer = answers.pop((block.file, block.offset))
+        if answer is None:
+            raise give_up(run, group)
+        if not isinstance(answer, BlockBytes):
+            raise Corrupt(f"no good copy of the block at {block.offset} of {block.file} ({reason_of(answer)})")
+        found.append(answer.data)
     return found
 
 
@@ -123,12 +153,17 @@ def copy_to_node(
     Raises VersionConflict if a run with a later epoch has been at this node, else Unavailable or the node's reason for
     rejecting the file.
     """
+
+    def call(piece: FileWrite) -> Call:
+        # The last response comes after an fsync of the whole file.
+        return Call(node, piece, settings.call_timeout_s * (3 if piece.last else 1))
+
     error: TimeTierError = Unavailable(f"{node}: not tried")
     for attempt in range(settings.attempts):
         if attempt:
             yield Sleep(settings.back_off_s * 2 ** (attempt - 1))
         try:
-            yield from _copy(node, file, disk, data, crc, epoch, settings)
+            yield from _copy(call, file, disk, data, crc, epoch, settings)
             return
         except VersionConflict:
             raise
@@ -137,14 +172,48 @@ def copy_to_node(
     raise error
 
 
-def _copy(node: str, file: str, disk: int, data: bytes, crc: int, epoch: int, settings: SinkSettings) -> Script[None]:
+def copy_to_store(run: SinkRun, group: int, file: str, data: bytes) -> Script[None]:
+    """Write a file to an object store. Returns when a node has read it back. Raises Fenced, Unavailable."""
+    tokens = yield from tokens_for(run, group)
+    if not tokens:
+        raise give_up(run, group)
+    crc, reasons = checksum(data), []
+    node, may_be_put = "", False
+
+    def call(piece: FileWrite) -> Call:
+        nonlocal may_be_put
+        may_be_put = piece.last
+        return patient_call(run, node, msgspec.structs.replace(piece, tokens=tokens), len(data) if piece.last else 0)
+
+    for attempt in range(attempts_of(run)):
+        node = yield from node_for(run, group, attempt)
+        yield from run.epoch.check()
+        try:
+            yield from _copy(call, file, 0, data, crc, run.epoch.number, run.settings)
+            return
+        except VersionConflict as conflict:
+            raise Fenced(f"fenced: {conflict.message}") from None
+        except TimeTierError as error:
+            reasons.append(error.message)
+        if may_be_put:
+            run.stores.doubt_us = run.time_us()
+    raise give_up(run, group, reasons)
+
+
+def _copy(
+    call_of: Callable[[FileWrite], Call],
+    file: str,
+    disk: int,
+    data: bytes,
+    crc: int,
+    epoch: int,
+    settings: SinkSettings,
+) -> Script[None]:
     for offset in range(0, len(data), settings.piece_bytes):
         piece = data[offset : offset + settings.piece_bytes]
         last = offset + len(piece) == len(data)
-        message = FileWrite(file, disk, offset, piece, last, crc, epoch)
-        # The last response comes after an fsync of the whole file.
-        timeout_s = settings.call_timeout_s * (3 if last else 1)
-        (answer,) = yield [Call(node, message, timeout_s)]
+        call = call_of(FileWrite(file, disk, offset, piece, last, crc, epoch))
+        node, (answer,) = call.node, (yield [call])
         if isinstance(answer, Failure):
             kind = getattr(errors, answer.kind, Unavailable)
             raise kind(f"{node}: {answer.message}", **answer.fields)

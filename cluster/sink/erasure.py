@@ -12,6 +12,10 @@ A round that begins at time T has three steps, which may take several runs (`era
 
 No step is taken while links or files of a run that did not end may still arrive: they may be from before T.
 
+In an object store a PUT without a known outcome may take effect later, even after its file was removed. So step 3 needs
+a listing that begins `orphan_grace` after the last such PUT of the time before it, in a purge too. A file that turns up
+later still is removed by the next round.
+
 A round is due half of `erase_within` after the previous one began, so the cold tier is rewritten at most twice in that
 time, however often something is deleted. Each run rewrites `rewrite_bytes`, and more if the first two steps would
 otherwise take longer than an eighth of that time.
@@ -29,13 +33,14 @@ from typing import Any
 
 import msgspec
 
+from ..blocks.block import decode_block
 from ..datasets.overlays import HiddenRows, OverlaySettings, read_overlays
 from ..erasure_rounds import BLOCKS, ENDED, FILES, REMOVAL, ErasureRound, ErasureRounds
 from ..errors import Corrupt, TimeTierError, TooLarge, Unavailable
 from ..messages import DELETE, Purge, Purged
 from ..scripting.effects import Call, Script, Sleep, reason_of
 from ..topology import TablePolicy
-from .cold_calls import fetch_blocks, read_block
+from .cold_calls import STORE_BLOCKS_AT_ONCE, fetch_blocks
 from .file_state import LinkedFile, files_on_disks, linked_files, read_footers, versioned_links
 from .file_writer import FileWriter, PendingLinks
 from .garbage import GarbageCollector
@@ -124,6 +129,12 @@ class ColdErasure:
         except TimeTierError as error:
             self._run.report.add_error(error.message)
         return self._round.step == ENDED
+
+    @property
+    def unquiet_s(self) -> float:
+        """Seconds for which a file that this round has to remove may still turn up in an object store."""
+        quiet_us = self._round.quiet_us
+        return max(0, quiet_us - self._run.time_us()) / 1e6 if isinstance(quiet_us, int) else 0.0
 
     @property
     def _round(self) -> ErasureRound:
@@ -224,12 +235,11 @@ class ColdErasure:
         pending = PendingLinks(facts.bucket, facts.system_version, [], [(DELETE, link.key, b"") for link in expired])
         for link in expired:
             pending.replaced.update(run.files_of(link))
-        for link in suspects:
+        for at, link in enumerate(suspects):
             try:
-                blocks = []
-                for block in link.blocks:
-                    blocks.append((yield from read_block(run.view, link, block, run.settings)).all_rows())
-                    self._spent += block.length
+                data = yield from fetch_blocks(run, link, suspects[at + 1 : at + STORE_BLOCKS_AT_ONCE], singly=True)
+                self._spent += sum(map(len, data))
+                blocks = [decode_block(encoded, link.format).all_rows() for encoded in data]
                 old, rows = without_hidden(link, blocks, facts)
                 if len(rows) == sum(map(len, blocks)):
                     continue
@@ -258,6 +268,8 @@ class ColdErasure:
             if self._spent > spent:
                 yield from self._save()
         self._advance(step=REMOVAL, epoch=run.epoch.number)
+        if run.object_groups:
+            self._advance(quiet_us=run.stores.quiet_us)
 
     def _rewrite_part(self, named: dict[str, LinkedFile]) -> Script[None]:
         found = yield from read_footers(self._run, {name: file.group for name, file in named.items()})
@@ -280,11 +292,12 @@ class ColdErasure:
             for bucket, (version, links) in (yield from versioned_links(run, part)).items():
                 group = self._cold_group(bucket)
                 pending: PendingLinks | None = PendingLinks(bucket, version, [], [])
-                for link in links:
-                    if pending is None or not any(block.file in files for block in link.blocks):
-                        continue
+                live = [link for link in links if any(block.file in files for block in link.blocks)]
+                for at, link in enumerate(live):
+                    if pending is None:
+                        break
                     try:
-                        data = yield from fetch_blocks(run.view, link, run.settings)
+                        data = yield from fetch_blocks(run, link, live[at + 1 : at + STORE_BLOCKS_AT_ONCE])
                     except Corrupt as error:
                         self._skip(bucket, link.window_start, error)
                         continue
@@ -301,8 +314,11 @@ class ColdErasure:
         run, garbage, last = self._run, self._garbage, self._round
         yield from garbage.collect()
         left: Collection[str] = garbage.dead_by(last.epoch)
+        if wait_s := self.unquiet_s:
+            self._waits.append(f"a write to the object store may still take effect for {ceil(wait_s)} seconds")
         if not left:
             listed, unlisted = yield from files_on_disks(run)
+            listed |= garbage.in_stores()
             self._waits += unlisted
             named = yield from linked_files(run)
             unnamed = {name: group for name, group in listed.items() if name not in named}
@@ -339,7 +355,8 @@ def _purge_cold(run: SinkRun, garbage: GarbageCollector, erasure: ColdErasure) -
     for _ in range(_MAX_GRACE_PERIODS):
         if (yield from erasure.continue_round(hurry=True)) or len(run.report.errors) > errors or run.unclean:
             break
-        yield Sleep(ceil(run.settings.orphan_grace_s) or run.settings.back_off_s)  # ages of files are whole seconds
+        # Ages of files are whole seconds.
+        yield Sleep(ceil(max(run.settings.orphan_grace_s, erasure.unquiet_s)) or run.settings.back_off_s)
         yield from garbage.collect()
     else:
         yield from erasure.continue_round(hurry=True)

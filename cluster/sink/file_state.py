@@ -37,9 +37,9 @@ from ..messages import (
     unpack_i64,
     unpack_u32,
 )
-from ..scripting.effects import Call, Script, reason_of
+from ..scripting.effects import Call, CallFailed, Script, reason_of
+from .object_calls import ask_store, give_up, stop_if_fenced, tokens_for
 from .run import SinkRun
-from .run_record import Fenced
 from .storage_calls import current_versions, links_since, read_links, strong_links
 
 _WRITES_AT_ONCE = 256
@@ -99,10 +99,14 @@ def is_own(name: str) -> bool:
 def announce(run: SinkRun, groups: Iterable[int], *, partial: bool = False) -> Script[set[int]]:
     """Announce the run's epoch to cold nodes. Return the groups whose nodes all accepted it.
 
-    No earlier run can write to these groups any more. `partial`: as in `FileRemove`.
+    No earlier run can write to these groups any more. `partial`: as in `FileRemove`. Groups in an object store
+    count without a call: they got the epoch when the run began, and nothing depends on their remembering it.
     """
     accepted: set[int] = set()
     for group in groups:
+        if run.url_of(group) and not partial:
+            accepted.add(group)
+            continue
         nodes = run.cold_nodes(group)
         message = FileRemove([], run.epoch.number, partial)
         answers = yield [Call(node, message, run.settings.call_timeout_s) for node in nodes]
@@ -118,23 +122,31 @@ def _refusals(nodes: Sequence[str], answers: Sequence[object]) -> list[str]:
     """Return which nodes rejected the request or failed, and why. Raises Fenced."""
     found = []
     for node, answer in zip(nodes, answers, strict=True):
-        if isinstance(answer, Failure) and answer.kind == "VersionConflict":
-            raise Fenced(f"fenced: {node}: {answer.message}")
+        stop_if_fenced(node, answer)
         if not isinstance(answer, Pong):
             found.append(f"{node}: {reason_of(answer)}")
     return found
 
 
 def list_files(run: SinkRun, group: int, prefix: str = "") -> Script[tuple[dict[str, ListedFile], bool]]:
-    """Return the files of a cold group whose names begin with `prefix`, and whether all its nodes responded."""
+    """Return the files of a cold group whose names begin with `prefix`, and whether all its nodes responded.
+
+    An object store is listed once, perhaps as it was a while ago, and without objects that are not this cluster's.
+    """
     files: dict[str, ListedFile] = {}
-    is_complete = True
-    for node in run.cold_nodes(group):
+    is_complete, in_store = True, bool(run.url_of(group))
+    if in_store and not (yield from tokens_for(run, group)):
+        return files, run.leaves_to_owner(group)
+    for node in run.cold_nodes(group)[: 1 if in_store else None]:
         cursor, more = prefix, True
         while more:
-            (answer,) = yield [Call(node, FileList(cursor), run.settings.call_timeout_s)]
+            if in_store:
+                (answer,) = yield from ask_store(run, group, [FileList(cursor)], Files)
+            else:
+                (answer,) = yield [Call(node, FileList(cursor), run.settings.call_timeout_s)]
             if not isinstance(answer, Files):
-                run.report.add_error(f"{node} does not list its files: {reason_of(answer)}")
+                if answer is not None:
+                    run.report.add_error(f"{node} does not list its files: {reason_of(answer)}")
                 is_complete = False
                 break
             columns = zip(answer.names, unpack_i64(answer.sizes), unpack_i64(answer.ages_s), strict=True)
@@ -150,11 +162,11 @@ def list_files(run: SinkRun, group: int, prefix: str = "") -> Script[tuple[dict[
             last = answer.names[-1] if answer.names else ""
             more = answer.more and last > cursor and last.startswith(prefix)
             cursor = last
-    return files, is_complete
+    return {name: file for name, file in files.items() if not in_store or is_own(name)}, is_complete
 
 
 def files_on_disks(run: SinkRun) -> Script[tuple[dict[str, int], list[str]]]:
-    """Have all cold nodes remove partial files, and list each disk. Raises Fenced.
+    """Have all cold nodes remove partial files, and list each disk and object store. Raises Fenced.
 
     Return the cold files with their groups, and a reason for each node or disk that may hold further files.
     """
@@ -164,6 +176,13 @@ def files_on_disks(run: SinkRun) -> Script[tuple[dict[str, int], list[str]]]:
     for group in run.view.routing.topology.used_cold_groups:
         nodes = run.cold_nodes(group)
         answers = yield [Call(node, FileRemove([], run.epoch.number, partial=True), timeout_s) for node in nodes]
+        if run.url_of(group):  # a node that is down has no file, and one that refuses may be making a PUT
+            up = {node: one for node, one in zip(nodes, answers, strict=True) if not isinstance(one, CallFailed)}
+            unlisted += _refusals(list(up), list(up.values()))
+            listed, is_complete = yield from list_files(run, group)
+            files.update(dict.fromkeys(listed, group))
+            unlisted += [] if is_complete else [give_up(run, group).message]
+            continue
         refused = _refusals(nodes, answers)
         unlisted += refused
         answers = yield [Call(node, AskDisks(), timeout_s) for node in nodes]
@@ -242,7 +261,9 @@ def inspect_files(run: SinkRun, files: Mapping[str, int], *, fenced: bool) -> Sc
 def read_footers(run: SinkRun, files: Mapping[str, int]) -> Script[dict[str, InspectedFile | None]]:
     """Like `inspect_files`, but without reading links."""
     found: dict[str, InspectedFile | None] = {}
-    names = list(files)
+    for group in sorted(filter(run.url_of, set(files.values()))):
+        found |= yield from _footers_in_store(run, group, [name for name in files if files[name] == group])
+    names = [name for name, group in files.items() if not run.url_of(group)]
     for start in range(0, len(names), _FILES_AT_ONCE):
         part = names[start : start + _FILES_AT_ONCE]
         firsts = [run.cold_nodes(files[name])[0] for name in part]
@@ -255,6 +276,20 @@ def read_footers(run: SinkRun, files: Mapping[str, int]) -> Script[dict[str, Ins
                 run.report.add_error(f"{name} is kept: {file}")
             else:
                 found[name] = file
+    return found
+
+
+def _footers_in_store(run: SinkRun, group: int, names: Sequence[str]) -> Script[dict[str, InspectedFile | None]]:
+    found: dict[str, InspectedFile | None] = {}
+    for start in range(0, len(names), _FILES_AT_ONCE):
+        part = names[start : start + _FILES_AT_ONCE]
+        answers = yield from ask_store(run, group, [FileInfo(name) for name in part], FileFacts)
+        for name, answer in zip(part, answers, strict=True):
+            file = "" if answer is None else (yield from _footer(run, name, [run.url_of(group)], answer))
+            if not isinstance(file, str):
+                found[name] = file
+            elif file:
+                run.report.add_error(f"{name} is kept: {file}")
     return found
 
 
@@ -307,6 +342,12 @@ def _fenced_links(run: SinkRun, buckets: Sequence[int]) -> Script[dict[int, list
     return found
 
 
+def fence_all(run: SinkRun) -> Script[bool]:
+    """Fence every bucket. Return whether that succeeded: then no link of an earlier run can arrive any more."""
+    buckets = sorted(run.settings.used_buckets or range(run.view.routing.topology.buckets))
+    return len((yield from _fence(run, buckets))) == len(buckets)
+
+
 def _fence(run: SinkRun, buckets: Sequence[int]) -> Script[dict[int, int]]:
     """Fence each bucket and return the fence's version; buckets that could not be fenced are missing. Raises Fenced."""
     versions: dict[int, int] = {}
@@ -326,6 +367,9 @@ def _fence(run: SinkRun, buckets: Sequence[int]) -> Script[dict[int, int]]:
 def remove_files(run: SinkRun, group: int, names: Collection[str]) -> Script[bool]:
     """Remove files from the nodes of a group. Return whether all nodes did so. Raises Fenced, Unavailable."""
     yield from run.epoch.check()
+    if run.url_of(group):
+        message = FileRemove(sorted(names), run.epoch.number, tokens=(yield from tokens_for(run, group)))
+        return bool(message.tokens) and isinstance((yield from ask_store(run, group, [message], Pong))[0], Pong)
     nodes = run.cold_nodes(group)
     message = FileRemove(sorted(names), run.epoch.number)
     answers = yield [Call(node, message, run.settings.call_timeout_s) for node in nodes]

@@ -8,6 +8,9 @@ version left by the write for the previous file.
 Before each copy and each batch of links the run checks that no later run has begun. This only saves a stale run useless
 work. What makes a stale run harmless, even if it is paused right after the check, is that cold nodes reject its epoch
 and that its links are conditional.
+
+A file for an object store is sent to one node. No later run can count on finding it in a listing, so it is noted in the
+record of the runs while its links are being written: if this run ends there, the next one fences them.
 """
 
 from __future__ import annotations
@@ -25,7 +28,7 @@ from ..errors import TimeTierError, TooLarge, Unavailable, VersionConflict
 from ..keys import system_timeline
 from ..messages import PUT
 from ..scripting.effects import Script
-from .cold_calls import choose_disk, copy_to_node
+from .cold_calls import choose_disk, copy_to_node, copy_to_store
 from .garbage import GarbageCollector
 from .merge import OldBlock, in_order
 from .plan import CutOffs, WindowPlan, make_link
@@ -89,6 +92,12 @@ class FileWriter:
         self._garbage = garbage
         self._open: dict[int, _OpenFile] = {}
         self._files = 0
+
+    def skip_unclaimed(self) -> None:
+        """Fill no file for a prefix that the run could not claim."""
+        run = self._run
+        goal = run.view.routing.topology.goal_cold_groups
+        self.refused.update(group for group in goal if run.stores.tokens.get(run.url_of(group)) == [])
 
     # ------------------------------------------------------------ filling
 
@@ -212,22 +221,24 @@ class FileWriter:
         """Copy the file to its cold nodes, then write the links that wait for it."""
         run, opened = self._run, self._open.pop(cold_group)
         builder = opened.builder
+        in_store: dict[str, int] = {}
         if builder.entries:
             try:
                 size = yield from run.timed("copy", self._copy(builder, cold_group))
+                in_store = {builder.file: cold_group} if run.url_of(cold_group) else {}
             except TimeTierError as error:
                 self.refused.add(cold_group)
                 run.unlinked.update(pending.bucket for pending in opened.pending)
-                run.report.add_error(f"cold group {cold_group} did not accept {builder.file}: {error.message}")
+                run.add_error(f"cold group {cold_group} did not accept {builder.file}", error)
                 opened.pending = [rest for pending in opened.pending if (rest := pending.without_file()).mutations]
         all_written = True
         for start in range(0, len(opened.pending), _WRITES_AT_ONCE):
             part = opened.pending[start : start + _WRITES_AT_ONCE]
-            all_written &= yield from run.timed("link", self._link_safely(part))
+            all_written &= yield from run.timed("link", self._link_safely(part, in_store))
         if not builder.entries or cold_group in self.refused:
             return
         if all_written:
-            self._garbage.note_small(builder.file, task.table, cold_group, size)
+            self._garbage.note_linked(builder.file, task.table, cold_group, size)
         else:
             try:
                 yield from self._garbage.note({builder.file: cold_group})
@@ -236,30 +247,36 @@ class FileWriter:
                 run.report.add_error(f"{builder.file} may be unrecorded garbage: {error.message}")
 
     def _copy(self, builder: FileBuilder, cold_group: int) -> Script[int]:
-        """Copy a file to all nodes of its group and return its size. Raises TimeTierError, Fenced."""
+        """Copy a file to its group and return its size. Raises TimeTierError, Fenced."""
         run = self._run
         data = builder.finish()
-        nodes = run.cold_nodes(cold_group)
-        disk = yield from choose_disk(nodes, builder.file, len(data), run.settings)
-        crc = checksum(data)
-        for node in nodes:
-            try:
-                yield from run.epoch.check()
-                yield from copy_to_node(node, builder.file, disk, data, crc, run.epoch.number, run.settings)
-            except VersionConflict as conflict:
-                raise Fenced(f"fenced: {conflict.message}") from None
-            except TimeTierError:
-                run.unclean = True  # some of the nodes may have it
-                raise
+        if run.url_of(cold_group):
+            yield from copy_to_store(run, cold_group, builder.file, data)
+        else:
+            nodes = run.cold_nodes(cold_group)
+            disk = yield from choose_disk(nodes, builder.file, len(data), run.settings)
+            crc = checksum(data)
+            for node in nodes:
+                try:
+                    yield from run.epoch.check()
+                    yield from copy_to_node(node, builder.file, disk, data, crc, run.epoch.number, run.settings)
+                except VersionConflict as conflict:
+                    raise Fenced(f"fenced: {conflict.message}") from None
+                except TimeTierError:
+                    run.unclean = True  # some of the nodes may have it
+                    raise
         run.report.files += 1
         count_sizes(run.report.file_sizes, [len(data)])
         return len(data)
 
-    def _link_safely(self, waiting: list[PendingLinks]) -> Script[bool]:
-        """Record what the links replace, then write them. Return whether all were written. Raises Fenced."""
+    def _link_safely(self, waiting: list[PendingLinks], in_store: dict[str, int]) -> Script[bool]:
+        """Record what the links replace, then write them. Return whether all were written. Raises Fenced.
+
+        `in_store`: their file with its group, if that is in an object store.
+        """
         replaced = {file: group for pending in waiting for file, group in sorted(pending.replaced.items())}
         try:
-            yield from self._garbage.note(replaced)
+            yield from self._garbage.note(replaced | in_store)
         except TimeTierError as error:
             self._run.unlinked.update(pending.bucket for pending in waiting)
             self._run.report.add_error(f"links of {len(waiting)} buckets were not written: {error.message}")

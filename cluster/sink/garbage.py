@@ -16,7 +16,9 @@ been noted: no reader uses it, and it is removed as soon as it is too old to bel
 that, the current epoch is announced to all cold nodes, so that nothing of that run can arrive any more. The run's
 prefix is dropped only when all of the nodes accepted the epoch and no doubtful file is left.
 
-`compare_all` is for when the record is incomplete: it compares all files with all links.
+`compare_all` is for when the record is incomplete: it compares all files with all links. In an object store a file
+may also turn up after its run was dropped, or after it was removed (`object_calls.py`). So there the comparison is made
+once a week, and once after each time of doubt. It costs one request for 1,000 files, and reading the links.
 
 `take_dropped_files` adds the files of dropped tables (see `client/catalog/drop_links.py`). A drop notes a file before
 it deletes the file's links, and may still be running, or have been interrupted. So each run judges the file again, and
@@ -40,22 +42,27 @@ from ..errors import TimeTierError, VersionConflict
 from ..keys import item_key
 from ..messages import DELETE
 from ..scripting.effects import Script
+from ..support import formatting
 from .file_state import (
     InspectedFile,
     ListedFile,
     announce,
+    fence_all,
     inspect_files,
     is_own,
     linked_files,
     list_files,
+    read_footers,
     remove_files,
 )
+from .object_calls import greet_stores
 from .run import SinkRun
-from .run_record import LostFile, SmallFile, UncleanRun
+from .run_record import Leaks, LostFile, SmallFile, UncleanRun
 from .storage_calls import current_versions
 
 _JUDGED_AT_ONCE = 64
 _REMOVED_AT_ONCE = 100
+_COMPARE_EVERY_US = 7 * 86_400_000_000
 _SMALL_SHARE = 4  # of a full file's size: a file below a quarter of it is small
 
 _NOTES_PER_PAGE = 500
@@ -86,16 +93,26 @@ class GarbageCollector:
         self._small = {file.file: file for file in record.small}
         self._unclean: list[UncleanRun] = list(record.unclean)
         self._full, self._overflowed = record.full, record.overflowed
+        leaks = record.leaks if isinstance(record.leaks, Leaks) else Leaks()
+        self._run.stores.doubt_us = min(max([leaks.doubt_us, *[run.since_us for run in record.unclean]]), now_us)
+        self._compared_us = min(leaks.compared_us, now_us)
 
     # ------------------------------------------------------------ the course of a run
 
     def begin(self, *, check_files: bool) -> Script[None]:
         """Remove garbage, and choose files to be rewritten. Raises Fenced."""
-        if check_files or self._full:
+        yield from greet_stores(self._run)
+        if check_files or self._full or self._may_have_leaks():
             self.was_empty = yield from self.compare_all()
         yield from self.collect()
         yield from self._choose_rewrites()
         yield from self._save()
+
+    def _may_have_leaks(self) -> bool:
+        """Return whether it is time to look for files that have turned up in an object store."""
+        run, now_us = self._run, self._run.time_us()
+        is_due = self._compared_us < run.stores.quiet_us <= now_us or self._compared_us + _COMPARE_EVERY_US <= now_us
+        return is_due and bool(run.object_groups)
 
     def collect(self) -> Script[None]:
         """Judge files, and remove those that have been dead for long enough. Raises Fenced."""
@@ -119,8 +136,9 @@ class GarbageCollector:
         else:
             yield from self._run.epoch.check()
 
-    def note_small(self, file: str, table: bytes, group: int, size: int) -> None:
-        """Record a file of this run, whose links are written, if it is small."""
+    def note_linked(self, file: str, table: bytes, group: int, size: int) -> None:
+        """Record that all links of a file of this run are written."""
+        self._lost.pop(file, None)
         if size < self._run.settings.file_bytes // _SMALL_SHARE:
             self._small[file] = SmallFile(file, table.decode(), group, size)
 
@@ -138,7 +156,9 @@ class GarbageCollector:
     def changes(self) -> dict[str, object]:
         """Return the new values of the record's fields."""
         small = [file for file in self._small.values() if file.file not in self._lost]
+        leaks = Leaks(self._run.stores.doubt_us, self._compared_us) if self._run.object_groups else msgspec.UNSET
         return {
+            "leaks": leaks,
             "lost": list(self._lost.values()),
             "small": small,
             "unclean": self._unclean,
@@ -154,7 +174,7 @@ class GarbageCollector:
             except TimeTierError as error:  # it is written again at the end
                 self._run.report.add_error(error.message)
 
-    # ------------------------------------------------------------ for erasure
+    # ------------------------------------------------------------ for erasure and moves
 
     @property
     def is_settled(self) -> bool:
@@ -165,6 +185,10 @@ class GarbageCollector:
     def dead_by(self, epoch: int) -> list[str]:
         """Return the dead files that had begun to lose blocks by the end of the run of this epoch."""
         return [file.file for file in self._lost.values() if file.dead_us and file.epoch <= epoch]
+
+    def in_stores(self) -> dict[str, int]:
+        """Return the noted files in object stores, with their groups: they exist whatever a listing says."""
+        return {file.file: file.group for file in self._lost.values() if self._run.url_of(file.group)}
 
     def adopt(self, files: Mapping[str, int], epoch: int) -> Script[list[str]]:
         """Treat files (with their cold groups) that no link names as garbage. Raises Fenced.
@@ -178,7 +202,8 @@ class GarbageCollector:
         self._lost.update({file.file: file for file in fresh})
         left = [name for name in files if self._lost[name].epoch <= epoch]
         yield from self._judge(fresh)
-        return left
+        # An object store may still list a file that is gone.
+        return [name for name in left if name in self._lost or not self._run.url_of(files[name])]
 
     # ------------------------------------------------------------ judging and removing
 
@@ -193,6 +218,8 @@ class GarbageCollector:
 
     def _has_links_in_flight(self, file: LostFile) -> bool:
         """Return whether links that name a file, or replace its blocks, may still be in flight."""
+        if self._overflowed and self._run.url_of(file.group):
+            return True  # the note that says so may have been dropped
         prefixes = [run.prefix + "-" for run in self._unclean]
         if self._run.unclean:
             prefixes.append(self._run.epoch.prefix + "-")
@@ -226,6 +253,9 @@ class GarbageCollector:
         """Remove files (with their sizes) of a group; return those that are gone from all its nodes."""
         run, gone = self._run, []
         names = sorted(files)
+        if run.leaves_to_owner(group):
+            self._small = {name: file for name, file in self._small.items() if name not in files}
+            return names
         for start in range(0, len(names), _REMOVED_AT_ONCE):
             part = names[start : start + _REMOVED_AT_ONCE]
             try:
@@ -280,7 +310,7 @@ class GarbageCollector:
 
         Return whether there is no file at all.
         """
-        run = self._run
+        run, began_us = self._run, self._run.time_us()
         groups = run.view.routing.topology.used_cold_groups
         fenced_groups = yield from announce(run, groups)
         is_complete = fenced_groups >= set(groups)
@@ -289,6 +319,11 @@ class GarbageCollector:
             files, all_listed = yield from list_files(run, group)
             is_complete &= all_listed
             listed.update({name: (group, file) for name, file in files.items()})
+        if run.stores.errors:
+            return False
+        if self._overflowed and run.object_groups:  # neither record nor listing tells which links may be in flight
+            is_complete &= yield from fence_all(run)
+            run.stores.doubt_us = run.time_us()
         try:
             alive = yield from linked_files(run)
         except TimeTierError as error:
@@ -300,13 +335,28 @@ class GarbageCollector:
             is_low = live_bytes < run.settings.min_live_share * file.size
             if (not live_bytes or is_low) and name not in self._lost and not name.startswith(prefixes):
                 # If the record is incomplete, a run that did not end may be paused without being recorded.
-                self._lost[name] = LostFile(name, group, run.time_us(), size=file.size, doubtful=self._full)
+                doubtful = self._full or (not live_bytes and bool(run.url_of(group)))
+                self._lost[name] = LostFile(name, group, run.time_us(), size=file.size, doubtful=doubtful)
         if is_complete:
-            replicas = run.view.routing.topology.cold_replicas
-            copies = sum(listed[name][1].copies for name in alive if name in listed)
-            run.report.missing_copies = replicas * len(alive) - copies
+            on_disks = [name for name, file in alive.items() if not run.url_of(file.group)]
+            copies = sum(listed[name][1].copies for name in on_disks if name in listed)
+            run.report.missing_copies = run.view.routing.topology.cold_replicas * len(on_disks) - copies
+            yield from self._report_missing({name: file.group for name, file in alive.items() if name not in listed})
             self._full = self._overflowed = False
-        return is_complete and not listed
+            self._compared_us = began_us
+        return is_complete and not listed and not alive
+
+    def _report_missing(self, unlisted: Mapping[str, int]) -> Script[None]:
+        """Report those of the files (with their groups) that are in an object store, and can't be read either."""
+        run = self._run
+        files = {name: at for name, at in unlisted.items() if run.url_of(at) and not run.leaves_to_owner(at)}
+        missing = sorted(name for name, file in (yield from read_footers(run, files)).items() if file is None)
+        if missing:
+            run.report.missing_copies += len(missing)
+            run.report.add_error(
+                f"{run.url_of(files[missing[0]])} lacks {formatting.count(len(missing), 'file')} that links name, such "
+                f"as {missing[0]}: put them back from a backup, and let no lifecycle rule expire objects there"
+            )
 
     # ------------------------------------------------------------ what to rewrite
 

@@ -7,6 +7,8 @@ from dataclasses import dataclass, field
 from typing import TypeVar
 
 from ..blocks.link import Link
+from ..errors import TimeTierError, Unavailable
+from ..messages import Message
 from ..scripting.effects import Script
 from ..scripting.view import View
 from ..topology import TablePolicy
@@ -32,6 +34,36 @@ class TableSink:
     wait_limit: CutOffs | None = None
 
 
+class StoreFailed(Unavailable):
+    """Calls for an object store were given up, and the report already says so."""
+
+
+@dataclass(slots=True)
+class ObjectStores:
+    """What a run knows about cold groups in object stores.
+
+    `doubt_us`: when a PUT last ended without a known outcome, or a run was found not to have ended; 0 for never. Such a
+    PUT is expected to be listed within `late_s`, or never. Only the time of erasure depends on that, and no data do.
+    `tokens`, `errors`: by URL. `foreign`: URLs that another cluster owns. `turn`: by group, the replica to ask.
+    `failed`: by group and kind of response, the files that were given up since the last success. `blocks`: responses
+    for blocks that are needed next, by file and offset.
+    """
+
+    late_s: float
+    doubt_us: int = 0
+    tokens: dict[str, list[str]] = field(default_factory=dict)
+    foreign: set[str] = field(default_factory=set)
+    turn: dict[int, int] = field(default_factory=dict)
+    failed: dict[tuple[int, type], set[str]] = field(default_factory=dict)
+    errors: dict[str, str] = field(default_factory=dict)
+    blocks: dict[tuple[str, int], Message | None] = field(default_factory=dict)
+
+    @property
+    def quiet_us(self) -> int:
+        """The time from which a listing shows all files that the record of the runs does not know of."""
+        return self.doubt_us and self.doubt_us + int(self.late_s * 1e6)
+
+
 @dataclass(slots=True)
 class SinkRun:
     """One run.
@@ -50,6 +82,7 @@ class SinkRun:
     began_s: float
     epoch: Epoch
     report: SinkReport
+    stores: ObjectStores
     unclean: bool = False
     unlinked: set[int] = field(default_factory=set)
     scanning: int = 0
@@ -61,8 +94,26 @@ class SinkRun:
 
     def cold_nodes(self, group: int) -> list[str]:
         """Return the names of the nodes of a cold group."""
-        topology = self.view.routing.topology
-        return [topology.cold_node(group, replica) for replica in range(topology.cold_replicas)]
+        return self.view.routing.topology.cold_nodes(group)
+
+    def url_of(self, group: int) -> str:
+        """Return the URL under which a cold group stores, "" for disks."""
+        prefix = self.view.routing.topology.prefix_of(group)
+        return "" if prefix is None else prefix.url
+
+    @property
+    def object_groups(self) -> list[int]:
+        """The cold groups in object stores that may have files."""
+        return [group for group in self.view.routing.topology.used_cold_groups if self.url_of(group)]
+
+    def leaves_to_owner(self, group: int) -> bool:
+        """Return whether blocks move away from a group whose files are another cluster's, and so stay."""
+        return self.url_of(group) in self.stores.foreign and self.view.routing.topology.is_leaving(group)
+
+    def add_error(self, what: str, error: TimeTierError) -> None:
+        """Report what failed and why, unless it follows from trouble with an object store."""
+        if not isinstance(error, StoreFailed):
+            self.report.add_error(f"{what}: {error.message}")
 
     def files_of(self, link: Link) -> dict[str, int]:
         """Return the files with the blocks of a link, and their cold group."""

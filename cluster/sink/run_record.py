@@ -18,6 +18,7 @@ The record also lists what the next run has to check, so that it need not compar
   `overflowed`: files may have been lost without a note.
 - `horizons`: by table, the retention horizon that every bucket has reached (`horizons.py`).
 - `erasure`: how far deleted values are erased from cold files (`erasure.py`).
+- `leaks`: when files may have leaked into an object store, and when they were looked for. Absent on disks.
 """
 
 from __future__ import annotations
@@ -87,6 +88,13 @@ class SmallFile(msgspec.Struct, frozen=True):
     size: int
 
 
+class Leaks(msgspec.Struct, frozen=True):
+    """`doubt_us`: see `run.ObjectStores`. `compared_us`: when the last comparison of all files with all links began."""
+
+    doubt_us: int = 0
+    compared_us: int = 0
+
+
 class RunRecord(msgspec.Struct, frozen=True):
     """What the last run did, and what it left to the next. Times: microseconds since 1970, by the run's clock."""
 
@@ -104,6 +112,7 @@ class RunRecord(msgspec.Struct, frozen=True):
     small: list[SmallFile] = []
     horizons: dict[str, int] = {}
     erasure: ErasureRounds = ErasureRounds()
+    leaks: Leaks | msgspec.UnsetType = msgspec.UNSET
 
     def following(self, run: str, prefix: str, now_us: int) -> RunRecord:
         """Return the record of the next run, at its start."""
@@ -124,6 +133,7 @@ class RunRecord(msgspec.Struct, frozen=True):
             small=self.small,
             horizons=self.horizons,
             erasure=self.erasure,
+            leaks=self.leaks,
         )
         return successor.bounded()
 
@@ -250,12 +260,12 @@ class Epoch:
 def compare_all_next(view: View, settings: SinkSettings, now_us: int) -> Script[None]:
     """Have the next run compare all files with all links, because files will arrive that no run has written.
 
-    They may have deleted values, so a round of erasure is due, too. A run that is still active is fenced. `now_us`:
-    microseconds since 1970. Raises Unavailable, ProtocolError.
+    They may have deleted values, so a round of erasure is due, too, and the names of files that were dead. A run that
+    is still active is fenced. `now_us`: microseconds since 1970. Raises Unavailable, ProtocolError.
     """
     record, _ = yield from read_record(view, settings)
     # Unless the next run does so anyway:
-    if (record.state, record.full, record.erasure) != (CLEAN, True, ErasureRounds()):
+    if (record.state, record.full, record.lost, record.erasure) != (CLEAN, True, [], ErasureRounds()):
         epoch = Epoch(view, settings, "restore", now_us)
         yield from epoch.take()
-        yield from epoch.write(state=CLEAN, full=True, erasure=ErasureRounds())
+        yield from epoch.write(state=CLEAN, full=True, lost=[], erasure=ErasureRounds())

@@ -24,6 +24,8 @@ from bisect import bisect_left
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
+from ..blocks.block import decode_block
+from ..blocks.link import Link
 from ..erasures import Erasures
 from ..errors import InvalidRequest, TimeTierError
 from ..keys import is_internal, timeline_key
@@ -33,7 +35,7 @@ from ..scripting.rate_limits import Traffic, rate_limited
 from ..scripting.view import View
 from .auto_delete import delete_idle, keep_newest
 from .bucket_scan import BucketMoved, ScannedBucket, ScanPosition, scan_bucket
-from .cold_calls import read_old_block
+from .cold_calls import STORE_BLOCKS_AT_ONCE, fetch_blocks
 from .erasure import GRACE_SHARE, PURGE_GRACE_S, ColdErasure, purge_all
 from .file_writer import FileWriter, PendingLinks
 from .garbage import GarbageCollector, take_dropped_files
@@ -42,7 +44,7 @@ from .horizons import spread_horizon
 from .merge import OldBlock, merge_window, split_blocks
 from .plan import WindowPlan, expired_links, next_horizon, split_waiting, windows_of, with_rewritten, with_wiped
 from .report import SinkProgress, SinkReport
-from .run import SinkRun, TableSink
+from .run import ObjectStores, SinkRun, TableSink
 from .run_record import CLEAN, UNCLEAN, Epoch, Fenced
 from .settings import SinkSettings
 from .storage_calls import deletions, horizon_key
@@ -77,15 +79,16 @@ def sink(
     internal = [task.table.decode() for task in tables if is_internal(task.table)]
     if internal:
         raise InvalidRequest(f"table={internal[0]!r} is internal and can't be sunk")
+    grace_s = settings.orphan_grace_s
     if erase_within_s:
-        grace_s = min(settings.orphan_grace_s, erase_within_s * GRACE_SHARE)
+        grace_s = min(grace_s, erase_within_s * GRACE_SHARE)
         settings = replace(settings, orphan_grace_s=min(grace_s, PURGE_GRACE_S) if purge else grace_s)
     elif purge:
         raise InvalidRequest("purge=True needs erase_within_s")
     report, traffic = SinkReport(run), Traffic()
     began_s = view.now()
     epoch = Epoch(view, settings, run, now_us)
-    shared = SinkRun(view, settings, run, tables, now_us, began_s, epoch, report)
+    shared = SinkRun(view, settings, run, tables, now_us, began_s, epoch, report, ObjectStores(late_s=grace_s))
     yield from rate_limited(
         _Sinker(shared, progress).execute(check_files, erase_within_s, purge), settings.limits, view.now, traffic
     )
@@ -119,6 +122,7 @@ class _Sinker:
         try:
             yield from run.timed("garbage", take_dropped_files(run, self.garbage))
             yield from run.timed("garbage", self.garbage.begin(check_files=check_files))
+            self.writer.skip_unclaimed()
             for task in run.tables:
                 run.unlinked.clear()
                 self.scanned_from.clear()
@@ -258,9 +262,10 @@ class _Sinker:
         if cold_group in self.writer.refused:  # no file can be written, but items still expire
             run.unlinked.add(bucket)
             windows = []
-        for window in windows:
+        for at, window in enumerate(windows):
             try:
-                blocks = yield from run.timed("read blocks", self._old_blocks(window))
+                later = [other.old for other in windows[at + 1 : at + STORE_BLOCKS_AT_ONCE] if other.old is not None]
+                blocks = yield from run.timed("read blocks", self._old_blocks(window, later))
                 owners = set[bytes]().union(*[old.owners for old in blocks])
                 others = yield from run.timed("scan", self._deletions(task, bucket, owners - wiped.keys()))
                 wiped |= {owner: up_to for owner, (up_to, _) in others.items()}
@@ -271,7 +276,7 @@ class _Sinker:
                 self.writer.add_window(task, cold_group, pending, window, rows, kept)
             except TimeTierError as error:
                 run.unlinked.add(bucket)
-                run.report.add_error(f"bucket {bucket}, window {window.start} is skipped: {error.message}")
+                run.add_error(f"bucket {bucket}, window {window.start} is skipped", error)
                 continue
             following = yield from self.writer.flush_if_full(task, cold_group, pending)
             if following is None:
@@ -291,11 +296,14 @@ class _Sinker:
             self.run.report.waiting_rows += waiting.rows
         return windows
 
-    def _old_blocks(self, window: WindowPlan) -> Script[list[OldBlock]]:
+    def _old_blocks(self, window: WindowPlan, following: Sequence[Link]) -> Script[list[OldBlock]]:
         found: list[OldBlock] = []
-        for block in window.old.blocks if window.old is not None else []:
-            assert window.old is not None
-            old = yield from read_old_block(self.run.view, window.old, block, self.run.settings)
+        if window.old is None:
+            return found
+        encoded = yield from fetch_blocks(self.run, window.old, following, singly=True)
+        for block, data in zip(window.old.blocks, encoded, strict=True):
+            decoded = decode_block(data, window.old.format)
+            old = OldBlock(block, data, decoded, decoded.owners())
             found.append(old)
         return found
 

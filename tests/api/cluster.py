@@ -13,6 +13,7 @@ from random import Random
 from typing import Any, NamedTuple
 
 from clusters.in_process import InProcessCluster, Node
+from fakes.memory_objects import MemoryObjects
 from support.client_settings import client_settings
 from support.topologies import small_topology
 from timetier.cluster.carriers.base import Handler
@@ -41,6 +42,7 @@ class Shape(NamedTuple):
     buckets: int = 128
     block_rows: int = 4
     tight: bool = False
+    object_store: bool = False
 
 
 class Cluster(InProcessCluster):
@@ -61,6 +63,8 @@ class Cluster(InProcessCluster):
             default_table=DEFAULT_POLICY,
         )
         super().__init__(folder, topology)
+        if shape.object_store:
+            self.use_object_store(MemoryObjects(lambda: now_us() / 1e6))
         self._loop = loop
         self._now_us = now_us
         self._report = report
@@ -140,7 +144,8 @@ class Cluster(InProcessCluster):
                 wall_us=self._now_us,
             )
         else:
-            await self.start_cold_node(name, clock=clock, wall_s=lambda: self._now_us() / 1e6)
+            start = self.start_object_node if self.shape.object_store else self.start_cold_node
+            await start(name, clock=clock, wall_s=lambda: self._now_us() / 1e6)
 
     def handler_of(self, name: str, node: Node) -> Handler:
         async def handle(message: Message) -> Message | None:

@@ -28,15 +28,16 @@ _SEQUENCES = 10  # of a search: further ones would mostly be copies of these, wi
 
 
 class Machine(RuleBasedStateMachine):
-    def __init__(self, salt: int) -> None:
+    def __init__(self, salt: int, object_store: bool) -> None:
         super().__init__()
         self._salt = bytes([salt])
+        self._object_store = object_store
         self._stack = ExitStack()
 
     @initialize(seed=_SEEDS)
     def begin(self, seed: bytes) -> None:
         random = Random(self._salt + seed)
-        shape = choose_shape(random)
+        shape = choose_shape(random)._replace(object_store=self._object_store)
         note(f"with checked({shape}) as api:")
         self._api = self._stack.enter_context(checked(shape))
         self._steps = Steps(self._api, random)
@@ -56,7 +57,7 @@ class Machine(RuleBasedStateMachine):
         self._stack.close()
 
 
-def search(salt: int, steps: int) -> None:
+def search(salt: int, steps: int, *, object_store: bool = False) -> None:
     """Try some sequences. Each salt gives other ones."""
     chosen = settings(
         max_examples=_SEQUENCES,
@@ -65,7 +66,7 @@ def search(salt: int, steps: int) -> None:
         report_multiple_bugs=False,
         suppress_health_check=[HealthCheck.too_slow],
     )
-    run_state_machine_as_test(lambda: Machine(salt), settings=chosen)  # type: ignore[arg-type]
+    run_state_machine_as_test(lambda: Machine(salt, object_store), settings=chosen)  # type: ignore[arg-type]
 
 
 def test_short_sequences() -> None:
@@ -76,6 +77,11 @@ def test_short_sequences() -> None:
 @pytest.mark.parametrize("salt", range(1, 5))
 def test_long_sequences(salt: int) -> None:
     search(salt, 70)
+
+
+@pytest.mark.long
+def test_sequences_with_an_object_store() -> None:
+    search(5, 50, object_store=True)
 
 
 def test_every_method_has_a_check() -> None:

@@ -75,12 +75,15 @@ def links(api: Checked) -> list[Link]:
 
 
 def files(api: Checked) -> set[str]:
+    if api.cluster.shape.object_store:
+        return {key for key in api.cluster.objects.objects if key.endswith(".arrow")}
     return {path.name for path in api._folder.glob("cluster-*/cold-*/**/*.arrow")}
 
 
 @pytest.mark.long
-def test_a_dropped_table_is_in_no_list_dataset_or_backup_and_its_files_go_unread() -> None:
-    with checked(Shape(groups=2)) as api:
+@pytest.mark.parametrize("object_store", [False, True])
+def test_a_dropped_table_is_in_no_list_dataset_or_backup_and_its_files_go_unread(object_store: bool) -> None:
+    with checked(Shape(groups=2, object_store=object_store)) as api:
         api.put("plain", "a", 0, b"stays")
         api.sink("plain", GREATEST)
         others = files(api)
@@ -100,8 +103,9 @@ def test_a_dropped_table_is_in_no_list_dataset_or_backup_and_its_files_go_unread
 
 
 @pytest.mark.long
-def test_a_purge_after_a_drop_removes_its_files_within_their_grace() -> None:
-    with checked(SMALL) as api:
+@pytest.mark.parametrize("object_store", [False, True])
+def test_a_purge_after_a_drop_removes_its_files_within_their_grace(object_store: bool) -> None:
+    with checked(SMALL._replace(object_store=object_store)) as api:
         fill(api)
         api.drop_table(TABLE)
         script = sink(

@@ -8,19 +8,29 @@ from typing import Any, Self
 
 import msgspec
 from fakes.memory_network import MemoryNetwork
+from fakes.memory_objects import MemoryObjects
 from support.waiting import TIMEOUT_S, wait_for
 from timetier.cluster.cache.service import CacheService
 from timetier.cluster.carriers.base import Handler
+from timetier.cluster.cold.object_service import ObjectColdService
 from timetier.cluster.cold.service import ColdService
+from timetier.cluster.cold_placement import ColdPlacement, ObjectPrefix
 from timetier.cluster.config.defaults import ERASE_WITHIN_S
 from timetier.cluster.config.model import StorageConfig
 from timetier.cluster.identity import FolderGone, Identity, open_identity
+from timetier.cluster.objects.store import ObjectStore
 from timetier.cluster.storage.service import StorageService
 from timetier.cluster.storage.version_memory import VersionMemory
 from timetier.cluster.support.counters import Counters
 from timetier.cluster.topology import Topology
 
-Node = StorageService | ColdService | CacheService
+Node = StorageService | ColdService | ObjectColdService | CacheService
+PREFIX = ObjectPrefix("s3://history/test")
+
+
+def in_object_store(topology: Topology, prefix: ObjectPrefix = PREFIX) -> Topology:
+    """Return the topology of a cluster that is born with its cold groups under a prefix."""
+    return msgspec.structs.replace(topology, cold_placements=(ColdPlacement(0, topology.cold_groups, prefix),))
 
 
 def small_config() -> StorageConfig:
@@ -32,7 +42,8 @@ class InProcessCluster:
     """Starts and stops nodes by name, as their actors do. As an async context manager it stops all nodes at its end.
 
     `storage`, `cold`, `caches`: the running nodes, by name. `client`: a carrier for the test's own calls. The `options`
-    of a node are further arguments of its service.
+    of a node are further arguments of its service. `object_nodes`: the running cold nodes of object stores. `stores`:
+    these stores, by URL; one that is missing is made in memory.
     """
 
     def __init__(self, folder: Path, topology: Topology, *, erase_within_s: float = ERASE_WITHIN_S) -> None:
@@ -43,19 +54,34 @@ class InProcessCluster:
         self.client = self.network.carrier("client")
         self.storage: dict[str, StorageService] = {}
         self.cold: dict[str, ColdService] = {}
+        self.object_nodes: dict[str, ObjectColdService] = {}
         self.caches: dict[str, CacheService] = {}
+        self.stores: dict[str, ObjectStore] = {}
+
+    def use_object_store(self, store: ObjectStore | None = None, prefix: ObjectPrefix = PREFIX) -> Self:
+        """Have the cold groups in an object store, by default a new one in memory. Call it before any node starts."""
+        self.topology = in_object_store(self.topology, prefix)
+        self.stores[prefix.url] = store or MemoryObjects()
+        return self
+
+    @property
+    def objects(self) -> MemoryObjects:
+        """The store in memory under `PREFIX`."""
+        store = self.stores[PREFIX.url]
+        assert isinstance(store, MemoryObjects)
+        return store
 
     async def __aenter__(self) -> Self:
         return self
 
     async def __aexit__(self, *exc: object) -> None:
-        for name in [*self.caches, *self.cold, *self.storage]:
+        for name in [*self.caches, *self.cold, *self.object_nodes, *self.storage]:
             await self.stop_nodes(name)
 
     @property
     def nodes(self) -> dict[str, Any]:
         """The running nodes of all tiers, by name."""
-        return {**self.storage, **self.caches, **self.cold}
+        return {**self.storage, **self.caches, **self.cold, **self.object_nodes}
 
     async def start_storage_node(
         self, name: str, *, may_format: bool = True, may_learn: bool = False, **options: Any
@@ -97,6 +123,26 @@ class InProcessCluster:
         self.cold[name] = node
         return node
 
+    async def start_object_node(self, name: str, **options: Any) -> ObjectColdService:
+        group = _position(name)[0]
+        prefix = self.topology.prefix_of(group)
+        assert prefix is not None, f"{name} has disks"
+        store = self.stores.setdefault(prefix.url, MemoryObjects())
+        usual: dict[str, Any] = {"counters": Counters()}
+        node = ObjectColdService(name, group, self.topology, store, **usual | options)
+        await node.start()
+        self.network.register(name, self.handler_of(name, node))
+        self.object_nodes[name] = node
+        return node
+
+    async def start_cold_nodes(self, **options: Any) -> None:
+        """Start the cold nodes of the topology that don't run, each of its kind."""
+        for group in self.topology.all_cold_groups:
+            start = self.start_cold_node if self.topology.prefix_of(group) is None else self.start_object_node
+            for name in self.topology.cold_nodes(group):
+                if name not in self.nodes:
+                    await start(name, **options)
+
     async def start_cache_node(self, name: str, **options: Any) -> CacheService:
         usual: dict[str, Any] = {"budget_bytes": 8 << 20, "page_items": 64}
         node = CacheService(name, _position(name)[0], self.topology, self.network.carrier(name), **usual | options)
@@ -116,6 +162,8 @@ class InProcessCluster:
                 node._node.identity.close()
             elif name in self.cold:
                 await self.cold.pop(name).stop()
+            elif name in self.object_nodes:
+                await self.object_nodes.pop(name).stop()
             else:
                 await self.caches.pop(name).stop()
 

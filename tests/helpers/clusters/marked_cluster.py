@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from pathlib import Path
 from random import Random
@@ -28,12 +28,16 @@ NOTHING_SINKS = CutOffs(0, 0)
 
 def marks_in(folder: Path, pattern: str = "cold-*/**/*.arrow*") -> set[str]:
     """Return the kinds of markers in Arrow files, live or not, and the names of files that can't be decoded."""
+    return _marks_of((path.name, path.read_bytes()) for path in folder.glob(pattern))
+
+
+def _marks_of(files: Iterable[tuple[str, bytes]]) -> set[str]:
     found: set[str] = set()
-    for path in folder.glob(pattern):
+    for name, data in files:
         try:
-            table = pa.ipc.open_file(pa.py_buffer(path.read_bytes())).read_all()
+            table = pa.ipc.open_file(pa.py_buffer(data)).read_all()
         except pa.ArrowInvalid:
-            found.add(path.name)
+            found.add(name)
             continue
         values = set(table["value"].to_pylist()) if "value" in table.column_names else set()
         found.update(kind for kind, mark in MARKS.items() if mark in values)
@@ -96,7 +100,12 @@ class MarkedCluster(ScriptedCluster):
         await self.put(self.of("overwritten"), {item_key(10): b"new"})
 
     def cold_marks(self) -> set[str]:
-        return marks_in(self.folder)
+        return marks_in(self.folder) | _marks_of(self.cold_objects().items())
 
     def cold_files(self) -> set[str]:
-        return {path.name for path in self.folder.glob("cold-*/**/*.arrow*")}
+        return {path.name for path in self.folder.glob("cold-*/**/*.arrow*")} | self.cold_objects().keys()
+
+    def cold_objects(self) -> dict[str, bytes]:
+        """Return the cold files in the object store, by name."""
+        objects = self.objects.objects if self.stores else {}
+        return {key.partition("/")[2]: data for key, data in objects.items() if key.startswith("group-")}

@@ -86,9 +86,7 @@ class ScriptedCluster(InProcessCluster):
         for group in range(self.topology.storage_groups):
             for replica in range(3):
                 await self.start_storage(group, replica)
-        for group in range(self.topology.cold_groups):
-            for replica in range(3):
-                await self.start_cold_node(f"cold-{group}-{replica}")
+        await self.start_cold_nodes()
         await self.ready()
         return self
 

@@ -63,7 +63,13 @@ class StorageCluster(InProcessCluster):
         await self.stop_nodes(f"storage-0-{number}")
 
     async def start_cold_group(self, files: Mapping[int, SystemFiles] | None = None) -> list[ColdService]:
-        """Start three cold nodes with one disk each. `files`: by replica, a file system other than the default."""
+        """Start three cold nodes with one disk each. `files`: by replica, a file system other than the default.
+
+        In an object store they are in `object_nodes`, and none is returned.
+        """
+        if self.topology.goal_prefix is not None:
+            await self.start_cold_nodes()
+            return []
         return [
             await self.start_cold_node(f"cold-0-{replica}", disks=1, files=(files or {}).get(replica))
             for replica in range(3)

@@ -24,6 +24,8 @@ from timetier.cluster.client.store import AsyncStore
 from timetier.cluster.client.sync_store import LoopThread, Store
 from timetier.cluster.client.sync_table import Table
 from timetier.cluster.cold.service import ColdService
+from timetier.cluster.cold_placement import ObjectPrefix
+from timetier.cluster.objects.store import ObjectStore
 from timetier.cluster.scripting.drive import drive
 from timetier.cluster.scripting.view import View
 from timetier.cluster.sink.plan import chosen_cut_offs
@@ -31,6 +33,7 @@ from timetier.cluster.sink.script import SinkReport, TableSink, sink
 from timetier.cluster.sink.settings import SinkSettings
 from timetier.cluster.topology import TablePolicy
 
+from clusters.in_process import PREFIX
 from clusters.storage_cluster import StorageCluster
 
 NOW_US = 1_700_000_000_000_000
@@ -78,10 +81,17 @@ class OpenTiers:
 
 @asynccontextmanager
 async def open_tiers(
-    folder: Path, *, tables: dict[str, TablePolicy] | None = None, seed: int = 1
+    folder: Path,
+    *,
+    tables: dict[str, TablePolicy] | None = None,
+    seed: int = 1,
+    store: ObjectStore | None = None,
+    prefix: ObjectPrefix = PREFIX,
 ) -> AsyncIterator[OpenTiers]:
-    """Run the tiers on the running event loop."""
+    """Run the tiers on the running event loop. `store`: of the cold group, at `prefix`; None for disks."""
     storage = StorageCluster(folder)
+    if store is not None:
+        storage.use_object_store(store, prefix)
     if tables is not None:
         storage.topology = msgspec.structs.replace(storage.topology, tables=tables)
     async with storage:
