@@ -29,11 +29,14 @@ GRACE = replace(SETTINGS, orphan_grace_s=600.0)
 pytestmark = pytest.mark.long
 
 
-def with_marks(folder: Path, test: Callable[[MarkedCluster], Awaitable[None]], **options: float) -> None:
+def with_marks(
+    folder: Path, test: Callable[[MarkedCluster], Awaitable[None]], *, in_store: bool = False, **options: float
+) -> None:
     """Run a test on a cluster whose marks have sunk and were deleted."""
 
     async def body() -> None:
-        async with MarkedCluster(folder / "cluster", disks=2, buckets=16) as cluster:
+        cluster = MarkedCluster(folder / "cluster", disks=2, buckets=16)
+        async with cluster.use_object_store() if in_store else cluster:
             await cluster.fill(**options)
             await cluster.delete(**options)
             assert cluster.cold_marks() == set(MARKS)
@@ -48,8 +51,8 @@ def day(number: float) -> float:
     return START_S + number * DAY_S
 
 
-@pytest.mark.parametrize("rewrite_bytes", [0, 1 << 30])
-def test_daily_runs_erase_every_kind_of_deletion_in_time(tmp_path: Path, rewrite_bytes: int) -> None:
+@pytest.mark.parametrize(("rewrite_bytes", "in_store"), [(0, False), (1 << 30, False), (0, True)])
+def test_daily_runs_erase_every_kind_of_deletion_in_time(tmp_path: Path, rewrite_bytes: int, in_store: bool) -> None:
     async def test(cluster: MarkedCluster) -> None:
         settings, files = replace(GRACE, rewrite_bytes=rewrite_bytes), cluster.cold_files()
         for number in range(1, 7):  # they visit no table
@@ -61,7 +64,7 @@ def test_daily_runs_erase_every_kind_of_deletion_in_time(tmp_path: Path, rewrite
         await take_backup(cluster.view, cluster.client, Target.of(str(tmp_path / "backup")), "one")
         assert marks_in(tmp_path / "backup", "**/*.arrow") == {"kept"}
 
-    with_marks(tmp_path, test)
+    with_marks(tmp_path, test, in_store=in_store)
 
 
 def test_files_of_a_release_without_erasure_are_swept_by_the_first_run(tmp_path: Path) -> None:
@@ -124,7 +127,8 @@ def test_a_long_grace_does_not_delay_erasure(tmp_path: Path) -> None:
     with_marks(tmp_path, test)
 
 
-def test_runs_that_end_anywhere_leave_nothing_behind(tmp_path: Path) -> None:
+@pytest.mark.parametrize("in_store", [False, True])
+def test_runs_that_end_anywhere_leave_nothing_behind(tmp_path: Path, in_store: bool) -> None:
     async def test(cluster: MarkedCluster) -> None:
         steps, report = 3, None
         while report is None or report.erased_before < day(4):
@@ -134,7 +138,7 @@ def test_runs_that_end_anywhere_leave_nothing_behind(tmp_path: Path) -> None:
         assert cluster.runs > 10
         assert cluster.cold_marks() == {"kept"}
 
-    with_marks(tmp_path, test)
+    with_marks(tmp_path, test, in_store=in_store)
 
 
 def test_partial_files_are_removed(tmp_path: Path) -> None:

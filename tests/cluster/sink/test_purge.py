@@ -16,9 +16,10 @@ from support.markers import files_with
 from support.waiting import wait_for
 from timetier.cluster.keys import item_key
 from timetier.cluster.messages import FileWritten, Message, Purge, Purged
+from timetier.cluster.objects.store import store_error
 from timetier.cluster.rebalancing import Rebalancing
 from timetier.cluster.scripting.drive import drive
-from timetier.cluster.scripting.effects import Script
+from timetier.cluster.scripting.effects import Script, Sleep
 from timetier.cluster.sink import erasure
 from timetier.cluster.sink.report import SinkReport
 
@@ -142,3 +143,40 @@ def test_a_purge_that_is_not_complete_says_why(tmp_path: Path, monkeypatch: pyte
         assert "storage-0-2 does not purge" in await left()
 
     with_cluster(tmp_path, test, buckets=128)
+
+
+def test_a_purge_erases_an_object_store_with_a_node_down_and_waits_for_a_put_in_doubt(tmp_path: Path) -> None:
+    async def body() -> None:
+        async with MarkedCluster(tmp_path, buckets=16).use_object_store() as cluster:
+            await delete_in_both_tiers(cluster)
+            await cluster.stop_nodes("cold-0-0")
+            late = {f"group-0/late-{name}": data for name, data in cluster.cold_objects().items()}
+
+            async def fail_once(kind: str, key: str) -> None:
+                if kind == "put" and "/" in key:
+                    cluster.objects.before = None
+                    raise store_error("slow", "no answer")
+
+            def arriving_late(script: Script[SinkReport]) -> Script[SinkReport]:
+                """Let the files turn up at the end of the time of doubt, which passes at once."""
+                answer, now, skipped_s = None, cluster.view.now, [0.0]
+                cluster.view.now = lambda: now() + sum(skipped_s)
+                while True:
+                    try:
+                        effect = script.send(answer)
+                    except StopIteration as stop:
+                        report: SinkReport = stop.value
+                        return report
+                    if isinstance(effect, Sleep) and effect.seconds > GRACE.orphan_grace_s / 2:
+                        cluster.objects.objects.update(late)
+                        late.clear()
+                        skipped_s.append(effect.seconds)
+                    else:
+                        answer = yield effect
+
+            cluster.objects.before = fail_once
+            report = await drive(arriving_late(cluster.script(LATER_S, settings=GRACE, purge=True)), cluster.client)
+            assert (report.errors, report.purged, late) == ([], True, {})
+            assert cluster.cold_marks() == {"kept"}
+
+    asyncio.run(body())

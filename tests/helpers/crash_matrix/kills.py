@@ -17,6 +17,7 @@ from collections.abc import Iterator
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
+from servers.minio_server import Minio
 from timetier.benchmarks.harness.nodes import NodeProcesses, open_store
 from timetier.cluster.client.store import AsyncStore
 from timetier.cluster.config.model import Config
@@ -39,6 +40,12 @@ KILLS = [
     ("write links", BEFORE),
     ("write links", SENT),
     ("fence buckets", SENT),
+    ("remove files", SENT),
+]
+STORE_KILLS = [
+    ("PutMarker", SENT),
+    ("copy to cold-0-0, last piece", SENT),
+    ("write links", SENT),
     ("remove files", SENT),
 ]
 TABLE = "t"
@@ -67,13 +74,14 @@ class KillRow:
         return asdict(self)
 
 
-def small_config() -> Config:
+def small_config(minio: Minio | None = None) -> Config:
     """Return a configuration with three storage nodes, three cold nodes and few buckets."""
+    store = {} if minio is None else {"url": minio.new_url(), "endpoint": minio.endpoint, "region": minio.region}
     return Config.model_validate(
         {
             "buckets": 64,
             "storage": {"engine_cache_mb": 8, "engine_write_buffer_mb": 4},
-            "cold": {"disks": 2},
+            "cold": {"disks": 2, **store},
             "sink": {"rest": 0},
             "tables": {},
             "default_table": {"timestamp_unit": "us", "cold_after": "1d", "window": "1d", "retention": None},
@@ -120,9 +128,9 @@ def _end(when: str) -> None:
     asyncio.get_running_loop().call_later(_LAST_SIGHT_S, kill)
 
 
-def _run_and_die(folder: Path, run: str, what: str, when: str) -> None:
+def _run_and_die(folder: Path, config: Config, run: str, what: str, when: str) -> None:
     async def work() -> None:
-        store = open_store(folder, small_config())
+        store = open_store(folder, config)
         await drive(killed_at(script_of(store, run, 10**15), what, when), store.carrier)
 
     with (folder / f"{run}.log").open("w") as log:
@@ -133,16 +141,16 @@ def _run_and_die(folder: Path, run: str, what: str, when: str) -> None:
 # ---------------------------------------------------------------- the matrix
 
 
-def kill_matrix(kills: list[tuple[str, str]] = KILLS) -> Iterator[KillRow]:
+def kill_matrix(kills: list[tuple[str, str]] = KILLS, minio: Minio | None = None) -> Iterator[KillRow]:
     """Yield all lines. They share one cluster; each run has rows to sink, and blocks of earlier runs to replace."""
     with tempfile.TemporaryDirectory(prefix="tt-kill-") as name:
-        folder = Path(name)
-        with NodeProcesses(folder, small_config(), tiers=("storage", "cold")):
-            yield from asyncio.run(_kill_all(folder, kills))
+        folder, config = Path(name), small_config(minio)
+        with NodeProcesses(folder, config, tiers=("storage", "cold")):
+            yield from asyncio.run(_kill_all(folder, config, kills, minio))
 
 
-async def _kill_all(folder: Path, kills: list[tuple[str, str]]) -> list[KillRow]:
-    store = open_store(folder, small_config())
+async def _kill_all(folder: Path, config: Config, kills: list[tuple[str, str]], minio: Minio | None) -> list[KillRow]:
+    store = open_store(folder, config)
     expected: dict[tuple[str, int], bytes] = {}
     rows = []
     try:
@@ -151,14 +159,14 @@ async def _kill_all(folder: Path, kills: list[tuple[str, str]]) -> list[KillRow]
         for number, (what, when) in enumerate(kills, start=1):
             await _fill(store, expected, number)
             if what in ("fence buckets", "remove files"):  # an interrupted run has left a file
-                await _start(folder, f"before-{number}", "write links", BEFORE)
-            status, said = await _start(folder, f"killed-{number}", what, when)
+                await _start(folder, config, f"before-{number}", "write links", BEFORE)
+            status, said = await _start(folder, config, f"killed-{number}", what, when)
             wrong = await _differs(store, expected)
             report = await drive(script_of(store, f"next-{number}", 10**15), store.carrier)
             last = await drive(script_of(store, f"last-{number}", 10**15), store.carrier)
             wrong = wrong or "; ".join(report.errors + last.errors) or await _differs(store, expected)
             named = await _named(store)
-            wrong = wrong or await asyncio.to_thread(_garbage, folder, named) or said[-300:]
+            wrong = wrong or await asyncio.to_thread(_garbage, folder, config, named, minio) or said[-300:]
             killed = status == -signal.SIGKILL
             rows.append(KillRow(what, when, killed, report.orphans_removed, report.removed_files, report.rows, wrong))
     finally:
@@ -166,9 +174,9 @@ async def _kill_all(folder: Path, kills: list[tuple[str, str]]) -> list[KillRow]
     return rows
 
 
-async def _start(folder: Path, run: str, what: str, when: str) -> tuple[int | None, str]:
+async def _start(folder: Path, config: Config, run: str, what: str, when: str) -> tuple[int | None, str]:
     """Start a run that kills itself. Return its exit status and its error output."""
-    process = _FORKS.Process(target=_run_and_die, args=(folder, run, what, when))
+    process = _FORKS.Process(target=_run_and_die, args=(folder, config, run, what, when))
     process.start()
     await asyncio.to_thread(process.join, _TIMEOUT_S)
     assert process.exitcode is not None, f"{run} does not end"
@@ -201,8 +209,11 @@ async def _named(store: AsyncStore) -> set[str]:
     return {block.file for links in found.values() for link in links for block in link.blocks}
 
 
-def _garbage(folder: Path, named: set[str]) -> str:
-    """Return how the files on disk differ from those that links refer to, "" if they are the same."""
+def _garbage(folder: Path, config: Config, named: set[str], minio: Minio | None) -> str:
+    """Return how the cold files differ from those that links refer to, "" if they are the same."""
+    if minio is not None:
+        files = set(minio.objects(f"{config.cold.url}/group-0"))
+        return f"the store and the links differ in {sorted(files ^ named)}" if files != named else ""
     for replica in range(3):
         files = {path.name for path in folder.glob(f"cold-0-{replica}/disk-*/*.arrow")}
         if files != named:

@@ -13,12 +13,14 @@ import itertools
 import shutil
 import sys
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
 from fakes.cold_model import BUCKETS, TABLE
+from fakes.object_world import MinioWorld
 from fakes.sink_world import SETTINGS, SinkWorld, Stepper, UnsyncedFiles
+from servers.minio_server import Minio
 from timetier.cluster.keys import bucket_of, is_system, timeline_key
 from timetier.cluster.messages import AskVersions, FileRemove, FileWrite, Write
 from timetier.cluster.scripting.effects import Call, Sleep
@@ -59,14 +61,20 @@ class StepRow:
         return asdict(self)
 
 
-def crash_matrix(accidents: tuple[str, ...] = ACCIDENTS, every: int = 1) -> Iterator[StepRow]:
+def crash_matrix(
+    accidents: tuple[str, ...] = ACCIDENTS, every: int = 1, minio: Minio | None = None, only: Collection[str] = ()
+) -> Iterator[StepRow]:
     """Yield all lines, step by step.
 
-    `ENDED` happens at every step, each other accident only at one in `every` steps, in turns.
+    `ENDED` happens at every step, each other accident only at one in `every` steps, in turns. `minio`: has the cold
+    files in place of disks. `only`: just the first step with each of these descriptions.
     """
     with tempfile.TemporaryDirectory(prefix="tt-crash-") as name:
-        prepared = asyncio.run(_prepared(Path(name) / "prepared"))
-        for step in itertools.count(1):
+        first = Path(name) / "prepared"
+        world = SinkWorld(first, files=UnsyncedFiles()) if minio is None else MinioWorld(first, minio)
+        prepared = asyncio.run(_prepared(world))
+        described = asyncio.run(_described(prepared.copy(Path(name) / "whole"))) if only else []
+        for step in sorted(described.index(what) + 1 for what in only) or itertools.count(1):
             for number, accident in enumerate(accidents):
                 if accident != ENDED and (step + number) % every:
                     continue
@@ -78,15 +86,27 @@ def crash_matrix(accidents: tuple[str, ...] = ACCIDENTS, every: int = 1) -> Iter
                 yield row
 
 
-async def _prepared(folder: Path) -> SinkWorld:
+async def _prepared(world: SinkWorld) -> SinkWorld:
     """Return a stopped cluster with work of every kind, to be copied for each accident."""
-    world = SinkWorld(folder, files=UnsyncedFiles())
     await world.start()
     try:
         await _prepare(world)
     finally:
         await world.stop()
     return world
+
+
+async def _described(world: SinkWorld) -> list[str]:
+    """Return the steps of a run without an accident."""
+    await world.start()
+    try:
+        run, steps = Stepper(world.script(settings=_SETTINGS), world.network.carrier("sink")), []
+        while run.report is None:
+            steps.append(describe(run.effect))
+            await run.step()
+        return steps
+    finally:
+        await world.stop()
 
 
 async def _one(prepared: SinkWorld, folder: Path, step: int, accident: str) -> StepRow | None:
@@ -102,7 +122,7 @@ async def _one(prepared: SinkWorld, folder: Path, step: int, accident: str) -> S
         what = describe(run.effect)
         if accident == ENDED:
             await run.perform()
-        left = len(_files(world) - _named(world))
+        left = len(world.file_names() - _named(world))
         following = await _go_on(world, run, accident)
         return StepRow(
             step,
@@ -163,8 +183,8 @@ async def _wrong(world: SinkWorld, run: Stepper, following: SinkReport, *, besid
         return f"{world.hot_rows()} rows have not sunk"
     if not wiped_owner_is_gone(world):
         return "rows that were wiped are still in a block"
-    if _files(world) != _named(world):
-        return f"garbage is left: {sorted(_files(world) - _named(world))}"
+    if world.file_names() != _named(world):
+        return f"garbage is left: {sorted(world.file_names() - _named(world))}"
     return ""
 
 
@@ -193,10 +213,6 @@ def wiped_owner_is_gone(world: SinkWorld) -> bool:
     bucket = bucket_of(timeline_key(TABLE, b"owner-3", world.shape.buckets))
     blocks = [block for link in world.storage.links(bucket) for block in link.blocks]
     return not any(world.read(block).rows_of(b"owner-3")[0] for block in blocks)
-
-
-def _files(world: SinkWorld) -> set[str]:
-    return {path.name for path in world.files()}
 
 
 def _named(world: SinkWorld) -> set[str]:

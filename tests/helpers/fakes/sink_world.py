@@ -128,6 +128,9 @@ class SinkWorld:
     def files(self, pattern: str = "*.arrow") -> list[Path]:
         return sorted(self.folder.glob(f"cold-*/disk-*/{pattern}"))
 
+    def file_names(self) -> set[str]:
+        return {path.name for path in self.files()}
+
     def hot_rows(self) -> int:
         return sum(len(s.rows) for key, s in self.storage.timelines.items() if is_data(key))
 
