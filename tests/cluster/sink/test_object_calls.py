@@ -233,9 +233,12 @@ def test_a_put_in_doubt_is_looked_for_once_and_any_other_leak_weekly(tmp_path: P
     async def test(world: ObjectWorld) -> None:
         async def lists(after_s: float) -> int:
             world.now_s += after_s
-            world.objects.asked.clear()
-            assert (await world.run(settings=GRACE)).errors == []
-            return world.objects.count("list")
+            run, count = Stepper(world.script(settings=GRACE), world.network.carrier("sink")), 0
+            while run.report is None:
+                count += describe(run.effect) == "FileList"
+                await run.step()
+            assert run.report.errors == []
+            return count
 
         arrive = lose_next_put(world)
         world.load(3, 2, start=500)
