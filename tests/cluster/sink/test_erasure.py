@@ -151,6 +151,19 @@ def test_partial_files_are_removed(tmp_path: Path) -> None:
     with_marks(tmp_path, test)
 
 
+def test_a_file_that_turns_up_in_an_object_store_after_a_round_is_removed_by_the_next(tmp_path: Path) -> None:
+    async def test(cluster: MarkedCluster) -> None:
+        late = {f"group-0/{name}": data for name, data in cluster.cold_objects().items()}
+        assert (await cluster.run(day(4))).erased_before >= day(4)
+        cluster.objects.objects.update(late)
+        assert cluster.cold_marks() > {"kept"}
+        for number in range(5, 10):
+            await cluster.run(day(number), settings=GRACE)
+        assert cluster.cold_marks() == {"kept"}
+
+    with_marks(tmp_path, test, in_store=True)
+
+
 def test_a_disk_that_was_away_is_overdue_until_it_is_back_and_erased(tmp_path: Path) -> None:
     async def test(cluster: MarkedCluster) -> None:
         folder = cluster.folder / "cold-0-2"

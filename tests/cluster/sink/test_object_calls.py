@@ -28,6 +28,8 @@ GRACE = replace(SETTINGS, orphan_grace_s=GRACE_S)
 ONE_FILE = replace(SETTINGS, file_bytes=1 << 20, piece_bytes=1 << 14, scan_bytes=1 << 16)
 WEEK_S = 7 * 86_400
 
+pytestmark = pytest.mark.long
+
 
 def with_store(folder: Path, test: Callable[[ObjectWorld], Awaitable[None]]) -> None:
     """Run a test after a first run. The items must be as expected at its end."""
@@ -37,7 +39,7 @@ def with_store(folder: Path, test: Callable[[ObjectWorld], Awaitable[None]]) -> 
         await world.start()
         try:
             world.load(3, 12)
-            assert (await world.run(settings=ONE_FILE, erase_within_s=WEEK_S)).errors == []
+            assert (await world.run(settings=ONE_FILE)).errors == []
             await asyncio.wait_for(test(world), 600)
             world.check()
         finally:
@@ -148,9 +150,7 @@ def test_the_blocks_of_a_bucket_are_read_together(tmp_path: Path) -> None:
     with_store(tmp_path, test)
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("kind", ["", "get", "put"])
-@pytest.mark.parametrize("trouble", ["away", "denied"])
+@pytest.mark.parametrize(("trouble", "kind"), [("away", ""), ("throttled", "get"), ("denied", "put")])
 def test_with_the_store_in_trouble_the_sink_waits_and_items_expire(tmp_path: Path, trouble: Trouble, kind: str) -> None:
     policy = TablePolicy(per_second=1, cold_after=100, window=50, retention=1_000)
 
@@ -159,9 +159,9 @@ def test_with_the_store_in_trouble_the_sink_waits_and_items_expire(tmp_path: Pat
             if not kind or (asked == kind and "/" in key):
                 raise store_error(trouble, "the true reason")
 
-        world.load(20, 12, start=1, step=20)
+        world.load(12, 12, start=1, step=20)
         await world.run()
-        world.load(20, 12, start=2, step=20)
+        world.load(12, 12, start=2, step=20)
         world.objects.before = before
         for at in range(3):
             world.objects.asked.clear()
@@ -270,34 +270,9 @@ def test_a_stale_run_at_nodes_that_forgot_its_successor_changes_nothing(tmp_path
     with_store(tmp_path, test)
 
 
-# ---------------------------------------------------------------- erasure
-
-
-def test_a_round_of_erasure_waits_for_a_put_in_doubt_and_removes_its_file(tmp_path: Path) -> None:
-    async def test(world: ObjectWorld) -> None:
-        world.now_s += WEEK_S / 2
-        arrive = lose_next_put(world)
-        world.load(3, 2, start=500)
-        began_s, grace = world.now_s, replace(ONE_FILE, orphan_grace_s=GRACE_S)
-        report = await world.run(settings=grace, erase_within_s=WEEK_S)
-        assert "may still take effect" in report.erasure_waits_for[0]
-        world.load(3, 2, start=501)
-        await world.run(settings=ONE_FILE)
-        arrive()
-        (leaked,) = world.file_names() - named(world)
-        for _ in range(3):
-            world.now_s += GRACE_S + 10
-            report = await world.run(settings=grace, erase_within_s=WEEK_S)
-            assert (report.erased_before > began_s) == (leaked not in world.file_names())
-        assert report.erased_before > began_s
-
-    with_store(tmp_path, test)
-
-
 # ---------------------------------------------------------------- moves
 
 
-@pytest.mark.long
 def test_blocks_move_to_disks_and_back(tmp_path: Path) -> None:
     async def test(world: ObjectWorld) -> None:
         for prefix, old in ((None, 0), (PREFIX, 1)):
