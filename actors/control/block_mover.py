@@ -142,6 +142,7 @@ class BlockMover:
             logger.info("has moved %s of blocks", size(report.moved_bytes))
         if self._reason:
             logger.warning("its run has ended early, and is repeated: %s", self._reason)
+        self._reason = self._reason or report.waits_for
         if not self._reason and report.old_files:
             self._reason = f"{report.old_files} old files are kept for readers that began before they were replaced"
         return not (report.is_done and await store.router_call("finish_cold", growth.version))

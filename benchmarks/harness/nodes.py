@@ -22,11 +22,13 @@ from timetier.cluster.cache.service import CacheService
 from timetier.cluster.carriers.base import Address
 from timetier.cluster.carriers.direct import DirectCarrier, DirectServer, host_id
 from timetier.cluster.client.store import AsyncStore
+from timetier.cluster.cold.object_service import ObjectColdService
 from timetier.cluster.cold.service import ColdService
 from timetier.cluster.config.budget import budget_mb, queued_mb, sends_mb
 from timetier.cluster.config.model import Config
 from timetier.cluster.identity import open_identity
 from timetier.cluster.messages import Message, Status, StatusRequest
+from timetier.cluster.objects import cloud
 from timetier.cluster.scripting.view import settings_of
 from timetier.cluster.storage.service import StorageService
 from timetier.cluster.support.counters import Counters
@@ -152,6 +154,12 @@ def _make_service(name: str, folder: Path, config: Config, topology: Topology, c
             max_queued_bytes=config.cache.max_queued_mb << 20,
             limits=limits_of(config.cache),
         )
+    if tier == "cold" and (prefix := topology.prefix_of(int(group))):
+        store, cache_bytes = (
+            cloud.open_store(prefix.url, prefix.endpoint, prefix.region),
+            config.cold.block_cache_mb << 20,
+        )
+        return ObjectColdService(name, int(group), topology, store, counters=Counters(), block_cache_bytes=cache_bytes)
     if tier == "cold":
         return ColdService(
             name,

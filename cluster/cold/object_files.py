@@ -25,6 +25,7 @@ class ObjectFiles:
     def __init__(self, store: ObjectStore, group: int, wall_s: Callable[[], float]) -> None:
         self._store = store
         self._group = group
+        self.puts_in_doubt = 0
         self._wall_s = wall_s
         self._gathering: dict[str, list[_Span]] = {}  # by file: wanted, and not yet requested
         self._reading: dict[tuple[str, _Span], asyncio.Future[bytes]] = {}
@@ -117,6 +118,7 @@ class ObjectFiles:
                 if error.fields.get("trouble") not in PASSING:
                     raise
                 failure = error  # perhaps only the answer was lost
+                self.puts_in_doubt += 1
             if await self._size_and_checksum(file) == facts:
                 return
         raise failure

@@ -239,9 +239,10 @@ class ObjectColdService(BaseColdService):
     async def _write(self, message: FileWrite) -> FileWritten:
         self._require_staying()
         self._admit(message.epoch)
+        doubts = self._files.puts_in_doubt
         size = await self._uploads.add(message)
         self.counters.add("file_write_bytes", len(message.data))
-        return FileWritten(size, message.crc if message.last else 0)
+        return FileWritten(size, message.crc if message.last else 0, self._files.puts_in_doubt > doubts)
 
     async def _put(self, last: FileWrite, data: memoryview) -> None:
         async def allowed() -> None:

@@ -57,10 +57,14 @@ class FileWrite(Message):
 
 
 class FileWritten(Message):
-    """Response to `FileWrite`. `crc`: CRC32C of the whole file, re-read from the disk (0 before the last part)."""
+    """Response to `FileWrite`. `crc`: CRC32C of the whole file, re-read from the disk (0 before the last part).
+
+    `in_doubt`: a PUT to the object store failed meanwhile, and may take effect later, even after the file is removed.
+    """
 
     size: int
     crc: int
+    in_doubt: bool = False
 
 
 class FileList(Message):

@@ -189,7 +189,8 @@ def copy_to_store(run: SinkRun, group: int, file: str, data: bytes) -> Script[No
         node = yield from node_for(run, group, attempt)
         yield from run.epoch.check()
         try:
-            yield from _copy(call, file, 0, data, crc, run.epoch.number, run.settings)
+            if (yield from _copy(call, file, 0, data, crc, run.epoch.number, run.settings)):
+                run.stores.doubt_us = run.time_us()
             return
         except VersionConflict as conflict:
             raise Fenced(f"fenced: {conflict.message}") from None
@@ -208,7 +209,9 @@ def _copy(
     crc: int,
     epoch: int,
     settings: SinkSettings,
-) -> Script[None]:
+) -> Script[bool]:
+    """Send a file to a node. Return `FileWritten.in_doubt`."""
+    in_doubt = False
     for offset in range(0, len(data), settings.piece_bytes):
         piece = data[offset : offset + settings.piece_bytes]
         last = offset + len(piece) == len(data)
@@ -221,3 +224,5 @@ def _copy(
             raise Unavailable(f"{node}: {reason_of(answer)}")
         if last and (answer.size, answer.crc) != (len(data), crc):
             raise Corrupt(f"{node} has {answer.size} bytes of {file} with checksum {answer.crc:08x}, not {crc:08x}")
+        in_doubt = answer.in_doubt
+    return in_doubt
