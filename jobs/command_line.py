@@ -10,6 +10,7 @@ from types import FrameType
 import click
 
 from .. import __version__
+from .commands.adopt import adopt
 from .commands.backup import backup, restore
 from .commands.bench import bench
 from .commands.changes import config, restart
@@ -36,7 +37,7 @@ _SECTIONS: dict[str, tuple[click.Command, ...]] = {
     "Run a cluster": (up, down, status, logs, dashboard, config, restart, scale),
     "Write and read": (load, put, get, timeline, delete),
     "Inspect data and set policies": (tables, owners, explain, tiers, map_command),
-    "Maintain data": (sink, backup, restore, verify, repair, scrub, disk),
+    "Maintain data": (sink, backup, restore, verify, repair, scrub, disk, adopt),
 }
 
 
