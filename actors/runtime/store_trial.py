@@ -33,18 +33,15 @@ def try_object_store(prefix: ObjectPrefix, zones: ZonesConfig | None, timeout_s:
     alive = sorted({machine.zone for machine in alive_machines(zones)})
     labels = {f"in zone {zone}: ": {zones.label: zone} for zone in alive} if zones else {"": {}}
     trials = {where: task.options(label_selector=selector).remote(prefix) for where, selector in labels.items()}
-    try:
-        for where, trial in trials.items():
-            try:
-                failure = ray.get(trial, timeout=max(1.0, deadline - time.monotonic()))
-            except ray.exceptions.RayError as error:
-                why = "it took too long" if isinstance(error, ray.exceptions.GetTimeoutError) else root_cause(error)
-                raise Unavailable(f"{where}{prefix.url} could not be tried: {why}") from None
-            if failure is not None:
-                raise type(failure)(where + failure.message + _ENVIRONMENT * ("credentials" in failure.message))
-    finally:
-        for trial in trials.values():
-            ray.cancel(trial)  # one that waits for a machine would run whenever that returns
+    # None is cancelled: Ray 2.61 aborts the caller's process if the task ends just then. A late trial does no harm.
+    for where, trial in trials.items():
+        try:
+            failure = ray.get(trial, timeout=max(1.0, deadline - time.monotonic()))
+        except ray.exceptions.RayError as error:
+            why = "it took too long" if isinstance(error, ray.exceptions.GetTimeoutError) else root_cause(error)
+            raise Unavailable(f"{where}{prefix.url} could not be tried: {why}") from None
+        if failure is not None:
+            raise type(failure)(where + failure.message + _ENVIRONMENT * ("credentials" in failure.message))
 
 
 def _try_here(prefix: ObjectPrefix) -> TimeTierError | None:
