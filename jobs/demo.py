@@ -3,7 +3,8 @@
 It starts a cluster of its own, loads the sample, reads every item back through the memory tier, sinks items more than
 two years older than the newest event, and reads everything again across the tiers. Then it kills one storage and one
 cold actor, and continues to read and write. Last, it compares the ages of the newest items of active timelines with
-those of all data, and measures the disks. `_demonstrate` has these steps.
+those of all data, and measures the disks. `_demonstrate` has these steps. With `--cold-url` the cold tier
+is in an object store.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ import dataclasses
 import itertools
 import os
 import random
+import secrets
 import signal
 import statistics
 import time
@@ -24,11 +26,13 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from ..cluster.cold_placement import ObjectPrefix, checked_endpoint, checked_region, checked_url
 from ..cluster.errors import InvalidRequest, Unavailable
 from ..cluster.logs.lines import FOLDER as LOGS
 from ..cluster.support import formatting
 from ..cluster.support.durable_file import make_folder_durably
-from .commands.common import json_option, keep_stdout_clean, note, progress, show, table_of
+from .commands.common import json_option, keep_stdout_clean, note, one_line, progress, show, table_of
+from .commands.scale import checked_by
 from .commands.sink import follow_sink
 from .commands.tiers import costs_json, costs_text, curves_text, disks_json, run_tiers
 
@@ -70,15 +74,27 @@ Expected = dict[bytes, dict[tuple[int, bytes], bytes]]
     help="New or empty data folder, which is kept.  [default: a temporary one]",
 )
 @click.option("--seed", default=0, show_default=True, help="Random seed that selects items to read and actors to kill.")
+@click.option(
+    "--cold-url",
+    metavar="URL",
+    callback=checked_by(checked_url),
+    help="Keep the cold tier in an object store, under a new prefix below this one: s3://BUCKET/PREFIX, gs://... or "
+    "az://... It is removed at the end, except with --data-dir.",
+)
+@click.option("--cold-endpoint", metavar="URL", callback=checked_by(checked_endpoint), help="The server of --cold-url.")
+@click.option("--cold-region", metavar="NAME", callback=checked_by(checked_region), help="The region of --cold-url.")
 @json_option
-def demo(data_dir: Path | None, seed: int, as_json: bool) -> int:
+def demo(data_dir: Path | None, seed: int, cold_url: str, cold_endpoint: str, cold_region: str, as_json: bool) -> int:
     """See the store at work, in a temporary cluster.
 
     Loads a quarter of a million real events, reads them, moves the old ones to the cold tier, kills two nodes, and
     compares every item with the file. It stops its cluster at the end. The exit status is 1 if any item is lost or
     different.
     """
-    report = run_demo(data_dir, progress, seed=seed)
+    if (cold_endpoint or cold_region) and not cold_url:
+        raise click.UsageError("--cold-endpoint and --cold-region go with --cold-url")
+    cold = ObjectPrefix(cold_url, cold_endpoint, cold_region) if cold_url else None
+    report = run_demo(data_dir, progress, seed=seed, cold=cold)
     fields = dataclasses.asdict(report)
     del fields["costs_text"]
     show(fields, report_text(report), as_json=as_json)
@@ -94,7 +110,8 @@ class DemoReport:
     `_us`: in microseconds. `raw_bytes`: unencoded owners, timestamps, ids and values. `storage_bytes`: on the disks of
     all storage nodes; `cold_bytes`: one copy of the blocks. `data_up_to_age`, `reads_up_to_age`: for each of `ages`,
     the share of all items, and of the items in the newest pages of active timelines. `disks`, `costs`: at the end, as
-    in the JSON of `timetier tiers`; `costs_text`: both in words.
+    in the JSON of `timetier tiers`; `costs_text`: both in words. `cold_url`: the run's prefix in an object store, ""
+    for disks.
     """
 
     events: int = 0
@@ -124,6 +141,7 @@ class DemoReport:
     disks: dict[str, Any] = dataclasses.field(default_factory=dict)
     costs: dict[str, float | None] = dataclasses.field(default_factory=dict)
     costs_text: str = ""
+    cold_url: str = ""
     seconds: float = 0.0
     seed: int = 0
 
@@ -133,27 +151,64 @@ class DemoReport:
         return not (self.lost or self.different) and self.events == self.events_loaded + self.events_rejected
 
 
-def run_demo(data_dir: Path | None, step: Step, *, seed: int = 0) -> DemoReport:
+def run_demo(data_dir: Path | None, step: Step, *, seed: int = 0, cold: ObjectPrefix | None = None) -> DemoReport:
     """Run the whole demonstration in `data_dir` (None: a temporary folder, removed at the end).
 
-    Raises InvalidRequest when the folder is not empty, Unavailable when the cluster does not start.
+    `cold`: below which the cold tier gets a prefix of its own, which lasts as long as the folder; None for disks.
+    Raises InvalidRequest when the folder is not empty, ConfigError when a right in the object store is missing,
+    Unavailable when the cluster does not start.
     """
     began = time.perf_counter()
     if data_dir is not None and data_dir.exists() and any(path.name != LOGS for path in data_dir.iterdir()):
         raise InvalidRequest(f"{data_dir} is not empty: pass a new or empty folder, or none for a temporary one")
     report = DemoReport(seed=seed)
-    with _own_cluster(data_dir, step) as store:
+    place = contextlib.nullcontext() if cold is None else own_prefix(cold, keep=data_dir is not None)
+    with place as prefix, _own_cluster(data_dir, prefix, step) as store:
+        report.cold_url = "" if prefix is None else prefix.url
         _demonstrate(store, step, report, random.Random(seed))
     report.seconds = round(time.perf_counter() - began, 1)
     return report
 
 
 @contextlib.contextmanager
-def _own_cluster(data_dir: Path | None, step: Step) -> Iterator[Store]:
+def own_prefix(below: ObjectPrefix, *, keep: bool) -> Iterator[ObjectPrefix]:
+    """Yield a new prefix that has passed the probe. Unless `keep`, empty it at the end, even after an error."""
+    import asyncio
+
+    from ..cluster.objects.cloud import open_store
+    from ..cluster.objects.probe import probe
+
+    prefix = ObjectPrefix(f"{below.url}/demo-{secrets.token_hex(6)}", below.endpoint, below.region)
+    store = open_store(prefix.url, prefix.endpoint, prefix.region)
+
+    async def remove_all() -> None:
+        after = ""
+        while found := await store.list("", after):
+            for one in found:
+                await store.remove(one.name)
+            after = found[-1].name
+
+    asyncio.run(probe(store, prefix.url))  # before Ray, whose start takes long
+    note(f"the cold tier is in {prefix.url}, which is {'kept' if keep else 'removed at the end'}")
+    try:
+        yield prefix
+    finally:
+        try:
+            if not keep:
+                asyncio.run(remove_all())
+        except Unavailable as error:  # must not hide the demo's result, or its error
+            note(f"remove {prefix.url} yourself: {one_line(error.message)}")
+
+
+@contextlib.contextmanager
+def _own_cluster(data_dir: Path | None, prefix: ObjectPrefix | None, step: Step) -> Iterator[Store]:
     """Run a local Ray and a cluster in it; stop both at the end, even after an error."""
     from .. import connect
     from ..actors.temporary import running_cluster
+    from ..cluster.config.model import load_config
 
+    config = load_config(None)
+    config = config.model_copy(update={"cold": config.cold.with_prefix(prefix)})
     if data_dir is not None:
         make_folder_durably(data_dir)
     keep_stdout_clean()
@@ -172,7 +227,7 @@ def _own_cluster(data_dir: Path | None, step: Step) -> Iterator[Store]:
             advance[0](done, total)
 
         with running_cluster(
-            namespace=NAMESPACE, data_dir=data_dir, progress=starting_nodes, starting_ray=starting_ray()
+            config, namespace=NAMESPACE, data_dir=data_dir, progress=starting_nodes, starting_ray=starting_ray()
         ):
             nodes_step.close()
             with connect(namespace=NAMESPACE) as store:
@@ -417,12 +472,13 @@ def _measure_disks(report: DemoReport, advance: Progress) -> None:
 def report_text(report: DemoReport) -> str:
     """Format the figures of a run, the two curves and the costs; the last line says whether it passed."""
     size = formatting.size
+    where = f"in {report.cold_url}" if report.cold_url else "a copy"
     rows = [
         ["events in the file", f"{report.events:,} of {report.timelines:,} owners, {size(report.raw_bytes)}"],
         ["loaded", f"{report.events_loaded:,} at {report.loads_per_s:,} items/s; {report.events_rejected:,} rejected"],
         ["read through the memory tier", f"{report.reads_per_s:,} items/s"],
         ["moved to the cold tier", f"{report.sunk:,} items in {report.blocks:,} blocks"],
-        ["size of these blocks", f"{size(report.cold_bytes)} a copy, compressed {report.compression:.1f} times"],
+        ["size of these blocks", f"{size(report.cold_bytes)} {where}, compressed {report.compression:.1f} times"],
         ["read across the tiers", f"{report.tiered_reads_per_s:,} items/s"],
         ["one read of a recent item", f"median {_ms(report.read_p50_us)}, 99th percentile {_ms(report.read_p99_us)}"],
         ["one read of a cold item", f"median {_ms(report.cold_read_p50_us)}"],

@@ -1,12 +1,16 @@
-"""The text of `timetier demo`. The CI runs the demo itself."""
+"""The text of `timetier demo`, and its prefix in an object store. The CI runs the demo itself."""
 
 from __future__ import annotations
 
 import dataclasses
 
 import pytest
+from servers.faulty_proxy import Proxy
+from servers.minio_server import RIGHTS, Minio
 from timetier.cluster.ages import BINS
-from timetier.jobs.demo import DemoReport, report_text
+from timetier.cluster.cold_placement import ObjectPrefix
+from timetier.jobs.commands.common import run_command
+from timetier.jobs.demo import DemoReport, demo, own_prefix, report_text
 
 REPORT = DemoReport(
     events=1_000,
@@ -37,3 +41,50 @@ def test_a_failed_demo_says_why(report: DemoReport, words: str) -> None:
     verdict = report_text(report).splitlines()[-1]
     assert not report.passed
     assert verdict.startswith("The demo FAILED") and words in verdict
+
+
+@pytest.mark.parametrize(
+    ("options", "words"),
+    [(["--cold-region", "r"], "go with --cold-url"), (["--cold-url", "s3://key:hidden@b/p"], "without credentials")],
+)
+def test_a_wrong_object_store_is_refused(options: list[str], words: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert run_command(demo, options) == 2
+    told = capsys.readouterr().err
+    assert words in told and "hidden" not in told
+
+
+@pytest.mark.parametrize("right", RIGHTS)
+def test_a_right_that_the_servers_policy_lacks_is_named_before_anything_starts(
+    right: str, minio: Minio, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    keys = minio.keys_with(set(RIGHTS) - {right})
+    for name, value in keys.items():
+        monkeypatch.setenv(name, value)
+    options = ["--cold-url", minio.new_url(), "--cold-endpoint", minio.endpoint, "--cold-region", minio.region]
+    assert run_command(demo, options) == 1
+    (told,) = capsys.readouterr().err.splitlines()
+    assert [one for one in RIGHTS if one in told] == [right]
+    assert not any(value in told for value in keys.values())
+
+
+@pytest.mark.parametrize("keep", [False, True])
+def test_only_the_demos_own_objects_are_removed_also_after_an_error(minio: Minio, keep: bool) -> None:
+    url = minio.new_url()
+    minio.put(f"{url}/group-0/of-another.arrow", b"x")
+    with (
+        pytest.raises(KeyboardInterrupt),
+        own_prefix(ObjectPrefix(url, minio.endpoint, minio.region), keep=keep) as own,
+    ):
+        for key in ("owner-1.json", "group-0/a.arrow"):
+            minio.put(f"{own.url}/{key}", b"x")
+        raise KeyboardInterrupt
+    assert len(minio.objects(own.url)) == 2 * keep
+    assert minio.get(f"{url}/group-0/of-another.arrow") == b"x"
+
+
+def test_a_prefix_that_can_not_be_removed_is_named(
+    minio: Minio, minio_proxy: Proxy, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with own_prefix(ObjectPrefix(minio.new_url(), minio_proxy.endpoint, minio.region), keep=False) as own:
+        minio_proxy.fail("deny")
+    assert f"remove {own.url} yourself" in capsys.readouterr().err
