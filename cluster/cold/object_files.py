@@ -11,10 +11,11 @@ import google_crc32c
 from ..errors import Corrupt, InvalidRequest, Unavailable
 from ..objects.store import LIST_PAGE, PASSING, NoSuchKey, ObjectPart, ObjectStore, file_key, group_folder, store_error
 from .file_layout import FileLayout
-from .file_store import MAX_PIECE_BYTES, FileEntry, check_name, check_range, is_name, missing
+from .file_store import FileEntry, check_name, check_range, is_name, missing
 from .repair import layout_of
 
 JOINED_BYTES = 8 << 20  # neighbouring blocks are read together up to this size
+_READ_BACK_BYTES = 16 << 20
 
 _Span = tuple[int, int]  # offset, length
 
@@ -25,7 +26,7 @@ class ObjectFiles:
     def __init__(self, store: ObjectStore, group: int, wall_s: Callable[[], float]) -> None:
         self._store = store
         self._group = group
-        self.puts_in_doubt = 0
+        self.puts_in_doubt = 0  # failed, and may still take effect
         self._wall_s = wall_s
         self._gathering: dict[str, list[_Span]] = {}  # by file: wanted, and not yet requested
         self._reading: dict[tuple[str, _Span], asyncio.Future[bytes]] = {}
@@ -104,9 +105,8 @@ class ObjectFiles:
 
         `allowed`: awaited before a PUT; raises to forbid it.
         """
-        facts = len(data), crc
-        if (present := await self._size_and_checksum(file)) is not None:
-            if present != facts:
+        if (is_same := await self._has(file, len(data), crc)) is not None:
+            if not is_same:
                 raise InvalidRequest(f"{file} exists with other content: choose another name")
             return
         for _ in range(2):
@@ -119,7 +119,7 @@ class ObjectFiles:
                     raise
                 failure = error  # perhaps only the answer was lost
                 self.puts_in_doubt += 1
-            if await self._size_and_checksum(file) == facts:
+            if await self._has(file, len(data), crc):
                 return
         raise failure
 
@@ -127,15 +127,15 @@ class ObjectFiles:
         """Remove a file, if it exists."""
         await self._store.remove(self._key(file))
 
-    async def _size_and_checksum(self, file: str) -> tuple[int, int] | None:
-        """Return size and CRC32C of a file, as read; None if it is missing."""
-        crc = offset = 0
+    async def _has(self, file: str, size: int, crc: int) -> bool | None:
+        """Return whether a file has this size and CRC32C, as read; None if it is missing."""
+        found = offset = 0
         with suppress(Corrupt):
             while True:
-                data, size = await self.read(file, offset, MAX_PIECE_BYTES if offset else JOINED_BYTES)
-                crc, offset = int(google_crc32c.extend(crc, data)), offset + len(data)
-                if offset >= size or not data:
-                    return offset, crc
+                part = await self.read(file, offset, max(1, min(size - offset, _READ_BACK_BYTES)))
+                found, offset = int(google_crc32c.extend(found, part.data)), offset + len(part.data)
+                if part.size != size or offset >= size or not part.data:
+                    return (part.size, offset, found) == (size, size, crc)
         return None
 
     def _key(self, file: str) -> str:

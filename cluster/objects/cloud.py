@@ -22,7 +22,7 @@ from .store import LIST_PAGE, NoSuchKey, ObjectInfo, ObjectPart, ObjectStore, Tr
 TIMEOUT_S = 10.0  # of a request, plus the time for its bytes
 _SLOWEST_BYTES_PER_S = 1 << 20
 
-_STATUS = re.compile(r"status code: (\d{3})")
+_STATUS = re.compile(r"(?:status |\()code: (\d{3})")
 _CODE = re.compile(r"(?:<Code>|code: \")([A-Z][a-z][A-Za-z]{2,48})[<\"]")
 _TOKEN_REQUEST = re.compile(r"/latest/(api/token|meta-data)|AssumeRoleWith|token request|TokenRequest|/oauth2/")
 _NO_KEY = ("NoSuchKey", "BlobNotFound")
@@ -159,7 +159,8 @@ class _CloudStore:
         if NoAwsKeys.__name__ in text or _TOKEN_REQUEST.search(text):
             places = "none in the variables of the environment or in a profile, and no role has provided any"
             return self._error("credentials", f"needs credentials: there are {places}")
-        if code in _NO_KEY and kind in ("get", "remove"):  # a bare 404 may come from a proxy, or a wrong endpoint
+        # A bare 404 may come from a proxy, or a wrong endpoint. Azure's answer to a removal has no code.
+        if kind in ("get", "remove") and (code in _NO_KEY or 'reason: "The specified blob does not exist' in text):
             return NoSuchKey()
         if code in _NO_BUCKET:
             return self._error("no bucket", f"has no such bucket ({answer})")

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from random import Random
 
 import pytest
 from fakes.cold_model import cold_file, topology
+from msgspec.structs import replace
 from timetier.cluster.blocks.block import DecodedBlock, read_index
 from timetier.cluster.blocks.block_cache import BlockCache
 from timetier.cluster.blocks.link import FORMAT
@@ -14,12 +15,15 @@ from timetier.cluster.cache.reader.block_reader import BlockReader
 from timetier.cluster.cache.reader.merged_range import StartOver
 from timetier.cluster.cache.reader.read_timeouts import ReadTimeouts
 from timetier.cluster.cache.reader.settings import ReaderSettings
+from timetier.cluster.cold_placement import ColdPlacement, ObjectPrefix
 from timetier.cluster.errors import Corrupt, Unavailable
 from timetier.cluster.messages import BlockBytes, Failure, LinkRef, Message
+from timetier.cluster.objects.store import STORE_REASON
 from timetier.cluster.routing import Routing
 from timetier.cluster.scripting.effects import Call, CallFailed, Sleep
 from timetier.cluster.scripting.suspicion import Suspicion
 from timetier.cluster.support.counters import Counters
+from timetier.cluster.topology import Topology
 
 DATA = cold_file("a")
 ENTRY = read_index(DATA).blocks[0]
@@ -33,10 +37,17 @@ DAMAGED = Failure("Corrupt", "a is damaged", {"reason": "checksum"})
 class Reading:
     """Reads one block; `answers`: by replica in the order of asking, one for good, or one after the other."""
 
-    def __init__(self, answers: Callable[[int, int], Message | CallFailed], deadline_s: float = 5.0) -> None:
+    def __init__(
+        self,
+        answers: Callable[[int, int], Message | CallFailed],
+        deadline_s: float = 5.0,
+        *,
+        shape: Topology | None = None,
+        ahead: Sequence[LinkRef] = (),
+    ) -> None:
         self.now = 0.0
         self.suspicion = Suspicion(lambda: self.now, first_s=0.1, longest_s=1.0)
-        routing = Routing(topology())
+        routing = Routing(shape or topology())
         self.order = routing.cold_order(REF.bucket, REF.window_start, REF.cold_group)
         self.asked: list[str] = []
         self._answers = answers
@@ -49,7 +60,7 @@ class Reading:
             clock=lambda: self.now,
             back_off_s=0.05,
         )
-        self._script = reader.read([REF], b"owner-000", deadline_s)
+        self._script = reader.read([REF], b"owner-000", deadline_s, ahead=ahead)
 
     def run(self) -> list[tuple[LinkRef, DecodedBlock]]:
         """What the read brings, or raises."""
@@ -130,3 +141,19 @@ def test_a_read_ends_well_as_soon_as_one_copy_is_good(seed: int) -> None:
     kinds[random.randrange(3)] = AWAY  # else it is given up, rightly
     reading = Reading(lambda replica, turn: kinds[replica] if turn < until[replica] else GOOD)
     assert len(reading.run()) == 1
+
+
+def test_a_failing_object_store_is_named_and_its_nodes_are_not_suspected() -> None:
+    throttled = Failure("Unavailable", "the object store is throttling", {"reason": STORE_REASON, "retry_after_s": 1.0})
+    reading = Reading(lambda replica, turn: throttled)
+    with pytest.raises(Unavailable, match="can't be read: the object store is throttling"):
+        reading.run()
+    assert all(reading.suspicion.is_clean(node) for node in reading.order) and len(reading.asked) < 30
+
+
+def test_blocks_are_read_ahead_on_disks_but_not_in_an_object_store() -> None:
+    in_store = replace(topology(), cold_placements=(ColdPlacement(0, 1, ObjectPrefix("s3://b/p")),))
+    guess = LinkRef(1, 50, FORMAT, "b", ENTRY.offset, ENTRY.length, ENTRY.crc, b"", b"\xff")
+    for shape, reads in ((topology(), 2), (in_store, 1)):
+        reading = Reading(lambda replica, turn: GOOD, shape=shape, ahead=[guess])
+        assert len(reading.run()) == len(reading.asked) == reads
