@@ -122,6 +122,10 @@ prices:                       # monthly prices of a GB, for `timetier tiers`: ex
   memory_gb_month: 3.0        # memory
   storage_gb_month: 0.1       # SSD, per copy
   cold_gb_month: 0.02         # cheap disk, per copy
+  object_gb_month: 0.023      # object store; this and the next three: list prices of S3 Standard in us-east-1
+  object_million_gets: 0.4    # a million GETs
+  object_million_puts: 5.0    # a million PUTs or LISTs
+  object_read_gb: 0.0         # a GB that is read: free within the region
   currency: USD               # any text
 
 tables:                       # policy of each table; names are 1 to 64 of A-Z a-z 0-9 _ . -, not starting with _

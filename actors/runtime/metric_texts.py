@@ -147,8 +147,17 @@ _STORAGE = {
 }
 
 _COLD = {
-    "files": "files on all disks",
-    "file_bytes": "size of all files on all disks",
+    "files": "files on all disks; in an object store those of the whole group, from each of its nodes",
+    "file_bytes": "size of these files",
+    "object_gets": "GETs sent to the object store",
+    "object_puts": "PUTs sent to the object store",
+    "object_lists": "LISTs sent to the object store",
+    "object_removes": "DELETEs sent to the object store",
+    "object_get_bytes": "bytes read from the object store",
+    "object_put_bytes": "bytes written to the object store",
+    "object_failures": "requests to the object store that failed",
+    "object_repeats": "requests to the object store that were late or had failed, and were sent again",
+    "object_store_trouble": "1 while the object store is slow or fails",
     "files_written": "files received",
     "files_removed": "files deleted",
     "file_write_bytes": "bytes received",

@@ -97,6 +97,7 @@ class ObjectColdService(BaseColdService):
         self.store = GuardedStore(store, counters, clock)
         self._url = prefix.url if (prefix := topology.prefix_of(group)) else "its prefix"
         self._wall_s = wall_s
+        self._began = clock()  # to count requests
         self._files = ObjectFiles(self.store, group, wall_s)
         self._uploads = Uploads(spool, self._put, clock)
         self._scrubber = ObjectScrubber(name, self._files, counters, wall_s)
@@ -129,7 +130,8 @@ class ObjectColdService(BaseColdService):
         self.counters.set("files", files)
         self.counters.set("file_bytes", size)
         self.counters.set("repairs_failing", len(self._scrubber.damage))
-        store = self.store.status()
+        counted_s = round(self._clock() - self._began, 3)
+        store = {"url": self._url, **self.store.status(), "troubled": self.store.troubled, "counted_s": counted_s}
         return {
             "name": self.name,
             "tier": "cold",

@@ -54,14 +54,19 @@ Price = Annotated[StrictFloat, Field(ge=0, le=1_000_000, allow_inf_nan=False)]
 
 
 class PricesConfig(Section):
-    """Monthly prices of a GB (10^9 bytes) in each tier, used only by `timetier tiers`.
+    """Monthly prices of a GB (10^9 bytes) in each tier, and of requests, used only by `timetier tiers`.
 
-    The defaults are examples in typical proportions, not the prices of any provider.
+    The defaults for memory and disks are examples in typical proportions. Those for an object store are the list prices
+    of S3 Standard in us-east-1, where removals are free.
     """
 
     memory_gb_month: Price = Field(default=3.0, description="price of one GB of memory for a month")
     storage_gb_month: Price = Field(default=0.1, description="price of one GB of SSD for a month, per copy")
     cold_gb_month: Price = Field(default=0.02, description="price of one GB of cheap disk for a month, per copy")
+    object_gb_month: Price = Field(default=0.023, description="price of one GB in an object store for a month")
+    object_million_gets: Price = Field(default=0.4, description="price of a million GETs")
+    object_million_puts: Price = Field(default=5.0, description="price of a million PUTs or LISTs")
+    object_read_gb: Price = Field(default=0.0, description="price of one GB that is read from an object store")
     currency: str = Field(default="USD", min_length=1, max_length=16, description="currency of the prices, as text")
 
 

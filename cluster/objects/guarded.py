@@ -103,6 +103,12 @@ class GuardedStore:
         streaks = [streak for streak in self._streaks.values() if streak.length >= _ALARM_AFTER]
         return max(streaks, key=lambda streak: streak.last).error if streaks else None
 
+    @property
+    def troubled(self) -> dict[str, str]:
+        """The kinds of request that are in trouble: each "fails" or is "slow"."""
+        streaks = {kind: streak for kind, streak in self._streaks.items() if streak.length >= _ALARM_AFTER}
+        return {kind: "fails" if streak.failures >= _ALARM_AFTER else "slow" for kind, streak in streaks.items()}
+
     async def check(self) -> None:
         """Send a small GET if the latest requests went wrong, so that `trouble` begins and ends without traffic."""
         if self._streaks:
