@@ -12,8 +12,9 @@ owns a prefix only if both of these hold:
 
 No PUT is conditional. A claim writes the first marker, reads the second, writes the second, and reads the first: the
 splitter of Lamport ("A fast mutual exclusion algorithm", 1987). Of claims that overlap at most one succeeds, and one
-PUT that arrives late can leave the prefix without an owner, but never gives it to a loser. Nodes compare the markers
-with the tokens in each message that writes or removes (`objects/markers.py`).
+PUT that arrives late can leave the prefix without an owner, but never gives it to a loser. It takes a second late
+request to pass it from one clone to another; even then the two never own it together. Nodes compare the markers with
+the tokens in each message that writes or removes (`objects/markers.py`).
 """
 
 from __future__ import annotations
