@@ -20,6 +20,7 @@ from .commands.dashboard import dashboard
 from .commands.data import delete, get, put, timeline
 from .commands.disk import disk
 from .commands.explain import explain
+from .commands.files import files
 from .commands.load import load
 from .commands.logs import logs
 from .commands.owners import owners
@@ -36,7 +37,7 @@ _SECTIONS: dict[str, tuple[click.Command, ...]] = {
     "Try it": (demo, bench),
     "Run a cluster": (up, down, status, logs, dashboard, config, restart, scale),
     "Write and read": (load, put, get, timeline, delete),
-    "Inspect data and set policies": (tables, owners, explain, tiers, map_command),
+    "Inspect data and set policies": (tables, owners, explain, tiers, files, map_command),
     "Maintain data": (sink, backup, restore, verify, repair, scrub, disk, adopt),
 }
 

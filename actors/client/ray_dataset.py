@@ -1,7 +1,7 @@
 """Cold data as a `ray.data.Dataset`: each read task gets the names of its blocks, and reads them itself.
 
 A task may run anywhere in the Ray cluster. It connects to the TimeTier cluster, once per process, and reads blocks
-directly from disk if its machine has a copy, else from the cold nodes.
+directly from their object store, or from disk if its machine has a copy, else from the cold nodes.
 """
 
 from __future__ import annotations

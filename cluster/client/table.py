@@ -572,8 +572,8 @@ class AsyncTable(AsyncWrites, AsyncReads, AsyncChanges, AsyncOwners):
     async def cold_ray_dataset(self, *, text: bool = False, times: bool = False, parallelism: int = -1) -> Any:
         """Return the rows of `cold_dataset` as a `ray.data.Dataset`, read by tasks of the Ray cluster.
 
-        Each task reads a copy on its own machine if there is one. `text`, `times`: see `cold_dataset`. `parallelism`:
-        number of read tasks, -1 for Ray's choice.
+        Each task reads from the object store, or a copy on its own machine if there is one. `text`, `times`: see
+        `cold_dataset`. `parallelism`: number of read tasks, -1 for Ray's choice.
         """
         await asyncio.to_thread(_import_datasets)
         from ..datasets.table_data import live_data_of

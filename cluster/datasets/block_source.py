@@ -1,9 +1,12 @@
-"""Reads live blocks for readers outside of the nodes: from a copy on the same machine, else from the cold nodes.
+"""Reads live blocks for readers outside of the nodes: from their object store or a local copy, else from the nodes.
 
 `BlockSource` is called from threads (Arrow's, or a Ray task's), while the store's calls run on an event loop. A copy on
 this machine is read directly, without the loop: one positioned read, and the CRC is checked as always. Damaged or
 missing blocks are requested from the cold nodes one after the other, first from the one with the damaged copy, which
 thereby detects the damage.
+
+Blocks in an object store are read in ranges, each with one request: directly if this process can (`direct_reads.py`),
+else by a cold node. Each block of a range is verified, and those that fail are requested singly, as above.
 
 A file that is on no cold node was replaced by a later generation, unless the links still refer to it. So they are read
 again before an error reports which.
@@ -20,18 +23,23 @@ from typing import Any, TypeVar
 from ..blocks.block import checksum
 from ..carriers.base import Carrier
 from ..carriers.connection import host_id
+from ..cold_placement import ObjectPrefix
 from ..errors import Corrupt, Unavailable
-from ..messages import AskFilePaths, BlockBytes, BlockRead, Failure, FilePaths
+from ..messages import AskFilePaths, BlockBytes, BlockRead, Failure, FilePaths, FilePiece, FileRead
+from ..objects.cloud import open_store
+from ..objects.store import STORE_REASON, file_key
 from ..scripting.drive import drive
 from ..scripting.effects import Call, CallFailed, Script, Sleep, reason_of
 from ..scripting.view import View
-from .live_blocks import LiveBlock
+from .direct_reads import DirectReads, OpenStore
+from .live_blocks import LiveBlock, ranges_of
 from .overlays import OverlaySettings, read_overlays
 
 T = TypeVar("T")
 
 MAX_PARALLEL_READS = 4  # per fragment, from the cold nodes
 _CALL_TIMEOUT_S = 10.0
+_RANGE_TIMEOUT_S = 30.0
 _ATTEMPTS = 3
 _BACK_OFF_S = 0.1
 _MISSING = "missing"  # `reason` of a cold node's Corrupt: the file does not exist there
@@ -51,9 +59,10 @@ class BlockSource:
         table: bytes,
         *,
         host: str = "",
+        opener: OpenStore = open_store,
     ) -> None:
         """`run`: runs a coroutine on the loop of `view` and `carrier`, and waits for its result. `host`: identity of
-        this machine, "" to determine it."""
+        this machine, "" to determine it. `opener`: of object stores."""
         self._view = view
         self._carrier = carrier
         self._run = run
@@ -61,22 +70,37 @@ class BlockSource:
         self._host = host or host_id()
         self._lock = threading.Lock()
         self._copies: OrderedDict[str, list[_LocalCopy]] = OrderedDict()
+        self._opener = opener
+        self._direct: dict[ObjectPrefix, DirectReads] = {}
         self.read_in_place = 0
         self.read_from_nodes = 0
 
     def read(self, blocks: Sequence[LiveBlock]) -> list[bytes]:
         """Return the verified bytes of the blocks. Raises Unavailable, Corrupt."""
-        files = {block.file: block for block in blocks}
+        routing = self._view.routing
+        on_disks: list[int] = []
+        objects: dict[tuple[ObjectPrefix, str], list[tuple[int, int, int]]] = {}
+        for at, block in enumerate(blocks):
+            group = routing.cold_group_with(block.bucket, block.cold_group)
+            if prefix := routing.topology.prefix_of(group):
+                objects.setdefault((prefix, file_key(group, block.file)), []).append((block.offset, block.length, at))
+            else:
+                on_disks.append(at)
+        files = {blocks[at].file: blocks[at] for at in on_disks}
         unknown = [block for file, block in files.items() if file not in self._copies]
         if unknown:
             self._remember(self._run(drive(self._find_local_copies(unknown), self._carrier)))
-        found: list[bytes | None] = []
+        found: list[bytes | None] = [None] * len(blocks)
         damaged: dict[int, str] = {}
-        for at, block in enumerate(blocks):
-            data, node = self._read_in_place(block)
-            found.append(data)
-            if data is None and node:
-                damaged[at] = node
+        for at in on_disks:
+            found[at], damaged[at] = self._read_in_place(blocks[at])
+        relayed = 0
+        for (prefix, key), places in objects.items():
+            for part in ranges_of(places, OverlaySettings().range_bytes):
+                read, is_direct = self._read_range(prefix, key, [blocks[at] for at in part])
+                for at, data in zip(part, read, strict=True):
+                    found[at] = data
+                    relayed += data is not None and not is_direct
         wanted = [at for at, data in enumerate(found) if data is None]
         for start in range(0, len(wanted), MAX_PARALLEL_READS):
             part = wanted[start : start + MAX_PARALLEL_READS]
@@ -84,9 +108,35 @@ class BlockSource:
             for at, data in zip(part, self._run(drive(script, self._carrier)), strict=True):
                 found[at] = data
         with self._lock:
-            self.read_in_place += len(blocks) - len(wanted)
-            self.read_from_nodes += len(wanted)
+            self.read_in_place += len(blocks) - len(wanted) - relayed
+            self.read_from_nodes += len(wanted) + relayed
         return [data for data in found if data is not None]
+
+    # ------------------------------------------------------------ ranges of objects
+
+    def _read_range(self, prefix: ObjectPrefix, key: str, blocks: list[LiveBlock]) -> tuple[list[bytes | None], bool]:
+        """Read blocks of one object, by offset. Return each, None if that failed, and whether the read was direct."""
+        start = blocks[0].offset
+        length = blocks[-1].offset + blocks[-1].length - start
+        with self._lock:
+            if prefix not in self._direct:
+                self._direct[prefix] = DirectReads(prefix, self._opener)
+        direct = self._run(self._direct[prefix].get(key, start, length))
+        data = self._run(drive(self._fetch_range(blocks[0], length), self._carrier)) if direct is None else direct
+        parts = [(block, data[block.offset - start : block.offset - start + block.length]) for block in blocks]
+        return [part if checksum(part) == block.crc else None for block, part in parts], direct is not None
+
+    def _fetch_range(self, first: LiveBlock, length: int) -> Script[bytes]:
+        """Have a cold node read a range that begins with this block. Return b"" if none can."""
+        view = self._view
+        for node in view.suspicion.last(view.routing.cold_order(first.bucket, first.window_start, first.cold_group)):
+            (answer,) = yield [Call(node, FileRead(first.file, first.offset, length), _RANGE_TIMEOUT_S)]
+            if isinstance(answer, FilePiece):
+                view.trust(node)
+                return answer.data
+            if isinstance(answer, CallFailed):
+                view.suspect(node)
+        return b""
 
     # ------------------------------------------------------------ local copies
 
@@ -171,18 +221,27 @@ class BlockSource:
             if all(data is not None for data in found):
                 return [data for data in found if data is not None]
         at = found.index(None)
-        why = "; ".join(reason_of(reason) for reason in reasons[at])
-        raise Unavailable(f"no cold node returned the block of {blocks[at].file} at {blocks[at].offset}: {why}")
+        block, routing = blocks[at], view.routing
+        if routing.cold_group_with(block.bucket, block.cold_group) not in routing.topology.all_cold_groups:
+            yield from self._check_linked(block)  # its group was removed after a move
+        why = "; ".join(dict.fromkeys(reason_of(reason) for reason in reasons[at]))
+        of_store = [one for one in reasons[at] if isinstance(one, Failure) and one.fields.get("reason") == STORE_REASON]
+        fields = of_store[0].fields if of_store else {}
+        raise Unavailable(f"no cold node returned the block of {block.file} at {block.offset}: {why}", **fields)
+
+    def _check_linked(self, block: LiveBlock) -> Script[None]:
+        """Raises Unavailable if no link refers to the block's file any more."""
+        (facts,) = yield from read_overlays(self._view, self._table, [block.bucket], OverlaySettings())
+        if block.file not in {known.file for link in facts.links for known in link.blocks}:
+            raise Unavailable(
+                f"{block.file} was replaced after this dataset was created, and then removed: create it again",
+                reason="replaced",
+            )
 
     def _give_up(self, block: LiveBlock, reasons: Sequence[Failure | CallFailed]) -> Script[None]:
         """Raise the error for a block of which no copy can be read."""
         if all(isinstance(reason, Failure) and reason.fields.get("reason") == _MISSING for reason in reasons):
-            (facts,) = yield from read_overlays(self._view, self._table, [block.bucket], OverlaySettings())
-            if block.file not in {known.file for link in facts.links for known in link.blocks}:
-                raise Unavailable(
-                    f"{block.file} was replaced after this dataset was created, and then removed: create it again",
-                    reason="replaced",
-                )
+            yield from self._check_linked(block)
         raise Corrupt(
             f"the block of {block.file} at {block.offset} ({block.length} bytes) is damaged on every replica "
             f"({'; '.join(reason_of(reason) for reason in reasons)})",

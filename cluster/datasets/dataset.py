@@ -5,8 +5,9 @@ system. The file is created when it is opened: the fragment's blocks are read, v
 unchanged; only a block with hidden rows is decoded, filtered and encoded again. Each fragment has known minimum and
 maximum timestamps, so a filter on `timestamp` opens only the fragments that it needs.
 
-Memory: one fragment (about 4 MiB of encoded blocks) for each file that Arrow has open (`fragment_readahead`, 4 by
-default), as many again for files that it has opened for their schema and will reopen, and the batches decoded ahead.
+Memory: one fragment (4 MiB of encoded blocks, 8 from an object store) for each file that Arrow has open
+(`fragment_readahead`, 4 by default), as many again for files that it has opened for their schema and will reopen, and
+the batches decoded ahead.
 """
 
 from __future__ import annotations

@@ -5,13 +5,14 @@ timeline it covers the rows that had sunk by one instant after the call, except 
 or expired by then.
 
 Blocks are grouped by time into *fragments* of some megabytes: a reader with a time filter skips whole fragments,
-and a reader has only a few fragments in memory at a time.
+and a reader has only a few fragments in memory at a time. In an object store requests cost more than bytes, and the
+blocks of one time lie all over their file. So there a fragment is one range of one file, whatever times it has.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 import msgspec
@@ -21,6 +22,7 @@ import pyarrow as pa
 from ..blocks.link import Block, Link
 from ..erasures import Erasure
 from ..keys import MIN_TIMESTAMP, item_key, split_item_key
+from ..routing import Routing
 from ..scripting.effects import Script
 from ..scripting.view import View
 from .overlays import HiddenRows, OverlaySettings, parts_of, read_overlays
@@ -89,11 +91,11 @@ def live_blocks(
     Raises Unavailable, ProtocolError.
     """
     settings = settings or OverlaySettings()
-    builder = _FragmentBuilder(settings.fragment_bytes)
+    builder = _FragmentBuilder(settings)
     total, done = view.routing.topology.buckets, 0
     for buckets in parts_of(view, settings):
         for facts in (yield from read_overlays(view, table, buckets, settings)):
-            builder.add(blocks_of(facts))
+            builder.add(blocks_of(facts), view.routing)
         done += len(buckets)
         progress(done, total)
     return builder.fragments()
@@ -144,19 +146,44 @@ def _live(
     )
 
 
+def ranges_of(places: Iterable[tuple[int, int, int]], range_bytes: int) -> Iterator[list[int]]:
+    """Join blocks of one file (offset, length, number) into ranges for one request each; yield their numbers.
+
+    A range has at most `range_bytes`, or one block. Gaps of up to half of that are read over.
+    """
+    part: list[int] = []
+    start = end = 0
+    for offset, length, number in sorted(places):
+        if part and (offset + length - start > range_bytes or 2 * (offset - end) > range_bytes):
+            yield part
+            part = []
+        start, end = start if part else offset, offset + length
+        part.append(number)
+    if part:
+        yield part
+
+
 class _FragmentBuilder:
     """Collects live blocks, encoded to save memory."""
 
-    def __init__(self, fragment_bytes: int) -> None:
-        self._fragment_bytes = fragment_bytes
+    def __init__(self, settings: OverlaySettings) -> None:
+        self._fragment_bytes = settings.fragment_bytes
+        self._range_bytes = settings.range_bytes
+        self._on_disks: list[int] = []
+        self._in_objects: dict[tuple[int, str], list[tuple[int, int, int]]] = {}  # by group and file, for `ranges_of`
         self._blocks: list[bytes] = []
         self._oldest: list[int] = []
         self._newest: list[int] = []
         self._rows: list[int] = []
         self._lengths: list[int] = []
 
-    def add(self, blocks: Iterable[LiveBlock]) -> None:
+    def add(self, blocks: Iterable[LiveBlock], routing: Routing) -> None:
         for block in blocks:
+            at, group = len(self._blocks), routing.cold_group_with(block.bucket, block.cold_group)
+            if routing.topology.prefix_of(group) is None:
+                self._on_disks.append(at)
+            else:
+                self._in_objects.setdefault((group, block.file), []).append((block.offset, block.length, at))
             self._blocks.append(_encoder.encode(block))
             self._oldest.append(block.oldest)
             self._newest.append(block.newest)
@@ -164,30 +191,33 @@ class _FragmentBuilder:
             self._lengths.append(block.length)
 
     def fragments(self) -> list[Fragment]:
-        """Group all blocks into fragments, by their oldest row; a block that is too large gets its own fragment."""
-        found: list[Fragment] = []
+        """Group all blocks into fragments, oldest first; a block that is too large gets its own fragment."""
+        ranges = [part for places in self._in_objects.values() for part in ranges_of(places, self._range_bytes)]
+        return sorted(map(self._fragment, [*self._by_time(), *ranges]), key=lambda fragment: fragment.oldest)
+
+    def _by_time(self) -> Iterator[list[int]]:
+        """Group the blocks on disks by their oldest row."""
         part: list[int] = []
         size = 0
-        for at in np.argsort(np.array(self._oldest, dtype=np.int64), kind="stable").tolist():
+        for at in sorted(self._on_disks, key=self._oldest.__getitem__):
             # Half a fragment is enough before blocks of a later time, which a filter may skip.
             later = part and 2 * size >= self._fragment_bytes and self._oldest[at] > max(self._newest[i] for i in part)
             if part and (later or size + self._lengths[at] > self._fragment_bytes):
-                found.append(self._fragment(part, size))
+                yield part
                 part, size = [], 0
             part.append(at)
             size += self._lengths[at]
         if part:
-            found.append(self._fragment(part, size))
-        return found
+            yield part
 
-    def _fragment(self, part: list[int], size: int) -> Fragment:
+    def _fragment(self, part: Sequence[int]) -> Fragment:
         decode = msgspec.msgpack.Decoder(LiveBlock).decode
         blocks = sorted((decode(self._blocks[at]) for at in part), key=lambda block: (block.file, block.offset))
         return Fragment(
             min(self._oldest[at] for at in part),
             max(self._newest[at] for at in part),
             sum(self._rows[at] for at in part),
-            size,
+            sum(self._lengths[at] for at in part),
             all(block.is_whole for block in blocks),
             _encoder.encode(blocks),
         )

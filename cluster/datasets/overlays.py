@@ -48,7 +48,7 @@ class OverlaySettings:
     `buckets`: per request. `answer_bytes`: approximate size of a response. `call_timeout_s`: for one response;
     `settle_timeout_s`: to settle open entries. `attempts`: how often a replica is asked again for buckets with
     open entries, or with links that it lacks. `back_off_s`: pause before that, doubling. `fragment_bytes`: encoded
-    blocks that a reader reads at a time.
+    blocks that a reader reads at a time from disks; `range_bytes`: from an object store, gaps included.
     """
 
     buckets: int = 64
@@ -58,6 +58,7 @@ class OverlaySettings:
     attempts: int = 5
     back_off_s: float = 0.02
     fragment_bytes: int = 4 << 20
+    range_bytes: int = 8 << 20
 
 
 @dataclass(slots=True)

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import pickle
+import random
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
+from servers.faulty_proxy import Proxy
+from servers.minio_server import Minio
 from support.page_examples import examples, fill, run_examples
 from timetier import Store, connect
 from timetier.actors.control.launch import start_cluster, stop_cluster
@@ -35,12 +38,12 @@ def store(ray_session: None, tmp_path_factory: pytest.TempPathFactory) -> Iterat
     stop_cluster(NAMESPACE)
 
 
-def sink_all(table: str, rows: int) -> None:
+def sink_all(table: str, rows: int, namespace: str = NAMESPACE) -> None:
     options = SinkOptions(before=1 << 62, by_event_time=True, table=table)
     sunk = runs = 0
     while sunk < rows:
         assert runs < 5, f"{sunk} of {rows} rows sank"
-        found: dict[str, Any] = asyncio.run(follow_sink(NAMESPACE, options, lambda done, total: None))
+        found: dict[str, Any] = asyncio.run(follow_sink(namespace, options, lambda done, total: None))
         assert found["state"] == SUCCEEDED, found["reason"]
         sunk, runs = sunk + found["rows"], runs + 1
 
@@ -71,3 +74,34 @@ def test_the_examples_with_ray_give_what_the_page_says(store: Store) -> None:
     sink_all("moments", fill(moments))
     moments.delete("carol", 0)
     run_examples(examples(ray=True), moments=moments)
+
+
+def test_tasks_read_ranges_of_objects_themselves(
+    ray_session: None, namespace: str, minio: Minio, minio_proxy: Proxy, tmp_path: Path
+) -> None:
+    config = load_config(None, data_dir=tmp_path)
+    place = {"url": minio.new_url(), "endpoint": minio_proxy.endpoint, "region": minio.region}
+    cold = config.cold.model_copy(update=place)
+    start_cluster(config.model_copy(update={"namespace": namespace, "buckets": 64, "cold": cold}))
+    try:
+        with connect(namespace=namespace) as store:
+            table, choose = store.table("large"), random.Random(1)
+            written = {(b"owner-%d" % (at % 20), at): choose.randbytes(50_000) for at in range(400)}
+            for (owner, timestamp), value in written.items():
+                table.put(owner, timestamp, value)
+            sink_all("large", len(written), namespace)
+            dataset = table.cold_ray_dataset(parallelism=3)
+            before = read_by_nodes(store)
+            minio_proxy.reset_counts()
+            found = dataset.take_all()
+            assert len(found) == len(written) and {(r["owner"], r["timestamp"]): r["value"] for r in found} == written
+            size = sum(map(len, written.values()))
+            assert sum(path.endswith(".arrow") for _, path in minio_proxy.asked) <= 2 * size / (8 << 20)
+            assert read_by_nodes(store) - before < size, "on a slow machine nodes may read a task's first range"
+    finally:
+        stop_cluster(namespace)
+
+
+def read_by_nodes(store: Store) -> int:
+    nodes = store.status()["nodes"]
+    return sum(node["object_store"]["read_bytes"] for name, node in nodes.items() if name.startswith("cold-"))

@@ -25,7 +25,7 @@ from timetier.cluster.support.counters import Counters
 from timetier.cluster.topology import Topology
 
 Node = StorageService | ColdService | ObjectColdService | CacheService
-PREFIX = ObjectPrefix("s3://history/test")
+PREFIX = ObjectPrefix("memory://history/test")  # no client opens it: datasets would ask a real cloud for s3://
 
 
 def in_object_store(topology: Topology, prefix: ObjectPrefix = PREFIX) -> Topology:
