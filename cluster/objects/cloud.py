@@ -156,12 +156,12 @@ class _CloudStore:
         status = int(found[1]) if (found := _STATUS.search(text)) else 0
         code = found[1] if (found := _CODE.search(text)) else ""
         answer = " ".join(filter(None, [f"HTTP {status}" if status else "", code]))
-        if NoAwsKeys.__name__ in text or _TOKEN_REQUEST.search(text):
-            places = "none in the variables of the environment or in a profile, and no role has provided any"
-            return self._error("credentials", f"needs credentials: there are {places}")
         # A bare 404 may come from a proxy, or a wrong endpoint. Azure's answer to a removal has no code.
         if kind in ("get", "remove") and (code in _NO_KEY or 'reason: "The specified blob does not exist' in text):
             return NoSuchKey()
+        if NoAwsKeys.__name__ in text or _TOKEN_REQUEST.search(text):
+            places = "none in the variables of the environment or in a profile, and no role has provided any"
+            return self._error("credentials", f"needs credentials: there are {places}")
         if code in _NO_BUCKET:
             return self._error("no bucket", f"has no such bucket ({answer})")
         if status == 416:

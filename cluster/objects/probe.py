@@ -65,7 +65,7 @@ async def probe(store: ObjectStore, url: str) -> None:
         await step("list", lambda: store.list(FOLDER, limit=1))  # listings may lag, so its entries don't matter
         await step("list", miss)
     except (ConfigError, Unavailable):
-        with suppress(Unavailable):
-            await store.remove(key)
+        with suppress(ConfigError, Unavailable):  # with attempts: a server may close the connection after a refusal
+            await step("remove", lambda: store.remove(key))
         raise
     await step("remove", lambda: store.remove(key))

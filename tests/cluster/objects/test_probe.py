@@ -30,6 +30,8 @@ def test_a_store_that_hides_missing_keys_lacks_the_right_to_list() -> None:
     async def hide(kind: str, key: str) -> None:
         if kind == "get" and key not in store.objects:
             raise store_error("denied", "denied")
+        if kind == "remove" and store.count("remove") == 1:
+            raise store_error("away", "the connection was closed after the refusal")
 
     store.before = hide
     with pytest.raises(ConfigError, match="grant s3:ListBucket"):
