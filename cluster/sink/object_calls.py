@@ -54,7 +54,7 @@ def tokens_for(run: SinkRun, group: int) -> Script[list[str]]:
         except TimeTierError as error:
             tokens[url] = []
             if isinstance(error, NotOwner):
-                run.stores.foreign.add(url)
+                run.stores.foreign[url] = error.message
             if not run.leaves_to_owner(group):
                 give_up(run, group, [error.message])
     return tokens[url]
@@ -126,6 +126,7 @@ def give_up(run: SinkRun, group: int, reasons: Sequence[str] = ()) -> StoreFaile
     """Return the error for calls that have failed. The first one of each store goes to the report."""
     url = run.url_of(group)
     if url not in run.stores.errors:
+        reasons = reasons or [run.stores.foreign.get(url, "it does not answer as it should")]
         by_text = {reason.partition(": ")[2]: reason for reason in reasons}  # the nodes mostly say the same
         run.stores.errors[url] = f"the sink waits for {url}: {'; '.join(list(by_text.values())[-_SHOWN_REASONS:])}"
         run.report.add_error(run.stores.errors[url])

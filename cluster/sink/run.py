@@ -44,7 +44,7 @@ class ObjectStores:
 
     `doubt_us`: when a PUT last ended without a known outcome, or a run was found not to have ended; 0 for never. Such a
     PUT is expected to be listed within `late_s`, or never. Only the time of erasure depends on that, and no data do.
-    `tokens`, `errors`: by URL. `foreign`: URLs that another cluster owns. `turn`: by group, the replica to ask.
+    `tokens`, `errors`: by URL. `foreign`: why a URL is not this cluster's. `turn`: by group, the replica to ask.
     `failed`: by group and kind of response, the files that were given up since the last success. `blocks`: responses
     for blocks that are needed next, by file and offset.
     """
@@ -52,7 +52,7 @@ class ObjectStores:
     late_s: float
     doubt_us: int = 0
     tokens: dict[str, list[str]] = field(default_factory=dict)
-    foreign: set[str] = field(default_factory=set)
+    foreign: dict[str, str] = field(default_factory=dict)
     turn: dict[int, int] = field(default_factory=dict)
     failed: dict[tuple[int, type], set[str]] = field(default_factory=dict)
     errors: dict[str, str] = field(default_factory=dict)

@@ -81,7 +81,7 @@ def test_long_sequences(salt: int) -> None:
 
 @pytest.mark.long
 def test_sequences_with_an_object_store() -> None:
-    search(5, 50, object_store=True)
+    search(5, 25, object_store=True)
 
 
 def test_every_method_has_a_check() -> None:

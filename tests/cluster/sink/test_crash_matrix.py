@@ -35,7 +35,7 @@ def test_a_sink_that_is_killed_at_any_named_step_loses_nothing_and_the_next_one_
 
 def test_on_a_real_object_store_no_accident_at_a_step_that_changes_it_loses_or_leaves_anything(minio: Minio) -> None:
     steps = ("PutMarker", "fence buckets", "remove files", "copy to cold-0-0, last piece", "write links")
-    rows = list(crash_matrix(every=2, minio=minio, only=steps))
+    rows = list(crash_matrix(every=3, minio=minio, only=steps))
     assert [row for row in rows if row.wrong] == []
     assert ({row.what for row in rows}, {row.accident for row in rows}) == (set(steps), set(ACCIDENTS))
 

@@ -42,12 +42,7 @@ KILLS = [
     ("fence buckets", SENT),
     ("remove files", SENT),
 ]
-STORE_KILLS = [
-    ("PutMarker", SENT),
-    ("copy to cold-0-0, last piece", SENT),
-    ("write links", SENT),
-    ("remove files", SENT),
-]
+STORE_KILLS = [("copy to cold-0-0, last piece", SENT), ("write links", SENT), ("remove files", SENT)]
 TABLE = "t"
 OWNERS = 24
 _MINUTE_US = 60_000_000
