@@ -66,7 +66,9 @@ def stop_if_fenced(node: str, answer: object) -> None:
         raise Fenced(f"fenced: {node}: {answer.message}")
 
 
-def ask_store(run: SinkRun, group: int, messages: Sequence[Message], want: type) -> Script[list[Message | None]]:
+def ask_store(
+    run: SinkRun, group: int, messages: Sequence[Message], want: type[Message]
+) -> Script[list[Message | None]]:
     """Send messages together. Return for each a `want`, the Failure "Corrupt", or None if it was given up.
 
     Raises Fenced.

@@ -57,10 +57,10 @@ class Machine(RuleBasedStateMachine):
         self._stack.close()
 
 
-def search(salt: int, steps: int, *, object_store: bool = False) -> None:
+def search(salt: int, steps: int, *, object_store: bool = False, sequences: int = _SEQUENCES) -> None:
     """Try some sequences. Each salt gives other ones."""
     chosen = settings(
-        max_examples=_SEQUENCES,
+        max_examples=sequences,
         stateful_step_count=steps,
         phases=[Phase.generate, Phase.shrink],
         report_multiple_bugs=False,
@@ -81,7 +81,7 @@ def test_long_sequences(salt: int) -> None:
 
 @pytest.mark.long
 def test_sequences_with_an_object_store() -> None:
-    search(5, 25, object_store=True)
+    search(5, 50, object_store=True, sequences=4)
 
 
 def test_every_method_has_a_check() -> None:

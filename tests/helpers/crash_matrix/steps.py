@@ -74,9 +74,9 @@ def crash_matrix(
         world = SinkWorld(first, files=UnsyncedFiles()) if minio is None else MinioWorld(first, minio)
         prepared = asyncio.run(_prepared(world))
         described = asyncio.run(_described(prepared.copy(Path(name) / "whole"))) if only else []
-        for step in sorted(described.index(what) + 1 for what in only) or itertools.count(1):
+        for turn, step in enumerate(sorted(described.index(what) + 1 for what in only) or itertools.count(1), 1):
             for number, accident in enumerate(accidents):
-                if accident != ENDED and (step + number) % every:
+                if accident != ENDED and (turn + number) % every:
                     continue
                 folder = Path(name) / f"{step}-{accident}"
                 row = asyncio.run(asyncio.wait_for(_one(prepared, folder, step, accident), 600))
