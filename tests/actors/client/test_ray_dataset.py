@@ -87,8 +87,9 @@ def test_tasks_read_ranges_of_objects_themselves(
         with connect(namespace=namespace) as store:
             table, choose = store.table("large"), random.Random(1)
             written = {(b"owner-%d" % (at % 20), at): choose.randbytes(50_000) for at in range(400)}
-            for (owner, timestamp), value in written.items():
-                table.put(owner, timestamp, value)
+            items = [(*where, value) for where, value in written.items()]
+            for start in range(0, len(items), 40):
+                table.put_many(items[start : start + 40])
             sink_all("large", len(written), namespace)
             dataset = table.cold_ray_dataset(parallelism=3)
             before = read_by_nodes(store)
