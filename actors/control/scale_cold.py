@@ -13,6 +13,7 @@ from ...cluster.cold_placement import ObjectPrefix
 from ...cluster.config.model import Config
 from ...cluster.errors import InvalidRequest
 from ...cluster.topology import Topology
+from ..router.state import NamesInUse
 from ..runtime.store_trial import try_object_store
 from .actor_calls import call_actor, current_topology, running_router
 from .block_mover import start_block_mover
@@ -47,15 +48,14 @@ def scale_cold(
     topology = current_topology(router)
     groups, prefix = _goal(topology, groups, to)
     topology.admitting_cold(groups, prefix)  # raises InvalidRequest, before a store is touched
-    used = topology.used_cold_groups
-    new_prefix = None if prefix in map(topology.prefix_of, used) else prefix
+    new_prefix = None if prefix in map(topology.prefix_of, topology.used_cold_groups) else prefix
     if new_prefix is not None:
         try_object_store(new_prefix, Config.from_json(call_actor(router, "config")).zones, timeout_s)
-    if any(topology.prefix_of(group) != prefix for group in topology.all_cold_groups if group not in used):
-        _withdraw(router, namespace)  # an earlier call has failed, and left groups for another store
-    else:
-        remove_surplus(namespace)  # the new nodes may get their names
-    config, topology, places = admit(router, "admit_cold_groups", groups, prefix)
+    try:
+        config, topology, places = admit(router, "admit_cold_groups", groups, prefix)
+    except NamesInUse:  # by the nodes of a call that has failed, or of a move that has just ended
+        _withdraw(router, namespace)
+        config, topology, places = admit(router, "admit_cold_groups", groups, prefix)
     growth = topology.cold_growth
     if growth is None or ((growth.goal, topology.goal_prefix) == (groups, prefix) and not growth.is_under_way):
         remove_surplus(namespace)  # nodes of groups that had been admitted, but never got a block

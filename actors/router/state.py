@@ -50,6 +50,10 @@ class Damaged(Refused):
     """A file of the Router's folder is damaged or missing, and can be replaced by a copy."""
 
 
+class NamesInUse(InvalidRequest):
+    """Groups can't be admitted while earlier nodes of the same names run."""
+
+
 class _State(msgspec.Struct):
     cluster_id: str
     namespace: str
@@ -407,7 +411,7 @@ class RouterState:
             else:
                 is_taken = any(node in self._state.addresses for node in shape.cold_nodes(group))
             if is_taken:
-                raise InvalidRequest(f"the former nodes of cold group {group} still run: run `timetier scale` again")
+                raise NamesInUse(f"the former nodes of cold group {group} still run: run `timetier scale` again")
         places = _places_of(self.config, shape, machines, self._state.places)
         self._state.places = {**self._state.places, **places}
         self._set_cold(shape)

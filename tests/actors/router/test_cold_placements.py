@@ -19,7 +19,7 @@ from timetier.cluster.topology import FIRST_FORMAT, FORMAT, SCALED_FORMAT
 
 BUCKETS = 256
 A, B = ObjectPrefix("s3://history/a", "http://127.0.0.1:1"), ObjectPrefix("s3://history/b")
-IN_A = {"url": A.url, "endpoint": A.endpoint}
+IN_A: dict[str, Any] = {"url": A.url, "endpoint": A.endpoint}
 ZONES = {"names": ["x", "y", "z"], "host_label": "host"}
 MACHINES = [NodePlace(zone, f"{zone}{number}") for zone in "xyz" for number in range(2)]
 

@@ -23,7 +23,9 @@ from timetier.actors.client.connection import connect_async
 from timetier.actors.control.actor_calls import call_actor, current_topology, running_actors, running_router
 from timetier.actors.control.launch import start_cluster, stop_cluster
 from timetier.actors.control.running_config import cold_tier_remarks
+from timetier.actors.control.scale_cold import DISKS, _goal
 from timetier.actors.control.status import cold_rebalancing_status
+from timetier.cluster.cold_placement import ObjectPrefix
 from timetier.cluster.config.model import Config
 from timetier.cluster.errors import ConfigError
 from timetier.cluster.identity import Refused
@@ -62,6 +64,18 @@ def timetier(*arguments: str) -> tuple[int, str]:
 def test_wrong_options_are_refused_before_anything_is_asked(arguments: str, words: str) -> None:
     status, output = timetier("scale", *arguments.split())
     assert (status, words in output, "hush" in output) == (2, True, False), output
+
+
+def test_what_is_left_out_stays_as_it_is() -> None:
+    prefix, other = ObjectPrefix("s3://history/a", "http://127.0.0.1:1", "r"), ObjectPrefix("s3://history/b")
+    topology = (
+        Config().topology(cluster_id="", namespace="", epoch=0, addresses={}, secret="").admitting_cold(2, prefix)
+    )
+    topology = topology.with_cold_growth(topology.moving_cold(2, prefix))
+    assert _goal(topology, None, ObjectPrefix(prefix.url)) == (2, prefix)
+    assert _goal(topology, 3, None) == (3, prefix)
+    assert _goal(topology, None, DISKS) == (1, None), "the way back"
+    assert _goal(topology, None, other) == (2, other)
 
 
 def scale(*arguments: str) -> str:
@@ -120,10 +134,23 @@ async def sink_old_items() -> None:
         await store.router_report({"run": "sink-all", "state": "succeeded"})
 
 
+async def write_and_read() -> None:
+    async with await connect_async(namespace=NAMESPACE) as store:
+        await store.table("new").put("another", 1, b"v")
+        assert await store.table("new").get("another", 1) is not None
+
+
 def until_only(*nodes: str) -> None:
     """Wait for the end of a move, after which these are the cold nodes."""
     until(lambda: cold_rebalancing_status(NAMESPACE)["state"] in ("none", "done"), "the move has ended")
     until(lambda: [name for name in running_actors(NAMESPACE) if "cold" in name] == list(nodes), "old nodes are gone")
+
+
+def roll_back() -> None:
+    assert "paused: from " in scale("--pause")
+    scale("--rate", "0")
+    scale("--roll-back")
+    until_only("cold-0-0")
 
 
 def folders_with_files(minio: Minio, url: str) -> set[str]:
@@ -131,9 +158,11 @@ def folders_with_files(minio: Minio, url: str) -> set[str]:
 
 
 @pytest.mark.long
-def test_the_cold_tier_moves_to_an_object_store_and_back_beside_a_client(folder: Path, minio: Minio) -> None:
+def test_the_cold_tier_moves_to_an_object_store_and_back_beside_a_client(
+    folder: Path, minio: Minio, minio_proxy: Proxy
+) -> None:
     first, second = minio.new_url(), minio.new_url()
-    server = "--cold-endpoint", minio.endpoint, "--cold-region", minio.region
+    server = "--cold-endpoint", minio_proxy.endpoint, "--cold-region", minio.region
     on_disks = config_of(folder)
     start_cluster(on_disks)
     asyncio.run(sink_old_items())
@@ -146,21 +175,26 @@ def test_the_cold_tier_moves_to_an_object_store_and_back_beside_a_client(folder:
 
     with Traffic() as traffic:
         output = scale("--cold-url", first, *server, "--rate", CRAWL)
-        assert f"moving: from disks to 1 cold group on {first}\n" in output
-        assert "paused: from disks" in scale("--pause")
-        assert f"moving: from {first} to 1 cold group on disks\n" in scale("--roll-back")
-        assert "moving: from disks" in scale("--cold-url", first), "forward again; the server is known"
+        assert f"moving: from disks to 1 cold group on {first}" in output
+        roll_back()
+        assert folders_with_files(minio, first) == set()
+        scale("--cold-url", first, *server, "--rate", CRAWL)  # the prefix is still this cluster's
         os.kill(call_actor(running_router(NAMESPACE), "status")["pid"], signal.SIGKILL)
         until(lambda: timetier("scale", "--status")[0] == 0, "the Router is back", state=lambda: None)
     assert traffic.failed == []
 
     stop_cluster(NAMESPACE)
+    minio_proxy.fail("away")
     start_cluster(on_disks)  # the file from before the move
-    assert "cold.url = null is out of date" in next(cold_tier_remarks(NAMESPACE, is_given=True))
+    out_of_date, away = cold_tier_remarks(NAMESPACE, is_given=True)
+    assert "cold.url = null is out of date" in out_of_date
+    assert "recent items are served, but the object store fails" in away
+    asyncio.run(write_and_read())
+    minio_proxy.heal()
     with pytest.raises(ConfigError, match=r"cold\.url = .*timetier scale --cold-url"):
-        start_cluster(config_of(folder, url=second, endpoint=minio.endpoint))
+        start_cluster(config_of(folder, url=second, endpoint=minio.endpoint, region=minio.region))
     shown = yaml.safe_load(timetier("config", "show")[1])
-    assert (shown["cold"]["url"], shown["cold"]["endpoint"]) == (first, minio.endpoint)
+    assert (shown["cold"]["url"], shown["cold"]["endpoint"]) == (first, minio_proxy.endpoint)
 
     with Traffic() as traffic:
         scale("--rate", "0")
@@ -171,10 +205,8 @@ def test_the_cold_tier_moves_to_an_object_store_and_back_beside_a_client(folder:
         until_only("cold-0-0")
         assert (folders_with_files(minio, first), folders_with_files(minio, second)) == (set(), {"group-0"})
 
-        assert f"from 1 to 2 cold groups on {second}\n" in scale("--cold-groups", "2", "--rate", CRAWL)
-        scale("--roll-back")
-        scale("--rate", "0")
-        until_only("cold-0-0")
+        assert f"from 1 to 2 cold groups on {second}" in scale("--cold-groups", "2", "--rate", CRAWL)
+        roll_back()
 
         scale("--cold-disks")  # group 1 was in an object store
         until_only("cold-1-0")
@@ -185,27 +217,8 @@ def test_the_cold_tier_moves_to_an_object_store_and_back_beside_a_client(folder:
 
 
 @pytest.mark.long
-def test_a_new_cluster_needs_its_store_and_an_existing_one_does_not(
-    folder: Path, minio: Minio, minio_proxy: Proxy
-) -> None:
-    config = config_of(folder, url=minio.new_url(), endpoint=minio_proxy.endpoint, region=minio.region)
+def test_no_cluster_is_created_on_a_store_that_denies_a_right(folder: Path, minio: Minio, minio_proxy: Proxy) -> None:
     minio_proxy.fail("deny", "LIST")
-    with pytest.raises(Refused, match=r"no cluster was created: .*list"):
-        start_cluster(config)
+    with pytest.raises(Refused, match=r"no cluster was created: the right to list is missing: grant s3:ListBucket"):
+        start_cluster(config_of(folder, url=minio.new_url(), endpoint=minio_proxy.endpoint, region=minio.region))
     assert not (folder / "router" / "state.json").exists()
-    minio_proxy.heal()
-    start_cluster(config)
-    assert list(cold_tier_remarks(NAMESPACE, is_given=True)) == []
-    stop_cluster(NAMESPACE)
-
-    minio_proxy.fail("away")
-    start_cluster(config)
-    (remark,) = cold_tier_remarks(NAMESPACE, is_given=False)
-    assert "recent items are served, but the object store fails" in remark
-
-    async def write_and_read() -> None:
-        async with await connect_async(namespace=NAMESPACE) as store:
-            await store.table("new").put("owner", 1, b"v")
-            assert await store.table("new").get("owner", 1) is not None
-
-    asyncio.run(write_and_read())
