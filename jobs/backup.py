@@ -18,7 +18,8 @@ from ..cluster.backup.reader import complete_backups
 from ..cluster.backup.redacted_uri import RedactedUri
 from ..cluster.backup.take import BackupProgress, BackupReport, BackupSettings, backup_name, take_backup
 from ..cluster.backup.target import Target
-from ..cluster.errors import InvalidRequest, TimeTierError, Unavailable
+from ..cluster.backup.writer import claim_folder
+from ..cluster.errors import InvalidRequest, Rejected, TimeTierError, Unavailable
 from ..cluster.scripting.drive import drive
 from ..cluster.sink.settings import SinkSettings
 from ..cluster.sink.storage_calls import tables_in_use
@@ -35,12 +36,14 @@ async def run_backup(
     run: str = "",
     copy_cold: bool = True,
     keep: int | None = None,
+    take_over: bool = False,
     mb_per_s: float | None = None,
     progress: Callable[[BackupProgress], None] = lambda _: None,
 ) -> BackupReport | None:
     """Back up a cluster, prune, and report it. Return None if a scheduled `run` has found nothing to back up.
 
     `uri`: None for the configured one, which also brings its `keep` and `mb_per_s`. `name`: None for the current time.
+    `take_over`: see `claim_folder`. A cluster that is not the writer takes no scheduled backup, and never prunes.
     """
     config, topology = store.config.backup, store.view.routing.topology
     if uri is None:
@@ -53,6 +56,13 @@ async def run_backup(
         if run and await _is_new(store, target):
             reports.skip(EMPTY)
             return None
+        warnings: list[str] = []
+        try:
+            await claim_folder(store.view, store.carrier, target, take_over=take_over)
+        except (Rejected, Unavailable) as error:
+            if run or take_over:
+                raise
+            keep, warnings = None, [f"nothing is pruned: {error.message}"]
 
         def report_progress(now: BackupProgress) -> None:
             reports.progress(now)
@@ -60,6 +70,7 @@ async def run_backup(
 
         settings = BackupSettings(copy_cold=copy_cold, bytes_per_s=(mb_per_s or 0) * _MB)
         report = await take_backup(store.view, store.carrier, target, name, settings=settings, progress=report_progress)
+        report.warnings += warnings
         if keep is not None:
             try:
                 pruned = await asyncio.to_thread(prune_backups, target, topology.cluster_id, keep, spare=name)

@@ -112,7 +112,7 @@ class _Restart:
         if changed:
             # `--undo` returns to a configuration that all nodes have run.
             is_proven = not undo and not self._older() and not any(map(self._has_failed, self._states.values()))
-            call_actor(self._router, "replace_config", wanted.to_json(), alive_machines(wanted.zones), is_proven)
+            call_actor(self._router, "replace_config", wanted.to_json(), alive_machines(wanted.zones), is_proven, undo)
             self._config = wanted
             if wanted.dashboard != former.dashboard:
                 self._restart_actor(DASHBOARD)

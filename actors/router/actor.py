@@ -169,10 +169,17 @@ class Router:
         """Return the cluster's configuration, as JSON."""
         return (await self._opened()).config.to_json()
 
-    async def replace_config(self, config: str, machines: Sequence[NodePlace], is_proven: bool) -> None:
+    async def replace_config(
+        self, config: str, machines: Sequence[NodePlace], is_proven: bool, is_undo: bool = False
+    ) -> None:
         """Put another configuration in force; see `RouterState.replace_config`."""
         parsed = Config.from_json(config)
-        await self._commit(lambda state: state.replace_config(parsed, machines, is_proven=is_proven))
+        written = None
+        if (await self._opened()).changes_units(parsed, is_undo=is_undo) and self._storage is not None:
+            written = await self._storage.written_tables()
+        await self._commit(
+            lambda state: state.replace_config(parsed, machines, is_proven=is_proven, is_undo=is_undo, written=written)
+        )
 
     async def former_config(self) -> str:
         """Return the configuration that `replace_config` has replaced, as JSON; "" if there is none."""

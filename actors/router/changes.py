@@ -20,6 +20,7 @@ from ...cluster.config.model import ColdConfig, Config
 from ...cluster.identity import Refused
 from ...cluster.keys import digest_seed
 from ...cluster.topology import Topology
+from .table_policies import PolicyOverride
 
 AT_REST, ANNOUNCED, SWITCHED = "", "announced", "switched"
 
@@ -27,6 +28,7 @@ AT_REST, ANNOUNCED, SWITCHED = "", "announced", "switched"
 class Changes(msgspec.Struct, frozen=True):
     """`former_config`: what `timetier restart --undo` returns to, as JSON; "" if there is none.
 
+    `ended_tables`: the policies of `timetier tables set` that configurations have ended since that one.
     `rotation`: the last step that was taken. `other_secret`, `seed`: see `Topology`.
     """
 
@@ -34,6 +36,7 @@ class Changes(msgspec.Struct, frozen=True):
     rotation: str = AT_REST
     other_secret: str = ""
     seed: int | None = None
+    ended_tables: dict[str, PolicyOverride] = {}
 
     def publish(self, shape: Topology, config: Config) -> Topology:
         """Return a topology with what nodes and clients need to know of these changes."""

@@ -27,15 +27,20 @@ logger = logging.getLogger(__name__)
 
 
 class PrefixWatch:
-    """Checks who owns the cluster's prefixes. `connect`: as `StorageAccess.connect`."""
+    """Checks who owns the cluster's prefixes. `connect`: as `StorageAccess.connect`.
+
+    `has_backups`: whether backups are configured, which depend on the stamps, too (`cluster/backup/writer.py`).
+    """
 
     def __init__(
         self,
         topology: Callable[[], Topology],
         connect: Callable[[], contextlib.AbstractAsyncContextManager[tuple[View, Carrier]]],
+        has_backups: Callable[[], bool] = lambda: False,
     ) -> None:
         self._topology = topology
         self._connect = connect
+        self._has_backups = has_backups
         self._reasons: dict[str, str] = {}
         self._checking = asyncio.Lock()  # two claims of an empty prefix would disturb each other
         self._has_started = asyncio.Event()
@@ -80,7 +85,7 @@ class PrefixWatch:
     async def _keep_stamps(self) -> None:
         while True:
             self._has_started.clear()
-            is_complete = not self._prefixes()
+            is_complete = not (self._prefixes() or self._has_backups())
             if not is_complete:
                 with contextlib.suppress(TimeTierError):
                     async with self._connect() as (view, carrier):

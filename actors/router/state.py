@@ -13,7 +13,7 @@ import secrets
 import time
 import uuid
 import zlib
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -33,7 +33,18 @@ from ...cluster.support.durable_file import make_folder_durably, write_durably
 from ...cluster.topology import BEGINNING, COPYING, FIRST_FORMAT, FORMAT, SCALED_FORMAT, Restoring, Topology
 from .changes import Changes, configured_placements, successor
 from .register import NO_BALLOT, Ballot, Copy
-from .table_policies import PolicyChange, PolicyOverride, apply_to, effective, surviving_overrides, with_policy
+from .table_policies import (
+    PolicyChange,
+    PolicyOverride,
+    apply_to,
+    check_units,
+    effective,
+    log_ended,
+    rebased_overrides,
+    surviving_overrides,
+    tables_with_other_unit,
+    with_policy,
+)
 
 MAP_FILE = "static.map"
 MAX_RUNS = 20
@@ -230,7 +241,9 @@ class RouterState:
 
     def configure(self, config: Config, machines: Iterable[NodePlace]) -> None:
         """Replace the configuration; see `open`. Raises Refused, ConfigError."""
-        self._apply_config(self._successor(config), machines)
+        config = self._successor(config)
+        changes = msgspec.structs.replace(self.changes, former_config="", ended_tables={})
+        self._apply_config(config, machines, self._tables_under(config, is_undo=False), changes, None)
 
     def _successor(self, config: Config) -> Config:
         return successor(config, self.config).model_copy(update={"data_dir": self._path.parents[1].absolute()})
@@ -567,11 +580,36 @@ class RouterState:
         """What is recorded about changes of the configuration and of the secret."""
         return self._state.changes
 
-    def replace_config(self, config: Config, machines: Iterable[NodePlace], *, is_proven: bool) -> None:
-        """Like `configure`, but so that it can be undone. `is_proven`: all nodes run the present configuration."""
+    def changes_units(self, config: Config, *, is_undo: bool) -> bool:
+        """Return whether `replace_config` depends on which tables have data."""
+        tables = self._tables_under(config, is_undo=is_undo)
+        return bool(tables_with_other_unit((self.config, self._state.tables), (config, tables)))
+
+    def replace_config(
+        self,
+        config: Config,
+        machines: Iterable[NodePlace],
+        *,
+        is_proven: bool,
+        is_undo: bool = False,
+        written: Collection[str] | None = None,
+    ) -> None:
+        """Like `configure`, but so that it can be undone. `is_proven`: all nodes run the present configuration.
+
+        `is_undo`: this is the return to the former one. `written`: see `table_policies.check_units`.
+        """
         if config.to_json() != self._state.config:
             former = self._state.config if is_proven else self.changes.former_config or self._state.config
-            self._apply_config(config, machines, former)
+            tables = self._tables_under(config, is_undo=is_undo)
+            ended = {name: one for name, one in self._state.tables.items() if name not in tables}
+            ended = {} if is_undo else ended if is_proven else self.changes.ended_tables | ended
+            changes = msgspec.structs.replace(self.changes, former_config=former, ended_tables=ended)
+            self._apply_config(config, machines, tables, changes, written)
+
+    def _tables_under(self, config: Config, *, is_undo: bool) -> dict[str, PolicyOverride]:
+        if is_undo:
+            return rebased_overrides(self.changes.ended_tables | self._state.tables, config)
+        return surviving_overrides(self._state.tables, config)
 
     def rotate_secret(self, step: str) -> None:
         """Take the step of a rotation that follows `step`, unless it has been taken."""
@@ -585,16 +623,24 @@ class RouterState:
         if self._state.ray_session != ray_session:
             self._state.ray_session = ray_session
             self._state.secret = secrets.token_hex(32)
-            self._state.changes = Changes(self.changes.former_config)
+            self._state.changes = Changes(self.changes.former_config, ended_tables=self.changes.ended_tables)
             self._state.addresses = {}
             self._state.epoch += 1
             self._save()
 
-    def _apply_config(self, config: Config, machines: Iterable[NodePlace], former: str = "") -> None:
+    def _apply_config(
+        self,
+        config: Config,
+        machines: Iterable[NodePlace],
+        tables: dict[str, PolicyOverride],
+        changes: Changes,
+        written: Collection[str] | None,
+    ) -> None:
         text = config.to_json()
         if text == self._state.config:
             return
         old = self._shape()
+        check_units((self.config, self._state.tables), (config, tables), written)
         placements = configured_placements(old, config.cold, self.config.cold)
         for tier, wanted, known, goal in (
             ("storage", config.storage.groups, self.config.storage.groups, self._goal(old.storage_groups)),
@@ -625,11 +671,12 @@ class RouterState:
                     "data folder"
                 )
         self._state.cache_nodes, self._state.cold_placements = cache_nodes, placements
-        self._state.tables = surviving_overrides(self._state.tables, config)
+        log_ended(self._state.tables, tables, config)
+        self._state.tables = tables
         self._nodes = frozenset(self._shape().node_names())
         self._state.addresses = {k: v for k, v in self._state.addresses.items() if k in self._nodes}
         self._state.config = text
-        self._state.changes = msgspec.structs.replace(self.changes, former_config=former)
+        self._state.changes = changes
         self._state.places = {**self._state.places, **places}
         self._state.epoch += 1
         self._save()

@@ -16,6 +16,7 @@ from random import Random
 
 from ...cluster.carriers.base import Carrier
 from ...cluster.carriers.direct import DirectCarrier, host_id
+from ...cluster.client.catalog.table_listing import written_tables
 from ...cluster.client.transport.probes import Prober
 from ...cluster.client.transport.topology_poller import TopologyPoller
 from ...cluster.errors import TimeTierError
@@ -41,12 +42,17 @@ class StorageAccess:
     def __init__(self, state: RouterState, poll: Callable[[int, float], Awaitable[bytes | None]]) -> None:
         self._state = state
         self._poll = poll
-        self.prefixes = PrefixWatch(state.topology, self.connect)
+        self.prefixes = PrefixWatch(state.topology, self.connect, lambda: state.config.backup.uri is not None)
 
     async def find_overdue(self, waited_s: float) -> list[str]:
         """Return the result of `overdue_tables`. Raises TimeTierError."""
         async with self.connect() as (view, carrier):
             return await drive(overdue_tables(view, time.time_ns() // 1_000, waited_s), carrier)
+
+    async def written_tables(self) -> set[str]:
+        """Return the tables that were ever written to. Raises TimeTierError."""
+        async with self.connect() as (view, carrier):
+            return await drive(written_tables(view, with_emptied=True), carrier)
 
     async def finish_moves(self, publish: Callable[[Rebalancing], Awaitable[None]]) -> None:
         """While buckets move, finish the steps that a dead mover leaves unfinished: Ray takes seconds to restart it."""

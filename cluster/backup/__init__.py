@@ -12,6 +12,7 @@ Start with `format.py`, then `take.py` or `restore.py`.
 | `dump.py` | timelines of one storage group at a strong snapshot (script) |
 | `cold_files.py` | copies cold files out of a cluster, and into one, verified on the way |
 | `take.py` | takes a backup |
+| `writer.py` | keeps a copy of a cluster from the original's backups |
 | `prune.py` | removes old backups, and the cold files that none needs |
 | `reader.py` | reads a backup and checks everything that it reads |
 | `check.py` | checks a backup without restoring it |

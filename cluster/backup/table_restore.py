@@ -247,8 +247,13 @@ class _TableRestore:
     async def _deleted_in_the_original(self, owners: list[bytes]) -> set[bytes]:
         """Return the owners that a copy of the table would bring back: they had items, and have none now."""
         table = self.choice.table
-        if self.choice.undelete or table == self.report.into or self.view.routing.topology.policy(table) is None:
+        if self.choice.undelete or table == self.report.into:
             return set()
+        if self.view.routing.topology.policy(table) is None:
+            raise InvalidRequest(
+                f"this cluster has no table {table!r}, so it can't tell which of its owners were erased since the "
+                "backup: pass --undelete to bring back all of them"
+            )
         pages = await self._read(self._keys(table, owners), b"", [1] * len(owners))
         columns = zip(owners, pages.versions, pages.items, pages.more, strict=True)
         return {owner for owner, version, items, more in columns if version and not (items or more)}

@@ -34,6 +34,7 @@ from .settings import SinkSettings
 MAX_TOKENS = 16  # earlier ones count, too, since their PUTs may arrive late
 MAX_PREFIXES = 8
 _KEY = item_key(0, b"claims")
+_FOLDERS = "folders"  # in the place of a URL: the claim of `folders_token`
 
 
 class NotOwner(Rejected):
@@ -104,6 +105,30 @@ def tokens_while_closed(view: View, settings: SinkSettings, group: int) -> Scrip
     for marker in markers.found or [Marker("")]:
         _require_own(view, name_of(topology.prefix_of(group)), markers, _Claim(tokens, marker.stamps), stamps)
     return tokens
+
+
+def folders_token(view: View, settings: SinkSettings) -> Script[str]:
+    """Return a name that this cluster keeps, and a copy of its folders does not. Raises Unavailable."""
+    failure = "it was not tried"
+    for attempt in range(settings.attempts):
+        if attempt:
+            yield Sleep(settings.back_off_s * 2**attempt * view.random.random())
+        claims, version = yield from _read_claims(view, settings)
+        stamps = yield from _read_stamps(view, settings)
+        last = claims.pop(_FOLDERS, _Claim())
+        matches = _matches(last.stamps, stamps)
+        if _is_majority(matches, stamps):
+            claim = _Claim(last.tokens, _updated(last.stamps, stamps))
+        elif last.tokens and _is_majority(matches + stamps.count(""), stamps):
+            raise Unavailable("whether this cluster is a copy is unknown while a node of storage group 0 is away")
+        else:
+            claim = _Claim([view.random.randbytes(16).hex()], stamps)
+        failure = (
+            "" if claim == last else (yield from _write_claims(view, settings, {_FOLDERS: claim, **claims}, version))
+        )
+        if not failure:
+            return claim.tokens[0]
+    raise Unavailable(f"whether this cluster is a copy is unknown: {failure}")
 
 
 def follow_folders(view: View, settings: SinkSettings) -> Script[bool]:

@@ -72,6 +72,9 @@ rate_option = click.option(
     metavar="N",
     help="Then remove all but the N newest backups of this cluster.  [default: all; without URI as configured]",
 )
+@click.option(
+    "--take-over", is_flag=True, help="Go on with the backups that another copy of this cluster has written there."
+)
 @name_option
 @cold_from_option
 @rate_option
@@ -81,6 +84,7 @@ def backup(
     copy_cold: bool,
     verify: bool,
     keep: int | None,
+    take_over: bool,
     name: str | None,
     cold_from: str | None,
     mb_per_s: float | None,
@@ -94,8 +98,8 @@ def backup(
     """
     uri = None if uri is None else _absolute(uri)
     if verify:
-        if uri is None or keep is not None:
-            raise click.UsageError("--verify needs the URI of the backups, and takes no --keep")
+        if uri is None or keep is not None or take_over:
+            raise click.UsageError("--verify needs the URI of the backups, and takes no --keep or --take-over")
         return _verify(uri, name, None if cold_from is None else _absolute(cold_from), cluster.as_json)
     if cold_from is not None:
         raise click.UsageError("--cold-from can only be used with --verify or `timetier restore`")
@@ -112,6 +116,7 @@ def backup(
                 name=name,
                 copy_cold=copy_cold,
                 keep=keep,
+                take_over=take_over,
                 mb_per_s=mb_per_s,
                 progress=lambda p: advance(p.buckets_done, p.buckets),
             )

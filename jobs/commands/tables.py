@@ -69,6 +69,9 @@ def tables(context: click.Context, cluster: ClusterOptions) -> None:
     help="Time without a write after which a timeline is deleted, such as 180d; or `never`.",
 )
 @click.option("--timestamp-unit", metavar="UNIT", help="s, ms, us or ns; only for a table without any data.")
+@click.option(
+    "--correct-unit", is_flag=True, help="With --timestamp-unit: the stored timestamps were always in that unit."
+)
 @click.option("--as-configured", is_flag=True, help="Return to the policy of the configuration file.")
 @click.option("--yes", is_flag=True, help="Don't ask for confirmation.")
 @cluster_options
@@ -80,6 +83,7 @@ def set_command(
     keep_last: str | None,
     idle_after: str | None,
     timestamp_unit: str | None,
+    correct_unit: bool,
     as_configured: bool,
     yes: bool,
     cluster: ClusterOptions,
@@ -101,12 +105,14 @@ def set_command(
     if bool(changes) == as_configured:
         options = "--retention, --cold-after, --window, --keep-last, --idle-after or --timestamp-unit"
         raise click.UsageError(f"pass {options}, or only --as-configured")
+    if correct_unit and timestamp_unit is None:
+        raise click.UsageError("--correct-unit needs --timestamp-unit")
     if retention == _NEVER:
         changes["retention"] = None
     cluster.enter()
 
     wanted = None if as_configured else changes
-    plan = run_async(_plan_change(cluster.namespace, name, wanted))
+    plan = run_async(_plan_change(cluster.namespace, name, wanted, correct_unit=correct_unit))
     warnings = [f"table {name} is new: did you mean {' or '.join(plan.similar)}?"] if plan.similar else []
     warnings += [_expiring_text(plan)] if plan.expiring else []
     warnings += [_too_long_text(plan)] if plan.too_long else []
@@ -117,7 +123,7 @@ def set_command(
             raise click.UsageError(f"{what}: --json requires --yes")
         note("\n".join(warnings))
         click.confirm("change the policy?", abort=True, err=True)
-    run_async(_set_table(cluster.namespace, name, wanted, is_empty=plan.is_empty))
+    run_async(_set_table(cluster.namespace, name, wanted, is_empty=plan.is_empty or correct_unit))
     found = {"table": name, "before": plan.before, "after": plan.after}
     show(found, f"table {name}: {_differences_text(plan)}", as_json=cluster.as_json)
 
@@ -194,7 +200,7 @@ async def _all_tables(namespace: str) -> tuple[list[TableFacts], dict[str, Polic
         return await store.tables(), await store.router_call("set_tables")
 
 
-async def _plan_change(namespace: str, name: str, changes: Policy | None) -> PolicyEdit:
+async def _plan_change(namespace: str, name: str, changes: Policy | None, *, correct_unit: bool) -> PolicyEdit:
     """Return what a change would do. `changes`: None to follow the configuration again. Raises InvalidRequest."""
     from ...actors.client.connection import connect_async
     from ...cluster.client.catalog.new_tables import similar_names
@@ -205,12 +211,13 @@ async def _plan_change(namespace: str, name: str, changes: Policy | None) -> Pol
         written = await drive(written_tables(store.view, with_emptied=True), store.carrier)
         is_empty, configured = name not in written, store.view.routing.topology.tables
         similar = similar_names(name, {*written, *configured}) if is_empty and name not in configured else []
-        before, after = await store.router_call("plan_table", name, changes, is_empty)
+        before, after = await store.router_call("plan_table", name, changes, is_empty or correct_unit)
         if is_empty or after is None:
             return PolicyEdit(before, after, is_empty, similar, [], None)
         expiring: list[ItemsOlderThan] = []
         too_long = idle = 0
-        if _is_stricter(after["retention"], before and before["retention"]):
+        kept_s = before["retention"] if before and before["timestamp_unit"] == after["timestamp_unit"] else None
+        if _is_stricter(after["retention"], kept_s):
             expiring = await _older(store, name, after["timestamp_unit"], after["retention"])
         if _is_stricter(after["keep_last"], before and before["keep_last"]):
             too_long = await drive(_count_longer(store.view, name, after["keep_last"]), store.carrier)

@@ -11,6 +11,7 @@ from timetier.actors.router.state import RouterState
 from timetier.actors.router.table_policies import PolicyOverride, apply_to, changes_after_drop, surviving_overrides
 from timetier.cluster.config.model import Config, load_config
 from timetier.cluster.errors import InvalidRequest
+from timetier.cluster.identity import Refused
 
 DAY = 86_400_000_000
 
@@ -102,3 +103,65 @@ def test_idle_after_is_set_and_policies_that_were_kept_without_it_load(tmp_path:
     assert surviving_overrides(kept, config) == kept
     policy = apply_to(state.topology(), kept).tables["moments"]
     assert (policy.retention, policy.idle_after) == (200 * DAY, 0)
+
+
+def test_undo_brings_back_the_policies_that_the_restart_has_ended_and_keeps_later_ones(tmp_path: Path) -> None:
+    file = config_in(tmp_path, a={"retention": "400d"}, b={"retention": "400d"}, c={"retention": "400d"})
+    state = open_state(tmp_path, file)
+    for name in "ab":
+        state.set_table(name, {"retention": "900d"})
+    shown = config_in(tmp_path, a={"retention": "900d"}, b={"retention": "900d"}, c={"retention": "500d"})
+    state.replace_config(shown, [], is_proven=True)
+    assert state.set_tables == {}
+    state.replace_config(shown.model_copy(update={"erase_within": 10.0}), [], is_proven=False)
+    for name in "bc":
+        state.set_table(name, {"retention": "1000d"})
+    state = RouterState.open(tmp_path, "ns", None, (), "another Ray")
+    state.replace_config(Config.from_json(state.changes.former_config), [], is_proven=False, is_undo=True)
+    assert [days(state, name)[1] for name in "abc"] == [900, 1000, 1000]
+    state = open_state(tmp_path, file.model_copy(update={"erase_within": 20.0}))
+    assert [days(state, name)[1] for name in "abc"] == [900, 1000, 1000]
+
+
+def with_default(config: Config, unit: str) -> Config:
+    return Config.model_validate({**json.loads(config.to_json()), "default_table": {"timestamp_unit": unit}})
+
+
+MS = {"timestamp_unit": "ms"}
+
+
+@pytest.mark.parametrize(
+    ("tables", "default", "key"),
+    [
+        ({"a": {"timestamp_unit": "ns"}}, "s", "tables.a.timestamp_unit=ns"),
+        ({"a": {}}, "s", "tables.a.timestamp_unit=us"),
+        ({}, "s", "default_table.timestamp_unit=s"),
+        ({"a": MS}, "us", "default_table.timestamp_unit=us"),
+        ({"a": MS, "b": {"retention": "90d"}}, "s", "tables.b.timestamp_unit=us"),
+        ({"a": MS, "set": {}}, "s", "tables.set.timestamp_unit=us"),
+    ],
+)
+def test_a_configuration_changes_only_the_units_of_empty_tables(
+    tmp_path: Path, tables: dict[str, Any], default: str, key: str
+) -> None:
+    state = open_state(tmp_path, with_default(config_in(tmp_path, a=MS), "s"))
+    state.set_table("set", MS, is_empty=True)
+    before, edited = state.topology(), with_default(config_in(tmp_path, **tables), default)
+    with pytest.raises(Refused, match=key):
+        open_state(tmp_path, edited)
+    assert state.changes_units(edited, is_undo=False)
+    with pytest.raises(Refused, match=key):
+        state.replace_config(edited, [], is_proven=True, written={"a", "b", "set"})
+    assert state.topology() == open_state(tmp_path).topology() == before
+    state.replace_config(edited, [], is_proven=True, written=set())
+    assert state.config == edited
+
+
+def test_a_new_table_has_its_own_unit_and_a_corrected_one_may_be_written_down(tmp_path: Path) -> None:
+    state = open_state(tmp_path, with_default(config_in(tmp_path, a={}), "us"))
+    state.set_table("a", MS, is_empty=True)
+    with pytest.raises(InvalidRequest, match="counts timestamps in ms: that can't change"):
+        state.set_table("a", None)
+    edited = with_default(config_in(tmp_path, a=MS, new={"timestamp_unit": "ns", "retention": "90d"}), "us")
+    tables = open_state(tmp_path, edited).topology().tables
+    assert (tables["a"].per_second, tables["new"].per_second) == (1_000, 1_000_000_000)

@@ -189,3 +189,19 @@ def test_expired_items_stay_away_also_from_format_1_in_a_cluster_with_other_buck
             assert await contents(new, "t") == then
 
     asyncio.run(asyncio.wait_for(body(), 300))
+
+
+def test_a_table_that_has_no_policy_any_more_comes_back_only_with_undelete(tmp_path: Path) -> None:
+    async def body() -> None:
+        target = Target.of(str(tmp_path / "backups"))
+        async with ScriptedCluster(tmp_path, tables=MORE) as cluster:
+            await cluster.put(cluster.key("second", b"alice"), {item_key(7): b"to be erased"})
+            await take_backup(cluster.view, cluster.client, target, "one")
+            await cluster.wipe(cluster.key("second", b"alice"))
+        async with ScriptedCluster(tmp_path) as cluster:
+            with pytest.raises(InvalidRequest, match="pass --undelete"):
+                await restore(cluster, target, "second", into="t")
+            assert await contents(cluster, "t", [b"alice"]) == {b"alice": []}
+            assert counts(await restore(cluster, target, "second", into="t", undelete=True)) == (1, 0, 0, 0)
+
+    asyncio.run(asyncio.wait_for(body(), 300))

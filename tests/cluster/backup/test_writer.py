@@ -1,0 +1,76 @@
+"""A copy of a cluster leaves the original's backups alone, and the original stays their writer."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import MagicMock
+
+import pytest
+from clusters.prefix_cluster import PrefixCluster, new_stores
+from clusters.scripted_cluster import ScriptedCluster
+from timetier.cluster.backup.reader import complete_backups
+from timetier.cluster.backup.target import Target
+from timetier.cluster.config.model import BackupConfig, Config
+from timetier.cluster.errors import Rejected
+from timetier.cluster.keys import item_key
+from timetier.cluster.scripting.drive import drive
+from timetier.cluster.sink.ownership import follow_folders
+from timetier.cluster.sink.settings import SinkSettings
+from timetier.jobs import backup
+
+pytestmark = pytest.mark.long
+
+
+def started(folder: Path) -> ScriptedCluster:
+    return PrefixCluster(folder, new_stores(), url="")  # on disks; a second start repeats no request ids
+
+
+def test_only_one_copy_of_a_cluster_takes_scheduled_backups_and_prunes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    reports = MagicMock()  # there is no Router
+    reports.return_value.__aenter__.return_value = MagicMock()
+    monkeypatch.setattr(backup, "BackupReports", reports)
+    original, copy, uri = tmp_path / "a", tmp_path / "b", str(tmp_path / "backups")
+
+    async def take(cluster: ScriptedCluster, name: str, to: str = uri, **options: Any) -> list[str]:
+        config = Config(backup=BackupConfig(uri=to, keep=1))
+        store: Any = SimpleNamespace(config=config, view=cluster.view, carrier=cluster.client)
+        report = await backup.run_backup(store, None, name=name, **options)
+        assert report is not None
+        return report.warnings
+
+    def names() -> list[str]:
+        return [manifest.name for manifest in complete_backups(Target.of(uri))]
+
+    async def body() -> None:
+        async with started(original) as cluster:
+            await cluster.put(cluster.key("t", b"o"), {item_key(1): b"value"})
+            assert await take(cluster, "one", run="r") == []
+        shutil.copytree(original, copy)
+        async with started(copy) as cluster:
+            with pytest.raises(Rejected, match=r"another backup\.uri.*--take-over"):
+                await take(cluster, "scheduled", run="r")
+            assert "nothing is pruned" in (await take(cluster, "by-hand"))[0]
+            assert names() == ["by-hand", "one"]
+            assert await take(cluster, "own", str(tmp_path / "other"), run="r") == []
+        async with started(original) as cluster:
+            for replica in range(3):
+                await cluster.stop_nodes(f"storage-0-{replica}")
+                shutil.rmtree(original / f"storage-0-{replica}")
+                await cluster.start_storage(0, replica, lost=True)
+                await cluster.ready()
+                assert await drive(follow_folders(cluster.view, SinkSettings()), cluster.client)
+            assert (await take(cluster, "two", run="r"), names()) == ([], ["two"])
+        async with started(copy) as cluster:
+            assert await take(cluster, "three", take_over=True) == []
+            assert (await take(cluster, "four", run="r"), names()) == ([], ["four"])
+        async with started(original) as cluster:
+            with pytest.raises(Rejected):
+                await take(cluster, "five", run="r")
+
+    asyncio.run(asyncio.wait_for(body(), 300))
