@@ -57,7 +57,7 @@ def list_blocks(view: View, table: bytes, buckets: Sequence[int], host: str) -> 
     for group in sorted(set(groups)):
         blocks = sorted(block for block, its in zip(found, groups, strict=True) if its == group)
         places = yield from _places(view, group, sorted({block.file for block in blocks}), host, settings)
-        listed += [ListedBlock(*places[block.file], *block[2:]) for block in blocks]
+        listed += [block._replace(file=places[block.file][0], node=places[block.file][1]) for block in blocks]
     return listed
 
 
