@@ -32,8 +32,18 @@ groups:
         annotations:
           summary: Old items that have sunk can't be read
           description: >-
-            All nodes of a cold group are away, or the same disk is out on all of them. `timetier status` names them and
-            the reasons. Bring back one of them; reads then work again by themselves.
+            All nodes of a cold group are away, or the same disk is out on all of them, or none can read from its object
+            store. `timetier status` has the reasons. Bring back one node, or the store; reads then work by themselves.
+
+      - alert: TimeTierObjectStore
+        expr: max(min_over_time({__name__=~"ray_timetier_alarms(_1)?", kind="object store"}[2m])) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The object store is slow or fails, has damaged files, or its prefix is another cluster's
+          description: >-
+            Recent items don't need it, but the storage tier grows while nothing sinks. `timetier status` has the reason,
+            and what to do.
 
       - alert: TimeTierNodeAway
         expr: max by (node) (max_over_time({__name__=~"ray_timetier_serves(_1)?"}[2m])) == 0
@@ -115,7 +125,7 @@ groups:
           summary: "{{ $labels.node }} can't repair {{ $value }} damaged blocks or files"
           description: >-
             Other copies are away or damaged as well. `timetier status` has the reasons. Bring back the nodes and disks
-            that are away; repairs then succeed by themselves.
+            that are away; repairs then succeed by themselves. A file in an object store needs a backup's copy.
 
       - alert: TimeTierCertificateEnds
         expr: min(max_over_time({__name__=~"ray_timetier_certificate_ends_at(_1)?"}[2m])) - time() < 14 * 86400

@@ -25,6 +25,7 @@ from .availability import (
     lost_by,
     takes_files,
     takes_writes,
+    trouble_of,
     unreadable_disks,
     usable_disks,
     works,
@@ -34,6 +35,7 @@ _NICENESS_REMEDY = "start Ray without `nice`, and with RAY_worker_niceness=0 in 
 KINDS = (
     "storage group",
     "cold group",
+    "object store",
     "sink",
     "backup",
     "move",
@@ -53,14 +55,15 @@ def state_of(router: Status, nodes: Sequence[Status], topology: Topology | None 
     groups that serve no requests are ignored: this is intended, and reported separately.
     """
     good = nodes and all(map(works, (router, *nodes)))
-    is_blocked = not router.get("restoring") and any(map(_why_blocked, groups_of(nodes, topology)))
+    lost = {lost_by(group) for group in groups_of(nodes, topology)}
+    is_blocked = not router.get("restoring") and lost & {"calls", "writes", "cold reads"}
     return SERVING if good and not is_blocked else "degraded"
 
 
 def alarms_of(
     router: Status, nodes: Iterable[Status], autoscaler: Status | None = None, topology: Topology | None = None
 ) -> list[dict[str, str]]:
-    """Return the alarms, each with `actor` (a node or a group) and `alarm` (a text), the most severe first."""
+    """Return the alarms, each with `actor` (such as a node or a group) and `alarm`, the most severe first."""
     listed = list(nodes)
     reports = _Reports(router, listed, autoscaler, topology, groups_of(listed, topology))
     return [{"actor": actor, "alarm": alarm} for rule in _RULES for actor, alarm in rule(reports)]
@@ -99,14 +102,27 @@ def _blocked_groups(reports: _Reports) -> _Alarms:
 
 def _full_cold_groups(reports: _Reports) -> _Alarms:
     for group in reports.groups:
-        if group.tier == "cold" and group.gets_data and not lost_by(group) and not takes_files(group):
+        if _holds_up_the_sink(group):
             yield group.name, _why_nothing_sinks(group)
+
+
+def _object_stores(reports: _Reports) -> _Alarms:
+    """Yield the trouble of each store, whatever the number of its nodes, and what else these say about it."""
+    for url, groups in _by_store(reports).items():
+        said = [alarm for group in groups for node in group.nodes for alarm in node.get("alarms", ())]
+        reasons = _store_reasons(groups)
+        alarms = [_why_store_fails(groups), _why_foreign(reports, url), *(a for a in said if a not in reasons.values())]
+        for alarm in dict.fromkeys(filter(None, alarms)):
+            yield f"object store {url}", alarm
 
 
 def _jobs(reports: _Reports) -> _Alarms:
     """The Router words these alarms, see `router/sink_runs.py`."""
+    stores = _by_store(reports)
+    explained = [url for url, groups in stores.items() if _store_reasons(groups) or _why_foreign(reports, url)]
     for job in ("sink", "backup"):
-        if alarm := reports.router.get(job, {}).get("alarm", ""):
+        alarm = reports.router.get(job, {}).get("alarm", "")
+        if alarm and not any(f"the sink waits for {url}: " in alarm for url in explained):
             yield job, alarm
 
 
@@ -124,7 +140,7 @@ def _paused_moves(reports: _Reports) -> _Alarms:
 def _router(reports: _Reports) -> _Alarms:
     if reports.router.get("state", SERVING) not in SERVING_STATES:
         yield reports.router["node"], _describe(reports.router)
-    for part in ("copies", "prefix"):
+    for part in ("copies",) if reports.topology else ("copies", "prefix"):  # see `_why_foreign`
         if alarm := reports.router.get(part, {}).get("alarm", ""):
             yield reports.router["node"], alarm
 
@@ -138,12 +154,14 @@ def _autoscaler(reports: _Reports) -> _Alarms:
 def _single_nodes(reports: _Reports) -> _Alarms:
     """Yield the alarms that nodes report, and nodes that don't work unless their group's alarm says so already."""
     explained = {node["node"] for group in reports.groups if _why_blocked(group) for node in group.nodes}
+    holding_up = filter(_holds_up_the_sink, reports.groups)
+    explained |= {node["node"] for group in holding_up for node in group.nodes if not works(node)}
     empty = {(group.tier, str(group.number)) for group in reports.groups if not group.has_data}
     for node in reports.nodes:
         tier, number, _ = node["node"].split("-")
         if _is_starting(node) and (tier.replace("cache", "storage"), number) in empty:
             continue  # the group is being added
-        own = node.get("alarms", ())
+        own = () if "object_store" in node else node.get("alarms", ())  # see `_object_stores`
         if node["node"] not in explained and (not node.get("takes_writes", True) or (not own and not works(node))):
             yield node["node"], _describe(node)
         for alarm in (*own, *node.get("quarantine", ())):
@@ -164,6 +182,7 @@ def _without_c_modules(reports: _Reports) -> _Alarms:
 
 _RULES = (
     _blocked_groups,
+    _object_stores,
     _router,
     _full_cold_groups,
     _jobs,
@@ -186,7 +205,7 @@ def _is_starting(node: Status) -> bool:
 def _why_blocked(group: Group) -> str:
     """Return why a group that has data serves no requests or accepts no writes; "" if it does both."""
     lost, size = lost_by(group), len(group.nodes)
-    if lost == "cold reads":
+    if lost == "cold reads" and group.culprit == group.name:
         disks = unreadable_disks(group)
         reasons = _by_reason({node["node"]: _describe_cold(node, disks) for node in group.nodes})
         if any(map(usable_disks, group.nodes)):
@@ -202,6 +221,11 @@ def _why_blocked(group: Group) -> str:
     return f"serves no requests: {voting} of {size} replicas vote, and it needs {group.majority}: {reasons}"
 
 
+def _holds_up_the_sink(group: Group) -> bool:
+    """Return whether a cold group on disks can be read, but takes no files."""
+    return group.tier == "cold" and not group.url and group.gets_data and not lost_by(group) and not takes_files(group)
+
+
 def _why_nothing_sinks(group: Group) -> str:
     away = {node["node"]: _describe_cold(node, set()) for node in group.nodes if not usable_disks(node)}
     if away:
@@ -212,6 +236,42 @@ def _why_nothing_sinks(group: Group) -> str:
         if (unfit := {disk["disk"] for disk in node.get("disks", ())} - usable_disks(node, COLD_ROOM_BYTES))
     }
     return f"nothing can sink, because no disk has room on all nodes of the group: {_by_reason(wrong)}"
+
+
+def _by_store(reports: _Reports) -> dict[str, list[Group]]:
+    urls = dict.fromkeys(group.url for group in reports.groups if group.url)
+    return {url: [group for group in reports.groups if group.url == url] for url in urls}
+
+
+def _store_reasons(groups: Iterable[Group]) -> dict[str, str]:
+    """Return the latest trouble of each node that has some with its object store."""
+    nodes = [node for group in groups for node in group.nodes]
+    return {node["node"]: reason for node in nodes if (reason := node.get("object_store", {}).get("reason"))}
+
+
+def _why_store_fails(groups: Sequence[Group]) -> str:
+    """Return what the trouble of an object store means, and its reason; "" if there is none."""
+    reasons = _store_reasons(groups)
+    if not reasons:
+        return ""
+    working = [(group, nodes) for group in groups if (nodes := list(filter(works, group.nodes)))]
+    lost = {lost_by(group) for group, _ in working}
+    words = {"cold reads": "its items can't be read", "slow cold reads": "reads of its items are slow"}
+    effects = [text for fails, text in words.items() if fails in lost][:1]
+    if any(
+        group.gets_data and all("fails" in (trouble_of(node, "get"), trouble_of(node, "put")) for node in nodes)
+        for group, nodes in working
+    ):
+        effects.append("the sink waits")
+    if len(reasons) < sum(len(nodes) for _, nodes in working):
+        return f"{', and '.join(effects) or 'some nodes have trouble with it'}: {_by_reason(reasons)}"
+    return f"{', and '.join(effects) or 'requests are slow or fail'}: {'; '.join(dict.fromkeys(reasons.values()))}"
+
+
+def _why_foreign(reports: _Reports, url: str) -> str:
+    """Return why the cluster does not own the prefix that its new blocks belong to, if that is `url`."""
+    goal = reports.topology.goal_prefix if reports.topology else None
+    return str(reports.router.get("prefix", {}).get("alarm", "")) if goal and goal.url == url else ""
 
 
 def _describe_cold(node: Status, disks: set[int]) -> str:

@@ -6,6 +6,7 @@
 | write | a majority of it also has room |
 | read of an item that has sunk | also one node of the cold group with the disk of its file |
 | sink | one disk with room on all nodes of the cold group |
+| both, in an object store | one node of the cold group that the store answers |
 | connect | the Router |
 
 No call needs a cache node, since storage nodes serve reads too, nor a group that has no data.
@@ -28,14 +29,15 @@ Status = Mapping[str, Any]
 
 COLD_ROOM_BYTES = SINK_FILE_MB << 20  # default size of a file of the sink
 ABSENT = {"state": "absent", "reason": "the actor is not running"}
-FAILURES = ("calls", "writes", "timelines", "cold reads", "connections")  # see `outages_of`
+FAILURES = ("calls", "writes", "timelines", "cold reads", "slow cold reads", "connections")  # see `outages_of`
 _IN_QUARANTINE = " is in quarantine"  # follows the timeline or bucket in a replica's alarm
 
 
 class Group(NamedTuple):
     """A storage or cold group, with all of its nodes.
 
-    `has_data`: it owns buckets, or may have blocks. `gets_data`: new items or files go there.
+    `has_data`: it owns buckets, or may have blocks. `gets_data`: new items or files go there. `url`: of its
+    prefix in an object store; "" for disks.
     """
 
     tier: str
@@ -43,10 +45,16 @@ class Group(NamedTuple):
     nodes: list[Status]
     has_data: bool
     gets_data: bool
+    url: str = ""
 
     @property
     def name(self) -> str:
         return f"{self.tier} group {self.number}"
+
+    @property
+    def culprit(self) -> str:
+        """What is to blame if calls fail: the object store as long as a node works, else the group."""
+        return f"object store {self.url}" if self.url and any(map(works, self.nodes)) else self.name
 
     @property
     def majority(self) -> int:
@@ -68,8 +76,15 @@ def groups_of(nodes: Iterable[Status], topology: Topology | None) -> list[Group]
             groups.append(Group(tier, index, own, owns, owns))
         elif tier == "cold":
             holds = topology is None or index in topology.used_cold_groups
-            groups.append(Group(tier, index, own, holds, topology is None or index in topology.goal_cold_groups))
+            gets = topology is None or index in topology.goal_cold_groups
+            groups.append(Group(tier, index, own, holds, gets, _url_of(index, own, topology)))
     return sorted(groups, key=lambda group: (group.tier == "cold", group.number))
+
+
+def _url_of(group: int, nodes: Iterable[Status], topology: Topology | None) -> str:
+    if topology is not None and (prefix := topology.prefix_of(group)) is not None:
+        return prefix.url
+    return next((node["object_store"]["url"] for node in nodes if "object_store" in node), "")
 
 
 def _owning_groups(topology: Topology, nodes: Iterable[Status]) -> set[int]:
@@ -99,16 +114,20 @@ def takes_writes(node: Status) -> bool:
     return works(node) and bool(node.get("takes_writes", True))
 
 
+def trouble_of(node: Status, request: str) -> str:
+    """Return whether a kind of request to a node's object store "fails" or is "slow"; "" if neither."""
+    return str(node.get("object_store", {}).get("troubled", {}).get(request, ""))
+
+
 def usable_disks(node: Status, room_bytes: int = 0) -> set[int]:
     """Return the disks of a cold node that serve all their files, and have this much room for others.
 
-    The copies of a file are on the disks of the same number. A node without disks counts as disk 0 unless it reports an
-    alarm.
+    The copies of a file are on the disks of the same number. An object store that can be read counts as disk 0.
     """
     if not works(node):
         return set()
     if not node.get("disks"):
-        return set() if node.get("alarms") else {0}
+        return set() if trouble_of(node, "get") == "fails" else {0}
     return {disk["disk"] for disk in node["disks"] if disk["state"] == SERVING and disk["free_bytes"] >= room_bytes}
 
 
@@ -131,7 +150,9 @@ def lost_by(group: Group) -> str:
     if not group.has_data:
         return ""
     if group.tier == "cold":
-        return "cold reads" if unreadable_disks(group) else ""
+        if unreadable_disks(group):
+            return "cold reads"
+        return "slow cold reads" if all(trouble_of(node, "get") for node in group.nodes if works(node)) else ""
     voting = [node for node in group.nodes if works(node)]
     if len(voting) < group.majority:
         return "calls"
@@ -146,17 +167,18 @@ def _in_quarantine(node: Status) -> Iterator[str]:
 
 
 def outages_of(router: Status, nodes: Sequence[Status], topology: Topology | None = None) -> list[dict[str, Any]]:
-    """Return what can't be done. `fails`: what; `actors`: because of which groups, or the Router.
+    """Return what can't be done. `fails`: what; `actors`: because of which groups, object stores, or the Router.
 
-    `fails` is `calls` (reads and writes), `writes`, `timelines` (calls for those in quarantine), `cold reads` or
-    `connections`. `everywhere`: no group of the tier that has data is spared.
+    `fails` is `calls` (reads and writes), `writes`, `timelines` (calls for those in quarantine), `cold reads`, `slow
+    cold reads` (some time out) or `connections`. `everywhere`: no group of the tier that has data is spared.
     """
     groups = [group for group in groups_of(nodes, topology) if group.has_data]
     outages: list[dict[str, Any]] = []
     for fails in FAILURES:
         if blocked := [group for group in groups if lost_by(group) == fails]:
             everywhere = len(blocked) == sum(group.tier == blocked[0].tier for group in groups)
-            outages.append({"fails": fails, "actors": [group.name for group in blocked], "everywhere": everywhere})
+            actors = list(dict.fromkeys(group.culprit for group in blocked))
+            outages.append({"fails": fails, "actors": actors, "everywhere": everywhere})
     if not works(router):
         outages.append({"fails": "connections", "actors": [router["node"]], "everywhere": True})
     return outages

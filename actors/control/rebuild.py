@@ -42,10 +42,12 @@ def restart_refused_node(node: str, namespace: str = "timetier", *, timeout_s: f
 
 
 def check_cold_node(topology: Topology, node: str) -> None:
-    """Raises InvalidRequest unless this is the name of a cold node."""
+    """Raises InvalidRequest unless this is the name of a cold node with disks."""
     names = [name for name in topology.node_names() if name.startswith("cold-")]
     if node not in names:
         raise InvalidRequest(f"{node!r} is not a cold node: pass one of {', '.join(names)}")
+    if prefix := topology.prefix_of(int(node.split("-")[1])):
+        raise InvalidRequest(f"{node} has no disks: its files are in the object store {prefix.url}")
 
 
 def is_refused(handle: Any, node: str, deadline: float) -> bool:

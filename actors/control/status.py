@@ -27,7 +27,7 @@ from ..runtime.ray_nodes import nodes_away
 from ..runtime.ray_session import connect_ray
 from .actor_calls import call_actor, current_topology, find_actor, running_actors, running_router
 from .alarms import alarms_of, state_of
-from .availability import ABSENT, outages_of
+from .availability import ABSENT, groups_of, outages_of
 from .node_ends import node_ends
 
 STATUS_S = 10.0
@@ -44,7 +44,7 @@ def cluster_status(
 
     `alarms`: problems that need attention, even if all nodes serve; each has `actor` and `alarm`, a text. `outages`:
     what can't be done, see `outages_of`. `autoscaler`: the status of that actor, None if the number of cache nodes does
-    not follow the load.
+    not follow the load. `object_stores`: `group` and `url` of each cold group that is in one.
 
     Nodes of a cluster with zones have `zone` and `host` ("" = any machine of the zone); they are `away` while their
     place has no live Ray node. Without the Router only running nodes are listed. An actor that does not respond within
@@ -88,6 +88,7 @@ def assess(
     router: dict[str, Any], nodes: list[dict[str, Any]], autoscaler: dict[str, Any] | None, topology: Topology | None
 ) -> dict[str, Any]:
     """Return the actors' reports together with what follows from them: `state`, `alarms` and `outages`."""
+    stores = [{"group": group.number, "url": group.url} for group in groups_of(nodes, topology) if group.url]
     return {
         "state": state_of(router, nodes, topology),
         "alarms": alarms_of(router, nodes, autoscaler, topology),
@@ -95,6 +96,7 @@ def assess(
         "router": router,
         "nodes": nodes,
         "autoscaler": autoscaler,
+        "object_stores": stores,
     }
 
 

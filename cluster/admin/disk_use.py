@@ -55,15 +55,16 @@ def storage_groups(topology: Topology) -> list[list[str]]:
     return [[topology.storage_node(group, replica) for replica in replicas] for group in range(topology.storage_groups)]
 
 
-def cold_groups(topology: Topology) -> list[list[str]]:
-    """Return the nodes of each cold group."""
-    return [topology.cold_nodes(group) for group in topology.all_cold_groups]
+def cold_groups(topology: Topology, *, in_object_store: bool) -> list[list[str]]:
+    """Return the nodes of each cold group of one kind."""
+    groups = topology.all_cold_groups
+    return [topology.cold_nodes(group) for group in groups if bool(topology.prefix_of(group)) == in_object_store]
 
 
 def ask_space(view: View, silent: dict[str, str] | None = None) -> Script[dict[str, SpaceUsed]]:
-    """Return the answers of all nodes with disks. `silent` gets the others, each with the reason."""
+    """Return the answers of all storage and cold nodes. `silent` gets the others, each with the reason."""
     topology = view.routing.topology
-    nodes = [node for group in storage_groups(topology) + cold_groups(topology) for node in group]
+    nodes = [node for node in topology.node_names() if not node.startswith("cache-")]
     answers = yield [Call(node, AskSpace(), _CALL_TIMEOUT_S, _QUIET_S) for node in nodes]
     found = {}
     for node, answer in zip(nodes, answers, strict=True):
@@ -72,6 +73,29 @@ def ask_space(view: View, silent: dict[str, str] | None = None) -> Script[dict[s
         elif silent is not None:
             silent[node] = reason_of(answer)
     return found
+
+
+def cold_use(
+    topology: Topology, spaces: Mapping[str, SpaceUsed], *, items: int, of_all_tables: bool
+) -> tuple[DiskUse, DiskUse, float]:
+    """Return the use of cold disks, that of object stores, and the share of `items` that is in the latter.
+
+    During a move the goal's files count as live, and the other kind has the remaining items.
+    """
+    on_disks = cold_groups(topology, in_object_store=False)
+    # Each node of an object store tells the bytes of its whole group.
+    once = [[min(group, key=lambda node: node not in spaces)] for group in cold_groups(topology, in_object_store=True)]
+    share = float(bool(once))
+    if on_disks and once:
+        goal = once if topology.goal_prefix else on_disks
+        moved = sum(max((spaces[node].data_bytes for node in group if node in spaces), default=0) for group in goal)
+        moved_share = min(1.0, moved / max(1, items))
+        share = moved_share if goal is once else 1 - moved_share
+    disks, objects = (
+        disk_use(groups, spaces, items=round(items * part), of_all_tables=of_all_tables) if groups else DiskUse()
+        for groups, part in ((on_disks, 1 - share), (once, share))
+    )
+    return disks, objects, share
 
 
 def disk_use(

@@ -3,7 +3,7 @@
 All replicas of the storage group are asked in parallel for the state of the timeline and for its rows at the instant in
 question; the most advanced one then reports windows and cold links. Cold nodes are asked for one byte of each file,
 which shows whether it exists and on which disk, and for the whole blocks that may hold the items, which are checked.
-Blocks that may hold deleted rows are read from one node (`explain_erasure.py`).
+Blocks that may hold deleted rows are read from one node (`explain_erasure.py`). So is all that is in an object store.
 Nothing is changed, except that a damaged block joins the repair queue of its node, as with any read.
 """
 
@@ -35,6 +35,7 @@ from ..messages import (
     TimelineFacts,
     WindowFacts,
 )
+from ..objects.store import STORE_REASON, group_folder
 from ..scripting.bucket_ownership import await_move
 from ..scripting.effects import Call, CallFailed, Script, reason_of
 from ..scripting.view import View
@@ -64,6 +65,7 @@ MAX_FILES = 64  # files that cold nodes are asked about, newest windows first
 MAX_ITEM_BLOCKS = 16  # blocks that are read for the items of one instant
 MAX_ANSWERS = 500  # responses about the rows of one timeline; they cover 10 million rows
 _CALL_TIMEOUT_S = 10.0
+_LOOK_S = 3.0  # for one byte of an object: with a store that hangs, the dashboard must still show the rest
 _QUIET_S = 1.0  # a node that does not answer a ping is given up after twice as long
 _ATTEMPTS = 8  # while the timeline moves to another storage group, in all about two seconds
 _MISSING = "missing"  # `reason` of a cold node's Corrupt
@@ -92,15 +94,44 @@ class _ColdReads:
     copies: dict[tuple[str, int], list[CopyView]] = field(default_factory=dict)
     rows: list[ColdRow] = field(default_factory=list)
     unread: list[BlockFacts] = field(default_factory=list)
-    silent: dict[str, CallFailed] = field(default_factory=dict)  # nodes that did not respond: they are not asked again
+    silent: dict[str, Message | CallFailed] = field(default_factory=dict)  # node or store failed: not asked again
 
-    def ask(self, nodes: Sequence[str], message: Message) -> Script[list[Message | CallFailed]]:
+    def ask(
+        self, nodes: Sequence[str], message: Message, timeout_s: float = _CALL_TIMEOUT_S
+    ) -> Script[list[Message | CallFailed]]:
         """Return the responses of cold nodes to one request, in the order of `nodes`."""
         asked = [node for node in nodes if node not in self.silent]
-        answers = yield [Call(node, message, _CALL_TIMEOUT_S, _QUIET_S) for node in asked]
+        answers = yield [Call(node, message, timeout_s, _QUIET_S) for node in asked]
         by_node: dict[str, Message | CallFailed] = dict(zip(asked, answers, strict=True))
-        self.silent |= {node: answer for node, answer in by_node.items() if isinstance(answer, CallFailed)}
+        self.silent |= {node: answer for node, answer in by_node.items() if _is_silence(answer)}
         return [by_node[node] if node in by_node else self.silent[node] for node in nodes]
+
+    def ask_copies(self, nodes: Sequence[str], url: str, message: Message) -> Script[dict[str, Message | CallFailed]]:
+        """Return a response for each copy, by node. `url`: of an object store, which has one copy; "" for disks."""
+        if not url:
+            return dict(zip(nodes, (yield from self.ask(nodes, message)), strict=True))
+        failed: dict[str, Message | CallFailed] = {}
+        for node in nodes:
+            (answer,) = yield from self.ask(
+                [node], message, _LOOK_S if isinstance(message, FileRead) else _CALL_TIMEOUT_S
+            )
+            if not isinstance(answer, Failure | CallFailed) or getattr(answer, "kind", "") == Corrupt.__name__:
+                return {node: answer}
+            if not failed or isinstance(answer, Failure):  # a node's reason says more than a time-out
+                failed = {node: answer}
+        return failed
+
+
+def _is_silence(answer: Message | CallFailed) -> bool:
+    return (
+        answer.fields.get("reason") == STORE_REASON if isinstance(answer, Failure) else isinstance(answer, CallFailed)
+    )
+
+
+def _folder_of(view: View, group: int) -> str:
+    """Return the URL of a cold group's files; "" if they are on disks."""
+    prefix = view.routing.topology.prefix_of(group)
+    return "" if prefix is None else f"{prefix.url}/{group_folder(group)}"
 
 
 def explain(
@@ -340,18 +371,19 @@ def _window_view(window: WindowFacts) -> WindowView:
 def _read_blocks(
     view: View, timeline: bytes, owner: bytes, links: Sequence[LinkFacts], low: bytes, high: bytes, cold: _ColdReads
 ) -> Script[None]:
-    """Read the blocks that may hold items between the bounds from every replica."""
+    """Read the blocks that may hold items between the bounds, each copy of them."""
     wanted = [
         (link, block) for link in links for block in link.blocks if block.low < high and (not low or block.high > low)
     ]
     for link, block in wanted[:MAX_ITEM_BLOCKS]:
         nodes = view.routing.cold_order(bucket_of(timeline), link.window_start, link.cold_group)
         message = BlockRead(block.file, block.offset, block.length, block.crc)
-        answers = yield from cold.ask(nodes, message)
+        url = _folder_of(view, view.routing.cold_group_with(bucket_of(timeline), link.cold_group))
+        answers = yield from cold.ask_copies(nodes, url, message)
         decoded: DecodedBlock | None = None
         copies = []
-        for node, answer in zip(nodes, answers, strict=True):
-            copy = _copy_read(node, block, answer)
+        for node, answer in answers.items():
+            copy = replace(_copy_read(node, block, answer), url=url)
             copies.append(copy)
             if copy.state == INTACT and decoded is None and isinstance(answer, BlockBytes):
                 decoded = decode_block(answer.data, link.format)
@@ -380,16 +412,16 @@ def _copy_read(node: str, block: BlockFacts, answer: Message | CallFailed) -> Co
 
 
 def _find_files(view: View, timeline: bytes, links: Sequence[LinkFacts], cold: _ColdReads) -> Script[None]:
-    """Ask every cold node of each file's group whether it has the file, and on which disk."""
+    """Ask whether each copy of each file exists, and on which disk."""
     topology = view.routing.topology
     blocks = [block for link in links for block in link.blocks]
     groups = {block.file: link.cold_group for link in links for block in link.blocks}
     found: dict[str, list[CopyView]] = {}
     for file, named in list(groups.items())[:MAX_FILES]:
         group = view.routing.cold_group_with(bucket_of(timeline), named)
-        nodes = [topology.cold_node(group, replica) for replica in range(topology.cold_replicas)]
-        answers = yield from cold.ask(nodes, FileRead(file, 0, 1))
-        found[file] = [_copy_found(node, answer) for node, answer in zip(nodes, answers, strict=True)]
+        url = _folder_of(view, group)
+        answers = yield from cold.ask_copies(topology.cold_nodes(group), url, FileRead(file, 0, 1))
+        found[file] = [_copy_found(node, answer, url) for node, answer in answers.items()]
     for block in blocks:
         if block.file not in found:
             continue
@@ -399,13 +431,13 @@ def _find_files(view: View, timeline: bytes, links: Sequence[LinkFacts], cold: _
         cold.copies[place] = found[block.file] if read is None else [replace(c, disk=disks.get(c.node)) for c in read]
 
 
-def _copy_found(node: str, answer: Message | CallFailed) -> CopyView:
+def _copy_found(node: str, answer: Message | CallFailed, url: str) -> CopyView:
     """Return the state of a copy of a file of which one byte was requested."""
     if isinstance(answer, FilePiece):
-        return CopyView(node, PRESENT, answer.disk, "")
+        return CopyView(node, PRESENT, None if url else answer.disk, "", url)
     if isinstance(answer, Failure) and answer.kind == Corrupt.__name__:
-        return CopyView(node, MISSING, None, answer.message)
-    return CopyView(node, NO_ANSWER, None, reason_of(answer))
+        return CopyView(node, MISSING, None, answer.message, url)
+    return CopyView(node, NO_ANSWER, None, reason_of(answer), url)
 
 
 def _link_view(link: LinkFacts, horizon: int, cold: _ColdReads) -> LinkView:

@@ -54,12 +54,16 @@ class ReplicaView:
 
 @dataclass(frozen=True, slots=True)
 class CopyView:
-    """One copy of a block. `disk`: ordinal, None if unknown."""
+    """One copy of a block. `disk`: ordinal, None if unknown.
+
+    `url`: the folder in an object store that has the only copy, which `node` has looked at; "" for a copy on a disk.
+    """
 
     node: str
     state: str
     disk: int | None
     reason: str
+    url: str = ""
 
 
 @dataclass(frozen=True, slots=True)

@@ -37,7 +37,8 @@ from ..messages import (
 from ..scripting.bucket_ownership import await_move, groups_to_list
 from ..scripting.effects import Call, CallFailed, Script, Sleep, reason_of
 from ..scripting.view import View
-from .disk_use import DiskUse, ask_space, cold_groups, disk_use, storage_groups
+from .disk_use import DiskUse, ask_space, cold_use, disk_use, storage_groups
+from .object_requests import Requests, ask_requests
 
 #
 _SEED = 0x7A6E
@@ -113,7 +114,8 @@ class Survey:
     """Result of `survey`. `silent`: nodes that did not respond, and why: their reads and pages are missing.
 
     Items were counted from `asked_at_us` on, disks were measured at `disks_at_us`. All nodes have counted reads since
-    `reads_since_us` at least. `only`: the table that was asked for.
+    `reads_since_us` at least. `only`: the table that was asked for. `cold`: on disks. `objects`: in object stores,
+    which have `objects_share` of the linked blocks. `requests`: to these; None if the cold tier is all on disks.
     """
 
     asked_at_us: int
@@ -126,6 +128,14 @@ class Survey:
     cold: DiskUse = field(default_factory=DiskUse)
     disks_at_us: int = 0
     reads_since_us: int = 0
+    objects: DiskUse = field(default_factory=DiskUse)
+    objects_share: float = 0.0
+    requests: Requests | None = None
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether the size of every group is known."""
+        return self.storage.is_complete and self.cold.is_complete and self.objects.is_complete
 
 
 def cumulative(figures: Sequence[int]) -> list[float]:
@@ -200,7 +210,10 @@ class _Surveyor:
             of_all_tables=found.only is None,
         )
         items = sum(tiers.disk_cold for tiers in found.tables)
-        found.cold = disk_use(cold_groups(topology), spaces, items=items, of_all_tables=found.only is None)
+        found.cold, found.objects, found.objects_share = cold_use(
+            topology, spaces, items=items, of_all_tables=found.only is None
+        )
+        found.requests = yield from ask_requests(topology, found.silent)
 
     def _names(self) -> Script[list[str]]:
         """Return the tables that have a policy, and rows or cold links anywhere."""

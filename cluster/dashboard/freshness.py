@@ -21,7 +21,7 @@ def is_outdated(survey: Survey, sink_ended_s: float, on_disk: Mapping[str, int])
     """
     if sink_ended_s * 1e6 > survey.asked_at_us:
         return True
-    for use in (survey.storage, survey.cold):
+    for use in (survey.storage, survey.cold, survey.objects):
         then, now = sum(use.nodes.values()), sum(on_disk.get(node, nbytes) for node, nbytes in use.nodes.items())
         if abs(now - then) > _DRIFT * then:
             return True

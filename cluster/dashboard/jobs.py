@@ -73,10 +73,12 @@ def _scrub(node: Status) -> dict[str, Any]:
     result = ""
     if last:
         damage = f"{last['found']:,} damaged, {last['repaired']:,} repaired" if last["found"] else "no damage"
+        damage += f", {last['errors']:,} not read" if last.get("errors") else ""
         result = f"{formatting.instant(int(last['ended_at'] * 1e6)).removesuffix(' UTC')}: {damage}"
     return {
         "node": node["node"],
         "state": scrub["state"],
+        "in_object_store": "object_store" in node,
         "share": current["bytes"] / current["bytes_total"] if current and current["bytes_total"] else None,
         "last": result,
         "next_at": scrub.get("next_at"),

@@ -8,14 +8,14 @@ from typing import Any
 from ..support import formatting
 from .charts import Chart, Formatter, line_chart, milliseconds, percent, rate
 from .history import HOUR, SPANS_S, History, NodeLoad
-from .summary import STATES, WORKS
+from .summary import STATES, WORKS, urls_of
 
 Status = Mapping[str, Any]
 
 _TIERS = (
     ("cache", "Memory", "pages of recent items, in the memory of cache nodes"),
     ("storage", "Storage", "all recent items, three times on SSDs"),
-    ("cold", "Cold", "old items, three times on cheap disks"),
+    ("cold", "Cold", "old items, {cold}"),
 )
 
 
@@ -41,7 +41,7 @@ def overview(found: Status, history: History, span: str, now_s: float) -> dict[s
     draw = _Charts(history, span, now_s).draw
     return {
         "work": _work_now(history),
-        "tiers": _map(found["nodes"]),
+        "tiers": _map(found["nodes"], urls_of(found)),
         "charts": [
             draw("Calls a second", rate, reads="reads_per_s", writes="writes_per_s", errors="errors_per_s"),
             draw("Items in these calls, a second", rate, read="items_read_per_s", written="items_written_per_s"),
@@ -70,8 +70,8 @@ def _quantiles(p50_s: float | None, p99_s: float | None) -> str:
     return f"p50 {milliseconds(p50_s)}, p99 {milliseconds(p99_s)}"
 
 
-def _map(nodes: Sequence[Status]) -> list[dict[str, Any]]:
-    """Return the nodes by tier, group and zone, in the order in which a read meets them."""
+def _map(nodes: Sequence[Status], urls: Mapping[int, str]) -> list[dict[str, Any]]:
+    """Return the nodes by tier, group and zone, in the order in which a read meets them. `urls`: see `urls_of`."""
     tiers = []
     for tier, name, what in _TIERS:
         own = [{**node, "works": node["state"] in WORKS} for node in nodes if node["node"].startswith(f"{tier}-")]
@@ -81,8 +81,18 @@ def _map(nodes: Sequence[Status]) -> list[dict[str, Any]]:
             by_zone = groups.setdefault(int(node["node"].split("-")[1]), {zone: [] for zone in zones})
             by_zone[node.get("zone") or ""].append(node)
         rows = [(number, list(by_zone.values())) for number, by_zone in sorted(groups.items())]
-        tiers.append({"name": name, "tier": tier, "what": what, "zones": zones if any(zones) else [], "groups": rows})
+        text = what.format(cold=_cold_places(sorted(groups), urls))
+        tiers.append({"name": name, "tier": tier, "what": text, "zones": zones if any(zones) else [], "groups": rows})
     return tiers
+
+
+def _cold_places(groups: Sequence[int], urls: Mapping[int, str]) -> str:
+    """Say where cold groups store; during a move to another store, which group does where."""
+    places: dict[str, list[str]] = {}
+    for group in groups or [0]:
+        place = f"once in the object store {urls[group]}" if group in urls else "three times on cheap disks"
+        places.setdefault(place, []).append(f"group {group}")
+    return " and ".join(f"{place} ({', '.join(its)})" if len(places) > 1 else place for place, its in places.items())
 
 
 def memory(found: Status, history: History, span: str, now_s: float) -> dict[str, Any]:
@@ -148,6 +158,8 @@ def _work(load: NodeLoad | None) -> dict[str, str]:
 def _disks(node: Status, nbytes: int | None) -> list[dict[str, str]]:
     """Return each disk of a node: what the node has on it, and how much is free."""
     figures = node.get("figures", {})
+    if store := node.get("object_store"):
+        return [{"name": f"none, its files are in {store['url']}", "used": "", "free": "", "problem": store["reason"]}]
     if "engine_bytes" in node:
         free = figures.get("disk_free_bytes")
         used = "not measured" if nbytes is None else formatting.size(nbytes)
@@ -174,7 +186,7 @@ def _doing(node: Status) -> str:
         rebuild = filling[0].get("rebuild", {})
         done = f": {rebuild['files_done']:,} of {rebuild['files']:,} files" if rebuild.get("files") else ""
         return f"fills disk {filling[0]['disk']}{done}"
-    if node.get("repair_queue"):
+    if node.get("repair_queue") and "object_store" not in node:
         return f"repairs {node['repair_queue']:,} blocks or files"
     if (scrub := node.get("scrub")) and scrub.get("state") == "running":
         return "checks its files"

@@ -26,6 +26,7 @@ _OUTAGES = {  # by what fails: in some groups, and in all
     "writes": ("part of the data can be read but not written", "data can be read but not written"),
     "timelines": ("timelines in quarantine can't be read or written",) * 2,
     "cold reads": ("old items that have sunk can't be read",) * 2,
+    "slow cold reads": ("reads of old items that have sunk are slow, and may time out",) * 2,
     "connections": ("new clients can't connect",) * 2,
 }
 
@@ -48,6 +49,18 @@ _ADVICE_BY_STATE = {
     "starting": "Nothing to do, unless it lasts for minutes.",
     "joining": "Nothing to do, unless it lasts for minutes.",
 }
+_ADVICE_BY_TROUBLE = {
+    "denied": "Give the nodes the rights to read, write, list and remove under this prefix.",
+    "credentials": "Renew the nodes' credentials. New variables of the environment need a restart of Ray.",
+    "no bucket": "Check that the bucket exists, and cold.endpoint and cold.region.",
+    "throttled": "If this lasts, read fewer old items at once, or raise cold.block_cache_mb or the store's limits.",
+}
+_STORE_ADVICE = "Check the store, and the network between it and the cold nodes."
+
+
+def urls_of(found: Mapping[str, Any]) -> dict[int, str]:
+    """Return the URL of each cold group that is in an object store. `found`: the result of `cluster_status`."""
+    return {one["group"]: one["url"] for one in found.get("object_stores", ())}
 
 
 def headline(found: Mapping[str, Any]) -> str:
@@ -76,15 +89,21 @@ def headline(found: Mapping[str, Any]) -> str:
 
 def advice(actor: str, found: Mapping[str, Any]) -> str:
     """Return what to do about an alarm of `actor`; "" if its text says so. `found`: the result of `cluster_status`."""
-    kind, _, number = actor.rpartition(" ")
+    kind, _, which = actor.rpartition(" ")
     if kind == "cold group":
-        return _cold_advice([node for node in found["nodes"] if node["node"].startswith(f"cold-{number}-")])
+        nodes = [node for node in found["nodes"] if node["node"].startswith(f"cold-{which}-")]
+        return _cold_advice(nodes, in_object_store=int(which) in urls_of(found))
+    if kind == "object store":
+        stores = [node["object_store"] for node in found["nodes"] if "object_store" in node]
+        trouble = next((store["state"] for store in stores if store["url"] == which and store["reason"]), "")
+        todo = _ADVICE_BY_TROUBLE.get(trouble, _STORE_ADVICE)
+        return f"{todo} Recent items don't need it, and the next run of the sink catches up." if trouble else ""
     actors = [found["router"], found.get("autoscaler"), *found["nodes"]]
     state = next((one["state"] for one in actors if one and one["node"] == actor), "")
     return _ADVICE.get(kind or actor, "") or _ADVICE_BY_STATE.get(state, "")
 
 
-def _cold_advice(nodes: Sequence[Mapping[str, Any]]) -> str:
+def _cold_advice(nodes: Sequence[Mapping[str, Any]], *, in_object_store: bool) -> str:
     """Return the advice for the worst of what the nodes of a cold group lack."""
     disks = [disk for node in nodes for disk in node.get("disks", ())]
     if any(disk["state"] == "failed" for disk in disks):
@@ -92,7 +111,8 @@ def _cold_advice(nodes: Sequence[Mapping[str, Any]]) -> str:
     # Without the Router, nodes that don't run are not listed.
     states = [node["state"] for node in nodes if node["state"] not in WORKS] if nodes else ["absent"]
     if states:
-        return f"Reads need one of its nodes, the sink all of them. {_ADVICE_BY_STATE.get(states[0], '')}".strip()
+        needs = "the sink too" if in_object_store else "the sink all of them"
+        return f"Reads need one of its nodes, {needs}. {_ADVICE_BY_STATE.get(states[0], '')}".strip()
     if any(disk["state"] == "absent" for disk in disks):
         return 'Mount these disks, or replace them: see "timetier disk".'
     if any(disk["state"] == "replacing" for disk in disks):

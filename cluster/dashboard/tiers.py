@@ -6,8 +6,9 @@ import math
 from itertools import pairwise
 from typing import Any
 
-from ..admin.costs import costs_of, saving_text
+from ..admin.costs import cost_rows, costs_of, saving_text
 from ..admin.disk_use import part_names
+from ..admin.object_requests import requests_notes, requests_table
 from ..admin.tiers import Survey, TableTiers
 from ..ages import AGES_S, edges_of
 from ..config.model import PricesConfig
@@ -42,6 +43,8 @@ def tiers(survey: Survey | None, prices: PricesConfig, topology: Topology, now_s
         "data": totals(survey, prices, topology, now_s),
         "reads_for": formatting.duration(reads_s) if reads_s < AGES_S["day"] else "",
         "silent": sorted(survey.silent),
+        "requests": survey.requests and requests_table(survey.requests, prices),
+        "requests_notes": survey.requests and requests_notes(survey.requests),
     }
 
 
@@ -53,21 +56,19 @@ def totals(survey: Survey | None, prices: PricesConfig, topology: Topology, now_
     is_sample = any(tiers.buckets_asked < tiers.buckets for tiers in survey.tables)
     memory = sum(sum(tiers.memory_bytes) for tiers in survey.tables)
     costs = costs_of(survey, prices, topology)
-    is_known = survey.storage.is_complete and survey.cold.is_complete
     return {
         "count": f"{round(items, 3 - len(str(items))) if is_sample else items:,}",
         "is_sample": is_sample,
         "counted": _ago(now_s - survey.asked_at_us / 1e6),
         "measured": _ago(now_s - survey.disks_at_us / 1e6),
-        "sizes": {"memory": memory, "storage": survey.storage.total, "cold": survey.cold.total},
+        "sizes": {"memory": memory, "storage": survey.storage.total, "cold": survey.cold.total + survey.objects.total},
         "parts": part_names(of_all_tables=True),
-        "disks": {
-            "storage": (survey.storage, topology.storage_replicas, prices.storage_gb_month, costs.storage),
-            "cold": (survey.cold, topology.cold_replicas, prices.cold_gb_month, costs.cold),
-        },
+        "uses": {"storage": [survey.storage], "cold": [survey.cold, survey.objects]},
+        "disks": cost_rows(survey, costs, prices, topology),
+        "has_objects": survey.requests is not None,
         "assumed": survey.storage.assumed + survey.cold.assumed,
         "costs": costs,
-        "saved_percent": int(100 * costs.saving_share) if is_known else 0,
+        "saved_percent": int(100 * costs.saving_share) if survey.is_complete else 0,
         "saving": saving_text(survey, costs),
         "currency": prices.currency,
     }

@@ -29,6 +29,7 @@ def timeline(found: Explanation, now_us: int) -> dict[str, Any]:
     content = {
         "found": found,
         "agreeing": agreeing,
+        "folders": sorted({copy.url for link in found.links for b in link.blocks for copy in b.copies if copy.url}),
         "cold_after": formatting.duration(found.cold_after / found.per_second),
         "retention": formatting.duration(found.retention / found.per_second) if found.retention else "",
     }

@@ -45,8 +45,13 @@ def list_command(cluster: ClusterOptions) -> int:
     """
     cluster.enter()
 
-    disks = run_async(_list_disks(cluster.namespace))
-    show({"disks": disks}, disks_table(disks), as_json=cluster.as_json)
+    disks, urls = run_async(_list_disks(cluster.namespace))
+    lines = [disks_table(disks)] if disks else []
+    lines += [
+        f"cold group {group} has no disks: its files are in the object store {url}" for group, url in urls.items()
+    ]
+    stores = [{"group": group, "url": url} for group, url in urls.items()]
+    show({"disks": disks, "object_stores": stores}, "\n".join(lines), as_json=cluster.as_json)
     return 0 if all(one["state"] == "serving" for one in disks) else 1
 
 
@@ -164,19 +169,21 @@ class Replacement:
         return all(disk["state"] == "serving" for disk in self.disks)
 
 
-async def _list_disks(namespace: str) -> list[Disk]:
+async def _list_disks(namespace: str) -> tuple[list[Disk], dict[int, str]]:
     """List all disks of all cold nodes, each with its `node`; a node that does not respond has one without a disk.
 
-    Raises Unavailable when there is no such cluster.
+    Also return the URL of each group that is in an object store. Raises Unavailable when there is no such cluster.
     """
     import asyncio
 
     from ...actors.client.connection import connect_async
 
     async with await connect_async(namespace=namespace) as store:
-        names = [name for name in store.view.routing.topology.node_names() if name.startswith("cold-")]
+        topology = store.view.routing.topology
+        urls = {group: prefix.url for group in topology.all_cold_groups if (prefix := topology.prefix_of(group))}
+        names = [name for group in topology.all_cold_groups if group not in urls for name in topology.cold_nodes(group)]
         found = await asyncio.gather(*(_disks_or_reason(store, name) for name in names))
-        return [disk for disks in found for disk in disks]
+        return [disk for disks in found for disk in disks], urls
 
 
 async def _replace_disks(
@@ -227,12 +234,11 @@ async def _retry_disk(namespace: str, node: str, ordinal: int) -> list[Disk]:
 
 
 async def _ask(store: ClusterStore, node: str, message: Message) -> Message:
+    from ...actors.control.rebuild import check_cold_node
     from ...cluster.carriers.base import CallError
     from ...cluster.messages import DiskReplace, raise_failure
 
-    names = [name for name in store.view.routing.topology.node_names() if name.startswith("cold-")]
-    if node not in names:
-        raise InvalidRequest(f"{node!r} is not a cold node: pass one of {', '.join(names)}")
+    check_cold_node(store.view.routing.topology, node)
     try:
         answer = await store.carrier.call(
             node, message, _ERASE_TIMEOUT_S if isinstance(message, DiskReplace) else _CALL_TIMEOUT_S

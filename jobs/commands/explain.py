@@ -190,6 +190,8 @@ def _copies(block: BlockView) -> str:
     """List the copies of a block, grouped by state: `intact: cold-0-0 (disk 0), ...; missing: ...`."""
     by_state: dict[str, list[str]] = {}
     for copy in block.copies:
+        if copy.url:
+            return f"{copy.state}: {copy.url}" + (f" ({copy.node}: {one_line(copy.reason)})" if copy.reason else "")
         by_state.setdefault(copy.state, []).append(copy.node + ("" if copy.disk is None else f" (disk {copy.disk})"))
     return "; ".join(f"{state}: {', '.join(nodes)}" for state, nodes in by_state.items()) or "not checked"
 

@@ -56,13 +56,31 @@ def scrub(
 
     Cold nodes check all their files in rounds, in the background, and repair damaged ones from the other replicas.
     Without --now this only shows their progress. The exit status is 0 if nothing is left to repair.
+
+    Files in an object store are checked only with --now, by one node of each group; only a backup can replace them.
     """
     if mb_per_s is not None and not begin:
         raise click.UsageError("--mb-per-s sets the rate of a new round: add --now")
 
     cluster.enter()
     states = run_async(_run(cluster.namespace, node, begin, mb_per_s or 0.0))
-    rows = [scrub_row(name, state["scrub"], state["repairs"]) for name, state in states.items() if "scrub" in state]
+    good = all(map(_is_good, states.values()))
+    show({"ok": good, "nodes": states}, scrub_text(states), as_json=cluster.as_json)
+    return 0 if good else 1
+
+
+def _is_good(state: dict[str, Any]) -> bool:
+    return "scrub" in state and not state["repairs"]["queued"] and not _unread(state)
+
+
+def _unread(state: dict[str, Any]) -> int:
+    """Return the errors of the last round in an object store, which no schedule makes up for."""
+    return int((state["scrub"]["last"] or {}).get("errors", 0)) if "object_store" in state else 0
+
+
+def scrub_text(states: dict[str, dict[str, Any]]) -> str:
+    """Format the state of each node."""
+    rows = [scrub_row(name, state["scrub"], state["repairs"]) for name, state in states.items() if has_scrubbing(state)]
     lines = [table_of(SCRUB_HEADINGS, rows)] if rows else []
     for name, state in states.items():
         if "scrub" not in state:
@@ -71,9 +89,12 @@ def scrub(
         for one in state["repairs"]["last_reasons"]:
             where = one["file"] if one["offset"] < 0 else f"{one['file']} at {one['offset']}"
             lines.append(f"{name}: {where} can't be repaired: {one_line(one['reason'])}")
-    good = all("scrub" in state and not state["repairs"]["queued"] for state in states.values())
-    show({"ok": good, "nodes": states}, "\n".join(lines), as_json=cluster.as_json)
-    return 0 if good else 1
+        if _unread(state):
+            why = state["object_store"]["reason"] or f"see `timetier logs {name}`"
+            lines.append(f"{name}: its last round could not read everything: {one_line(why)}")
+    for url in dict.fromkeys(state["object_store"]["url"] for state in states.values() if "object_store" in state):
+        lines.append(f"files in {url} are checked only by --now, through one node of each group: reading costs money")
+    return "\n".join(lines)
 
 
 # ---------------------------------------------------------------- work
@@ -86,9 +107,28 @@ async def _run(namespace: str, node: str | None, begin: bool, mb_per_s: float) -
         nodes = _selected_nodes(store, node)
         if not begin:
             return await _scrub_states(store, nodes)
-        await _start_rounds(store.carrier, nodes, mb_per_s)
         with progress("checking bytes") as advance:
-            return await follow_rounds(store, nodes, advance)
+            return await scrub_now(store, nodes, mb_per_s, advance)
+
+
+async def scrub_now(
+    store: AsyncStore, nodes: Sequence[str], mb_per_s: float, progress: Callable[[int, int], None]
+) -> dict[str, dict[str, Any]]:
+    """Start rounds and follow them. Each node of an object store would read all files of its group, so one does.
+
+    Or those that are in a round, or know of damage or errors: only a round of their own clears these.
+    """
+    topology, states = store.view.routing.topology, await _scrub_states(store, nodes)
+    chosen: list[str] = []
+    for group in topology.all_cold_groups:
+        own = [name for name in topology.cold_nodes(group) if name in nodes]
+        if topology.prefix_of(group) is not None:
+            up = [name for name in own if "scrub" in states[name]]
+            busy = [name for name in up if "round" in states[name]["scrub"] or not _is_good(states[name])]
+            own = busy or (up or own)[:1]
+        chosen += own
+    await _start_rounds(store.carrier, chosen, mb_per_s)
+    return await follow_rounds(store, chosen, progress)
 
 
 def _selected_nodes(store: AsyncStore, node: str | None) -> list[str]:
@@ -106,7 +146,7 @@ async def _scrub_states(store: AsyncStore, nodes: Sequence[str]) -> dict[str, di
     """Return the state of scrubbing and repairs by node; only a `reason` for a node that does not respond."""
     found = (await store.status())["nodes"]
     return {
-        name: {"scrub": found[name]["scrub"], "repairs": found[name]["repairs"]}
+        name: {part: found[name][part] for part in ("scrub", "repairs", "object_store") if part in found[name]}
         if "scrub" in found[name]
         else {"reason": found[name].get("reason") or found[name]["state"]}
         for name in nodes
@@ -160,6 +200,14 @@ async def follow_rounds(
 
 
 # ---------------------------------------------------------------- output
+
+
+def has_scrubbing(node: dict[str, Any]) -> bool:
+    """Return whether the status of a node is worth a row: most nodes of an object store never check anything."""
+    scrub = node.get("scrub")
+    if not scrub or "object_store" not in node:
+        return bool(scrub)
+    return bool(scrub.get("round") or scrub["last"] or node["repairs"]["queued"])
 
 
 def scrub_row(node: str, scrub: dict[str, Any], repairs: dict[str, Any]) -> list[str]:

@@ -9,11 +9,12 @@ import click
 
 from ...actors.runtime.local_ray import find_local_ray
 from ...actors.runtime.ray_session import default_data_dir
-from ...cluster.dashboard.summary import advice, headline
+from ...cluster.dashboard.summary import advice, headline, urls_of
+from ...cluster.support import formatting
 from .common import ClusterOptions, cluster_options, enter, one_line, show, table_of
 from .disk import disks_table
 from .endings import ending_lines, local_history, not_running_text
-from .scrub import SCRUB_HEADINGS, scrub_row
+from .scrub import SCRUB_HEADINGS, has_scrubbing, scrub_row
 from .sink import STARTED_BY
 
 _SHOWN_RUNS = 5
@@ -75,7 +76,8 @@ def status_text(found: dict[str, Any], *, figures: bool = False) -> str:
         if disk["state"] != "serving"
     ]:
         lines += ["", disks_table(out)]
-    if cold := [actor for actor in found["nodes"] if actor.get("scrub")]:
+    lines += _store_lines(found)
+    if cold := [actor for actor in found["nodes"] if has_scrubbing(actor)]:
         rows = [scrub_row(actor["node"], actor["scrub"], actor["repairs"]) for actor in cold]
         lines += ["", table_of(SCRUB_HEADINGS, rows)]
     lines += _autoscaler_lines(found.get("autoscaler"))
@@ -83,6 +85,17 @@ def status_text(found: dict[str, Any], *, figures: bool = False) -> str:
     lines += _figures(found["nodes"]) if figures else []
     lines += ["", "to see where data is stored, and why: `timetier tiers`, `timetier explain TABLE OWNER [TIMESTAMP]`"]
     return "\n".join(lines)
+
+
+def _store_lines(found: dict[str, Any]) -> list[str]:
+    """Format each cold group in an object store, with its files by the latest listing of any of its nodes."""
+    rows = []
+    for group, url in urls_of(found).items():
+        nodes = [node for node in found["nodes"] if node["node"].startswith(f"cold-{group}-") and node.get("listed_at")]
+        last = max(nodes, key=lambda node: node["listed_at"], default=None)
+        figures = [f"{last['files']:,}", formatting.size(last["bytes"]), _time(last["listed_at"])] if last else None
+        rows.append([str(group), url, *(figures or ["", "", "unknown"])])
+    return ["", table_of(["cold group", "object store", "files", "size", "listed"], rows)] if rows else []
 
 
 def _figures(nodes: list[dict[str, Any]]) -> list[str]:

@@ -45,7 +45,8 @@ def tiers(
     """Show data and reads by age and tier, and what they cost.
 
     Ages are based on the items' timestamps. Figures for storage and cold nodes come from a sample of buckets, which
-    grows until the error is below --error. Costs come from the bytes on disk, which the nodes measure.
+    grows until the error is below --error. Costs come from the bytes on disk, which the nodes measure, and
+    from the bytes in an object store and the requests to it.
     """
     cluster.enter()
 
@@ -93,9 +94,10 @@ def survey_json(survey: Survey, prices: PricesConfig, topology: Topology) -> dic
         "exact": survey.exact,
         "seconds": round(survey.seconds, 3),
         "ages": list(BIN_NAMES),
-        "tables": [_table_json(tiers, prices, topology) for tiers in survey.tables],
+        "tables": [_table_json(tiers, prices, topology, survey.objects_share) for tiers in survey.tables],
         "reads_since_us": survey.reads_since_us,
         "disks": disks_json(survey),
+        "requests": _requests_json(survey, prices),
         "costs": costs_json(survey, prices, topology),
         "prices": prices.model_dump(),
         "storage_replicas": topology.storage_replicas,
@@ -105,8 +107,18 @@ def survey_json(survey: Survey, prices: PricesConfig, topology: Topology) -> dic
 
 
 def disks_json(survey: Survey) -> dict[str, Any]:
-    """Return what the tiers take on disk."""
-    return {"measured_at_us": survey.disks_at_us, "storage": asdict(survey.storage), "cold": asdict(survey.cold)}
+    """Return what the tiers take on disk, and in object stores."""
+    uses = {"storage": survey.storage, "cold": survey.cold, "object_store": survey.objects}
+    return {"measured_at_us": survey.disks_at_us, **{name: asdict(use) for name, use in uses.items()}}
+
+
+def _requests_json(survey: Survey, prices: PricesConfig) -> dict[str, Any] | None:
+    from ...cluster.admin.object_requests import priced
+
+    found = survey.requests
+    if found is None:
+        return None
+    return {**asdict(found), "costs": priced(found.counted, prices), "costs_per_month": priced(found.per_month, prices)}
 
 
 def costs_json(survey: Survey, prices: PricesConfig, topology: Topology) -> dict[str, float | None]:
@@ -114,12 +126,12 @@ def costs_json(survey: Survey, prices: PricesConfig, topology: Topology) -> dict
     from ...cluster.admin.costs import costs_of
 
     fields: dict[str, float | None] = {**_costs_json(costs_of(survey, prices, topology))}
-    if not (survey.storage.is_complete and survey.cold.is_complete):
+    if not survey.is_complete:
         fields["saving_share"] = None
     return fields
 
 
-def _table_json(tiers: TableTiers, prices: PricesConfig, topology: Topology) -> dict[str, Any]:
+def _table_json(tiers: TableTiers, prices: PricesConfig, topology: Topology, objects_share: float) -> dict[str, Any]:
     from ...cluster.admin.costs import costs_of_table
 
     figures = asdict(tiers)
@@ -130,7 +142,7 @@ def _table_json(tiers: TableTiers, prices: PricesConfig, topology: Topology) -> 
         **figures,
         "data_up_to_age": [round(share, 6) for share in tiers.data_curve()],
         "reads_up_to_age": [round(share, 6) for share in tiers.read_curve()],
-        "costs": _costs_json(costs_of_table(tiers, prices, topology)),
+        "costs": _costs_json(costs_of_table(tiers, prices, topology, objects_share)),
     }
 
 
@@ -202,17 +214,14 @@ def _bar(share: float) -> str:
 
 def costs_text(survey: Survey, prices: PricesConfig, topology: Topology) -> str:
     """Format what is on the disks, what it costs, and what the cold tier saves."""
-    from ...cluster.admin.costs import costs_of, saving_text
+    from ...cluster.admin.costs import cost_rows, costs_of, saving_text
     from ...cluster.admin.disk_use import part_names
+    from ...cluster.admin.object_requests import requests_notes, requests_table
 
     costs, currency = costs_of(survey, prices, topology), prices.currency
     parts = part_names(of_all_tables=survey.only is None)
     whose = "" if survey.only is None else " of the table"
     headings = ["on disk", "copies", "total", *parts.values(), f"{currency}/GB/month", f"{currency}/month{whose}"]
-    tiers = (
-        ("storage", topology.storage_replicas, survey.storage, prices.storage_gb_month, costs.storage),
-        ("cold", topology.cold_replicas, survey.cold, prices.cold_gb_month, costs.cold),
-    )
     rows = [
         [
             name,
@@ -221,21 +230,23 @@ def costs_text(survey: Survey, prices: PricesConfig, topology: Topology) -> str:
             f"{price:g}",
             money(cost),
         ]
-        for name, copies, use, price, cost in tiers
+        for name, (use, copies, price, cost) in cost_rows(survey, costs, prices, topology).items()
     ]
     memory = formatting.size(sum(sum(table.memory_bytes) for table in survey.tables))
     lines = [
         table_of(headings, rows),
-        f"disks: {money(costs.disks)} {currency}/month; all on SSDs: at least {money(costs.all_in_storage)}. "
-        f"{saving_text(survey, costs)}",
+        f"disks{' and object store' * bool(survey.requests)}: {money(costs.disks)} {currency}/month; "
+        f"all on SSDs: at least {money(costs.all_in_storage)}. {saving_text(survey, costs)}",
         f"memory, not included: {memory}, {money(costs.memory)} {currency}/month; "
         f"one copy of all items in memory: {money(costs.all_in_memory)}",
-        "prices come from `prices` in the configuration; the defaults are examples",
+        "prices come from `prices` in the configuration; the defaults for memory and disks are examples",
     ]
     if survey.storage.log > survey.storage.items:
         lines.append("the log of items that have sunk or are deleted is removed after `storage.log_keep_for`")
     if assumed := survey.storage.assumed + survey.cold.assumed:
         lines.append(f"not measured, and counted like the other nodes of the group: {', '.join(assumed)}")
+    if survey.requests is not None:
+        lines += ["", table_of(*requests_table(survey.requests, prices)), *requests_notes(survey.requests)]
     return "\n".join(lines)
 
 

@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import asdict
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import click
 
-from ...cluster.support.formatting import text_fields
+from ...cluster.support.formatting import count, text_fields
 from .common import ClusterOptions, bytes_text, cluster_options, one_line, progress, run_async, show, table_of
 
 if TYPE_CHECKING:
     from ...cluster.admin.compare import Difference
+    from ...cluster.admin.stored_files import StoredFiles
     from ...cluster.admin.verify import VerifyProgress, VerifyReport, VerifySettings
+    from ...cluster.client.store import AsyncStore
 
 
 _DIGEST_CHARS = 12  # shown of a digest in a table; JSON has all of it
@@ -51,9 +55,9 @@ def verify(
     """Check that all replicas of the storage tier agree.
 
     Compares a digest of every timeline on all replicas of its storage group, while reads and writes continue. It
-    changes nothing.
+    changes nothing. With an object store it also checks that every file that a link names is there.
 
-    The exit status is 0 if all replicas were compared and are equal.
+    The exit status is 0 if all replicas were compared and are equal, and no file is missing.
     """
     return _run("comparing", table, timelines_per_s, named, False, cluster)
 
@@ -75,6 +79,8 @@ def repair(
 
     Compares all replicas as `timetier verify` does, and overwrites each differing timeline with the majority's data.
     Where no majority agrees, nothing is changed. The exit status is 0 if all replicas are equal afterwards.
+
+    Files that an object store lacks are named, with exit status 1: only a backup has a copy.
     """
     what = "comparing" if dry_run else "repairing"
     return _run(what, table, timelines_per_s, named, not dry_run, cluster)
@@ -93,7 +99,7 @@ def _run(
 
     settings = VerifySettings(timelines_per_s=timelines_per_s, named=named)
     with progress(f"{what} buckets") as advance:
-        report = run_async(
+        report, files = run_async(
             _compare(
                 cluster.namespace,
                 table=table,
@@ -102,9 +108,12 @@ def _run(
                 progress=lambda p: advance(p.buckets_done, p.buckets),
             )
         )
-    found: dict[str, Any] = _report_json(report)
-    show(found, _differences(report) + _summary_text(report), as_json=cluster.as_json)
-    return 0 if report.ok else 1
+    found, text = _report_json(report), _differences(report) + _summary_text(report)
+    if files is not None:
+        found |= {"ok": report.ok and files.ok, "object_store": asdict(files)}
+        text += "\n" + files_text(files)
+    show(found, text, as_json=cluster.as_json)
+    return 0 if found["ok"] else 1
 
 
 async def _compare(
@@ -114,8 +123,8 @@ async def _compare(
     mend: bool = False,
     settings: VerifySettings | None = None,
     progress: Callable[[VerifyProgress], None] = lambda _: None,
-) -> VerifyReport:
-    """Compare all replicas of the cluster in a Ray namespace, and repair differences if `mend`.
+) -> tuple[VerifyReport, StoredFiles | None]:
+    """Compare all replicas of the cluster in a Ray namespace, repair differences if `mend`, and `check_files`.
 
     Raises Unavailable when there is no such cluster, InvalidRequest when it has no such table or nothing to compare.
     """
@@ -130,7 +139,20 @@ async def _compare(
             store.table(table)
             encoded = table.encode()
         script = verify_replicas(routing, settings=settings, table=encoded, mend=mend, progress=progress)
-        return await drive(script, store.carrier)
+        return await drive(script, store.carrier), await check_files(store, encoded)
+
+
+async def check_files(store: AsyncStore, table: bytes | None = None) -> StoredFiles | None:
+    """Look for the linked files in the cluster's object stores; None if it has none."""
+    from ...cluster.admin.stored_files import check_stored_files
+    from ...cluster.scripting.drive import drive
+    from ...cluster.sink.settings import SinkSettings
+    from ...cluster.sink.storage_calls import strong_links
+
+    if not any(placement.prefix for placement in store.view.routing.topology.placements):
+        return None
+    read_links = partial(strong_links, store.view, settings=SinkSettings(), owners=False)
+    return await drive(check_stored_files(store.view, read_links, table), store.carrier)
 
 
 # ---------------------------------------------------------------- output
@@ -204,6 +226,19 @@ def _summary_text(report: VerifyReport) -> str:
     if report.undecided:
         lines.append("undecided: run this again when there are fewer writes, or after the sink has ended")
     lines.append("all replicas are equal" if report.ok else "the replicas are NOT all equal, or not all were compared")
+    return "\n".join(lines)
+
+
+def files_text(files: StoredFiles) -> str:
+    """Format what the object stores lack, and what to do."""
+    if files.ok:
+        return f"the object store has all that links name: {count(files.linked, 'file')}"
+    lines = [f"missing or cut short: {one_line(url)}" for url in files.missing]
+    if files.missing:
+        lacks = f"{len(files.missing):,} of {count(files.linked, 'file')}"
+        lines.append(f"the object store lacks {lacks} that links name: put them back from a backup or an older version")
+    if files.problem:
+        lines.append(f"the files in the object store were NOT all checked: {one_line(files.problem)}")
     return "\n".join(lines)
 
 

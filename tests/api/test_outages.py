@@ -10,9 +10,11 @@ from random import Random
 from typing import Any, NamedTuple
 
 import pytest
+from clusters.in_process import PREFIX
 from support.client_settings import client_settings
 from timetier.actors.control.availability import ABSENT
 from timetier.actors.control.status import assess
+from timetier.actors.router.sink_runs import alarm_of
 from timetier.cluster.client.store import AsyncStore
 from timetier.cluster.cold.file_system import SystemFiles
 from timetier.cluster.cold.service import ColdService
@@ -21,12 +23,14 @@ from timetier.cluster.dashboard.summary import advice, headline
 from timetier.cluster.errors import TimeTierError, Unavailable
 from timetier.cluster.keys import bucket_of, timeline_key
 from timetier.cluster.messages import Message, Ping, Pong
+from timetier.cluster.objects.store import Trouble
 from timetier.cluster.rebalancing import Rebalancing, moving_buckets
 from timetier.cluster.scaling.mover import Mover, MoveSettings
 from timetier.cluster.scaling.placement_log import change, to_groups
 from timetier.cluster.scripting.drive import drive
+from timetier.cluster.sink.ownership import NotOwner, check_prefix
 from timetier.cluster.sink.plan import chosen_cut_offs
-from timetier.cluster.sink.script import TableSink, sink
+from timetier.cluster.sink.script import SinkReport, TableSink, sink
 from timetier.cluster.sink.settings import SinkSettings
 from timetier.cluster.static_map import load_map
 from timetier.cluster.storage.service import StorageService
@@ -68,6 +72,7 @@ class Failing(Cluster):
     def __init__(self, loop: Loop, folder: Path, shape: Shape) -> None:
         super().__init__(loop, folder, shape, lambda: NOW_US + int(loop.time() * 1e6), pytest.fail)
         self.store: AsyncStore
+        self.router: dict[str, Any] = dict(ROUTER)
         self._disks = {f"{tier}-{g}-{n}": _Disk() for tier in ("storage", "cold") for g in range(2) for n in range(3)}
         self._told: dict[str, dict[str, Any]] = {}  # by `cluster_status`, of nodes whose service does not respond
 
@@ -83,12 +88,23 @@ class Failing(Cluster):
         self.store = AsyncStore(self.client, self.topology, self, random=Random(1), settings=settings)
         rows = [(owner, at, b"x") for owner in OWNERS for at in (OLD_US, OLD_US + 1, NOW_US)]
         await self.store.table(TABLE).put_many(rows)
+        assert (await self.sink("run")).rows == 2 * len(OWNERS)
+        await asyncio.sleep(2.0)  # until the rows are evicted
+
+    async def sink(self, run: str) -> SinkReport:
         await asyncio.sleep(0.1)
         cut_offs = chosen_cut_offs(POLICIES[TABLE], NOW_US, before=OLD_US + 2, by_event_time=True)
         tasks = [TableSink(TABLE.encode(), POLICIES[TABLE], cut_offs)]
-        script = sink(self.store.view, tasks, run="run", now_us=NOW_US, settings=SinkSettings(min_block_bytes=0))
-        assert (await drive(script, self.client)).rows == 2 * len(OWNERS)
-        await asyncio.sleep(2.0)  # until the rows are evicted
+        script = sink(self.store.view, tasks, run=run, now_us=NOW_US, settings=SinkSettings(min_block_bytes=0))
+        return await drive(script, self.client)
+
+    async def sinks_more(self) -> bool:
+        """Return whether another old item sinks. If not, the Router has its alarm."""
+        await self.store.table(TABLE).put("dave", OLD_US, b"x")
+        report = await self.sink("second")
+        runs = [{"run": "second", "state": "failed" if report.errors else "succeeded", "errors": report.errors}]
+        self.router["sink"] = {"alarm": alarm_of(runs, None, 0.0, 0.0)}
+        return report.rows == 1
 
     def change_topology(self, **changes: Any) -> None:
         super().change_topology(**changes)
@@ -130,7 +146,7 @@ class Failing(Cluster):
         told = {name: {**node.status(), "native": True} for name, node in self.nodes.items()} | self._told
         names = self.topology.node_names() if has_router else list(told)
         nodes = [{"node": name, **told.get(name, ABSENT)} for name in names]
-        return assess(ROUTER if has_router else {"node": "router", **ABSENT}, nodes, None, self.topology)
+        return assess(self.router if has_router else {"node": "router", **ABSENT}, nodes, None, self.topology)
 
     async def errors(self) -> dict[str, list[str]]:
         """Make each kind of call for all owners. Return the errors by kind."""
@@ -189,6 +205,10 @@ GROWING = Outcome("All data can be read and written;")
 NOTHING = Outcome("No data can be read or written: see storage group 0;", "all", "all", "all", "storage[ -]")
 READ_ONLY = Outcome("Data can be read but not written: see storage group 0;", write="all", blames="storage-0")
 NO_COLD = Outcome("Old items that have sunk can't be read: see cold group 0;", cold="all", blames="cold (group 0|tier)")
+STORE = f"object store {PREFIX.url}"
+NO_STORE = Outcome(f"Old items that have sunk can't be read: see {STORE};", cold="all", blames="object store")
+SLOW = Outcome(f"Reads of old items that have sunk are slow, and may time out: see {STORE};")
+TOO_SLOW = SLOW._replace(cold="all", blames="object store is slow")
 PART = Outcome("Part of the data can't be read or written: see storage group 1;", "some", "some", "some", "storage[ -]")
 
 
@@ -205,7 +225,7 @@ async def check(cluster: Failing, outcome: Outcome) -> None:
         assert {0: "none", calls: "all"}.get(len(errors), "some") == getattr(outcome, kind), (kind, errors[:1])
         for error in errors:
             assert re.search(outcome.blames, error), error
-            assert not re.search("storage|cache" if outcome is NO_COLD else "cold|cache", error), error
+            assert not re.search("storage|cache" if outcome.cold != outcome.read else "cold|cache", error), error
 
 
 @pytest.mark.parametrize(
@@ -240,6 +260,68 @@ def test_the_headline_is_true(loop: Loop, tmp_path: Path, how: str, names: list[
             await check(cluster, outcome)
             if "cold-0-0" in names:
                 assert ("free space" in advice("cold group 0", cluster.status())) == (how == "full")
+
+    loop.run(body())
+
+
+@pytest.mark.parametrize(
+    ("killed", "trouble", "delay_s", "outcome", "actors", "sinks"),
+    [
+        (0, None, 0.0, WELL, [], True),
+        (1, None, 0.0, BORNE, nodes("cold-0", 1), True),
+        (2, None, 0.0, BORNE, nodes("cold-0", 2), True),
+        (3, None, 0.0, NO_COLD, ["cold group 0", "sink"], False),
+        (0, "away", 0.0, NO_STORE, [STORE], False),
+        (0, "throttled", 0.0, NO_STORE, [STORE], False),
+        (0, "denied", 0.0, NO_STORE, [STORE], False),
+        (1, "away", 0.0, NO_STORE, [STORE, "cold-0-0"], False),
+        (0, None, 2.1, SLOW, [STORE], True),
+        (0, None, 8.0, TOO_SLOW, [STORE], True),
+    ],
+    ids=lambda value: "" if isinstance(value, tuple | list) else str(value),
+)
+def test_the_headline_is_true_of_an_object_store(
+    loop: Loop,
+    tmp_path: Path,
+    killed: int,
+    trouble: Trouble | None,
+    delay_s: float,
+    outcome: Outcome,
+    actors: list[str],
+    sinks: bool,
+) -> None:
+    async def body() -> None:
+        async with Failing(loop, tmp_path, SHAPE._replace(object_store=True)) as cluster:
+            await cluster.fill()
+            await cluster.fail("killed", nodes("cold-0", killed))
+            cluster.objects.trouble, cluster.objects.delay_s = trouble, delay_s
+            if trouble or delay_s:
+                await asyncio.sleep(120.0)  # idle nodes notice by themselves
+            await check(cluster, outcome)
+            assert await cluster.sinks_more() == sinks
+            found = cluster.status()
+            assert [alarm["actor"] for alarm in found["alarms"]] == actors
+            assert ("Recent items don't need it" in advice(STORE, found)) == (STORE in actors)
+            assert ("the sink too" in advice("cold group 0", found)) == bool(killed)
+
+    loop.run(body())
+
+
+def test_a_cluster_that_has_lost_its_prefix_still_reads(loop: Loop, tmp_path: Path) -> None:
+    async def body() -> None:
+        shape = SHAPE._replace(object_store=True)
+        (tmp_path / "other").mkdir()
+        async with Failing(loop, tmp_path, shape) as cluster, Failing(loop, tmp_path / "other", shape) as other:
+            await cluster.fill()
+            await other.fill()
+            markers = {key: data for key, data in other.objects.objects.items() if key.startswith("owner")}
+            cluster.objects.objects |= markers
+            with pytest.raises(NotOwner) as raised:
+                await drive(check_prefix(cluster.store.view, SinkSettings(), 0), cluster.client)
+            cluster.router["prefix"] = {"alarm": raised.value.message}
+            assert not await cluster.sinks_more()
+            await check(cluster, BORNE)
+            assert cluster.status()["alarms"] == [{"actor": STORE, "alarm": raised.value.message}]
 
     loop.run(body())
 

@@ -105,3 +105,15 @@ tests:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 6h10m
         exp_samples: [{labels: '{alertname="TimeTierMovePaused"}', value: 1}]
+
+  - name: the object store is in trouble for a moment, and then for long
+    interval: 1m
+    input_series:
+      - {series: 'ray_timetier_serves{node="router"}', values: 1x40}
+      - {series: 'ray_timetier_alarms{kind="object store"}', values: 0x4 1x3 0x10 1x20}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 12m
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 30m
+        exp_samples: [{labels: '{alertname="TimeTierObjectStore"}', value: 1}]

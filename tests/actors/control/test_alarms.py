@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from clusters.in_process import PREFIX, in_object_store
 from clusters.storage_cluster import StorageCluster
 from support.topologies import small_topology
 from support.waiting import wait_for
@@ -116,7 +117,7 @@ def test_a_cold_disk_that_is_out_and_a_cold_node_that_is_away_are_said() -> None
     out = {"disks": [disk(0, state="failed"), disk(1)], "alarms": ["disk 0 is failed: I/O error"]}
     assert told({"cold-0-0": out}) == ("serving", {"cold-0-0": "disk 0 is failed: I/O error"})
     state, alarms = told({"cold-0-2": AWAY})
-    assert (state, list(alarms)) == ("degraded", ["cold group 0", "cold-0-2"])
+    assert (state, list(alarms)) == ("degraded", ["cold group 0"])
     assert "cold-0-2: unreachable: no answer within 3 s" in alarms["cold group 0"]
 
 
@@ -215,12 +216,41 @@ def test_cold_items_can_be_read_while_each_disk_serves_on_some_node() -> None:
     assert "timetier disk" in advice("cold group 0", found)
 
 
-def test_a_cold_node_without_disks_serves_unless_it_reports_an_alarm() -> None:
-    well: dict[str, dict[str, Any]] = {f"cold-0-{n}": {"disks": []} for n in range(3)}
-    assert assessed(well)["alarms"] == []
-    found = assessed({name: {"disks": [], "alarms": ["its bucket can't be reached"]} for name in well})
-    assert [outage["fails"] for outage in found["outages"]] == ["cold reads"]
-    assert "its bucket can't be reached" in found["alarms"][0]["alarm"]
+STORE = f"object store {PREFIX.url}"
+
+
+def with_store(troubled: list[dict[str, str]], router: dict[str, Any] = ROUTER) -> dict[str, Any]:
+    """The status of a cluster with two cold groups in a store. `troubled`: what its first cold nodes tell."""
+    nodes = [node for name, node in healthy().items() if not name.startswith("cold")]
+    for at, kinds in enumerate([*troubled, *[{}] * (6 - len(troubled))]):
+        reason = "it denies" if kinds else ""
+        store = {"url": PREFIX.url, "state": "denied" if kinds else "ok", "reason": reason, "troubled": kinds}
+        status = {"state": "serving", "disks": [], "alarms": [reason] if kinds else [], "object_store": store}
+        nodes.append({"node": f"cold-{at // 3}-{at % 3}", **status})
+    return assess(router, nodes, None, in_object_store(small_topology(storage_groups=2, cold_groups=2)))
+
+
+@pytest.mark.parametrize(
+    ("troubled", "alarm", "fails"),
+    [
+        ([{"get": "fails"}] * 6, "its items can't be read, and the sink waits: it denies", ["cold reads"]),
+        ([{"get": "slow"}, {"get": "fails"}] * 3, "reads of its items are slow: it denies", ["slow cold reads"]),
+        ([{"put": "fails"}] * 6, "the sink waits: it denies", []),
+        ([{"remove": "fails"}] * 6, "requests are slow or fail: it denies", []),
+        ([{"get": "fails"}] * 2, "some nodes have trouble with it: cold-0-0, cold-0-1: it denies", []),
+    ],
+)
+def test_a_store_has_one_alarm_that_says_what_fails(
+    troubled: list[dict[str, str]], alarm: str, fails: list[str]
+) -> None:
+    waiting = {**ROUTER, "sink": {"alarm": f"run r failed: the sink waits for {PREFIX.url}: cold-0-0: it denies"}}
+    found = with_store(troubled, waiting)
+    assert found["alarms"] == [{"actor": STORE, "alarm": alarm}]
+    assert [(one["fails"], one["actors"]) for one in found["outages"]] == [(one, [STORE]) for one in fails]
+    assert (found["state"] == "degraded") == (fails == ["cold reads"])
+    assert count_by_kind(found["alarms"])["object store"] == 1
+    assert "rights" in advice(STORE, found)
+    assert [one["actor"] for one in with_store([], waiting)["alarms"]] == ["sink"]
 
 
 def test_a_cold_group_that_is_being_emptied_needs_no_room_but_is_read() -> None:
