@@ -111,7 +111,11 @@ def _object_stores(reports: _Reports) -> _Alarms:
     for url, groups in _by_store(reports).items():
         said = [alarm for group in groups for node in group.nodes for alarm in node.get("alarms", ())]
         reasons = _store_reasons(groups)
-        alarms = [_why_store_fails(groups), _why_foreign(reports, url), *(a for a in said if a not in reasons.values())]
+        alarms = [
+            _why_store_fails(groups, _sink_waits(reports, url)),
+            _why_foreign(reports, url),
+            *(a for a in said if a not in reasons.values()),
+        ]
         for alarm in dict.fromkeys(filter(None, alarms)):
             yield f"object store {url}", alarm
 
@@ -120,9 +124,8 @@ def _jobs(reports: _Reports) -> _Alarms:
     """The Router words these alarms, see `router/sink_runs.py`."""
     stores = _by_store(reports)
     explained = [url for url, groups in stores.items() if _store_reasons(groups) or _why_foreign(reports, url)]
-    for job in ("sink", "backup"):
-        alarm = reports.router.get(job, {}).get("alarm", "")
-        if alarm and not any(f"the sink waits for {url}: " in alarm for url in explained):
+    for job in ("backup",) if any(_sink_waits(reports, url) for url in explained) else ("sink", "backup"):
+        if alarm := reports.router.get(job, {}).get("alarm", ""):
             yield job, alarm
 
 
@@ -249,7 +252,12 @@ def _store_reasons(groups: Iterable[Group]) -> dict[str, str]:
     return {node["node"]: reason for node in nodes if (reason := node.get("object_store", {}).get("reason"))}
 
 
-def _why_store_fails(groups: Sequence[Group]) -> str:
+def _sink_waits(reports: _Reports, url: str) -> bool:
+    """Return whether the sink's last run failed because of this store, see `give_up` in `sink/object_calls.py`."""
+    return f"the sink waits for {url}: " in reports.router.get("sink", {}).get("alarm", "")
+
+
+def _why_store_fails(groups: Sequence[Group], sink_waits: bool) -> str:
     """Return what the trouble of an object store means, and its reason; "" if there is none."""
     reasons = _store_reasons(groups)
     if not reasons:
@@ -258,7 +266,7 @@ def _why_store_fails(groups: Sequence[Group]) -> str:
     lost = {lost_by(group) for group, _ in working}
     words = {"cold reads": "its items can't be read", "slow cold reads": "reads of its items are slow"}
     effects = [text for fails, text in words.items() if fails in lost][:1]
-    if any(
+    if sink_waits or any(
         group.gets_data and all("fails" in (trouble_of(node, "get"), trouble_of(node, "put")) for node in nodes)
         for group, nodes in working
     ):

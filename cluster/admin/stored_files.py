@@ -104,5 +104,6 @@ def _ask(view: View, group: int, message: Message) -> Script[Message]:
         if isinstance(answer, Files | FilePiece) or (isinstance(answer, Failure) and answer.kind == Corrupt.__name__):
             return answer
         view.suspect(node)
-        reason = f"{node}: {reason_of(answer)}"
+        if not reason or isinstance(answer, Failure):  # a node's reason says more than its absence
+            reason = f"{node}: {reason_of(answer)}"
     raise Unavailable(reason)

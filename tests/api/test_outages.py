@@ -276,7 +276,7 @@ def test_the_headline_is_true(loop: Loop, tmp_path: Path, how: str, names: list[
         (0, "denied", 0.0, NO_STORE, [STORE], False),
         (1, "away", 0.0, NO_STORE, [STORE, "cold-0-0"], False),
         (0, None, 2.1, SLOW, [STORE], True),
-        (0, None, 8.0, TOO_SLOW, [STORE], True),
+        (0, None, 8.0, TOO_SLOW, [STORE], False),
     ],
     ids=lambda value: "" if isinstance(value, tuple | list) else str(value),
 )
@@ -301,6 +301,8 @@ def test_the_headline_is_true_of_an_object_store(
             assert await cluster.sinks_more() == sinks
             found = cluster.status()
             assert [alarm["actor"] for alarm in found["alarms"]] == actors
+            if STORE in actors:
+                assert ("the sink waits" in found["alarms"][0]["alarm"]) != sinks
             assert ("Recent items don't need it" in advice(STORE, found)) == (STORE in actors)
             assert ("the sink too" in advice("cold group 0", found)) == bool(killed)
 
@@ -309,13 +311,9 @@ def test_the_headline_is_true_of_an_object_store(
 
 def test_a_cluster_that_has_lost_its_prefix_still_reads(loop: Loop, tmp_path: Path) -> None:
     async def body() -> None:
-        shape = SHAPE._replace(object_store=True)
-        (tmp_path / "other").mkdir()
-        async with Failing(loop, tmp_path, shape) as cluster, Failing(loop, tmp_path / "other", shape) as other:
+        async with Failing(loop, tmp_path, SHAPE._replace(object_store=True)) as cluster:
             await cluster.fill()
-            await other.fill()
-            markers = {key: data for key, data in other.objects.objects.items() if key.startswith("owner")}
-            cluster.objects.objects |= markers
+            del cluster.objects.objects["owner-1.json"], cluster.objects.objects["owner-2.json"]
             with pytest.raises(NotOwner) as raised:
                 await drive(check_prefix(cluster.store.view, SinkSettings(), 0), cluster.client)
             cluster.router["prefix"] = {"alarm": raised.value.message}

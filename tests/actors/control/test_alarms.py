@@ -244,7 +244,9 @@ def test_a_store_has_one_alarm_that_says_what_fails(
     troubled: list[dict[str, str]], alarm: str, fails: list[str]
 ) -> None:
     waiting = {**ROUTER, "sink": {"alarm": f"run r failed: the sink waits for {PREFIX.url}: cold-0-0: it denies"}}
-    found = with_store(troubled, waiting)
+    (with_sink,) = with_store(troubled, waiting)["alarms"]
+    assert "the sink waits" in with_sink["alarm"]
+    found = with_store(troubled)
     assert found["alarms"] == [{"actor": STORE, "alarm": alarm}]
     assert [(one["fails"], one["actors"]) for one in found["outages"]] == [(one, [STORE]) for one in fails]
     assert (found["state"] == "degraded") == (fails == ["cold reads"])
