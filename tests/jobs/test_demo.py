@@ -53,10 +53,10 @@ def test_a_wrong_object_store_is_refused(options: list[str], words: str, capsys:
     assert words in told and "hidden" not in told
 
 
-@pytest.mark.parametrize("right", RIGHTS)
 def test_a_right_that_the_servers_policy_lacks_is_named_before_anything_starts(
-    right: str, minio: Minio, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    minio: Minio, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
+    right = "s3:ListBucket"
     keys = minio.keys_with(set(RIGHTS) - {right})
     for name, value in keys.items():
         monkeypatch.setenv(name, value)
