@@ -8,6 +8,7 @@
 - `scrub` (`scrub.py`): MB/s that a cold node checks, and latency of its reads meanwhile; MB/s of repairs
 - `rebuild` (`rebuild.py`): MiB/s at which a lost disk is restored from its peers
 - `idle` (`idle.py`): a run of the sink with nothing to do, with many timelines
+- `objects` (`object_store.py`): requests to an object store for the sink, pages, feeds and a scan; needs `minio`
 
 Each part has clusters of its own: processes, without Ray, in a temporary folder. Without `--part` all of them run.
 Progress goes to stderr.
@@ -30,7 +31,7 @@ from .. import beside
 from ..harness.command import Output, Report, output_options, progress, temporary_folder
 from ..harness.machine import describe_machine
 from ..harness.processes import Spinners
-from . import idle, reads, rebuild, scrub, sink
+from . import idle, object_store, reads, rebuild, scrub, sink
 
 _SCRUB_READS_S = 3.0
 
@@ -85,6 +86,10 @@ def _idle(folder: Path, options: Options) -> dict[str, Any]:
     return asyncio.run(idle.measure(folder, options.timelines, quick=options.quick))
 
 
+def _objects(folder: Path, options: Options) -> dict[str, Any]:
+    return asyncio.run(object_store.measure(folder, quick=options.quick))
+
+
 @dataclass(frozen=True)
 class Part:
     """A part of the benchmark: how to measure it, in a folder of its own, and how to format the result."""
@@ -100,6 +105,7 @@ PARTS: dict[str, Part] = {
     "scrub": Part(_scrub, scrub.text),
     "rebuild": Part(_rebuild, rebuild.text),
     "idle": Part(_idle, idle.text),
+    "objects": Part(_objects, object_store.text),
 }
 
 

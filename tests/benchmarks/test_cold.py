@@ -27,3 +27,16 @@ def test_a_small_run_reports_the_sink_reads_scrubbing_a_rebuild_and_idle_runs() 
     assert idle["timelines"] == 1_000
     assert idle["idle_s"]["median"] > 0
     assert [part.split()[0] for part in text(report).split("\n\n")] == parts[1::2]
+
+
+@pytest.mark.minio
+def test_a_small_run_counts_the_requests_to_an_object_store() -> None:
+    report = quick_report("cold", "--part", "objects")
+    found = report["objects"]
+    assert found["sink"]["requests"]["PUT"] >= found["sink"]["files"] > 0
+    # On a slow machine a GET may be repeated.
+    assert 1 <= found["pages"]["requests"] <= 2 and 1 <= found["crowds"]["requests"] <= 2
+    assert found["pages"]["requests_of_a_neighbour"] == found["feeds"]["requests_if_recent"] == 0
+    assert 0 < found["feeds"]["requests"] <= 2 * found["feeds"]["owners"]
+    assert 0 < found["scan"]["requests"] <= 2 * found["sink"]["files"]
+    assert "64 readers of one block" in text(report)
