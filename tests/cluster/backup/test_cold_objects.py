@@ -6,6 +6,7 @@ import asyncio
 import dataclasses
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from clusters.prefix_cluster import URL, PrefixCluster, new_stores
@@ -141,8 +142,8 @@ def test_backups_read_each_object_once_and_are_pruned_and_give_a_table_back(tmp_
             assert (await backup(cluster, target, "two")).files_kept == files == store.count("get") > 1
 
             for owner in OWNERS:
-                await cluster.put(cluster.key("t", owner), {item_key(200): b"replaced"})
-            await cluster.sink("t", 300, "third", now_us=1)
+                await cluster.put(cluster.key("t", owner), {item_key(at): b"replaced" for at in (0, 100, 200)})
+            assert (await cluster.sink("t", 300, "third", now_us=1)).removed_files == files
             choice = TableChoice("t", into="u")
             await restore_table(cluster.view, cluster.client, target, find_backup(target, None), choice)
             found = await cluster.pages([cluster.key("u", owner) for owner in OWNERS], limit=50)
@@ -151,7 +152,7 @@ def test_backups_read_each_object_once_and_are_pruned_and_give_a_table_back(tmp_
 
             await backup(cluster, target, "three")
             pruned = prune_backups(target, cluster.topology.cluster_id, 1)
-            assert (pruned.removed, pruned.cold_files_removed) == (["one", "two"], 1)
+            assert (pruned.removed, pruned.cold_files_removed) == (["one", "two"], files)
             assert check_backup(target, find_backup(target, None)).ok
 
     asyncio.run(body())
@@ -180,11 +181,9 @@ def test_referenced_objects_are_restored_from_a_copy_of_the_prefix(
         source = ColdSource(target, find_backup(target, None), copied)
         name = max(source.files, key=lambda name: source.files[name].size)
         whole = b"".join(source.pieces(source.files[name]))
-        reads: list[int] = []
-        read_at = copied.read_at
-        monkeypatch.setattr(copied, "read_at", lambda *arguments: (reads.append(1), read_at(*arguments))[1])
+        monkeypatch.setattr(copied, "read_at", read_at := Mock(wraps=copied.read_at))
         assert b"".join(source.block(name, at, 10) for at in range(0, len(whole), 10)) == whole
-        assert len(reads) <= 8 < len(whole) // 100
+        assert read_at.call_count <= 8 < len(whole) // 100
         assert source.block(name, 3, 50) == whole[3:53]
         source.close()
 
