@@ -18,6 +18,9 @@ from ...cluster.logs.reader import Found, Merger, Query, read_folder
 
 _LAST_EVENTS_S = 5.0
 _read_there: Any = ray.remote(read_folder)
+# By machine: a task that was given up. While it runs, no other is started there, or workers would pile up behind a hung
+# disk. It is not cancelled: Ray 2.61 aborts the caller's process if the task ends just then.
+_late: dict[str, Any] = {}
 
 
 def last_events(data_dir: Path, count: int) -> list[Event]:
@@ -48,6 +51,11 @@ class ClusterLogs:
         client: Any = ray_client
         own = None if client.is_connected() else ray.get_runtime_context().get_node_id()
         arguments = (self._data_dir, self._merger.query, self._merger.places)
+        for machine, task in list(_late.items()):
+            if machine not in alive or ray.wait([task], timeout=0)[0]:
+                _late.pop(machine, None)
+            else:
+                self.missing[alive.pop(machine)] = "it does not respond"
         tasks = {machine: _start_on(machine, *arguments) for machine in alive if machine != own}
         found: list[Found] = []
         for machine in sorted(alive, key=lambda machine: machine in tasks):  # this one first, while the others work
@@ -57,7 +65,7 @@ class ClusterLogs:
                 else:
                     found.append(read_folder(*arguments))
             except ray.exceptions.GetTimeoutError:
-                ray.cancel(tasks[machine], force=True)  # else workers would pile up behind a hung disk
+                _late[machine] = tasks[machine]
                 self.missing[alive[machine]] = "it does not respond"
             except OSError as error:  # also that of a task
                 self.missing[alive[machine]] = str(getattr(error, "cause", error))

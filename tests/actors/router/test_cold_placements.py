@@ -141,7 +141,7 @@ def test_a_configuration_follows_a_move_and_never_makes_one(tmp_path: Path) -> N
 
 def test_the_server_may_get_another_address_and_disks_may_be_prepared(tmp_path: Path) -> None:
     opened(tmp_path, **IN_A)
-    cold = {"url": A.url, "endpoint": "http://127.0.0.1:2", "region": "r"}
+    cold: dict[str, Any] = {"url": A.url, "endpoint": "http://127.0.0.1:2", "region": "r"}
     state = opened(tmp_path, disks=4, **cold)
     assert (state.topology().goal_prefix, state.topology().cold_disks) == (ObjectPrefix(**cold), 4)
     begin(state, 1, None)

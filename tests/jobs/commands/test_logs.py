@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 from types import SimpleNamespace
+from typing import Any
 
 import pytest
 import ray
@@ -19,6 +20,7 @@ from timetier.actors.control.launch import start_cluster, stop_cluster
 from timetier.actors.runtime.local_ray import LocalRay
 from timetier.cluster.config.model import load_config
 from timetier.cluster.logs.lines import Event
+from timetier.cluster.logs.reader import Merger, Query, read_folder
 from timetier.cluster.version import __version__
 from timetier.jobs.command_line import commands
 from timetier.jobs.commands import logs as command
@@ -132,3 +134,30 @@ def test_the_logs_tell_the_life_of_a_cluster(
     assert status == 0
     assert "cold-0-0: stopped" in output
     assert "private" not in output
+
+
+def test_a_machine_that_hangs_gets_one_task_at_a_time(
+    tmp_path: Path, ray_session: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def hang(path: str) -> None:
+        while not Path(path).exists():
+            time.sleep(0.05)
+
+    def start(*_: object) -> object:
+        tasks.append(ray.remote(hang).options(num_cpus=0).remote(str(tmp_path / "free")))
+        return tasks[-1]
+
+    tasks: list[Any] = []
+    monkeypatch.setattr(cluster_logs, "ray_client", SimpleNamespace(is_connected=lambda: True))
+    monkeypatch.setattr(cluster_logs, "_late", {})
+    monkeypatch.setattr(cluster_logs, "_start_on", start)
+    reader = cluster_logs.ClusterLogs(tmp_path, Merger(Query(last=5)))
+    try:
+        for _ in range(3):
+            assert (reader.read(0.1), list(reader.missing.values())) == ([], ["it does not respond"])
+        assert len(tasks) == 1
+    finally:
+        (tmp_path / "free").touch()
+    ray.wait(tasks)
+    monkeypatch.setattr(cluster_logs, "_start_on", lambda _, *arguments: ray.put(read_folder(*arguments)))
+    assert (reader.read(60), reader.missing) == ([], {})
