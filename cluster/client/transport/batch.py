@@ -28,6 +28,7 @@ _SHARES = 4  # nodes among which a call's time is divided if they are silent: a 
 _MAX_DOUBLINGS = 6
 WORK_TIMEOUT_FACTOR = 4  # times `attempt_timeout_s`: time-out for a node that answers pings
 MAX_TIMEOUT_FACTOR = 12  # times the time-out: absolute limit of a batch, even if the store makes progress
+_LAST_MOMENT_S = 0.05  # an attempt that ends with the call may have been too short to find the cause
 _MOVE_PAUSE_S = 0.05  # longest pause while a bucket moves to another storage group, which takes little time
 _MOVE_ROUNDS = 40  # after that many such pauses something else is wrong
 ANSWER_SHARE = 0.9  # share of an attempt's time that the node gets, so that its response arrives before the time-out
@@ -306,7 +307,9 @@ class Batch(ABC, Generic[Q, R]):
             self._is_moving = True
             reason = f"it does not own that bucket; the client's topology has epoch {self.view.routing.topology.epoch}"
         elif outcome == UNAVAILABLE and cause:
-            reason = self._causes[index] = cause
+            reason = cause
+            if index not in self._causes or self._left_s() > _LAST_MOMENT_S:
+                self._causes[index] = cause
         elif outcome == UNAVAILABLE:
             reason = self.unavailable
         elif outcome == UNKNOWN:

@@ -33,6 +33,7 @@ from timetier.cluster.messages import (
     STALE,
     UNAVAILABLE,
     UNKNOWN,
+    Damage,
     Failure,
     FoundItems,
     Message,
@@ -508,6 +509,20 @@ def test_reads_go_to_the_cache_nodes_first_and_to_the_storage_nodes_when_none_of
     assert hand.slept == []
     read_one(hand, answer)
     assert hand.nodes[3:] == order[2:3], "a suspected cache node is passed over"
+
+
+def test_an_attempt_in_the_last_moment_does_not_replace_the_cause_of_a_failed_read() -> None:
+    hand = Hand(back_off_s=0.001)
+
+    def answer(call: Call) -> FoundItems:
+        is_first = hand.now < 101.0
+        hand.now += 1.99 if is_first else 0.01
+        reason = "the object store is throttling" if is_first else "the cold tier did not return its blocks in time"
+        return FoundItems(bytes([UNAVAILABLE]), pack_i64([-1]), [None], [Damage(0, "", 0, reason)])
+
+    error = read_one(hand, answer, timeout_s=2.0)
+    assert len(hand.nodes) == 2
+    assert isinstance(error, Unavailable) and "throttling" in str(error)
 
 
 @pytest.mark.parametrize("outcome", [UNAVAILABLE, UNKNOWN, MISPLACED])
