@@ -8,7 +8,7 @@
     python -m tests.simulation --planted [--only NAME]      find each planted bug, and show by which check
 
 Exit status 1 on any violation, and if a planted bug is not found. A seed determines a run completely, given the same
-`--operations` or `--plans`.
+`--operations` or `--plans`. Without `--plans`, every fifth seed is also run with an object store.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from pathlib import Path
 from typing import Any
 
 from .biased_plans import PLANS, Planner
-from .campaign import run_seeds
+from .campaign import run_seeds, with_object_stores
 from .plan import DEFAULT_OPERATIONS, Plan, make_plan
 from .planted.search import MAX_SEEDS, run_planted
 from .runner import Outcome, run_plan
@@ -62,6 +62,16 @@ COVERAGE = (
     "cold disks_replaced",
     "cold disks_rebuilt",
     "cold files_removed",
+    "objects puts",
+    "objects removes",
+    "objects refused",
+    "objects unanswered",
+    "objects late",
+    "objects dropped",
+    "objects stale entries",
+    "changes of store",
+    "twins",
+    "adoptions",
 )
 """Counters of the services that show whether rare events occurred."""
 
@@ -110,7 +120,7 @@ def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="python -m tests.simulation", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--seeds", type=_positive, help="number of runs (default: 100, or what fits in --seconds)")
+    parser.add_argument("--seeds", type=_positive, help="number of seeds (default: 100, or what fits in --seconds)")
     parser.add_argument("--seconds", type=float, help="begin no further run after this many seconds")
     parser.add_argument("--jobs", type=_positive, default=1, help="processes")
     parser.add_argument("--base-seed", type=int, help="first seed (default: one from the clock, printed)")
@@ -150,7 +160,8 @@ def _campaign(options: argparse.Namespace) -> int:
     counters: Counter[str] = Counter()
     seeds = itertools.count(base_seed)
     chosen = iter(range(base_seed, base_seed + count)) if count else seeds
-    for outcome in run_seeds(chosen, _planner(options), jobs=options.jobs, seconds=options.seconds):
+    planned = ((options.plans, seed) for seed in chosen) if options.plans else with_object_stores(chosen)
+    for outcome in run_seeds(planned, _planner(options), jobs=options.jobs, seconds=options.seconds):
         runs += 1
         failed += bool(outcome.violations)
         totals.update({name: getattr(outcome, name) for name in _SUMMED})
@@ -173,8 +184,8 @@ def _campaign(options: argparse.Namespace) -> int:
 def _print_failure(outcome: Outcome, options: argparse.Namespace) -> None:
     first = " ".join(str(outcome.violations[0]).split())[:400]
     more = "" if options.operations == DEFAULT_OPERATIONS else f" --operations {options.operations}"
-    if options.plans:
-        more = f" --plans {shlex.quote(options.plans)}"
+    if outcome.plans:
+        more = f" --plans {shlex.quote(outcome.plans)}"
     replay = f"python -m tests.simulation --replay {outcome.seed}{more}"
     print(f"seed {outcome.seed} violates {first} | replay: {replay}", flush=True)
 

@@ -18,9 +18,12 @@ from .plan import (
     _OPERATIONS,
     BASE_US,
     BUCKETS,
+    COLD_NODES,
     LONG_KEEP_S,
+    RECENT_US,
     TABLE,
     TURNS_S,
+    URLS,
     Fault,
     Plan,
     PlannedOperation,
@@ -395,6 +398,128 @@ def cold_moves(seed: int) -> Plan:
     return Plan(seed, shape, operations, faults)
 
 
+_STORE_TROUBLE = (
+    "store errors",
+    "store throttles",
+    "slow store",
+    "lost answers",
+    "late changes",
+    "very late changes",
+    "dropped puts",
+    "stale listings",
+    "bad store",
+    "store outage",
+)
+_OF_COLD_DISKS = ("flip cold", "lose cold", "fail cold disk", "scale cold", "move blocks", "pause blocks")
+_REWRITES = {"put": 10, "put_many": 4, "delete": 4, "wipe": 0.5, "erase": 1, "page": 5, "walk": 3, "get": 3}
+
+
+def all_in_objects(seed: int) -> Plan:
+    """A general plan whose cold tier is in an object store, which has trouble, too."""
+    plan, random = make_plan(seed, 60), stream(seed, "all in objects")
+    shape = replace(plan.shape, cold_url=URLS[0], cold_grows=False, cold_after_us=300_000)
+    faults = [fault for fault in plan.faults if fault.kind not in _OF_COLD_DISKS]
+    more = [Fault(0, random.uniform(0.3, 1.0) * shape.duration_s, "sink") for _ in range(2)]
+    return Plan(seed, shape, plan.operations, _numbered(faults + more + _store_trouble(random, more, 2)))
+
+
+def objects(seed: int) -> Plan:
+    """Items sink to an object store in trouble, and are replaced and erased; runs and cold nodes die or pause."""
+    random = stream(seed, "objects")
+    shape = _in_objects(seed, random)
+    faults = _faults_and_sinks(random, 9, ["sink"] * 5 + ["cold dataset"], shape)
+    faults += _store_trouble(random, faults, random.choice([2, 4])) + _cold_trouble(random, shape, COLD_NODES)
+    return Plan(seed, shape, _operations(random, shape, 50, _REWRITES), _numbered(faults))
+
+
+def store_moves(seed: int) -> Plan:
+    """Blocks move from disks to an object store and back, or between two prefixes, with the sink at work.
+
+    A move may be turned back before it has ended, and whoever carries it out may be killed.
+    """
+    random = stream(seed, "store moves")
+    first, *route = random.choice(
+        [("", URLS[0], ""), ("", URLS[0], "", URLS[0]), (URLS[0], "", URLS[0]), (URLS[0], URLS[1], "")]
+    )
+    shape = replace(_in_objects(seed, random), cold_url=first, changes_store=True, owners=_movers(random))
+    shape = replace(shape, duration_s=8.0, orphan_grace_s=random.choice([0.0, 0.3]))
+    faults = [Fault(0, 2.4, "sink"), *_faults_and_sinks(random, 4, ["sink", "sink", "sink", "cold dataset"], shape)]
+    for turn, url in enumerate(route):
+        at_s = 2.7 + (turn + random.uniform(0.0, 0.3)) * 5.5 / len(route)
+        order = Fault(0, at_s, "change store", "", url, amount=random.choice([1, 1, 2]) if url else 1)
+        if random.random() < 0.3:
+            faults.append(replace(order, lasts_s=random.uniform(0.05, 0.5)))
+            order = replace(order, at_s=at_s + 0.6)
+        faults.append(order)
+    nodes = [f"cold-{group}-{replica}" for group in range(2) for replica in range(3)]
+    faults += _store_trouble(random, faults, random.choice([0, 1, 2])) + _cold_trouble(random, shape, nodes)
+    return Plan(seed, shape, _operations(random, shape, 50, _REWRITES), _numbered(faults))
+
+
+def owners(seed: int) -> Plan:
+    """A second cluster runs on the prefix: a copy, a restored or a new one. At the end another contests it."""
+    random = stream(seed, "owners")
+    shape = replace(_in_objects(seed, random), duration_s=2.0, contest=random.choice(["clone", "adoption"]))
+    kind = random.choice(["copied cluster", "copied cluster", "restored cluster", "new cluster"])
+    faults = [Fault(0, 0.3, "sink"), *_faults_and_sinks(random, 3, ["sink"], shape)]
+    faults.append(Fault(0, random.uniform(0.5, 2.0), kind, amount=random.randrange(2)))
+    faults += _store_trouble(random, faults, random.choice([0, 1]))
+    return Plan(seed, shape, _operations(random, shape, 25, _REWRITES), _numbered(faults))
+
+
+def store_outages(seed: int) -> Plan:
+    """The object store fails for seconds, and nothing else: no call for recent items may fail."""
+    random = stream(seed, "store outages")
+    shape = replace(_in_objects(seed, random), clients=10, timeout_s=1.0, attempt_timeout_s=0.5, duration_s=4.0)
+    shape = replace(shape, dropped=0.0, doubled=0.0, straggling=0.0, disk_high_s=0.002, log_keep_s=LONG_KEEP_S)
+    shape = replace(shape, request_id_entries=128, log_keep_entries=128, cache_bytes=random.choice([0, 0, 1 << 20]))
+    shape = replace(shape, window_us=500_000)  # many blocks, whose reads nodes can't merge
+    recent = [(RECENT_US + number * 500_000, b"") for number in range(8)]
+    operations = [replace(one, at_s=one.at_s / 20) for one in _operations(random, shape, 6, {"put_many": 1})]
+    operations += _operations(random, shape, 50, {"put": 0.3, "page": 3, "get": 4})
+    operations += _operations(random, shape, 30, {"put": 3, "put_many": 1, "delete": 1, "get": 4}, recent)
+    operations = [replace(one, number=n) for n, one in enumerate(sorted(operations, key=lambda one: one.at_s))]
+    faults = [Fault(0, at_s, "sink") for at_s in (0.5, random.uniform(1.0, 4.0), random.uniform(1.0, 4.0))]
+    faults.append(Fault(0, random.uniform(0.9, 1.3), "store outage", lasts_s=3.0, amount=random.randrange(100)))
+    return Plan(seed, shape, operations, _numbered(faults))
+
+
+def _in_objects(seed: int, random: Random) -> Shape:
+    shape = replace(_small(seed, random), cold_url=URLS[0], grows=False, cold_grows=False, retention_us=0)
+    shape = replace(
+        shape, cold_after_us=100_000, window_us=random.choice([500_000, 8_000_000]), duration_s=4.0, timeout_s=2.0
+    )
+    return replace(shape, orphan_grace_s=random.choice([0.0, 0.3, 1.0]))
+
+
+def _store_trouble(random: Random, jobs: Sequence[Fault], count: int) -> list[Fault]:
+    """Return troubles of the object store, which begin when one of the jobs does, or soon after."""
+    kinds = random.sample([*_STORE_TROUBLE, "late changes", "very late changes", "dropped puts"], 2)
+    moments = [job.at_s + random.uniform(0.0, 0.2) for job in random.choices(jobs, k=count)]
+    return [
+        Fault(0, at_s, random.choice(kinds), lasts_s=random.uniform(0.5, 2.5), amount=random.randrange(100))
+        for at_s in moments
+    ]
+
+
+def _cold_trouble(random: Random, shape: Shape, nodes: Sequence[str]) -> list[Fault]:
+    return [
+        Fault(
+            0,
+            random.uniform(0.0, shape.duration_s),
+            random.choice(["crash", "pause", "isolate", "slow node"]),
+            random.choice(nodes),
+            lasts_s=random.choice([0.05, 0.5, 2.0]),
+            amount=random.choice(TURNS_S),
+        )
+        for _ in range(random.choice([0, 2, 5]))
+    ]
+
+
+def _numbered(faults: Sequence[Fault]) -> list[Fault]:
+    return [replace(fault, number=number) for number, fault in enumerate(faults)]
+
+
 def _movers(random: Random) -> tuple[str, ...]:
     """Return two owners whose buckets move when a second group is added."""
     moving = set(moving_buckets(load_map(BUCKETS), 1, 2).tolist())
@@ -459,6 +584,14 @@ def _faults_and_sinks(random: Random, count: int, kinds: list[str], shape: Shape
     return faults
 
 
+OBJECT_PLANS: dict[str, Planner] = {
+    "objects": objects,
+    "store moves": store_moves,
+    "owners": owners,
+    "store outages": store_outages,
+    "all in objects": all_in_objects,
+}
+
 PLANS: dict[str, Planner] = {
     "everything": make_plan,
     "duels": duels,
@@ -483,4 +616,5 @@ PLANS: dict[str, Planner] = {
     "returns": returns,
     "cold moves": cold_moves,
     "dead movers": dead_movers,
+    **OBJECT_PLANS,
 }

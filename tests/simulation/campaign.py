@@ -8,19 +8,31 @@ import time
 from collections.abc import Callable, Iterator
 from itertools import islice
 
-from .biased_plans import Planner
+from .biased_plans import OBJECT_PLANS, PLANS, Planner
 from .plan import Plan, make_plan
 from .runner import Outcome, run_plan
 
 Patch = Callable[[], None]
+Run = tuple[str, int]  # kind of plan ("" for the campaign's own), and seed
 
 HANG_S = 300  # per run; a healthy one takes less than a second
+
+OBJECTS_EVERY = 5  # seeds
 
 _CHUNK = 4
 
 
+def with_object_stores(seeds: Iterator[int]) -> Iterator[Run]:
+    """Yield a general run for each seed, and for some also one with an object store, of each kind in turn."""
+    for seed in seeds:
+        yield "", seed
+        turn, place = divmod(seed, OBJECTS_EVERY)
+        if place == OBJECTS_EVERY - 1:
+            yield list(OBJECT_PLANS)[turn % len(OBJECT_PLANS)], seed
+
+
 def run_seeds(
-    seeds: Iterator[int], planner: Planner, *, jobs: int, seconds: float | None, patch: Patch | None = None
+    seeds: Iterator[Run], planner: Planner, *, jobs: int, seconds: float | None, patch: Patch | None = None
 ) -> Iterator[Outcome]:
     """Yield the outcomes of the seeds as they finish; no further seed is started after `seconds`.
 
@@ -31,8 +43,8 @@ def run_seeds(
     if jobs == 1:
         if patch is not None:
             patch()
-        for seed in in_time:
-            yield _one(planner(seed))
+        for run in in_time:
+            yield _outcome_of(run, planner)
         return
     context = multiprocessing.get_context("fork")
     with context.Pool(jobs, _begin, (patch, planner, ends)) as pool:
@@ -42,7 +54,7 @@ def run_seeds(
                     yield outcome
 
 
-def _until(seeds: Iterator[int], ends: float | None) -> Iterator[int]:
+def _until(seeds: Iterator[Run], ends: float | None) -> Iterator[Run]:
     for seed in seeds:
         if ends is not None and time.monotonic() >= ends:
             return
@@ -60,10 +72,17 @@ def _begin(patch: Patch | None, planner: Planner, ends: float | None) -> None:
         patch()
 
 
-def _run(seed: int) -> Outcome | None:
+def _run(run: Run) -> Outcome | None:
     if _ends is not None and time.monotonic() >= _ends:
         return None
-    return _one(_planner(seed))
+    return _outcome_of(run, _planner)
+
+
+def _outcome_of(run: Run, planner: Planner) -> Outcome:
+    plans, seed = run
+    outcome = _one((PLANS[plans] if plans else planner)(seed))
+    outcome.plans = plans
+    return outcome
 
 
 class Hangs(BaseException):

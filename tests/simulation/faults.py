@@ -15,7 +15,9 @@ from timetier.cluster.scaling.placement_log import paused, to_groups
 
 from .environment.disk import SimDisk
 from .environment.network import NetworkConditions
+from .environment.object_store import REFUSALS, RELIABLE, StoreConditions
 from .plan import Fault, stream
+from .workloads.twin import run_twin
 from .workloads.workload import Workload
 from .world import World
 
@@ -31,6 +33,17 @@ _WEATHERS = (
     NetworkConditions(straggling=0.2, late_s=0.3),
     NetworkConditions(dropped=0.05, doubled=0.05, straggling=0.1, late_s=2.0),
 )
+_STORE_WEATHERS = {
+    "store errors": StoreConditions(refused=0.3),
+    "store throttles": StoreConditions(refused=0.5, trouble="throttled", more_s=0.05),
+    "slow store": StoreConditions(more_s=0.5),
+    "lost answers": StoreConditions(unanswered=0.25),
+    "late changes": StoreConditions(late=0.5, late_s=0.6),
+    "very late changes": StoreConditions(late=0.5, late_s=5.0),
+    "dropped puts": StoreConditions(dropped=0.5),
+    "stale listings": StoreConditions(stale_s=2.0),
+    "bad store": StoreConditions(refused=0.05, unanswered=0.05, late=0.2, late_s=2.0, stale_s=0.8),
+}
 
 
 class Faults:
@@ -65,7 +78,7 @@ class Faults:
                 world.start(node.name)
 
     def _happen(self, fault: Fault) -> None:
-        if self._over:
+        if self._over or (fault.node.startswith("cold-") and fault.node not in self._world.nodes):
             return
         self._world.trace.note("fault", str(fault))
         _HAPPENS[fault.kind](self, fault)
@@ -152,6 +165,29 @@ class Faults:
     def _cold_dataset(self, fault: Fault) -> None:
         self._workload.jobs.take_dataset(f"dataset-{fault.number}")
 
+    # ------------------------------------------------------------ object stores
+
+    def _store_weather(self, fault: Fault) -> None:
+        self._store_is(_STORE_WEATHERS[fault.kind], fault)
+
+    def _store_outage(self, fault: Fault) -> None:
+        self._store_is(StoreConditions(refused=1.0, trouble=REFUSALS[int(fault.amount) % len(REFUSALS)]), fault)
+
+    def _store_is(self, conditions: StoreConditions, fault: Fault) -> None:
+        objects = self._world.objects
+        objects.conditions = conditions
+
+        def clear() -> None:
+            objects.conditions = RELIABLE
+
+        self._until("trouble of the object store", fault.lasts_s, clear)
+
+    def _change_store(self, fault: Fault) -> None:
+        self._workload.jobs.change_store(f"store-mover-{fault.number}", fault.other, int(fault.amount), fault.lasts_s)
+
+    def _twin(self, fault: Fault) -> None:
+        self._workload.jobs.supervise(f"operator-{fault.number}", run_twin(self._world, fault))
+
     # ------------------------------------------------------------ network
 
     def _isolate(self, fault: Fault) -> None:
@@ -236,6 +272,9 @@ class Faults:
     def _wipe(self, fault: Fault) -> None:
         def wipe(disk: SimDisk) -> bool:
             disk.wipe()
+            if self._world.plan.shape.has_objects:
+                self._world.nodes[fault.node].stamp += f" {fault.number}"
+                self._workload.jobs.follow_folders(f"router-{fault.number}")
             return True
 
         self._lose(fault.node, wipe)
@@ -401,6 +440,10 @@ _HAPPENS: dict[str, Callable[[Faults, Fault], None]] = {
     "move blocks": Faults._move_blocks,
     "pause blocks": Faults._pause_blocks,
     "stand-in": Faults._stand_in,
+    **dict.fromkeys(_STORE_WEATHERS, Faults._store_weather),
+    "store outage": Faults._store_outage,
+    "change store": Faults._change_store,
+    **dict.fromkeys(("copied cluster", "restored cluster", "new cluster"), Faults._twin),
     "wipe": Faults._wipe,
     "old folder": Faults._old_folder,
     "flip log": Faults._flip_log,

@@ -20,6 +20,8 @@ LONG_KEEP_S = 600.0  # no log entry of a run gets that old
 TURNS_S = (0.002, 0.01, 0.03)  # of a slow node: duration of one callback; a write needs about ten of them
 
 COLD_NODES = ("cold-0-0", "cold-0-1", "cold-0-2")
+URLS = ("s3://history/a", "s3://history/b")
+RECENT_US = BASE_US + 1_000_000_000  # items from this time on are not old before the clients are done
 
 
 @dataclass(frozen=True)
@@ -57,6 +59,14 @@ class Shape:
     follows: bool = False  # clients watch all timelines
     count_items: int = 10_000  # of one read for `keep_last`
     log_keep_s: float = LONG_KEEP_S
+    cold_url: str = ""  # the prefix in an object store that the cluster is created with; "" for disks
+    changes_store: bool = False  # blocks move between disks and object stores
+    contest: str = ""  # how a second cluster tries to get the prefix at the end: "clone", "adoption"
+
+    @property
+    def has_objects(self) -> bool:
+        """Whether the run has an object store."""
+        return bool(self.cold_url) or self.changes_store
 
     @property
     def most_groups(self) -> int:

@@ -19,12 +19,14 @@ from timetier.cluster.client import subscriptions
 from timetier.cluster.cold_rebalancing import paused
 from timetier.cluster.scaling.placement_log import resumed
 
+from .checks.objects import ONE_OWNER
 from .checks.old_entries import at_work, hidden_rows, leftovers
 from .environment.loop import Stuck
 from .faults import Faults
 from .histories.linearizability import check_history
-from .plan import LONG_KEEP_S, Plan
+from .plan import LONG_KEEP_S, Plan, stream
 from .trace import TraceLog
+from .workloads.twin import contest
 from .workloads.watchers import tighten
 from .workloads.workload import Workload
 from .world import World
@@ -38,6 +40,8 @@ AUDIT_S = 60.0
 CATCH_UP_S = 30.0  # until watchers have caught up after the last fault
 NEWS_S = 0.5  # until all nodes know a new topology
 LAST_SINKS = 6
+COMPARE_DAYS = 7  # the schedule on which the sink compares an object store with the links
+CONTESTED = (ONE_OWNER, "no unforeseen errors", "everything completes")
 LAST_DATASETS = 60  # even at rest the network loses frames, and a dataset takes a hundred calls
 
 
@@ -55,9 +59,13 @@ class Violation:
 
 @dataclass
 class Outcome:
-    """The results of one run. `digest`: hash of all its events; `lines`: the log, if requested."""
+    """The results of one run. `digest`: hash of all its events; `lines`: the log, if requested.
+
+    `plans`: the kind of its plan, in a campaign.
+    """
 
     seed: int
+    plans: str = ""
     violations: list[Violation] = field(default_factory=list)
     undecided: int = 0
     digest: str = ""
@@ -118,6 +126,8 @@ class _Run:
 
     def report(self, guarantee: str, how: str) -> None:
         """Record a violation."""
+        if self.world.checks.objects.is_contested and guarantee not in CONTESTED:
+            return  # the other cluster may own the prefix, and remove what this one links
         self.world.trace.note("VIOLATION", f"{guarantee}: {how}")
         if len(self.outcome.violations) < MAX_VIOLATIONS:
             self.outcome.violations.append(Violation(guarantee, how, self.world.loop.now))
@@ -143,6 +153,9 @@ class _Run:
             self.report("everything completes", f"after {START_S:g} s: {world.unready()}")
             return
         world.trace.note("world", "all nodes serve")
+        if self.plan.shape.cold_url:
+            workload.jobs.claim("up")
+            world.loop.run(lambda: not workload.jobs.running, START_S)
         began = world.loop.now
         workload.begin()
         self.faults.begin()
@@ -153,12 +166,19 @@ class _Run:
             world.loop.run(self._given_up, rest_s + 0.001)
         self.faults.end()
         world.slowness.ended(workload.history.operations)
+        world.checks.objects.ended(workload.history.operations)
         if not self._given_up():
             self._settle()
         if self.first_only and self._given_up():
             return
         self._check_history()
         self._check_watchers()
+        if self.plan.shape.contest and not self.outcome.violations:
+            done = world.loop.spawn(world.new_life("operator", stream(self.plan.seed, "operator")), contest(world))
+            if not world.loop.run(done.done, WORK_S):
+                self.report("everything completes", "two clusters that contest a prefix do not end")
+            elif error := done.exception():
+                raise error
 
     def _given_up(self) -> bool:
         return len(self.outcome.violations) >= (1 if self.first_only else MAX_VIOLATIONS)
@@ -175,6 +195,8 @@ class _Run:
             if not world.loop.run(lambda: self._given_up() or workload.done, SETTLE_S):
                 self.report("everything completes", f"the last buckets do not move: {world.topology.growth}")
                 return
+        if self.plan.shape.has_objects:
+            self._await_store()
         if not self._finish_cold_moves() or not self._collect():
             return
         if self.plan.seed % 2:  # while nobody has read or written since the faults
@@ -196,6 +218,8 @@ class _Run:
         if not self._given_up() and any(fault.kind == "sink" for fault in self.plan.faults):
             self._read_dataset()
             self._sink_once_more()
+            if self.plan.shape.has_objects and self.plan.seed % 2:
+                self._purge()
         if not self.plan.seed % 2:
             self._check_flat()
 
@@ -228,6 +252,22 @@ class _Run:
                 self.report("everything completes", "a purge does not end")
             elif left := next(filter(None, (hidden_rows(world, name) for name in asked())), ""):
                 self.report("a purge leaves no hidden value", left)
+
+    def _await_store(self) -> None:
+        """Wait until late requests have taken effect, and the nodes try the store again."""
+        loop = self.world.loop
+        loop.run(self._given_up, NEWS_S)
+        loop.run(lambda: not self.world.objects.in_flight, SETTLE_S)
+        loop.run(self._given_up, max([NEWS_S, *(fault.lasts_s / 2 for fault in self.plan.faults)]))
+
+    def _purge(self) -> None:
+        """Check that a purge succeeds at rest; `checks/erasure.py` looks at what it leaves."""
+        jobs = self.workload.jobs
+        jobs.run_sink("purge-at-rest", purge=True)
+        if not self.world.loop.run(lambda: self._given_up() or self.workload.done, AUDIT_S):
+            self.report("everything completes", "a purge at rest does not end")
+        elif not self._given_up() and not jobs.sink_reports[-1].purged:
+            self.report("everything completes", f"a purge at rest fails: {jobs.sink_reports[-1].errors}")
 
     def _finish_cold_moves(self) -> bool:
         """Move the last blocks between cold groups. Return whether all are where they belong."""
@@ -278,7 +318,7 @@ class _Run:
             return True
         world.checks.sinks.grace_s = 0.0
         for number in range(LAST_SINKS):
-            workload.jobs.run_sink(f"sink-last-{number}")
+            workload.jobs.run_sink(f"sink-last-{number}", days_on=(COMPARE_DAYS + 1) * self.plan.shape.has_objects)
             if not world.loop.run(lambda: self._given_up() or workload.done, AUDIT_S):
                 self.report("everything completes", "a sink after all faults does not end")
                 return False
@@ -287,6 +327,8 @@ class _Run:
             if number and not workload.jobs.sink_reports[-1].errors:
                 break
         else:
+            if self.plan.shape.has_objects:  # no fault damages them
+                self.report("everything completes", f"the sink fails at rest: {workload.jobs.sink_reports[-1].errors}")
             return True  # files damaged by faults can't be checked
         world.checks.sinks.no_garbage()
         return True

@@ -23,11 +23,14 @@ from timetier.cluster.cache import service as cache_module
 from timetier.cluster.cache.reader.settings import ReaderSettings
 from timetier.cluster.client import store as store_module
 from timetier.cluster.cold import service as cold_module
+from timetier.cluster.cold.object_service import ObjectColdService
 from timetier.cluster.cold.scrubber import ScrubSettings
+from timetier.cluster.cold_placement import ColdPlacement, ObjectPrefix
 from timetier.cluster.cold_rebalancing import ColdRebalancing, finished
 from timetier.cluster.config.model import StorageConfig
 from timetier.cluster.errors import InvalidRequest, TimeTierError
 from timetier.cluster.keys import bucket_of
+from timetier.cluster.messages import Message
 from timetier.cluster.rebalancing import Rebalancing
 from timetier.cluster.replica.paxos.member import VOTING
 from timetier.cluster.replica.replica import Replica
@@ -37,12 +40,14 @@ from timetier.cluster.storage import service as storage_module
 from timetier.cluster.support.counters import Counters
 from timetier.cluster.topology import TablePolicy, Topology
 
+from .checks.objects import ORIGINAL
 from .checks.run_checks import RunChecks, chosen_of, noted_life
 from .checks.slowness import SlownessChecks
 from .environment.cold_files import ColdFolder, SimFiles
 from .environment.disk import SimDisk, SimEngine, open_sim_identity
 from .environment.loop import WORLD, Crashed, Life, SimLoop, io_times
 from .environment.network import NetworkConditions, SimNetwork
+from .environment.object_store import SimObjectStore
 from .environment.version_memory import SimVersionMemory
 from .plan import BASE_US, BUCKETS, LONG_KEEP_S, TABLE, Plan, stream
 from .trace import Trace, show_timeline
@@ -71,24 +76,27 @@ class Node:
         self.restart_s: float | None = None  # delay of the restart after a planned crash
         self.topology = world.topology  # the last one that it has received
         self.slow = 1.0
+        self.prefix = world.topology.prefix_of(self.group) if self.tier == "cold" else None
+        self.stamp = f"{world.label} {name}"  # of its folder
 
 
 class World:
-    """One run's cluster. `report(guarantee, how)` is called with violations."""
+    """One run's cluster. `report(guarantee, how)` is called with violations. `label`: its name in the object store."""
+
+    label = ORIGINAL
 
     def __init__(self, plan: Plan, report: Callable[[str, str], None], *, verbose: bool = False) -> None:
         self.plan = plan
         self.report = report
-        self.loop = SimLoop(self._on_error)  # type: ignore[abstract]  # the rest is for sockets
-        self.trace = Trace(self.loop.time, verbose=verbose)
+        self.loop, self.trace, self.objects = self._surroundings(verbose)
         self.network = SimNetwork(self.loop, stream(plan.seed, "network"), self.trace)
         shape = plan.shape
         self.weather = NetworkConditions(
             dropped=shape.dropped, doubled=shape.doubled, straggling=shape.straggling, late_s=0.2
         )
-        self.checks = RunChecks(self, report)
+        self.checks = self._make_checks()
         self.slowness = SlownessChecks(plan, report)
-        self.network.on_message = self.slowness.sends
+        self.network.on_message = self._sends
         self.topology = _topology(plan)
         self.routing = Routing(self.topology)
         self._news = stream(plan.seed, "news")
@@ -100,14 +108,32 @@ class World:
         self.counters: Counter[str] = Counter()  # of lives that have ended
         self.losing = ""  # the storage node that lost its data and does not vote yet
         self.lost_at = -math.inf
-        self.nodes = {name: Node(self, name) for name in self.topology.node_names()}
-        for node in self.nodes.values():
-            node.cold.on_remove = partial(self.checks.cold_file_removed, node.name)
-            node.cold.on_name = partial(self.checks.sinks.file_named, node.name)
+        self.has_new_folder = False  # the Router has yet to record its stamp
+        self.nodes: dict[str, Node] = {}
+        for name in self.topology.node_names():
+            self._add_node(name)
         self._graves: list[Life] = []
         clocks = stream(plan.seed, "clocks")
         for name in self.nodes:
             self.skew_us[name] = int(clocks.choice([0.0, 0.0, 0.05, 2.0]) * clocks.uniform(-1e6, 1e6))
+
+    def _surroundings(self, verbose: bool) -> tuple[SimLoop, Trace, SimObjectStore]:
+        """Return what all clusters of a run share."""
+        loop = SimLoop(self._on_error)  # type: ignore[abstract]  # the rest is for sockets
+        trace = Trace(loop.time, verbose=verbose)
+        return loop, trace, SimObjectStore(loop, stream(self.plan.seed, "object store"), trace)
+
+    def _make_checks(self) -> RunChecks:
+        return RunChecks(self, self.report)
+
+    def _sends(self, source: str, target: str, message: Message) -> None:
+        self.slowness.sends(source, target, message)
+        self.checks.objects.sends(message)
+
+    def _add_node(self, name: str) -> None:
+        node = self.nodes[name] = Node(self, name)
+        node.cold.on_remove = partial(self.checks.cold_file_removed, name)
+        node.cold.on_name = partial(self.checks.sinks.file_named, name)
 
     # ------------------------------------------------------------ lives
 
@@ -117,9 +143,9 @@ class World:
             self.start(name)
 
     def start(self, name: str) -> None:
-        """Start a node's next life, unless it is running."""
-        node = self.nodes[name]
-        if node.life is not None:
+        """Start a node's next life, unless it is running, or its group was removed."""
+        node = self.nodes.get(name)
+        if node is None or node.life is not None:
             return
         node.lives += 1
         node.service = None
@@ -160,7 +186,7 @@ class World:
     async def _bring_up(self, node: Node, life: Life) -> None:
         try:
             make = {"storage": self._start_storage, "cache": self._start_cache, "cold": self._start_cold}[node.tier]
-            await make(node, life)
+            await (self._start_objects if node.prefix else make)(node, life)
         except (TimeTierError, OSError) as error:
             self.trace.note(node.name, f"can't start: {error}")
             self._restart_later(node, life)
@@ -175,7 +201,7 @@ class World:
 
     async def _start_storage(self, node: Node, life: Life) -> None:
         may_format = node.name not in self.formatted
-        identity = open_sim_identity(node.disk, life, CLUSTER, may_format=may_format, may_learn=True)
+        identity = open_sim_identity(node.disk, life, node.topology.cluster_id, may_format=may_format, may_learn=True)
         carrier = self.network.carrier(life)
         carrier.on_peer_batch = lambda peer, batch: self.checks.peer_batch(node.disk, peer, batch)
 
@@ -199,6 +225,7 @@ class World:
             free_bytes=node.disk.free_bytes,
             remove_engine=node.disk.remove_engine,
             versions=node.versions.of(node.disk, life),
+            folder_stamp=lambda _: node.stamp,
             flush_in_place_s=node.random.choice((0.0, 1.0)),  # all by the thread, or all in place
         )
         shape = self.plan.shape
@@ -265,6 +292,21 @@ class World:
             raise OSError(service.status()["reason"])
         self._serves(node, life, service)
 
+    async def _start_objects(self, node: Node, life: Life) -> None:
+        assert node.prefix is not None
+        service = ObjectColdService(
+            node.name,
+            node.group,
+            node.topology,
+            self.objects.client(self.label, life, node.prefix.url),
+            counters=Counters(),
+            block_cache_bytes=min(self.plan.shape.cache_bytes, 5_000),
+            clock=self.loop.time,
+            wall_s=lambda: self.wall_us(node.name) / 1e6,
+        )
+        await service.start()
+        self._serves(node, life, service)
+
     def _serves(self, node: Node, life: Life, service: Any) -> None:
         node.service = service
         self.network.register(life, service.handle)
@@ -278,7 +320,11 @@ class World:
         with contextlib.suppress(InvalidRequest):
             growth = to(self.topology.cold_growth)
             self.trace.note("router", f"has {growth}")
-            self._tell(cold_growth=growth)
+            self._tell_cold(growth)
+
+    def admit_cold(self, groups: int, prefix: ObjectPrefix | None) -> None:
+        """Act as the Router when it admits cold groups that blocks are to move to. Raises InvalidRequest."""
+        self._place(self.topology.admitting_cold(groups, prefix))
 
     def finish_cold(self, version: int) -> None:
         """Act as the Router when all blocks have moved; nodes of a removed group must be empty."""
@@ -287,9 +333,33 @@ class World:
             return
         for node in self.nodes.values():
             left = [path for path in node.cold.files() if path.suffix == ".arrow"] if node.tier == "cold" else []
-            if left and node.group >= growth.goal:
+            if left and node.group not in growth.goal_groups:
                 self.report("removed groups are empty", f"{node.name} has {left}")
-        self._tell(cold_growth=finished(growth))
+        self.counters["changes of store"] += growth.before_start != growth.goal_start
+        self._tell_cold(finished(growth))
+        self.checks.objects.left_groups_are_empty()
+
+    def _tell_cold(self, growth: ColdRebalancing) -> None:
+        if self.plan.shape.has_objects:
+            self._place(self.topology.with_cold_growth(growth))
+        else:
+            self._tell(cold_growth=growth)  # the nodes of both groups stay
+
+    def _place(self, topology: Topology) -> None:
+        """Publish other cold groups: stop the nodes that are gone, and start new ones, with empty folders."""
+        self.topology = topology
+        self._tell()
+        names = topology.node_names()
+        for name, node in list(self.nodes.items()):
+            if node.tier == "cold" and (name not in names or node.prefix != topology.prefix_of(node.group)):
+                node.restart_s = None
+                self.crash(name, "its group is removed")
+                self.checks.sinks.node_is_gone(name)
+                del self.nodes[name]
+        for name in names:
+            if name not in self.nodes:
+                self._add_node(name)
+                self.start(name)
 
     def publish(self, growth: Rebalancing) -> None:
         """Act as the Router when a rebalancing advances: nodes and clients get the new state sooner or later."""
@@ -305,8 +375,8 @@ class World:
             self.later(self._news.uniform(0.0, self._news.choice([0.002, 0.02, 0.5])), partial(self._hear, name))
 
     def _hear(self, name: str) -> None:
-        node = self.nodes[name]
-        if node.life is None or node.service is None or node.topology.epoch == self.topology.epoch:
+        node = self.nodes.get(name)
+        if node is None or node.life is None or node.service is None or node.topology.epoch == self.topology.epoch:
             return  # a node that starts receives this one later
         node.topology = self.topology
         self.loop.spawn(node.life, _update(node.service, self.topology))
@@ -362,10 +432,12 @@ class World:
     def cold_folders(self, link: Link) -> list[ColdFolder]:
         """Return the folders of the cold nodes that have a link's blocks."""
         group = self.routing.cold_group_with(link.bucket, link.cold_group)
-        return [self.nodes[self.topology.cold_node(group, r)].cold for r in range(self.topology.cold_replicas)]
+        return [self.nodes[name].cold for name in self.topology.cold_nodes(group) if name in self.nodes]
 
     def may_lose(self) -> bool:
         """Return whether a storage node may lose its data: a group tolerates one such loss at a time."""
+        if self.has_new_folder:
+            return False
         for other, node in self.nodes.items():
             if node.tier == "storage":
                 found = self.replica(other)
@@ -426,7 +498,8 @@ class World:
                     return f"{name} does not vote: {node.service.status()['reason']}"
                 if not found[0].lives().votes:
                     return f"{name} would tell a peer that has lost its data to wait"
-            if node.tier == "cold" and any(disk["state"] != "serving" for disk in node.service.disk_manager.status()):
+            disks = node.service.disk_manager.status() if node.tier == "cold" and node.prefix is None else []
+            if any(disk["state"] != "serving" for disk in disks):
                 return f"{name}: {node.service.status()['reason']}"
         return ""
 
@@ -457,7 +530,7 @@ class World:
                     growth is not None and replica.handover.version < growth.version
                 ):
                     return f"{name} has not deleted what has moved to other groups"
-            elif node.tier == "cold" and len(node.service.repairs):
+            elif node.tier == "cold" and node.prefix is None and len(node.service.repairs):
                 return f"{name} has {len(node.service.repairs)} repairs"
         return ""
 
@@ -471,6 +544,7 @@ class World:
         """End the run."""
         for node in self.nodes.values():
             self._count(node)
+        self.counters.update({f"objects {name}": n for name, n in self.objects.counters.items()})
         self.loop.close()
 
 
@@ -483,7 +557,8 @@ class _Router:
 
     async def fetch(self, known_epoch: int, timeout_s: float) -> Topology | None:
         """Return the topology once it is later than `known_epoch`; None after `timeout_s`."""
-        if not (self._world.plan.shape.grows or self._world.plan.shape.cold_grows):
+        shape = self._world.plan.shape
+        if not (shape.grows or shape.cold_grows or shape.changes_store):
             await asyncio.sleep(timeout_s)
             return None
         ends_at = self._world.loop.now + timeout_s
@@ -530,6 +605,7 @@ def _topology(plan: Plan) -> Topology:
         secret="00" * 32,
         growth=Rebalancing(0, 1, 2) if shape.grows else None,
         cold_growth=ColdRebalancing(0, 1, 1, 1) if shape.cold_grows else None,
+        cold_placements=(ColdPlacement(0, 1, ObjectPrefix(shape.cold_url)),) if shape.cold_url else (),
     )
 
 

@@ -30,6 +30,7 @@ class ErasureChecks:
         self._report = report
         self._of_run: dict[int, Versions] = {}  # of all timelines when an epoch was taken
         self._of_round: dict[int, Versions] = {}  # those of the run that began it, by its `began_us`
+        self._erased: Versions = {}  # those of the last round that has ended
         self._erased_us = 0
         self._linked: dict[tuple[int, int], set[tuple[bytes, bytes, int]]] = {}  # rows, by bucket and window
 
@@ -64,22 +65,33 @@ class ErasureChecks:
         if rounds.last is not None:
             self._of_round.setdefault(rounds.last.began_us, self._of_run[record.epoch])
         if rounds.erased_us and rounds.erased_us != self._erased_us:
-            self._check(self._of_round[rounds.erased_us])
+            self._erased = self._of_round[rounds.erased_us]
+            self._check_all()
         self._erased_us = rounds.erased_us
 
-    def _check(self, versions: Versions) -> None:
+    def _check_all(self) -> None:
         for node in self._world.nodes.values():
             for path in node.cold.files() if node.tier == "cold" else []:
-                for timeline, key, version in _rows(path.name, bytes(node.cold.names[path].data)):
-                    then = versions.get(timeline, 0)
-                    live = self._truth.of(timeline).items(then).get(key)
-                    if version <= then and (live is None or live.version != version):
-                        self._report(
-                            "deleted means gone",
-                            f"after a round of erasure {node.name} has {show_key(key)} of {show_timeline(timeline)} "
-                            f"in {path.name}: its version {version} was gone by version {then}, before the round",
-                        )
-                        return
+                if not self.check_file(node.name, path.name, bytes(node.cold.names[path].data)):
+                    return
+        for url, stored in self._world.checks.objects.files(in_use=True):
+            if not self._world.checks.objects.is_overdue(url):
+                folder, _, name = url.rpartition("/")
+                self.check_file(folder, name, stored.data)
+
+    def check_file(self, holder: str, name: str, data: bytes) -> bool:
+        """Check, and return whether, a file has no row that was gone before the last round that has ended."""
+        for timeline, key, version in _rows(name, data) if self._erased else ():
+            then = self._erased.get(timeline, 0)
+            live = self._truth.of(timeline).items(then).get(key)
+            if version <= then and (live is None or live.version != version):
+                self._report(
+                    "deleted means gone",
+                    f"after a round of erasure {holder} has {show_key(key)} of {show_timeline(timeline)} "
+                    f"in {name}: its version {version} was gone by version {then}, before the round",
+                )
+                return False
+        return True
 
 
 def _rows(name: str, data: bytes) -> Iterator[tuple[bytes, bytes, int]]:

@@ -36,6 +36,7 @@ from timetier.cluster.messages import (
     Promise,
     unpack_u32,
 )
+from timetier.cluster.objects.store import file_key
 from timetier.cluster.packed_items import unpack_items
 from timetier.cluster.replica.state.rows import (
     TimelineMark,
@@ -61,6 +62,7 @@ from ..trace import show_key, show_timeline
 from .datasets import DatasetChecks
 from .expiry import ExpiryChecks
 from .moved_buckets import left_over
+from .objects import ObjectChecks
 from .sink import SinkChecks
 from .truth import Entry, History, Truth
 from .version_cache import VersionCacheChecks
@@ -83,6 +85,7 @@ class RunChecks:
         self.checked_answers = 0
         self.versions = VersionCacheChecks(world.plan, self.truth, report)
         self.sinks = SinkChecks(world, self.truth, report)
+        self.objects = ObjectChecks(world, report)
         self.expiry = ExpiryChecks(world, self.truth, report)
         self.datasets = DatasetChecks(self.truth, self.expiry, self.links, self._rows_written, report)
         self._runs = run_timeline(BUCKETS)
@@ -353,18 +356,26 @@ class RunChecks:
         return links
 
     def _block(self, link: Link, block: Block) -> tuple[DecodedBlock | None, int]:
-        """Return a block, and the number of cold nodes that have it intact on their disks."""
+        """Return a block, and the number of cold nodes that have it intact on their disks or in their object store."""
         copies = 0
         place = block.file, block.offset, block.length
-        for folder in self._world.cold_folders(link):
-            for path, inode in folder.synced_names.items():
-                if path.name == block.file:
-                    data = inode.synced[block.offset : block.offset + block.length]
-                    if len(data) == block.length and checksum(data) == block.crc:
-                        copies += 1
-                        if place not in self._decoded:
-                            self._decoded[place] = decode_block(data, link.format)
+        for content in self._copies(link, block.file):
+            data = content[block.offset : block.offset + block.length]
+            if len(data) == block.length and checksum(data) == block.crc:
+                copies += 1
+                if place not in self._decoded:
+                    self._decoded[place] = decode_block(data, link.format)
         return (self._decoded[place] if copies else None), copies
+
+    def _copies(self, link: Link, file: str) -> list[bytes]:
+        """Return the durable content of a link's file for each cold node that has it."""
+        world = self._world
+        group = world.routing.cold_group_with(link.bucket, link.cold_group)
+        if (prefix := world.topology.prefix_of(group)) is not None:
+            found = world.objects.objects.get(f"{prefix.url}/{file_key(group, file)}")
+            return [] if found is None else [found.data] * world.topology.cold_replicas
+        folders = world.cold_folders(link)
+        return [inode.synced for one in folders for path, inode in one.synced_names.items() if path.name == file]
 
     def _rows_written(self, link: Link, block: Block) -> DecodedBlock | None:
         """Return a block as it was when its link was chosen, even if its file has changed or is gone."""

@@ -35,7 +35,7 @@ class SinkChecks:
         self._world = world
         self._truth = truth
         self._report = report
-        self._erased = ErasureChecks(world, truth, report)
+        self.erasure = ErasureChecks(world, truth, report)
         self._epochs: dict[str, int] = {}  # by file prefix
         self._told: dict[str, int] = {}  # greatest epoch seen on the disk of each cold node
         self._began_s: dict[str, float] = {}  # by name of the run
@@ -58,7 +58,7 @@ class SinkChecks:
             elif list(self._epochs.values()).count(record.epoch) > 1:
                 self._report("epochs of the sink", f"two runs have epoch {record.epoch}: {self._epochs}")
             self._began_s.setdefault(record.run, self._world.loop.now)
-            self._erased.record(record)
+            self.erasure.record(record)
 
     def file_named(self, node: str, source: Path, path: Path) -> None:
         """Check a file that a cold node has renamed: its run must not be fenced there by a later one.
@@ -67,7 +67,8 @@ class SinkChecks:
         """
         told = self._told[node] = max(self._told.get(node, 0), self._on_disk(node))
         growth, group = self._world.topology.cold_growth, self._world.nodes[node].group
-        if growth is not None and not growth.is_under_way and group >= growth.goal and path.name.endswith(_SUFFIX):
+        is_removed = growth is not None and not growth.is_under_way and group not in growth.goal_groups
+        if is_removed and path.name.endswith(_SUFFIX):
             self._report("removed groups are empty", f"{node} takes {path.name} after its group was removed")
         prefix = path.name.removesuffix(_SUFFIX).rpartition("-")[0]
         epoch = self._epochs.get(prefix)
@@ -77,6 +78,10 @@ class SinkChecks:
             return
         if epoch < told:
             self._report("cold nodes fence stale runs", f"{node} takes {path.name} of epoch {epoch} after epoch {told}")
+
+    def node_is_gone(self, node: str) -> None:
+        """Forget a removed cold node: a later one of its name has an empty folder."""
+        self._told.pop(node, None)
 
     def _on_disk(self, node: str) -> int:
         """Return the epoch on a cold node's disk."""
@@ -104,7 +109,7 @@ class SinkChecks:
             if place not in self._known:
                 self._known.add(place)
                 self._no_wiped_rows(link, read)
-                self._erased.link(link, read, self._world.checks.expiry.horizon(system, self._truth.of(system).version))
+                self.erasure.link(link, read, self._world.checks.expiry.horizon(system, self._truth.of(system).version))
 
     def file_removed(self, node: str, path: Path) -> None:
         """Check a file that a cold node removes: no reader may need it."""
@@ -121,8 +126,8 @@ class SinkChecks:
 
     def _is_erased(self, node: str, path: Path) -> bool:
         """Return whether the file's disk is out of service, and being emptied at an operator's order."""
-        service = self._world.nodes[node].service
         ordinals = [n for its, n in self._world.erased_disks if its == node and path.parent.name == f"disk-{n}"]
+        service = self._world.nodes[node].service if ordinals else None
         return any(service is None or not service.disk_manager.disk(ordinal).readable for ordinal in ordinals)
 
     def no_garbage(self) -> None:
@@ -132,6 +137,11 @@ class SinkChecks:
             for path in node.cold.files() if clean else []:
                 if path.name.endswith(_SUFFIX) and path.name not in self._names:
                     self._report("garbage goes", f"{node.name} still has {path.name}, which no link names")
+        for path, _ in self._world.checks.objects.files(in_use=True):
+            if path.rpartition("/")[2] not in self._names:
+                self._report("no leak remains", f"{path} is left after the scheduled comparison, and no link names it")
+        self._world.checks.objects.all_are_due()
+        self._world.checks.objects.left_groups_are_empty()
 
     # ------------------------------------------------------------ wiped rows
 

@@ -30,7 +30,7 @@ class VersionCacheChecks:
         self._report = report
         owners = [timeline_key(TABLE.encode(), owner.encode(), BUCKETS) for owner in plan.shape.owners]
         own = [run_timeline(BUCKETS), restore_record_timeline(BUCKETS), log_timeline(load_map(BUCKETS))]
-        own.append(notes_timeline(BUCKETS))
+        own += [notes_timeline(BUCKETS), timeline_key(b"_timetier", b"prefixes", BUCKETS)]
         self._timelines = [*owners, *map(system_timeline, range(BUCKETS)), *own]
         self._by_digest: dict[bytes, bytes] = {}
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from . import calls, consensus, deletion, reads, rebalancing, recovery, sink
+from . import calls, consensus, deletion, objects, reads, rebalancing, recovery, sink
 
-BUGS = [*consensus.BUGS, *reads.BUGS, *recovery.BUGS, *sink.BUGS, *deletion.BUGS, *rebalancing.BUGS, *calls.BUGS]
+BUGS = [
+    bug for table in (consensus, reads, recovery, sink, deletion, rebalancing, calls, objects) for bug in table.BUGS
+]
 BY_NAME = {bug.name: bug for bug in BUGS}

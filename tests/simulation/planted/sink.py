@@ -53,7 +53,7 @@ BUGS = [
     Bug(
         "cold node hears a stale run",
         "a cold node takes no file of a run when it has heard of a later one",
-        [Edit("EpochFence._admit", "if epoch < known:", "if False:")],
+        [Edit("check_epoch", "if epoch < known:", "if False:")],
         plans="sinks",
     ),
     Bug(

@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Callable, Coroutine
 from typing import Any
 
+import msgspec
 from timetier.cluster.blocks.block import decode_block
+from timetier.cluster.cold_placement import ObjectPrefix
 from timetier.cluster.datasets.block_source import MAX_PARALLEL_READS, BlockSource
 from timetier.cluster.datasets.live_blocks import LiveBlock, live_blocks, visible_rows
 from timetier.cluster.datasets.overlays import OverlaySettings
 from timetier.cluster.errors import (
     InvalidRequest,
     ProtocolError,
+    TimeTierError,
     Unavailable,
 )
 from timetier.cluster.keys import (
@@ -27,11 +31,12 @@ from timetier.cluster.scripting.effects import Script, Sleep
 from timetier.cluster.scripting.view import View
 from timetier.cluster.sink import script as sink_script
 from timetier.cluster.sink.block_moves import move_blocks
+from timetier.cluster.sink.ownership import check_prefix, claim_prefix, follow_folders
 from timetier.cluster.sink.plan import CutOffs, chosen_cut_offs
 from timetier.cluster.sink.settings import SinkSettings
 
 from ..checks.datasets import Shown
-from ..plan import BUCKETS, TABLE, stream
+from ..plan import BASE_US, BUCKETS, TABLE, stream
 from ..world import World
 
 Change = Callable[[Rebalancing | None], Rebalancing]
@@ -40,6 +45,8 @@ Work = Callable[[Any, Any, Callable[[], None]], Coroutine[Any, Any, None]]
 
 SINK_TIMEOUT_S = 1.0
 ERASE_WITHIN_S = 60.0  # shortens no grace; later runs continue the round of a purge that they have fenced
+POLL_S = 0.02
+MOVER_RUNS = 5  # after an order to change the store
 
 
 class Jobs:
@@ -76,20 +83,26 @@ class Jobs:
 
     # ------------------------------------------------------------ the sink
 
-    def run_sink(self, name: str, killed_after_s: float = 0.0, *, purge: bool = False) -> None:
-        """Run the sink once; kill it after some time, unless that is 0. Its report is added to `sink_reports`."""
-        self._start(name, lambda store, random, _: self._sink(store, name, random, purge), killed_after_s)
+    def run_sink(self, name: str, killed_after_s: float = 0.0, *, purge: bool = False, days_on: int = 0) -> None:
+        """Run the sink once; kill it after some time, unless that is 0. Its report is added to `sink_reports`.
 
-    async def _sink(self, store: Any, name: str, random: Any, purge: bool) -> None:
+        `days_on`: as if it were that much later, but without erasure, which would find leaked files by itself.
+        """
+        self._start(name, lambda store, random, _: self._sink(store, name, random, purge, days_on), killed_after_s)
+
+    async def _sink(self, store: Any, name: str, random: Any, purge: bool, days_on: int) -> None:
         world = self._world
-        now_us = world.wall_us(name)
+        now_us = world.wall_us(name) + days_on * 86_400_000_000
+        within_s = 0.0 if days_on else ERASE_WITHIN_S
         policy = world.topology.tables[TABLE]
+        if days_on:  # retention rightly objects to such a clock
+            policy = msgspec.structs.replace(policy, retention=0)
         cut_offs = chosen_cut_offs(policy, now_us, before=None, by_event_time=False)
         settings = self._sink_settings(random)
         longest_wait = CutOffs(cut_offs.event_before - 1_000_000, cut_offs.written_before - 1_000_000)
         task = sink_script.TableSink(TABLE.encode(), policy, cut_offs, longest_wait)
         script = sink_script.sink(
-            store.view, [task], run=name, now_us=now_us, settings=settings, erase_within_s=ERASE_WITHIN_S, purge=purge
+            store.view, [task], run=name, now_us=now_us, settings=settings, erase_within_s=within_s, purge=purge
         )
         report = await drive(script, store.carrier)
         world.trace.note(name, f"ends: {report.to_json()}")
@@ -164,16 +177,95 @@ class Jobs:
     def move_blocks(self, name: str, killed_after_s: float = 0.0) -> None:
         """Move blocks between cold groups once; kill that after some time, unless that is 0."""
 
+        self._start(name, lambda store, random, _: self._move_blocks(store, name, random), killed_after_s)
+
+    async def _move_blocks(self, store: Any, name: str, random: Any) -> None:
+        growth = store.view.routing.topology.cold_growth
+        now_us, settings = self._world.wall_us(name), self._sink_settings(random)
+        report = await drive(move_blocks(store.view, run=name, now_us=now_us, settings=settings), store.carrier)
+        self._world.trace.note(name, f"ends: {report}")
+        if report.is_done and growth is not None:
+            self._world.finish_cold(growth.version)
+        self._world.checks.all_links()
+
+    # ------------------------------------------------------------ object stores
+
+    def change_store(self, name: str, url: str, groups: int, killed_after_s: float = 0.0) -> None:
+        """Move the cold tier to a prefix, or to disks if `url` is "", as `timetier scale` and the block mover do."""
+        world, prefix = self._world, ObjectPrefix(url) if url else None
+        try:
+            world.admit_cold(groups, prefix)
+        except InvalidRequest as error:
+            world.trace.note(name, f"gives up: {error}")
+            return
+        start = next(one.start for one in world.topology.placements if one.prefix == prefix)
+
         async def work(store: Any, random: Any, _: Callable[[], None]) -> None:
-            growth = self._world.topology.cold_growth
-            now_us, settings = self._world.wall_us(name), self._sink_settings(random)
-            report = await drive(move_blocks(store.view, run=name, now_us=now_us, settings=settings), store.carrier)
-            self._world.trace.note(name, f"ends: {report}")
-            if report.is_done and growth is not None:
-                self._world.finish_cold(growth.version)
-            self._world.checks.all_links()
+            await until(lambda: all(node.service is not None for node in world.nodes.values() if node.tier == "cold"))
+            try:
+                if url:
+                    await drive(check_prefix(store.view, self._sink_settings(random), start), store.carrier)
+            except Unavailable as error:
+                world.trace.note(name, f"gives up: {error}")
+                return
+            world.change_cold(lambda _: world.topology.moving_cold(groups, prefix))
+            ordered = world.topology.cold_growth
+            await until(lambda: store.view.routing.topology.epoch == world.topology.epoch)
+            for number in range(MOVER_RUNS):
+                if ordered is None or not ordered.is_under_way or world.topology.cold_growth != ordered:
+                    return
+                await self._move_blocks(store, f"{name}-{number}", random)
+                await asyncio.sleep(world.checks.sinks.grace_s / 2)
 
         self._start(name, work, killed_after_s)
+
+    def claim(self, name: str, *, adopt: bool = False, then: Callable[[], None] = lambda: None) -> None:
+        """Claim the cluster's prefix as `timetier up` does, or as `timetier adopt`. `then`: called on success."""
+
+        async def work(store: Any, random: Any, _: Callable[[], None]) -> None:
+            view, settings = store.view, self._sink_settings(random)
+            try:
+                if adopt:
+                    await drive(claim_prefix(view, settings, 0, adopt=True), store.carrier)
+                else:
+                    await drive(check_prefix(view, settings, 0), store.carrier)
+                then()
+            except TimeTierError as error:
+                self._world.trace.note(name, f"gives up: {error}")
+
+        self._start(name, work)
+
+    def follow_folders(self, name: str) -> None:
+        """Record the stamp of a new folder, like the Router."""
+
+        async def work(store: Any, random: Any, _: Callable[[], None]) -> None:
+            while self._world.has_new_folder:
+                await asyncio.sleep(10 * POLL_S)
+                with contextlib.suppress(Unavailable):
+                    if await drive(follow_folders(store.view, self._sink_settings(random)), store.carrier):
+                        self._world.has_new_folder = False
+
+        self._world.has_new_folder = True
+        self._start(name, work, counts=False)
+
+    def write_old_items(self, name: str) -> None:
+        """Write items that no history has, enough for some files."""
+
+        async def work(store: Any, random: Any, _: Callable[[], None]) -> None:
+            shape = self._world.plan.shape
+            items = [(shape.owners[0], BASE_US + n * shape.window_us, random.randbytes(900)) for n in range(5)]
+            with contextlib.suppress(TimeTierError):
+                await store.table(TABLE).put_many(items)
+
+        self._start(name, work)
+
+    def supervise(self, name: str, steps: Coroutine[Any, Any, None]) -> None:
+        """Run a process that starts others and waits for them."""
+        self._start(name, lambda *_: steps)
+
+    async def idle(self) -> None:
+        """Wait until all jobs have ended."""
+        await until(lambda: not self.running)
 
     # ------------------------------------------------------------ cold datasets
 
@@ -212,6 +304,12 @@ class Jobs:
         self._world.trace.note(name, f"has a dataset of {len(rows)} rows in {len(blocks)} blocks")
         checks.check(name, began, taken, rows)
         return True
+
+
+async def until(holds: Callable[[], bool]) -> None:
+    """Wait until a condition holds."""
+    while not holds():  # noqa: ASYNC110  (time is virtual, and nothing announces the change)
+        await asyncio.sleep(POLL_S)
 
 
 def _no_thread(_: Any) -> Any:

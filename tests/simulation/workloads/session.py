@@ -425,6 +425,7 @@ class Session:
 
     def _failed(self, operation: Operation, error: TimeTierError) -> Result:
         self.refused += 1
+        self._world.checks.objects.call_failed(operation, error)
         if not isinstance(error, Unavailable):
             self._world.report(
                 "errors say what happened",
