@@ -31,6 +31,7 @@ class Mover(BucketMover):
         self._connecting = asyncio.Lock()
         self._growth = self._began = self._mover = None
         self._reason = ""
+        self._logged_tenths = -1
 
 
 def test_a_state_that_is_published_late_does_not_hide_an_order() -> None:
