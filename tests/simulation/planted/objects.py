@@ -42,6 +42,7 @@ BUGS = [
         "files that have turned up late are looked for on a schedule",
         [Edit("GarbageCollector._may_have_leaks", "return is_due and", "return False and")],
         plans="objects",
+        schedule="test_a_put_in_doubt_is_looked_for_once_and_any_other_leak_weekly",
     ),
     Bug(
         "object removed in the wrong folder",
