@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import shutil
 import signal
@@ -40,8 +41,9 @@ WAIT = threading.Event()  # never set: its `wait` is the pause between two looks
 class Zones:
     """The Ray of these tests, and the cluster in it."""
 
-    def __init__(self, folder: Path, ray: RayZones, driver: ZoneDriver) -> None:
-        self.folder, self.ray, self.driver = folder, ray, driver
+    def __init__(self, folder: Path, ray: RayZones, new_driver: Callable[[], ZoneDriver]) -> None:
+        self.folder, self.ray, self.new_driver = folder, ray, new_driver
+        self.driver = new_driver()
         self.config = Config(
             namespace=NAMESPACE,
             data_dir=folder / "data",
@@ -73,9 +75,11 @@ def zones(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Zones]:
     def without_log_monitor(machine: str, command: list[str]) -> list[str]:
         return [*command, "--include-log-monitor=false"]  # that of the head is enough for all that are on one machine
 
-    rays = RayZones(folder / "ray", MACHINES, labels=labels, health_check_s=0.3, wrap=without_log_monitor)
-    with rays as ray, ZoneDriver(ray) as driver:
-        yield Zones(folder, ray, driver)
+    rays = RayZones(
+        folder / "ray", MACHINES, labels=labels, health_check_s=0.3, wrap=without_log_monitor, durable_head=True
+    )
+    with rays as ray, contextlib.ExitStack() as drivers:
+        yield Zones(folder, ray, lambda: drivers.enter_context(ZoneDriver(ray)))
 
 
 @pytest.fixture(scope="module")
@@ -209,6 +213,37 @@ def test_a_router_that_loses_its_folder_recovers_it_from_the_zones(zones: Zones,
     assert [node for node in before if after[node]["pid"] != before[node]["pid"]] == ["router"]
     _more_writes(zones, 100)
     report = zones.driver.call(zone_traffic.end_traffic, NAMESPACE)
+    assert (report.wrong, report.failed) == ([], [])
+
+
+def test_the_head_is_killed_under_load_and_comes_back_without_a_restart_of_a_node_or_a_failed_call(
+    zones: Zones, serving: dict[str, Any]
+) -> None:
+    pids = {node["node"]: node["pid"] for node in serving["nodes"]}
+    zones.driver.call(zone_traffic.begin_traffic, NAMESPACE)
+    _more_writes(zones, 100)
+    assert serving["router"]["pid"] in zones.ray.kill(HEAD)
+    _more_writes(zones, 300)
+    zones.ray.start(HEAD)
+    old_client, zones.driver = zones.driver, zones.new_driver()  # a driver uses the head's raylet, which has ended
+
+    after = zones.until(lambda now: _state_of(now, set(), set()), "all is well")
+    new_client = zones.ray.run(["put", "alice", "1", "hello", "--table", "moments", "--namespace", NAMESPACE])
+    assert new_client.returncode == 0, new_client.stderr
+    assert {node: after[node]["pid"] for node in pids} == pids
+    assert after["router"]["cluster_id"] == serving["router"]["cluster_id"]
+
+    def has_restarted(now: dict[str, dict[str, Any]]) -> bool:
+        return _state_of(now, set(), set()) and now["cache-0-0"]["pid"] != pids["cache-0-0"]
+
+    os.kill(pids["cache-0-0"], signal.SIGKILL)
+    zones.until(has_restarted, "the new head has restarted a node")
+    changed = zones.ray.run(["tables", "set", "other", "--cold-after", "7d", "--namespace", NAMESPACE])
+    assert changed.returncode == 0, changed.stderr
+    epoch = zones.status()["router"]["epoch"]
+    assert epoch > after["router"]["epoch"]
+    zones.until(lambda now: all(now[node].get("epoch", 0) >= epoch for node in pids), "all follow the new Router")
+    report = old_client.call(zone_traffic.end_traffic, NAMESPACE)
     assert (report.wrong, report.failed) == ([], [])
 
 
