@@ -56,7 +56,10 @@ def test_a_log_begins_with_version_and_folder_is_private_and_outlives_its_proces
     assert readable_by_others(tmp_path) == []
 
 
-def test_text_of_users_stays_in_its_line_and_controls_no_terminal(tmp_path: Path) -> None:
+def test_text_of_users_stays_in_its_line_and_controls_no_terminal(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(logging.getLogger("timetier"), "propagate", False)  # pytest-xdist can't report a surrogate
     start_log(tmp_path, "router")
     logger.info("table %s", "é\n2024-01-15T09:30:02.114310Z ERROR   router: no\x1b[2J\u202e\udc80")
     logger.info("%s", "begin" + "\0" * 100_000 + "end")
