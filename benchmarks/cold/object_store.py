@@ -18,7 +18,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import count, islice
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 from unittest import mock
 
 from timetier.cluster.client.store import AsyncStore
@@ -170,7 +170,7 @@ class _Run:
         began = time.perf_counter()
         feed = await self._table.feed(owners, limit=_PAGE)
         took = time.perf_counter() - began
-        _check(((item.owner, item.timestamp, item.value) for item in feed.items), _PAGE)
+        _check(((cast("bytes", item.owner), item.timestamp, item.value) for item in feed.items), _PAGE)
         return took
 
     def _followed(self) -> list[bytes]:

@@ -88,7 +88,6 @@ def shell(
         made = Shell(local_ray.address, tmp_path_factory.mktemp("objects"), minio.new_url(), proxy)
         config = {
             "buckets": 64,
-            "storage": {"replicas": 1},
             "cache": {"block_cache_mb": 0},
             "cold": {"url": made.url, "endpoint": proxy.endpoint, "region": minio.region, "block_cache_mb": 0},
             "default_table": {"timestamp_unit": "us"},

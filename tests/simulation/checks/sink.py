@@ -137,9 +137,9 @@ class SinkChecks:
             for path in node.cold.files() if clean else []:
                 if path.name.endswith(_SUFFIX) and path.name not in self._names:
                     self._report("garbage goes", f"{node.name} still has {path.name}, which no link names")
-        for path, _ in self._world.checks.objects.files(in_use=True):
-            if path.rpartition("/")[2] not in self._names:
-                self._report("no leak remains", f"{path} is left after the scheduled comparison, and no link names it")
+        for key, _ in self._world.checks.objects.files(in_use=True):
+            if key.rpartition("/")[2] not in self._names:
+                self._report("no leak remains", f"{key} is left after the scheduled comparison, and no link names it")
         self._world.checks.objects.all_are_due()
         self._world.checks.objects.left_groups_are_empty()
 
