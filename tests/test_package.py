@@ -25,6 +25,7 @@ PURE_FOLDERS = ("cluster/replica", "cluster/scaling", "cluster/sink")
 
 IMPORTS_BY_NAME = {
     "__init__.py": "public names, when they are first used",
+    "cluster/objects/cloud.py": "none: it looks whether the optional client is installed",
     "cluster/support/native_code.py": "the optional modules in C",
 }
 """The only files that may import a module by its name in a string, which the contracts can't see, and what for."""
@@ -168,7 +169,7 @@ def test_a_storage_node_imports_only_what_it_needs() -> None:
     folders = {name.split(".")[2] for name in modules if name.startswith("timetier.cluster.") and name.count(".") > 2}
     assert folders <= {
         *("blocks", "cache", "replica", "storage"),
-        *("carriers", "config", "logs", "messages", "scripting", "static_map", "support"),
+        *("carriers", "config", "logs", "messages", "objects", "scripting", "static_map", "support"),
     }
 
 

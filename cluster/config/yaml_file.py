@@ -30,6 +30,7 @@ TAG = "\0"
 """Begins the name of each alternative form of a field. Places of errors contain these names; YAML can't."""
 
 _MAY_BE_SECRET = re.compile(r"cold\.\w*(ur[il]|endpoint|region|key|secret|token|password|credential).*", re.IGNORECASE)
+_WITH_STORE = ("cold", "backup")
 
 FieldPath = tuple[str | int, ...]
 
@@ -158,7 +159,10 @@ def _describe(document: ConfigDocument, model: type[BaseModel], problem: dict[st
     expected = f"write {_expected(info)} ({info.description})" if info else message
     if kind == "missing":
         return f"{document.at(place)}: {_dotted(place)} is missing: {expected}"
-    value = "***" if _MAY_BE_SECRET.fullmatch(_dotted(place)) else _shown(document.value(place, problem["input"]))
+    # An unknown key in a section that names a store may be an attempt to give it credentials.
+    is_stray = kind == "extra_forbidden" and place[0] in _WITH_STORE and not isinstance(problem["input"], int | float)
+    is_hidden = is_stray or _MAY_BE_SECRET.fullmatch(_dotted(place))
+    value = "***" if is_hidden else _shown(document.value(place, problem["input"]))
     subject = f"{document.at(place)}: {_dotted(place)} = {value}: "
     if kind == "extra_forbidden":
         return subject + _unknown_field(model, place)

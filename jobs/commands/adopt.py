@@ -26,7 +26,8 @@ def adopt(yes: bool, cluster: ClusterOptions) -> None:
 
     Only the owner of a prefix in an object store writes and removes there. A cluster whose data folders were copied,
     moved or put back only reads. Adopt the prefix if this cluster replaces the owner for good: its sink then removes
-    every cold file there that it has no link to. To keep both clusters, use `timetier scale --cold-url` instead.
+    every file in the folders of its cold groups that it has no link to. To keep both clusters, use `timetier scale
+    --cold-url` instead.
     """
     if cluster.as_json and not yes:
         raise click.UsageError("--json requires --yes")
@@ -42,8 +43,10 @@ def adopt(yes: bool, cluster: ClusterOptions) -> None:
         show({"url": url, "adopted": False}, f"this cluster already owns {url}", as_json=cluster.as_json)
         return
     note(
-        "Once it does, its sink removes every cold file there that this cluster has no link to: all of them, if it is "
-        "a new cluster. The former owner then loses these items, and so do backups that only reference the files."
+        "Once it does, its sink removes every file in the folders of its cold groups that it has no link to: all, if "
+        "it is a new cluster. The former owner then loses these items, and so do backups that only reference the "
+        "files. A folder group-G/ whose G is no cold group in `timetier status` is never removed or erased: remove it "
+        "by hand."
     )
     if not yes:
         click.confirm(f"adopt {url}?", abort=True, err=True)

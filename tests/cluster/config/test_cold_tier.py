@@ -40,9 +40,12 @@ def test_a_prefix_has_one_form(url: str, tmp_path: Path) -> None:
         ("endpoint", "https://KEY:hush@host"),
         ("endpoint", "hush:9000"),
         ("secret_access_key", "hush"),
+        ("access-key", "hush"),
+        ("sas", "hush"),
+        ("auth", {"secret_access_key": "hush"}),
     ],
 )
-def test_a_bad_value_is_refused_and_not_repeated(key: str, value: str, tmp_path: Path) -> None:
+def test_a_bad_value_is_refused_and_not_repeated(key: str, value: object, tmp_path: Path) -> None:
     values = {"url": "s3://bucket", key: value}
     with pytest.raises(ConfigError, match=rf"cluster\.yaml:1: cold\.{key} = \*\*\*: ") as raised:
         loaded(tmp_path, f"cold: {values}")
