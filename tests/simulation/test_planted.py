@@ -43,6 +43,7 @@ def test_bugs_have_distinct_names() -> None:
 
 
 @pytest.mark.parametrize("bug", BUGS, ids=lambda bug: bug.name)
+@pytest.mark.long
 def test_every_bug_can_be_planted_and_is_taken_back(bug: Bug) -> None:
     assert bug.plans in PLANS
     with bug.planted():

@@ -93,6 +93,7 @@ def test_seeds_that_have_found_a_fault_violate_nothing(plans: str, seed: int) ->
     assert run_plan(PLANS[plans](seed)).violations == []
 
 
+@pytest.mark.long
 def test_seeds_differ() -> None:
     assert run_plan(make_plan(1, 30)).digest != run_plan(make_plan(2, 30)).digest
 

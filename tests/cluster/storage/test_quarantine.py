@@ -341,6 +341,7 @@ def test_a_chore_of_no_timeline_is_suspended_alone(
 
 @pytest.mark.parametrize("is_proposer", [False, True], ids=["peer", "proposer"])
 @pytest.mark.parametrize(("owner", "name"), [(Acceptor, "accept"), (Acceptor, "choose"), (Maintenance, "tail_is_long")])
+@pytest.mark.long
 def test_an_entry_that_fails_in_one_replica_is_decided_by_the_others(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, owner: Any, name: str, is_proposer: bool
 ) -> None:

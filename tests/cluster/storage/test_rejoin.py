@@ -121,6 +121,7 @@ async def rejoins(cluster: StorageCluster, writer: Writer, *, incarnation: int) 
     return service
 
 
+@pytest.mark.long
 def test_a_wiped_replica_copies_everything_from_its_peers_and_votes_again(tmp_path: Path) -> None:
     async def run() -> None:
         async with StorageCluster(tmp_path, CONFIG) as cluster:

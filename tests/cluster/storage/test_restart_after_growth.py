@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
+import pytest
 from clusters.rebalancing_cluster import RebalancingCluster
 from timetier.cluster.keys import bucket_of, item_key
 from timetier.cluster.messages import AskVersions, Versions, unpack_i64
 
 
+@pytest.mark.long
 def test_a_restarted_replica_answers_before_anything_is_written(tmp_path: Path) -> None:
     async def body() -> None:
         async with RebalancingCluster(tmp_path) as cluster:

@@ -106,6 +106,7 @@ def test_a_database_without_a_ledger_is_compacted_once(tmp_path: Path, content: 
     engine.close()
 
 
+@pytest.mark.long
 def test_a_compaction_that_meets_damage_raises_although_rocksdict_does_not(tmp_path: Path) -> None:
     engine = engine_in(tmp_path)
     keys = fill(engine, 1, 100, 5_000)

@@ -512,6 +512,7 @@ def test_an_interrupted_command_ends_with_130(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+@pytest.mark.long
 def test_an_interrupted_demonstration_leaves_nothing_behind(number: signal.Signals) -> None:
     # A socket's path is short, so pytest's folder can't be the one for temporary files.
     with tempfile.TemporaryDirectory(prefix="tt", dir="/tmp") as scratch:

@@ -7,6 +7,7 @@ import shutil
 from pathlib import Path
 from typing import Any
 
+import pytest
 from clusters.storage_cluster import BUCKETS, StorageCluster
 from support.waiting import wait_for
 from timetier.cluster.keys import timeline_key
@@ -24,6 +25,7 @@ def text_of(cluster: StorageCluster) -> str:
     return status_text({"namespace": "test", "state": "degraded", "router": router, "nodes": nodes})
 
 
+@pytest.mark.long
 def test_status_shows_a_learner_with_what_it_waits_for_and_how_far_it_is(tmp_path: Path) -> None:
     async def body() -> None:
         async with StorageCluster(tmp_path) as cluster:
