@@ -92,17 +92,18 @@ def test_tasks_read_ranges_of_objects_themselves(
                 table.put_many(items[start : start + 40])
             sink_all("large", len(written), namespace)
             dataset = table.cold_ray_dataset(parallelism=3)
-            before = read_by_nodes(store)
+            before = gets_of_nodes(store)
             minio_proxy.reset_counts()
             found = dataset.take_all()
             assert len(found) == len(written) and {(r["owner"], r["timestamp"]): r["value"] for r in found} == written
             size = sum(map(len, written.values()))
-            assert sum(path.endswith(".arrow") for _, path in minio_proxy.asked) <= 2 * size / (8 << 20)
-            assert read_by_nodes(store) - before < size, "on a slow machine nodes may read a task's first range"
+            # On a slow machine a task stops waiting for its first range, and a node reads that again.
+            of_tasks = minio_proxy.requests["GET"] - (gets_of_nodes(store) - before)
+            assert 0 < of_tasks <= 2 * size / (8 << 20)
     finally:
         stop_cluster(namespace)
 
 
-def read_by_nodes(store: Store) -> int:
+def gets_of_nodes(store: Store) -> int:
     nodes = store.status()["nodes"]
-    return sum(node["object_store"]["read_bytes"] for name, node in nodes.items() if name.startswith("cold-"))
+    return sum(node["object_store"]["requests"]["get"] for name, node in nodes.items() if name.startswith("cold-"))

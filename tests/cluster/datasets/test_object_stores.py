@@ -27,6 +27,7 @@ from timetier.cluster.datasets.dataset import open_dataset
 from timetier.cluster.datasets.overlays import OverlaySettings
 from timetier.cluster.datasets.table_data import LiveData, live_data_of
 from timetier.cluster.errors import Corrupt, Unavailable
+from timetier.cluster.objects import guarded
 from timetier.cluster.objects.cloud import open_store
 from timetier.cluster.objects.store import STORE_REASON, file_key
 from timetier.cluster.scripting.drive import drive
@@ -42,7 +43,8 @@ Rows = dict[tuple[bytes, int], bytes]
 
 @pytest.fixture(autouse=True)
 def _patient(monkeypatch: pytest.MonkeyPatch) -> None:
-    """On a slow machine, too, the first request decides who reads."""
+    """On a slow machine, too, the first request decides who reads, and no node repeats a GET."""
+    monkeypatch.setattr(guarded, "_LATE_S", 300.0)
     monkeypatch.setattr(direct_reads, "TRIAL_WAIT_S", 300.0)
 
 
@@ -200,11 +202,11 @@ class RealStore:
         self.ranges = 20_000 * len(items) / RANGE_BYTES
 
     def scan(self) -> tuple[int, int]:
-        """Read and compare all rows. Return the number of requests of the reader, and of the nodes."""
+        """Read and compare all rows. Return the number of requests of the reader, and of GETs of the nodes."""
         self.of_nodes.reset_counts()
         self.of_readers.reset_counts()
         assert rows_of(self.tiers.table().cold_dataset()) == self.rows
-        return self.of_readers.requests.total(), self.of_nodes.requests.total()
+        return self.of_readers.requests.total(), self.of_nodes.requests["GET"]
 
 
 @pytest.fixture(scope="module")
