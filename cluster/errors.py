@@ -80,6 +80,14 @@ class TooLarge(Rejected):
     limit: int = -1
 
 
+class Unauthorized(Rejected):
+    """A gateway got no token, or one that is unknown, revoked or expired."""
+
+
+class Forbidden(Rejected):
+    """The token is valid, but not for this table, owner or verb."""
+
+
 class ConfigError(Rejected):
     """A configuration file can't be used; the message names file, field, value and remedy."""
 

@@ -1,0 +1,1 @@
+"""The HTTP gateway: a server around one `AsyncStore`. Tokens: `rights.py`, `tokens.py`, `verdicts.py`, `scoped.py`."""
