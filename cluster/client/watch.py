@@ -16,67 +16,33 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
-import threading
-from collections import deque
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
-from itertools import islice
-from numbers import Real
-from types import TracebackType
-from typing import Any, Literal, NamedTuple, Self
+from collections.abc import Mapping, Sequence
 
 from ..blocks.link import HORIZON_PREFIX, RECORDS_AT
 from ..erasures import bound_position, span_of
-from ..errors import InvalidRequest, TooLarge, Unavailable
-from ..keys import MAX_BATCH_ITEMS, MIN_TIMESTAMP, bucket_of, item_key, split_item_key, system_timeline, timestamp_floor
+from ..errors import Unavailable
+from ..keys import MIN_TIMESTAMP, bucket_of, item_key, split_item_key, system_timeline, timestamp_floor
 from ..messages import DELETE, ERASE, WIPE, WatchedEntry
 from ..scripting.drive import drive
 from ..scripting.view import View
-from ..support.formatting import seconds
-from . import arguments
+from .changes import BaseWatch
+from .changes import Change as Change
+from .changes import Kind as Kind
+from .changes import OwnersLike as OwnersLike
+from .changes import checked_timeout as checked_timeout
+from .changes import watched_timelines as watched_timelines
 from .current_versions import CurrentVersions, current_versions
 from .store_interface import TableStore, check_loop
 from .subscriptions import Subscriptions, WatchBuffer, WatchCursor, subscriptions_of
 from .transport.batch import WORK_TIMEOUT_FACTOR
 from .transport.read_requests import ReadQueries
-from .watch_marks import NO_CLUSTER, WatchMark, marked_by_this_cluster
+from .watch_marks import WatchMark, marked_by_this_cluster
 
 PAGE_ITEMS = 1_000
 STEPS_PER_TURN = 50  # after this many steps without a wait, the watch yields to other tasks
 FRESH_S = 1.0  # age at which horizons are read again, for entries that a slow reader has not taken yet
-LONGEST_TIMEOUT_S = 1e9  # a longer time-out counts as none
 OUTAGE_PAUSE_S = 0.5  # after a read of horizons has failed
 _NO_ITEMS = timestamp_floor(MIN_TIMESTAMP)  # a page below it is empty, but has the timeline's version
-
-Kind = Literal["put", "delete", "clear", "clear_range", "restart"]
-OwnersLike = str | bytes | Iterable[str | bytes]
-
-
-class Change(NamedTuple):
-    """One change of a timeline, as returned by `Table.watch`.
-
-    `owner`: as it was passed to `watch`. `version`: of the timeline after this change. `kind` is one of:
-
-    * "put": the item with `timestamp`, `id` and `value` was written, or replaced.
-    * "delete": the item with `timestamp` and `id` was deleted, if it existed.
-    * "clear": the whole timeline was deleted.
-    * "clear_range": all items from (`timestamp`, `id`) up to but not including `end` were deleted. `end` is also a pair
-      of timestamp and id, or None for no upper bound.
-    * "restart": forget what you know of this timeline. Its items follow as "put", maybe mixed with new changes. With
-      the next `is_last` you have all of them.
-
-    Fields that a kind does not name mean nothing. `written_us`: when the change was written, in microseconds since
-    1970; 0 for a restart. `is_last`: no further change has this version, so a watch can resume after it.
-    """
-
-    owner: str | bytes
-    version: int
-    kind: Kind
-    timestamp: int
-    id: bytes
-    value: bytes
-    written_us: int = 0
-    is_last: bool = True
-    end: tuple[int, bytes] | None = None
 
 
 class _Reread:
@@ -96,11 +62,8 @@ class _Reread:
         self.held: Change | None = None
 
 
-class AsyncWatch:
-    """An asynchronous iterator over the changes of some timelines, see `AsyncTable.watch`.
-
-    A step that is cancelled, for example by a time-out, loses nothing: the next one returns the same change.
-    """
+class AsyncWatch(BaseWatch):
+    """An asynchronous iterator over the changes of some timelines, see `AsyncTable.watch`."""
 
     def __init__(
         self,
@@ -109,47 +72,16 @@ class AsyncWatch:
         starts: Mapping[bytes, WatchMark | None],
         timeout_s: float | None = None,
     ) -> None:
-        """`timelines`: the owner of each, as the caller wrote it. `starts`: see `watch_marks.starts_of`."""
+        super().__init__(timelines, starts, timeout_s)
         self._store = store
-        self._owners = timelines
-        self._starts = starts
-        self._timeout_s = timeout_s
         self._subscriptions: Subscriptions | None = None  # None until the watch has started
-        self._loop: asyncio.AbstractEventLoop | None = None
         self._buffer = WatchBuffer()
         self._cursors: list[WatchCursor] = []
-        self._delivered: dict[bytes, int] = {}  # version up to which all changes were returned
-        self._without_version: set[bytes] = set()  # timelines whose copy at the reader matches no version here
-        self._pending: deque[tuple[bytes, Change]] = deque()  # ready to be returned
         self._rereads: dict[bytes, _Reread] = {}  # by timeline
         self._unread: dict[bytes, _Reread] = {}  # those with pages left to read, in this order
         self._turns_before_page = 0  # cursors to serve before the next page is read
         self._steps = 0
         self._fresh_until = math.inf
-        self._reading: asyncio.Task[None] | None = None
-        self._step_lock = asyncio.Lock()
-        self._delivery_lock = threading.Lock()
-
-    @property
-    def marks(self) -> dict[str | bytes, str]:
-        """For each owner, the mark up to which all changes were returned. Pass it as `after` to resume from here.
-
-        It includes the change that was returned last, so save it once you have processed that change. It is empty until
-        the watch has started.
-        """
-        cluster = self._store.view.routing.topology.cluster_id
-        with self._delivery_lock:
-            return {
-                self._owners[timeline]: str(
-                    WatchMark(version, NO_CLUSTER if timeline in self._without_version else cluster)
-                )
-                for timeline, version in self._delivered.items()
-            }
-
-    @property
-    def versions(self) -> dict[str | bytes, int]:
-        """The versions in `marks`. They work as `after` too, but don't say which cluster issued them."""
-        return {self._owners[timeline]: version for timeline, version in self._delivered.items()}
 
     @property
     def is_over(self) -> bool:
@@ -176,6 +108,7 @@ class AsyncWatch:
                 cursor.has_gap = True
                 self._buffer.wake(cursor)
             self._cursors.append(cursor)
+        self._cluster = self._store.view.routing.topology.cluster_id
         self._delivered = {cursor.timeline: cursor.position for cursor in self._cursors}
         self._loop = asyncio.get_running_loop()
         self._subscriptions = subscriptions_of(self._store)
@@ -192,31 +125,6 @@ class AsyncWatch:
             found = await self._store.read_all_pages(queries)
             current.versions.update(zip(others, found.versions, strict=True))
         return current
-
-    def __aiter__(self) -> Self:
-        return self
-
-    async def __anext__(self) -> Change:
-        while (change := self.take()) is None:
-            if not await self.wait():
-                raise StopAsyncIteration
-        return change
-
-    def take(self) -> Change | None:
-        """Return the next change if one is ready, else None. Any thread may call this.
-
-        A change counts as delivered only when it is taken, so a thread that abandons its `wait` loses nothing.
-        """
-        with self._delivery_lock:
-            if not self._pending or self.is_over:
-                return None
-            timeline, change = self._pending.popleft()
-            if change.is_last:
-                self._delivered[timeline] = change.version
-                self._without_version.discard(timeline)
-            elif change.kind == "restart":
-                self._without_version.add(timeline)
-            return change
 
     async def wait(self) -> bool:
         """Wait until there is a change to take; return False if the watch is over. Raises TimeoutError."""
@@ -254,29 +162,8 @@ class AsyncWatch:
             if not self._unread:
                 await self._wait_until(deadline, buffer.wait())
 
-    async def _read(self, read: Callable[[], Coroutine[Any, Any, None]], deadline: float | None) -> None:
-        """Wait for the read in progress, or else start `read` and wait for it. Raises its error.
-
-        The read continues if the wait ends first: otherwise a watch whose time-out is shorter than a read would never
-        advance.
-        """
-        if self._reading is None:
-            self._reading = asyncio.get_running_loop().create_task(read())
-            self._reading.add_done_callback(lambda task: task.cancelled() or task.exception())  # maybe never awaited
-        reading = self._reading
-        if not reading.done():
-            await self._wait_until(deadline, asyncio.wait([reading]))
-        self._reading = None
+    def _note_read(self) -> None:
         self._fresh_until = self._store.view.now() + FRESH_S
-        if not self.is_over:
-            reading.result()
-
-    async def _wait_until(self, deadline: float | None, waiting: Awaitable[object]) -> None:
-        try:
-            async with asyncio.timeout_at(deadline):
-                await waiting
-        except TimeoutError:
-            raise TimeoutError(f"no change within {seconds(self._timeout_s or 0)}; the watch can go on") from None
 
     # ------------------------------------------------------------ the log
 
@@ -386,15 +273,6 @@ class AsyncWatch:
         if self._subscriptions is not None:
             self._subscriptions.leave(self._cursors)
 
-    async def __aenter__(self) -> Self:
-        await self.begin()
-        return self
-
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
-        await self.aclose()
-
     def __del__(self) -> None:
         # An `async for` that was left by `break` does not close its iterator.
         subscriptions, loop = self._subscriptions, self._loop
@@ -448,31 +326,3 @@ def _changes_of(owner: str | bytes, entry: WatchedEntry, horizon: int) -> list[C
     if changes:
         changes[-1] = changes[-1]._replace(is_last=True)
     return changes
-
-
-def watched_timelines(table: bytes, buckets: int, owners: OwnersLike) -> dict[bytes, str | bytes]:
-    """Return the timelines to watch, with the owner of each as it was given. Raises InvalidRequest or TooLarge."""
-    if isinstance(owners, (str, bytes)):
-        owners = [owners]
-    try:
-        each = iter(owners)
-    except TypeError:
-        raise InvalidRequest(f"owners={owners!r} is a {type(owners).__name__}: pass an owner, or a list") from None
-    asked = list(islice(each, MAX_BATCH_ITEMS + 1))
-    if not asked:
-        raise InvalidRequest("owners is empty: pass at least one")
-    if len(asked) > MAX_BATCH_ITEMS:
-        raise TooLarge(f"owners has more than {MAX_BATCH_ITEMS} elements: use several watches", limit=MAX_BATCH_ITEMS)
-    timelines: dict[bytes, str | bytes] = {}
-    for owner in asked:
-        timelines.setdefault(arguments.timeline_of(table, owner, buckets), owner)
-    return timelines
-
-
-def checked_timeout(timeout_s: float | None) -> float | None:
-    """Return the time-out of a step in seconds, None for none. Raises InvalidRequest."""
-    if timeout_s is None:
-        return None
-    if isinstance(timeout_s, bool) or not isinstance(timeout_s, Real) or not timeout_s >= 0:
-        raise InvalidRequest(f"timeout_s={timeout_s!r}: pass seconds, 0 or more, or None to wait forever")
-    return None if timeout_s > LONGEST_TIMEOUT_S else float(timeout_s)
