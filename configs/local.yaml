@@ -118,6 +118,19 @@ dashboard:                    # web pages for operators: `timetier dashboard`
   host: 127.0.0.1             # address at which it listens; 0.0.0.0 = all; it always needs its token
   port: 8270                  # if it is in use, another one is taken
 
+gateway:                      # HTTP for applications; every request needs a token: `timetier token create`
+  count: 1                    # gateways in each zone; 0 = none
+  host: 127.0.0.1             # address at which they listen; 0.0.0.0 = all; other addresses than loopback need TLS
+  port: 8271                  # of the first in each zone, the others take the next ones; 0 = any free one
+  tls_cert: null              # PEM files for TLS: set both, or neither; renewed files are taken up without a restart
+  tls_key: null
+  allow_plain_http: false     # true = no TLS on other addresses than loopback, as behind a proxy that ends TLS
+  cors_origins: []            # web pages that may call them, such as https://app.example.com; "*" = all
+  # advanced; each limit holds for one gateway
+  token_requests_per_s: 50000 # requests a second of one token; also its largest burst
+  max_connections: 10000      # open connections; event streams may take three quarters, the requests of one token half
+  max_queued_mb: 256          # MiB of bodies being received, processed or sent; one token may take half
+
 prices:                       # monthly prices of a GB, for `timetier tiers`: examples, replace them by your own
   memory_gb_month: 3.0        # memory
   storage_gb_month: 0.1       # SSD, per copy

@@ -23,6 +23,7 @@ from .backups import BackupConfig
 from .cold_tier import ColdConfig, SinkConfig
 from .connections import ClientConfig, DashboardConfig, NetworkConfig, ZonesConfig
 from .fields import Duration, FullPath, Section, parse_duration
+from .gateway import GatewayConfig
 from .hot_tiers import CacheConfig, CacheRange, StorageConfig
 from .tables import TableConfig, check_table_name
 from .yaml_file import ConfigDocument, describe_errors, read_document
@@ -36,6 +37,7 @@ __all__ = [
     "ColdConfig",
     "Config",
     "DashboardConfig",
+    "GatewayConfig",
     "NetworkConfig",
     "PricesConfig",
     "SinkConfig",
@@ -108,6 +110,7 @@ class Config(Section):
     )
     network: NetworkConfig = Field(default=NetworkConfig(), description="addresses and certificates of the nodes")
     dashboard: DashboardConfig = Field(default=DashboardConfig(), description="address of the dashboard")
+    gateway: GatewayConfig = Field(default=GatewayConfig(), description="the HTTP gateways")
     prices: PricesConfig = Field(default=PricesConfig(), description="prices of each tier, for `timetier tiers`")
     tables: dict[str, TableConfig] = Field(
         default_factory=dict,
@@ -199,8 +202,8 @@ class Config(Section):
         return self.model_dump_json(exclude={"sink": {"every"}} if as_given and self.sink.omits_schedule() else None)
 
     def for_nodes(self) -> str:
-        """Return `to_json` without the sections that only the Router reads."""
-        return self.model_dump_json(exclude={"tables", "default_table", "backup"})
+        """Return `to_json` without the sections that no node reads: their change restarts none."""
+        return self.model_dump_json(exclude={"tables", "default_table", "backup", "gateway"})
 
     @classmethod
     def from_json(cls, text: str | bytes) -> Config:

@@ -1,0 +1,90 @@
+"""The section on the HTTP gateways: how many there are, where they listen, and their limits."""
+
+from __future__ import annotations
+
+import ipaddress
+import re
+
+from pydantic import Field, StrictBool, StrictInt, field_validator, model_validator
+
+from .fields import FullPath, Section
+
+# As browsers send it: in lower case, without a path or the scheme's own port.
+_ORIGIN = re.compile(r"\*|(?!http://.*:80$|https://.*:443$)[a-z][a-z0-9+.-]*://([a-z0-9_.-]+|\[[0-9a-f:]+\])(:\d+)?")
+
+
+class GatewayConfig(Section):
+    """The HTTP gateways. Each limit holds for one gateway."""
+
+    count: StrictInt = Field(default=1, ge=0, le=64, description="gateways in each zone; 0 = none")
+    host: str = Field(
+        default="127.0.0.1",
+        min_length=1,
+        max_length=253,
+        description="address at which they listen; 0.0.0.0 = all. Other addresses than loopback need TLS",
+    )
+    port: StrictInt = Field(
+        default=8271,
+        ge=0,
+        le=65_535,
+        description="port of the first in each zone, the others take the next ones; 0 = any",
+    )
+    tls_cert: FullPath | None = Field(default=None, description="PEM file with their certificate and its chain")
+    tls_key: FullPath | None = Field(default=None, description="PEM file with the certificate's private key")
+    allow_plain_http: StrictBool = Field(
+        default=False, description="true = no TLS on other addresses than loopback, as behind a proxy that ends TLS"
+    )
+    cors_origins: list[str] = Field(
+        default=[], max_length=1_000, description="origins of the web pages that may call them; '*' = all"
+    )
+    token_requests_per_s: StrictInt = Field(
+        default=50_000, ge=1, le=10_000_000, description="requests a second of one token; also its largest burst"
+    )
+    max_connections: StrictInt = Field(
+        default=10_000,
+        ge=16,
+        le=1_000_000,
+        description="open connections; event streams may take three quarters, the requests of one token half",
+    )
+    max_queued_mb: StrictInt = Field(
+        default=256,
+        ge=64,
+        le=65_536,
+        description="MiB of bodies being received, processed or sent; one token may take half",
+    )
+
+    @field_validator("cors_origins")
+    @classmethod
+    def _origins(cls, origins: list[str]) -> list[str]:
+        for origin in origins:
+            if not _ORIGIN.fullmatch(origin):
+                raise ValueError(
+                    f"no browser sends the origin {origin[:80]!r}: write it like https://app.example.com or "
+                    "http://localhost:3000, in lower case, without a path or the default port"
+                )
+        return origins
+
+    @model_validator(mode="after")
+    def _ports_exist(self) -> GatewayConfig:
+        if self.port + self.count > 65_536:
+            raise ValueError(f"port = {self.port} leaves no room for {self.count} gateways: write a lower one")
+        return self
+
+    @model_validator(mode="after")
+    def _tls_beyond_loopback(self) -> GatewayConfig:
+        if (self.tls_cert is None) != (self.tls_key is None):
+            missing = "tls_key" if self.tls_key is None else "tls_cert"
+            raise ValueError(f"{missing} is not set: set tls_cert and tls_key, or neither")
+        if self.tls_cert is None and not self.allow_plain_http and not _is_loopback(self.host):
+            raise ValueError(
+                f"host = {self.host!r} is not loopback, and tokens would cross the network in clear: set tls_cert and "
+                "tls_key, or allow_plain_http = true"
+            )
+        return self
+
+
+def _is_loopback(host: str) -> bool:
+    try:
+        return ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return host == "localhost"
