@@ -20,7 +20,7 @@ from ..client.transport.read_requests import ReadQueries
 from ..client.transport.reads_and_writes import read_pages
 from ..client.types import Item, Page, to_pages
 from ..errors import InvalidRequest, TooLarge, Unavailable, VersionConflict
-from ..keys import decode_token, timeline_key
+from ..keys import decode_token, owner_bytes, timeline_key
 from ..scripting.drive import drive
 from .rights import ALL_TABLES, Rights
 
@@ -101,6 +101,8 @@ def _check_name(name: str) -> None:
 
 def _check(store: AsyncStore, rights: Rights) -> None:
     _check_name(rights.name)
+    if not rights.has_all_owners:
+        owner_bytes(rights.owner or rights.prefix)
     if len(rights.tables) > MAX_TABLES:
         raise TooLarge(f"a token is for at most {MAX_TABLES} tables, or for all: '{ALL_TABLES}'", limit=MAX_TABLES)
     for table in rights.tables:

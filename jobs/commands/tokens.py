@@ -1,0 +1,155 @@
+"""Commands that create, list and revoke the tokens of the HTTP gateway."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import click
+
+from ...cluster.errors import InvalidRequest
+from ...cluster.support import formatting
+from ...cluster.support.iso_times import iso_ns
+from .common import ClusterOptions, bytes_text, cluster_options, note, run_async, show, table_of
+
+if TYPE_CHECKING:
+    from ...cluster.client.store import AsyncStore
+    from ...cluster.gateway.rights import Rights
+
+T = TypeVar("T")
+
+
+@click.group()
+def token() -> None:
+    """Create, list or revoke tokens of the HTTP gateway."""
+
+
+@token.command()
+@click.argument("name")
+@click.option(
+    "--table", "tables", metavar="NAME", multiple=True, required=True, help="Repeat it for several; '*' for all."
+)
+@click.option("--owner", help="Only this owner.")
+@click.option("--prefix", help="Only owners that begin with this. End it with a separator, as in acme/.")
+@click.option("--read", is_flag=True, help="May read, count and watch items.")
+@click.option("--write", is_flag=True, help="May append, put and replace items.")
+@click.option("--delete", is_flag=True, help="May delete items and timelines; if it is for all owners, whole tables.")
+@click.option("--list", is_flag=True, help="May list its tables and owners.")
+@click.option("--expires", metavar="WHEN", help="A duration such as 12h or 90d, or an ISO date.  [default: never]")
+@cluster_options
+def create(
+    name: str,
+    tables: tuple[str, ...],
+    owner: str | None,
+    prefix: str | None,
+    expires: str | None,
+    cluster: ClusterOptions,
+    **verbs: bool,
+) -> None:
+    """Create a token, and print it this one time.
+
+    NAME tells it from the others. Only a hash of the token is stored. Nothing else goes to stdout:
+
+    \b
+      T=$(timetier token create web --table posts --read --write)
+    """
+    if not any(verbs.values()):
+        raise click.UsageError("pass what the token may do: --read, --write, --delete or --list")
+    if owner is not None and prefix is not None:
+        raise click.UsageError("pass --owner or --prefix, not both")
+    if "" in (owner, prefix):  # an unset variable of the shell must not give a token for everybody
+        raise click.UsageError("--owner or --prefix is empty: for all owners pass neither")
+    from ...cluster.gateway.rights import VERBS, Rights
+    from ...cluster.gateway.tokens import create_token
+
+    expires_s = _expiry(expires)
+
+    async def work(store: AsyncStore) -> tuple[Rights, str]:
+        rights = Rights(
+            name=name,
+            tables=tuple(dict.fromkeys(tables)),
+            verbs=tuple(verb for verb in VERBS if verbs[verb]),
+            owner=(owner or "").encode(),
+            prefix=(prefix or "").encode(),
+            expires=expires_s(),
+        )
+        return rights, await create_token(store, rights)
+
+    rights, secret = _on_store(cluster, work)
+    show({"token": secret, **_fields(rights)}, secret, as_json=cluster.as_json)
+    if not cluster.as_json:
+        note(f"created token {name}: keep it now, it can't be shown again")
+
+
+@token.command("list")
+@cluster_options
+def list_command(cluster: ClusterOptions) -> None:
+    """List the tokens with their rights, without secrets.
+
+    Those that have expired are listed until the next token is created.
+    """
+    from ...cluster.gateway.tokens import read_tokens
+
+    _, tokens = _on_store(cluster, read_tokens)
+    text = table_of(["name", "tables", "owners", "may", "created", "expires"], [_row(one) for one in tokens])
+    listed = [{**_fields(one), "created": one.created, "expired": one.has_expired(time.time())} for one in tokens]
+    show({"tokens": listed}, text if tokens else "there is no token yet", as_json=cluster.as_json)
+
+
+@token.command()
+@click.argument("name")
+@cluster_options
+def revoke(name: str, cluster: ClusterOptions) -> None:
+    """Revoke a token, for open streams too."""
+    from ...cluster.gateway.tokens import revoke_token
+
+    _on_store(cluster, lambda store: revoke_token(store, name))
+    show({"revoked": name}, f"revoked token {name}: gateways refuse it within 5 s", as_json=cluster.as_json)
+
+
+def _on_store(cluster: ClusterOptions, work: Callable[[AsyncStore], Awaitable[T]]) -> T:
+    cluster.enter()
+    from ...actors.client.connection import connect_async
+
+    async def run() -> T:
+        async with await connect_async(namespace=cluster.namespace) as store:
+            return await work(store)
+
+    return run_async(run())
+
+
+def _expiry(text: str | None) -> Callable[[], float | None]:
+    """Check `--expires`. Returns a function for the time, since a duration counts from when the cluster is reached."""
+    if text is None:
+        return lambda: None
+    from ...cluster.config.fields import MAX_DURATION_S, parse_duration
+
+    try:
+        at_ns = iso_ns(text, "expires")
+        lasts_s = parse_duration(text) if at_ns is None else at_ns / 1e9 - time.time()
+    except (InvalidRequest, ValueError, OverflowError):
+        lasts_s, at_ns = 0.0, None
+    if not 0 < lasts_s <= MAX_DURATION_S:
+        raise click.UsageError(f"--expires={text!r}: pass a duration such as 90s, 12h or 30d, or a date in the future")
+    return lambda: time.time() + lasts_s if at_ns is None else at_ns / 1e9
+
+
+def _fields(rights: Rights) -> dict[str, Any]:
+    fields: dict[str, Any] = {name: getattr(rights, name) for name in ("name", "tables", "verbs", "expires")}
+    for name, owners in (("owner", rights.owner), ("prefix", rights.prefix)):
+        fields |= formatting.text_fields(name, owners) if owners else {name: None}
+    return fields
+
+
+def _row(rights: Rights) -> list[str]:
+    owners = f"only {bytes_text(rights.owner)}" if rights.owner else f"prefix {bytes_text(rights.prefix)}"
+    expires = "never" if rights.expires is None else formatting.instant(int(rights.expires * 1e6))
+    return [
+        rights.name,
+        ",".join(rights.tables),
+        "all" if rights.has_all_owners else owners,
+        ",".join(rights.verbs),
+        formatting.instant(int(rights.created * 1e6)),
+        expires + " (expired)" * rights.has_expired(time.time()),
+    ]
