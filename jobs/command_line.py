@@ -30,12 +30,13 @@ from .commands.sink import sink
 from .commands.status import status
 from .commands.tables import tables
 from .commands.tiers import tiers
+from .commands.tokens import token
 from .commands.verify import repair, verify
 from .demo import demo
 
 _SECTIONS: dict[str, tuple[click.Command, ...]] = {
     "Try it": (demo, bench),
-    "Run a cluster": (up, down, status, logs, dashboard, config, restart, scale),
+    "Run a cluster": (up, down, status, logs, dashboard, config, restart, scale, token),
     "Write and read": (load, put, get, timeline, delete),
     "Inspect data and set policies": (tables, owners, explain, tiers, files, map_command),
     "Maintain data": (sink, backup, restore, verify, repair, scrub, disk, adopt),

@@ -18,7 +18,7 @@ def option_of(command: str, flag: str) -> click.Parameter:
     return next(option for option in commands.commands[command].params if flag in option.opts)
 
 
-@pytest.mark.parametrize("path", [(), ("disk",), ("tables",)])
+@pytest.mark.parametrize("path", [(), ("disk",), ("tables",), ("token",)])
 def test_each_command_is_listed_with_a_whole_sentence_on_one_line(path: tuple[str, ...]) -> None:
     group = commands.commands[path[0]] if path else commands
     assert isinstance(group, click.Group)
