@@ -15,6 +15,8 @@ class Write(Message):
     `keep_last`: int64 for each request, or b"" if all are 0. A request that appends then also deletes all but that many
     of the newest items; one that has a single ERASE leaves that many items of its span. `is_retry`: an earlier attempt
     of one of the requests may still be applied.
+
+    A `seen` of -1: any entry may have applied the request. The replica then searches its whole log.
     """
 
     epoch: int

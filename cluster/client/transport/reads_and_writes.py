@@ -23,6 +23,7 @@ All three kinds of batch share the loop of `batch.py`. The rules for one request
 Every attempt of a write carries the same request id and the same `seen`, and a store applies an id at most once: so
 a write with an unknown outcome is simply sent again. Only STALE ends that: the store no longer remembers the ids of
 that time. At the deadline a write with an unknown outcome ends as OutcomeUnknown, everything else as Unavailable.
+`idempotency.py` has the rules for ids that other clients may have sent.
 """
 
 from __future__ import annotations
@@ -92,6 +93,7 @@ from .write_requests import (
 
 __all__ = ["WriteRequest", "query_status", "read_items", "read_pages", "write"]
 
+NOT_SEEN = -1  # see `messages.Write`
 _STATUS_CALLS = 64  # concurrent status requests
 _SLOW_BYTES_PER_S = 2 << 20  # minimum write speed: the time-out of a large request grows accordingly
 _READ_SLACK_S = 0.001  # additional time-out for each read in a message
@@ -225,12 +227,23 @@ class _WriteBatch(Batch[WriteRequest, int]):
         self.seen = view.all_seen(self.timelines)
         self.items = len(requests)
         self.unknown: set[int] = set()
+        self.logged: set[int] = set()  # requests that need an entry even if they have nothing to delete
         for index, request in enumerate(() if type(requests) is PlainPuts else requests):
             self.items += len(request.keys) - 1
             if request.request_id:
-                self.ids[index] = request.request_id
+                self._take_id(index, request)
             if request.if_version > self.seen[index]:
                 self.seen[index] = request.if_version
+
+    def _take_id(self, index: int, request: WriteRequest) -> None:
+        """Use the id that a request has brought."""
+        self.ids[index] = request.request_id
+        if request.is_retry:
+            self.unknown.add(index)
+        if request.may_be_retry and request.keep_last and request.kinds[0] == ERASE:
+            self.logged.add(index)
+        if request.new_until_s <= self.view.wall_s():
+            self.seen[index] = NOT_SEEN
 
     def candidates(self, index: int) -> list[str]:
         return self.view.routing.storage_order(self.timelines[index])
@@ -265,7 +278,7 @@ class _WriteBatch(Batch[WriteRequest, int]):
             *mutations_in(self.requests, indices),
             timeout_ms,
             keep_last_in(self.requests, indices),
-            bool(self.unknown) and not self.unknown.isdisjoint(indices),
+            any(some and not some.isdisjoint(indices) for some in (self.unknown, self.logged)),
         )
 
     def mark_unknown(self, indices: Sequence[int]) -> None:
@@ -337,7 +350,9 @@ class _WriteBatch(Batch[WriteRequest, int]):
                 self.reject(index, conflict)
         elif outcome == STALE:
             self.view.remember(request.timeline, version)
-            if index in self.unknown:
+            if self.seen[index] != NOT_SEEN and request.new_until_s <= self.view.wall_s():
+                self.seen[index] = NOT_SEEN
+            elif index in self.unknown or self.seen[index] == NOT_SEEN:
                 self.results[index] = OutcomeUnknown(
                     f"{describe_timeline(request.timeline)}: the store no longer knows whether an earlier attempt "
                     "was applied: read before you retry"
@@ -349,7 +364,7 @@ class _WriteBatch(Batch[WriteRequest, int]):
                 self.retry_outcome(node, index, outcome)
         elif outcome == UNCHANGED:
             self.view.remember(request.timeline, version)
-            if index not in self.unknown:
+            if index not in self.unknown and index not in self.logged:
                 self.results[index], request.is_unchanged = version, True
         elif outcome == COUNTING:
             self.progress_at = self.view.now()

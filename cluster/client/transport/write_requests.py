@@ -5,6 +5,7 @@ Most large calls put one item into each of many timelines. These stay in columns
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Sequence
 from operator import countOf, itemgetter
 from typing import Any, TypeVar, overload
@@ -29,7 +30,8 @@ class WriteRequest(msgspec.Struct, gc=False):
     `if_version`: apply only if this is the timeline's version, -1 = unconditional. `request_id`: 16 bytes; if empty,
     the client assigns one. `known_size_bytes`: cached value of `size_bytes`. `appended`: the item keys that appends
     got, once the request is applied; b"" for one that the store no longer knows. `keep_last`: see
-    `messages.Write`; `is_unchanged`: a request with `keep_last` found nothing to delete.
+    `messages.Write`; `is_unchanged`: a request with `keep_last` found nothing to delete. `new_until_s`,
+    `may_be_retry`, `is_retry`: of a `request_id` that other clients may have sent, see `idempotency.py`.
     """
 
     timeline: bytes
@@ -42,6 +44,9 @@ class WriteRequest(msgspec.Struct, gc=False):
     appended: list[bytes] | None = None
     keep_last: int = 0
     is_unchanged: bool = False
+    new_until_s: float = math.inf
+    may_be_retry: bool = False
+    is_retry: bool = False
 
     @property
     def size_bytes(self) -> int:

@@ -21,6 +21,7 @@ from operator import attrgetter
 from ...erasures import joined
 from ...keys import bucket_of, is_system, owner_text, split_timeline, system_timeline
 from ...messages import DELETE, NO_BALLOT, Accept, Entries, Fetch, Prepare, State
+from ...request_stamps import last_stamp
 from ..state.core import Core
 from ..state.engine import Engine
 from ..state.replica_state import MAX_ENTRY
@@ -135,6 +136,7 @@ class CatchUp:
                 size += len(name) + len(row)
         needs = 0 if is_system(key) else self.core.timeline(system_timeline(bucket_of(key))).chosen
         ids = [] if following else self.recent_ids(timeline, version)
+        left_out = [] if following else self.core.ids.older(timeline, version)
         exact = version == timeline.chosen
         if following:
             self.hold_tail(key, version)
@@ -156,7 +158,7 @@ class CatchUp:
                 names,
                 rows,
                 timeline.erasures,
-                timeline.forgotten,
+                max(timeline.forgotten, last_stamp(one for _, some in left_out for one in some)),
             ),
             timeline.dirty,
         )

@@ -75,6 +75,8 @@ class EntryValues:
         eligible, shortens = [], False
         for waiter in list(timeline.waiting.values()):
             applied = ids.get(waiter.request_id)
+            if applied is None and waiter.seen < 0:
+                applied = self._search_log(timeline, waiter)
             if applied is not None:
                 self.answers.drop(timeline, waiter, OK, applied)
             elif waiter.seen < timeline.chosen - self.core.settings.request_id_entries:
@@ -97,6 +99,15 @@ class EntryValues:
                 eligible.append(waiter)
                 shortens = shortens or waiter.keep is not None
         return self.shortening.admit(timeline, eligible, now) if shortens else eligible
+
+    def _search_log(self, timeline: Timeline, waiter: Waiter) -> int | None:
+        """Return the older entry that has applied a request without `seen`, if the log has one.
+
+        The request gets as `seen` the version up to which it is now sure that no other entry has applied it.
+        """
+        waiter.seen = 0 if timeline.may_have_forgotten(waiter.request_id, 0) else timeline.chosen
+        older = self.core.ids.older(timeline, timeline.chosen)
+        return next((entry for entry, ids in older if waiter.request_id in ids), None)
 
     def _catch_up_first(self, timeline: Timeline, now: float) -> None:
         self._postpone(timeline, now + self.core.settings.accept_timeout_s)

@@ -6,7 +6,7 @@ The log holds them. In memory are those of the timelines that were written last.
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 
 from .engine import Engine
 from .rows import decode_record, log_entry, log_key
@@ -69,6 +69,13 @@ class RequestIds:
                     self._add(timeline, entry, decode_record(encoded).request_ids)
         if self._held > self._settings.request_ids_in_memory:
             self._shrink()
+
+    def older(self, timeline: Timeline, version: int) -> Iterator[tuple[int, list[bytes]]]:
+        """Return the entries in the log before the last W up to `version`, each with its request ids."""
+        end = version - self._settings.request_id_entries + 1
+        if timeline.log_low < end:
+            for name, encoded in self._engine.scan(log_key(timeline.key, timeline.log_low), log_key(timeline.key, end)):
+                yield log_entry(name), decode_record(encoded).request_ids
 
     def remember(self, timeline: Timeline, entry: int, request_ids: list[bytes]) -> None:
         """Add the ids of a chosen entry to those in memory, and drop those of entries older than W."""

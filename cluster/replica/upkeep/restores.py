@@ -154,7 +154,7 @@ class Restores:
             incoming = IncomingState(
                 state.version, wiped=state.wiped, erasures=state.erasures, request_ids=state.request_ids
             )
-            if len(state.request_ids) < min(state.version, self._core.settings.request_id_entries):
+            if len(state.request_ids) < state.version:
                 incoming.forgotten = LAST_STAMP  # a backup lacks the stamps of the other requests
         elif incoming is None or (incoming.version, len(incoming.rows)) != (state.version, state.before):
             raise Unavailable(
