@@ -44,7 +44,7 @@ class GatewayConfig(Section):
         default=10_000,
         ge=16,
         le=1_000_000,
-        description="open connections; event streams may take three quarters, the requests of one token half",
+        description="open connections; one token may use half for event streams, a quarter for other calls",
     )
     max_queued_mb: StrictInt = Field(
         default=256,
