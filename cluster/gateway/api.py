@@ -1,0 +1,131 @@
+"""`Api`: a request's way from its URL to a response: route, token, limits, rights, body, handler.
+
+It matches the raw path itself: aiohttp's router decodes a path as text, and names are any bytes.
+"""
+
+from __future__ import annotations
+
+import logging
+from typing import TYPE_CHECKING
+
+from aiohttp import web
+
+from ..errors import InvalidRequest, OutcomeUnknown, TimeTierError
+from ..keys import MAX_VALUE_BYTES
+from ..rest.errors import NoRoute, WrongMethod, code_of
+from ..rest.names import time_of
+from .once import once, refusal
+from .requests import Call, Request, Route, parsed_body, parsed_query, query_fields, unquoted, version_of
+from .responses import error_response, json_response
+from .routes import ROUTES
+from .scoped import open_table
+from .verdicts import Verdicts
+
+if TYPE_CHECKING:
+    from ..client.store import AsyncStore
+
+_log = logging.getLogger(__name__)
+
+_TABLE, _OWNER, _TIMESTAMP = 3, 5, 7  # places in a path that is split at its slashes
+
+
+class Api:
+    """Answers requests from one store."""
+
+    def __init__(self, store: AsyncStore) -> None:
+        self.store = store
+        self.verdicts = Verdicts(store)
+        self._routes: dict[tuple[object, ...], dict[str, Route]] = {}
+        for route in ROUTES:
+            methods = self._routes.setdefault(_shape(f"/v1{route.path}".split("/")), {})
+            methods[route.method] = route
+            if route.method == "GET" and not route.stream:
+                methods["HEAD"] = route
+
+    async def close(self) -> None:
+        await self.verdicts.close()
+
+    async def handle(self, call: Call) -> web.StreamResponse:
+        """Return the response to a request, also if it fails."""
+        path, _, query = call.request.raw_path.partition("?")
+        parts = path.split("/")
+        route = self._routes.get(_shape(parts), {}).get(call.request.method)
+        request, may_be_applied = None, False
+        try:
+            request = await self._checked(call, route, parts, query)
+            may_be_applied = request.route.changes_data
+            result = await request.route.handler(request)
+            return result if isinstance(result, web.StreamResponse) else json_response(result)
+        except Exception as error:
+            if isinstance(error, TimeTierError) and code_of(error)[0] != "internal":
+                if request is None and route is not None and route.writes:  # an earlier attempt may have got further
+                    error = refusal(error, call.request.headers.get("Idempotency-Key"))
+                return error_response(error)
+            _log.exception("the gateway failed in %s", call.route)  # not the URL: it may hold a token
+            failed = f"the gateway failed with {type(error).__name__}; its log has the cause"
+            if may_be_applied:
+                return error_response(OutcomeUnknown(f"{failed}. The write may or may not have been applied"))
+            return error_response(TimeTierError(failed))
+
+    async def _checked(self, call: Call, route: Route | None, parts: list[str], query: str) -> Request:
+        """Parse and check a request. Without a valid token, nothing else is said about it."""
+        http, headers = call.request, call.request.headers
+        scheme, _, token = headers.get("Authorization", "").partition(" ")
+        token = token.strip() if scheme.lower() == "bearer" else ""
+        if route is not None:
+            call.route = route.name
+            if route.stream and not scheme and "access_token" in query_fields(route.query):
+                token = http.query.get("access_token", "")
+        rights = await self.verdicts.check(token)
+        call.admit(rights.digest)
+        if route is None:
+            allow = ", ".join(self._routes.get(_shape(parts), ()))
+            if not allow:
+                raise NoRoute("there is no such path: /v1/openapi.json lists all. In a name, write / as %2F")
+            raise WrongMethod(f"this path takes {allow}, not {http.method}", allow=allow)
+
+        request = Request(call, route, self.store, self.verdicts, rights)
+        request.query = parsed_query(query, route.query) if query else route.query()
+        if route.verb is not None and len(parts) > _TABLE:
+            self._locate(request, parts)
+            rights.require(request.table_name, route.verb, (request.owner,) if len(parts) > _OWNER else ())
+            if len(parts) > _TABLE + 1:  # a table that is no longer configured can still be dropped
+                request.table = open_table(self.store, rights, request.table_name)
+
+        # A condition that is ignored would let a write through that its sender meant to prevent.
+        request.if_version = version_of(headers.getall("If-Match")) if "If-Match" in headers else None
+        if request.if_version is not None and not route.writes:
+            raise InvalidRequest("If-Match: only writes of timelines take it")
+        if route.changes_data and ("If-None-Match" in headers or "If-Unmodified-Since" in headers):
+            raise InvalidRequest('the only condition is If-Match with a version; "0" means never written')
+        if route.writes:
+            request.table = once(request.table, rights.digest, headers.get("Idempotency-Key"))
+
+        if route.body is not None:
+            is_raw = route.body is bytes
+            request.body = (
+                await call.body(MAX_VALUE_BYTES) if is_raw else parsed_body(await call.json_body(), route.body)
+            )
+            await self.verdicts.confirm(rights)  # the sender may have taken its time
+        elif route.changes_data and http.body_exists:  # as from `curl -X DELETE -d before=...`
+            raise InvalidRequest("this route takes no body: pass its parameters in the query")
+        return request
+
+    @staticmethod
+    def _locate(request: Request, parts: list[str]) -> None:
+        """Read the parameters of the path."""
+        request.table_name = unquoted(parts[_TABLE]).decode(errors="replace")
+        if len(parts) > _OWNER:
+            named = request.query.owner
+            request.owner = unquoted(parts[_OWNER])
+            if isinstance(named, bytes):
+                if request.owner != b"-":
+                    raise InvalidRequest("with `owner` in the query, the path needs `-` in the owner's place")
+                request.owner = named
+        if len(parts) > _TIMESTAMP:
+            request.timestamp = time_of(unquoted(parts[_TIMESTAMP]).decode(errors="replace"))
+
+
+def _shape(parts: list[str]) -> tuple[object, ...]:
+    """Return what the paths of one route have in common: their length and their fixed segments."""
+    return len(parts), *parts[1:2], *parts[::2]

@@ -1,0 +1,257 @@
+"""The handlers of all routes but those of events. Their docstrings appear in the OpenAPI document."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any
+
+from aiohttp import web
+from msgspec import UNSET, UnsetType
+
+from ..client.arguments import item_address
+from ..client.bounds import Bound, feed_token
+from ..client.types import Item, Page
+from ..errors import Corrupt, InvalidRequest, TooLarge
+from ..keys import MAX_BATCH_BYTES, MAX_BATCH_ITEMS, item_key, owner_bytes
+from ..rest import results, types
+from ..rest.errors import NoItem
+from ..rest.names import joined, split, time_of
+from . import scoped
+from .requests import Request
+from .responses import value_response
+
+# Sizes are known only after a read, so batches are read in pieces that can't exceed 32 MiB: an item has at most 1 MiB,
+# and a node's page 4 MiB. A response ends before the part that would take it beyond MAX_BATCH_BYTES.
+_PIECE_ITEMS, _PAGE_ITEMS = 32, 4
+_ITEM_BYTES = 300  # memory and JSON of an item, apart from its id and value
+
+
+async def get_token(request: Request) -> types.TokenFacts:
+    """Describe the token: what it may do, and the policies of its tables."""
+    rights, topology = request.rights, request.store.view.routing.topology
+    policies = {name: results.policy(policy) for name, policy in topology.tables.items() if rights.has_table(name)}
+    default = None if topology.default_table is None else results.policy(topology.default_table)
+    facts = rights.name, list(rights.tables), list[str](rights.verbs), rights.expires, topology.cluster_id
+    now_us = time.time_ns() // 1_000
+    return types.TokenFacts(*facts, policies, default, now_us, *split(rights.owner), *split(rights.prefix))
+
+
+async def list_tables(request: Request) -> types.Tables:
+    """List the token's tables, with their policies and rough sizes."""
+    found = await scoped.list_tables(request.store, request.rights)
+    return types.Tables([types.TableFacts(t.name, t.policy and results.policy(t.policy), *t[2:]) for t in found])
+
+
+async def drop_table(request: Request) -> types.DroppedTable:
+    """Delete all items of a table. After an error it is partly deleted: repeat the call."""
+    timelines, expired_before = await scoped.drop_table(request.store, request.rights, request.table_name)
+    return types.DroppedTable(timelines, None if expired_before is None else str(expired_before))
+
+
+async def list_owners(request: Request) -> types.OwnersPage:
+    """List the owners that have items, in a fixed order."""
+    query = request.query
+    after = None if query.after is UNSET else query.after
+    page = await scoped.list_owners(request.table, request.rights, prefix=query.prefix, after=after, limit=query.limit)
+    owners = [types.OwnerFacts(str(o.newest), o.items, o.exact, *split(owner_bytes(o.owner))) for o in page.owners]
+    return types.OwnersPage(owners, page.next)
+
+
+# ------------------------------------------------------------ one timeline
+
+
+async def get_item(request: Request) -> web.Response:
+    """Read the value of one item."""
+    # Not `table.get`, which drops the timeline's version: a client needs that for If-Match.
+    store, key = request.store, (request.owner, request.timestamp, request.query.id)
+    table, buckets = request.table_name.encode(), store.view.routing.topology.buckets
+    found = await store.read_item(*item_address(table, buckets, key, request.table.policy.per_second))
+    item, version = found.items[0], found.versions[0]
+    if item is None:
+        raise NoItem("there is no item with this timestamp and id", version=version)
+    facts = {types.VERSION_HEADER: str(item.version), types.WRITTEN_HEADER: str(item.written_us)}
+    return value_response(item.value, {"ETag": f'"{version}"', **facts})
+
+
+async def get_page(request: Request) -> types.Page:
+    """Read a page of a timeline, newest first."""
+    query = request.query
+    before, after = _span(query)
+    return results.page(
+        await request.table.timeline(
+            request.owner, limit=query.limit, before=before, after=after, oldest_first=query.oldest_first
+        )
+    )
+
+
+async def count_items(request: Request) -> types.Count:
+    """Count the items of a timeline, or of a span of it."""
+    before, after = _span(request.query)
+    return types.Count(await request.table.count(request.owner, before=before, after=after))
+
+
+async def put_item(request: Request) -> types.Written:
+    """Write the body as one item, replacing any with the same timestamp and id."""
+    item = request.owner, request.timestamp, request.body
+    return types.Written(await request.table.put(*item, id=request.query.id, if_version=request.if_version))
+
+
+async def append_item(request: Request) -> types.Appended:
+    """Write the body as one item after all others of the timeline. `keep_last` needs the right to delete, too."""
+    at, keep = _time(request.query.timestamp), _keep_last(request, request.query.keep_last)
+    table, if_version = request.table, request.if_version
+    found = await table.append(request.owner, request.body, timestamp=at, if_version=if_version, keep_last=keep)
+    return results.appended(found)
+
+
+async def delete_item(request: Request) -> types.Written:
+    """Delete one item, if it exists."""
+    key = request.owner, request.timestamp
+    return types.Written(await request.table.delete(*key, id=request.query.id, if_version=request.if_version))
+
+
+async def delete_range(request: Request) -> types.Written:
+    """Delete all items of a span, atomically. It needs `before`, `after` or `keep_last`."""
+    (before, after), keep = _span(request.query), request.query.keep_last or None
+    return types.Written(
+        await request.table.delete_range(
+            request.owner, before=before, after=after, keep_last=keep, if_version=request.if_version
+        )
+    )
+
+
+async def delete_timeline(request: Request) -> types.Written:
+    """Delete all items of a timeline, atomically."""
+    return types.Written(await request.table.delete_timeline(request.owner, if_version=request.if_version))
+
+
+# ------------------------------------------------------------ many timelines
+
+
+async def put_many(request: Request) -> types.Versions:
+    """Write many items. Those of one timeline are written atomically; timelines succeed or fail independently."""
+    items = request.body.items
+    puts = [(o, time_of(i.timestamp), _value(i), _id(i)) for o, i in zip(_owners(request, items), items, strict=True)]
+    return types.Versions(await request.table.put_many(puts, if_version=request.if_version))
+
+
+async def append_many(request: Request) -> types.AppendedMany:
+    """Append many items, in their order. `keep_last` needs the right to delete, too."""
+    items, keep = request.body.items, _keep_last(request, request.body.keep_last)
+    appends = [(o, _value(i), _time(i.timestamp)) for o, i in zip(_owners(request, items), items, strict=True)]
+    found = await request.table.append_many(appends, if_version=request.if_version, keep_last=keep)
+    return types.AppendedMany(list(map(results.appended, found)))
+
+
+async def delete_many(request: Request) -> types.Versions:
+    """Delete many items. Those of one timeline are deleted atomically."""
+    return types.Versions(await request.table.delete_many(_keys(request), if_version=request.if_version))
+
+
+async def get_many(request: Request) -> types.Items:
+    """Read many items."""
+    keys = _keys(request)
+    found = await _read_in_pieces(len(keys), _PIECE_ITEMS, lambda piece: request.table.get_many(keys[piece]))
+    return types.Items([item and results.item(item) for item in found], len(found) < len(keys))
+
+
+async def get_pages(request: Request) -> types.Pages:
+    """Read the newest page of each of many timelines."""
+    table, limit = request.table, request.body.limit
+    owners, bounds = _owners(request, request.body.owners), [_time(one.before) for one in request.body.owners]
+    size = _PIECE_ITEMS // max(1, min(limit, _PAGE_ITEMS))
+    found = await _read_in_pieces(
+        len(owners), size, lambda p: table.timelines(owners[p], limit=limit, before=bounds[p])
+    )
+    return types.Pages(list(map(results.page, found)), len(found) < len(owners))
+
+
+async def get_feed(request: Request) -> types.Feed:
+    """Read the newest items of many timelines, merged, newest first."""
+    return await _feed(request, request.allowed(request.query.owner), request.query)
+
+
+async def post_feed(request: Request) -> types.Feed:
+    """Read a feed of more owners than fit into a URL."""
+    return await _feed(request, _owners(request, request.body.owners), request.body)
+
+
+async def _feed(request: Request, owners: Sequence[bytes], asked: types.FeedQuery | types.FeedBody) -> types.Feed:
+    feed: Any = await request.table.feed(
+        owners, limit=asked.limit, before=_time(asked.before), after=_time(asked.after)
+    )
+    items = [
+        types.FeedItem(str(timestamp), version, written_us, *split(item_id), *split(value), *split(owner))
+        for owner, timestamp, value, item_id, version, written_us in feed.items
+    ]
+    first = feed.items[0] if items else None
+    return types.Feed(items, feed.next, first and feed_token(item_key(first.timestamp, first.id), first.owner))
+
+
+async def _read_in_pieces(count: int, size: int, read: Callable[[slice], Awaitable[Sequence[Any]]]) -> list[Any]:
+    """Return the first of `count` items or pages, as many as a response takes. Raises Corrupt with these `results`."""
+    found: list[Any] = []
+    room = MAX_BATCH_BYTES
+    while room > 0:
+        try:
+            piece = await read(slice(len(found), len(found) + size))
+        except Corrupt as error:
+            piece = error.results or [error]
+        for one in piece:
+            items = one.items if isinstance(one, Page) else [one] if isinstance(one, Item) else []
+            room -= sum([len(item.value) + len(item.id) + _ITEM_BYTES for item in items])
+            if room >= 0 or not found:
+                found.append(one)
+        if len(found) == count:
+            break
+    for one in found:
+        if isinstance(one, Corrupt):
+            raise one if count == 1 else Corrupt(one.message, **one.fields, results=found)
+    return found
+
+
+# ------------------------------------------------------------ arguments
+
+
+def _owners(request: Request, parts: Sequence[types.Owner]) -> Sequence[bytes]:
+    """Return the owners of a body's list, if the token is for all of them."""
+    if len(parts) > MAX_BATCH_ITEMS:
+        raise TooLarge(f"a call takes at most {MAX_BATCH_ITEMS} items or owners", limit=MAX_BATCH_ITEMS)
+    return request.allowed([joined("owner", one.owner, one.owner_base64) for one in parts])
+
+
+def _keys(request: Request) -> list[tuple[bytes, int | str, bytes]]:
+    keys = request.body.keys
+    return [(owner, time_of(key.timestamp), _id(key)) for owner, key in zip(_owners(request, keys), keys, strict=True)]
+
+
+def _id(key: types.Key) -> bytes:
+    return joined("id", key.id, key.id_base64, b"")
+
+
+def _value(item: types.PutItem | types.AppendItem) -> bytes:
+    return joined("value", item.value, item.value_base64)
+
+
+def _time(text: str | UnsetType) -> int | str | None:
+    return None if text is UNSET else time_of(text)
+
+
+def _span(query: types.SpanQuery) -> tuple[Bound | None, Bound | None]:
+    return _bound("before", query.before, query.before_id), _bound("after", query.after, query.after_id)
+
+
+def _bound(name: str, text: str | UnsetType, item_id: bytes | UnsetType) -> Bound | None:
+    if item_id is UNSET:
+        return _time(text)
+    if text is UNSET:
+        raise InvalidRequest(f"`{name}_id` needs the item's timestamp as `{name}`")
+    return time_of(text), item_id
+
+
+def _keep_last(request: Request, keep_last: int | UnsetType) -> int | None:
+    if keep_last is UNSET:
+        return None
+    request.rights.require(request.table_name, "delete")
+    return keep_last

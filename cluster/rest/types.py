@@ -1,0 +1,293 @@
+"""Parameters, bodies and results of the routes. The gateway validates with them, and generates OpenAPI from them.
+
+A field `X_base64` stands in for `X` if the bytes are not UTF-8 (see `names.py`). Timestamps are strings, as they exceed
+JavaScript's integers. Bounds that only the schema states are checked by the table, whose errors say more. Docstrings
+appear in the OpenAPI document.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+from msgspec import UNSET, Meta, Struct, UnsetType
+
+Text = str | UnsetType
+Base64 = bytes | UnsetType
+Timestamp = Annotated[str, Meta(description="An integer in the table's unit.")]
+Time = Annotated[
+    str, Meta(min_length=1, description="An integer in the table's unit, or ISO 8601.", examples=["1700000000000000"])
+]
+Bound = Annotated[str, Meta(min_length=1, description="Exclusive: a time, or a `next`.", examples=["2024-05-01"])]
+Limit = Annotated[int, Meta(extra_json_schema={"minimum": 1, "maximum": 10_000})]
+KeepLast = Annotated[int, Meta(ge=1, description="Delete all but that many of the newest items.")]
+MANY = Meta(extra_json_schema={"maxItems": 10_000})
+
+VERSION_HEADER, WRITTEN_HEADER = "Item-Version", "Item-Written-Us"  # of an item that is read as a raw body
+
+
+class Strict(Struct, forbid_unknown_fields=True, gc=False):
+    """What a client sends. A mistyped name is refused: ignoring `befor` would widen a deletion."""
+
+
+# ------------------------------------------------------------ queries: `bytes` are percent-encoded, lists repeat
+
+
+class NoQuery(Strict):
+    pass
+
+
+class OwnerQuery(Strict):
+    owner: Annotated[bytes, Meta(description="The owner, if the path has `-` in its place.")] | UnsetType = UNSET
+
+
+class ItemQuery(OwnerQuery):
+    id: bytes = b""
+
+
+class AppendQuery(OwnerQuery):
+    timestamp: Time | UnsetType = UNSET
+    keep_last: KeepLast | UnsetType = UNSET
+
+
+class SpanQuery(OwnerQuery):
+    before: Bound | UnsetType = UNSET
+    after: Bound | UnsetType = UNSET
+    before_id: Annotated[bytes, Meta(description="With the time `before`: an item as the bound.")] | UnsetType = UNSET
+    after_id: Annotated[bytes, Meta(description="With the time `after`: an item as the bound.")] | UnsetType = UNSET
+
+
+class PageQuery(SpanQuery):
+    limit: Limit = 20
+    oldest_first: bool = False
+
+
+class DeleteRangeQuery(SpanQuery):
+    keep_last: KeepLast | UnsetType = UNSET
+
+
+class FeedQuery(Strict):
+    owner: Annotated[list[bytes], MANY] = []
+    limit: Limit = 20
+    before: Bound | UnsetType = UNSET
+    after: Bound | UnsetType = UNSET
+
+
+class OwnersQuery(Strict):
+    prefix: bytes = b""
+    after: Annotated[str, Meta(description="The `next` of the previous page.")] | UnsetType = UNSET
+    limit: Limit = 1_000
+
+
+# ------------------------------------------------------------ bodies
+
+
+class Owner(Strict):
+    """Has either `owner` or `owner_base64`."""
+
+    owner: Text = UNSET
+    owner_base64: Base64 = UNSET
+
+
+class Key(Owner, kw_only=True):
+    """The address of an item. Without an id, the id is empty."""
+
+    timestamp: Time
+    id: Text = UNSET
+    id_base64: Base64 = UNSET
+
+
+class PutItem(Key, kw_only=True):
+    """Has either `value` or `value_base64`."""
+
+    value: Text = UNSET
+    value_base64: Base64 = UNSET
+
+
+class AppendItem(Owner):
+    """Has either `value` or `value_base64`. Without a timestamp it gets the store's time."""
+
+    value: Text = UNSET
+    value_base64: Base64 = UNSET
+    timestamp: Time | UnsetType = UNSET
+
+
+class PageOf(Owner):
+    """An owner, and where its page begins."""
+
+    before: Bound | UnsetType = UNSET
+
+
+class PutBody(Strict):
+    items: Annotated[list[PutItem], MANY]
+
+
+class AppendBody(Strict):
+    items: Annotated[list[AppendItem], MANY]
+    keep_last: KeepLast | UnsetType = UNSET
+
+
+class KeysBody(Strict):
+    keys: Annotated[list[Key], MANY]
+
+
+class TimelinesBody(Strict):
+    owners: Annotated[list[PageOf], MANY]
+    limit: Limit = 20
+
+
+class FeedBody(Strict):
+    owners: Annotated[list[Owner], MANY]
+    limit: Limit = 20
+    before: Bound | UnsetType = UNSET
+    after: Bound | UnsetType = UNSET
+
+
+# ------------------------------------------------------------ results: clients ignore fields that they don't know
+
+
+class Written(Struct):
+    """The timeline's version after the write."""
+
+    version: int
+
+
+class Versions(Struct):
+    """For each item, the version of its timeline after the write."""
+
+    versions: list[int]
+
+
+class Appended(Struct, gc=False):
+    """Where an item was appended, and the timeline's version after the write."""
+
+    timestamp: Timestamp
+    version: int
+    id: Text = UNSET
+    id_base64: Base64 = UNSET
+
+
+class AppendedMany(Struct):
+    items: list[Appended]
+
+
+class Item(Struct, gc=False):
+    """`version`: of the timeline when the item was written. `written_us`: when that was, in microseconds since 1970."""
+
+    timestamp: Timestamp
+    version: int
+    written_us: int
+    id: Text = UNSET
+    id_base64: Base64 = UNSET
+    value: Text = UNSET
+    value_base64: Base64 = UNSET
+
+
+class FeedItem(Item, gc=False):
+    owner: Text = UNSET
+    owner_base64: Base64 = UNSET
+
+
+class Page(Struct):
+    """`next`: pass it as `before` (`after` with `oldest_first`) for more; null at the end, whatever the page's size."""
+
+    items: list[Item]
+    version: int
+    next: str | None
+
+
+class Feed(Struct):
+    """`next`: pass it as `before` for older items; null at the end. `newest`: pass it as `after` for newer ones."""
+
+    items: list[FeedItem]
+    next: str | None
+    newest: str | None
+
+
+class Items(Struct):
+    """The item or null for each key. `more`: the response is full and has only the first keys; ask for the rest."""
+
+    items: list[Item | None]
+    more: bool
+
+
+class Pages(Struct):
+    """A page for each owner. `more`: the response is full and has only the first owners; ask for the rest."""
+
+    pages: list[Page]
+    more: bool
+
+
+class Count(Struct):
+    count: int
+
+
+class OwnerFacts(Struct):
+    """`newest`: the greatest timestamp. `exact`: false if `items` is only a lower bound."""
+
+    newest: Timestamp
+    items: int
+    exact: bool
+    owner: Text = UNSET
+    owner_base64: Base64 = UNSET
+
+
+class OwnersPage(Struct):
+    """`next`: pass it as `after` for more, even if this page is empty; null at the end."""
+
+    owners: list[OwnerFacts]
+    next: str | None
+
+
+class Policy(Struct):
+    """`per_second` timestamps make a second. Durations are in that unit. 0 means no limit."""
+
+    per_second: int
+    cold_after: Timestamp
+    window: Timestamp
+    retention: Timestamp
+    keep_last: int
+    idle_after: Timestamp
+
+
+class TableFacts(Struct):
+    """`configured`: false if it follows the default policy. `exact`: false if the figures are estimates."""
+
+    name: str
+    policy: Policy | None
+    configured: bool
+    owners: int
+    items: int
+    nbytes: int
+    exact: bool
+
+
+class Tables(Struct):
+    tables: list[TableFacts]
+
+
+class DroppedTable(Struct):
+    """`timelines`: how many were deleted. Items before `expired_before` stay expired in a table of this name."""
+
+    timelines: int
+    expired_before: Timestamp | None
+
+
+class TokenFacts(Struct):
+    """What a token may do. `tables`: `*` is all. `owner` or `prefix`, if not empty, limits it to some owners.
+
+    `expires`: seconds since 1970. `policies`: of its configured tables; `default_policy`: of all others.
+    `now_us`: the gateway's clock, in microseconds since 1970.
+    """
+
+    name: str
+    tables: list[str]
+    verbs: list[str]
+    expires: float | None
+    cluster_id: str
+    policies: dict[str, Policy]
+    default_policy: Policy | None
+    now_us: int
+    owner: Text = UNSET
+    owner_base64: Base64 = UNSET
+    prefix: Text = UNSET
+    prefix_base64: Base64 = UNSET
