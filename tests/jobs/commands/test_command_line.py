@@ -143,6 +143,52 @@ def test_bytes_that_are_no_text_come_back_as_base64_or_raw(shell: Shell) -> None
     assert base64.b64decode(shell.run("get", "binary", "7").stdout) == value
 
 
+def test_a_token_is_printed_once_listed_and_revoked(shell: Shell, ray_folder: Path) -> None:
+    def token(*arguments: str) -> subprocess.CompletedProcess[bytes]:
+        return replace(shell, options=[]).run("token", *arguments, *shell.options)
+
+    web = "create", "web", "--table", "moments", "--read", "--write"
+    (secret,) = token(*web).stdout.splitlines()
+    assert secret.startswith(b"tt_") and len(secret) == 46
+    assert_one_error_line(token(*web), 1, "there is a token 'web' already")
+    options = "--table", "a", "--table", "b", "--prefix", "acme/", "--list", "--delete", "--expires", "2100-01-01"
+    made = json.loads(token("create", "acme", *options, "--json").stdout)
+    other = made.pop("token").encode()
+    rights = {"tables": ["a", "b"], "verbs": ["delete", "list"], "owner": None, "prefix": "acme/"}
+    assert made == {"name": "acme", **rights, "expires": 4_102_444_800}
+    token("create", "bob", "--table", "*", "--owner", "bob", "--read", "--expires", "2h")
+    acme, bob, _ = json.loads(token("list", "--json").stdout)["tokens"]
+    assert made.items() <= acme.items() and not acme["expired"]
+    assert bob["owner"] == "bob" and bob["expires"] > bob["created"] + 3_600
+    text = token("list").stdout
+    assert b"prefix acme/" in text and b"2100-01-01 00:00:00 UTC" in text and b"tt_" not in text
+
+    for path in [*shell.folder.rglob("*"), *ray_folder.rglob("*")]:
+        with contextlib.suppress(FileNotFoundError):
+            content = path.read_bytes() if path.is_file() else b""
+            assert secret not in content and other not in content, path
+    for name in ("web", "acme", "bob"):
+        assert token("revoke", name).returncode == 0
+    assert_one_error_line(token("revoke", "web"), 1, "there is no token 'web'")
+    assert token("list").stdout == b"there is no token yet\n"
+
+
+@pytest.mark.parametrize(
+    ("options", "word"),
+    [
+        ((), "--read"),
+        (("--read", "--owner", ""), "empty"),
+        (("--read", "--prefix", ""), "empty"),
+        (("--read", "--owner", "a", "--prefix", "a"), "not both"),
+        *((("--read", "--expires", when), "--expires") for when in ("", "0s", "30", "2001-01-01", "9" * 400 + "y")),
+    ],
+)
+def test_a_doubtful_token_is_not_created(tmp_path: Path, options: tuple[str, ...], word: str) -> None:
+    shell = replace(in_this_process(tmp_path), options=[])
+    line = "token", "create", "web", "--table", "t", "--data-dir", str(tmp_path)
+    assert_one_error_line(shell.run(*line, *options), 2, word)
+
+
 def test_a_missing_item_is_no_success(shell: Shell) -> None:
     assert shell.quick("get", "nobody", "1", status=1) == {"found": False}
     assert_one_error_line(shell.run("get", "nobody", "1"), 1, "no such item")
