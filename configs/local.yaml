@@ -128,7 +128,7 @@ gateway:                      # HTTP for applications; every request needs a tok
   cors_origins: []            # web pages that may call them, such as https://app.example.com; "*" = all
   # advanced; each limit holds for one gateway
   token_requests_per_s: 50000 # requests a second of one token; also its largest burst
-  max_connections: 10000      # open connections; one token may use half for event streams, a quarter for other calls
+  max_connections: 10000      # open connections; half of them may be event streams
   max_queued_mb: 256          # MiB of bodies being received, processed or sent; one token may take half
 
 prices:                       # monthly prices of a GB, for `timetier tiers`: examples, replace them by your own

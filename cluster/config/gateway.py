@@ -44,7 +44,7 @@ class GatewayConfig(Section):
         default=10_000,
         ge=16,
         le=1_000_000,
-        description="open connections; one token may use half for event streams, a quarter for other calls",
+        description="open connections; half of them may be event streams",
     )
     max_queued_mb: StrictInt = Field(
         default=256,

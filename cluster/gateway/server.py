@@ -1,0 +1,168 @@
+"""`Gateway`: the HTTP server around one `AsyncStore`, with CORS, figures and draining. `Api` answers the requests."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import socket
+import time
+from collections import Counter, defaultdict
+from typing import TYPE_CHECKING, Any
+
+from aiohttp import web
+
+from ..errors import Unavailable
+from . import connections
+from .api import Api
+from .connections import PATIENCE, Listener, allowed_connections
+from .limits import Call, Limits
+from .responses import error_response
+from .routes import ROUTES
+from .tls import Certificate
+
+if TYPE_CHECKING:
+    from ..client.store import AsyncStore
+    from ..config.gateway import GatewayConfig
+
+MAX_STALLED = 16  # streams of one token whose readers are behind; each may hold megabytes of changes
+_STALL = 3  # ticks
+_PIECE_BYTES = 64 << 10  # larger responses are counted, and sent as fast as they are read
+_LAST_REQUEST_S = 0.25  # in a drain, for requests that are on their way over open connections
+_READS = frozenset(route.name for route in ROUTES if not route.changes_data)
+_PREFLIGHT = {
+    "Access-Control-Allow-Methods": "GET, HEAD, POST, PUT, DELETE",
+    "Access-Control-Allow-Headers": "Authorization, *",  # the wildcard stands for all others
+    "Access-Control-Max-Age": "3600",
+}
+
+
+class Gateway:
+    """Serves a store over HTTP, from `start` until `drain`."""
+
+    _listener: Listener
+    _ticker: asyncio.Task[None]
+
+    def __init__(self, store: AsyncStore, config: GatewayConfig) -> None:
+        self.api = Api(store)
+        self.url = ""
+        self._config = config
+        self._max_connections = allowed_connections(config.max_connections)
+        self._limits = Limits(config, self._max_connections)
+        self._origins = frozenset(config.cors_origins)
+        self._requests: defaultdict[str, Counter[int]] = defaultdict(Counter)
+        self._seconds: defaultdict[str, float] = defaultdict(float)
+
+    async def start(self, port: int | None = None) -> int:
+        """Listen at `port`, or the configured one, and return it. Raises OSError; ConfigError for the certificate."""
+        host, certificate = self._config.host, Certificate(self._config)
+        address = host, self._config.port if port is None else port
+        self._listener = Listener(web.Server(self._handle), address, self._max_connections, certificate)
+        self._ticker = asyncio.create_task(self._tick(certificate))
+        host = f"[{host}]" if ":" in host else host
+        self.url = f"{'https' if certificate.context else 'http'}://{host}:{self._listener.port}"
+        return self._listener.port
+
+    async def drain(self, timeout_s: float = 10.0) -> None:
+        """Stop accepting, end the streams, and let calls finish for `timeout_s` at most. The store stays open."""
+        if self.url and not self._limits.is_draining:
+            self._limits.is_draining = True
+            listener, began = self._listener, time.monotonic()
+            listener.close()
+            while listener.connections and (passed_s := time.monotonic() - began) < timeout_s:
+                for connection in listener.connections:
+                    if (call := connection.call) is not None and call.stream is not None:
+                        call.end_stream()
+                        if connection.writing_paused:
+                            connection.cut()
+                    elif call is None and not connection.head_bytes and passed_s > _LAST_REQUEST_S:
+                        connection.cut(socket.SHUT_RD)
+                await asyncio.sleep(0.02)
+            for connection in listener.connections:
+                connection.cut()
+            self._ticker.cancel()
+            await listener.server.shutdown(0.01)  # cancels the calls that are left
+        await self.api.close()
+
+    def figures(self) -> dict[str, Any]:
+        """Return gauges and counters as JSON values. `seconds` leaves out streams."""
+        return {
+            "connections": len(self._listener.connections),
+            "refused_connections": self._listener.displaced,
+            "streams": self._limits.streams.used,
+            "in_flight": self._limits.calls.used,
+            "queued_bytes": self._limits.bytes.used,
+            "requests": {route: {str(s): n for s, n in counts.items()} for route, counts in self._requests.items()},
+            "seconds": dict(self._seconds),
+        }
+
+    async def _handle(self, request: web.BaseRequest) -> web.StreamResponse:
+        began, cors = time.monotonic(), self._cors(request) if self._origins else {}
+        call = Call(request, self._limits, cors)
+        try:
+            response = await self._respond(call, cors)
+            size = len(body) if isinstance(body := getattr(response, "body", None), bytes) else 0
+            if size > _PIECE_BYTES:
+                try:
+                    call.release(self._limits.bytes)
+                    call.hold(self._limits.bytes, size)
+                except Unavailable as error:
+                    if call.route in _READS:  # a write has happened, and its outcome is small
+                        response, size = error_response(error), 0
+            self._requests[call.route][response.status] += 1
+            if call.stream is None:
+                self._seconds[call.route] += time.monotonic() - began
+                if cors:
+                    response.headers.update(cors)
+            if self._limits.is_draining or not request.content.is_eof():  # the rest of the body may never be sent
+                response.force_close()
+            if size > _PIECE_BYTES and request.method != "HEAD":
+                return await _send_in_pieces(request, response, memoryview(body))
+            return response
+        finally:
+            call.release()
+            call.connection.release()
+
+    async def _respond(self, call: Call, cors: dict[str, str]) -> web.StreamResponse:
+        if "Access-Control-Allow-Origin" in cors and call.request.method == "OPTIONS":  # browsers send it no token
+            call.route = "preflight"
+            return web.Response(status=204, headers=_PREFLIGHT)
+        try:
+            response = await self.api.handle(call)
+        except asyncio.CancelledError:
+            if call.stream is None or call.task is not None:  # not by `end_stream`
+                raise
+            return call.stream
+        return response if call.stream is None else call.stream
+
+    def _cors(self, request: web.BaseRequest) -> dict[str, str]:
+        origin = "*" if "*" in self._origins else request.headers.get("Origin", "")
+        if origin not in self._origins:
+            return {"Vary": "Origin"}
+        exposed = "ETag, Retry-After, *"
+        return {"Access-Control-Allow-Origin": origin, "Access-Control-Expose-Headers": exposed, "Vary": "Origin"}
+
+    async def _tick(self, certificate: Certificate) -> None:
+        while True:
+            await asyncio.sleep(connections.TICK_S)
+            stalled: Counter[object] = Counter()
+            for connection in self._listener.connections:
+                connection.tick()
+                if (call := connection.call) and call.stream is not None and connection.patience < PATIENCE - _STALL:
+                    stalled[call.token] += 1
+                    if stalled[call.token] > MAX_STALLED:
+                        connection.cut()
+            self._limits.forget_idle(time.monotonic())
+            self._listener.resume()
+            certificate.refresh()
+
+
+async def _send_in_pieces(request: web.BaseRequest, whole: web.StreamResponse, body: memoryview) -> web.StreamResponse:
+    response = web.StreamResponse(status=whole.status, headers=whole.headers)
+    response.content_length = len(body)
+    if whole.keep_alive is False:
+        response.force_close()
+    with contextlib.suppress(ConnectionError):
+        await response.prepare(request)
+        for at in range(0, len(body), _PIECE_BYTES):
+            await response.write(body[at : at + _PIECE_BYTES])
+    return response
