@@ -29,7 +29,7 @@ _log = logging.getLogger(__name__)
 TRUST_S = 4.0  # users are promised 5
 RENEW_S = 1.0
 GAP_S = 0.05  # between the starts of two reads
-MAX_UNKNOWN = 500  # requests with unknown tokens that wait for a read
+MAX_WAITING = 4_000  # for a read: requests with unknown tokens, and as many with known ones
 _REFUSED = "the token is unknown, revoked or expired: `timetier token create` makes one"
 
 
@@ -42,7 +42,7 @@ class Verdicts:
         self._known: dict[bytes, Rights] = {}  # by digest
         self._version = -1
         self._as_of = self._began = -math.inf  # start of the last read that succeeded, and of the last read
-        self._unknown = 0
+        self._waiting = {True: 0, False: 0}  # by whether their token is known
         self._is_failing = False
         self._listeners: dict[bytes, set[Callable[[], object]]] = {}  # by digest
         self._reading: asyncio.Task[bool] | None = None
@@ -53,16 +53,10 @@ class Verdicts:
         if not TOKEN.fullmatch(token):
             raise Unauthorized(_REFUSED if token else "no token: send the header `Authorization: Bearer TOKEN`")
         digest = digest_of(token)
-        if digest not in self._known:
-            if self._unknown >= MAX_UNKNOWN:
-                raise Unavailable("too many requests with unknown tokens: try again", retry_after_s=1.0)
-            self._unknown += 1
-            try:
-                await self._read_since(self._now())
-            finally:
-                self._unknown -= 1
-            return self._valid(digest)
-        await self._refresh()
+        if digest in self._known:
+            await self._refresh()
+        else:
+            await self._read_since(self._now(), is_known=False)
         return self._valid(digest)
 
     async def confirm(self, rights: Rights) -> None:
@@ -98,13 +92,19 @@ class Verdicts:
         now = self._now()
         if now - self._as_of > RENEW_S:
             self._current_read()
-            await self._read_since(now - TRUST_S)
+            await self._read_since(now - TRUST_S, is_known=True)
 
-    async def _read_since(self, since: float) -> None:
+    async def _read_since(self, since: float, *, is_known: bool) -> None:
         """Wait until the copy is confirmed by a read that began after `since`, however long that takes."""
         while self._as_of <= since:
-            if not await asyncio.shield(self._current_read()):
-                # Without the cause, which names nodes: the caller may be anybody.
+            if self._waiting[is_known] >= MAX_WAITING:
+                raise Unavailable("too many requests wait for the check of their tokens", retry_after_s=1.0)
+            self._waiting[is_known] += 1
+            try:
+                is_read = await asyncio.shield(self._current_read())
+            finally:
+                self._waiting[is_known] -= 1
+            if not is_read:  # without the cause, which names nodes: the caller may be anybody
                 raise Unavailable("the token can't be checked, since the store does not answer", retry_after_s=1.0)
 
     def _current_read(self) -> asyncio.Task[bool]:

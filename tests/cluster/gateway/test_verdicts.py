@@ -15,7 +15,7 @@ from timetier.cluster.errors import Unauthorized, Unavailable
 from timetier.cluster.gateway import verdicts
 from timetier.cluster.gateway.rights import VERBS, Rights
 from timetier.cluster.gateway.tokens import digest_of
-from timetier.cluster.gateway.verdicts import GAP_S, MAX_UNKNOWN, Verdicts
+from timetier.cluster.gateway.verdicts import GAP_S, Verdicts
 
 PROMISED_S = 5.0
 
@@ -148,7 +148,11 @@ def test_without_the_store_nobody_is_let_in_and_nobody_is_called_unauthorized(
     assert caplog.text.count("storage-0-1") == 1
 
 
-def test_a_flood_of_unknown_tokens_costs_few_reads_and_holds_up_nobody(play: Play) -> None:
+def test_a_flood_of_unknown_tokens_costs_few_reads_and_holds_up_nobody(
+    play: Play, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(verdicts, "MAX_WAITING", 100)
+
     async def steps(world: World) -> None:
         good = world.create(0)
         await world.verdicts.check(good)
@@ -156,14 +160,14 @@ def test_a_flood_of_unknown_tokens_costs_few_reads_and_holds_up_nobody(play: Pla
             with pytest.raises(Unauthorized):
                 await world.verdicts.check(text)
         assert world.reads == 1
-        flood = [asyncio.create_task(world.verdicts.check(token_of(1 + number))) for number in range(2 * MAX_UNKNOWN)]
+        flood = [asyncio.create_task(world.verdicts.check(token_of(1 + number))) for number in range(200)]
         await asyncio.sleep(0)
         flood[0].cancel()  # must not end the read that the others wait for
         began = now()
         await world.verdicts.check(good)
         assert now() == began
         found = Counter(map(type, await asyncio.gather(*flood[1:], return_exceptions=True)))
-        assert found == {Unauthorized: MAX_UNKNOWN - 1, Unavailable: MAX_UNKNOWN}
+        assert found == {Unauthorized: 99, Unavailable: 100}
         assert world.reads == 2
         while now() < began + 1:
             with pytest.raises(Unauthorized):
