@@ -84,6 +84,8 @@ spec:
               name: ray-worker
               image: *image
               env: [*patience, *niceness, *monitor, *score]
+              # Ready while its gateway takes connections; a request would need a token. Remove it with the gateways.
+              readinessProbe: {tcpSocket: {port: 8271}, periodSeconds: 2, failureThreshold: 1}
               resources:        # <- at least what `timetier status` shows as budget_mb, and 2 GiB for Ray
                 requests: {cpu: "4", memory: 9Gi}
                 limits: {memory: 9Gi}
@@ -145,6 +147,11 @@ data:
     sink: {every: null}         # kuberay-sink.yaml has the schedule
     network: {tcp_host: auto}
     dashboard: {host: 0.0.0.0}
+    gateway:
+      host: 0.0.0.0
+      # <- Tokens cross the network of the Pods in clear, as behind an Ingress that ends TLS. Else mount a Secret in the
+      # Pods of the zones, and set tls_cert and tls_key instead.
+      allow_plain_http: true
     default_table: {cold_after: 30d, window: 30d}   # <-
 ---
 # Keeps Kubernetes from draining machines of two zones at once.
@@ -167,6 +174,17 @@ spec:
   selector: {ray.io/cluster: timetier, ray.io/node-type: head}
   ports:
     - {name: http, port: 8270}
+---
+# The HTTP gateways: the first of each zone, since further ones have other ports. They serve while the head is away.
+# `timetier token create` in the head makes a token for http://timetier-gateway:8271.
+apiVersion: v1
+kind: Service
+metadata:
+  name: timetier-gateway
+spec:
+  selector: {ray.io/cluster: timetier, ray.io/node-type: worker}
+  ports:
+    - {name: http, port: 8271}
 ---
 # Volumes: SSDs for the storage tier, cheap disks for the cold tier. With a storage class whose volumeBindingMode is
 # WaitForFirstConsumer each is created in the zone of its Pod. Give the head's two a class that is replicated across

@@ -41,6 +41,7 @@ KINDS = (
     "move",
     "router",
     "autoscaler",
+    "gateway",
     "processor",
     "installation",
     "node",
@@ -61,11 +62,15 @@ def state_of(router: Status, nodes: Sequence[Status], topology: Topology | None 
 
 
 def alarms_of(
-    router: Status, nodes: Iterable[Status], autoscaler: Status | None = None, topology: Topology | None = None
+    router: Status,
+    nodes: Iterable[Status],
+    autoscaler: Status | None = None,
+    topology: Topology | None = None,
+    gateways: Sequence[Status] = (),
 ) -> list[dict[str, str]]:
     """Return the alarms, each with `actor` (such as a node or a group) and `alarm`, the most severe first."""
     listed = list(nodes)
-    reports = _Reports(router, listed, autoscaler, topology, groups_of(listed, topology))
+    reports = _Reports(router, listed, autoscaler, topology, groups_of(listed, topology), gateways)
     return [{"actor": actor, "alarm": alarm} for rule in _RULES for actor, alarm in rule(reports)]
 
 
@@ -88,6 +93,7 @@ class _Reports(NamedTuple):
     autoscaler: Status | None
     topology: Topology | None
     groups: list[Group]
+    gateways: Sequence[Status]
 
 
 _Alarms = Iterator[tuple[str, str]]
@@ -154,6 +160,12 @@ def _autoscaler(reports: _Reports) -> _Alarms:
         yield autoscaler["node"], autoscaler.get("alarm") or _describe(autoscaler)
 
 
+def _gateways(reports: _Reports) -> _Alarms:
+    for gateway in reports.gateways:
+        if not works(gateway) and gateway["reason"] != STARTING:  # the reason changes when it meets an obstacle
+            yield gateway["node"], _describe(gateway)
+
+
 def _single_nodes(reports: _Reports) -> _Alarms:
     """Yield the alarms that nodes report, and nodes that don't work unless their group's alarm says so already."""
     explained = {node["node"] for group in reports.groups if _why_blocked(group) for node in group.nodes}
@@ -187,6 +199,7 @@ _RULES = (
     _blocked_groups,
     _object_stores,
     _router,
+    _gateways,
     _full_cold_groups,
     _jobs,
     _autoscaler,

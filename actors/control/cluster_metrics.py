@@ -20,7 +20,7 @@ class ClusterMetrics(TaggedGauges):
         self, status: Mapping[str, Any], rebalancing: Mapping[str, Any], cold_rebalancing: Mapping[str, Any]
     ) -> None:
         """Export a `cluster_status`, and the progress of the last rebalancing of each tier ({} for none)."""
-        actors = [status["router"], *status["nodes"]]
+        actors = [status["router"], *status["nodes"], *status.get("gateways", ())]
         names = [(str(actor["node"]), float(actor["state"] in SERVING_STATES)) for actor in actors]
         self.put("serves", [({"tier": name.partition("-")[0], "node": name}, serves) for name, serves in names])
         self.put("alarms", [({"kind": kind}, count) for kind, count in count_by_kind(status["alarms"]).items()])

@@ -50,7 +50,7 @@ from ..router.sink_jobs import dashboard_url
 from ..router.stub import Backoff
 from ..runtime.actor_log import start_actor_log
 from ..runtime.metrics import export_metrics
-from ..runtime.names import DASHBOARD, ROUTER
+from ..runtime.names import DASHBOARD, ROUTER, STARTING
 from ..runtime.processes import become_session_leader
 from ..runtime.ray_errors import root_cause
 from ..runtime.ray_nodes import ON_THE_HEAD
@@ -174,7 +174,8 @@ class Dashboard:
                 logger.warning("the dashboard can't start yet: %s", error)
                 await asyncio.sleep(backoff.next_s())
         while True:
-            await asyncio.sleep(POLL_S)
+            is_soon_over = any(one["reason"] == STARTING for one in self._status.get("gateways", ()))  # as after `up`
+            await asyncio.sleep(1.0 if is_soon_over else POLL_S)
             await self._poll_status()
 
     async def _serve(self, config: Config) -> str:
@@ -286,7 +287,7 @@ class Dashboard:
             summary = "The dashboard is starting."
         elif is_stale:
             summary = f"The cluster has not answered since {clock(self._status_at_s)} UTC. Then it was: {summary}"
-        states = {node["node"]: node["state"] for node in found["nodes"]}
+        states = {node["node"]: node["state"] for node in (*found["nodes"], *found.get("gateways", ()))}
         return {
             "namespace": self._namespace,
             "page": request.path.lstrip("/") or "./",

@@ -39,6 +39,7 @@ from .actor_calls import (
 from .autoscaler import start_autoscaler, stop_autoscaler
 from .block_mover import start_block_mover
 from .bucket_mover import start_bucket_mover
+from .gateways import stop_gateways
 from .node_lifecycle import REPORT_EVERY_S, Progress, node_spec, start_node, wait_until_ready
 from .running_config import refuse_another
 from .status import STATUS_S, actor_statuses, cluster_status
@@ -53,7 +54,7 @@ def start_cluster(
     timeout_s: float = 600.0,
     progress: Progress | None = None,
 ) -> dict[str, Any]:
-    """Start the actors of the cluster that are not running, and wait until every node serves.
+    """Start the Router and the nodes that are not running, and wait until every node serves. Starts no gateways.
 
     `config` None: the configuration that the data folder was created with, or the default in a new one; this requires
     `data_dir`. `namespace`, `data_dir` default to those of `config`. Returns `cluster_status`. Raises Refused,
@@ -103,6 +104,7 @@ def stop_cluster(namespace: str = "timetier", *, address: str | None = None) -> 
     connect_ray(address)
     names = running_actors(namespace)
     stop_autoscaler(namespace)  # first, since it starts nodes
+    stop_gateways(namespace)  # their last requests need the nodes
     _interrupt_sink(namespace)  # before its nodes go, which would make it fail
     names = sorted({*names, *running_actors(namespace)})
     stop_actors(namespace, names)

@@ -20,7 +20,7 @@ from ...cluster.errors import ConfigError, TimeTierError, Unavailable
 from ...cluster.topology import Topology
 from ..nodes.node_actor import NodeSpec
 from ..router.stub import check_version
-from ..runtime.names import ROUTER, SERVING_STATES
+from ..runtime.names import ROUTER, SERVING_STATES, is_gateway
 from ..runtime.ray_nodes import alive_machines, nodes_away
 from .actor_calls import (
     CALL_S,
@@ -277,7 +277,7 @@ def _stop_surplus(namespace: str, router: Any) -> list[str]:
 def _group_of(name: str) -> int:
     """Return the number of the group that a node belongs to, -1 for another actor."""
     parts = name.split("-")
-    return int(parts[1]) if len(parts) == 3 else -1
+    return int(parts[1]) if len(parts) == 3 and not is_gateway(name) else -1
 
 
 def _drain(namespace: str, names: list[str], deadline: float) -> None:

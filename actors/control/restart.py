@@ -2,14 +2,15 @@
 
 The configuration is replaced at the Router first, which publishes it with the topology. From then on each node that
 Ray restarts takes it, for whatever reason, and reports its fingerprint. So a restart keeps no record of its own: what
-is left to do shows in the nodes' status. `restart_rules.py` decides when the next node may go.
+is left to do shows in the nodes' status. `restart_rules.py` decides when the next node may go. Gateways go
+last, one at a time, and each drains first.
 """
 
 from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import ray
@@ -19,15 +20,16 @@ from ...cluster.config.model import Config
 from ...cluster.errors import ConfigError, InvalidRequest, TimeTierError, Unavailable
 from ...cluster.topology import Topology
 from ..router.changes import successor
-from ..runtime.names import AUTOSCALER, DASHBOARD, FINAL_STATES, SERVING_STATES
+from ..runtime.names import AUTOSCALER, AWAY, DASHBOARD, FINAL_STATES, SERVING_STATES
 from ..runtime.ray_nodes import alive_machines, nodes_away
 from .actor_calls import STOP_S, call_actor, current_topology, find_actor, running_router
 from .autoscaler import start_autoscaler, stop_autoscaler
 from .change_lock import change_lock
+from .gateways import create_gateways, older_gateways, wait_for_gateways
 from .node_lifecycle import REPORT_EVERY_S, node_spec, start_node, stop_unpublished
 from .restart_rules import Status, in_order, why_not_now, why_not_serving
 from .running_config import running_config
-from .status import actor_statuses
+from .status import actor_statuses, gateway_statuses
 
 _POLL_S = 0.2
 _HOLD_S = 120.0  # longer than any step between two renewals; after a crash the sink's schedule resumes by itself
@@ -42,7 +44,7 @@ def restart_cluster(
     timeout_s: float = 600.0,
     tell: Callable[[str], None] = lambda text: None,
 ) -> dict[str, list[str]]:
-    """Restart `nodes`, by default all. Return those `restarted`, the keys `changed`, and the nodes that are `older`.
+    """Restart nodes and gateways, by default all. Return those `restarted`, the keys `changed`, and those `older`.
 
     `config` replaces the configuration; `undo` returns to the one before. Nodes that have it already are then left
     alone, unless nothing at all changes. `timeout_s`: for each wait. `tell`: gets lines of progress.
@@ -77,6 +79,13 @@ def wait_while(obstacle: Callable[[], str], timeout_s: float, tell: Callable[[st
         time.sleep(_POLL_S)
 
 
+def _stopped_at(name: str, why: str) -> Unavailable:
+    return Unavailable(
+        f"stopped at {name}: fix the cause and run this again, or return to the former configuration with "
+        f"`timetier restart --undo`: {name} {why}"
+    )
+
+
 class _Restart:
     """One rolling restart."""
 
@@ -94,30 +103,42 @@ class _Restart:
     def run(self, nodes: Sequence[str], given: Config | None, *, undo: bool) -> dict[str, list[str]]:
         """See `restart_cluster`."""
         self._look()
-        if unknown := [name for name in nodes if name not in self._states]:
+        running = gateway_statuses(self._namespace, self._config.zones)
+        if unknown := [name for name in nodes if name not in self._states | running]:
             raise InvalidRequest(f"this cluster has no node {unknown[0]!r}: `timetier status` lists its nodes")
         former = self._config
         wanted = self._former() if undo else former if given is None else successor(given, former)
         if not undo:
             check_while_running(wanted, former, running_config(self._router, former))
-        self._pending = list(dict.fromkeys(nodes or self._states))
-        renewed = self._check_certificates(wanted)
+        self._pending = [name for name in dict.fromkeys(nodes or self._states) if name in self._states]
+        gateways = [name for name in running if name in nodes or not nodes]
+        renewed = self._check_certificates(wanted, running, gateways)
         changed = changed_keys(former, wanted)
         if not nodes and (undo or given is not None):
             unfinished = [name for name in self._states if name in renewed or self._is_behind(name, wanted)]
-            self._pending = unfinished if unfinished or changed or undo else self._pending
+            behind = older_gateways(running, wanted)
+            behind += [name for name in running if name not in behind and self._has_failed(running[name])]
+            if unfinished or behind or changed or undo:
+                self._pending, gateways = unfinished, behind
         self._refuse_sole_replicas()
         if why := wait_while(self._why_not_begin, self._timeout_s, self._tell):
             raise Unavailable(f"nothing was changed or restarted: {why}")
         if changed:
             # `--undo` returns to a configuration that all nodes have run.
             is_proven = not undo and not self._older() and not any(map(self._has_failed, self._states.values()))
+            is_proven = is_proven and (
+                wanted.gateway == former.gateway or not any(map(self._has_failed, running.values()))
+            )
             call_actor(self._router, "replace_config", wanted.to_json(), alive_machines(wanted.zones), is_proven, undo)
             self._config = wanted
             if wanted.dashboard != former.dashboard:
                 self._restart_actor(DASHBOARD)
         self._follow_cache_nodes()
         restarted = self._restart_pending()
+        if (running and (undo or given is not None)) or "gateway.count" in changed:
+            create_gateways(self._namespace, retry=False)
+            wait_for_gateways(self._namespace, self._timeout_s)
+        restarted += self._restart_gateways(gateways)
         self._look()
         return {"restarted": restarted, "changed": changed, "older": self._older()}
 
@@ -137,12 +158,18 @@ class _Restart:
         check_while_running(former, now, now)
         return former
 
-    def _check_certificates(self, wanted: Config) -> set[str]:
-        """Let each node that responds check the files on its machine. Return the nodes whose files have changed."""
+    def _check_certificates(self, wanted: Config, running: Mapping[str, Status], gateways: list[str]) -> set[str]:
+        """Let nodes and gateways check the files on their machines. Return the nodes whose files have changed."""
         renewed = set()
         concerned = self._pending if wanted.network == self._config.network else self._states  # any node may restart
-        for name in concerned if wanted.network.tls_cert is not None else ():
-            if "config" in self._states[name] and (node := find_actor(name, self._namespace)) is not None:
+        names = [*concerned] if wanted.network.tls_cert is not None else []
+        if wanted.gateway.tls_cert is not None:
+            names += gateways if wanted.gateway == self._config.gateway else running
+        for name in names:
+            if (
+                "config" in (running.get(name) or self._states[name])
+                and (node := find_actor(name, self._namespace)) is not None
+            ):
                 try:
                     if call_actor(node, "check_certificates", wanted.to_json(), who=name):
                         renewed.add(name)
@@ -197,12 +224,39 @@ class _Restart:
                 return restarted
             self._tell(f"restarting {name} ({len(restarted) + 1} of {len(restarted) + len(self._pending)})")
             if why := self._restart_node(name):
-                raise Unavailable(
-                    f"stopped at {name}: fix the cause and run this again, or return to the former configuration "
-                    f"with `timetier restart --undo`: {name} {why}"
-                )
+                raise _stopped_at(name, why)
             self._pending.remove(name)
             restarted.append(name)
+
+    def _restart_gateways(self, names: list[str]) -> list[str]:
+        """Restart these, unless they are away or gone. A failure stops it, unless none of them has served before."""
+        states = gateway_statuses(self._namespace, self._config.zones)
+        names = [name for name in names if name in states and states[name]["state"] != AWAY]
+        serving = [name for name in names if not why_not_serving(states[name])]
+        names.sort(key=lambda name: name in serving)
+        for name in names:
+            self._tell(f"restarting {name}")
+            if why := self._restart_gateway(name):
+                if serving:
+                    raise _stopped_at(name, why)
+                self._tell(f"{name} {why}")
+        return names
+
+    def _restart_gateway(self, name: str) -> str:
+        """Drain and restart a gateway, and wait until it serves. Return why it does not, "" if it does."""
+        began = self._end_process(name)
+        state: Status = {}
+
+        def obstacle() -> str:
+            nonlocal state
+            state = actor_statuses(self._namespace, [name])[name]
+            if state.get("uptime_s", 0.0) > time.monotonic() - began:
+                return "has not ended yet"
+            return "" if state["state"] in {*FINAL_STATES, "absent"} else why_not_serving(state)
+
+        return wait_while(obstacle, self._timeout_s, lambda text: self._tell(f"{name}: {text}")) or why_not_serving(
+            state
+        )
 
     def _choose_next(self) -> str:
         """Set `_next` to a node that may go now, or "" if none is left. Return the obstacle if all have to wait."""
@@ -280,7 +334,8 @@ class _Restart:
 
     def _older(self) -> list[str]:
         current = fingerprint(self._config)
-        return sorted(name for name, state in self._states.items() if state.get("config", current) != current)
+        nodes = sorted(name for name, state in self._states.items() if state.get("config", current) != current)
+        return nodes + older_gateways(gateway_statuses(self._namespace, self._config.zones), self._config)
 
     def _is_behind(self, name: str, wanted: Config) -> bool:
         state = self._states[name]

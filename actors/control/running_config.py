@@ -13,7 +13,8 @@ from ...cluster.errors import ConfigError, TimeTierError, Unavailable
 from ..router.changes import successor
 from ..runtime.store_trial import try_object_store
 from .actor_calls import call_actor, current_topology, running_router
-from .status import actor_statuses
+from .gateways import gateway_count, older_gateways
+from .status import actor_statuses, gateway_statuses
 
 
 def running_config(router: Any, configured: Config) -> Config:
@@ -28,6 +29,7 @@ def running_config(router: Any, configured: Config) -> Config:
         "storage": configured.storage.model_copy(update={"groups": storage_groups}),
         "cold": cold.model_copy(update={"groups": len(topology.goal_cold_groups)}),
         "cache": configured.cache.model_copy(update={"nodes": cache_nodes}),
+        "gateway": configured.gateway.model_copy(update={"count": gateway_count(router, configured)}),
         "tables": configured.tables | policies,
     }
     return configured.model_copy(update=changes)
@@ -44,6 +46,7 @@ def shown_config(namespace: str) -> tuple[Config, list[str], list[str]]:
     states = actor_statuses(namespace, current_topology(router).node_names())
     current = fingerprint(configured)
     older = sorted(name for name, state in states.items() if state.get("config", current) != current)
+    older += older_gateways(gateway_statuses(namespace, configured.zones), configured)
     return config, older, sorted(name for name, state in states.items() if "config" not in state)
 
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 import ray
@@ -21,7 +21,7 @@ from ...cluster.rebalancing import describe, moving_buckets
 from ...cluster.routing import Routing
 from ...cluster.topology import Topology
 from ..router.stub import check_version, decode_topology
-from ..runtime.names import AUTOSCALER, AWAY, BLOCK_MOVER, DASHBOARD, MOVER, ROUTER
+from ..runtime.names import AUTOSCALER, AWAY, BLOCK_MOVER, DASHBOARD, MOVER, ROUTER, is_gateway, place_of_gateway
 from ..runtime.ray_errors import root_cause
 from ..runtime.ray_nodes import nodes_away
 from ..runtime.ray_session import connect_ray
@@ -44,7 +44,8 @@ def cluster_status(
 
     `alarms`: problems that need attention, even if all nodes serve; each has `actor` and `alarm`, a text. `outages`:
     what can't be done, see `outages_of`. `autoscaler`: the status of that actor, None if the number of cache nodes does
-    not follow the load. `object_stores`: `group` and `url` of each cold group that is in one.
+    not follow the load. `object_stores`: `group` and `url` of each cold group that is in one. `gateways`: the status
+    of each that was started, with its `url` while it serves; `state` does not depend on them.
 
     Nodes of a cluster with zones have `zone` and `host` ("" = any machine of the zone); they are `away` while their
     place has no live Ray node. Without the Router only running nodes are listed. An actor that does not respond within
@@ -52,7 +53,8 @@ def cluster_status(
     """
     connect_ray(address)
     helpers = (MOVER, BLOCK_MOVER, AUTOSCALER, DASHBOARD)  # they don't always run
-    running = [name for name in running_actors(namespace) if name not in helpers]
+    actors = running_actors(namespace)
+    running = [name for name in actors if name not in helpers and not is_gateway(name)]
     router = find_actor(ROUTER, namespace)
     topology: Topology | None = None
     zones: ZonesConfig | None = None
@@ -70,8 +72,10 @@ def cluster_status(
     if follows_load:  # nodes that are being added or removed are not failures
         running = [name for name in running if not name.startswith("cache-")]
     names = [*expected, *(name for name in running if name not in {*expected, ROUTER})]
+    gateways = _gateway_places(actors)
+    places |= gateways
     away = nodes_away(zones, places)
-    states = actor_statuses(namespace, [ROUTER, *[AUTOSCALER] * follows_load, *names], away, patience_s)
+    states = actor_statuses(namespace, [ROUTER, *[AUTOSCALER] * follows_load, *names, *gateways], away, patience_s)
     for name, ends in node_ends(namespace).items():
         if name in states:
             states[name] |= ends
@@ -80,21 +84,38 @@ def cluster_status(
             states[name] |= {"zone": place.zone, "host": place.host}
     nodes = [states[name] for name in names]
     topology = topology or _topology_of_nodes(namespace, nodes, patience_s)
-    found = assess(states[ROUTER], nodes, states.get(AUTOSCALER), topology)
+    found = assess(states[ROUTER], nodes, states.get(AUTOSCALER), topology, [states[name] for name in gateways])
     return {"namespace": namespace, **found, **({} if running else {"state": "down"})}
 
 
+def gateway_statuses(namespace: str, zones: ZonesConfig | None) -> dict[str, dict[str, Any]]:
+    """Return the status of each gateway that was started, by name."""
+    places = _gateway_places(running_actors(namespace))
+    states = actor_statuses(namespace, places, nodes_away(zones, places))
+    return {name: states[name] | {"zone": place.zone} for name, place in places.items()}
+
+
+def _gateway_places(actors: Iterable[str]) -> dict[str, NodePlace]:
+    names = sorted(filter(is_gateway, actors), key=place_of_gateway)
+    return {name: NodePlace(place_of_gateway(name)[0]) for name in names}
+
+
 def assess(
-    router: dict[str, Any], nodes: list[dict[str, Any]], autoscaler: dict[str, Any] | None, topology: Topology | None
+    router: dict[str, Any],
+    nodes: list[dict[str, Any]],
+    autoscaler: dict[str, Any] | None,
+    topology: Topology | None,
+    gateways: Sequence[dict[str, Any]] = (),
 ) -> dict[str, Any]:
     """Return the actors' reports together with what follows from them: `state`, `alarms` and `outages`."""
     stores = [{"group": group.number, "url": group.url} for group in groups_of(nodes, topology) if group.url]
     return {
         "state": state_of(router, nodes, topology),
-        "alarms": alarms_of(router, nodes, autoscaler, topology),
+        "alarms": alarms_of(router, nodes, autoscaler, topology, gateways),
         "outages": outages_of(router, nodes, topology),
         "router": router,
         "nodes": nodes,
+        "gateways": list(gateways),
         "autoscaler": autoscaler,
         "object_stores": stores,
     }

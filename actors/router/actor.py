@@ -327,6 +327,10 @@ class Router:
         await self._commit(lambda state: state.publish_cache_nodes(count, storage_groups))
         return self._open().epoch
 
+    async def set_gateways(self, count: int) -> None:
+        """See `RouterState.set_gateways`."""
+        await self._commit(lambda state: state.set_gateways(count))
+
     async def forget_absent(self) -> int:
         """Drop the addresses of nodes that no longer belong to the cluster. Return the epoch."""
         state = await self._opened()
@@ -436,6 +440,7 @@ class Router:
             "cluster_id": state.cluster_id,
             "epoch": state.epoch,
             "cache_nodes": topology.cache_nodes,
+            "gateways": state.gateways,
             "nodes": len(topology.node_names()),
             "registered": len(topology.addresses),
             "folders": state.folders,

@@ -49,6 +49,7 @@ from .table_policies import (
 MAP_FILE = "static.map"
 MAX_RUNS = 20
 MAX_CACHE_NODES = 64  # per storage group, as the configuration allows
+MAX_GATEWAYS = 64  # per zone, likewise
 _RETRY_AFTER_S = 1.0
 MAX_REPORT_BYTES = 16_384
 GRANTED, FORMATTED, LOST = "granted", "formatted", "lost"
@@ -90,6 +91,7 @@ class _State(msgspec.Struct):
     ballot: Ballot = NO_BALLOT  # of the last copy that this state includes
     changes: Changes = Changes()
     cold_placements: tuple[ColdPlacement, ...] = ()  # see `Topology`; only a new cluster takes them from `config`
+    gateways: int | None = None  # per zone, as set by `timetier scale`; None: as configured
 
 
 class _File(msgspec.Struct):
@@ -489,6 +491,18 @@ class RouterState:
         self._nodes = frozenset(self._shape().node_names())
         return True
 
+    @property
+    def gateways(self) -> int:
+        """The number of gateways in each zone."""
+        return self.config.gateway.count if self._state.gateways is None else self._state.gateways
+
+    def set_gateways(self, count: int) -> None:
+        """Set that number, until the configured one changes. Raises InvalidRequest."""
+        if not 0 <= count <= MAX_GATEWAYS:
+            raise InvalidRequest(f"gateways={count}: pass 0 to {MAX_GATEWAYS} (per zone)")
+        self._state.gateways = count
+        self._save()
+
     def forget_absent(self) -> bool:
         """Drop the addresses of nodes that are no longer in the topology. Return whether there were any."""
         self._admitted = frozenset()
@@ -671,6 +685,8 @@ class RouterState:
                     "data folder"
                 )
         self._state.cache_nodes, self._state.cold_placements = cache_nodes, placements
+        if config.gateway.count != old_config.gateway.count:
+            self._state.gateways = None
         log_ended(self._state.tables, tables, config)
         self._state.tables = tables
         self._nodes = frozenset(self._shape().node_names())

@@ -187,7 +187,17 @@ _COLD = {
     "scrub_found": "damaged places that the checks have found",
 }
 
-METRICS = {**_CLUSTER, **_SINK, **_NODE, **_CONNECTIONS, **_CACHE, **_STORAGE, **_COLD}
+_GATEWAY = {
+    "gateway_requests_total": "HTTP requests that were answered, by `route` and `status`",
+    "gateway_seconds_total": "time that HTTP requests took, by `route`",
+    "gateway_connections": "HTTP connections that are open",
+    "gateway_refused_connections_total": "idle HTTP connections that were closed because too many were open",
+    "gateway_streams": "event streams that are open",
+    "gateway_in_flight": "HTTP requests under way",
+    "gateway_queued_bytes": "size of the bodies of HTTP requests and responses under way",
+}
+
+METRICS = {**_CLUSTER, **_SINK, **_NODE, **_CONNECTIONS, **_CACHE, **_STORAGE, **_COLD, **_GATEWAY}
 """Description by name, without `timetier_` and without `server_` or `carrier_`."""
 
 _SIDES = {"server_": "as a server", "carrier_": "as a client of other nodes"}

@@ -1,6 +1,7 @@
 """The names of a cluster's actors in its Ray namespace, and the states that they report.
 
-Nodes are named `TIER-GROUP-NUMBER`, such as `storage-0-2` (see `Topology`).
+Nodes are named `TIER-GROUP-NUMBER`, such as `storage-0-2` (see `Topology`); gateways `gateway-NUMBER`, or with zones
+`gateway-ZONE-NUMBER`.
 """
 
 from __future__ import annotations
@@ -12,8 +13,11 @@ MOVER = "mover"  # exists only while buckets move between storage groups
 BLOCK_MOVER = "block-mover"  # exists only while blocks move between cold groups
 AUTOSCALER = "autoscaler"  # exists only if the number of cache nodes follows the load
 DASHBOARD = "dashboard"
+GATEWAY = "gateway"
 
-ACTOR_NAMES = re.compile(rf"{ROUTER}|{MOVER}|{BLOCK_MOVER}|{AUTOSCALER}|{DASHBOARD}|(storage|cache|cold)-\d+-\d+")
+ACTOR_NAMES = re.compile(
+    rf"{ROUTER}|{MOVER}|{BLOCK_MOVER}|{AUTOSCALER}|{DASHBOARD}|(storage|cache|cold)-\d+-\d+|{GATEWAY}(-.+)?-\d+"
+)
 """Matches the name of every actor that belongs to a cluster."""
 
 STARTING, SERVING, REFUSED, STOPPED = "starting", "serving", "refused", "stopped"
@@ -25,3 +29,19 @@ FINAL_STATES = SERVING_STATES | {REFUSED, STOPPED, "fenced"}
 
 AWAY = "away"
 """State of a node whose zone or machine has no live Ray node. Only `cluster_status` reports it."""
+
+
+def gateway_name(zone: str, number: int) -> str:
+    """Return the name of a gateway. `zone`: "" without zones."""
+    return f"{GATEWAY}-{zone}-{number}" if zone else f"{GATEWAY}-{number}"
+
+
+def is_gateway(name: str) -> bool:
+    """Return whether this actor of a cluster is a gateway."""
+    return name.startswith(f"{GATEWAY}-")
+
+
+def place_of_gateway(name: str) -> tuple[str, int]:
+    """Return the zone and the number in the name of a gateway."""
+    zone, _, number = name.removeprefix(f"{GATEWAY}-").rpartition("-")
+    return zone, int(number)

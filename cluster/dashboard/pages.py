@@ -42,6 +42,7 @@ def overview(found: Status, history: History, span: str, now_s: float) -> dict[s
     return {
         "work": _work_now(history),
         "tiers": _map(found["nodes"], urls_of(found)),
+        "gateways": [{**one, "works": one["state"] in WORKS} for one in found.get("gateways", ())],
         "charts": [
             draw("Calls a second", rate, reads="reads_per_s", writes="writes_per_s", errors="errors_per_s"),
             draw("Items in these calls, a second", rate, read="items_read_per_s", written="items_written_per_s"),
@@ -123,7 +124,7 @@ def memory(found: Status, history: History, span: str, now_s: float) -> dict[str
 
 def actors_of(found: Status) -> list[Status]:
     """Return the status of each actor that the page of nodes lists."""
-    return [found["router"], *filter(None, [found.get("autoscaler")]), *found["nodes"]]
+    return [found["router"], *filter(None, [found.get("autoscaler")]), *found["nodes"], *found.get("gateways", ())]
 
 
 def nodes(
@@ -138,7 +139,7 @@ def nodes(
             {
                 **node,
                 "works": node["state"] in WORKS,
-                "means": STATES.get(node["state"], ""),
+                "means": "" if node.get("tier") == "gateway" else STATES.get(node["state"], ""),  # it has no data
                 "doing": _doing(node),
                 "disks": _disks(node, on_disk.get(node["node"])),
                 "log": logs.get(node["node"], ""),
@@ -177,6 +178,8 @@ def _disks(node: Status, nbytes: int | None) -> list[dict[str, str]]:
 
 def _doing(node: Status) -> str:
     """Return what a node does besides serving."""
+    if node.get("url") and node["state"] in WORKS:
+        return "at {url}; connections: {figures[connections]:,}, event streams: {figures[streams]:,}".format(**node)
     if rejoin := node.get("rejoin"):
         return f"copies its lost data: {rejoin['buckets_done']:,} of {rejoin['buckets']:,} buckets"
     if (growth := node.get("growth")) and growth.get("buckets_missing"):

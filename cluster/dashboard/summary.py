@@ -98,7 +98,7 @@ def advice(actor: str, found: Mapping[str, Any]) -> str:
         trouble = next((store["state"] for store in stores if store["url"] == which and store["reason"]), "")
         todo = _ADVICE_BY_TROUBLE.get(trouble, _STORE_ADVICE)
         return f"{todo} Recent items don't need it, and the next run of the sink catches up." if trouble else ""
-    actors = [found["router"], found.get("autoscaler"), *found["nodes"]]
+    actors = [found["router"], found.get("autoscaler"), *found["nodes"], *found.get("gateways", ())]
     state = next((one["state"] for one in actors if one and one["node"] == actor), "")
     return _ADVICE.get(kind or actor, "") or _ADVICE_BY_STATE.get(state, "")
 

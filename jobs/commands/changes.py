@@ -81,8 +81,9 @@ def restart(
 ) -> None:
     """Restart nodes one at a time, without an outage.
 
-    Restarts the named nodes, or all. Each reads its certificates anew. A node goes only while the others of its group
-    serve, no data move and no sink runs. If this is interrupted, run it again.
+    Restarts the named nodes and gateways, or all. Each reads its certificates anew. A node goes only while the others
+    of its group serve, no data move and no sink runs. A gateway finishes its requests, and its port is then closed for
+    some seconds. If this is interrupted, run it again.
     """
     if undo and config_file is not None:
         raise click.UsageError("pass --config or --undo, not both")

@@ -6,6 +6,7 @@ import contextlib
 import os
 import tempfile
 from pathlib import Path
+from typing import Any
 
 import click
 
@@ -13,7 +14,7 @@ from ...actors.runtime.endings import DOWN, note_start
 from ...actors.runtime.local_ray import find_local_ray, note_ending, remark_on_copy, start_local_ray, stop_local_ray
 from ...actors.runtime.ray_session import default_data_dir, is_connected, locate_ray
 from ...actors.runtime.supervisor_lock import find_supervisor, supervisor_dismissed
-from ...cluster.errors import ConfigError, Unavailable
+from ...cluster.errors import ConfigError, TimeTierError, Unavailable
 from ...cluster.support import formatting
 from ...cluster.support.durable_file import make_folder_durably
 from .common import NAMESPACE, ClusterOptions, cluster_options, enter, json_option, note, one_line, progress, show
@@ -77,8 +78,8 @@ def up(
     """Start a cluster in the background.
 
     Without --address it also starts a local Ray for the data folder, and a supervisor that restarts both if Ray
-    crashes. If the cluster runs already, it starts only the actors that are missing. The exit status is 0 if all of
-    them serve.
+    crashes. If the cluster runs already, it starts only the actors that are missing. The exit status is 0 if the
+    Router and all nodes serve; an HTTP gateway that can't, as when its port is taken, is an alarm.
     """
     from ...cluster.config.model import load_config
     from ..supervisor import RUNS_IN_PART, Orders, supervise_in_background, supervise_in_foreground
@@ -131,7 +132,11 @@ def up(
                 progress=report_start,
             )
     except BaseException as error:
-        if isinstance(error, Unavailable) and cluster.address is None and _has_nodes(folder, namespace):
+        has_ray = cluster.address is not None or find_local_ray(folder) is not None
+        has_nodes = isinstance(error, Unavailable) and has_ray and _has_nodes(namespace)
+        if has_nodes:
+            _create_gateways(namespace)  # the other nodes may be enough to serve
+        if has_nodes and cluster.address is None:
             supervise()  # one broken disk must not cost the other nodes their restarts
             if supervised:
                 note(f"timetier: {one_line(error.message)}")
@@ -140,10 +145,13 @@ def up(
         if not supervised:
             note("actors that have started keep running: `timetier up` starts the rest, `timetier down` stops them")
         raise
+    _create_gateways(found["namespace"])  # they start beside the dashboard
     supervise()
     _remark_on_cold_tier(found["namespace"], is_given=config is not None)
     address, login = _start_dashboard(found["namespace"])
+    found = _with_gateways(found, timeout_s)
     lines = [*headline_and_alarms(found), "", f"data:       {folder}"]
+    lines += [f"gateway:    {one['url']}" for one in found["gateways"] if one["state"] == "serving"]
     lines += [f"dashboard:  {login}"] if login else []
     lines += [f"Ray:        {client_address}"] if client_address else []
     lines += ["more:       `timetier status`, `timetier --help`"]
@@ -162,13 +170,33 @@ def up(
     return 0 if found["state"] == "serving" else RUNS_IN_PART if supervised else 1
 
 
-def _has_nodes(folder: Path, namespace: str) -> bool:
-    """Return whether the local Ray runs, with more of the cluster than its Router."""
-    if find_local_ray(folder) is None or not is_connected():
+def _has_nodes(namespace: str) -> bool:
+    """Return whether more of the cluster runs than its Router."""
+    if not is_connected():
         return False
     from ...actors.control.actor_calls import running_actors
 
     return len(running_actors(namespace)) > 1
+
+
+def _create_gateways(namespace: str) -> None:
+    from ...actors.control.gateways import create_gateways
+
+    try:
+        create_gateways(namespace)
+    except TimeTierError as error:
+        note(f"the gateways are not started: {one_line(error.message)}")
+
+
+def _with_gateways(found: dict[str, Any], timeout_s: float) -> dict[str, Any]:
+    """Wait for the gateways, and return the status with them. One that can't serve is an alarm, not a failure."""
+    from ...actors.control.gateways import wait_for_gateways
+    from ...actors.control.status import cluster_status
+
+    with contextlib.suppress(Unavailable):  # of the Router
+        if wait_for_gateways(found["namespace"], timeout_s) or found["gateways"]:
+            return cluster_status(found["namespace"], patience_s=timeout_s)
+    return found
 
 
 def _remark_on_cold_tier(namespace: str, *, is_given: bool) -> None:
@@ -206,7 +234,8 @@ def _make_data_folder(folder: Path) -> None:
 def down(cluster: ClusterOptions) -> None:
     """Stop the cluster; its data is kept.
 
-    Stops all its actors, a running sink, and the local Ray with its supervisor if there is one.
+    Gateways finish their requests first. Then it stops all other actors, a running sink, and the local Ray with its
+    supervisor if there is one.
     """
     folder = cluster.data_dir or default_data_dir()
     is_local = cluster.address is None or locate_ray(cluster.address, folder).settings is not None

@@ -35,7 +35,7 @@ def not_running_text(folder: Path, history: dict[str, Any]) -> str:
 def ending_lines(found: dict[str, Any]) -> list[str]:
     """Format the last end of each restarted actor, and of the cluster. `found`: the JSON of `timetier status`."""
     lines = []
-    for actor in (found["router"], *found["nodes"]):
+    for actor in (found["router"], *found["nodes"], *found.get("gateways", ())):
         if last := actor.get("last_end"):
             times = "once" if actor["restarts"] == 1 else f"{actor['restarts']:,} times"
             when = f" at {_time(last['at'])}" if last["at"] else ""

@@ -62,8 +62,8 @@ def logs(
 ) -> None:
     """Show the logs of all actors, merged by time.
 
-    NODE is a name such as storage-0-1, router or sink, or its first parts, such as storage. The cluster need not run.
-    With --address the logs of all its machines are read, else those in the data folder. Times are in UTC.
+    NODE is a name such as storage-0-1, router or sink, or its first parts, such as storage or gateway. The cluster need
+    not run. With --address the logs of all its machines are read, else those in the data folder. Times are in UTC.
     """
     merger = Merger(Query(nodes, _LINES if lines is None and since_us is None else lines, since_us or 0, level))
     began_us = time.time_ns() // 1_000

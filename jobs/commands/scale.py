@@ -1,4 +1,4 @@
-"""The command that changes the numbers of cache nodes and groups of a running cluster, and its cold tier's store."""
+"""The command that changes the numbers of cache nodes, gateways and groups of a cluster, and its cold tier's store."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import click
 from ...cluster.cold_placement import ObjectPrefix, checked_endpoint, checked_region, checked_url
 from ...cluster.errors import InvalidRequest
 from ...cluster.support import formatting
-from .common import ByteRate, ClusterOptions, cluster_options, progress, show, timeout_option
+from .common import ByteRate, ClusterOptions, cluster_options, one_line, progress, show, timeout_option
 
 
 def checked_by(check: Callable[[str], str]) -> Callable[[click.Context, click.Parameter, str | None], str]:
@@ -28,6 +28,7 @@ def checked_by(check: Callable[[str], str]) -> Callable[[click.Context, click.Pa
 
 @click.command()
 @click.option("--cache-nodes", type=click.IntRange(1, 64), help="Number of cache nodes per storage group.")
+@click.option("--gateways", type=click.IntRange(0, 64), help="Number of HTTP gateways per zone, on consecutive ports.")
 @click.option(
     "--storage-groups", type=click.IntRange(1, 1_000), help="Number of storage groups; data moves to or from them."
 )
@@ -56,6 +57,7 @@ def checked_by(check: Callable[[str], str]) -> Callable[[click.Context, click.Pa
 @cluster_options
 def scale(
     cache_nodes: int | None,
+    gateways: int | None,
     storage_groups: int | None,
     cold_groups: int | None,
     cold_url: str,
@@ -67,7 +69,7 @@ def scale(
     cluster: ClusterOptions,
     **orders: bool,
 ) -> int:
-    """Add or remove nodes and groups, or move the cold tier.
+    """Add or remove nodes, gateways and groups, or move the cold tier.
 
     Reads and writes continue meanwhile. Cache nodes hold no durable data, so they change at once; if the configuration
     has bounds for them (cache.nodes), the number must be within these, and the autoscaler may change it later. When
@@ -81,10 +83,10 @@ def scale(
     has_cold = bool(cold_groups or cold_url or cold_disks)
     has_groups = storage_groups is not None or has_cold
     orders["rate"] = rate is not None and not has_groups
-    if sum(map(bool, (cache_nodes, storage_groups, has_cold, *orders.values()))) != 1:
+    if sum(map(bool, (cache_nodes, gateways is not None, storage_groups, has_cold, *orders.values()))) != 1:
         raise click.UsageError(
-            "pass one of --cache-nodes, --storage-groups, --cold-groups, --cold-url, --cold-disks, --status, --pause, "
-            "--resume and --roll-back; or --rate, alone or with what starts a move"
+            "pass one of --cache-nodes, --gateways, --storage-groups, --cold-groups, --cold-url, --cold-disks, "
+            "--status, --pause, --resume and --roll-back; or --rate, alone or with what starts a move"
         )
     if rate == 0 and has_groups:
         raise click.UsageError("--rate 0 lifts the limit of a move that is under way: pass it alone")
@@ -94,6 +96,8 @@ def scale(
     cluster.enter()
     if cache_nodes is not None:
         return _scale_cache(cache_nodes, timeout_s, cluster)
+    if gateways is not None:
+        return _scale_gateways(gateways, timeout_s, cluster)
     from ...actors.control import scale, scale_cold, status
 
     if not has_groups:
@@ -152,6 +156,17 @@ def _scale_cache(cache_nodes: int, timeout_s: float, cluster: ClusterOptions) ->
     text = "\n".join([f"{cache_nodes} cache nodes per storage group", *(changes or ["nothing to change"])])
     show(found, text, as_json=cluster.as_json)
     return 0 if found["state"] == "serving" else 1
+
+
+def _scale_gateways(count: int, timeout_s: float, cluster: ClusterOptions) -> int:
+    from ...actors.control.gateways import scale_gateways
+
+    found = scale_gateways(cluster.namespace, count, timeout_s)
+    lines = [f"{count} gateway{'s' * (count != 1)} per zone"]
+    lines += [f"{what}: {', '.join(found[what])}" for what in ("added", "removed") if found[what]]
+    lines += [f"{one['node']}: {one['state']}: {one_line(one['reason'] or one['url'])}" for one in found["gateways"]]
+    show(found, "\n".join(lines), as_json=cluster.as_json)
+    return 0 if all(one["state"] == "serving" for one in found["gateways"]) else 1
 
 
 def _storage_text(found: dict[str, Any]) -> str:

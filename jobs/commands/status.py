@@ -28,12 +28,12 @@ def status(figures: bool, cluster: ClusterOptions) -> int:
     """Show the health of the cluster and its alarms.
 
     Lists the state of every actor, disks that are out of service, scrubbing, and the last runs of the sink. The exit
-    status is 0 if all actors serve.
+    status is 0 if the Router and all nodes serve.
     """
     folder = cluster.data_dir or default_data_dir()
     if cluster.address is None and find_local_ray(folder) is None:
         found: dict[str, Any] = {"namespace": cluster.namespace, "state": "down", "router": None, "nodes": []}
-        found |= local_history(folder)
+        found |= {"gateways": [], **local_history(folder)}
         show(found, not_running_text(folder, found), as_json=cluster.as_json)
         return 1
     enter(folder, cluster.address)
@@ -57,7 +57,8 @@ def headline_and_alarms(found: dict[str, Any]) -> list[str]:
 
 def status_text(found: dict[str, Any], *, figures: bool = False) -> str:
     """Format the result of `cluster_status`, what matters most first. `figures`: with the counters of all nodes."""
-    actors = [found["router"], *found["nodes"]]
+    gateways = found.get("gateways", [])
+    actors = [found["router"], *found["nodes"], *gateways]
     headings = ["actor", "state", "pid", "reason"]
     rows = [[actor["node"], actor["state"], str(actor.get("pid", "")), actor.get("reason", "")] for actor in actors]
     if any(actor.get("zone") for actor in actors):
@@ -65,6 +66,8 @@ def status_text(found: dict[str, Any], *, figures: bool = False) -> str:
         for row, actor in zip(rows, actors, strict=True):
             row.insert(1, "/".join(part for part in (actor.get("zone"), actor.get("host")) if part))
     lines = [*headline_and_alarms(found), "", table_of(headings, rows)]
+    if urls := [f"{one['node']}: {one['url']}" for one in gateways if one["state"] == "serving"]:
+        lines += ["", *urls]
     lines += ending_lines(found)
     if learners := [actor for actor in found["nodes"] if actor.get("rejoin")]:
         headings = ["learner", "phase", "from", "timelines", "bytes", "buckets"]
@@ -82,7 +85,7 @@ def status_text(found: dict[str, Any], *, figures: bool = False) -> str:
         lines += ["", table_of(SCRUB_HEADINGS, rows)]
     lines += _autoscaler_lines(found.get("autoscaler"))
     lines += _sink_lines(found["router"])
-    lines += _figures(found["nodes"]) if figures else []
+    lines += _figures([*found["nodes"], *gateways]) if figures else []
     lines += ["", "to see where data is stored, and why: `timetier tiers`, `timetier explain TABLE OWNER [TIMESTAMP]`"]
     return "\n".join(lines)
 

@@ -30,6 +30,7 @@ CONTAINER = {
     "image": str,
     "command": [str],
     "env": [{"name": str, "value": str}],
+    "readinessProbe": {"tcpSocket": {"port": int}, "periodSeconds": int, "failureThreshold": int},
     "resources": {"requests": TEXTS, "limits": TEXTS},
     "volumeMounts": [{"name": str, "mountPath": str}],
 }
@@ -272,10 +273,20 @@ def test_the_head_starts_the_cluster_once_ray_runs_and_no_process_is_niced(manif
 
 
 def test_the_dashboard_can_be_reached_through_its_service(manifest: Manifest) -> None:
-    (service,) = manifest.of_kind("Service")
+    service, _ = manifest.of_kind("Service")
     assert [port["port"] for port in service["spec"]["ports"]] == [manifest.config.dashboard.port]
     assert manifest.config.dashboard.host == "0.0.0.0"
     assert service["spec"]["selector"] == {"ray.io/cluster": manifest.name, "ray.io/node-type": "head"}
+
+
+def test_the_gateways_of_the_zones_get_requests_while_they_listen(manifest: Manifest) -> None:
+    _, service = manifest.of_kind("Service")
+    gateway = manifest.config.gateway
+    assert (gateway.count, gateway.host) == (1, "0.0.0.0")
+    assert [port["port"] for port in service["spec"]["ports"]] == [gateway.port]
+    assert service["spec"]["selector"] == {"ray.io/cluster": manifest.name, "ray.io/node-type": "worker"}
+    for group in manifest.zones:
+        assert group["template"]["spec"]["containers"][0]["readinessProbe"]["tcpSocket"] == {"port": gateway.port}
 
 
 def test_the_sink_runs_in_that_cluster_with_its_token(manifest: Manifest) -> None:

@@ -27,7 +27,9 @@ from timetier.jobs.commands.common import run_command
 
 COMMAND = [sys.executable, "-m", "timetier.jobs.command_line"]
 COMMAND_S = 900
-CONFIG = "{buckets: 64, storage: {replicas: 1}, cold: {replicas: 1}, sink: {every: null}, default_table: {}}"
+CONFIG = """
+{buckets: 64, storage: {replicas: 1}, cold: {replicas: 1}, sink: {every: null}, gateway: {port: 0}, default_table: {}}
+"""
 CLIENT = """
 import sys, timetier
 
@@ -124,6 +126,7 @@ def test_a_client_goes_on_after_a_crash_whose_logs_are_kept_and_down_ends_all_af
     assert found["last_end"]["reason"] in machine.log()
     assert "control store" in found["last_end"]["reason"]
     assert {node["restarts"] for node in found["nodes"]} == {0}
+    assert [gateway["state"] for gateway in found["gateways"]] == ["serving"]
     kept = {path.name for path in Path(found["last_end"]["logs"]).iterdir()}
     assert {"head.log", "gcs_server.out", "raylet.out"} <= kept
     assert any(name.startswith("worker-") for name in kept)

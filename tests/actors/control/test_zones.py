@@ -13,15 +13,17 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from on_ray import zone_traffic
+from on_ray import gateway_calls, zone_traffic
 from on_ray.ray_zones import HEAD, RayZones, ZoneDriver
 from support.waiting import until
+from timetier.actors.control.gateways import create_gateways, wait_for_gateways
 from timetier.actors.control.launch import start_cluster, stop_cluster
 from timetier.actors.control.status import cluster_status
 from timetier.actors.runtime.names import SERVING_STATES
 from timetier.cluster.config.model import (
     CacheConfig,
     Config,
+    GatewayConfig,
     NetworkConfig,
     StorageConfig,
     TableConfig,
@@ -51,6 +53,7 @@ class Zones:
             cache=CacheConfig(nodes=1, budget_mb=16),
             zones=ZonesConfig(names=["a", "b", "c"], host_label="host"),
             network=NetworkConfig(tcp_host="auto"),
+            gateway=GatewayConfig(port=0),  # these machines share their loopback
             default_table=TableConfig(),
         )
 
@@ -220,10 +223,16 @@ def test_the_head_is_killed_under_load_and_comes_back_without_a_restart_of_a_nod
     zones: Zones, serving: dict[str, Any]
 ) -> None:
     pids = {node["node"]: node["pid"] for node in serving["nodes"]}
+    zones.driver.call(create_gateways, NAMESPACE)
     zones.driver.call(zone_traffic.begin_traffic, NAMESPACE)
+    token = zones.driver.call(gateway_calls.new_token, NAMESPACE)
     _more_writes(zones, 100)
+    gateways = zones.driver.call(wait_for_gateways, NAMESPACE, 300)
+    assert [MACHINES[str(zones.ray.zone_of(gateway["pid"]))] for gateway in gateways] == ["a", "b", "c"]
     assert serving["router"]["pid"] in zones.ray.kill(HEAD)
     _more_writes(zones, 300)
+    for gateway in gateways:
+        gateway_calls.assert_serves(gateway["url"], token)  # which none of them has seen before
     zones.ray.start(HEAD)
     old_client, zones.driver = zones.driver, zones.new_driver()  # a driver uses the head's raylet, which has ended
 
@@ -243,6 +252,8 @@ def test_the_head_is_killed_under_load_and_comes_back_without_a_restart_of_a_nod
     epoch = zones.status()["router"]["epoch"]
     assert epoch > after["router"]["epoch"]
     zones.until(lambda now: all(now[node].get("epoch", 0) >= epoch for node in pids), "all follow the new Router")
+    kept = zones.driver.call(wait_for_gateways, NAMESPACE, 300)
+    assert [gateway["pid"] for gateway in kept] == [gateway["pid"] for gateway in gateways]
     report = old_client.call(zone_traffic.end_traffic, NAMESPACE)
     assert (report.wrong, report.failed) == ([], [])
 

@@ -26,6 +26,7 @@ from timetier.actors.runtime.local_ray import LocalRay, find_local_ray, stop_loc
 from timetier.actors.runtime.processes import process_family
 from timetier.cluster import static_map
 from timetier.cluster.client.catalog.timeline_listing import find_idle
+from timetier.cluster.config.model import LOCAL_CONFIG
 from timetier.cluster.scripting.view import View
 from timetier.cluster.static_map import load_map
 from timetier.cluster.storage.rocksdb.engine import RocksEngine
@@ -100,7 +101,8 @@ def shell(ray_session: None, local_ray: LocalRay, tmp_path_factory: pytest.TempP
     folder = tmp_path_factory.mktemp("commands")
     options = ["--address", local_ray.address, "--namespace", NAMESPACE, "--data-dir", str(folder / "data")]
     made = Shell(options, environment(TIMETIER_TABLE="moments"), folder, connected=True)
-    found = made.json("up")
+    (folder / "local.yaml").write_text(LOCAL_CONFIG.read_text().replace("port: 8271", "port: 0"))
+    found = made.json("up", "--config", "local.yaml")
     assert found["state"] == "serving"
     yield made
     stop_cluster(NAMESPACE)
@@ -457,6 +459,7 @@ def test_the_state_of_storage_groups_is_shown_without_any_change(shell: Shell) -
         ["--cache-nodes", "2", "--storage-groups", "2"],
         ["--storage-groups", "2", "--status"],
         ["--pause", "--resume"],
+        ["--gateways", "0", "--status"],
         ["--pause", "--rate", "5"],
         ["--cache-nodes", "2", "--rate", "5"],
     ],
@@ -467,7 +470,10 @@ def test_scale_does_one_thing_at_a_time(tmp_path: Path, options: list[str]) -> N
 
 
 def test_starting_it_again_is_a_success(shell: Shell) -> None:
-    assert shell.json("up")["state"] == "serving"
+    (gateway,) = shell.json("status")["gateways"]
+    done = shell.run("up")
+    assert done.returncode == 0
+    assert f"gateway:    {gateway['url']}\n" in done.stdout.decode()
 
 
 @pytest.mark.parametrize(
@@ -535,7 +541,7 @@ def test_a_local_cluster_outlives_its_commands_and_has_the_data_of_before(shell:
         assert local.json("get", "alice", "1")["value"] == "kept"
         ended = local.json("down")
         assert ended["ray_stopped"]
-        assert len(ended["stopped"]) == 9
+        assert len(ended["stopped"]) == 10
         assert find_local_ray(data_dir) is None
         host, _, port = head.address.rpartition(":")
         with pytest.raises(ConnectionRefusedError):

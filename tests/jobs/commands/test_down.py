@@ -19,6 +19,7 @@ CONFIG = """
 buckets: 64
 storage: {replicas: 1}
 cold: {replicas: 1}
+gateway: {count: 0}
 sink: {every: null, storage_reads_per_s: 1}  # a run takes minutes
 default_table: {cold_after: 1s}
 """

@@ -91,6 +91,7 @@ def shell(
             "cache": {"block_cache_mb": 0},
             "cold": {"url": made.url, "endpoint": proxy.endpoint, "region": minio.region, "block_cache_mb": 0},
             "default_table": {"timestamp_unit": "us"},
+            "gateway": {"count": 0},
         }
         (made.folder / "config.yaml").write_text(json.dumps(config))
         try:

@@ -1,0 +1,81 @@
+"""Start, scale and stop the HTTP gateways of a running cluster. All functions block, and are idempotent.
+
+Each zone has `gateway.count` of them, or as many as `timetier scale` has set. They are no nodes: the topology does not
+list them, and the cluster serves without them. So only `timetier up` starts them, and `start_cluster` does not.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping
+from typing import Any
+
+from ...cluster.config.model import Config
+from ...cluster.config.placement import NodePlace, selector
+from ..runtime.names import AWAY, FINAL_STATES, SERVING, gateway_name, is_gateway
+from .actor_calls import CALL_S, call_actor, running_actors, running_router, start_actor, stop_actors, wait_until_gone
+from .gateway_actor import GatewayActor, gateway_fingerprint
+from .status import gateway_statuses
+
+_POLL_S = 0.1
+
+
+def start_gateways(namespace: str = "timetier", timeout_s: float = 600.0) -> list[dict[str, Any]]:
+    """Run as many gateways as the cluster should have; return the status of each. Raises Unavailable for the Router."""
+    create_gateways(namespace)
+    return wait_for_gateways(namespace, timeout_s)
+
+
+def scale_gateways(namespace: str, count: int, timeout_s: float) -> dict[str, Any]:
+    """Set the number of gateways in each zone. Return the status of all `gateways`, and those `added` and `removed`."""
+    call_actor(running_router(namespace), "set_gateways", count)
+    changes = create_gateways(namespace)
+    return {"gateways": wait_for_gateways(namespace, timeout_s), **changes}
+
+
+def create_gateways(namespace: str, *, retry: bool = True) -> dict[str, list[str]]:
+    """Drain and stop surplus gateways, and create missing ones without waiting. Return those `added` and `removed`.
+
+    `retry`: also replace those that will never serve, since the cause may be gone.
+    """
+    router = running_router(namespace)
+    config = Config.from_json(call_actor(router, "config"))
+    zones, count = config.zones, gateway_count(router, config)
+    wanted = {gateway_name(zone, n): zone for zone in (zones.names if zones else [""]) for n in range(count)}
+    running = gateway_statuses(namespace, zones)
+    surplus = [name for name in running if name not in wanted]
+    failed = [name for name, state in running.items() if retry and state["state"] in FINAL_STATES - {SERVING}]
+    stop_actors(namespace, {*surplus, *failed})
+    wait_until_gone(namespace, {*surplus, *failed}, time.monotonic() + CALL_S)
+    for name, zone in wanted.items():
+        labels = {} if zones is None else selector(zones, NodePlace(zone))
+        start_actor(GatewayActor, name, namespace, name, namespace, str(config.data_dir), label_selector=labels)
+    return {"added": [name for name in wanted if name not in running], "removed": surplus}
+
+
+def wait_for_gateways(namespace: str, timeout_s: float) -> list[dict[str, Any]]:
+    """Wait until each gateway serves, never will, or has no machine, or until the time is up. Return their status."""
+    deadline = time.monotonic() + timeout_s
+    zones = Config.from_json(call_actor(running_router(namespace), "config")).zones
+    while True:
+        found = list(gateway_statuses(namespace, zones).values())
+        if all(one["state"] in {*FINAL_STATES, AWAY} for one in found) or time.monotonic() > deadline:
+            return found
+        time.sleep(_POLL_S)
+
+
+def stop_gateways(namespace: str) -> None:
+    """Drain and stop all gateways."""
+    stop_actors(namespace, filter(is_gateway, running_actors(namespace)))
+
+
+def gateway_count(router: Any, config: Config) -> int:
+    """Return the number of gateways that each zone should have."""
+    count: int | None = call_actor(router, "status").get("gateways")
+    return config.gateway.count if count is None else count
+
+
+def older_gateways(states: Mapping[str, Mapping[str, Any]], config: Config) -> list[str]:
+    """Return the gateways that run with another configuration than this one."""
+    current = gateway_fingerprint(config)
+    return [name for name, state in states.items() if state.get("config", current) != current]

@@ -1,0 +1,33 @@
+"""Tokens and requests for the gateways of a cluster in the connected Ray."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import urllib.request
+
+from timetier.actors.client.connection import connect_async
+from timetier.cluster.gateway.rights import VERBS, Rights
+from timetier.cluster.gateway.tokens import create_token
+
+ITEMS = "/v1/tables/moments/owners/over-http/items"
+
+
+def new_token(namespace: str) -> str:
+    """Return a token that may do everything."""
+
+    async def create() -> str:
+        async with await connect_async(namespace=namespace) as store:
+            return await create_token(store, Rights(name=secrets.token_hex(4), tables=("*",), verbs=VERBS))
+
+    return asyncio.run(create())
+
+
+def assert_serves(url: str, token: str) -> None:
+    """Write an item through a gateway, and read it back."""
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    opener.addheaders = [("Authorization", f"Bearer {token}")]
+    value = secrets.token_hex(8).encode()
+    opener.open(url + ITEMS, value, timeout=300).close()
+    with opener.open(url + ITEMS, timeout=300) as page:
+        assert value in page.read()
