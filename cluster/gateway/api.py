@@ -10,10 +10,11 @@ from typing import TYPE_CHECKING
 
 from aiohttp import web
 
-from ..errors import InvalidRequest, OutcomeUnknown, TimeTierError
+from ..errors import InvalidRequest, OutcomeUnknown, TimeTierError, Unavailable
 from ..keys import MAX_VALUE_BYTES
 from ..rest.errors import NoRoute, WrongMethod, code_of
 from ..rest.names import time_of
+from .events import come_again, is_event_source
 from .once import once, refusal
 from .requests import Call, Request, Route, parsed_body, parsed_query, query_fields, unquoted, version_of
 from .responses import error_response, json_response
@@ -60,6 +61,8 @@ class Api:
             if isinstance(error, TimeTierError) and code_of(error)[0] != "internal":
                 if request is None and route is not None and route.writes:  # an earlier attempt may have got further
                     error = refusal(error, call.request.headers.get("Idempotency-Key"))
+                if isinstance(error, Unavailable) and route and route.stream and is_event_source(call.request):
+                    return come_again(error)
                 return error_response(error)
             _log.exception("the gateway failed in %s", call.route)  # not the URL: it may hold a token
             failed = f"the gateway failed with {type(error).__name__}; its log has the cause"

@@ -92,6 +92,8 @@ def _parameters(route: Route) -> list[dict[str, Any]]:
     for name, schema in query["properties"].items():
         schema.get("items", schema).pop("contentEncoding", None)  # in URLs, bytes are percent-encoded
         found.append(_parameter(name, "query", schema, name in query["required"]))
+    if route.stream and route.method == "GET":
+        found.append(_parameter("Last-Event-ID", "header", {**_TEXT, "description": "Resume after this event."}))
     if route.writes:
         found += [_parameter(name, "header", schema) for name, schema in _WRITE_HEADERS.items()]
     return found

@@ -9,8 +9,10 @@ from __future__ import annotations
 from functools import cache
 from typing import Any
 
+from ..rest import events as e
 from ..rest import types as t
 from . import handlers as h
+from .events import get_watch, post_watch
 from .openapi import document
 from .requests import Request, Route
 
@@ -18,6 +20,7 @@ _TABLE = "/tables/{table}"
 _OWNER = _TABLE + "/owners/{owner}"
 _ITEMS = _OWNER + "/items"
 _ITEM = _ITEMS + "/{timestamp}"
+_EVENTS = e.Start | list[e.Change]
 
 
 async def get_openapi(request: Request) -> dict[str, Any]:
@@ -54,5 +57,7 @@ ROUTES = (
     Route("POST", _TABLE + "/timelines", "getPages", "read", h.get_pages, t.Pages, body=t.TimelinesBody),
     Route("GET", _TABLE + "/feed", "getFeed", "read", h.get_feed, t.Feed, query=t.FeedQuery),
     Route("POST", _TABLE + "/feed", "postFeed", "read", h.post_feed, t.Feed, body=t.FeedBody),
+    Route("GET", _TABLE + "/watch", "getWatch", "read", get_watch, _EVENTS, query=e.WatchQuery, stream=True),
+    Route("POST", _TABLE + "/watch", "postWatch", "read", post_watch, _EVENTS, body=e.WatchBody, stream=True),
 )
 # fmt: on
