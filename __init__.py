@@ -18,11 +18,13 @@ from .actors.runtime import forks as _forks  # noqa: F401  (registers fork hooks
 from .cluster.errors import (
     ConfigError,
     Corrupt,
+    Forbidden,
     InvalidRequest,
     OutcomeUnknown,
     Rejected,
     TimeTierError,
     TooLarge,
+    Unauthorized,
     Unavailable,
     VersionConflict,
     WriteManyError,
@@ -40,6 +42,7 @@ __all__ = [
     "Explanation",
     "Feed",
     "FeedItem",
+    "Forbidden",
     "InvalidRequest",
     "Item",
     "OutcomeUnknown",
@@ -53,6 +56,7 @@ __all__ = [
     "TableFacts",
     "TimeTierError",
     "TooLarge",
+    "Unauthorized",
     "Unavailable",
     "VersionConflict",
     "WriteManyError",
@@ -66,20 +70,20 @@ if TYPE_CHECKING:
     from .cluster.client.catalog.owner_pages import OwnerFacts, OwnersPage
     from .cluster.client.catalog.table_drop import DroppedTable
     from .cluster.client.catalog.table_listing import TableFacts
+    from .cluster.client.changes import Change
     from .cluster.client.feeds import Feed, FeedItem
     from .cluster.client.store import AsyncStore
     from .cluster.client.sync_store import Store
     from .cluster.client.sync_table import Table
     from .cluster.client.table import AsyncTable
     from .cluster.client.types import Appended, Item, Page, Put
-    from .cluster.client.watch import Change
 else:
     # Imported when they are used: each node and each command imports this package, too, and most need no client.
     _MODULES = {
         "Appended": "client.types",
         "AsyncStore": "client.store",
         "AsyncTable": "client.table",
-        "Change": "client.watch",
+        "Change": "client.changes",
         "DroppedTable": "client.catalog.table_drop",
         "Explanation": "admin.explanation",
         "Feed": "client.feeds",
@@ -136,5 +140,7 @@ async def connect_async(address: str | None = None, *, namespace: str = "timetie
 
 
 def _import_connection() -> None:
-    """Import Ray, which takes too long to do on an event loop."""
+    """Import Ray and NumPy, which takes too long to do on an event loop."""
+    import numpy  # noqa: F401
+
     from .actors.client import connection  # noqa: F401

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Set
+from typing import TypeAlias
 
-import numpy as np
-import numpy.typing as npt
+from .support.lazy_numpy import np, npt
 
-Mask = npt.NDArray[np.bool_]
+Mask: TypeAlias = "npt.NDArray[np.bool_]"
 
 
 class BucketSet(Set[int]):

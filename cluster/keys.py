@@ -20,11 +20,10 @@ import re
 import struct
 from collections.abc import Sequence
 
-import numpy as np
-import numpy.typing as npt
 import xxhash
 
 from .errors import InvalidRequest, TooLarge
+from .support.lazy_numpy import np, npt
 
 MAX_OWNER_BYTES = 255
 MAX_ID_BYTES = 255

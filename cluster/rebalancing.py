@@ -18,12 +18,11 @@ from itertools import pairwise
 from typing import Any
 
 import msgspec
-import numpy as np
-import numpy.typing as npt
 
 from .bucket_set import BucketSet
 from .errors import InvalidRequest
 from .static_map.map import StaticMap
+from .support.lazy_numpy import np, npt
 
 
 class Rebalancing(msgspec.Struct, frozen=True):
@@ -141,7 +140,8 @@ class GroupShare(msgspec.Struct, frozen=True):
     gone: Set[int] = frozenset()
     moved: Set[int] = frozenset()
     again: Set[int] = frozenset()
-    others: npt.NDArray[np.uint16] = np.zeros(0, np.uint16)  # by bucket: a dict would take longer than all the rest
+    # By bucket: a dict would take longer than all the rest.
+    others: npt.NDArray[np.uint16] = msgspec.field(default_factory=lambda: np.zeros(0, np.uint16))
     remains: Set[int] = frozenset()
 
 

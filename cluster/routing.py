@@ -13,8 +13,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import lru_cache
 
-import numpy as np
-import numpy.typing as npt
 import xxhash
 
 from .cold_rebalancing import BY_THE_MAP
@@ -23,6 +21,7 @@ from .keys import PERMUTATIONS, bucket_of, buckets_of, first_replicas, priority
 from .rebalancing import owners_during
 from .static_map import load_map
 from .static_map.map import StaticMap
+from .support.lazy_numpy import np, npt
 from .topology import TablePolicy, Topology
 
 _CACHE_SEED = 0xCAC4E  # independent of the hashes for bucket and priority

@@ -8,9 +8,10 @@ from collections.abc import Awaitable, Callable
 from functools import wraps
 from typing import Any
 
+from ...cluster.client.changes import BaseWatch, Change, OwnersLike
 from ...cluster.client.sync_store import Store, opener_of
 from ...cluster.client.table import AsyncTable
-from ...cluster.client.watch import AsyncWatch, Change, OwnersLike
+from ...cluster.client.watch import AsyncWatch
 from ...cluster.client.watch_marks import NO_CLUSTER, After, mark_of
 from ...cluster.topology import TablePolicy
 from ..runtime.blocking_calls import in_thread
@@ -56,7 +57,7 @@ class UnpickledWatch(AsyncWatch):
     def __init__(self, table: UnpickledTable, owners: OwnersLike, after: After, timeout_s: float | None) -> None:
         self._table = table
         self._arguments = owners, after, timeout_s
-        self._watch: AsyncWatch | None = None
+        self._watch: BaseWatch | None = None
         self._closed = False
         self._subscriptions = self._loop = None  # used by another event loop
 
@@ -92,7 +93,7 @@ class UnpickledWatch(AsyncWatch):
         watch = self._inner_watch(store)
         return watch is not None and not watch.is_over and await asyncio.wrap_future(store.begin(watch.wait()))
 
-    def _inner_watch(self, store: Store) -> AsyncWatch | None:
+    def _inner_watch(self, store: Store) -> BaseWatch | None:
         """Return the watch on the shared connection, None if this one was closed before there was any."""
         if self._watch is None and not self._closed:
             owners, after, timeout_s = self._arguments
@@ -123,5 +124,5 @@ for _name, _method in inspect.getmembers(AsyncTable, inspect.iscoroutinefunction
 
 def reduce_table(table: AsyncTable) -> tuple[Any, ...]:
     """Return the constructor and its arguments, as `__reduce__` does."""
-    cluster = table.store.view.routing.topology.cluster_id
+    cluster = table.store.cluster_id
     return UnpickledTable, (opener_of(table.store), table.name, table.policy, cluster)

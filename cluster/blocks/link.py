@@ -16,13 +16,12 @@ from operator import attrgetter
 from typing import NamedTuple
 
 import msgspec
-import numpy as np
-import numpy.typing as npt
 
 from ..cold_rebalancing import BY_THE_MAP
 from ..erasures import Erasures
 from ..errors import ProtocolError
 from ..keys import MIN_TIMESTAMP, item_key, timeline_hash
+from ..support.lazy_numpy import np, npt
 
 FORMAT = 1
 RECORDS_AT = MIN_TIMESTAMP

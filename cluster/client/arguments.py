@@ -12,8 +12,6 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, islice
 from typing import Any, NamedTuple, TypeVar
 
-import numpy as np
-
 from ..erasures import span_key
 from ..errors import InvalidRequest, OutcomeUnknown, Rejected, TimeTierError, TooLarge
 from ..keys import (
@@ -35,6 +33,7 @@ from ..keys import (
     timestamp_floor,
 )
 from ..messages import APPEND, DELETE, ERASE, PUT, WIPE
+from ..support.lazy_numpy import is_numpy
 from .columns import item_columns, put_columns, timeline_keys_of
 from .times import MICROSECONDS, Time, checked_timestamp
 from .transport.read_requests import ReadQueries
@@ -493,7 +492,9 @@ def _with_position(position: int, error: Rejected) -> Rejected:
 
 def _as_int(value: Any) -> int | None:
     """Return the value as an int, None if it is not an integer; a bool does not count as one."""
-    if isinstance(value, (bool, np.bool_)):
+    if type(value) is int:
+        return value
+    if isinstance(value, bool) or is_numpy(value, "bool_"):
         return None
     try:
         return operator.index(value)

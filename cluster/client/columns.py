@@ -10,8 +10,6 @@ from itertools import islice
 from operator import itemgetter
 from typing import Any
 
-import numpy as np
-
 from ..keys import (
     MAX_TIMESTAMP,
     MIN_TIMESTAMP,
@@ -22,6 +20,7 @@ from ..keys import (
 )
 from ..messages import native
 from ..packed_items import Item
+from ..support.lazy_numpy import np
 
 _MOST_TIMELINES = 1 << 15  # about 10 MB when full; callers use the same owners again and again
 

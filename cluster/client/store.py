@@ -11,12 +11,12 @@ import contextlib
 import json
 import logging
 import time
-from collections.abc import Awaitable, Callable, Sequence, Sized
+from collections.abc import Awaitable, Callable, Mapping, Sequence, Sized
 from dataclasses import replace
 from functools import partial
 from random import Random
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 from ..admin.explanation import SinkOutlook
 from ..carriers.base import Carrier
@@ -28,12 +28,16 @@ from ..scripting.effects import CallFailed, Script
 from ..scripting.view import ClientSettings, View
 from ..support.shared_timer import SharedTimer
 from ..topology import Topology
-from . import arguments
+from . import arguments, feeds, spans
 from .catalog.new_tables import similar_to_new_table
+from .catalog.owner_pages import OwnersPage, cursor_of, facts_of, token_of
 from .catalog.table_drop import DroppedTable, drop_table
 from .catalog.table_listing import TableFacts, list_tables
+from .catalog.timeline_listing import ENOUGH_S, ListedTimeline, list_timelines
+from .changes import BaseWatch
 from .store_interface import check_loop
 from .table import AsyncTable
+from .timestamp_units import Warned
 from .transport.lanes import LaneLimits, Lanes, OnPingReply
 from .transport.probes import Prober
 from .transport.read_requests import ITEM_SHAPE, PAGE_SHAPE, ItemResults, PageResults, ReadQueries
@@ -41,9 +45,13 @@ from .transport.reads_and_writes import WriteRequest, query_status, read_items, 
 from .transport.topology_poller import TopologyPoller, TopologySource
 from .transport.write_requests import WriteShape, bytes_in, timelines_in
 from .types import Page, to_pages
+from .watch import AsyncWatch
+from .watch_marks import WatchMark
 
 if TYPE_CHECKING:
     from ..datasets.table_data import LiveData
+
+T = TypeVar("T")
 
 _log = logging.getLogger(__name__)
 
@@ -51,6 +59,9 @@ _WRITES_IN_FLIGHT = 4_000  # limit per storage group
 _MAX_NAME_CHECKS = 100  # tables that a client checks for a mistyped name
 _NAME_CHECK_S = 0.3  # how long closing a store waits for these checks
 _QUERY_BYTES = 150  # approximate memory of a queued query
+_READS_IN_FLIGHT = 64  # feeds, spans and counts; further calls wait
+_OWNERS_READ_AT_ONCE = 250
+_ITEMS_READ = 20  # of an owner whose newest item may be in the cold tier
 
 
 class AsyncStore:
@@ -97,6 +108,9 @@ class AsyncStore:
         self._topology_poller = TopologyPoller(source, self.view, carrier)
         self._prober = Prober(self.view, carrier)
         self._loop = loop
+        self._read_slots = asyncio.Semaphore(_READS_IN_FLIGHT)
+        self.buckets = topology.buckets  # fixed for the life of a cluster
+        self.warned = Warned()
         self._timer = SharedTimer()
         self._name_checks: dict[str, asyncio.Task[None] | None] = {}  # by name of an unconfigured table
         self._closed = False
@@ -141,7 +155,7 @@ class AsyncStore:
         seconds in a cluster with tens of thousands of them.
         """
         self._check_open()
-        return await drive(list_tables(self.view), self.carrier, partial(self._on_ping_reply, lambda _: None))
+        return await drive(list_tables(self.view), self.carrier, self._note_ping)
 
     async def drop_table(self, name: str, *, progress: Callable[[int, int], None] | None = None) -> DroppedTable:
         """Delete all items of the table `name` in all tiers, and any policy that `timetier tables set` gave it.
@@ -157,7 +171,7 @@ class AsyncStore:
         self._check_open()
         arguments.table_bytes(name)
         script = drop_table(self.view, name, progress or (lambda _done, _total: None))
-        dropped = await drive(script, self.carrier, partial(self._on_ping_reply, lambda _: None))
+        dropped = await drive(script, self.carrier, self._note_ping)
         if name in self.view.routing.topology.tables:
             await self._unset_policy(name, keep_unit=dropped.expired_before is not None)
         return dropped
@@ -230,7 +244,15 @@ class AsyncStore:
     ) -> None:
         await self.close()
 
-    # ------------------------------------------------------------ used by the tables
+    # ------------------------------------------------------------ used by the tables; `remote/store.py` has the same
+
+    @property
+    def cluster_id(self) -> str:
+        """The id of the cluster."""
+        return self.view.routing.topology.cluster_id
+
+    def require_direct(self, call: str) -> None:
+        """Raise InvalidRequest, which names the `call`, unless this store talks to the nodes themselves."""
 
     async def write_all(self, requests: Sequence[WriteRequest]) -> list[int | TimeTierError]:
         """Send write requests. Returns the version or the error of each."""
@@ -273,9 +295,76 @@ class AsyncStore:
             raise results.errors[0]
         return to_pages(results)[0]
 
+    async def read_span(self, span: spans.TimelineSpan, limit: int) -> Page:
+        """Read a page from either end of a span."""
+        return await self._read(lambda view, timeout_s: spans.read_span(view, span, limit, timeout_s))
+
+    async def count_span(self, span: spans.TimelineSpan) -> int:
+        """Count the items of a span."""
+        return await self._read(lambda view, timeout_s: spans.count_span(view, span, timeout_s))
+
+    async def read_feed(self, query: feeds.FeedQuery) -> feeds.MergedItems:
+        """Read the newest items of many timelines."""
+        return await self._read(lambda view, timeout_s: feeds.read_feed(view, query, timeout_s))
+
+    async def list_owners(self, table: bytes, prefix: bytes, after: str | None, limit: int) -> OwnersPage:
+        """Read a page of owners, as bytes."""
+        view = self.view
+        script = list_timelines(view, table, prefix, cursor_of(after, table, self.buckets), limit)
+        found, next_cursor = await drive(script, self.carrier, self._note_ping)
+        listed: list[ListedTimeline] = []
+        read_s = view.now()
+        while len(listed) < len(found) and view.now() < read_s + ENOUGH_S:
+            listed += await self._read_unsure(found[len(listed) : len(listed) + _OWNERS_READ_AT_ONCE])
+        if len(listed) < len(found):
+            next_cursor = found[len(listed)].timeline
+        return OwnersPage([facts_of(one) for one in listed if one.items], token_of(next_cursor, table))
+
+    def open_watch(
+        self,
+        table: str,
+        timelines: Mapping[bytes, str | bytes],
+        starts: Mapping[bytes, WatchMark | None],
+        timeout_s: float | None,
+    ) -> BaseWatch:
+        """Create a watch that has not begun. Any thread may call this."""
+        if self._closed:
+            raise InvalidRequest("the store is closed: connect again")
+        return AsyncWatch(self, timelines, starts, timeout_s)
+
     async def ray_dataset(self, data: LiveData, parallelism: int) -> Any:
         """Create a `ray.data.Dataset` of live rows, if the store was opened through Ray. Else raises InvalidRequest."""
         raise InvalidRequest("Ray datasets need a store that was opened by timetier.connect()")
+
+    async def _read_unsure(self, found: list[ListedTimeline]) -> list[ListedTimeline]:
+        """Read the newest items of the timelines that no single storage node could describe."""
+        unsure = [index for index, one in enumerate(found) if not one.is_sure]
+        if not unsure:
+            return found
+        names = [found[index].timeline for index in unsure]
+        queries = ReadQueries(names, [b""] * len(names), [_ITEMS_READ] * len(names))
+        pages = await self._read(lambda view, timeout_s: read_pages(view, queries, timeout_s, own=True))
+        if pages.errors:
+            raise pages.errors[min(pages.errors)]
+        listed = list(found)
+        for index, version, more, items in zip(unsure, pages.versions, pages.more, pages.items, strict=True):
+            known = found[index]
+            count = max(len(items), known.items) if more and version == known.version else len(items)
+            newest = items[0].timestamp if items else 0
+            listed[index] = ListedTimeline(known.timeline, version, count, newest, bool(more), True)
+        return listed
+
+    async def _read(self, script: Callable[[View, float], Script[T]]) -> T:
+        """Run a script that reads. The number of those in progress is limited."""
+        view = self.view
+        async with self._read_slots:
+            if view.closing:
+                raise InvalidRequest("the store is closed: connect again")
+            return await drive(script(view, view.settings.timeout_s), self.carrier, self._note_ping)
+
+    def _note_ping(self, took_s: float) -> None:
+        """Record the response time of a ping, so that later calls wait longer while pings are slow."""
+        self.view.adaptive_timeout.note(self.view.now(), took_s)
 
     def _group(self, timeline: bytes) -> int:
         self._check_open()
@@ -312,7 +401,7 @@ class AsyncStore:
 
     def _on_ping_reply(self, on_reply: OnPingReply, took_s: float) -> None:
         """Record the response time of a ping, to which the time-outs of later calls adapt, and call `on_reply`."""
-        self.view.adaptive_timeout.note(self.view.now(), took_s)
+        self._note_ping(took_s)
         on_reply(took_s)
 
     def _batch(

@@ -14,11 +14,11 @@ from .bounds import Bound
 from .catalog.owner_pages import OwnersPage
 from .catalog.table_drop import DroppedTable
 from .catalog.table_listing import TableFacts
+from .changes import BaseWatch, Change, OwnersLike
 from .feeds import Feed
 from .table import AsyncTable, access_to
 from .times import Time
 from .types import AddressLike, Appended, AppendLike, Item, Page, PutLike
-from .watch import AsyncWatch, Change, OwnersLike
 from .watch_marks import After
 
 if TYPE_CHECKING:
@@ -273,6 +273,7 @@ class Table(Writes, Reads, Changes, Owners):
 
     @documented_by(AsyncTable.cold_dataset)
     def cold_dataset(self, *, text: bool = False, times: bool = False) -> ds.Dataset:
+        self._table.store.require_direct("cold_dataset")
         from ..datasets.table_data import dataset_of
 
         async def read(table: AsyncTable) -> ds.Dataset:
@@ -295,7 +296,7 @@ class Table(Writes, Reads, Changes, Owners):
 class Watch:
     """An iterator over the changes of some timelines, from `Table.watch`. It ends when it or its store closes."""
 
-    def __init__(self, store: _Store, watch: AsyncWatch) -> None:
+    def __init__(self, store: _Store, watch: BaseWatch) -> None:
         self._store = store
         self._watch = watch
 

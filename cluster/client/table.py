@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Callable, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from dataclasses import replace
 from functools import partial
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar, cast
-from weakref import WeakKeyDictionary
+from typing import TYPE_CHECKING, Any, Protocol, cast
 
 from ..admin.explanation import Explanation, SinkOutlook
 from ..datasets.access import TableAccess
@@ -20,51 +19,66 @@ from ..keys import (
     check_id,
     decode_token,
     owner_bytes,
-    split_timeline,
     timestamp_floor,
 )
 from ..scripting.drive import drive, run_from_thread
-from ..scripting.effects import Script
-from ..scripting.view import View
 from ..topology import TablePolicy
 from . import arguments
 from .arguments import GroupedWrites
 from .bounds import Bound, after_key, before_key, feed_end, feed_position, is_one_bound, lies_outside
-from .catalog.owner_pages import OwnersPage, cursor_of, facts_of, prefix_bytes, token_of
+from .catalog.owner_pages import OwnersPage, prefix_bytes, with_text_owner
 from .catalog.table_drop import DroppedTable
 from .catalog.table_listing import TableFacts
-from .catalog.timeline_listing import ENOUGH_S, ListedTimeline, list_timelines
-from .feeds import Feed, FeedQuery, read_feed, to_feed
+from .changes import BaseWatch, OwnersLike, checked_timeout, watched_timelines
+from .feeds import Feed, FeedQuery, MergedItems, to_feed
 from .lookalikes import escaped_owner, lookalikes
-from .spans import TimelineSpan, count_span, read_span
+from .spans import TimelineSpan
 from .store_interface import TableStore
 from .times import Time, checked_timestamp
-from .timestamp_units import check_appended, check_bound, check_timestamp, check_timestamps
+from .timestamp_units import Warned, check_appended, check_bound, check_timestamp, check_timestamps
 from .transport.batch import version_conflict
 from .transport.read_requests import ReadQueries
-from .transport.reads_and_writes import read_pages
 from .transport.write_requests import are_versions
 from .types import AddressLike, Appended, AppendLike, Item, Page, PutLike, to_pages
-from .watch import AsyncWatch, OwnersLike, checked_timeout, watched_timelines
-from .watch_marks import After, mark_of, starts_of
+from .watch_marks import After, WatchMark, mark_of, starts_of
 
 if TYPE_CHECKING:
     import pyarrow.dataset as ds
 
     from ..datasets.table_data import LiveData
 
-T = TypeVar("T")
-
 _PAGE_BYTES = 16 << 20  # size of values after which `timeline` returns a page short of its limit
-_READS_IN_FLIGHT = 64  # feeds, spans and counts of one store; further calls wait
-_OWNERS_READ_AT_ONCE = 250
-_ITEMS_READ = 20  # of an owner whose newest item may be in the cold tier
-
-_read_slots: WeakKeyDictionary[TableStore, asyncio.Semaphore] = WeakKeyDictionary()
 
 
 class _Store(TableStore, Protocol):
-    """The type of `AsyncTable.store`: an `AsyncStore`, which can't be imported here because it creates the tables."""
+    """The type of `AsyncTable.store`: an `AsyncStore`, which can't be imported here because it creates the tables.
+
+    Tables use its `view` and `carrier` only after `require_direct`: a store that talks to a gateway has neither.
+    """
+
+    buckets: int
+    warned: Warned
+
+    @property
+    def cluster_id(self) -> str: ...
+
+    async def read_span(self, span: TimelineSpan, limit: int) -> Page: ...
+
+    async def count_span(self, span: TimelineSpan) -> int: ...
+
+    async def read_feed(self, query: FeedQuery) -> MergedItems: ...
+
+    async def list_owners(self, table: bytes, prefix: bytes, after: str | None, limit: int) -> OwnersPage: ...
+
+    def open_watch(
+        self,
+        table: str,
+        timelines: Mapping[bytes, str | bytes],
+        starts: Mapping[bytes, WatchMark | None],
+        timeout_s: float | None,
+    ) -> BaseWatch: ...
+
+    def require_direct(self, call: str) -> None: ...
 
     def table(self, name: str) -> AsyncTable: ...
 
@@ -91,21 +105,8 @@ class AsyncPart:
         self.name = name
         self.policy = policy
         self._raw = raw_name
-        self._buckets = store.view.routing.topology.buckets  # fixed for the life of a cluster
-
-    async def _read(self, script: Callable[[View, float], Script[T]]) -> T:
-        """Run a script that reads. The number of those in progress is limited."""
-        view = self.store.view
-        async with _read_slots.setdefault(self.store, asyncio.Semaphore(_READS_IN_FLIGHT)):
-            if view.closing:
-                raise InvalidRequest("the store is closed: connect again")
-            steps = script(view, view.settings.timeout_s)
-            return await drive(steps, self.store.carrier, self._note_ping)
-
-    def _note_ping(self, took_s: float) -> None:
-        """Record the response time of a ping, so that later calls wait longer while pings are slow."""
-        view = self.store.view
-        view.adaptive_timeout.note(view.now(), took_s)
+        self._buckets = store.buckets
+        self._warned = store.warned
 
 
 class AsyncWrites(AsyncPart):
@@ -327,7 +328,7 @@ class AsyncReads(AsyncPart):
         timeline = arguments.timeline_of(self._raw, owner, self._buckets)
         if after is not None or oldest_first:
             span = TimelineSpan(timeline, after_key(after, self.policy.per_second), bound, bool(oldest_first))
-            return await self._read(lambda view, timeout_s: read_span(view, span, limit, timeout_s))
+            return await self.store.read_span(span, limit)
         page = await self.store.read_page(timeline, bound, limit)
         while page.next is not None and len(page.items) < limit:
             # Large items arrive a few at a time. As long as the version is the same, they form one page.
@@ -349,7 +350,7 @@ class AsyncReads(AsyncPart):
         per_second = self.policy.per_second
         timeline = arguments.timeline_of(self._raw, owner, self._buckets)
         span = TimelineSpan(timeline, after_key(after, per_second), before_key(before, per_second))
-        return await self._read(lambda view, timeout_s: count_span(view, span, timeout_s))
+        return await self.store.count_span(span)
 
     async def timelines(
         self, owners: Iterable[str | bytes], *, limit: int = 20, before: Bound | Iterable[Bound | None] | None = None
@@ -403,8 +404,7 @@ class AsyncReads(AsyncPart):
             timelines = list(dict.fromkeys(timelines))
             names = [first[timeline] for timeline in timelines]
         query = FeedQuery(timelines, position, limit, end)
-        part = await self._read(lambda view, timeout_s: read_feed(view, query, timeout_s))
-        return to_feed(part, query, names)
+        return to_feed(await self.store.read_feed(query), query, names)
 
     async def iterate(
         self,
@@ -434,7 +434,7 @@ class AsyncReads(AsyncPart):
 class AsyncChanges(AsyncPart):
     """Calls that watch for changes."""
 
-    def watch(self, owners: OwnersLike, *, after: After = None, timeout_s: float | None = None) -> AsyncWatch:
+    def watch(self, owners: OwnersLike, *, after: After = None, timeout_s: float | None = None) -> BaseWatch:
         """Return an iterator over the changes of one timeline, or of many (at most 10,000), as they are written.
 
             with table.watch("alice") as changes:  # under asyncio: `async with` and `async for`
@@ -462,11 +462,9 @@ class AsyncChanges(AsyncPart):
         thread. If a step raises `TimeoutError` or `Unavailable`, or is cancelled or interrupted by Ctrl-C, no change is
         lost and you can take the next step.
         """
-        if self.store.view.closing:
-            raise InvalidRequest("the store is closed: connect again")
         timelines = watched_timelines(self._raw, self._buckets, owners)
         starts = starts_of(self._raw, self._buckets, timelines, after)
-        return AsyncWatch(self.store, timelines, starts, checked_timeout(timeout_s))
+        return self.store.open_watch(self.name, timelines, starts, checked_timeout(timeout_s))
 
     def mark(self, version: int) -> str:
         """Return a mark for `watch(after=...)`: a `version` from this cluster together with the cluster's id, as text.
@@ -475,7 +473,7 @@ class AsyncChanges(AsyncPart):
         of the lost cluster leads to a "restart". So does any plain version except 0, until `timetier restore
         --trust-versions` is run.
         """
-        return mark_of(version, self.store.view.routing.topology.cluster_id)
+        return mark_of(version, self.store.cluster_id)
 
 
 class AsyncOwners(AsyncPart):
@@ -495,38 +493,9 @@ class AsyncOwners(AsyncPart):
         one read. With a `prefix`, or in a table with few owners, the call scans all buckets of the cluster: 65,536 of
         them take about two seconds.
         """
-        start = prefix_bytes(prefix)
-        cursor = cursor_of(after, self._raw, self._buckets)
-        script = list_timelines(self.store.view, self._raw, start, cursor, arguments.checked_limit(limit))
-        view = self.store.view
-        found, next_cursor = await drive(script, self.store.carrier, self._note_ping)
-        listed: list[ListedTimeline] = []
-        read_s = view.now()
-        while len(listed) < len(found) and view.now() < read_s + ENOUGH_S:
-            listed += await self._read_unsure(found[len(listed) : len(listed) + _OWNERS_READ_AT_ONCE])
-        if len(listed) < len(found):
-            next_cursor = found[len(listed)].timeline
-        as_bytes = isinstance(prefix, bytes)
-        owners = [facts_of(split_timeline(one.timeline)[2], one, as_bytes=as_bytes) for one in listed if one.items]
-        return OwnersPage(owners, token_of(next_cursor, self._raw))
-
-    async def _read_unsure(self, found: list[ListedTimeline]) -> list[ListedTimeline]:
-        """Read the newest items of the timelines that no single storage node could describe."""
-        unsure = [index for index, one in enumerate(found) if not one.is_sure]
-        if not unsure:
-            return found
-        names = [found[index].timeline for index in unsure]
-        queries = ReadQueries(names, [b""] * len(names), [_ITEMS_READ] * len(names))
-        pages = await self._read(lambda view, timeout_s: read_pages(view, queries, timeout_s, own=True))
-        if pages.errors:
-            raise pages.errors[min(pages.errors)]
-        listed = list(found)
-        for index, version, more, items in zip(unsure, pages.versions, pages.more, pages.items, strict=True):
-            known = found[index]
-            count = max(len(items), known.items) if more and version == known.version else len(items)
-            newest = items[0].timestamp if items else 0
-            listed[index] = ListedTimeline(known.timeline, version, count, newest, bool(more), True)
-        return listed
+        start, as_bytes = prefix_bytes(prefix), isinstance(prefix, bytes)
+        page = await self.store.list_owners(self._raw, start, after, arguments.checked_limit(limit))
+        return page if as_bytes else OwnersPage(list(map(with_text_owner, page.owners)), page.next)
 
 
 class AsyncTable(AsyncWrites, AsyncReads, AsyncChanges, AsyncOwners):
@@ -563,6 +532,7 @@ class AsyncTable(AsyncWrites, AsyncReads, AsyncChanges, AsyncOwners):
         (`sink.orphan_grace`) is over, reading them raises `Unavailable`: then create the dataset again. It is read in
         threads, through this store's event loop, so under asyncio use `await asyncio.to_thread(dataset.to_table)`.
         """
+        self.store.require_direct("cold_dataset")
         await asyncio.to_thread(_import_datasets)
         from ..datasets.table_data import dataset_of
 
@@ -575,6 +545,7 @@ class AsyncTable(AsyncWrites, AsyncReads, AsyncChanges, AsyncOwners):
         Each task reads from the object store, or a copy on its own machine if there is one. `text`, `times`: see
         `cold_dataset`. `parallelism`: number of read tasks, -1 for Ray's choice.
         """
+        self.store.require_direct("cold_ray_dataset")
         await asyncio.to_thread(_import_datasets)
         from ..datasets.table_data import live_data_of
 
@@ -590,6 +561,7 @@ class AsyncTable(AsyncWrites, AsyncReads, AsyncChanges, AsyncOwners):
         "é" written as two characters. It queries all replicas and reads the blocks concerned from each, so it is slow:
         a tool for people, not for programs. Raises InvalidRequest for an owner that was never written.
         """
+        self.store.require_direct("explain")
         await asyncio.to_thread(_import_explain)
         from ..admin.explain import explain
 

@@ -8,16 +8,18 @@ from __future__ import annotations
 
 import datetime
 import operator
-from typing import Any
-
-import numpy as np
+from typing import TYPE_CHECKING, Any
 
 from ..errors import InvalidRequest
 from ..keys import MAX_TIMESTAMP, MIN_TIMESTAMP
 from ..support.iso_times import EXAMPLES, NS_PER_SECOND, datetime_ns, iso_ns
+from ..support.lazy_numpy import is_numpy, np
 
-Time = int | str | datetime.date | np.datetime64
-"""A timestamp in the table's unit, a `datetime` with a time zone, a `date`, or a date or time in ISO 8601."""
+if TYPE_CHECKING:
+    Time = int | str | datetime.date | np.datetime64
+    """A timestamp in the table's unit, a `datetime` with a time zone, a `date`, or a date or time in ISO 8601."""
+else:
+    Time = int | str | datetime.date
 
 MICROSECONDS = 1_000_000  # per second: the unit of a table unless it is configured otherwise
 TIMES = f"a timestamp (int), a datetime with a time zone, or an ISO date such as {EXAMPLES}"
@@ -43,12 +45,12 @@ def timestamp_of(time: Any, per_second: int, name: str, *, round_up: bool = Fals
 
     Takes all types with `__index__` except bool. Raises InvalidRequest.
     """
-    if isinstance(time, (str, datetime.date, np.datetime64)):
+    if isinstance(time, (str, datetime.date)) or is_numpy(time, "datetime64"):
         time_ns = _time_ns(time, name)
         if time_ns is None:
             return None
         return -(-time_ns * per_second // NS_PER_SECOND) if round_up else time_ns * per_second // NS_PER_SECOND
-    if isinstance(time, (bool, np.bool_)):
+    if isinstance(time, bool) or is_numpy(time, "bool_"):
         return None
     try:
         timestamp = operator.index(time)
@@ -65,7 +67,7 @@ def _time_ns(time: str | datetime.date | np.datetime64, name: str) -> int | None
         return iso_ns(str.__str__(time), name)
     if time != time:  # NaT, of pandas or NumPy
         raise InvalidRequest(f"{name} is NaT, a missing time: leave that row out, or give it a time")
-    if isinstance(time, np.datetime64):
+    if not isinstance(time, datetime.date):
         return _numpy_ns(time)
     if not isinstance(time, datetime.datetime):
         return datetime_ns(datetime.datetime(time.year, time.month, time.day, tzinfo=datetime.UTC))

@@ -16,13 +16,10 @@ from datetime import UTC, datetime, timedelta
 from numbers import Integral
 from types import FrameType
 from typing import Protocol
-from weakref import WeakKeyDictionary
 
 from ..keys import MIN_TIMESTAMP, split_item_key, timestamp_floor
-from ..scripting.view import View
 from ..topology import TablePolicy
 from .arguments import GroupedWrites
-from .store_interface import TableStore
 from .transport.batch import describe_timeline
 from .transport.write_requests import WriteRequest
 
@@ -33,8 +30,13 @@ _YEAR_S = 31_556_952
 _AHEAD_S = 86_400  # more than clocks differ, even if one is set to the wrong time zone
 _MOST_AHEAD = 100  # timelines that a client warns of
 
-_warned: WeakKeyDictionary[View, set[str]] = WeakKeyDictionary()  # tables, by client
-_ahead: WeakKeyDictionary[View, set[bytes]] = WeakKeyDictionary()  # timelines, by client
+
+class Warned:
+    """What a client has warned of: the units of `tables`, and `timelines` that lie in the future."""
+
+    def __init__(self) -> None:
+        self.tables: set[str] = set()
+        self.timelines: set[bytes] = set()
 
 
 class _Table(Protocol):
@@ -42,9 +44,7 @@ class _Table(Protocol):
 
     name: str
     policy: TablePolicy
-
-    @property
-    def store(self) -> TableStore: ...
+    _warned: Warned
 
 
 def check_timestamp(table: _Table, key: bytes) -> None:
@@ -84,7 +84,7 @@ def check_appended(table: _Table, requests: Iterable[WriteRequest]) -> None:
     for request in requests:
         if not request.appended or max(request.appended) < far:
             continue
-        warned = _ahead.setdefault(table.store.view, set())
+        warned = table._warned.timelines
         taken = [key for given, key in zip(request.keys, request.appended, strict=False) if len(given) < 8]
         if max(taken, default=b"") >= far and request.timeline not in warned and len(warned) < _MOST_AHEAD:
             warned.add(request.timeline)
@@ -118,11 +118,11 @@ def unit_warning(name: str, timestamp: int, table: str, own: int) -> str:
 
 
 def _check(table: _Table, timestamp: int) -> None:
-    if timestamp < _FIRST_S or table.name in _warned.get(table.store.view, ()):
+    if timestamp < _FIRST_S or table.name in table._warned.tables:
         return
     warning = unit_warning("timestamp", timestamp, table.name, table.policy.per_second)
     if warning:
-        _warned.setdefault(table.store.view, set()).add(table.name)
+        table._warned.tables.add(table.name)
         warnings.warn(warning, stacklevel=_caller_level())
 
 

@@ -7,10 +7,8 @@ from array import array
 from collections.abc import Iterable
 from typing import Any
 
-import numpy as np
-import numpy.typing as npt
-
 from ..errors import ProtocolError
+from ..support.lazy_numpy import np, npt
 
 # Not with NumPy: a single read has a dozen columns, and its overhead would exceed all other costs.
 assert sys.byteorder == "little", "arrays have the machine's byte order; Ray runs on no other"
@@ -18,7 +16,7 @@ assert sys.byteorder == "little", "arrays have the machine's byte order; Ray run
 
 def pack_i64(values: Iterable[int] | npt.NDArray[Any]) -> bytes:
     """Encode an int64 column as bytes."""
-    if isinstance(values, np.ndarray):
+    if type(values) is not list and isinstance(values, np.ndarray):
         return np.asarray(values, dtype="<i8").tobytes()
     return array("q", values if type(values) is list else list(values)).tobytes()
 

@@ -8,10 +8,9 @@ two moments show that.
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
+from typing import TypeAlias
 
 import msgspec
-import numpy as np
-import numpy.typing as npt
 
 from ..errors import Unavailable
 from ..incarnations import current
@@ -30,6 +29,7 @@ from ..messages import (
 )
 from ..rebalancing import Rebalancing, moving_buckets, owners_during
 from ..routing import Routing
+from ..support.lazy_numpy import np, npt
 from .effects import Call, CallFailed, Script, Sleep, reason_of
 from .view import View
 
@@ -37,7 +37,7 @@ MOVE_ATTEMPTS = 12  # with the pauses between them, some seconds: a batch of buc
 _MOVE_PAUSE_S = 0.02
 _LONGEST_MOVE_PAUSE_S = 1.0
 
-ServedBuckets = npt.NDArray[np.bool_]
+ServedBuckets: TypeAlias = "npt.NDArray[np.bool_]"
 """Whether a bucket was served, for each bucket."""
 
 

@@ -18,11 +18,10 @@ import struct
 from pathlib import Path
 from typing import Any
 
-import numpy as np
-import numpy.typing as npt
 import xxhash
 
 from ..errors import Corrupt, InvalidRequest
+from ..support.lazy_numpy import np, npt
 
 FORMAT = 1
 SHIPPED_BUCKETS = 131_072

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from timetier.cluster.client.watch import AsyncWatch, Change
+from timetier.cluster.client.changes import BaseWatch, Change
 
 from .cluster import Shape
 from .model import GREATEST, Key, Owner, raw
@@ -32,7 +32,7 @@ class _Watcher:
     """`horizon`: the table's, when the watch began. `later`: for each sink since then, the versions and the horizon."""
 
     table: str
-    watch: AsyncWatch
+    watch: BaseWatch
     copies: dict[bytes, _Copy]
     horizon: int
     later: list[tuple[dict[bytes, int], int]] = field(default_factory=list)

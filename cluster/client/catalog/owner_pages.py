@@ -7,7 +7,7 @@ import binascii
 from typing import NamedTuple
 
 from ...errors import InvalidRequest
-from ...keys import MAX_OWNER_BYTES, bucket_of, bucket_prefix, owner_bytes
+from ...keys import MAX_OWNER_BYTES, bucket_of, bucket_prefix, owner_bytes, split_timeline
 from .timeline_listing import ListedTimeline
 
 _BUCKET_BYTES = 4
@@ -70,12 +70,14 @@ def cursor_of(after: str | None, table: bytes, buckets: int) -> bytes:
     return place[:_BUCKET_BYTES] + bytes((len(table),)) + table + place[_BUCKET_BYTES:]
 
 
-def facts_of(owner: bytes, listed: ListedTimeline, *, as_bytes: bool) -> OwnerFacts:
-    """Return the facts about an owner, which is a str if it is UTF-8, unless bytes are wanted."""
-    name: str | bytes = owner
-    if not as_bytes:
-        try:
-            name = owner.decode()
-        except UnicodeDecodeError:
-            name = owner
-    return OwnerFacts(name, listed.newest, listed.items, not listed.has_more)
+def facts_of(listed: ListedTimeline) -> OwnerFacts:
+    """Return the facts about an owner, as bytes."""
+    return OwnerFacts(split_timeline(listed.timeline)[2], listed.newest, listed.items, not listed.has_more)
+
+
+def with_text_owner(facts: OwnerFacts) -> OwnerFacts:
+    """Return the facts with the owner as a str, if it is UTF-8."""
+    try:
+        return OwnerFacts(owner_bytes(facts.owner).decode(), *facts[1:])
+    except UnicodeDecodeError:
+        return facts

@@ -14,7 +14,6 @@ from operator import attrgetter
 from typing import NamedTuple
 
 import msgspec
-import numpy as np
 
 from ...errors import Unavailable
 from ...incarnations import Incarnations
@@ -23,6 +22,7 @@ from ...messages import HAS_MORE, HOLDS_ROWS, IS_OPEN, IS_PURGING, IS_UNSURE, As
 from ...scripting.bucket_ownership import MOVE_ATTEMPTS, await_move
 from ...scripting.effects import Call, CallFailed, Script, Sleep, reason_of
 from ...scripting.view import View
+from ...support.lazy_numpy import np
 
 ENOUGH_S = 1.0  # a page that takes longer ends early
 EMPTY_S = 10.0  # the same for a page without any timeline

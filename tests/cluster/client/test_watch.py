@@ -19,10 +19,10 @@ from support.client_settings import client_settings
 from support.virtual_time import run
 from support.waiting import wait_for
 from timetier.cluster.client import subscriptions, watch
+from timetier.cluster.client.changes import BaseWatch, Change
 from timetier.cluster.client.store import AsyncStore
 from timetier.cluster.client.sync_store import Store
 from timetier.cluster.client.table import AsyncTable
-from timetier.cluster.client.watch import AsyncWatch, Change
 from timetier.cluster.errors import InvalidRequest, TimeTierError, TooLarge, Unavailable
 from timetier.cluster.keys import MIN_TIMESTAMP
 from timetier.cluster.messages import Message, ReadItems, ReadPages, WatchChanges
@@ -38,7 +38,7 @@ async def opened(**shape: int) -> AsyncIterator[tuple[AsyncTable, WatchModel]]:
         yield store.table("moments"), model
 
 
-async def take(changes: AsyncWatch, count: int) -> list[Change]:
+async def take(changes: BaseWatch, count: int) -> list[Change]:
     return [await anext(changes) for _ in range(count)]
 
 

@@ -12,8 +12,8 @@ import pytest
 from clusters.three_tiers import NOW_US, POLICY, ThreeTiers
 from support.waiting import wait_for
 from timetier.cluster.client import watch
+from timetier.cluster.client.changes import BaseWatch, Change
 from timetier.cluster.client.transport.reads_and_writes import WriteRequest
-from timetier.cluster.client.watch import AsyncWatch, Change
 from timetier.cluster.erasures import span_key
 from timetier.cluster.keys import MAX_TIMESTAMP, MIN_TIMESTAMP, item_key, timeline_key
 from timetier.cluster.messages import DELETE, ERASE, PUT
@@ -30,7 +30,7 @@ def run(tmp_path: Path, body: Callable[[ThreeTiers], Awaitable[None]]) -> None:
     asyncio.run(asyncio.wait_for(main(), 300))
 
 
-async def up_to(changes: AsyncWatch, version: int) -> list[Change]:
+async def up_to(changes: BaseWatch, version: int) -> list[Change]:
     found = [await anext(changes)]
     while not (found[-1].is_last and found[-1].version >= version):
         found.append(await anext(changes))

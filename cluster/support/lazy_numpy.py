@@ -1,0 +1,37 @@
+"""NumPy, imported when it is first used: it would double the time that a client of the gateway takes to start.
+
+The modules that `client/table.py` needs take `np` from here. `npt` serves annotations only.
+"""
+
+from __future__ import annotations
+
+import importlib
+import sys
+from types import ModuleType
+from typing import TYPE_CHECKING
+
+__all__ = ["is_numpy", "np", "npt"]
+
+if TYPE_CHECKING:
+    import numpy as np
+    import numpy.typing as npt
+else:
+
+    def _stand_in(name):
+        module = ModuleType(name)
+
+        def find(attribute):
+            if attribute.startswith("__"):  # tools that inspect modules ask for these
+                raise AttributeError(attribute)
+            found = vars(module)[attribute] = getattr(importlib.import_module(name), attribute)
+            return found
+
+        module.__getattr__ = find
+        return module
+
+    np, npt = _stand_in("numpy"), _stand_in("numpy.typing")
+
+
+def is_numpy(value: object, kind: str) -> bool:
+    """Return whether a value is of NumPy's type `kind`. It can't be unless somebody has imported NumPy."""
+    return isinstance(value, getattr(sys.modules.get("numpy"), kind, ()))
