@@ -111,32 +111,64 @@ else:
         return sorted({*globals(), *_MODULES})
 
 
-def connect(address: str | None = None, *, namespace: str = "timetier") -> Store:
-    """Connect to a running cluster. Raises `Unavailable`, naming the Ray cluster, if no TimeTier runs there.
+def connect(
+    address: str | None = None, *, namespace: str = "timetier", token: str | None = None, ca_file: str | None = None
+) -> Store:
+    """Connect to a running cluster, through Ray or a gateway. Raises `Unavailable`, naming the address, if none runs.
 
     `address`: of the Ray cluster, as for `ray.init` ("ray://head:10001" from outside). None: the Ray cluster of this
     process or of `RAY_ADDRESS`, or else the local one that `timetier up` has started. A program that is connected to a
     Ray cluster of its own stays connected to it, wherever TimeTier runs. `namespace`: the Ray namespace of TimeTier's
     actors.
+
+    An `address` like "https://host:8271" is that of a gateway, and Ray is not imported. `token`: from `timetier token
+    create`; `Unauthorized` is raised if it is not valid. `ca_file`: PEM certificates to trust in place of the system's.
+    Such a store can't be pickled. Its `status`, `sink_outlook`, `explain` and datasets raise `InvalidRequest`.
     """
-    from .actors.client.connection import connect_async as open_async
     from .cluster.client.sync_store import Store
+
+    if _is_gateway(address, namespace, token, ca_file):
+        from .cluster.remote.store import connect as open_remote
+
+        return Store.open(lambda: open_remote(str(address), token, ca_file))
+    from .actors.client.connection import connect_async as open_async
 
     return Store.open(lambda: open_async(address, namespace=namespace))
 
 
-async def connect_async(address: str | None = None, *, namespace: str = "timetier") -> AsyncStore:
+async def connect_async(
+    address: str | None = None, *, namespace: str = "timetier", token: str | None = None, ca_file: str | None = None
+) -> AsyncStore:
     """Connect to a running cluster, for use on the running event loop.
 
-    `address`, `namespace` and errors: see `connect`. It doesn't block the loop; use `asyncio.timeout` to limit how long
-    it takes.
+    `address`, `namespace`, `token`, `ca_file` and errors: see `connect`. It doesn't block the loop; use
+    `asyncio.timeout` to limit how long it takes.
     """
     import asyncio
 
+    if _is_gateway(address, namespace, token, ca_file):
+        await asyncio.to_thread(_import_remote)
+        from .cluster.remote.store import connect as open_remote
+
+        return await open_remote(str(address), token, ca_file)
     await asyncio.to_thread(_import_connection)
     from .actors.client.connection import connect_async as open_async
 
     return await open_async(address, namespace=namespace)
+
+
+def _is_gateway(address: object, namespace: str, token: str | None, ca_file: str | None) -> bool:
+    """Return whether an address is a gateway's. Raises InvalidRequest for an argument of the other way."""
+    is_gateway = isinstance(address, str) and address.lower().startswith(("http://", "https://"))
+    if is_gateway and namespace != "timetier":
+        raise InvalidRequest(f"namespace={namespace!r} is for an address of Ray: a gateway serves one cluster")
+    if not is_gateway and (token is not None or ca_file is not None):  # the caller would have all rights, unawares
+        raise InvalidRequest("token= and ca_file= need the address of a gateway, like 'https://host:8271'")
+    return is_gateway
+
+
+def _import_remote() -> None:
+    from .cluster.remote import store  # noqa: F401
 
 
 def _import_connection() -> None:

@@ -1,0 +1,209 @@
+"""Calls to a gateway: the token, a pool of connections, retries, and what a failure says about a write.
+
+An attempt is *lost* if it was sent and no gateway's response came back: the connection broke, or a proxy answered. The
+write may have been applied then. So it is repeated only under the same `Idempotency-Key`, and from there on the call
+can't end as "surely not applied".
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import random
+import re
+import ssl
+import time
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from typing import Literal, TypeVar
+
+import h11
+import msgspec
+
+from ..config.defaults import CLIENT_TIMEOUT_S
+from ..errors import (
+    InvalidRequest,
+    OutcomeUnknown,
+    Rejected,
+    TimeTierError,
+    TooLarge,
+    Unavailable,
+    VersionConflict,
+)
+from ..request_stamps import new_key
+from ..rest.errors import Problem, error_of
+from .connection import Address, Connection
+
+T = TypeVar("T")
+
+CALLS = 64  # at a time, each on a connection; further ones wait
+RETRY_S = CLIENT_TIMEOUT_S  # from the start of a call
+RESPONSE_S = 120.0  # a gateway reports outages itself, so this only ends the wait for one that hangs
+_SLOWEST_BYTES_PER_S = 50_000  # a large request gets more time
+_FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.02, 1.0
+
+
+class _Lost(Unavailable):
+    """An attempt that was sent, and has no response of a gateway. It leaves `call` as another error."""
+
+
+class GatewayClient:
+    """Talks to the gateways behind one address, on one event loop. `clock_ahead_s`: their clock, minus this one."""
+
+    def __init__(self, address: Address, token: object) -> None:
+        """Raises InvalidRequest."""
+        if not isinstance(token, str) or not re.fullmatch("[!-~]+", token.strip()):
+            raise InvalidRequest(f"the gateway at {address.url} needs token=, the text from `timetier token create`")
+        self.address = address
+        self.closing = False
+        self.clock_ahead_s = 0.0
+        self._headers = {
+            "Host": address.authority,
+            "Authorization": f"Bearer {token.strip()}",
+            "Content-Type": "application/json",
+        }
+        self._slots = asyncio.Semaphore(CALLS)
+        self._open: set[Connection] = set()
+        self._idle: list[Connection] = []
+
+    async def call(
+        self,
+        method: str,
+        path: str,
+        result: type[T],
+        body: object = None,
+        *,
+        effect: Literal["read", "write", "drop"] = "read",
+        if_version: int = -1,
+    ) -> T:
+        """Make a call, with retries for up to `RETRY_S`. A "drop" has no key and no time limit."""
+        data = b"" if body is None else msgspec.json.encode(body)
+        headers = {} if if_version < 0 else {"If-Match": f'"{if_version}"'}
+        wait_s = None if effect == "drop" else RESPONSE_S + len(data) / _SLOWEST_BYTES_PER_S
+        now = asyncio.get_running_loop().time
+        deadline, pause_s, key, lost = now() + RETRY_S, _FIRST_PAUSE_S, "", 0
+        async with self._slots:
+            while True:
+                if effect == "write":
+                    key = key if lost else new_key(time.time() + self.clock_ahead_s, os.urandom(10))
+                    headers["Idempotency-Key"] = f"{key};retry" if lost else f"{key};first"
+                try:
+                    return await self.attempt(method, path, result, headers, data, wait_s)
+                except (Unavailable, OutcomeUnknown, Rejected) as failure:
+                    error = failure
+                is_lost = isinstance(error, _Lost)
+                lost += is_lost
+                hint_s = error.fields.get("retry_after_s")
+                if hint_s is None or self.closing or (lost and effect == "drop"):
+                    break
+                # However long the first lost attempt took, a new connection gets its chance.
+                if now() + max(hint_s, pause_s) > deadline and not (is_lost and lost == 1):
+                    break
+                if isinstance(error, OutcomeUnknown):
+                    lost += 1
+                await asyncio.sleep(max(hint_s, pause_s) * random.uniform(1.0, 1.25))
+                pause_s = min(2 * pause_s, _LONGEST_PAUSE_S)
+        if lost and effect != "read" and not isinstance(error, VersionConflict | OutcomeUnknown):
+            raise OutcomeUnknown(f"{error.message}. The write may or may not have been applied: read before you retry")
+        raise Unavailable(error.message, **error.fields) if is_lost else error
+
+    async def attempt(
+        self, method: str, path: str, result: type[T], headers: dict[str, str], body: bytes, wait_s: float | None
+    ) -> T:
+        """Send a request once. An error that is worth a retry has `retry_after_s`."""
+        connection = await self._connection()
+        try:
+            async with asyncio.timeout(wait_s) as limit:
+                response = await connection.request(method, self.address.prefix + path, self._headers | headers, body)
+                chunks = []
+                async for chunk in connection.chunks():
+                    chunks.append(chunk)
+                    limit.reschedule(wait_s and asyncio.get_running_loop().time() + wait_s)  # slow is not dead
+        except BaseException as error:
+            self._close(connection)
+            if isinstance(error, OSError):
+                raise _Lost(self._trouble("has not responded", error), retry_after_s=0.0) from None
+            raise
+        self._idle.append(connection)
+        if response.status_code == 200:
+            with suppress(msgspec.DecodeError, UnicodeDecodeError):
+                return msgspec.json.decode(b"".join(chunks), type=result)
+        raise self._error(response, b"".join(chunks))
+
+    @asynccontextmanager
+    async def stream(self, path: str, body: bytes) -> AsyncIterator[AsyncIterator[bytes]]:
+        """Post a request whose response has no end, and give its chunks. Those raise OSError after a break."""
+        connection = await self._connection()
+        try:
+            try:
+                async with asyncio.timeout(RESPONSE_S):
+                    response = await connection.request("POST", self.address.prefix + path, self._headers, body)
+                    if response.status_code != 200:
+                        raise self._error(response, b"".join([chunk async for chunk in connection.chunks()]))
+            except OSError as error:
+                raise Unavailable(self._trouble("has not responded", error)) from None
+            yield connection.chunks()
+        finally:
+            self._close(connection)
+
+    def close(self) -> None:
+        """Break all connections, and refuse further calls."""
+        self.closing = True
+        self._idle.clear()
+        for connection in list(self._open):
+            self._close(connection)
+
+    async def _connection(self) -> Connection:
+        """Return an idle connection or a new one. After an error nothing was sent."""
+        while self._idle:
+            if (connection := self._idle.pop()).begin_again():
+                return connection
+            self._close(connection)
+        try:
+            if not self.closing:
+                async with asyncio.timeout(RETRY_S):
+                    connection = await Connection.open(self.address)
+                self._open.add(connection)
+        except ssl.SSLCertVerificationError as error:
+            raise InvalidRequest(
+                f"the certificate of {self.address.url} is not trusted ({error.verify_message}): use the host name "
+                "that it has, and pass a private authority as ca_file="
+            ) from None
+        except OSError as error:
+            raise Unavailable(self._trouble("can't be reached", error), retry_after_s=0.0) from None
+        if self.closing:
+            self.close()
+            raise Unavailable("the store is closed: connect again")
+        return connection
+
+    def _close(self, connection: Connection) -> None:
+        self._open.discard(connection)
+        connection.close()
+
+    def _trouble(self, what: str, error: OSError) -> str:
+        if self.closing:
+            return "the store was closed during the call"
+        return f"the gateway at {self.address.url} {what}: {str(error) or type(error).__name__}"
+
+    def _error(self, response: h11.Response, body: bytes) -> TimeTierError:
+        """Return the error of a response. One of a proxy is not quoted: it may show the request's headers."""
+        status = response.status_code
+        with suppress(msgspec.DecodeError, UnicodeDecodeError):
+            problem = msgspec.json.decode(body, type=Problem)
+            if problem.code == "internal":
+                return _Lost(problem.message)
+            error = error_of(problem)
+            if type(error) is not TimeTierError:  # other servers have JSON with `code` and `message`, too
+                return error
+        message = f"{self.address.url} responds with status {status}"
+        after = dict(response.headers).get(b"retry-after", b"")
+        hint_s = float(after) if after.isdigit() else 0.0
+        if status in (408, 429):
+            return Unavailable(f"{message}: a proxy refuses the request", retry_after_s=hint_s)
+        if status == 413:
+            return TooLarge(f"{message}: a proxy refuses a request of this size")
+        if status >= 500:
+            return _Lost(f"{message}: the gateway has failed, or a proxy can't reach it", retry_after_s=hint_s)
+        if status < 300:
+            return _Lost(f"{message}, but not as a TimeTier gateway does")
+        return InvalidRequest(f"{message}, not as a TimeTier gateway does: check the URL (redirects are not followed)")

@@ -1,0 +1,344 @@
+"""`RemoteStore`: the operations of `AsyncStore` that tables use, as calls of a gateway's public routes."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
+from typing import Any, NoReturn, TypeVar
+from urllib.parse import quote, urlencode
+
+from msgspec import UNSET, UnsetType
+
+from ..client import arguments
+from ..client.bounds import FeedPosition, feed_token
+from ..client.catalog.owner_pages import OwnerFacts, OwnersPage
+from ..client.catalog.table_drop import DroppedTable
+from ..client.catalog.table_listing import TableFacts
+from ..client.changes import BaseWatch
+from ..client.feeds import FeedQuery, MergedItems
+from ..client.spans import TimelineSpan
+from ..client.store import AsyncStore
+from ..client.table import AsyncTable
+from ..client.timestamp_units import Warned
+from ..client.transport.read_requests import ItemResults, PageResults, ReadQueries, ReadResults
+from ..client.transport.write_requests import WriteRequest
+from ..client.types import Item, Page
+from ..client.watch_marks import WatchMark
+from ..erasures import span_of
+from ..errors import Corrupt, Forbidden, InvalidRequest, OutcomeUnknown, TimeTierError, Unavailable, WriteManyError
+from ..keys import MAX_TIMESTAMP, encode_token, item_key, split_item_key, split_timeline, timestamp_floor
+from ..messages import APPEND, DELETE, ERASE, PUT, WIPE
+from ..rest import types
+from ..rest.names import joined, split
+from ..topology import TablePolicy
+from .connection import Address
+from .gateway import RETRY_S, GatewayClient
+from .watch import RemoteWatch
+
+T = TypeVar("T")
+
+REFRESH_S = 5.0  # how often the policies of the tables are read again
+_TIMESTAMP_BYTES = 8
+
+
+async def connect(url: str, token: str | None, ca_file: str | None) -> RemoteStore:
+    """Connect to a gateway, in one attempt: a wrong address should not take long to show."""
+    gateway = GatewayClient(await asyncio.to_thread(Address.of, url, ca_file), token)
+    try:
+        return RemoteStore(gateway, await _token_facts(gateway))
+    except BaseException as error:
+        gateway.close()
+        if isinstance(error, Unavailable):
+            raise Unavailable(error.message, retry_after_s=error.retry_after_s or None) from None
+        raise
+
+
+async def _token_facts(gateway: GatewayClient) -> types.TokenFacts:
+    facts = await gateway.attempt("GET", "/v1/token", types.TokenFacts, {}, b"", 3 * RETRY_S)
+    gateway.clock_ahead_s = facts.now_us / 1e6 - time.time()
+    return facts
+
+
+class RemoteStore(AsyncStore):
+    """An `AsyncStore` over HTTP. It knows no nodes, so it has no `view` and no `carrier`."""
+
+    buckets = 1  # timeline keys are only names here
+
+    def __init__(self, gateway: GatewayClient, facts: types.TokenFacts) -> None:
+        self.warned = Warned()
+        self.is_abandoned = self._closed = False
+        self._gateway = gateway
+        self._facts = facts
+        self._loop = asyncio.get_running_loop()
+        self._refreshing = self._loop.create_task(self._refresh())
+
+    def __reduce__(self) -> NoReturn:
+        raise InvalidRequest(
+            "a store of a gateway and its tables can't be pickled, as that would copy the token: call "
+            "timetier.connect() in the other process"
+        )
+
+    @property
+    def place(self) -> NoReturn:
+        """See `sync_store.opener_of`."""
+        self.__reduce__()
+
+    @property
+    def cluster_id(self) -> str:
+        return self._facts.cluster_id
+
+    def require_direct(self, call: str) -> NoReturn:
+        raise InvalidRequest(f"a gateway does not offer {call}(): connect through Ray, by timetier.connect()")
+
+    def table(self, name: str) -> AsyncTable:
+        if self._closed:
+            raise InvalidRequest("the store is closed: connect again")
+        raw, facts = arguments.table_bytes(name), self._facts
+        if name not in facts.tables and "*" not in facts.tables:
+            raise Forbidden(f"the token {facts.name!r} is not for table {name!r}, only for {', '.join(facts.tables)}")
+        policy = facts.policies.get(name, facts.default_policy)
+        if policy is None:
+            known = ", ".join(sorted(facts.policies)) or "none"
+            raise InvalidRequest(f"table={name!r} is not configured; known tables: {known}")
+        return AsyncTable(self, name, raw, _policy(policy))
+
+    async def tables(self) -> list[TableFacts]:
+        found = (await self._call("GET", "/v1/tables", types.Tables)).tables
+        return [
+            TableFacts(t.name, t.policy and _policy(t.policy), t.configured, t.owners, t.items, t.nbytes, t.exact)
+            for t in found
+        ]
+
+    async def drop_table(self, name: str, *, progress: Callable[[int, int], None] | None = None) -> DroppedTable:
+        dropped = await self._call("DELETE", _path(arguments.table_bytes(name)), types.DroppedTable, effect="drop")
+        if progress is not None:
+            progress(1, 1)  # a gateway reports only the end
+        with suppress(TimeTierError):
+            self._facts = await _token_facts(self._gateway)
+        return DroppedTable(dropped.timelines, None if dropped.expired_before is None else int(dropped.expired_before))
+
+    async def status(self, *, timeout_s: float = 2.0) -> NoReturn:
+        self.require_direct("status")
+
+    async def sink_outlook(self) -> NoReturn:
+        self.require_direct("sink_outlook")
+
+    async def close(self) -> None:
+        if self._closed:
+            return
+        if not self._loop.is_closed():
+            self._check_open()
+            self._closed = True
+            self._gateway.close()
+            self._refreshing.cancel()
+            await asyncio.wait([self._refreshing])
+        self._closed = True
+
+    async def _refresh(self) -> None:
+        try:
+            while True:
+                await asyncio.sleep(REFRESH_S)
+                with suppress(TimeTierError):  # calls report it
+                    self._facts = await _token_facts(self._gateway)
+        except asyncio.CancelledError:  # also if the loop ends, and nobody has closed the store
+            self._gateway.close()
+            raise
+
+    def _call(self, method: str, path: str, result: type[T], body: object = None, **options: Any) -> Awaitable[T]:
+        self._check_open()
+        return self._gateway.call(method, path, result, body, **options)
+
+    # ------------------------------------------------------------ writes
+
+    async def write_one(self, request: WriteRequest) -> int:
+        if request.kinds[0] not in (WIPE, ERASE):
+            (outcome,) = await self.write_all([request])
+            if isinstance(outcome, TimeTierError):
+                raise outcome
+            return outcome
+        path = _path_of(request.timeline, "")
+        if request.kinds[0] == ERASE and (any(span := span_of(request.keys[0])) or request.keep_last):
+            bounds = {"after": _after(span[0]), "before": _before(span[1])}
+            path = _path_of(request.timeline, "/items", **bounds, keep_last=request.keep_last or UNSET)
+        return (await self._call("DELETE", path, types.Written, effect="write", if_version=request.if_version)).version
+
+    async def write_all(self, requests: Sequence[WriteRequest]) -> list[int | TimeTierError]:
+        """The requests are those of one call of a table, so they differ only in their timelines and items."""
+        first = requests[0]
+        kind, body = first.kinds[0], _body_of(requests)
+        path = _path(split_timeline(first.timeline)[1], {PUT: "/put", APPEND: "/append", DELETE: "/delete"}[kind])
+        result: Any = types.AppendedMany if kind == APPEND else types.Versions
+        try:
+            written = await self._call("POST", path, result, body, effect="write", if_version=first.if_version)
+            each = iter(written.items if kind == APPEND else written.versions)
+        except WriteManyError as error:
+            each = iter(error.results)
+        except (Unavailable, OutcomeUnknown) as error:
+            return [error] * len(requests)
+        return [_outcome(request, [next(each) for _ in request.keys]) for request in requests]
+
+    # ------------------------------------------------------------ reads
+
+    async def read_item(self, timeline: bytes, key: bytes) -> ItemResults:
+        return await self.read_all_items(ReadQueries([timeline], [key]))
+
+    async def read_all_items(self, queries: ReadQueries) -> ItemResults:
+        """The results have no `versions`."""
+        keys = list(map(_key, queries.timelines, queries.keys))
+        path = _path(split_timeline(queries.timelines[0])[1], "/get")
+
+        async def read(start: int) -> list[types.Item | None]:
+            return (await self._call("POST", path, types.Items, types.KeysBody(keys[start:]))).items
+
+        return ReadResults([], await _read_all(len(keys), read, _item))
+
+    async def read_all_pages(self, queries: ReadQueries) -> PageResults:
+        pairs = zip(queries.timelines, queries.keys, strict=True)
+        owners = [types.PageOf(*_owner(timeline), _before(key)) for timeline, key in pairs]
+        path = _path(split_timeline(queries.timelines[0])[1], "/timelines")
+
+        async def read(start: int) -> list[types.Page]:
+            body = types.TimelinesBody(owners[start:], queries.limits[0])
+            return (await self._call("POST", path, types.Pages, body)).pages
+
+        items, versions, tokens = zip(*await _read_all(len(owners), read, _page), strict=True)
+        return ReadResults(list(versions), list(items), bytes(map(bool, tokens)))
+
+    async def read_page(self, timeline: bytes, bound: bytes, limit: int) -> Page:
+        return await self.read_span(TimelineSpan(timeline, b"", bound), limit)
+
+    async def read_span(self, span: TimelineSpan, limit: int) -> Page:
+        options = {"limit": limit, "oldest_first": "true" if span.oldest else UNSET}
+        path = _path_of(span.timeline, "/items", after=_after(span.after), before=_before(span.before), **options)
+        return _page(await self._call("GET", path, types.Page))
+
+    async def count_span(self, span: TimelineSpan) -> int:
+        path = _path_of(span.timeline, "/count", after=_after(span.after), before=_before(span.before))
+        return (await self._call("GET", path, types.Count)).count
+
+    async def read_feed(self, query: FeedQuery) -> MergedItems:
+        places = {split_timeline(timeline)[2]: index for index, timeline in enumerate(query.timelines)}
+        bounds = _position(query.position, _before), _position(query.end, _after)
+        body = types.FeedBody([types.Owner(*split(owner)) for owner in places], query.limit, *bounds)
+        feed = await self._call("POST", _path(split_timeline(query.timelines[0])[1], "/feed"), types.Feed, body)
+        rows = [(places[joined("owner", one.owner, one.owner_base64)], _item(one)) for one in feed.items]
+        return MergedItems(rows, feed.next is not None)
+
+    async def list_owners(self, table: bytes, prefix: bytes, after: str | None, limit: int) -> OwnersPage:
+        if after is not None and not (isinstance(after, str) and after.isascii() and len(after) < 1_000):
+            raise InvalidRequest(f"after={after!r} is not a page token: pass the `next` of a page of owners")
+        path = _path(table, "/owners", prefix=prefix, after=UNSET if after is None else after, limit=limit)
+        page = await self._call("GET", path, types.OwnersPage)
+        found = [
+            OwnerFacts(joined("owner", o.owner, o.owner_base64), int(o.newest), o.items, o.exact) for o in page.owners
+        ]
+        return OwnersPage(found, page.next)
+
+    def open_watch(
+        self,
+        table: str,
+        timelines: Mapping[bytes, str | bytes],
+        starts: Mapping[bytes, WatchMark | None],
+        timeout_s: float | None,
+    ) -> BaseWatch:
+        if self._closed:
+            raise InvalidRequest("the store is closed: connect again")
+        return RemoteWatch(self._gateway, table, timelines, starts, timeout_s)
+
+
+async def _read_all(count: int, read: Callable[[int], Awaitable[Sequence[Any]]], convert: Any) -> list[Any]:
+    """Return `count` results, of which a response may have only the first. `read` takes the index to begin at."""
+    found: list[Any] = []
+    while len(found) < count:
+        try:
+            part = await read(len(found))
+        except Corrupt as error:
+            part = error.results or [error]
+        found += [one if one is None or isinstance(one, Corrupt) else convert(one) for one in part]
+    for one in found:
+        if isinstance(one, Corrupt):
+            raise one if count == 1 else Corrupt(one.message, **one.fields, results=found)
+    return found
+
+
+def _body_of(requests: Sequence[WriteRequest]) -> object:
+    """Return the body of a batch. Values go as base64: escapes could make text six times as long."""
+    rows = [(one.timeline, *item) for one in requests for item in zip(one.keys, one.values, strict=True)]
+    if requests[0].kinds[0] == DELETE:
+        return types.KeysBody([_key(timeline, key) for timeline, key, _ in rows])
+    if requests[0].kinds[0] == PUT:
+        return types.PutBody([_key(timeline, key, types.PutItem, value_base64=value) for timeline, key, value in rows])
+    items = [
+        types.AppendItem(*_owner(timeline), UNSET, value, _before(key) if len(key) == _TIMESTAMP_BYTES else UNSET)
+        for timeline, key, value in rows
+    ]
+    return types.AppendBody(items, requests[0].keep_last or UNSET)
+
+
+def _outcome(request: WriteRequest, results: list[Any]) -> int | TimeTierError:
+    """Return the outcome of a request from those of its items, and note the keys of appended ones."""
+    first: int | TimeTierError | types.Appended = results[0]
+    is_applied = isinstance(first, OutcomeUnknown) and "version" in first.fields  # see `arguments.appended_items`
+    if not isinstance(first, types.Appended) and not is_applied:
+        return first
+    request.appended = [
+        item_key(int(one.timestamp), _id(one)) if isinstance(one, types.Appended) else b"" for one in results
+    ]
+    return int(results[0].version)
+
+
+def _path(table: bytes, rest: str = "", **query: object) -> str:
+    given = urlencode({name: value for name, value in query.items() if value is not UNSET}, quote_via=quote)
+    return f"/v1/tables/{table.decode()}{rest}?{given}".removesuffix("?")
+
+
+def _path_of(timeline: bytes, rest: str, **query: object) -> str:
+    """Return a path of one timeline. The owner goes into the query: proxies rewrite `%2F` and `..` in paths."""
+    _, table, owner = split_timeline(timeline)
+    return _path(table, f"/owners/-{rest}", owner=owner, **query)
+
+
+def _owner(timeline: bytes) -> tuple[types.Text, types.Base64]:
+    return split(split_timeline(timeline)[2])
+
+
+def _key(timeline: bytes, key: bytes, kind: Any = types.Key, **more: bytes) -> Any:
+    timestamp, item_id = split_item_key(key)
+    return kind(*_owner(timeline), timestamp=str(timestamp), id_base64=item_id or UNSET, **more)
+
+
+def _before(key: bytes) -> str | UnsetType:
+    """Invert `bounds.before_key`."""
+    if not key:
+        return UNSET
+    return str(split_item_key(key)[0]) if len(key) == _TIMESTAMP_BYTES else encode_token(key)
+
+
+def _after(key: bytes) -> str | UnsetType:
+    """Invert `bounds.after_key`."""
+    if key == timestamp_floor(MAX_TIMESTAMP + 1):
+        return str(MAX_TIMESTAMP)
+    return str(split_item_key(key)[0] - 1) if len(key) == _TIMESTAMP_BYTES else _before(key[:-1])
+
+
+def _position(position: FeedPosition, bound: Callable[[bytes], str | UnsetType]) -> str | UnsetType:
+    return feed_token(*position) if position.owner else bound(position.key)
+
+
+def _id(one: types.Item | types.Appended) -> bytes:
+    return joined("id", one.id, one.id_base64, b"")
+
+
+def _item(one: types.Item) -> Item:
+    return Item(int(one.timestamp), joined("value", one.value, one.value_base64), _id(one), one.version, one.written_us)
+
+
+def _page(page: types.Page) -> Page:
+    return Page(list(map(_item, page.items)), page.version, page.next)
+
+
+def _policy(policy: types.Policy) -> TablePolicy:
+    spans = int(policy.cold_after), int(policy.window), int(policy.retention)
+    return TablePolicy(policy.per_second, *spans, policy.keep_last, int(policy.idle_after))
