@@ -35,7 +35,6 @@ from ..rest.names import joined, split
 from ..topology import TablePolicy
 from .connection import Address
 from .gateway import RETRY_S, GatewayClient
-from .watch import RemoteWatch
 
 T = TypeVar("T")
 
@@ -245,6 +244,8 @@ class RemoteStore(AsyncStore):
     ) -> BaseWatch:
         if self._closed:
             raise InvalidRequest("the store is closed: connect again")
+        from .watch import RemoteWatch
+
         return RemoteWatch(self._gateway, table, timelines, starts, timeout_s)
 
 
