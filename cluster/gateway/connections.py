@@ -12,7 +12,8 @@ import logging
 import resource
 import socket
 from collections import OrderedDict
-from typing import TYPE_CHECKING, Any
+from collections.abc import Hashable
+from typing import TYPE_CHECKING, Any, Protocol
 
 from aiohttp import web
 from aiohttp.http_exceptions import LineTooLong
@@ -22,7 +23,6 @@ from ..rest.errors import SlowRequest
 from .responses import error_response
 
 if TYPE_CHECKING:
-    from .limits import Call
     from .tls import Certificate
 
 TICK_S = 1.0
@@ -55,6 +55,17 @@ def allowed_connections(wanted: int) -> int:
 def _head_too_large() -> TooLarge:
     limits = f"{MAX_HEAD_BYTES} bytes, or one header exceeds {MAX_HEADER_BYTES}"
     return TooLarge(f"URL and headers exceed {limits}: send many owners by POST", limit=MAX_HEAD_BYTES)
+
+
+class Call(Protocol):
+    """What a connection knows of its current request; `limits.py` has the class."""
+
+    request: web.BaseRequest
+    token: Hashable
+    stream: web.StreamResponse | None
+    is_receiving: bool
+
+    def end_stream(self) -> None: ...
 
 
 class Connection(web.RequestHandler):
@@ -168,7 +179,7 @@ class Listener:
         self.spare: OrderedDict[Connection, bool] = OrderedDict()
         self.displaced = 0
         self._limit = limit
-        self._certificate = certificate
+        self.certificate = certificate
         self._loop = asyncio.get_running_loop()
         self._openings: set[asyncio.Task[None]] = set()
         family = socket.AF_INET6 if ":" in address[0] else socket.AF_INET
@@ -218,6 +229,6 @@ class Listener:
         with contextlib.suppress(OSError, AttributeError):  # else the kernel hides a slow reader's progress for MBs
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, 128 << 10)
         try:
-            await self._loop.connect_accepted_socket(lambda: connection, sock, ssl=self._certificate.context)
+            await self._loop.connect_accepted_socket(lambda: connection, sock, ssl=self.certificate.context)
         except OSError:  # a failed handshake
             self.forget(connection)

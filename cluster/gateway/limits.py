@@ -128,8 +128,9 @@ class Call:
     async def body(self, limit: int) -> bytes:
         """Read the body. Raises TooLarge, if possible before any of it is read, and InvalidRequest."""
         request, content, connection = self.request, self.request.content, self.connection
-        if request.headers.get("Content-Encoding", "identity").lower() != "identity":
-            raise InvalidRequest("Content-Encoding: send the body uncompressed")
+        for name, plain in (("Content-Encoding", "identity"), ("Transfer-Encoding", "chunked")):
+            if request.headers.get(name, plain).lower() != plain:
+                raise InvalidRequest(f"{name}: send the body uncompressed")
         body = bytearray()
         self._make_room(request.content_length or 0, limit)
         self.is_receiving = True

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 MAX_STALLED = 16  # streams of one token whose readers are behind; each may hold megabytes of changes
 _STALL = 3  # ticks
 _PIECE_BYTES = 64 << 10  # larger responses are counted, and sent as fast as they are read
-_LAST_REQUEST_S = 0.25  # in a drain, for requests that are on their way over open connections
+_ROUND_S, _GRACE_ROUNDS = 0.02, 12  # of a drain; idle connections stay so long, as a request may be on its way
 _READS = frozenset(route.name for route in ROUTES if not route.changes_data)
 _PREFLIGHT = {
     "Access-Control-Allow-Methods": "GET, HEAD, POST, PUT, DELETE",
@@ -57,7 +57,7 @@ class Gateway:
         host, certificate = self._config.host, Certificate(self._config)
         address = host, self._config.port if port is None else port
         self._listener = Listener(web.Server(self._handle), address, self._max_connections, certificate)
-        self._ticker = asyncio.create_task(self._tick(certificate))
+        self._ticker = asyncio.create_task(self._keep_ticking())
         host = f"[{host}]" if ":" in host else host
         self.url = f"{'https' if certificate.context else 'http'}://{host}:{self._listener.port}"
         return self._listener.port
@@ -66,21 +66,22 @@ class Gateway:
         """Stop accepting, end the streams, and let calls finish for `timeout_s` at most. The store stays open."""
         if self.url and not self._limits.is_draining:
             self._limits.is_draining = True
-            listener, began = self._listener, time.monotonic()
+            listener, deadline, rounds = self._listener, time.monotonic() + timeout_s, 0
             listener.close()
-            while listener.connections and (passed_s := time.monotonic() - began) < timeout_s:
+            while listener.connections and time.monotonic() < deadline:
                 for connection in listener.connections:
                     if (call := connection.call) is not None and call.stream is not None:
                         call.end_stream()
                         if connection.writing_paused:
                             connection.cut()
-                    elif call is None and not connection.head_bytes and passed_s > _LAST_REQUEST_S:
+                    elif call is None and not connection.head_bytes and rounds > _GRACE_ROUNDS:
                         connection.cut(socket.SHUT_RD)
-                await asyncio.sleep(0.02)
-            for connection in listener.connections:
-                connection.cut()
+                rounds += 1
+                await asyncio.sleep(_ROUND_S)
             self._ticker.cancel()
-            await listener.server.shutdown(0.01)  # cancels the calls that are left
+            for connection in listener.connections:  # their calls end with the store
+                connection.cut()
+                connection.force_close()
         await self.api.close()
 
     def figures(self) -> dict[str, Any]:
@@ -141,19 +142,22 @@ class Gateway:
         exposed = "ETag, Retry-After, *"
         return {"Access-Control-Allow-Origin": origin, "Access-Control-Expose-Headers": exposed, "Vary": "Origin"}
 
-    async def _tick(self, certificate: Certificate) -> None:
+    async def _keep_ticking(self) -> None:
         while True:
             await asyncio.sleep(connections.TICK_S)
-            stalled: Counter[object] = Counter()
-            for connection in self._listener.connections:
-                connection.tick()
-                if (call := connection.call) and call.stream is not None and connection.patience < PATIENCE - _STALL:
-                    stalled[call.token] += 1
-                    if stalled[call.token] > MAX_STALLED:
-                        connection.cut()
-            self._limits.forget_idle(time.monotonic())
-            self._listener.resume()
-            certificate.refresh()
+            self._tick()
+
+    def _tick(self) -> None:
+        stalled: Counter[object] = Counter()
+        for connection in self._listener.connections:
+            connection.tick()
+            if (call := connection.call) and call.stream is not None and connection.patience < PATIENCE - _STALL:
+                stalled[call.token] += 1
+                if stalled[call.token] > MAX_STALLED:
+                    connection.cut()
+        self._limits.forget_idle(time.monotonic())
+        self._listener.resume()
+        self._listener.certificate.refresh()
 
 
 async def _send_in_pieces(request: web.BaseRequest, whole: web.StreamResponse, body: memoryview) -> web.StreamResponse:
