@@ -16,7 +16,7 @@ from ..rest.errors import NoRoute, WrongMethod, code_of
 from ..rest.names import time_of
 from .events import come_again, is_event_source
 from .once import once, refusal
-from .requests import Call, Request, Route, parsed_body, parsed_query, query_fields, unquoted, version_of
+from .requests import Request, Route, parsed_body, parsed_query, query_fields, unquoted, version_of
 from .responses import error_response, json_response
 from .routes import ROUTES
 from .scoped import open_table
@@ -24,6 +24,7 @@ from .verdicts import Verdicts
 
 if TYPE_CHECKING:
     from ..client.store import AsyncStore
+    from .limits import Call
 
 _log = logging.getLogger(__name__)
 

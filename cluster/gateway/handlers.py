@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
+from weakref import WeakValueDictionary
 
 from aiohttp import web
 from msgspec import UNSET, UnsetType
@@ -25,6 +28,9 @@ from .responses import value_response
 # and a node's page 4 MiB. A response ends before the part that would take it beyond MAX_BATCH_BYTES.
 _PIECE_ITEMS, _PAGE_ITEMS = 32, 4
 _ITEM_BYTES = 300  # memory and JSON of an item, apart from its id and value
+_BATCHES = 8  # that one token reads at a time; its further ones wait
+
+_turns: WeakValueDictionary[bytes, asyncio.Semaphore] = WeakValueDictionary()  # by token
 
 
 async def get_token(request: Request) -> types.TokenFacts:
@@ -152,7 +158,7 @@ async def delete_many(request: Request) -> types.Versions:
 async def get_many(request: Request) -> types.Items:
     """Read many items."""
     keys = _keys(request)
-    found = await _read_in_pieces(len(keys), _PIECE_ITEMS, lambda piece: request.table.get_many(keys[piece]))
+    found = await _read_in_pieces(request, len(keys), _PIECE_ITEMS, lambda piece: request.table.get_many(keys[piece]))
     return types.Items([item and results.item(item) for item in found], len(found) < len(keys))
 
 
@@ -162,7 +168,7 @@ async def get_pages(request: Request) -> types.Pages:
     owners, bounds = _owners(request, request.body.owners), [_time(one.before) for one in request.body.owners]
     size = _PIECE_ITEMS // max(1, min(limit, _PAGE_ITEMS))
     found = await _read_in_pieces(
-        len(owners), size, lambda p: table.timelines(owners[p], limit=limit, before=bounds[p])
+        request, len(owners), size, lambda p: table.timelines(owners[p], limit=limit, before=bounds[p])
     )
     return types.Pages(list(map(results.page, found)), len(found) < len(owners))
 
@@ -189,22 +195,26 @@ async def _feed(request: Request, owners: Sequence[bytes], asked: types.FeedQuer
     return types.Feed(items, feed.next, first and feed_token(item_key(first.timestamp, first.id), first.owner))
 
 
-async def _read_in_pieces(count: int, size: int, read: Callable[[slice], Awaitable[Sequence[Any]]]) -> list[Any]:
+async def _read_in_pieces(
+    request: Request, count: int, size: int, read: Callable[[slice], Awaitable[Sequence[Any]]]
+) -> list[Any]:
     """Return the first of `count` items or pages, as many as a response takes. Raises Corrupt with these `results`."""
     found: list[Any] = []
     room = MAX_BATCH_BYTES
-    while room > 0:
-        try:
-            piece = await read(slice(len(found), len(found) + size))
-        except Corrupt as error:
-            piece = error.results or [error]
-        for one in piece:
-            items = one.items if isinstance(one, Page) else [one] if isinstance(one, Item) else []
-            room -= sum([len(item.value) + len(item.id) + _ITEM_BYTES for item in items])
-            if room >= 0 or not found:
-                found.append(one)
-        if len(found) == count:
-            break
+    turn = _turns.setdefault(request.rights.digest, asyncio.Semaphore(_BATCHES))
+    async with turn if count > 1 else contextlib.nullcontext():
+        while room > 0:
+            try:
+                piece = await read(slice(len(found), len(found) + size))
+            except Corrupt as error:
+                piece = error.results or [error]
+            for one in piece:
+                items = one.items if isinstance(one, Page) else [one] if isinstance(one, Item) else []
+                room -= sum([len(item.value) + len(item.id) + _ITEM_BYTES for item in items])
+                if room >= 0 or not found:
+                    found.append(one)
+            if len(found) == count:
+                break
     for one in found:
         if isinstance(one, Corrupt):
             raise one if count == 1 else Corrupt(one.message, **one.fields, results=found)

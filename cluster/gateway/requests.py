@@ -18,10 +18,10 @@ from ..rest import types
 if TYPE_CHECKING:
     from ..client.store import AsyncStore
     from ..client.table import AsyncTable
+    from .limits import Call
     from .rights import Rights, Verb
     from .verdicts import Verdicts
 
-Call = Any
 _has_stray_percent = re.compile(r"%(?![0-9A-Fa-f]{2})").search
 _etag = re.compile(r'(?:W/)?"([0-9]{1,19})"|([0-9]{1,19})').fullmatch  # proxies that compress add the W/
 
