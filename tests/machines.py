@@ -321,7 +321,7 @@ class Trial:
 
     def _restart_head(self, section: str) -> None:
         before = self._pids()
-        self._follow(section)
+        self._follow(section, but="timetier up")  # after a loss of power the Router starts by itself
         self._do(HEAD, "ray stop")  # as at a reboot, at which Ray is told
         self._follow(section, but="sudo poweroff")
         after = self._pids()

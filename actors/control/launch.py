@@ -21,7 +21,7 @@ from ..router.copies import Copies
 from ..router.sink_jobs import stop_sink_jobs
 from ..router.storage_access import StorageAccess
 from ..router.stub import check_version
-from ..runtime.names import FINAL_STATES, ROUTER, SERVING_STATES
+from ..runtime.names import ACTOR_NAMES, FINAL_STATES, ROUTER, SERVING_STATES
 from ..runtime.ray_nodes import ON_THE_HEAD, alive_machines, nodes_away
 from ..runtime.ray_session import connect_ray
 from .actor_calls import (
@@ -40,6 +40,7 @@ from .autoscaler import start_autoscaler, stop_autoscaler
 from .block_mover import start_block_mover
 from .bucket_mover import start_bucket_mover
 from .gateways import stop_gateways
+from .node_ends import stranded_actors
 from .node_lifecycle import REPORT_EVERY_S, Progress, node_spec, start_node, wait_until_ready
 from .running_config import refuse_another
 from .status import STATUS_S, actor_statuses, cluster_status
@@ -72,6 +73,7 @@ def start_cluster(
     deadline = time.monotonic() + timeout_s
     report = progress or (lambda done, total, what: None)
     connect_ray(address, data_dir=folder)
+    _remove(cluster_namespace, list(filter(ACTOR_NAMES.fullmatch, stranded_actors(cluster_namespace))), deadline)
     router = _start_router(cluster_namespace, folder, config, deadline, report)
     running_config = call_actor(router, "config")
     topology = current_topology(router)
@@ -174,8 +176,12 @@ def _remove_refused(namespace: str, names: Iterable[str], deadline: float) -> No
     """Kill running nodes that will never serve, so that they are started again: the cause may be fixed."""
     states = actor_statuses(namespace, names)
     refused = [name for name, state in states.items() if state["state"] in FINAL_STATES - SERVING_STATES]
-    for name in refused:
+    _remove(namespace, refused, deadline)
+
+
+def _remove(namespace: str, names: list[str], deadline: float) -> None:
+    for name in names:
         handle = find_actor(name, namespace)
         if handle is not None:
             ray.kill(handle, no_restart=True)
-    wait_until_gone(namespace, refused, deadline)
+    wait_until_gone(namespace, names, deadline)

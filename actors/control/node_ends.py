@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import logging
-from typing import Any
+from collections.abc import Callable
+from typing import Any, TypeVar, cast
 
 import ray
 from ray.core.generated import common_pb2, gcs_pb2
@@ -23,6 +24,8 @@ REASONS = {
 
 _ASK_S = 10.0
 
+T = TypeVar("T")
+
 logger = logging.getLogger(__name__)
 _ray: Any = ray
 _messages: Any = gcs_pb2
@@ -34,26 +37,51 @@ def node_ends(namespace: str) -> dict[str, dict[str, Any]]:
 
     `last_end`: None before the first restart, else `at` (seconds since 1970, or None), `cause` and `reason`.
     """
+    return _ask(_read, namespace) or {}
+
+
+def stranded_actors(namespace: str) -> list[str]:
+    """Return the names of the actors that Ray holds to be alive on a machine that it knows is gone. Blocks.
+
+    Ray never restarts those. They arise when its control store ends in the same moment as a raylet, as when the head
+    is shut down: the machine's end is on record, that of its actors is not.
+    """
+    return _ask(_read_stranded, namespace) or []
+
+
+def _ask(read: Callable[[str], T], namespace: str) -> T | None:
     try:
         if not is_ray_client():
-            return _read(namespace)
-        task: Any = ray.remote(num_cpus=0, max_retries=0)(_read)  # `ray://` has no access to the tables
-        return dict(ray.get(task.remote(namespace), timeout=_ASK_S))
+            return read(namespace)
+        task: Any = ray.remote(num_cpus=0, max_retries=0)(read)  # `ray://` has no access to the tables
+        return cast("T", ray.get(task.remote(namespace), timeout=_ASK_S))
     except (ray.exceptions.RayError, AttributeError) as error:  # the tables are not a public API
-        logger.debug("Ray does not tell why actors have ended: %s", error)
-        return {}
+        logger.debug("Ray does not tell what has become of actors: %s", error)
+        return None
+
+
+def _named_actors(tables: Any, namespace: str, *states: str) -> list[Any]:
+    rows = [row for state in states for row in tables.get_actor_table(None, state)]
+    actors = map(_messages.ActorTableData.FromString, rows)
+    return [actor for actor in actors if actor.ray_namespace == namespace and actor.name]
+
+
+def _read_stranded(namespace: str) -> list[str]:
+    gone = {node["NodeID"] for node in _ray.nodes() if not node["Alive"]}  # first: Ray may be restarting its actors
+    if not gone:
+        return []
+    alive = _named_actors(_ray._private.state.state._connect_and_get_accessor(), namespace, "ALIVE")
+    return [actor.name for actor in alive if actor.address.node_id.hex() in gone]
 
 
 def _read(namespace: str) -> dict[str, dict[str, Any]]:
     tables = _ray._private.state.state._connect_and_get_accessor()
-    rows = [row for state in ("ALIVE", "RESTARTING") for row in tables.get_actor_table(None, state)]
     return {
         actor.name: {
             "restarts": actor.num_restarts,
             "last_end": _last_end(tables, actor) if actor.num_restarts else None,
         }
-        for actor in map(_messages.ActorTableData.FromString, rows)
-        if actor.ray_namespace == namespace and actor.name
+        for actor in _named_actors(tables, namespace, "ALIVE", "RESTARTING")
     }
 
 

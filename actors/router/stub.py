@@ -118,7 +118,9 @@ class RouterStub:
             raise Unavailable(f"the Router failed in {method}: {root_cause(error)}") from None
         except (RayError, ConnectionError) as error:
             self._handle = None
-            raise Unavailable(f"the Router is unavailable: {root_cause(error)}") from None
+            raise Unavailable(
+                f"the Router is unavailable: {root_cause(error)}; if this lasts, run `timetier up`"
+            ) from None
 
     async def topology(self) -> Topology:
         """Return the current topology. Raises the errors of `call`."""

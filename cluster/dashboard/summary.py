@@ -39,8 +39,8 @@ _ADVICE = {
 }
 _ADVICE_BY_STATE = {
     "unreachable": (
-        "Ray restarts a process that has ended, within a minute, but not one that hangs. If this lasts longer, read "
-        "its log, and kill the process."
+        "Ray restarts a process that has ended, within a minute, but not one that hangs. If this lasts longer, run "
+        '"timetier up"; if that does not help, read its log, and kill the process.'
     ),
     "absent": '"timetier up" starts what does not run.',
     "refused": 'When the cause is gone, run "timetier up".',
