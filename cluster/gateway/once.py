@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 from collections.abc import Sequence
 from typing import Any, cast
 
@@ -17,7 +16,8 @@ def once(table: AsyncTable, scope: bytes, key: str | None) -> AsyncTable:
     """Return a table for one call with this key, or None for none. `scope` names the token. Raises InvalidRequest."""
     if key is None:
         return table
-    keyed = copy.copy(table)
+    keyed = object.__new__(type(table))  # `copy.copy` goes by way of pickling, which gives a table of another store
+    vars(keyed).update(vars(table))
     keyed.store = cast(Any, _KeyedStore(table.store, IdempotencyKey(key, scope)))
     return keyed
 
