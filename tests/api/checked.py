@@ -53,9 +53,10 @@ class Checked(Writes, Reads, Watches):
 
 
 @contextmanager
-def checked(shape: Shape | None = None) -> Iterator[Checked]:
+def checked(shape: Shape | None = None, *, over_http: bool = False) -> Iterator[Checked]:
     """Run a cluster for some steps."""
-    session = Checked(shape or Shape())
+    shape = shape or Shape()
+    session = Checked(shape._replace(over_http=over_http or shape.over_http))
     try:
         with session.watching_logs():
             yield session

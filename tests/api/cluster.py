@@ -35,7 +35,10 @@ _IS_BACKGROUND = contextvars.ContextVar("is_background", default=False)
 
 
 class Shape(NamedTuple):
-    """What differs between clusters. `tight`: logs and memory are so small that a few calls fill them."""
+    """What differs between clusters. `tight`: logs and memory are so small that a few calls fill them.
+
+    `over_http`: the calls go through a gateway.
+    """
 
     groups: int = 1
     caches: int = 1
@@ -43,6 +46,7 @@ class Shape(NamedTuple):
     block_rows: int = 4
     tight: bool = False
     object_store: bool = False
+    over_http: bool = False
 
 
 class Cluster(InProcessCluster):

@@ -7,8 +7,9 @@ from __future__ import annotations
 
 import asyncio
 import selectors
+import socket
 import threading
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any, TypeVar
 
@@ -22,7 +23,7 @@ _STILL_S = 1.0  # real time for which the clock stands still while another threa
 class _Clock(selectors.SelectSelector):
     now_s = 0.0
     turns_left = 0
-    has_thread = False
+    has_thread = has_sockets = False
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
         """Return what is ready. Where asyncio would wait for a timer, advance the clock instead."""
@@ -32,8 +33,9 @@ class _Clock(selectors.SelectSelector):
             found = super().select(0 if timeout == 0 else _STILL_S)
             if found or timeout == 0:
                 return found
-        self.now_s += max(timeout or 0.0, TURN_S)
-        return []
+        found = super().select(0) if self.has_sockets else []
+        self.now_s += TURN_S if found else max(timeout or 0.0, TURN_S)
+        return found
 
 
 class Loop(asyncio.SelectorEventLoop):
@@ -70,6 +72,16 @@ class Loop(asyncio.SelectorEventLoop):
                 return self.run(wait(pool.submit(work)))
         finally:
             self._clock.has_thread = False
+
+    def serve(self, accept: Callable[[socket.socket], Awaitable[None]]) -> None:
+        """Let all connections lead to `accept`, by pairs of sockets: unlike TCP, these deliver before time passes."""
+        self._accept = accept
+        self._clock.has_sockets = True
+
+    async def create_connection(self, protocol_factory: Any, *address: Any, **options: Any) -> Any:  # type: ignore[override]
+        near, far = socket.socketpair()
+        await self._accept(far)
+        return await super().create_connection(protocol_factory, sock=near)
 
     def run_in_executor(self, executor: Any, func: Callable[..., T], *args: Any) -> asyncio.Future[T]:  # type: ignore[override]
         future: asyncio.Future[T] = self.create_future()

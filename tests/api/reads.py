@@ -118,9 +118,9 @@ class Reads(Session):
         timeline, items = self.model.timeline(table, owner), self.model.items(table, owner)
         if not timeline.version:
             with pytest.raises(InvalidRequest):
-                self.store.table(table).explain(owner, timestamp, **options)
+                self.direct.table(table).explain(owner, timestamp, **options)
             return
-        found = self.store.table(table).explain(owner, timestamp, **options)
+        found = self.direct.table(table).explain(owner, timestamp, **options)
         assert found.to_json()["table"] == table
         assert (found.version, found.proven) == (timeline.version, True)
         wanted = () if timestamp is None else key_of(table, timestamp, options.get("id", b""))[: 1 + ("id" in options)]
@@ -134,7 +134,7 @@ class Reads(Session):
             assert item.tier == STORAGE or key in timeline.maybe_cold, item
 
     def cold_dataset(self, table: str, *, asynchronous: bool = False, **options: Any) -> None:
-        handle = self.store.table(table)
+        handle = self.direct.table(table)
         if asynchronous:
             dataset = self.loop.run(handle.asynchronous.cold_dataset(**options))
         else:
@@ -159,14 +159,14 @@ class Reads(Session):
 
     def cold_ray_dataset(self, table: str) -> None:
         with pytest.raises(InvalidRequest, match="Ray"):
-            self.store.table(table).cold_ray_dataset()
+            self.direct.table(table).cold_ray_dataset()
 
     def status(self) -> None:
-        states = {name: node["state"] for name, node in self.store.status()["nodes"].items()}
+        states = {name: node["state"] for name, node in self.direct.status()["nodes"].items()}
         assert [name for name in states if states[name] not in ("voting", "serving")] == self.cluster.stopped, states
 
     def sink_outlook(self) -> None:
-        assert "Router" in self.store.sink_outlook().reason
+        assert "Router" in self.direct.sink_outlook().reason
 
     def read_all(self) -> None:
         """Read every timeline."""

@@ -27,6 +27,7 @@ from timetier.cluster.sink.settings import SinkSettings
 from .cluster import PAGE_ITEMS, Cluster, Shape
 from .loop import Loop
 from .model import DAY_S, POLICIES, START_S, Model, Owner, policy_of
+from .over_http import through_gateway
 
 T = TypeVar("T")
 
@@ -66,7 +67,10 @@ class _NoThread(LoopThread):
 
 
 class Session:
-    """The methods without underscore are steps of a test, here and in subclasses."""
+    """The methods without underscore are steps of a test, here and in subclasses.
+
+    `store`: the client under test. `direct`: the same, or the gateway's, for calls that a gateway does not offer.
+    """
 
     def __init__(self, shape: Shape) -> None:
         self.model = Model()
@@ -94,10 +98,16 @@ class Session:
 
         self.client = self.loop.run(connect())
         self._opened = set(POLICIES)
-        self.store = Store(self.client, _NoThread(self.loop))
+        self.store = self.direct = Store(self.client, _NoThread(self.loop))
+        if self.cluster.shape.over_http:
+            self._gateway, remote = self.loop.run(through_gateway(self.loop, self.client))
+            self.store = Store(remote, _NoThread(self.loop))
 
     def _disconnect(self) -> None:
         self.store.close()
+        if self.store is not self.direct:
+            self.loop.run(self._gateway.drain(0))
+            self.direct.close()
 
     def _end(self) -> None:
         """Stop everything, and remove the files."""
@@ -125,7 +135,7 @@ class Session:
         """
         if table not in self._opened:  # a client checks once whether a table that is not configured is a misspelling
             self._opened.add(table)
-            self.store.table(table)
+            self.direct.table(table)
             self.wait(SWEPT_S / 2)
         steps = self.cluster.steps
         steps.clear()

@@ -18,6 +18,7 @@ from timetier.cluster.client.sync_table import Table
 from timetier.cluster.client.table import AsyncTable
 
 from .checked import Checked, checked
+from .over_http import both_ways
 from .steps import Steps, choose_shape
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")  # of times in other units, which are meant here
@@ -28,16 +29,17 @@ _SEQUENCES = 10  # of a search: further ones would mostly be copies of these, wi
 
 
 class Machine(RuleBasedStateMachine):
-    def __init__(self, salt: int, object_store: bool) -> None:
+    def __init__(self, salt: int, object_store: bool, over_http: bool) -> None:
         super().__init__()
         self._salt = bytes([salt])
         self._object_store = object_store
+        self._over_http = over_http
         self._stack = ExitStack()
 
     @initialize(seed=_SEEDS)
     def begin(self, seed: bytes) -> None:
         random = Random(self._salt + seed)
-        shape = choose_shape(random)._replace(object_store=self._object_store)
+        shape = choose_shape(random)._replace(object_store=self._object_store, over_http=self._over_http)
         note(f"with checked({shape}) as api:")
         self._api = self._stack.enter_context(checked(shape))
         self._steps = Steps(self._api, random)
@@ -57,7 +59,9 @@ class Machine(RuleBasedStateMachine):
         self._stack.close()
 
 
-def search(salt: int, steps: int, *, object_store: bool = False, sequences: int = _SEQUENCES) -> None:
+def search(
+    salt: int, steps: int, *, object_store: bool = False, over_http: bool = False, sequences: int = _SEQUENCES
+) -> None:
     """Try some sequences. Each salt gives other ones."""
     chosen = settings(
         max_examples=sequences,
@@ -66,17 +70,18 @@ def search(salt: int, steps: int, *, object_store: bool = False, sequences: int 
         report_multiple_bugs=False,
         suppress_health_check=[HealthCheck.too_slow],
     )
-    run_state_machine_as_test(lambda: Machine(salt, object_store), settings=chosen)  # type: ignore[arg-type]
+    run_state_machine_as_test(lambda: Machine(salt, object_store, over_http), settings=chosen)  # type: ignore[arg-type]
 
 
-def test_short_sequences() -> None:
-    search(0, 30)
+@both_ways
+def test_short_sequences(over_http: bool) -> None:
+    search(0, 30, over_http=over_http)
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("salt", range(1, 5))
-def test_long_sequences(salt: int) -> None:
-    search(salt, 70)
+@pytest.mark.parametrize(("salt", "over_http"), [(1, False), (2, False), (3, False), (4, False), (6, True)])
+def test_long_sequences(salt: int, over_http: bool) -> None:
+    search(salt, 70, over_http=over_http)
 
 
 @pytest.mark.long

@@ -25,6 +25,7 @@ from .checked import Checked, checked
 from .cluster import Shape
 from .interleaving import once, run_with, wipes, writes_links
 from .model import DAY_S, DEFAULT_POLICY, GREATEST, START_S
+from .over_http import both_ways
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")  # of times in other units
 
@@ -82,8 +83,11 @@ def files(api: Checked) -> set[str]:
 
 @pytest.mark.long
 @pytest.mark.parametrize("object_store", [False, True])
-def test_a_dropped_table_is_in_no_list_dataset_or_backup_and_its_files_go_unread(object_store: bool) -> None:
-    with checked(Shape(groups=2, object_store=object_store)) as api:
+@both_ways
+def test_a_dropped_table_is_in_no_list_dataset_or_backup_and_its_files_go_unread(
+    object_store: bool, over_http: bool
+) -> None:
+    with checked(Shape(groups=2, object_store=object_store), over_http=over_http) as api:
         api.put("plain", "a", 0, b"stays")
         api.sink("plain", GREATEST)
         others = files(api)
@@ -104,8 +108,9 @@ def test_a_dropped_table_is_in_no_list_dataset_or_backup_and_its_files_go_unread
 
 @pytest.mark.long
 @pytest.mark.parametrize("object_store", [False, True])
-def test_a_purge_after_a_drop_removes_its_files_within_their_grace(object_store: bool) -> None:
-    with checked(SMALL._replace(object_store=object_store)) as api:
+@both_ways
+def test_a_purge_after_a_drop_removes_its_files_within_their_grace(object_store: bool, over_http: bool) -> None:
+    with checked(SMALL._replace(object_store=object_store), over_http=over_http) as api:
         fill(api)
         api.drop_table(TABLE)
         script = sink(
@@ -120,8 +125,9 @@ def test_a_purge_after_a_drop_removes_its_files_within_their_grace(object_store:
         assert (api.loop.run(drive(script, api.client.carrier)).errors, files(api)) == ([], set())
 
 
-def test_versions_watches_and_the_horizon_go_on_when_the_name_is_used_again() -> None:
-    with checked(SMALL) as api:
+@both_ways
+def test_versions_watches_and_the_horizon_go_on_when_the_name_is_used_again(over_http: bool) -> None:
+    with checked(SMALL, over_http=over_http) as api:
         api.put("expiring", "a", START_S * 1_000, b"first")
         api.sink("expiring", GREATEST)
         api.timeline("expiring", "a")
@@ -136,8 +142,9 @@ def test_versions_watches_and_the_horizon_go_on_when_the_name_is_used_again() ->
         assert api.store.table("expiring").timeline("a").version == 4
 
 
-def test_a_table_that_has_only_a_horizon_left_is_not_listed() -> None:
-    with checked(SMALL) as api:
+@both_ways
+def test_a_table_that_has_only_a_horizon_left_is_not_listed(over_http: bool) -> None:
+    with checked(SMALL, over_http=over_http) as api:
         api.put("expiring", "a", START_S * 1_000, b"")
         api.sink("expiring")
         api.drop_table("expiring")
@@ -145,8 +152,9 @@ def test_a_table_that_has_only_a_horizon_left_is_not_listed() -> None:
         assert found.tables == []
 
 
-def test_internal_and_unknown_tables_are_refused() -> None:
-    with checked(SMALL) as api:
+@both_ways
+def test_internal_and_unknown_tables_are_refused(over_http: bool) -> None:
+    with checked(SMALL, over_http=over_http) as api:
         with pytest.raises(InvalidRequest, match="don't start with _"):
             api.store.drop_table("_timetier")
         with pytest.raises(InvalidRequest, match="there is no table 'plains': did you mean 'plain'"):
@@ -203,8 +211,9 @@ def test_a_sink_that_has_read_the_table_before_the_drop_links_nothing() -> None:
         assert (report.fenced_buckets, links(api), files(api)) == (1, [], set())
 
 
-def test_links_keep_their_versions_while_a_replica_lacks_the_wipes() -> None:
-    with checked(SMALL) as api:
+@both_ways
+def test_links_keep_their_versions_while_a_replica_lacks_the_wipes(over_http: bool) -> None:
+    with checked(SMALL, over_http=over_http) as api:
         fill(api)
         api.stop("storage-0-1")
         api.drop_table(TABLE)

@@ -9,6 +9,7 @@ import pytest
 from .checked import checked
 from .cluster import Shape
 from .model import DAY_S, GREATEST, LEAST, START_S
+from .over_http import both_ways
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")  # of times in other units, which are meant here
 
@@ -17,8 +18,9 @@ EXPIRED_MS = (START_S - 30 * DAY_S) * 1_000
 
 
 @pytest.mark.parametrize("span", [{"before": LEAST}, {"after": GREATEST}], ids=str)
-def test_a_span_beyond_all_items_harms_nothing(span: dict[str, Any]) -> None:
-    with checked() as api:
+@both_ways
+def test_a_span_beyond_all_items_harms_nothing(span: dict[str, Any], over_http: bool) -> None:
+    with checked(over_http=over_http) as api:
         api.put_run("plain", "a", LEAST, 1, 3)
         api.put_run("plain", "a", GREATEST - 2, 1, 3)
         api.delete_range("plain", "a", **span)
@@ -27,8 +29,9 @@ def test_a_span_beyond_all_items_harms_nothing(span: dict[str, Any]) -> None:
 
 
 @pytest.mark.parametrize("oldest_first", [False, True])
-def test_a_page_does_not_read_the_blocks_of_a_deleted_span(oldest_first: bool) -> None:
-    with checked() as api:
+@both_ways
+def test_a_page_does_not_read_the_blocks_of_a_deleted_span(oldest_first: bool, over_http: bool) -> None:
+    with checked(over_http=over_http) as api:
         api.put_run("plain", "a", NOW_US, 1, 300)
         api.sink("plain", GREATEST)
         api.wait()
@@ -36,15 +39,17 @@ def test_a_page_does_not_read_the_blocks_of_a_deleted_span(oldest_first: bool) -
         api.timeline("plain", "a", oldest_first=oldest_first)
 
 
-def test_deleted_items_give_an_append_no_time() -> None:
-    with checked() as api:
+@both_ways
+def test_deleted_items_give_an_append_no_time(over_http: bool) -> None:
+    with checked(over_http=over_http) as api:
         api.put_run("plain", "a", 1_000 * NOW_US, 1, 150)
         api.delete_each("plain", "a", None, None)
         api.append("plain", "a", b"")
 
 
-def test_a_watch_reports_no_expired_item() -> None:
-    with checked() as api:
+@both_ways
+def test_a_watch_reports_no_expired_item(over_http: bool) -> None:
+    with checked(over_http=over_http) as api:
         api.put("expiring", "a", START_S * 1_000, b"")
         api.sink("expiring")
         api.watch("expiring", "a")
@@ -54,8 +59,9 @@ def test_a_watch_reports_no_expired_item() -> None:
 
 
 @pytest.mark.parametrize("keep", ["follow", "mark"])
-def test_a_watcher_begins_anew_after_a_restore(keep: str) -> None:
-    with checked() as api:
+@both_ways
+def test_a_watcher_begins_anew_after_a_restore(keep: str, over_http: bool) -> None:
+    with checked(over_http=over_http) as api:
         api.put("plain", "a", NOW_US, b"saved")
         api.backup()
         api.watch("plain", "a", 0)
@@ -66,8 +72,9 @@ def test_a_watcher_begins_anew_after_a_restore(keep: str) -> None:
         api.resume()
 
 
-def test_items_expire_in_a_bucket_that_had_none() -> None:
-    with checked() as api:
+@both_ways
+def test_items_expire_in_a_bucket_that_had_none(over_http: bool) -> None:
+    with checked(over_http=over_http) as api:
         api.put("expiring", "b", EXPIRED_MS, b"")
         api.sink("expiring")
         api.put("expiring", "a", EXPIRED_MS, b"")
@@ -75,15 +82,17 @@ def test_items_expire_in_a_bucket_that_had_none() -> None:
         api.owners("expiring")
 
 
-def test_a_sink_writes_nothing_to_a_timeline_that_is_short_enough() -> None:
-    with checked() as api:
+@both_ways
+def test_a_sink_writes_nothing_to_a_timeline_that_is_short_enough(over_http: bool) -> None:
+    with checked(over_http=over_http) as api:
         api.put_run("short", "a", START_S, 1, 30)
         api.sink("short", GREATEST)
         api.sink("short", GREATEST)
 
 
-def test_exact_figures_of_a_table_count_each_item_once() -> None:
-    with checked() as api:
+@both_ways
+def test_exact_figures_of_a_table_count_each_item_once(over_http: bool) -> None:
+    with checked(over_http=over_http) as api:
         api.put_run("plain", "a", NOW_US, 1, 600)
         api.sink("plain", GREATEST)
         api.tables()
@@ -94,16 +103,20 @@ def test_exact_figures_of_a_table_count_each_item_once() -> None:
         api.tables()
 
 
-def test_an_owner_of_the_greatest_length_is_explained() -> None:
-    with checked() as api:
+@both_ways
+def test_an_owner_of_the_greatest_length_is_explained(over_http: bool) -> None:
+    with checked(over_http=over_http) as api:
         api.explain("plain", b"\xff" * 255)
         api.put("plain", b"\xff" * 255, NOW_US, b"")
         api.explain("plain", b"\xff" * 255, NOW_US)
 
 
 @pytest.mark.parametrize(("byte", "timestamp"), [(b"~", None), (b"~", 2 * NOW_US), (b"\xff", None)])
-def test_an_append_comes_behind_an_id_of_the_greatest_length(byte: bytes, timestamp: int | None) -> None:
-    with checked(Shape(caches=0)) as api:
+@both_ways
+def test_an_append_comes_behind_an_id_of_the_greatest_length(
+    byte: bytes, timestamp: int | None, over_http: bool
+) -> None:
+    with checked(Shape(caches=0), over_http=over_http) as api:
         api.put("plain", "a", 2 * NOW_US, b"", id=byte * 255)
         api.append_many("plain", [("a", b"first", timestamp), ("a", b"second", timestamp)])
         api.append("plain", "a", b"third", timestamp=timestamp)

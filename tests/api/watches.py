@@ -93,7 +93,7 @@ class Watches(Session):
 
     def _watch(self, table: str, owners: Any, after: Any, copies: dict[bytes, _Copy]) -> None:
         self._close_watch()
-        watch = self.client.table(table).watch(owners, after=after)
+        watch = self.store.table(table).asynchronous.watch(owners, after=after)
         self.watcher = _Watcher(table, watch, copies, self.model.horizons[table])
         self.loop.run(watch.begin())
 

@@ -124,7 +124,7 @@ class Writes(Session):
 
     def append_at_once(self, table: str, owner: Owner, count: int) -> None:
         """Append in concurrent calls, which the store may merge."""
-        began_us, handle = self._now_us(), self.client.table(table)
+        began_us, handle = self._now_us(), self.store.table(table).asynchronous
 
         async def append() -> list[Appended]:
             return await asyncio.gather(*[handle.append(owner, b"%d" % number) for number in range(count)])

@@ -1,0 +1,49 @@
+"""The second way to a cluster: the light client and a real gateway, on the loop with virtual time."""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Callable
+
+import pytest
+from timetier.cluster.client.store import AsyncStore
+from timetier.cluster.config.model import GatewayConfig
+from timetier.cluster.gateway.connections import Connection
+from timetier.cluster.gateway.rights import VERBS, Rights
+from timetier.cluster.gateway.server import Gateway
+from timetier.cluster.gateway.verdicts import Verdicts
+from timetier.cluster.remote.store import connect
+
+from .loop import Loop
+
+both_ways = pytest.mark.parametrize(
+    "over_http", [False, pytest.param(True, marks=pytest.mark.long)], ids=["direct", "http"]
+)
+
+
+class _AnyToken(Verdicts):
+    """Reads no tokens from the cluster: those messages would count towards the cost of a call."""
+
+    async def check(self, token: str) -> Rights:
+        return Rights(name="all", tables=("*",), verbs=VERBS)
+
+    async def confirm(self, rights: Rights) -> None:
+        pass
+
+    def on_end(self, rights: Rights, callback: Callable[[], object]) -> Callable[[], None]:
+        return lambda: None
+
+
+async def through_gateway(loop: Loop, store: AsyncStore) -> tuple[Gateway, AsyncStore]:
+    """Start a gateway around a store, and connect to it."""
+    gateway = Gateway(store, GatewayConfig(port=0))
+    gateway.api.verdicts = _AnyToken(store)
+    await gateway.start()
+
+    async def accept(sock: socket.socket) -> None:
+        connection = Connection(gateway._listener, sock)
+        gateway._listener.connections.add(connection)
+        await gateway._listener._open(connection, sock)
+
+    loop.serve(accept)
+    return gateway, await connect(gateway.url, "any", None)
