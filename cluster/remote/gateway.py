@@ -38,6 +38,7 @@ T = TypeVar("T")
 
 CALLS = 64  # at a time, each on a connection; further ones wait
 RETRY_S = CLIENT_TIMEOUT_S  # from the start of a call
+CONNECT_S = 10.0
 RESPONSE_S = 120.0  # a gateway reports outages itself, so this only ends the wait for one that hangs
 _SLOWEST_BYTES_PER_S = 50_000  # a large request gets more time
 _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.02, 1.0
@@ -161,7 +162,7 @@ class GatewayClient:
             self._close(connection)
         try:
             if not self.closing:
-                async with asyncio.timeout(RETRY_S):
+                async with asyncio.timeout(CONNECT_S):
                     connection = await Connection.open(self.address)
                 self._open.add(connection)
         except ssl.SSLCertVerificationError as error:

@@ -34,7 +34,7 @@ from ..rest import types
 from ..rest.names import joined, split
 from ..topology import TablePolicy
 from .connection import Address
-from .gateway import RETRY_S, GatewayClient
+from .gateway import CONNECT_S, GatewayClient
 
 T = TypeVar("T")
 
@@ -55,7 +55,7 @@ async def connect(url: str, token: str | None, ca_file: str | None) -> RemoteSto
 
 
 async def _token_facts(gateway: GatewayClient) -> types.TokenFacts:
-    facts = await gateway.attempt("GET", "/v1/token", types.TokenFacts, {}, b"", 3 * RETRY_S)
+    facts = await gateway.attempt("GET", "/v1/token", types.TokenFacts, {}, b"", 2 * CONNECT_S)
     gateway.clock_ahead_s = facts.now_us / 1e6 - time.time()
     return facts
 

@@ -43,6 +43,7 @@ async def through_gateway(loop: Loop, store: AsyncStore) -> tuple[Gateway, Async
     async def accept(sock: socket.socket) -> None:
         connection = Connection(gateway._listener, sock)
         gateway._listener.connections.add(connection)
+        gateway._listener.spare[connection] = True
         await gateway._listener._open(connection, sock)
 
     loop.serve(accept)
