@@ -18,7 +18,6 @@ from random import Random
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self, TypeVar
 
-from ..admin.explanation import SinkOutlook
 from ..carriers.base import Carrier
 from ..errors import Corrupt, InvalidRequest, TimeTierError
 from ..keys import bucket_of
@@ -49,6 +48,7 @@ from .watch import AsyncWatch
 from .watch_marks import WatchMark
 
 if TYPE_CHECKING:
+    from ..admin.explanation import SinkOutlook
     from ..datasets.table_data import LiveData
 
 T = TypeVar("T")
@@ -204,6 +204,8 @@ class AsyncStore:
 
     async def sink_outlook(self) -> SinkOutlook:
         """Return when the sink next moves old items to the cold tier (`next_at_us`, None if that is unknown)."""
+        from ..admin.explanation import SinkOutlook  # its classes take long to create
+
         return SinkOutlook(reason="this store is not connected to a Router")
 
     async def close(self) -> None:

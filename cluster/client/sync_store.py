@@ -18,7 +18,6 @@ from collections.abc import Callable, Coroutine
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self, TypeVar
 
-from ..admin.explanation import SinkOutlook
 from ..errors import InvalidRequest, OutcomeUnknown, TimeTierError
 from ..support.event_loop import new_event_loop
 from .catalog.table_drop import DroppedTable
@@ -26,6 +25,9 @@ from .catalog.table_listing import TableFacts
 from .store import AsyncStore
 from .store_interface import TableStore
 from .sync_table import Table, documented_by
+
+if TYPE_CHECKING:
+    from ..admin.explanation import SinkOutlook
 
 T = TypeVar("T")
 

@@ -7,7 +7,6 @@ from collections.abc import Callable, Coroutine, Iterable, Iterator
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Protocol, Self, TypeVar
 
-from ..admin.explanation import Explanation, SinkOutlook
 from ..errors import InvalidRequest, OutcomeUnknown
 from ..topology import TablePolicy
 from .bounds import Bound
@@ -23,6 +22,8 @@ from .watch_marks import After
 
 if TYPE_CHECKING:
     import pyarrow.dataset as ds
+
+    from ..admin.explanation import Explanation, SinkOutlook
 
 T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Any])

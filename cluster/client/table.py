@@ -10,7 +10,6 @@ from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Protocol, cast
 
-from ..admin.explanation import Explanation, SinkOutlook
 from ..datasets.access import TableAccess
 from ..errors import InvalidRequest, TimeTierError, WriteManyError
 from ..keys import (
@@ -45,6 +44,7 @@ from .watch_marks import After, WatchMark, mark_of, starts_of
 if TYPE_CHECKING:
     import pyarrow.dataset as ds
 
+    from ..admin.explanation import Explanation, SinkOutlook
     from ..datasets.table_data import LiveData
 
 _PAGE_BYTES = 16 << 20  # size of values after which `timeline` returns a page short of its limit

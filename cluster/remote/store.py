@@ -35,6 +35,7 @@ from ..rest.names import joined, split
 from ..topology import TablePolicy
 from .connection import Address
 from .gateway import CONNECT_S, GatewayClient
+from .watch import RemoteWatch
 
 T = TypeVar("T")
 
@@ -244,8 +245,6 @@ class RemoteStore(AsyncStore):
     ) -> BaseWatch:
         if self._closed:
             raise InvalidRequest("the store is closed: connect again")
-        from .watch import RemoteWatch
-
         return RemoteWatch(self._gateway, table, timelines, starts, timeout_s)
 
 
