@@ -105,6 +105,15 @@ def transfers(seed: int) -> Plan:
     return Plan(seed, shape, operations, faults)
 
 
+def keys(seed: int) -> Plan:
+    """Plans in which clients retry much; here they do so with idempotency keys, through another store."""
+    planners: list[Planner] = [transfers, appends, old_entries, keep_last, moves]
+    plan = planners[seed % len(planners)](seed)
+    shape = plan.shape
+    kept = shape.log_keep_entries + stream(seed, "keys").choice([0, 4])  # more than a state brings
+    return replace(plan, shape=replace(shape, has_keys=True, log_keep_entries=kept))
+
+
 def sinks(seed: int) -> Plan:
     """Everything sinks immediately and is written again, by many runs of the sink, while replicas fall behind."""
     random = stream(seed, "sinks first")
@@ -601,6 +610,7 @@ PLANS: dict[str, Planner] = {
     "watchers": watchers,
     "crowds": crowds,
     "transfers": transfers,
+    "keys": keys,
     "sinks": sinks,
     "old entries": old_entries,
     "erasures": erasures,

@@ -167,6 +167,20 @@ BUGS = [
         schedule="test_a_retry_is_refused_by_a_replica_that_got_a_state",
     ),
     Bug(
+        "stamps of older ids missing in a state",
+        "a state has the greatest stamp of the ids that it leaves out",
+        [Edit("CatchUp._send_state", "self.core.ids.older(timeline, version)", "[]")],
+        plans="keys",
+        schedule="test_a_state_has_the_stamps_of_the_ids_that_it_leaves_out",
+    ),
+    Bug(
+        "retry with a key taken though its id may be gone",
+        "a request without `seen` is applied only if its stamp is later than all removed ones",
+        [Edit("EntryValues._search_log", "timeline.may_have_forgotten(waiter.request_id, 0)", "False")],
+        plans="keys",
+        schedule="test_a_retry_without_seen_is_found_in_the_whole_log_and_refused_beyond",
+    ),
+    Bug(
         "state without ids passes for a log",
         "a replica knows the ids only of the entries that a state has brought",
         [Edit("CatchUp._install", "default=incoming.version + 1", "default=incoming.version")],

@@ -22,6 +22,7 @@ from ..environment.loop import Life
 from ..histories.history import Expire, Recorder, Write, append, key_of
 from ..plan import BUCKETS, TABLE, PlannedOperation, stream
 from ..world import World
+from .gateways import TwoGateways
 from .jobs import Jobs
 from .session import Session
 from .watchers import SimWatcher, watch_all
@@ -93,7 +94,10 @@ class Workload:
         self._world.loop.spawn(client.life, self._live(client, client.life, session, random))
 
     async def _live(self, client: Client, life: Life, session: Session, random: Any) -> None:
-        session.open(self._world.connect(life, random))
+        store = self._world.connect(life, random)
+        if self._world.plan.shape.has_keys:
+            store = TwoGateways([store, self._world.connect(life, random)], random)
+        session.open(store)
         while client.left:
             planned = client.left.pop(0)
             await asyncio.sleep(max(0.0, planned.at_s - self._world.loop.now))
