@@ -16,12 +16,14 @@ from clusters.in_process import InProcessCluster, small_config
 from clusters.rebalancing_cluster import RebalancingCluster
 from clusters.storage_cluster import StorageCluster
 from fakes.client_model import PATIENT, FixedSource, client_settings
+from servers.gateway import gateway_of, serve_gateway
 from support.waiting import wait_for
 from timetier.cluster.client.store import AsyncStore
 from timetier.cluster.client.table import AsyncTable
 from timetier.cluster.client.transport.idempotency import NEW_FOR_S
 from timetier.cluster.errors import InvalidRequest, OutcomeUnknown, Unavailable, VersionConflict, WriteManyError
 from timetier.cluster.gateway.once import once, refusal
+from timetier.cluster.gateway.routes import ROUTES
 from timetier.cluster.keys import bucket_of, timeline_key
 from timetier.cluster.request_stamps import new_key, time_of_key
 
@@ -222,6 +224,30 @@ def test_only_a_first_attempt_is_told_that_nothing_was_applied(tmp_path: Path) -
                 assert type(refused) is kind and refused.fields["retry_after_s"] == 2.0
 
     asyncio.run(body())
+
+
+@pytest.mark.long
+def test_each_writing_route_is_applied_once_through_two_gateways(tmp_path: Path) -> None:
+    alice, item = "/v1/tables/t/owners/alice", {"owner": "alice", "timestamp": "2"}
+    requests: dict[tuple[str, str], Any] = {
+        ("PUT", f"{alice}/items/1"): b"x",
+        ("POST", f"{alice}/items?keep_last=5"): b"x",
+        ("POST", "/v1/tables/t/put"): {"items": [item | {"value": "x"}]},
+        ("POST", "/v1/tables/t/append"): {"items": [{"owner": "alice", "value": "x"}]},
+        ("POST", "/v1/tables/t/delete"): {"keys": [item]},
+        ("DELETE", f"{alice}/items/1"): None,
+        ("DELETE", f"{alice}/items?keep_last=1"): None,
+        ("DELETE", alice): None,
+    }
+    assert len(requests) == sum(route.writes for route in ROUTES)
+    with serve_gateway(tmp_path) as a, gateway_of(a.tiers) as b:
+        for version, ((method, path), body) in enumerate(requests.items()):
+            headers = {"Idempotency-Key": plain()} | ({"If-Match": f'"{version}"'} if version % 2 else {})
+            first, again = (one.request(method, path, body, token=a.token, headers=headers) for one in (a, b))
+            assert (first.status, again.status, again.json) == (200, 200, first.json)
+            assert b.request("GET", f"{alice}/items").json["version"] == version + 1
+        assert b.request(method, path, headers=headers).status == 412, "the key of another token"
+        assert b.request(method, path, headers={"Idempotency-Key": "a b"}).status == 400
 
 
 @pytest.mark.parametrize("key", ["", "a b", "k;second", ";retry", "k\n", "é", "k" * 256])
