@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-import os
 import re
-import shutil
 import socket
 import time
 from collections.abc import Iterator
@@ -17,6 +15,7 @@ import pytest
 import ray
 from click.testing import CliRunner
 from playwright.sync_api import Browser, Locator, Page, Route, expect, sync_playwright
+from support.chromium import launch_chromium
 from timetier import connect
 from timetier.actors.client.connection import connect_async
 from timetier.actors.control.actor_calls import find_actor
@@ -35,14 +34,6 @@ from timetier.jobs.commands.dashboard import dashboard, dashboard_place
 pytestmark = pytest.mark.browser
 
 NAMESPACE = "test-browser"
-FLAGS = [
-    "--disable-gpu",
-    "--disable-quic",
-    "--no-first-run",
-    "--disable-background-networking",
-    "--disable-component-update",
-    "--disable-sync",
-]
 WIDTHS = (1_280, 390)
 HEADINGS = {
     "Overview": "Where everything is",
@@ -130,11 +121,8 @@ async def fill() -> None:
 
 @pytest.fixture(scope="module")
 def browser(address: str) -> Iterator[Browser]:
-    program = os.environ.get("TIMETIER_CHROMIUM") or shutil.which("chromium")
-    assert program, "no browser: install Debian's package `chromium`, or set TIMETIER_CHROMIUM to the path of one"
     with sync_playwright() as playwright:
-        options: dict[str, Any] = {"executable_path": program, "args": FLAGS, "chromium_sandbox": os.geteuid() != 0}
-        found = playwright.chromium.launch(**options)
+        found = launch_chromium(playwright)
         yield found
         found.close()
 
