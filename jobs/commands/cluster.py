@@ -133,10 +133,8 @@ def up(
             )
     except BaseException as error:
         has_ray = cluster.address is not None or find_local_ray(folder) is not None
-        has_nodes = isinstance(error, Unavailable) and has_ray and _has_nodes(namespace)
-        if has_nodes:
+        if isinstance(error, Unavailable) and has_ray and _has_nodes(namespace):
             _create_gateways(namespace)  # the other nodes may be enough to serve
-        if has_nodes and cluster.address is None:
             supervise()  # one broken disk must not cost the other nodes their restarts
             if supervised:
                 note(f"timetier: {one_line(error.message)}")
