@@ -93,6 +93,8 @@ class Connection(web.RequestHandler):
             super().data_received(data)
         except ValueError:  # from the parser of URLs
             self._refuse(InvalidRequest("the URL is malformed"))
+        if self._messages and self.call is not None and not (content := self.call.request.content).is_eof():
+            content.set_exception(web.RequestPayloadError())  # the parser has failed, and does not tell the reader
         if data and self._waiter is not None and not self._waiter.done():
             self.head_bytes += len(data)
             self.patience = min(self.patience, PATIENCE)

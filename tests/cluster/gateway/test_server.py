@@ -229,9 +229,11 @@ def test_bad_urls_and_headers_get_json_that_quotes_nothing(serve: Serve, line: s
 
 def test_pipelined_requests_are_answered_in_order(serve: Serve) -> None:
     wire = serve().wire()
-    for _ in range(80):
+    for _ in range(10):
         wire.head("POST", items("piped"), "Content-Length: 1").send(b"x")
-    assert [wire.reply().json["version"] for _ in range(80)] == list(range(1, 81))
+        for _ in range(8):
+            wire.head("GET", items("piped"))
+    assert [wire.reply().json["version"] for _ in range(90)] == [1 + at // 9 for at in range(90)]
 
 
 # ------------------------------------------------------------ shares of tokens
