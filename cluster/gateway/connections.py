@@ -15,7 +15,7 @@ from collections import OrderedDict
 from collections.abc import Hashable
 from typing import TYPE_CHECKING, Any, Protocol
 
-from aiohttp import web
+from aiohttp import EMPTY_PAYLOAD, StreamReader, web
 from aiohttp.http_exceptions import LineTooLong
 
 from ..errors import InvalidRequest, TimeTierError, TooLarge
@@ -84,18 +84,22 @@ class Connection(web.RequestHandler):
         self._max_msg_queue_size, self._msg_queue_resume_size = 2, 1  # pipelined requests wait in the kernel
         self._listener = listener
         self._socket = sock
+        self._last_body: StreamReader = EMPTY_PAYLOAD
         self.call: Call | None = None
         self.patience: float = PATIENCE  # ticks left
         self.head_bytes = 0  # of a request whose headers are incomplete
 
     def data_received(self, data: bytes) -> None:
+        count, is_head = self._request_count, self._last_body.is_eof()
         try:
             super().data_received(data)
         except ValueError:  # from the parser of URLs
             self._refuse(InvalidRequest("the URL is malformed"))
-        if self._messages and self.call is not None and not (content := self.call.request.content).is_eof():
-            content.set_exception(web.RequestPayloadError())  # the parser has failed, and does not tell the reader
-        if data and self._waiter is not None and not self._waiter.done():
+        if self._request_count > count:
+            if not self._last_body.is_eof():  # the parser has failed, and does not tell the body's reader
+                self._last_body.set_exception(web.RequestPayloadError())
+            self._last_body, self.head_bytes = self._messages[-1][1], 0
+        elif is_head and data:
             self.head_bytes += len(data)
             self.patience = min(self.patience, PATIENCE)
             if self.head_bytes > MAX_HEAD_BYTES:
@@ -130,7 +134,7 @@ class Connection(web.RequestHandler):
         return self._listener.spare.pop(self, False)
 
     def release(self) -> None:
-        self.call, self.patience = None, IDLE
+        self.call, self.patience = None, PATIENCE if self.head_bytes else IDLE
         if self in self._listener.connections:
             self._listener.spare[self] = True
             self._listener.spare.move_to_end(self)

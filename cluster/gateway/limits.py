@@ -112,7 +112,7 @@ class Call:
         self.task: asyncio.Task[object] | None = None  # of a stream, until it is told to end
         self.is_receiving = False
         self.connection = connection = cast("Connection", request.protocol)
-        connection.call, connection.head_bytes, connection.patience = self, 0, PATIENCE
+        connection.call, connection.patience = self, PATIENCE
         self._limits = limits
         self._cors = cors
         self._held: dict[Quota, int] = {}

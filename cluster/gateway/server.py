@@ -101,14 +101,14 @@ class Gateway:
         call = Call(request, self._limits, cors)
         try:
             response = await self._respond(call, cors)
-            size = len(body) if isinstance(body := getattr(response, "body", None), bytes) else 0
-            if size > _PIECE_BYTES:
+            body = getattr(response, "body", None) or b""
+            if len(body) > _PIECE_BYTES:
                 try:
                     call.release(self._limits.bytes)
-                    call.hold(self._limits.bytes, size)
+                    call.hold(self._limits.bytes, len(body))
                 except Unavailable as error:
                     if call.route in _READS:  # a write has happened, and its outcome is small
-                        response, size = error_response(error), 0
+                        response, body = error_response(error), b""
             self._requests[call.route][response.status] += 1
             if call.stream is None:
                 self._seconds[call.route] += time.monotonic() - began
@@ -116,7 +116,7 @@ class Gateway:
                     response.headers.update(cors)
             if self._limits.is_draining or not request.content.is_eof():  # the rest of the body may never be sent
                 response.force_close()
-            if size > _PIECE_BYTES and request.method != "HEAD":
+            if len(body) > _PIECE_BYTES and request.method != "HEAD":
                 return await _send_in_pieces(request, response, memoryview(body))
             return response
         finally:

@@ -227,6 +227,20 @@ def test_bad_urls_and_headers_get_json_that_quotes_nothing(serve: Serve, line: s
     assert b"tt_secret" not in reply.body + wire.rest()
 
 
+def test_headers_behind_a_stream_are_limited_too(serve: Serve) -> None:
+    site = serve()
+    wire, _ = watch(site, "owner=a")
+    wire.send(b"GET /v1/token HTTP/1.1\r\n" + (b"A: " + b"a" * 1_000 + b"\r\n") * 70)
+    site.reach(streams=0, connections=0)
+
+
+def test_an_offer_of_http_2_is_ignored(serve: Serve) -> None:
+    wire, offer = serve().wire(), ("Connection: Upgrade, HTTP2-Settings", "Upgrade: h2c", "HTTP2-Settings: AAMAAABk")
+    wire.head("PUT", items("java") + "/1", f"Content-Length: {MIB}", *offer).send(b"x" * MIB)
+    assert wire.reply().status == 200
+    assert wire.head("GET", items("java") + "/1", *offer).reply().body == b"x" * MIB
+
+
 def test_pipelined_requests_are_answered_in_order(serve: Serve) -> None:
     wire = serve().wire()
     for _ in range(10):
