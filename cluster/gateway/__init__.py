@@ -1,1 +1,5 @@
-"""The HTTP gateway: a server around one `AsyncStore`. Tokens: `rights.py`, `tokens.py`, `verdicts.py`, `scoped.py`."""
+"""The HTTP gateway: a server around one `AsyncStore`.
+
+Read `routes.py` first, the table of routes; then `api.py`, a request's way to its handler in `handlers.py` or
+`events.py`. Connections and limits begin at `server.py`, tokens at `rights.py`.
+"""

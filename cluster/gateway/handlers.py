@@ -46,7 +46,9 @@ async def get_token(request: Request) -> types.TokenFacts:
 async def list_tables(request: Request) -> types.Tables:
     """List the token's tables, with their policies and rough sizes."""
     found = await scoped.list_tables(request.store, request.rights)
-    return types.Tables([types.TableFacts(t.name, t.policy and results.policy(t.policy), *t[2:]) for t in found])
+    return types.Tables(
+        [types.TableFacts(one.name, results.policy(one.policy) if one.policy else None, *one[2:]) for one in found]
+    )
 
 
 async def drop_table(request: Request) -> types.DroppedTable:

@@ -15,14 +15,14 @@ from ..version import __version__
 from .requests import Route
 
 _ABOUT = """In URLs, owners and ids are percent-encoded bytes. In JSON, a field `X_base64` stands in for `X` if the
-bytes are not UTF-8. After a status of 4xx or 503 nothing was applied; after any other error a write may have been."""
+bytes are not UTF-8. After 4xx or 503 nothing was applied, except by dropTable; else a write may have been."""
 _TEXT = {"type": "string"}
-_PATH = {
+_PATH: dict[str, dict[str, Any]] = {
     "table": {**_TEXT, "pattern": "^[A-Za-z0-9.-][A-Za-z0-9_.-]{0,63}$"},
     "owner": {**_TEXT, "minLength": 1, "description": "1 to 255 bytes. For `.` and `..`, write `-` and use the query."},
     "timestamp": msgspec.json.schema(types.Time),
 }
-_WRITE_HEADERS = {
+_WRITE_HEADERS: dict[str, dict[str, Any]] = {
     "If-Match": {**_TEXT, "description": 'The version (ETag) that the timeline must have; "0": never written.'},
     "Idempotency-Key": {**_TEXT, "pattern": KEY_PATTERN, "description": "Retries with one key are applied once."},
 }

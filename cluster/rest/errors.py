@@ -1,6 +1,6 @@
 """Errors over HTTP: the code and status of each, its JSON, and the way back to the Python error (*pure*).
 
-After a status of 4xx or 503 nothing was applied. After any other error a write may have been.
+After a status of 4xx or 503 a write was not applied (a table may be partly dropped). After any other it may have been.
 """
 
 from __future__ import annotations
