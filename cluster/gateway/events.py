@@ -147,7 +147,7 @@ class _Stream:
                 await self._write(bytes(piece))
                 piece.clear()
             piece += b"," * bool(index) + _encode(_change(change))
-        await self._write(b"%b]%b" % (piece, self._event_end()))
+        await self._write(bytes(piece) + b"]" + self._event_end())
 
     async def _write(self, data: bytes) -> None:
         await self._request.verdicts.confirm(self._request.rights)  # the previous write may have waited for long
