@@ -23,6 +23,7 @@ from timetier.cluster.client.changes import BaseWatch, Change
 from timetier.cluster.client.store import AsyncStore
 from timetier.cluster.client.sync_store import Store
 from timetier.cluster.client.table import AsyncTable
+from timetier.cluster.client.watch import AsyncWatch
 from timetier.cluster.errors import InvalidRequest, TimeTierError, TooLarge, Unavailable
 from timetier.cluster.keys import MIN_TIMESTAMP
 from timetier.cluster.messages import Message, ReadItems, ReadPages, WatchChanges
