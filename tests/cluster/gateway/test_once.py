@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import copyreg
 import time
 import uuid
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -256,6 +257,19 @@ def test_a_bad_key_is_refused(tmp_path: Path, key: str) -> None:
         async with gateway(StorageCluster(tmp_path), "a") as store:
             with pytest.raises(InvalidRequest, match="Idempotency-Key"):
                 once(store.table("t"), TOKEN, key)
+
+    asyncio.run(body())
+
+
+def test_a_key_holds_where_tables_can_be_pickled(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """In a Ray actor a copy of a table is one that connects anew, and would write without the key."""
+    monkeypatch.setitem(copyreg.dispatch_table, AsyncTable, lambda _: pytest.fail("the table was copied by pickling"))
+
+    async def body() -> None:
+        async with gateway(StorageCluster(tmp_path), "a") as store:
+            table = store.table("t")
+            keyed = once(table, TOKEN, "k")
+            assert type(keyed) is AsyncTable and keyed.store is not store and table.store is store
 
     asyncio.run(body())
 
