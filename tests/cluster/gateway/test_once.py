@@ -16,7 +16,7 @@ import pytest
 from clusters.in_process import InProcessCluster, small_config
 from clusters.rebalancing_cluster import RebalancingCluster
 from clusters.storage_cluster import StorageCluster
-from fakes.client_model import PATIENT, FixedSource, client_settings
+from fakes.client_model import PATIENT, FixedSource
 from servers.gateway import gateway_of, serve_gateway
 from support.waiting import wait_for
 from timetier.cluster.client.store import AsyncStore
@@ -27,6 +27,7 @@ from timetier.cluster.gateway.once import once, refusal
 from timetier.cluster.gateway.routes import ROUTES
 from timetier.cluster.keys import bucket_of, timeline_key
 from timetier.cluster.request_stamps import new_key, time_of_key
+from timetier.cluster.scripting.view import ClientSettings
 
 W, KEPT = 8, 16  # request_id_entries, log_keep_entries
 NOW_S = time.time()  # the gateways' clocks stand still, so keys don't age on a slow machine
@@ -57,10 +58,8 @@ def timed(age_s: float = 0.0) -> str:
     return new_key(NOW_S - age_s, _random.randbytes(10))
 
 
-def gateway(cluster: InProcessCluster, name: str, **options: Any) -> AsyncStore:
-    store = AsyncStore(
-        cluster.network.carrier(name), cluster.topology, FixedSource(), **{"settings": PATIENT} | options
-    )
+def gateway(cluster: InProcessCluster, name: str, settings: ClientSettings = PATIENT) -> AsyncStore:
+    store = AsyncStore(cluster.network.carrier(name), cluster.topology, FixedSource(), settings=settings)
     store.view.wall_s = lambda: NOW_S
     return store
 
@@ -208,7 +207,7 @@ def test_a_retry_after_its_bucket_has_moved(tmp_path: Path) -> None:
 def test_only_a_first_attempt_is_told_that_nothing_was_applied(tmp_path: Path) -> None:
     async def body() -> None:
         cluster = StorageCluster(tmp_path)  # no node runs
-        async with gateway(cluster, "a", settings=client_settings(timeout_s=0.02)) as store:
+        async with gateway(cluster, "a", settings=ClientSettings(timeout_s=0.02)) as store:
             table = store.table("t")
             for key, kind in [
                 (None, Unavailable),
