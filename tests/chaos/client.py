@@ -9,23 +9,27 @@ is noticed by as many operations as applications would have begun meanwhile. It 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import sys
 import time
+from collections.abc import AsyncIterator
 from pathlib import Path
 from random import Random
 from typing import IO
 
 import msgspec
-from timetier import connect_async
+from timetier import AsyncStore, AsyncTable, Unavailable, connect_async
 
 from ..simulation.histories.history import Recorder, Refused
+from .balancer import Balancer
 from .workload import READ, TABLE, Timing, Workload
 
 AT_ONCE = 50  # operations under way; what would begin beyond that is counted instead
 _END_S = 20.0
 _READ_ALL_S = 60.0
 _PROGRESS_S = 1.0
+_CONNECT_S = 120.0
 
 
 class Task(msgspec.Struct):
@@ -33,6 +37,7 @@ class Task(msgspec.Struct):
 
     `folder`: where its files go. `client`: its name. `started_at`: of the run (monotonic). `per_second`: operations.
     `owners`: read these timelines from end to end, once, instead of anything else.
+    `gateways`: call these URLs with `token`, instead of joining Ray.
     """
 
     folder: str
@@ -42,6 +47,8 @@ class Task(msgspec.Struct):
     started_at: float
     per_second: float
     owners: list[str] | None = None
+    gateways: list[str] = []
+    token: str = ""
 
     @property
     def history(self) -> Path:
@@ -52,6 +59,11 @@ class Task(msgspec.Struct):
     def timings(self) -> Path:
         """File of how long its calls took."""
         return Path(self.folder) / f"timings-{self.client}.jsonl"
+
+    @property
+    def requests(self) -> Path:
+        """File of what became of its HTTP requests: `Balancer.counts`."""
+        return Path(self.folder) / f"requests-{self.client}.json"
 
 
 class Progress(msgspec.Struct):
@@ -97,9 +109,9 @@ async def run(task: Task, tell: IO[str]) -> None:
     recorder = Recorder(time.monotonic, task.history)
     timings = Timings(task.timings)
     try:
-        async with await connect_async(namespace=task.namespace) as store:
+        async with _table(task) as table:
             random = Random(f"{task.seed} {task.client}")
-            work = Workload(store.table(TABLE), recorder, task.client, random, task.started_at, timings.note)
+            work = Workload(table, recorder, task.client, random, task.started_at, timings.note)
             if task.owners is not None:
                 await _read_all(work, task.owners, recorder)
             else:
@@ -107,6 +119,27 @@ async def run(task: Task, tell: IO[str]) -> None:
     finally:
         recorder.close()
         timings.close()
+
+
+@contextlib.asynccontextmanager
+async def _table(task: Task) -> AsyncIterator[AsyncTable]:
+    if not task.gateways:
+        async with await connect_async(namespace=task.namespace) as store:
+            yield store.table(TABLE)
+        return
+    balancer = Balancer(task.gateways, Random(f"{task.seed} {task.client} balancer"))
+    async with balancer.serving() as url, await _connect(url, task.token) as remote:
+        yield remote.table(TABLE)
+    task.requests.write_bytes(msgspec.json.encode(dict(balancer.counts)))
+
+
+async def _connect(url: str, token: str) -> AsyncStore:
+    """Connect, also in the middle of a fault: unlike calls, `connect_async` tries only once."""
+    async with asyncio.timeout(_CONNECT_S):
+        while True:
+            with contextlib.suppress(Unavailable):
+                return await connect_async(url, token=token)
+            await asyncio.sleep(0.1)
 
 
 async def _work(work: Workload, per_second: float, random: Random, timings: Timings, tell: IO[str]) -> None:

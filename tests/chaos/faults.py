@@ -79,9 +79,11 @@ class Faults:
         if window.passes:
             window.removed = window.healed
 
-    @staticmethod
-    def _target(fault: Fault) -> str:
+    def _target(self, fault: Fault) -> str:
         tier = fault.kind.tier
+        if tier == "gateway":
+            names = list(self._system.gateways)
+            return names[fault.target % len(names)]
         if tier in ("router", "cluster"):
             return tier
         if tier == "machine":

@@ -19,7 +19,7 @@ FLAP_SHARE = 0.2  # of a run
 
 @dataclass(frozen=True, slots=True)
 class Kind:
-    """A kind of fault. `tier`: whom it hits: `storage`, `cache`, `cold`, `router`, `zone`, `machine` or `cluster`.
+    """A kind of fault. `tier`: whom it hits: a tier of nodes, `gateway`, `router`, `zone`, `machine` or `cluster`.
 
     `first`: it belongs to those that every run has, if there is time. `cuts`: it needs a network that can be cut.
     """
@@ -43,6 +43,8 @@ KINDS = {
         Kind("flap", "storage", 1, 2, "a storage node is paused and goes on, every second or two", first=True),
         Kind("kill-zone", "zone", 5, 8, "kill -9 of a Ray node with all its actors, later started again", first=True),
         Kind("busy", "machine", 5, 10, "4, 8 or 16 busy processes beside the cluster and its clients", first=True),
+        Kind("kill-gateway", "gateway", 0, 0, "kill -9 of a gateway; Ray starts it again", first=True),
+        Kind("pause-gateway", "gateway", 2, 4, "SIGSTOP of a gateway, SIGCONT later", first=True),
         Kind("flap-kill", "storage", 1, 2, "kill -9 of a storage node a second or two after it is back, over and over"),
         Kind("flap-cut", "zone", 1, 2, "a zone is cut off and joined, every second or two", cuts=True),
         Kind("kill-cache", "cache", 0, 0, "kill -9 of a cache node; Ray starts it again"),

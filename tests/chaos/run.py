@@ -11,6 +11,7 @@ import random
 import sys
 import threading
 import time
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -42,8 +43,9 @@ _WAIT = threading.Event()  # never set: its `wait` lets time pass
 class Options:
     """What a run is to do. `only`: kinds of faults, none = all. `folder`: keep everything there; None = nothing.
 
-    `clients`: processes. `per_second`: operations of all of them together. `warm_up_s`, `healthy_s`:
-    rest before the run, and before each fault. `groups`: numbers of storage groups that the cluster is to have in turn.
+    `clients`: processes; every second one goes through the gateways, if there are any. `per_second`: operations of all
+    of them together. `warm_up_s`, `healthy_s`: rest before the run, and before each fault. `groups`: numbers of storage
+    groups that the cluster is to have in turn. `least_faults`: so many happen even if the seconds are over.
     """
 
     seconds: float
@@ -54,8 +56,9 @@ class Options:
     warm_up_s: float = 3.0
     folder: Path | None = None
     sinks: bool = True
-    clients: int = 3
+    clients: int = 4
     groups: Sequence[int] = ()
+    least_faults: int = 0
 
 
 def tell(text: str) -> None:
@@ -141,6 +144,9 @@ class _Run:
         options, system = self._options, self._system
         started_at = time.monotonic()
         tasks = [self._task(f"c{number}", started_at) for number in range(options.clients)]
+        over_http = tasks[1::2] if system.gateways else []
+        for task in over_http:
+            task.gateways, task.token = list(system.gateways.values()), system.token
         clients = Clients(tasks, system.environment)
         watchers = [
             threading.Thread(target=self._tell_progress, args=(clients,), daemon=True),
@@ -180,7 +186,11 @@ class _Run:
             "load_1min": [min(self._loads), max(self._loads)],
             "cpus": os.cpu_count(),
         }
-        timings = load_timings([task.timings for task in tasks])
+        if over_http:  # apart, since their balancers add waits of their own
+            requests = sum((Counter(json.loads(task.requests.read_bytes())) for task in over_http), Counter[str]())
+            found = figures(load_timings([task.timings for task in over_http]), self._windows)
+            facts["over_http"] = {"requests": dict(requests), **found}
+        timings = load_timings([task.timings for task in tasks if not task.gateways])
         return Observed(history, final, timings, self._windows, trouble, facts)
 
     def _task(self, client: str, started_at: float, owners: list[str] | None = None) -> Task:
@@ -204,9 +214,7 @@ class _Run:
         self._rest(options.warm_up_s, "warming up")
         self._rest(max(options.healthy_s, HEALTHY_SHARE * options.seconds), "healthy")
         for fault in plans:
-            if time.monotonic() >= ends:
-                break
-            if time.monotonic() + fault.hold_s > ends:
+            if time.monotonic() + fault.hold_s >= ends and len(self._windows) >= options.least_faults:
                 continue  # a shorter one may fit
             if options.sinks and len(self._windows) % 4 == 1:
                 self._start_sink()

@@ -5,6 +5,7 @@ This file has the operations on its processes; the subclass that starts Ray (`zo
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import shutil
@@ -19,6 +20,8 @@ from typing import Any, Self
 
 from timetier.actors.runtime.processes import send_signal, start_time, wait_for_exit
 from timetier.cluster.config.model import Config
+from timetier.cluster.gateway.rights import VERBS, Rights
+from timetier.cluster.gateway.tokens import create_token
 
 from .network import ZoneNetwork
 from .workload import TABLE
@@ -34,6 +37,7 @@ class System:
 
     `folder`: for data, logs and histories. `environment`: the variables with which processes find this Ray.
     `network`: with it zones can be cut off; without it `no_network` says why not.
+    `gateways`: their URLs by name, and `token` for them, after `open_gateways`.
     """
 
     network: ZoneNetwork | None = None
@@ -44,6 +48,8 @@ class System:
         self.data_dir = folder / "data"
         self.namespace = namespace
         self.environment = dict(environment)
+        self.gateways: dict[str, str] = {}
+        self.token = ""
         self._stopped: dict[int, str] = {}  # processes that are paused
 
     def start(self, **sections: Any) -> Self:
@@ -58,6 +64,19 @@ class System:
             "tables": {TABLE: {"timestamp_unit": "us", "cold_after": "30d", "window": "30d"}},
         }
         start_cluster(Config.model_validate({**usual, **sections}))
+        return self
+
+    def open_gateways(self) -> Self:
+        """Start the gateways of the configuration, and create a token for the table. Returns itself."""
+        from timetier import connect_async
+        from timetier.actors.control.gateways import start_gateways
+
+        async def new_token() -> str:
+            async with await connect_async(namespace=self.namespace) as store:
+                return await create_token(store, Rights(name="chaos", tables=(TABLE,), verbs=VERBS))
+
+        self.gateways = {gateway["node"]: gateway["url"] for gateway in start_gateways(self.namespace)}
+        self.token = asyncio.run(new_token())
         return self
 
     def owns(self, pid: int) -> bool:
@@ -85,11 +104,12 @@ class System:
     # ------------------------------------------------------------ what there is
 
     def status(self) -> dict[str, dict[str, Any]]:
-        """Status of each node and of the Router, by name."""
+        """Status of each node, each gateway and the Router, by name."""
         from timetier.actors.control.status import cluster_status
 
         found = cluster_status(self.namespace)
-        return {**{node["node"]: node for node in found["nodes"]}, "router": {"node": "router", **found["router"]}}
+        nodes = [*found["nodes"], *found["gateways"]]
+        return {**{node["node"]: node for node in nodes}, "router": {"node": "router", **found["router"]}}
 
     def troubles(self) -> dict[str, str]:
         """Nodes that do not serve, each with its state and reason."""

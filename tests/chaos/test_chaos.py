@@ -78,14 +78,20 @@ def report_of(system: LocalSystem, namespace: str, options: Options) -> dict[str
     return report
 
 
-def test_a_killed_and_a_paused_replica_cost_no_acknowledged_write_and_no_consistency(
+def test_killed_and_paused_replicas_and_gateways_cost_no_acknowledged_write_and_no_consistency(
     ray_session: None, local_ray: LocalRay, namespace: str, tmp_path: Path
 ) -> None:
-    system = LocalSystem(tmp_path, namespace, local_ray).start(storage={"engine_write_buffer_mb": 4})
-    report = report_of(system, namespace, SHORT)
-    assert set(report["faults"]) == {"kill-storage", "pause-storage"}
-    assert report["reads"] > 100
-    assert report["writes"] > 50
+    system = LocalSystem(tmp_path, namespace, local_ray)
+    system.start(storage={"engine_write_buffer_mb": 4}, gateway={"count": 2, "port": 0}).open_gateways()
+    kinds = (*SHORT.only, "kill-gateway", "pause-gateway")
+    report = report_of(system, namespace, replace(SHORT, only=kinds, least_faults=len(kinds), per_second=80))
+    assert set(report["faults"]) == set(kinds)
+    for way in (report, report["over_http"]):
+        assert way["reads"] > 100
+        assert way["writes"] > 50
+        assert sum(way["errors"].values()) < way["operations"] / 2, "a history of failures proves nothing"
+    requests = report["over_http"]["requests"]
+    assert {"lost", "broken", "silent", "retried_elsewhere"} <= set(requests), requests
 
 
 def test_buckets_move_between_groups_while_replicas_are_killed_and_paused(
@@ -113,7 +119,7 @@ def test_a_seed_stands_for_one_plan_and_each_run_begins_with_the_kinds_that_matt
 
 
 def test_busy_processes_are_among_the_first_faults_and_take_the_processor_until_the_fault_ends(tmp_path: Path) -> None:
-    (fault,) = [fault for fault in first(3, 7) if fault.kind.name == "busy"]
+    (fault,) = [fault for fault in first(3, 9) if fault.kind.name == "busy"]
     assert 5 <= fault.hold_s <= 10
     assert str(BUSY[fault.target]) in fault.describe()
     faults = Faults(System(tmp_path, "nobody", {}), lambda: None, lambda text: None)

@@ -46,7 +46,13 @@ class ZonedSystem(System):
             self._zones.__enter__()
             self._zones.use()
             self.environment = self._zones.environment
-            self.start(zones={"names": list(ZONES)}, cache={"nodes": len(ZONES)}, network={"tcp_host": "auto"})
+            self.start(
+                zones={"names": list(ZONES)},
+                cache={"nodes": len(ZONES)},
+                network={"tcp_host": "auto"},
+                # A namespace has a loopback of its own, and no other address than that on the bridge.
+                gateway={"host": "0.0.0.0", "allow_plain_http": True} if self.network else {"port": 0},
+            ).open_gateways()
         except BaseException:
             self.close()
             raise

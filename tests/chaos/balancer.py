@@ -1,0 +1,77 @@
+"""What stands between a client and the gateways: a load balancer that repeats nothing, and loses some answers.
+
+Requests go to the gateways in turn, and the retry of a write to the next after that of its last attempt. A request to
+a paused gateway stays in its socket, and may be carried out long after its retry.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+from collections import Counter
+from collections.abc import AsyncIterator, Mapping, Sequence
+from random import Random
+
+import aiohttp
+from aiohttp import web
+from yarl import URL
+
+LOST_SHARE = 0.05  # of the answers: without that, few retries would be of a write that has been applied
+_PATIENCE_S = 1.0  # for one request; doubled for each retry of a write, so that a slow cluster is still heard
+_OF_ONE_HOP = {"connection", "content-length", "expect", "host", "keep-alive", "transfer-encoding"}
+
+
+class Balancer:
+    """Passes requests on to `gateways` (URLs).
+
+    `counts`: requests `answered`, `lost` on purpose, `broken` or `silent`; and writes `retried_elsewhere`.
+    """
+
+    def __init__(self, gateways: Sequence[str], random: Random) -> None:
+        self.counts: Counter[str] = Counter()
+        self._gateways = gateways
+        self._random = random
+        self._turns = itertools.count(random.randrange(len(gateways)))
+        self._tried: dict[str, tuple[int, int]] = {}  # first turn and attempts, by the key of an unanswered write
+
+    @contextlib.asynccontextmanager
+    async def serving(self) -> AsyncIterator[str]:
+        """Listen on loopback, and yield the URL."""
+        async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0)) as self._session:
+            runner = web.ServerRunner(web.Server(self._pass_on), shutdown_timeout=1.0)
+            await runner.setup()
+            try:
+                await web.TCPSite(runner, "127.0.0.1", 0).start()
+                yield f"http://127.0.0.1:{runner.addresses[0][1]}"
+            finally:
+                await runner.cleanup()
+
+    async def _pass_on(self, request: web.BaseRequest) -> web.Response:
+        key = request.headers.get("Idempotency-Key", "").partition(";")[0]  # without the mark of the attempt
+        turn, attempts = self._tried.pop(key, None) or (next(self._turns), 0)
+        self.counts["retried_elsewhere"] += attempts % len(self._gateways) > 0
+        try:
+            async with self._session.request(
+                request.method,
+                URL(self._gateways[(turn + attempts) % len(self._gateways)] + request.raw_path, encoded=True),
+                headers=_end_to_end(request.headers),
+                data=await request.read() or None,
+                timeout=aiohttp.ClientTimeout(total=_PATIENCE_S * 2**attempts),
+            ) as answer:
+                body = await answer.read()
+        except TimeoutError:
+            outcome = "silent"
+        except aiohttp.ClientError:
+            outcome = "broken"
+        else:
+            outcome = "lost" if self._random.random() < LOST_SHARE else "answered"
+        self.counts[outcome] += 1
+        if outcome == "answered":
+            return web.Response(status=answer.status, headers=_end_to_end(answer.headers), body=body)
+        if key:
+            self._tried[key] = turn, attempts + 1
+        return web.Response(status=504 if outcome == "silent" else 502, text=outcome)
+
+
+def _end_to_end(headers: Mapping[str, str]) -> dict[str, str]:
+    return {name: value for name, value in headers.items() if name.lower() not in _OF_ONE_HOP}
