@@ -6,14 +6,17 @@ their differences.
 
 from __future__ import annotations
 
+import http.client
 import importlib.metadata
 import importlib.util
+import json
 import os
 import pwd
 import shutil
 import subprocess
 import sys
 from collections.abc import Mapping
+from contextlib import closing
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -280,14 +283,20 @@ def _as_other_user(folder: Path) -> list[str]:
     return ["setpriv", f"--reuid={user.pw_uid}", f"--regid={user.pw_gid}", "--clear-groups"]
 
 
-def _leads(port: int) -> bool:
-    """Return whether the member at a port reports that it is the leader. Raises gRPC's errors while it is not up."""
-    import grpc
-    from etcd3 import etcdrpc
+def call_etcd(port: int, path: str, request: Mapping[str, Any]) -> Any:
+    """Return the answer of a member's HTTP gateway. Raises OSError, or StartError if it refuses."""
+    with closing(http.client.HTTPConnection("127.0.0.1", port, timeout=60.0)) as connection:
+        connection.request("POST", f"/v3/{path}", json.dumps(request))
+        response = connection.getresponse()
+        if response.status != 200:
+            raise StartError(f"etcd answers {path} with {response.status}: {response.read(200)!r}")
+        return json.load(response)
 
-    with grpc.insecure_channel(f"127.0.0.1:{port}") as channel:
-        status = etcdrpc.MaintenanceStub(channel).Status(etcdrpc.StatusRequest(), timeout=2.0)
-    return bool(status.leader == status.header.member_id)
+
+def _leads(port: int) -> bool:
+    """Return whether the member at a port reports that it is the leader. Raises errors while it is not up."""
+    status = call_etcd(port, "maintenance/status", {})
+    return bool(status.get("leader") == status["header"]["member_id"])
 
 
 def _why_missing(program: str, package: str, modules: Mapping[str, str]) -> str | None:
