@@ -1,12 +1,16 @@
-"""The programs in `examples/` and the page for application developers do what they say."""
+"""The programs in `examples/`, the page for application developers and the README's `curl` lines do what they say."""
 
 from __future__ import annotations
 
 import asyncio
 import importlib.util
+import json
+import os
+import re
+import shutil
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from types import ModuleType
 from typing import get_args
@@ -15,8 +19,11 @@ import pytest
 import ray
 import timetier
 from support.page_examples import examples, run_examples
-from timetier.actors.temporary import temporary_cluster
+from timetier.actors.control.gateways import start_gateways
+from timetier.actors.runtime.local_ray import LocalRay
+from timetier.actors.temporary import running_cluster
 from timetier.cluster.client.watch import Kind
+from timetier.cluster.config.model import GatewayConfig, load_config
 
 ROOT = Path(__file__).parent.parent
 NAMESPACE = "test-examples"
@@ -24,8 +31,29 @@ NAMESPACE = "test-examples"
 
 @pytest.fixture(scope="module")
 def store(ray_session: None) -> Iterator[timetier.Store]:
-    with temporary_cluster(namespace=NAMESPACE) as opened:
+    config = load_config(None).model_copy(update={"gateway": GatewayConfig(port=0)})
+    with running_cluster(config, namespace=NAMESPACE), timetier.connect(namespace=NAMESPACE) as opened:
         yield opened
+
+
+@pytest.fixture(scope="module")
+def typed(store: timetier.Store, local_ray: LocalRay) -> Callable[[str, Path], str]:
+    """Runs lines in a shell and a folder, and returns their output. Only the gateway's port is replaced."""
+    (gateway,) = start_gateways(NAMESPACE)
+    environment = os.environ | {
+        "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
+        "RAY_ADDRESS": local_ray.address,
+        "TIMETIER_NAMESPACE": NAMESPACE,
+        "no_proxy": f"127.0.0.1,{os.environ.get('no_proxy', '')}",
+    }
+
+    def run(lines: str, folder: Path) -> str:
+        command = ["sh", "-ec", lines.replace("http://127.0.0.1:8271", gateway["url"])]
+        done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, timeout=600)
+        assert done.returncode == 0, done.stdout + done.stderr
+        return done.stdout
+
+    return run
 
 
 def example(name: str) -> ModuleType:
@@ -110,6 +138,31 @@ def test_an_actor_that_is_killed_answers_every_question_once(
 ) -> None:
     example("follow").main(store)
     assert "60 questions have 60 answers" in capsys.readouterr().out
+
+
+def test_the_curl_lines_of_the_readme_write_and_read(typed: Callable[[str, Path], str], tmp_path: Path) -> None:
+    (lines,) = re.findall(r"```sh\n([^`]*\ncurl [^`]*)```", (ROOT / "README.md").read_text())
+    output = typed(lines, tmp_path)
+    written, end = json.JSONDecoder().raw_decode(output)
+    newest = json.loads(output[end:])["items"][0]
+    assert (newest["owner"], newest["value"], newest["timestamp"]) == ("alice", "good morning", written["timestamp"])
+
+
+def test_a_typescript_client_is_generated_checked_and_run(typed: Callable[[str, Path], str], tmp_path: Path) -> None:
+    made = shutil.ignore_patterns("node_modules", "dist", "api.d.ts")
+    folder = shutil.copytree(ROOT / "examples" / "typescript", tmp_path / "example", ignore=made)
+    assert '"resolved"' not in (folder / "package-lock.json").read_text(), "it would tie everybody to one registry"
+    source = (folder / "feed.ts").read_text()
+    # tsc fails unless this is an error, as it would not be if the generated types allowed anything.
+    mistake = '// @ts-expect-error\nconst mistake: components["schemas"]["Item"]["timestamp"] = 1;\n'
+    (folder / "feed.ts").write_text(source + mistake)
+    output = typed("\n".join(re.findall(r"^//     (.*)", source, flags=re.MULTILINE)), folder)
+    assert output.splitlines()[-4:] == [
+        "a late answer: version_conflict",
+        "alice: yes, please",
+        "team/bob: coffee?",
+        "alice: good morning",
+    ]
 
 
 def test_an_example_runs_by_itself(ray_session: None, ray_folder: Path) -> None:
