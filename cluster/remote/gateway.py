@@ -22,6 +22,7 @@ import msgspec
 
 from ..config.defaults import CLIENT_TIMEOUT_S
 from ..errors import (
+    Corrupt,
     InvalidRequest,
     OutcomeUnknown,
     Rejected,
@@ -90,7 +91,7 @@ class GatewayClient:
                     headers["Idempotency-Key"] = f"{key};retry" if lost else f"{key};first"
                 try:
                     return await self.attempt(method, path, result, headers, data, wait_s)
-                except (Unavailable, OutcomeUnknown, Rejected) as failure:
+                except (Unavailable, OutcomeUnknown, Rejected, Corrupt) as failure:
                     error = failure
                 is_lost = isinstance(error, _Lost)
                 lost += is_lost

@@ -107,8 +107,9 @@ class RemoteStore(AsyncStore):
     async def tables(self) -> list[TableFacts]:
         found = (await self._call("GET", "/v1/tables", types.Tables)).tables
         return [
-            TableFacts(t.name, t.policy and _policy(t.policy), t.configured, t.owners, t.items, t.nbytes, t.exact)
+            TableFacts(t.name, policy, t.configured, t.owners, t.items, t.nbytes, t.exact)
             for t in found
+            for policy in [None if t.policy is None else _policy(t.policy)]
         ]
 
     async def drop_table(self, name: str, *, progress: Callable[[int, int], None] | None = None) -> DroppedTable:

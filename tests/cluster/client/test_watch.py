@@ -258,6 +258,7 @@ def test_a_slow_reader_bounds_its_memory_and_delays_no_other(monkeypatch: pytest
                 await table.put("bob", number, b"x")
                 assert {change.version for change in await take(quick, 2)} == {number + 1}
             assert isinstance(slow, AsyncWatch)
+            assert isinstance(slow, AsyncWatch)
             assert sum(len(cursor.entries) for cursor in slow._cursors) <= 10
             assert [change.version for change in await take(slow, 50)] == list(range(1, 51))
 
@@ -409,6 +410,7 @@ def test_a_time_out_counts_from_each_step_and_not_while_changes_are_at_hand() ->
                     await anext(changes)
                 assert now() - began == pytest.approx(7, abs=0.01)
             async with table.watch("alice", timeout_s=0) as polled:
+                assert isinstance(polled, AsyncWatch)
                 assert isinstance(polled, AsyncWatch)
                 polled._cursors[0].horizon = MIN_TIMESTAMP  # as real replicas report at the beginning
                 await write_slowly(table, 200)
