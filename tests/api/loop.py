@@ -78,7 +78,7 @@ class Loop(asyncio.SelectorEventLoop):
         self._accept = accept
         self._clock.has_sockets = True
 
-    async def create_connection(self, protocol_factory: Any, *address: Any, **options: Any) -> Any:  # type: ignore[override]
+    async def create_connection(self, protocol_factory: Any, *address: Any, **options: Any) -> Any:
         near, far = socket.socketpair()
         await self._accept(far)
         return await super().create_connection(protocol_factory, sock=near)
