@@ -30,6 +30,7 @@ from ..errors import (
     TooLarge,
     Unavailable,
     VersionConflict,
+    WriteManyError,
 )
 from ..request_stamps import new_key
 from ..rest.errors import Problem, error_of
@@ -84,6 +85,7 @@ class GatewayClient:
         wait_s = None if effect == "drop" else RESPONSE_S + len(data) / _SLOWEST_BYTES_PER_S
         now = asyncio.get_running_loop().time
         deadline, pause_s, key, lost = now() + RETRY_S, _FIRST_PAUSE_S, "", 0
+        error: TimeTierError
         async with self._slots:
             while True:
                 if effect == "write":
@@ -93,6 +95,13 @@ class GatewayClient:
                     return await self.attempt(method, path, result, headers, data, wait_s)
                 except (Unavailable, OutcomeUnknown, Rejected, Corrupt) as failure:
                     error = failure
+                except WriteManyError as failure:
+                    first = failure.results[0]
+                    if not isinstance(first, TimeTierError) or not all(
+                        type(one) is type(first) and getattr(one, "retry_after_s", None) for one in failure.results
+                    ):
+                        raise
+                    error = first  # overload: all items have met the same
                 is_lost = isinstance(error, _Lost)
                 lost += is_lost
                 hint_s = error.fields.get("retry_after_s")

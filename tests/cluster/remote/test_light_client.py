@@ -338,3 +338,16 @@ def test_a_table_that_is_configured_later_becomes_known(
             except InvalidRequest:
                 assert time.monotonic() < deadline
                 time.sleep(0.01)
+
+
+def test_a_write_waits_out_an_overload_of_the_store(
+    gateway: ServedGateway, table: timetier.Table, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write_all, refusals = gateway.store.write_all, [Unavailable("overload", retry_after_s=0.01)]
+
+    async def overloaded(requests: Any) -> Any:
+        return [refusals.pop()] if refusals else await write_all(requests)
+
+    monkeypatch.setattr(remote_gateway, "RETRY_S", TIMEOUT_S)
+    monkeypatch.setattr(gateway.store, "write_all", overloaded)
+    assert (table.append("overload", b"").version, refusals) == (1, [])
