@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
@@ -14,9 +13,10 @@ from msgspec import UNSET, UnsetType
 
 from ..client.arguments import item_address
 from ..client.bounds import Bound, feed_token
+from ..client.timestamp_units import unit_warning
 from ..client.types import Item, Page
 from ..errors import Corrupt, InvalidRequest, TooLarge
-from ..keys import MAX_BATCH_BYTES, MAX_BATCH_ITEMS, item_key, owner_bytes
+from ..keys import MAX_BATCH_BYTES, MAX_BATCH_ITEMS, MAX_TIMESTAMP, MIN_TIMESTAMP, item_key, owner_bytes
 from ..rest import results, types
 from ..rest.errors import NoItem
 from ..rest.names import joined, split, time_of
@@ -28,9 +28,16 @@ from .responses import value_response
 # and a node's page 4 MiB. A response ends before the part that would take it beyond MAX_BATCH_BYTES.
 _PIECE_ITEMS, _PAGE_ITEMS = 32, 4
 _ITEM_BYTES = 300  # memory and JSON of an item, apart from its id and value
-_BATCHES = 8  # that one token reads at a time; its further ones wait
+# The reads that one token has in progress; its further ones wait. That bounds the memory of results, whose size is not
+# known before, and leaves most of the store's 64 slots for feeds, spans and counts to other tokens.
+_ITEMS, _PAGES, _SCANS = 256, 64, 16
 
-_turns: WeakValueDictionary[bytes, asyncio.Semaphore] = WeakValueDictionary()  # by token
+_turns: WeakValueDictionary[tuple[bytes, int], asyncio.Semaphore] = WeakValueDictionary()
+
+
+def _turn(request: Request, at_once: int) -> asyncio.Semaphore:
+    key = request.rights.digest, at_once
+    return _turns.get(key) or _turns.setdefault(key, asyncio.Semaphore(at_once))
 
 
 async def get_token(request: Request) -> types.TokenFacts:
@@ -45,7 +52,8 @@ async def get_token(request: Request) -> types.TokenFacts:
 
 async def list_tables(request: Request) -> types.Tables:
     """List the token's tables, with their policies and rough sizes."""
-    found = await scoped.list_tables(request.store, request.rights)
+    async with _turn(request, _SCANS):
+        found = await scoped.list_tables(request.store, request.rights)
     return types.Tables(
         [types.TableFacts(one.name, results.policy(one.policy) if one.policy else None, *one[2:]) for one in found]
     )
@@ -61,7 +69,10 @@ async def list_owners(request: Request) -> types.OwnersPage:
     """List the owners that have items, in a fixed order."""
     query = request.query
     after = None if query.after is UNSET else query.after
-    page = await scoped.list_owners(request.table, request.rights, prefix=query.prefix, after=after, limit=query.limit)
+    async with _turn(request, _SCANS):
+        page = await scoped.list_owners(
+            request.table, request.rights, prefix=query.prefix, after=after, limit=query.limit
+        )
     owners = [types.OwnerFacts(str(o.newest), o.items, o.exact, *split(owner_bytes(o.owner))) for o in page.owners]
     return types.OwnersPage(owners, page.next)
 
@@ -74,7 +85,8 @@ async def get_item(request: Request) -> web.Response:
     # Not `table.get`, which drops the timeline's version: a client needs that for If-Match.
     store, key = request.store, (request.owner, request.timestamp, request.query.id)
     table, buckets = request.table_name.encode(), store.view.routing.topology.buckets
-    found = await store.read_item(*item_address(table, buckets, key, request.table.policy.per_second))
+    async with _turn(request, _ITEMS):
+        found = await store.read_item(*item_address(table, buckets, key, request.table.policy.per_second))
     item, version = found.items[0], found.versions[0]
     if item is None:
         raise NoItem("there is no item with this timestamp and id", version=version)
@@ -86,17 +98,18 @@ async def get_page(request: Request) -> types.Page:
     """Read a page of a timeline, newest first."""
     query = request.query
     before, after = _span(query)
-    return results.page(
-        await request.table.timeline(
+    async with _turn(request, _PAGES if after is None and not query.oldest_first else _SCANS):
+        page = await request.table.timeline(
             request.owner, limit=query.limit, before=before, after=after, oldest_first=query.oldest_first
         )
-    )
+    return results.page(page)
 
 
 async def count_items(request: Request) -> types.Count:
     """Count the items of a timeline, or of a span of it."""
     before, after = _span(request.query)
-    return types.Count(await request.table.count(request.owner, before=before, after=after))
+    async with _turn(request, _SCANS):
+        return types.Count(await request.table.count(request.owner, before=before, after=after))
 
 
 async def put_item(request: Request) -> types.Written:
@@ -122,6 +135,13 @@ async def delete_item(request: Request) -> types.Written:
 async def delete_range(request: Request) -> types.Written:
     """Delete all items of a span, atomically. It needs `before`, `after` or `keep_last`."""
     (before, after), keep = _span(request.query), request.query.keep_last or None
+    for name, bound in (("before", before), ("after", after)):
+        # Python's warning would not reach the caller: `after=Date.now()` deletes all of a table in microseconds.
+        at = bound[0] if isinstance(bound, tuple) else bound
+        if isinstance(at, int) and not request.query.any_unit and MIN_TIMESTAMP <= at <= MAX_TIMESTAMP:
+            warning = unit_warning(name, at, request.table_name, request.table.policy.per_second)
+            if warning:
+                raise InvalidRequest(f"{warning}. To use it as it is, add any_unit=true")
     return types.Written(
         await request.table.delete_range(
             request.owner, before=before, after=after, keep_last=keep, if_version=request.if_version
@@ -186,9 +206,10 @@ async def post_feed(request: Request) -> types.Feed:
 
 
 async def _feed(request: Request, owners: Sequence[bytes], asked: types.FeedQuery | types.FeedBody) -> types.Feed:
-    feed: Any = await request.table.feed(
-        owners, limit=asked.limit, before=_time(asked.before), after=_time(asked.after)
-    )
+    async with _turn(request, _SCANS):
+        feed: Any = await request.table.feed(
+            owners, limit=asked.limit, before=_time(asked.before), after=_time(asked.after)
+        )
     items = [
         types.FeedItem(str(timestamp), version, written_us, *split(item_id), *split(value), *split(owner))
         for owner, timestamp, value, item_id, version, written_us in feed.items
@@ -203,8 +224,7 @@ async def _read_in_pieces(
     """Return the first of `count` items or pages, as many as a response takes. Raises Corrupt with these `results`."""
     found: list[Any] = []
     room = MAX_BATCH_BYTES
-    turn = _turns.setdefault(request.rights.digest, asyncio.Semaphore(_BATCHES))
-    async with turn if count > 1 else contextlib.nullcontext():
+    async with _turn(request, _SCANS if count > 1 else _PAGES):
         while room > 0:
             try:
                 piece = await read(slice(len(found), len(found) + size))

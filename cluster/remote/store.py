@@ -161,7 +161,7 @@ class RemoteStore(AsyncStore):
             return outcome
         path = _path_of(request.timeline, "")
         if request.kinds[0] == ERASE and (any(span := span_of(request.keys[0])) or request.keep_last):
-            bounds = {"after": _after(span[0]), "before": _before(span[1])}
+            bounds = {"after": _after(span[0]), "before": _before(span[1]), "any_unit": "true"}  # table has warned
             path = _path_of(request.timeline, "/items", **bounds, keep_last=request.keep_last or UNSET)
         return (await self._call("DELETE", path, types.Written, effect="write", if_version=request.if_version)).version
 

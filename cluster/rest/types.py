@@ -62,6 +62,7 @@ class PageQuery(SpanQuery):
 
 
 class DeleteRangeQuery(SpanQuery):
+    any_unit: Annotated[bool, Meta(description="Take bounds that look like another unit than the table's.")] = False
     keep_last: KeepLast | UnsetType = UNSET
 
 

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
 import base64
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 from urllib.parse import quote
 
 import pytest
 from servers.gateway import ServedGateway, serve_gateway
 from timetier.cluster.client.store import AsyncStore
+from timetier.cluster.client.table import AsyncTable
 from timetier.cluster.errors import Corrupt, OutcomeUnknown, ProtocolError, Unavailable
 from timetier.cluster.gateway import handlers
 from timetier.cluster.keys import MAX_TIMESTAMP, MIN_TIMESTAMP
@@ -128,12 +131,51 @@ def test_deletions(gateway: ServedGateway, owner: str) -> None:
         *("/items?before=2&before=9", "/items?before=9&keep_last=null", "/items?before=9&keep_last=0"),
         *("/items?after=0&before_id=a", "/items?before=soon", "/items/", "/items/1.0", "/items/1_0", "%/items/1"),
         *(f"/items/{MAX_TIMESTAMP + 1}", "/items/" + "9" * 5_000, "/items/1?id=%f"),
+        *("/items?before=1700000000000000000", "/items?before=1700000000000&before_id=a"),  # in other units
     ],
     ids=lambda rest: rest[:40],
 )
 def test_a_mistaken_deletion_deletes_nothing(gateway: ServedGateway, owner: str, rest: str) -> None:
     assert gateway.request("DELETE", f"{T}/owners/{owner}{rest}").error == INVALID
     assert gateway.tiers.table().count(owner) == 3
+
+
+@pytest.mark.filterwarnings("ignore:delete_range")
+def test_a_bound_in_another_unit_deletes_only_if_that_is_meant(gateway: ServedGateway, owner: str) -> None:
+    gateway.tiers.table().put(owner, 1_700_000_000_000_000, b"")
+    path = f"{T}/owners/{owner}/items?after=1700000000000"
+    assert "pass after * 1_000" in gateway.request("DELETE", path).json["message"]
+    assert gateway.tiers.table().count(owner) == 4
+    assert gateway.request("DELETE", f"{path}&any_unit=true").status == 200
+    assert gateway.tiers.table().count(owner) == 3
+
+
+@pytest.mark.long
+def test_the_slow_reads_of_one_token_leave_room_for_others(
+    gateway: ServedGateway, owner: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    count, go_on, began = AsyncTable.count, asyncio.Event(), list[bytes]()
+
+    async def slow_count(table: AsyncTable, name: bytes, **bounds: Any) -> int:
+        if name == b"slow":
+            began.append(name)
+            await go_on.wait()
+        return await count(table, name, **bounds)
+
+    async def release() -> None:
+        go_on.set()
+
+    monkeypatch.setattr(AsyncTable, "count", slow_count)
+    calls, other = handlers._SCANS + 4, gateway.new_token()
+    with ThreadPoolExecutor(calls) as threads:
+        replies = [threads.submit(gateway.request, "GET", f"{T}/owners/slow/count") for _ in range(calls)]
+        try:
+            gateway.tiers.wait_for(lambda: gateway.server.figures()["in_flight"] == calls, "all calls")
+            assert gateway.request("GET", f"{T}/owners/{owner}/count", token=other).json == {"count": 3}
+            assert len(began) == handlers._SCANS
+        finally:
+            gateway.run(release())
+    assert {reply.result().status for reply in replies} == {200}
 
 
 def test_parameters_in_the_wrong_place_delete_nothing(gateway: ServedGateway, owner: str) -> None:
