@@ -24,6 +24,7 @@ PURE_FOLDERS = ("cluster/replica", "cluster/scaling", "cluster/sink")
 """All their files are pure. Elsewhere a file is pure if its docstring says *pure*, or "Pure" to begin a sentence."""
 
 IMPORTS_BY_NAME = {
+    "cluster/support/lazy_numpy.py": "NumPy, when it is first used",
     "__init__.py": "public names, when they are first used",
     "cluster/objects/cloud.py": "none: it looks whether the optional client is installed",
     "cluster/support/native_code.py": "the optional modules in C",
