@@ -48,7 +48,7 @@ class Balancer:
 
     async def _pass_on(self, request: web.BaseRequest) -> web.Response:
         key = request.headers.get("Idempotency-Key", "").partition(";")[0]  # without the mark of the attempt
-        turn, attempts = self._tried.pop(key, None) or (next(self._turns), 0)
+        turn, attempts = self._tried.pop(key) if key in self._tried else (next(self._turns), 0)
         self.counts["retried_elsewhere"] += attempts % len(self._gateways) > 0
         try:
             async with self._session.request(
