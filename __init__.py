@@ -20,6 +20,7 @@ from .cluster.errors import (
     Corrupt,
     Forbidden,
     InvalidRequest,
+    ItemExists,
     OutcomeUnknown,
     Rejected,
     TimeTierError,
@@ -33,8 +34,10 @@ from .cluster.version import __version__
 
 __all__ = [
     "Appended",
+    "Applied",
     "AsyncStore",
     "AsyncTable",
+    "Batch",
     "Change",
     "ConfigError",
     "Corrupt",
@@ -45,6 +48,7 @@ __all__ = [
     "Forbidden",
     "InvalidRequest",
     "Item",
+    "ItemExists",
     "OutcomeUnknown",
     "OwnerFacts",
     "OwnersPage",
@@ -67,6 +71,7 @@ __all__ = [
 
 if TYPE_CHECKING:
     from .cluster.admin.explanation import Explanation
+    from .cluster.client.batches import Applied, Batch
     from .cluster.client.catalog.owner_pages import OwnerFacts, OwnersPage
     from .cluster.client.catalog.table_drop import DroppedTable
     from .cluster.client.catalog.table_listing import TableFacts
@@ -81,8 +86,10 @@ else:
     # Imported when they are used: each node and each command imports this package, too, and most need no client.
     _MODULES = {
         "Appended": "client.types",
+        "Applied": "client.batches",
         "AsyncStore": "client.store",
         "AsyncTable": "client.table",
+        "Batch": "client.batches",
         "Change": "client.changes",
         "DroppedTable": "client.catalog.table_drop",
         "Explanation": "admin.explanation",

@@ -20,6 +20,7 @@ import msgspec
 from .keys import MAX_ID_BYTES, MAX_TIMESTAMP, MIN_TIMESTAMP, item_key, split_item_key
 
 MAX_ERASURES = 1_000  # of a timeline
+MAX_BATCH_SPANS = 32  # of one request: each is compared with all erasures, and with the request's items
 MANY_ERASURES = 50  # from this number on, those of expired spans are dropped
 MAX_BOUND_BYTES = 8 + 2 * 255 + 3  # an item key of the greatest length, and one byte to sort above it
 _TIMESTAMP_BYTES = 8

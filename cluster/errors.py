@@ -70,6 +70,12 @@ class VersionConflict(Rejected):
     version: int = -1
 
 
+class ItemExists(Rejected):
+    """`put(if_absent=True)` found an item, and wrote nothing. `version`: of the timeline at that time."""
+
+    version: int = -1
+
+
 class InvalidRequest(Rejected):
     """An argument is invalid; the message names it and says what to pass instead."""
 

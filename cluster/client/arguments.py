@@ -179,7 +179,7 @@ def append_request(
     return WriteRequest(
         timeline_of(table, owner, buckets),
         bytes((APPEND,)),
-        [_append_time(timestamp, per_second)],
+        [append_time(timestamp, per_second)],
         [check_value(value)],
         checked_if_version(if_version),
     )
@@ -192,7 +192,7 @@ def append_requests(table: bytes, buckets: int, per_second: int, items: Iterable
         try:
             owner, value, *rest = _parts(item, 3)
             (timestamp,) = rest or (None,)
-            grouping.add(owner, _append_time(timestamp, per_second), check_value(value))
+            grouping.add(owner, append_time(timestamp, per_second), check_value(value))
         except (TypeError, ValueError):
             wanted = "pass (owner, value) or (owner, value, timestamp)"
             raise grouping.with_position(InvalidRequest(f"{_short_repr(item)}: {wanted}")) from None
@@ -201,7 +201,7 @@ def append_requests(table: bytes, buckets: int, per_second: int, items: Iterable
     return grouping.writes()
 
 
-def _append_time(timestamp: Time | None, per_second: int) -> bytes:
+def append_time(timestamp: Time | None, per_second: int) -> bytes:
     """Encode the time of an appended item for a request: see `messages.Write`."""
     if timestamp is None:
         return per_second.to_bytes(4, "big")

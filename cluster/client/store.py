@@ -43,7 +43,7 @@ from .transport.read_requests import ITEM_SHAPE, PAGE_SHAPE, ItemResults, PageRe
 from .transport.reads_and_writes import WriteRequest, query_status, read_items, read_pages, write
 from .transport.topology_poller import TopologyPoller, TopologySource
 from .transport.write_requests import WriteShape, bytes_in, timelines_in
-from .types import Page, to_pages
+from .types import Item, Page, to_pages
 from .watch import AsyncWatch
 from .watch_marks import WatchMark
 
@@ -288,6 +288,11 @@ class AsyncStore:
         if results.errors:
             raise results.errors[0]
         return results
+
+    async def read_with_version(self, timeline: bytes, key: bytes) -> tuple[Item | None, int]:
+        """Return an item or None, and the version of its timeline at that instant."""
+        found = await self.read_item(timeline, key)
+        return found.items[0], found.versions[0]
 
     async def read_page(self, timeline: bytes, bound: bytes, limit: int) -> Page:
         """Read one page. Raises its error."""

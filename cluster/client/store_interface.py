@@ -11,7 +11,7 @@ from ..errors import InvalidRequest, TimeTierError
 from ..scripting.view import View
 from .transport.read_requests import ItemResults, PageResults, ReadQueries
 from .transport.reads_and_writes import WriteRequest
-from .types import Page
+from .types import Item, Page
 
 
 class TableStore(Protocol):
@@ -29,6 +29,8 @@ class TableStore(Protocol):
     async def read_all_items(self, queries: ReadQueries) -> ItemResults: ...
 
     async def read_item(self, timeline: bytes, key: bytes) -> ItemResults: ...
+
+    async def read_with_version(self, timeline: bytes, key: bytes) -> tuple[Item | None, int]: ...
 
     async def read_page(self, timeline: bytes, bound: bytes, limit: int) -> Page: ...
 

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Protocol, Self, TypeVar
 
 from ..errors import InvalidRequest, OutcomeUnknown
 from ..topology import TablePolicy
+from .batches import Applied, Batch
 from .bounds import Bound
 from .catalog.owner_pages import OwnersPage
 from .catalog.table_drop import DroppedTable
@@ -78,8 +79,10 @@ class Writes(Part):
         *,
         id: bytes | str = b"",
         if_version: int | None = None,
+        if_absent: bool = False,
     ) -> int:
-        return self.store.run(self._table.put(owner, timestamp, value, id=id, if_version=if_version))
+        put = self._table.put(owner, timestamp, value, id=id, if_version=if_version, if_absent=if_absent)
+        return self.store.run(put)
 
     @documented_by(AsyncTable.put_many)
     def put_many(self, items: Iterable[PutLike], *, if_version: int | None = None) -> list[int]:
@@ -110,6 +113,10 @@ class Writes(Part):
     ) -> int:
         return self.store.run(self._table.delete(owner, timestamp, id=id, if_version=if_version))
 
+    @documented_by(AsyncTable.pop)
+    def pop(self, owner: str | bytes, timestamp: Time, *, id: bytes | str = b"") -> Item | None:
+        return self.store.run(self._table.pop(owner, timestamp, id=id))
+
     @documented_by(AsyncTable.delete_many)
     def delete_many(self, keys: Iterable[AddressLike], *, if_version: int | None = None) -> list[int]:
         return self.store.run(self._table.delete_many(keys, if_version=if_version))
@@ -131,6 +138,10 @@ class Writes(Part):
         return self.store.run(
             self._table.delete_range(owner, after=after, before=before, keep_last=keep_last, if_version=if_version)
         )
+
+    @documented_by(AsyncTable.apply)
+    def apply(self, owner: str | bytes, batch: Batch, *, if_version: int | None = None) -> Applied:
+        return self.store.run(self._table.apply(owner, batch, if_version=if_version))
 
 
 class Reads(Part):

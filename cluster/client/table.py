@@ -11,7 +11,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any, Protocol, cast
 
 from ..datasets.access import TableAccess
-from ..errors import InvalidRequest, TimeTierError, WriteManyError
+from ..errors import InvalidRequest, ItemExists, TimeTierError, WriteManyError
 from ..keys import (
     MAX_BATCH_ITEMS,
     MIN_TIMESTAMP,
@@ -20,22 +20,25 @@ from ..keys import (
     owner_bytes,
     timestamp_floor,
 )
+from ..messages import APPEND, PUT
 from ..scripting.drive import drive, run_from_thread
 from ..topology import TablePolicy
 from . import arguments
 from .arguments import GroupedWrites
+from .batches import Applied, Batch, appends_of, batch_request
 from .bounds import Bound, after_key, before_key, feed_end, feed_position, is_one_bound, lies_outside
 from .catalog.owner_pages import OwnersPage, prefix_bytes, with_text_owner
 from .catalog.table_drop import DroppedTable
 from .catalog.table_listing import TableFacts
 from .changes import BaseWatch, OwnersLike, checked_timeout, watched_timelines
 from .feeds import Feed, FeedQuery, MergedItems, to_feed
+from .item_conditions import write_if
 from .lookalikes import escaped_owner, lookalikes
 from .spans import TimelineSpan
 from .store_interface import TableStore
 from .times import Time, checked_timestamp
 from .timestamp_units import Warned, check_appended, check_bound, check_timestamp, check_timestamps
-from .transport.batch import version_conflict
+from .transport.batch import describe_timeline, version_conflict
 from .transport.read_requests import ReadQueries
 from .transport.write_requests import are_versions
 from .types import AddressLike, Appended, AppendLike, Item, Page, PutLike, to_pages
@@ -120,6 +123,7 @@ class AsyncWrites(AsyncPart):
         *,
         id: bytes | str = b"",
         if_version: int | None = None,
+        if_absent: bool = False,
     ) -> int:
         """Write one item, replacing any with the same timestamp and id. Returns the timeline's version.
 
@@ -127,12 +131,23 @@ class AsyncWrites(AsyncPart):
         `VersionConflict` is raised, with a `version` that the timeline has reached (it may have a later one by then:
         read it to be sure). A delete is a write, too: for a timeline that may have been emptied, pass the `version` of
         its empty page.
+
+        `if_absent`: write only if there is no such item in any tier; otherwise `ItemExists` is raised. It costs a read
+        more, and can't be combined with `if_version`.
         """
         request = arguments.put_request(
             self._raw, self._buckets, (owner, timestamp, value, id), if_version, self.policy.per_second
         )
         check_timestamp(self, request.keys[0])
-        return await self.store.write_one(request)
+        if not if_absent:
+            return await self.store.write_one(request)
+        if if_version is not None:
+            raise InvalidRequest("if_absent with if_version: pass one of them")
+        item, version = await write_if(self.store, request, exists=False)
+        if item is not None:
+            found = f"an item with timestamp={item.timestamp} and id={item.id!r}"
+            raise ItemExists(f"{describe_timeline(request.timeline)} already has {found}", version=version)
+        return version
 
     async def put_many(self, items: Iterable[PutLike], *, if_version: int | None = None) -> list[int]:
         """Write many `items` (`Put`, or equivalent tuples). Returns for each the version of its timeline.
@@ -215,6 +230,15 @@ class AsyncWrites(AsyncPart):
             )
         )
 
+    async def pop(self, owner: str | bytes, timestamp: Time, *, id: bytes | str = b"") -> Item | None:
+        """Delete one item and return it; if there is none, return None and write nothing.
+
+        Of several clients that pop one item, exactly one gets it. It costs a read more than `delete`.
+        """
+        address = owner, timestamp, id
+        request = arguments.delete_request(self._raw, self._buckets, address, None, self.policy.per_second)
+        return (await write_if(self.store, request, exists=True))[0]
+
     async def delete_many(self, keys: Iterable[AddressLike], *, if_version: int | None = None) -> list[int]:
         """Delete many items. Returns for each the version of its timeline.
 
@@ -266,6 +290,34 @@ class AsyncWrites(AsyncPart):
         return await self.store.write_one(
             arguments.erase_request(span.timeline, span.after, span.before, version, keep)
         )
+
+    async def apply(self, owner: str | bytes, batch: Batch, *, if_version: int | None = None) -> Applied:
+        """Apply all operations of a `Batch` to one timeline, in their order and as one version, or none of them.
+
+            table.apply("alice", Batch().clear().append(b"summary"), if_version=page.version)
+
+        A batch has at most 10,000 operations, 16 MiB and 32 spans (`TooLarge` beyond). An empty one writes nothing.
+        `if_version`: see `put`.
+        """
+        timeline = arguments.timeline_of(self._raw, owner, self._buckets)
+        request = batch_request(timeline, batch, arguments.checked_if_version(if_version), self.policy.per_second)
+        for kind, key in zip(request.kinds, request.keys, strict=True):
+            if kind in (PUT, APPEND):
+                check_timestamp(self, key)
+        for operation in batch.operations:
+            if operation.kind == "delete_range":
+                check_bound(self, "after", operation.after)
+                check_bound(self, "before", operation.before)
+        if not request.keys:
+            return Applied(await self._unchanged(timeline, request.if_version), [])
+        version = await self.store.write_one(request)
+        appends = appends_of(request)
+        appended = arguments.appended_items(appends, version)
+        for one in appended:
+            if isinstance(one, TimeTierError):
+                raise one
+        check_appended(self, [appends])
+        return Applied(version, cast("list[Appended]", appended))
 
     async def _unchanged(self, timeline: bytes, if_version: int) -> int:
         """Return the version of a timeline, for a call that has nothing to write. Raises VersionConflict."""

@@ -100,8 +100,9 @@ class Api:
         request.if_version = version_of(headers.getall("If-Match")) if "If-Match" in headers else None
         if request.if_version is not None and not route.writes:
             raise InvalidRequest("If-Match: only writes of timelines take it")
-        if route.changes_data and ("If-None-Match" in headers or "If-Unmodified-Since" in headers):
-            raise InvalidRequest('the only condition is If-Match with a version; "0" means never written')
+        unknown = "If-None-Match" in headers and (route.method != "PUT" or headers.getall("If-None-Match") != ["*"])
+        if route.changes_data and (unknown or "If-Unmodified-Since" in headers):
+            raise InvalidRequest("the only conditions are If-Match with a version, and `If-None-Match: *` for PUT")
         if route.writes:
             request.table = once(request.table, rights.digest, headers.get("Idempotency-Key"))
 

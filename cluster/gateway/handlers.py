@@ -11,12 +11,15 @@ from weakref import WeakValueDictionary
 from aiohttp import web
 from msgspec import UNSET, UnsetType
 
-from ..client.arguments import item_address
+from ..client.arguments import checked_if_version, item_address
+from ..client.batches import Batch, Operation
 from ..client.bounds import Bound, feed_token
 from ..client.timestamp_units import unit_warning
+from ..client.transport.write_requests import WriteRequest
 from ..client.types import Item, Page
 from ..errors import Corrupt, InvalidRequest, TooLarge
 from ..keys import MAX_BATCH_BYTES, MAX_BATCH_ITEMS, MAX_TIMESTAMP, MIN_TIMESTAMP, item_key, owner_bytes
+from ..messages import DELETE, PUT
 from ..rest import results, types
 from ..rest.errors import NoItem
 from ..rest.names import joined, split, time_of
@@ -113,9 +116,19 @@ async def count_items(request: Request) -> types.Count:
 
 
 async def put_item(request: Request) -> types.Written:
-    """Write the body as one item, replacing any with the same timestamp and id."""
-    item = request.owner, request.timestamp, request.body
-    return types.Written(await request.table.put(*item, id=request.query.id, if_version=request.if_version))
+    """Write the body as one item, replacing any with the same timestamp and id.
+
+    `If-None-Match: *` needs the right to read, too, and takes no Idempotency-Key.
+    """
+    item, item_id, table = (request.owner, request.timestamp, request.body), request.query.id, request.table
+    if "If-None-Match" in request.call.request.headers:
+        if request.query.unchanged_since is not UNSET:
+            raise InvalidRequest("If-None-Match with unchanged_since: pass one of them")
+        async with _reading_turn(request):
+            return types.Written(await table.put(*item, id=item_id, if_version=request.if_version, if_absent=True))
+    if request.query.unchanged_since is not UNSET:
+        return await _write_if_unchanged(request, PUT, request.body)
+    return types.Written(await table.put(*item, id=item_id, if_version=request.if_version))
 
 
 async def append_item(request: Request) -> types.Appended:
@@ -128,20 +141,44 @@ async def append_item(request: Request) -> types.Appended:
 
 async def delete_item(request: Request) -> types.Written:
     """Delete one item, if it exists."""
+    if request.query.unchanged_since is not UNSET:
+        return await _write_if_unchanged(request, DELETE, b"")
     key = request.owner, request.timestamp
     return types.Written(await request.table.delete(*key, id=request.query.id, if_version=request.if_version))
+
+
+async def pop_item(request: Request) -> types.Popped:
+    """Delete one item and return it. It needs the right to read, too, and takes no Idempotency-Key."""
+    async with _reading_turn(request):
+        item = await request.table.pop(request.owner, request.timestamp, id=request.query.id)
+    return types.Popped(item and results.item(item))
+
+
+def _reading_turn(request: Request) -> asyncio.Semaphore:
+    """Check a write that begins with a read of its item. A retry would read what the first attempt has written."""
+    request.rights.require(request.table_name, "read")
+    if "Idempotency-Key" in request.call.request.headers:
+        raise InvalidRequest(
+            "this call takes no Idempotency-Key. To retry safely, GET the item, and then PUT or DELETE it with the key "
+            "and with unchanged_since=, the version that you got"
+        )
+    return _turn(request, _ITEMS)
+
+
+async def _write_if_unchanged(request: Request, kind: int, value: bytes) -> types.Written:
+    if request.if_version is not None:
+        raise InvalidRequest("If-Match with unchanged_since: pass one of them")
+    table, address = request.table, (request.owner, request.timestamp, request.query.id)
+    timeline, key = item_address(table.name.encode(), request.store.buckets, address, table.policy.per_second)
+    version = checked_if_version(request.query.unchanged_since)
+    write = WriteRequest(timeline, bytes((kind,)), [key], [value], version, by_item=True)
+    return types.Written(await table.store.write_one(write))
 
 
 async def delete_range(request: Request) -> types.Written:
     """Delete all items of a span, atomically. It needs `before`, `after` or `keep_last`."""
     (before, after), keep = _span(request.query), request.query.keep_last or None
-    for name, bound in (("before", before), ("after", after)):
-        # Python's warning would not reach the caller: `after=Date.now()` deletes all of a table in microseconds.
-        at = bound[0] if isinstance(bound, tuple) else bound
-        if isinstance(at, int) and not request.query.any_unit and MIN_TIMESTAMP <= at <= MAX_TIMESTAMP:
-            warning = unit_warning(name, at, request.table_name, request.table.policy.per_second)
-            if warning:
-                raise InvalidRequest(f"{warning}. To use it as it is, add any_unit=true")
+    _check_units(request, before, after)
     return types.Written(
         await request.table.delete_range(
             request.owner, before=before, after=after, keep_last=keep, if_version=request.if_version
@@ -152,6 +189,28 @@ async def delete_range(request: Request) -> types.Written:
 async def delete_timeline(request: Request) -> types.Written:
     """Delete all items of a timeline, atomically."""
     return types.Written(await request.table.delete_timeline(request.owner, if_version=request.if_version))
+
+
+async def apply_batch(request: Request) -> types.Applied:
+    """Apply operations to a timeline, in their order and atomically. Deletions need the right to delete, too."""
+    batch = Batch([_operation(request, one) for one in request.body.operations])
+    version, appended = await request.table.apply(request.owner, batch, if_version=request.if_version)
+    return types.Applied(version, list(map(results.appended, appended)))
+
+
+def _operation(request: Request, one: types.Operation) -> Operation:
+    if isinstance(one, types.PutOperation):
+        return Operation("put", time_of(one.timestamp), _value(one), _id(one))
+    if isinstance(one, types.AppendOperation):
+        return Operation("append", _time(one.timestamp), _value(one))
+    request.rights.require(request.table_name, "delete")
+    if isinstance(one, types.DeleteOperation):
+        return Operation("delete", time_of(one.timestamp), id=_id(one))
+    if isinstance(one, types.ClearOperation):
+        return Operation("clear")
+    before, after = _time(one.before), _time(one.after)
+    _check_units(request, before, after)
+    return Operation("delete_range", after=after, before=before)
 
 
 # ------------------------------------------------------------ many timelines
@@ -258,11 +317,11 @@ def _keys(request: Request) -> list[tuple[bytes, int | str, bytes]]:
     return [(owner, time_of(key.timestamp), _id(key)) for owner, key in zip(_owners(request, keys), keys, strict=True)]
 
 
-def _id(key: types.Key) -> bytes:
+def _id(key: types.Key | types.PutOperation | types.DeleteOperation) -> bytes:
     return joined("id", key.id, key.id_base64, b"")
 
 
-def _value(item: types.PutItem | types.AppendItem) -> bytes:
+def _value(item: types.PutItem | types.AppendItem | types.PutOperation | types.AppendOperation) -> bytes:
     return joined("value", item.value, item.value_base64)
 
 
@@ -280,6 +339,16 @@ def _bound(name: str, text: str | UnsetType, item_id: bytes | UnsetType) -> Boun
     if text is UNSET:
         raise InvalidRequest(f"`{name}_id` needs the item's timestamp as `{name}`")
     return time_of(text), item_id
+
+
+def _check_units(request: Request, before: Bound | None, after: Bound | None) -> None:
+    """Python's warning would not reach the caller: `after=Date.now()` deletes all of a table in microseconds."""
+    for name, bound in (("before", before), ("after", after)):
+        at = bound[0] if isinstance(bound, tuple) else bound
+        if isinstance(at, int) and not request.query.any_unit and MIN_TIMESTAMP <= at <= MAX_TIMESTAMP:
+            warning = unit_warning(name, at, request.table_name, request.table.policy.per_second)
+            if warning:
+                raise InvalidRequest(f"{warning}. To use it as it is, add any_unit=true")
 
 
 def _keep_last(request: Request, keep_last: int | UnsetType) -> int | None:

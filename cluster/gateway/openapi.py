@@ -96,6 +96,8 @@ def _parameters(route: Route) -> list[dict[str, Any]]:
         found.append(_parameter("Last-Event-ID", "header", {**_TEXT, "description": "Resume after this event."}))
     if route.writes:
         found += [_parameter(name, "header", schema) for name, schema in _WRITE_HEADERS.items()]
+    if route.method == "PUT":
+        found.append(_parameter("If-None-Match", "header", {"enum": ["*"], "description": "Only if there is no item."}))
     return found
 
 

@@ -9,12 +9,15 @@ from .base import Message, Part
 class Write(Message):
     """Atomic write requests, one per element of `timelines`; request i has `counts[i]` mutations.
 
-    The mutations of a request that appends are all APPEND. Their element of `keys` gives the time of the item: 8 bytes
-    for a timestamp, as an item key begins with it, or 4 bytes for the store's clock in units per second.
+    They are applied in their order. The key of an APPEND gives the time of the item: 8 bytes for a timestamp, as an
+    item key begins with it, or 4 bytes for the store's clock in units per second. No other key has these lengths.
 
-    `keep_last`: int64 for each request, or b"" if all are 0. A request that appends then also deletes all but that many
-    of the newest items; one that has a single ERASE leaves that many items of its span. `is_retry`: an earlier attempt
-    of one of the requests may still be applied.
+    `keep_last`: int64 for each request, or b"" if all are 0. A request of only appends then also deletes all but that
+    many of the newest items; one that has a single ERASE leaves that many items of its span. `is_retry`: an earlier
+    attempt of one of the requests may still be applied.
+
+    `by_item`: a byte for each request, or b"" if all are 0. A single PUT or DELETE then conflicts only if an entry
+    after `if_version` has touched its item. It is STALE if the log can't tell.
 
     A `seen` of -1: any entry may have applied the request. The replica then searches its whole log.
     """
@@ -31,6 +34,7 @@ class Write(Message):
     timeout_ms: int
     keep_last: bytes = b""
     is_retry: bool = False
+    by_item: bytes = b""
 
 
 class Written(Message):

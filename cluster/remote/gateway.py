@@ -15,7 +15,7 @@ import ssl
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
-from typing import Literal, TypeVar
+from typing import Literal, NamedTuple, TypeVar, cast
 
 import h11
 import msgspec
@@ -34,6 +34,7 @@ from ..errors import (
 )
 from ..request_stamps import new_key
 from ..rest.errors import Problem, error_of
+from ..rest.types import VERSION_HEADER, WRITTEN_HEADER
 from .connection import Address, Connection
 
 T = TypeVar("T")
@@ -44,6 +45,15 @@ CONNECT_S = 10.0
 RESPONSE_S = 120.0  # a gateway reports outages itself, so this only ends the wait for one that hangs
 _SLOWEST_BYTES_PER_S = 50_000  # a large request gets more time
 _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.02, 1.0
+
+
+class RawItem(NamedTuple):
+    """The result of the route whose body is a value, and whose headers have the rest."""
+
+    value: bytes
+    timeline_version: int
+    version: int
+    written_us: int
 
 
 class _Lost(Unavailable):
@@ -80,7 +90,7 @@ class GatewayClient:
         if_version: int = -1,
     ) -> T:
         """Make a call, with retries for up to `RETRY_S`. A "drop" has no key and no time limit."""
-        data = b"" if body is None else msgspec.json.encode(body)
+        data = b"" if body is None else body if isinstance(body, bytes) else msgspec.json.encode(body)
         headers = {} if if_version < 0 else {"If-Match": f'"{if_version}"'}
         wait_s = None if effect == "drop" else RESPONSE_S + len(data) / _SLOWEST_BYTES_PER_S
         now = asyncio.get_running_loop().time
@@ -137,7 +147,11 @@ class GatewayClient:
             raise
         self._idle.append(connection)
         if response.status_code == 200:
-            with suppress(msgspec.DecodeError, UnicodeDecodeError):
+            with suppress(msgspec.DecodeError, ValueError, KeyError):
+                if result is RawItem:
+                    found = dict(response.headers)
+                    facts = [found[name.lower().encode()] for name in ("ETag", VERSION_HEADER, WRITTEN_HEADER)]
+                    return cast(T, RawItem(b"".join(chunks), *[int(fact.strip(b'W/"')) for fact in facts]))
                 return msgspec.json.decode(b"".join(chunks), type=result)
         raise self._error(response, b"".join(chunks))
 

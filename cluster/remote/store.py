@@ -31,10 +31,11 @@ from ..errors import Corrupt, Forbidden, InvalidRequest, OutcomeUnknown, TimeTie
 from ..keys import MAX_TIMESTAMP, encode_token, item_key, split_item_key, split_timeline, timestamp_floor
 from ..messages import APPEND, DELETE, ERASE, PUT, WIPE
 from ..rest import types
+from ..rest.errors import NoItem
 from ..rest.names import joined, split
 from ..topology import TablePolicy
 from .connection import Address
-from .gateway import CONNECT_S, GatewayClient
+from .gateway import CONNECT_S, GatewayClient, RawItem
 from .watch import RemoteWatch
 
 T = TypeVar("T")
@@ -154,6 +155,12 @@ class RemoteStore(AsyncStore):
     # ------------------------------------------------------------ writes
 
     async def write_one(self, request: WriteRequest) -> int:
+        if request.by_item:
+            path = _path_of_item(request.timeline, request.keys[0], unchanged_since=request.if_version)
+            method, value = ("PUT", request.values[0]) if request.kinds[0] == PUT else ("DELETE", None)
+            return (await self._call(method, path, types.Written, value, effect="write")).version
+        if len(request.kinds) > 1 and set(request.kinds) not in ({PUT}, {APPEND}, {DELETE}):
+            return await self._apply(request)
         if request.kinds[0] not in (WIPE, ERASE):
             (outcome,) = await self.write_all([request])
             if isinstance(outcome, TimeTierError):
@@ -164,6 +171,13 @@ class RemoteStore(AsyncStore):
             bounds = {"after": _after(span[0]), "before": _before(span[1]), "any_unit": "true"}  # table has warned
             path = _path_of(request.timeline, "/items", **bounds, keep_last=request.keep_last or UNSET)
         return (await self._call("DELETE", path, types.Written, effect="write", if_version=request.if_version)).version
+
+    async def _apply(self, request: WriteRequest) -> int:
+        body = types.BatchBody(list(map(_operation, request.kinds, request.keys, request.values)))
+        path = _path_of(request.timeline, "/batch", any_unit="true")
+        applied = await self._call("POST", path, types.Applied, body, effect="write", if_version=request.if_version)
+        request.appended = [item_key(int(one.timestamp), _id(one)) for one in applied.appended]
+        return applied.version
 
     async def write_all(self, requests: Sequence[WriteRequest]) -> list[int | TimeTierError]:
         """The requests are those of one call of a table, so they differ only in their timelines and items."""
@@ -184,6 +198,14 @@ class RemoteStore(AsyncStore):
 
     async def read_item(self, timeline: bytes, key: bytes) -> ItemResults:
         return await self.read_all_items(ReadQueries([timeline], [key]))
+
+    async def read_with_version(self, timeline: bytes, key: bytes) -> tuple[Item | None, int]:
+        try:
+            raw = await self._call("GET", _path_of_item(timeline, key), RawItem)
+        except NoItem as error:
+            return None, error.fields["version"]
+        timestamp, item_id = split_item_key(key)
+        return Item(timestamp, raw.value, item_id, raw.version, raw.written_us), raw.timeline_version
 
     async def read_all_items(self, queries: ReadQueries) -> ItemResults:
         """The results have no `versions`."""
@@ -278,6 +300,20 @@ def _body_of(requests: Sequence[WriteRequest]) -> object:
     return types.AppendBody(items, requests[0].keep_last or UNSET)
 
 
+def _operation(kind: int, key: bytes, value: bytes) -> types.Operation:
+    if kind == APPEND:
+        return types.AppendOperation(_before(key) if len(key) == _TIMESTAMP_BYTES else UNSET, value_base64=value)
+    if kind == ERASE:
+        low, high = span_of(key)
+        return types.DeleteRangeOperation(_after(low), _before(high))
+    if kind == WIPE:
+        return types.ClearOperation()
+    timestamp, item_id = split_item_key(key)
+    if kind == PUT:
+        return types.PutOperation(str(timestamp), id_base64=item_id, value_base64=value)
+    return types.DeleteOperation(str(timestamp), id_base64=item_id)
+
+
 def _outcome(request: WriteRequest, results: list[Any]) -> int | TimeTierError:
     """Return the outcome of a request from those of its items, and note the keys of appended ones."""
     first: int | TimeTierError | types.Appended = results[0]
@@ -299,6 +335,11 @@ def _path_of(timeline: bytes, rest: str, **query: object) -> str:
     """Return a path of one timeline. The owner goes into the query: proxies rewrite `%2F` and `..` in paths."""
     _, table, owner = split_timeline(timeline)
     return _path(table, f"/owners/-{rest}", owner=owner, **query)
+
+
+def _path_of_item(timeline: bytes, key: bytes, **query: object) -> str:
+    timestamp, item_id = split_item_key(key)
+    return _path_of(timeline, f"/items/{timestamp}", id=item_id, **query)
 
 
 def _owner(timeline: bytes) -> tuple[types.Text, types.Base64]:

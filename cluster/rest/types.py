@@ -20,6 +20,7 @@ Time = Annotated[
 Bound = Annotated[str, Meta(min_length=1, description="Exclusive: a time, or a `next`.", examples=["2024-05-01"])]
 Limit = Annotated[int, Meta(extra_json_schema={"minimum": 1, "maximum": 10_000})]
 KeepLast = Annotated[int, Meta(ge=1, description="Delete all but that many of the newest items.")]
+AnyUnit = Annotated[bool, Meta(description="Take bounds that look like another unit than the table's.")]
 MANY = Meta(extra_json_schema={"maxItems": 10_000})
 
 VERSION_HEADER, WRITTEN_HEADER = "Item-Version", "Item-Written-Us"  # of an item that is read as a raw body
@@ -44,6 +45,10 @@ class ItemQuery(OwnerQuery):
     id: bytes = b""
 
 
+class ItemWriteQuery(ItemQuery):
+    unchanged_since: Annotated[int, Meta(ge=0, description="Only if no later version wrote it.")] | UnsetType = UNSET
+
+
 class AppendQuery(OwnerQuery):
     timestamp: Time | UnsetType = UNSET
     keep_last: KeepLast | UnsetType = UNSET
@@ -61,8 +66,12 @@ class PageQuery(SpanQuery):
     oldest_first: bool = False
 
 
+class BatchQuery(OwnerQuery):
+    any_unit: AnyUnit = False
+
+
 class DeleteRangeQuery(SpanQuery):
-    any_unit: Annotated[bool, Meta(description="Take bounds that look like another unit than the table's.")] = False
+    any_unit: AnyUnit = False
     keep_last: KeepLast | UnsetType = UNSET
 
 
@@ -127,6 +136,48 @@ class AppendBody(Strict):
     keep_last: KeepLast | UnsetType = UNSET
 
 
+class PutOperation(Strict, tag_field="op", tag="put"):
+    """Has either `value` or `value_base64`."""
+
+    timestamp: Time
+    id: Text = UNSET
+    id_base64: Base64 = UNSET
+    value: Text = UNSET
+    value_base64: Base64 = UNSET
+
+
+class AppendOperation(Strict, tag_field="op", tag="append"):
+    """Has either `value` or `value_base64`."""
+
+    timestamp: Time | UnsetType = UNSET
+    value: Text = UNSET
+    value_base64: Base64 = UNSET
+
+
+class DeleteOperation(Strict, tag_field="op", tag="delete"):
+    timestamp: Time
+    id: Text = UNSET
+    id_base64: Base64 = UNSET
+
+
+class DeleteRangeOperation(Strict, tag_field="op", tag="delete_range"):
+    """Has `after`, `before` or both."""
+
+    after: Bound | UnsetType = UNSET
+    before: Bound | UnsetType = UNSET
+
+
+class ClearOperation(Strict, tag_field="op", tag="clear"):
+    pass
+
+
+Operation = PutOperation | AppendOperation | DeleteOperation | DeleteRangeOperation | ClearOperation
+
+
+class BatchBody(Strict):
+    operations: Annotated[list[Operation], MANY, Meta(min_length=1)]
+
+
 class KeysBody(Strict):
     keys: Annotated[list[Key], MANY]
 
@@ -171,6 +222,13 @@ class AppendedMany(Struct):
     items: list[Appended]
 
 
+class Applied(Struct):
+    """The timeline's version after a batch, and where its appended items are."""
+
+    version: int
+    appended: list[Appended]
+
+
 class Item(Struct, gc=False):
     """`version`: of the timeline when the item was written. `written_us`: when that was, in microseconds since 1970."""
 
@@ -186,6 +244,12 @@ class Item(Struct, gc=False):
 class FeedItem(Item, gc=False):
     owner: Text = UNSET
     owner_base64: Base64 = UNSET
+
+
+class Popped(Struct):
+    """The item that was deleted; null if there was none."""
+
+    item: Item | None
 
 
 class Page(Struct):

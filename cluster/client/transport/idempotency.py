@@ -52,7 +52,7 @@ class IdempotencyKey:
     def applied_to(self, requests: Sequence[WriteRequest]) -> list[WriteRequest]:
         """Give all requests of a call their ids, and return them."""
         keyed = list(requests)
-        writes = [(one.timeline, one.kinds, one.keys, one.values, one.if_version, one.keep_last) for one in keyed]
+        writes = [(r.timeline, r.kinds, r.keys, r.values, r.if_version, r.keep_last, r.by_item) for r in keyed]
         digest = int.from_bytes(sha256(_encode((self._scope, self._key, writes))).digest()[:_HASH_BYTES], "big")
         made_s, is_retry = time_of_key(self._key), self._attempt == ";retry"
         stamp = stamp_at(made_s or 0)

@@ -84,6 +84,7 @@ from .read_requests import (
 from .write_requests import (
     PlainPuts,
     WriteRequest,
+    by_item_in,
     bytes_in,
     keep_last_in,
     mutations_in,
@@ -279,6 +280,7 @@ class _WriteBatch(Batch[WriteRequest, int]):
             timeout_ms,
             keep_last_in(self.requests, indices),
             any(some and not some.isdisjoint(indices) for some in (self.unknown, self.logged)),
+            by_item_in(self.requests, indices),
         )
 
     def mark_unknown(self, indices: Sequence[int]) -> None:
@@ -357,6 +359,8 @@ class _WriteBatch(Batch[WriteRequest, int]):
                     f"{describe_timeline(request.timeline)}: the store no longer knows whether an earlier attempt "
                     "was applied: read before you retry"
                 )
+            elif request.by_item:  # the caller reads the item again
+                self.results[index] = version_conflict(request.timeline, version, request.if_version)
             elif version > self.seen[index]:
                 self.seen[index] = version  # no other node is needed: retry with the same one
                 self._reasons[index] = f"{node}: it had entries that this client had not seen yet"

@@ -32,6 +32,7 @@ class WriteRequest(msgspec.Struct, gc=False):
     got, once the request is applied; b"" for one that the store no longer knows. `keep_last`: see
     `messages.Write`; `is_unchanged`: a request with `keep_last` found nothing to delete. `new_until_s`,
     `may_be_retry`, `is_retry`: of a `request_id` that other clients may have sent, see `idempotency.py`.
+    `by_item`: see `messages.Write`.
     """
 
     timeline: bytes
@@ -47,6 +48,7 @@ class WriteRequest(msgspec.Struct, gc=False):
     new_until_s: float = math.inf
     may_be_retry: bool = False
     is_retry: bool = False
+    by_item: bool = False
 
     @property
     def size_bytes(self) -> int:
@@ -137,6 +139,12 @@ def keep_last_in(requests: Sequence[WriteRequest], indices: Sequence[int]) -> by
     """Return the column `keep_last` of the requests at these indices."""
     column = [] if type(requests) is PlainPuts else [requests[index].keep_last for index in indices]
     return pack_i64(column) if any(column) else b""
+
+
+def by_item_in(requests: Sequence[WriteRequest], indices: Sequence[int]) -> bytes:
+    """Return the column `by_item` of the requests at these indices."""
+    column = [] if type(requests) is PlainPuts else [requests[index].by_item for index in indices]
+    return bytes(column) if any(column) else b""
 
 
 class WriteShape(ListShape):

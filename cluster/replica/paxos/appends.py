@@ -2,7 +2,8 @@
 
 An append leaves it to the store where an item goes: after the items that the timeline has. The proposer decides that
 when it forms the entry, so concurrent appends get places of their own, in the order of their entries. From then on the
-entry has plain PUTs. An entry with appends has nothing else, but what they delete (`shortening.py`).
+entry has plain PUTs. An entry with appends has nothing else, but what they delete (`shortening.py`), or the rest of one
+mixed request. There an append goes after the items of the timeline and the puts before it; only a WIPE lowers that.
 
 **Time.** An item without a time of its own gets the proposer's clock, or the newest timestamp of the timeline if that
 is later, since clocks differ. Deleted items give no time, however many they are.
@@ -19,10 +20,10 @@ them. Where only request ids are left of it, their order gives the item's id, by
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence, Set
-from itertools import chain, islice
+from itertools import chain, compress, islice
 
 from ...keys import MAX_ID_BYTES, MAX_TIMESTAMP, MIN_TIMESTAMP, item_key, split_item_key, timestamp_floor
-from ...messages import PUT, Ballot
+from ...messages import PUT, WIPE, Ballot
 from ..state.core import Core
 from ..state.hidden_spans import DescendingScan
 from ..state.rows import VERSION_BYTES, decode_record, log_key, row_head_of, rows_prefix
@@ -46,6 +47,11 @@ def is_time(time: bytes) -> bool:
     if len(time) == UNIT_BYTES:
         return 1 <= int.from_bytes(time, "big") <= MOST_PER_SECOND
     return len(time) == TIMESTAMP_BYTES
+
+
+def appended_keys(waiter: Waiter, keys: list[bytes]) -> list[bytes]:
+    """Return those of the keys, one for each mutation of a request, that belong to its appends."""
+    return list(compress(keys, map(is_time, waiter.times or []))) if waiter.is_mixed else keys
 
 
 def append_id(entry: int, request: int = 0, item: int = 0) -> bytes:
@@ -90,8 +96,9 @@ class Appends:
         Raises StillSearching, as do `key_for` and `keys_for`.
         """
         entry = timeline.chosen + 1
-        columns, newest = self.keys_for(timeline, [waiter.times or [] for waiter in waiters])
-        timeline.newest = entry, ballot, newest
+        kinds = waiters[0].kinds if waiters[0].is_mixed else b""
+        columns, newest = self.keys_for(timeline, [waiter.times or [] for waiter in waiters], kinds)
+        timeline.newest = None if kinds else (entry, ballot, newest)  # a mixed request may delete that item
         for waiter, keys in zip(waiters, columns, strict=True):
             waiter.keys, waiter.placed = keys, (entry, ballot)
 
@@ -105,14 +112,15 @@ class Appends:
         return item_key(timestamp, own), (timestamp, own)
 
     def keys_for(
-        self, timeline: Timeline, requests: Sequence[Sequence[bytes]]
+        self, timeline: Timeline, requests: Sequence[Sequence[bytes]], kinds: bytes = b""
     ) -> tuple[list[list[bytes]], ItemPosition]:
         """Return keys for the items of requests that enter entry chosen+1, given the time of each item.
 
-        Return also the place of the timeline's newest item once this entry is chosen.
+        Return also the place of the timeline's newest item once this entry is chosen. `kinds`: of the only request, if
+        it is mixed; what is no time among its keys stays as it is.
         """
         entry, now_us = timeline.chosen + 1, self._core.wall_us()
-        times = [[_timestamp_of(time, now_us) for time in request] for request in requests]
+        times = [[_timestamp_of(t, now_us) if is_time(t) else MAX_TIMESTAMP for t in request] for request in requests]
         newest, last = self._newest(timeline, min(map(min, times)))
         given = {_timestamp_of(time, 0) for request in requests for time in request if len(time) == TIMESTAMP_BYTES}
         lasts = self._last_ids(timeline, {timestamp for timestamp in given if timestamp < newest})
@@ -121,6 +129,14 @@ class Appends:
         for place, (request, timestamps) in enumerate(zip(requests, times, strict=True)):
             keys = []
             for number, (time, timestamp) in enumerate(zip(request, timestamps, strict=True)):
+                if kinds and not is_time(time):
+                    keys.append(time)
+                    if kinds[number] == WIPE:
+                        newest, lasts = MIN_TIMESTAMP - 1, {MIN_TIMESTAMP - 1: b""}
+                    elif kinds[number] == PUT:
+                        timestamp, own = split_item_key(time)
+                        newest, lasts[timestamp] = max(newest, timestamp), max(lasts.get(timestamp, b""), own)
+                    continue
                 if timestamp < newest and len(time) == UNIT_BYTES:
                     timestamp = newest
                 own = append_id(entry, place, number)
@@ -201,7 +217,7 @@ class Appends:
             keys = self._keys_in_log(timeline, waiter, entry)
         for job, index in waiter.jobs:
             if job.appended is not None:
-                job.appended[index] = keys
+                job.appended[index] = appended_keys(waiter, keys)
 
     def _keys_in_log(self, timeline: Timeline, waiter: Waiter, entry: int) -> list[bytes]:
         """Return the keys that an entry has given to the items of a request; b"" for those that can't be found."""

@@ -8,7 +8,8 @@ from ..state.core import Core
 from ..state.timeline import CATCH_UP, Proposal, Timeline, Waiter
 from .acceptor import Acceptor
 from .answers import Answers
-from .appends import StillSearching
+from .appends import StillSearching, appended_keys
+from .item_counts import CountedPart, records_after
 from .shortening import Shortening
 
 MAX_IDS_PER_ENTRY = 256
@@ -28,7 +29,7 @@ class EntryValues:
         """Return the next entry's value, made of queued requests, to be proposed at `ballot`; or None.
 
         Ids, versions and conditions are checked here, at each proposal: since a request arrived, an entry of another
-        proposer may have applied the same request. An entry has either appends or other mutations.
+        proposer may have applied the same request. Appends share an entry with other appends only.
         """
         taken: list[Waiter] = []
         items = size = 0
@@ -38,7 +39,7 @@ class EntryValues:
                 continue  # only a majority can determine whether it conflicts
             if taken and (waiter.times is None) != (taken[0].times is None):
                 continue
-            alone = waiter.if_version >= 0
+            alone = waiter.if_version >= 0 or waiter.is_mixed
             if taken and (
                 alone
                 or len(taken) >= MAX_IDS_PER_ENTRY
@@ -89,6 +90,9 @@ class EntryValues:
                 waiter.asked_peers = True
                 self._catch_up_first(timeline, now)
                 return []
+            elif waiter.by_item and not self._move_condition(timeline, waiter):
+                # No CONFLICT, which is final: a replica with a longer log may still apply another attempt.
+                self.answers.drop(timeline, waiter, UNKNOWN if waiter.sent else STALE, timeline.chosen)
             elif 0 <= waiter.if_version < timeline.chosen or (waiter.if_version > timeline.chosen and waiter.confirmed):
                 self.answers.drop(timeline, waiter, CONFLICT, timeline.chosen)
             elif not waiter.keys:
@@ -99,6 +103,16 @@ class EntryValues:
                 eligible.append(waiter)
                 shortens = shortens or waiter.keep is not None
         return self.shortening.admit(timeline, eligible, now) if shortens else eligible
+
+    def _move_condition(self, timeline: Timeline, waiter: Waiter) -> bool:
+        """Move a condition on an item to the last entry, unless one has touched the item. False if that is unknown."""
+        if not 0 <= waiter.if_version < timeline.chosen:
+            return True
+        records = records_after(self.core.engine, timeline, waiter.if_version)
+        item = CountedPart(waiter.keys[0], waiter.keys[0] + b"\x00", waiter.if_version, 0)
+        if records is not None and not any(map(item.is_touched_by, records)):
+            waiter.if_version = timeline.chosen
+        return records is not None
 
     def _search_log(self, timeline: Timeline, waiter: Waiter) -> int | None:
         """Return the older entry that has applied a request without `seen`, if the log has one.
@@ -123,7 +137,7 @@ class EntryValues:
 
 def _has_no_room(timeline: Timeline, waiter: Waiter) -> bool:
     """Return whether a timeline would have too many deleted spans after a request."""
-    if len(timeline.erasures) < MAX_ERASURES:
+    if len(timeline.erasures) + 2 * (waiter.kinds.count(ERASE) - 1) < MAX_ERASURES or WIPE in waiter.kinds:
         return False
     spans = [key for kind, key in zip(waiter.kinds, waiter.keys, strict=True) if kind == ERASE]
     erasures = timeline.erasures
@@ -150,4 +164,8 @@ def _merge(waiters: list[Waiter]) -> tuple[bytes, list[bytes], list[bytes]]:
                 merged = {other: row for other, row in merged.items() if row[0] > DELETE or not span.covers(other)}
             merged.pop(key, None)
             merged[key] = (kind, value)
+    if first.is_mixed:
+        # An appended item that goes at once stays in the entry, as a deletion: a retry finds its key there.
+        for key in appended_keys(first, first.keys):
+            merged.setdefault(key, (DELETE, b""))
     return bytes(kind for kind, _ in merged.values()), list(merged), [value for _, value in merged.values()]

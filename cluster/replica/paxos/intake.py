@@ -15,7 +15,7 @@ from typing import cast
 
 import msgspec
 
-from ...erasures import is_span_key, span_of
+from ...erasures import MAX_BATCH_SPANS, is_span_key, span_of
 from ...errors import InvalidRequest
 from ...keys import MAX_ID_BYTES, MIN_ITEM_KEY_BYTES, bucket_of, has_right_bucket, is_system
 from ...messages import (
@@ -82,6 +82,7 @@ class _Columns(msgspec.Struct):
             sum(map(len, values)) + sum(map(len, keys)),
             self.deadline,
             [(job, index)],
+            by_item=bool(message.by_item and message.by_item[index]),
         )
 
     def rows(self, indices: list[int], kinds: bytes, keys: list[bytes]) -> _Rows:
@@ -115,6 +116,7 @@ class Intake:
             count == len(message.request_ids) == len(seen) == len(conditions) == len(counts)
             and sum(counts) == len(message.kinds) == len(message.keys) == len(message.values)
             and len(keep_last) in (0, count)
+            and len(message.by_item) in (0, count)
         ):
             core.reply(token, Written(bytes((INVALID,)) * count, pack_i64([0] * count)))
             return
@@ -146,8 +148,10 @@ class Intake:
         if refusal:
             self.proposer.answers.refuse(waiter, refusal)
             return
-        if waiter.kinds[0] == APPEND:
-            waiter.times, waiter.kinds = waiter.keys, bytes((PUT,)) * len(waiter.keys)
+        kinds = waiter.kinds
+        waiter.is_mixed = len(kinds) > 1 and (ERASE in kinds or 0 < kinds.count(APPEND) < len(kinds))
+        if APPEND in kinds:
+            waiter.times, waiter.kinds = waiter.keys, kinds.replace(bytes((APPEND,)), bytes((PUT,)))
         self.proposer.enqueue(self.core.timeline(key), waiter, now)
 
     def _propose_fast_path(self, columns: _Columns, job: WaitingMessage, now: float) -> Sequence[int]:
@@ -293,7 +297,7 @@ class Intake:
             if int.from_bytes(key[:4], "big") not in self.core.owned:
                 return MISPLACED
         system = is_system(key)
-        if APPEND in waiter.kinds and (system or set(waiter.kinds) != {APPEND} or not all(map(is_time, waiter.keys))):
+        if waiter.kinds.count(ERASE) > MAX_BATCH_SPANS or (waiter.by_item and waiter.kinds not in _ALONE):
             return INVALID
         for kind, item, value in zip(waiter.kinds, waiter.keys, waiter.values, strict=True):
             if kind == WIPE:
@@ -301,6 +305,8 @@ class Intake:
                     return INVALID
                 continue
             if kind == APPEND:
+                if system or not is_time(item):
+                    return INVALID
                 continue
             if kind == ERASE:
                 if value or system or not is_span_key(item):
@@ -317,7 +323,7 @@ class Intake:
 
 def _keep_of(waiter: Waiter, items: int) -> KeepLast | None:
     """Return what a valid request with `keep_last` keeps; None if its kind does not allow `keep_last`."""
-    if items > 0 and waiter.kinds[0] == APPEND:
+    if items > 0 and set(waiter.kinds) == {APPEND}:
         return KeepLast(b"", b"", items, appends=True)
     if items > 0 and waiter.kinds == bytes((ERASE,)):
         return KeepLast(*span_of(waiter.keys[0]), items, appends=False)

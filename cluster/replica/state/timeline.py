@@ -41,9 +41,10 @@ class Waiter(msgspec.Struct, gc=False, eq=False):
     * `asked_peers`: the peers were asked for entries that its sender has seen and this replica has not.
     * `prepared`: ballot of the last Prepare that was sent while it waited.
     * `confirmed`: since it arrived, a majority has reported that it has no entry after ours.
-    * `times`: of appended items, as in the request; None if it appends nothing. `placed`: entry and ballot for which
-      `keys` were last chosen (`appends.py`).
-    * `keep`, `is_retry`: see `messages.Write`.
+    * `times`: the keys as in the request, with the times of appended items; None if it appends nothing. `placed`: entry
+      and ballot for which `keys` were last chosen (`appends.py`).
+    * `keep`, `is_retry`, `by_item`: see `messages.Write`. `is_mixed`: it has an append or a span beside other kinds, or
+      several spans; it gets an entry of its own.
     """
 
     request_id: bytes
@@ -63,6 +64,8 @@ class Waiter(msgspec.Struct, gc=False, eq=False):
     placed: tuple[int, Ballot] = (0, NO_BALLOT)
     keep: KeepLast | None = None
     is_retry: bool = False
+    by_item: bool = False
+    is_mixed: bool = False
 
 
 @dataclass(slots=True)

@@ -192,7 +192,8 @@ def test_parameters_in_the_wrong_place_delete_nothing(gateway: ServedGateway, ow
         *[("If-Match", text, 200) for text in ('"1"', "1", 'W/"1"')],
         ("If-Match", '"0"', 412),
         *[("If-Match", text, 400) for text in ("*", "", '"1", "2"', '"-1"', '"1', f'"{2**63}"')],
-        ("If-None-Match", "*", 400),
+        ("If-None-Match", "*", 200),
+        ("If-None-Match", '"1"', 400),
     ],
 )
 def test_conditions(gateway: ServedGateway, owner: str, header: str, text: str, status: int) -> None:

@@ -42,6 +42,10 @@ def batch(field: str, **fields: str) -> dict[str, Any]:
     return {field: [{"owner": owner, **fields} for owner in ("OWN", OWNER)]}
 
 
+def operations(*more: dict[str, str]) -> dict[str, Any]:
+    return {"operations": [{"op": "put", "timestamp": AT, "value": "new"}, {"op": "append", "value": "new"}, *more]}
+
+
 T, O = "/tables/{table}", "/tables/{table}/owners/{owner}"  # noqa: E741
 CALLS = [
     Call("GET", "/openapi.json", "", "nothing"),
@@ -58,6 +62,11 @@ CALLS = [
     Call("GET", O + "/items/{timestamp}", "read", "owner"),
     Call("PUT", O + "/items/{timestamp}", "write", "owner", "", b"new"),
     Call("DELETE", O + "/items/{timestamp}", "delete", "owner"),
+    Call("POST", O + "/items/{timestamp}/pop", "read delete", "owner"),
+    Call("POST", O + "/batch", "write", "owner", "", operations()),
+    Call("POST", O + "/batch", "write delete", "owner", "", operations({"op": "delete", "timestamp": AT})),
+    Call("POST", O + "/batch", "write delete", "owner", "", operations({"op": "delete_range", "after": AT})),
+    Call("POST", O + "/batch", "write delete", "owner", "", operations({"op": "clear"})),
     Call("POST", T + "/put", "write", "owner", "", batch("items", timestamp=AT, value="new")),
     Call("POST", T + "/append", "write", "owner", "", batch("items", value="new")),
     Call("POST", T + "/append", "write delete", "owner", "", {**batch("items", value="new"), "keep_last": 1}),

@@ -190,7 +190,7 @@ def test_conditional_appends_are_applied_at_their_version_only() -> None:
 @pytest.mark.parametrize(
     ("kinds", "keys", "timeline"),
     [
-        ((APPEND, PUT), [MICROSECONDS, item_key(1)], ALICE),
+        ((APPEND, PUT), [MICROSECONDS, MICROSECONDS], ALICE),
         ((APPEND,), [b""], ALICE),
         ((APPEND,), [bytes(4)], ALICE),
         ((APPEND,), [b"\xff" * 4], ALICE),

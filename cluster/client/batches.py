@@ -1,0 +1,128 @@
+"""`Batch`: writes of several kinds to one timeline, which become one request and one entry of its log (*pure*)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Literal, NamedTuple, Self
+
+from ..erasures import MAX_BATCH_SPANS, span_key
+from ..errors import InvalidRequest, Rejected, TooLarge
+from ..keys import MAX_BATCH_BYTES, MAX_BATCH_ITEMS, check_value
+from ..messages import APPEND, DELETE, ERASE, PUT, WIPE
+from .arguments import append_time, checked_key
+from .bounds import Bound, after_key, before_key, lies_outside
+from .times import Time
+from .transport.write_requests import WriteRequest
+from .types import Appended
+
+
+class Operation(NamedTuple):
+    """One call of a `Batch`, with its arguments as they were given."""
+
+    kind: Literal["put", "append", "delete", "delete_range", "clear"]
+    timestamp: Time | None = None
+    value: bytes = b""
+    id: bytes | str = b""
+    after: Bound | None = None
+    before: Bound | None = None
+
+
+class Applied(NamedTuple):
+    """The timeline's `version` after a batch, and the position of each item that it has `appended`, in their order."""
+
+    version: int
+    appended: list[Appended]
+
+
+class Batch:
+    """Writes for `Table.apply`, which checks them. Each method adds one, and returns the batch.
+
+    A batch belongs to no table or owner, and can be applied many times.
+
+    >>> len(Batch().delete_range(before="2024-05-01").put(0, b"summary").append(b"hello"))
+    3
+    """
+
+    def __init__(self, operations: Iterable[Operation] = ()) -> None:
+        self.operations = list(operations)
+
+    def __len__(self) -> int:
+        return len(self.operations)
+
+    def put(self, timestamp: Time, value: bytes, *, id: bytes | str = b"") -> Self:
+        """Write one item, as `Table.put` does."""
+        return self._add(Operation("put", timestamp, value, id))
+
+    def append(self, value: bytes, *, timestamp: Time | None = None) -> Self:
+        """Write one item as `Table.append` does: after those that the batch has written so far, too.
+
+        It also goes after items that the batch deletes, unless by `clear`.
+        """
+        return self._add(Operation("append", timestamp, value))
+
+    def delete(self, timestamp: Time, *, id: bytes | str = b"") -> Self:
+        """Delete one item, if it exists."""
+        return self._add(Operation("delete", timestamp, id=id))
+
+    def delete_range(self, *, after: Bound | None = None, before: Bound | None = None) -> Self:
+        """Delete all items of a span, as `Table.delete_range` does."""
+        return self._add(Operation("delete_range", after=after, before=before))
+
+    def clear(self) -> Self:
+        """Delete all items."""
+        return self._add(Operation("clear"))
+
+    def _add(self, operation: Operation) -> Self:
+        self.operations.append(operation)
+        return self
+
+
+def batch_request(timeline: bytes, batch: Batch, if_version: int, per_second: int) -> WriteRequest:
+    """Create the request of a batch; it has no keys if there is nothing to write. Raises InvalidRequest or TooLarge."""
+    if not isinstance(batch, Batch):
+        raise InvalidRequest(f"batch is a {type(batch).__name__}: pass a timetier.Batch")
+    if len(batch) > MAX_BATCH_ITEMS:
+        raise TooLarge(f"the batch has more than {MAX_BATCH_ITEMS} operations: split it", limit=MAX_BATCH_ITEMS)
+    kinds, keys, values, size = bytearray(), [], [], 0
+    for position, operation in enumerate(batch.operations):
+        try:
+            mutation = _mutation(operation, per_second)
+        except Rejected as error:
+            raise type(error)(f"operation {position}: {error.message}", **error.fields) from None
+        if mutation is not None:
+            kind, key, value = mutation
+            kinds.append(kind)
+            keys.append(key)
+            values.append(value)
+            size += len(key) + len(value)
+            if size > MAX_BATCH_BYTES:
+                raise TooLarge(f"the batch has more than {MAX_BATCH_BYTES} bytes: split it", limit=MAX_BATCH_BYTES)
+    if kinds.count(ERASE) > MAX_BATCH_SPANS:
+        raise TooLarge(f"the batch deletes more than {MAX_BATCH_SPANS} spans: split it", limit=MAX_BATCH_SPANS)
+    return WriteRequest(timeline, bytes(kinds), keys, values, if_version)
+
+
+def _mutation(operation: Operation, per_second: int) -> tuple[int, bytes, bytes] | None:
+    """Return kind, key and value; None for a span in which no item can be."""
+    kind, timestamp, value, item_id, after, before = operation
+    if kind == "clear":
+        return WIPE, b"", b""
+    if kind == "append":
+        return APPEND, append_time(timestamp, per_second), check_value(value)
+    if kind == "delete_range":
+        low, high = after_key(after, per_second), before_key(before, per_second)
+        if after is None and before is None:
+            raise InvalidRequest("pass after or before; clear deletes a whole timeline")
+        if high and low >= high:
+            raise InvalidRequest(f"after={after!r} and before={before!r}: there is nothing between them")
+        if not (low or high):  # dates beyond the table's range, which no request over HTTP can name
+            return WIPE, b"", b""
+        return None if lies_outside(low, high) else (ERASE, span_key(low, high), b"")
+    key = checked_key(timestamp, item_id, per_second)  # type: ignore[arg-type]  # it refuses None
+    return {"put": PUT, "delete": DELETE}[kind], key, check_value(value)
+
+
+def appends_of(request: WriteRequest) -> WriteRequest:
+    """Return the appends of an applied batch as a request of their own, without values."""
+    times = [key for kind, key in zip(request.kinds, request.keys, strict=True) if kind == APPEND]
+    return WriteRequest(request.timeline, bytes((APPEND,)) * len(times), times, [], appended=request.appended)
