@@ -44,6 +44,11 @@ _CLEAR_LINE = "\r\x1b[K"
     help="Columns, separated by commas, that distinguish events of one owner at the same time.",
 )
 @click.option(
+    "--value",
+    metavar="COLUMN",
+    help="Column that holds the value: text and bytes as they are, anything else as JSON.  [default: all others]",
+)
+@click.option(
     "--format", "file_format", help="parquet, arrow, csv, tsv, jsonl or whatsapp.  [default: from the file name]"
 )
 @click.option("--encoding", help="Encoding of text files, such as cp1252.  [default: detected]")
@@ -72,6 +77,7 @@ def load(
     owner: str,
     time: str,
     id_columns: tuple[str, ...],
+    value: str | None,
     file_format: str | None,
     encoding: str | None,
     separator: str | None,
@@ -88,7 +94,7 @@ def load(
     """Load Parquet, Arrow, CSV or JSON files into a table.
 
     Each row becomes an item: --owner, --time and --id name the columns of its key, and all other columns become its
-    value, as JSON.
+    value, as JSON. With --value one column does, which takes back the files of `timetier export` byte for byte.
 
     FILE is a file, a folder, a pattern, an address such as s3://bucket/events, or - for standard input. Several files
     are loaded as one. A nested field is named with dots: --owner actor.login.
@@ -110,7 +116,7 @@ def load(
         report = load_file(
             target,
             places,
-            Columns(owner, time, tuple(name for name in id_columns if name)),
+            Columns(owner, time, tuple(name for name in id_columns if name), value),
             files=FileOptions(file_format, encoding, _SEPARATORS.get(separator or "", separator), records),
             times=TimeOptions(time_unit, time_format, time_zone),
             rejects=rejects,

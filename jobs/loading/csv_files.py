@@ -82,6 +82,7 @@ def find_layout(lines: list[str], usual: str, given: str | None, wanted: Sequenc
         given = _NAMED_SEPARATORS.get(given, given)
         if len(given) != 1 or given in '"\r\n':
             raise InvalidRequest(f"--separator {given!r}: pass one character, or 'tab'")
+    csv.field_size_limit(max(csv.field_size_limit(), MAX_RECORD_CHARS))  # also for `read_csv`
     first = 0
     if lines and (hint := _SEPARATOR_LINE.fullmatch(lines[0])):
         given, first = given or hint[1], 1
@@ -100,7 +101,8 @@ def find_layout(lines: list[str], usual: str, given: str | None, wanted: Sequenc
         layout.notes.append(f"{layout.above} lines above the header were left out")
     _choose_columns(layout, names, [fields for _, fields in records[at + 1 :]], wanted, file)
     layout.quoted = separator != "\t" or _has_quoted_fields(lines[layout.above :], layout.width)
-    layout.escaped = layout.quoted and _has_escaped_quotes(lines[layout.above :], layout)
+    is_export = "value_base64" in names  # lines within its values may look like records with escaped quotes
+    layout.escaped = layout.quoted and not is_export and _has_escaped_quotes(lines[layout.above :], layout)
     layout.spaced = names != records[at][1]
     if not layout.quoted:
         layout.notes.append("quotes were read as text, as they don't enclose whole fields")
@@ -247,7 +249,6 @@ def read_csv(
     is rejected and reading continues with the next line, so that an unclosed quote does not swallow the rest; in a file
     separated by tabs such a quote is text. Blank lines are skipped.
     """
-    csv.field_size_limit(max(csv.field_size_limit(), MAX_RECORD_CHARS))
     quoting: Literal[0, 3] = csv.QUOTE_MINIMAL if layout.quoted else csv.QUOTE_NONE
     by_tabs = layout.separator == "\t"
     records: list[list[str]] = []

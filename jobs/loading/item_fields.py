@@ -3,11 +3,13 @@
 Owners and ids: text, bytes or integers become bytes. Databases and pandas write integers as decimals and floats; these
 get the same digits. A float above 2^53 may have lost digits, so it is rejected.
 
-Values are compact JSON objects in UTF-8. NaN becomes null; a row with an infinity is rejected.
+Values are compact JSON objects in UTF-8. NaN becomes null; a row with an infinity is rejected. With `--value` they are
+one cell instead: text and bytes as they are, anything else as JSON.
 """
 
 from __future__ import annotations
 
+import base64
 import math
 from collections.abc import Callable, Sequence
 from decimal import Decimal
@@ -30,6 +32,7 @@ from .arrow_cells import Unreadable, cells_of, decoded
 # some digits, so it is rejected.
 
 ID_SEPARATOR = b"\x1f"
+BASE64_SUFFIX = "_base64"  # of the column beside owner, id or value that has the bytes which text can't hold
 _EXACT_FLOATS = 2**53
 
 _BYTES_KINDS: list[Callable[[pa.DataType], bool]] = [
@@ -148,14 +151,54 @@ def _parts(array: pa.Array, name: str) -> tuple[pa.Array, npt.NDArray[np.bool_]]
 def value_of(record: dict[str, Any]) -> bytes:
     """Return the value of a row. Raises Unfit."""
     for name, cell in record.items():
-        if isinstance(cell, Unreadable):
-            raise InvalidRow("a column can't be read", f"{name}: {cell}")
-        if _has_infinity(cell):
-            raise InvalidRow("a number is infinite: JSON has no infinity", name)
+        _check_cell(cell, name)
+    return _limited(_json(record))
+
+
+def cell_value_of(cell: object, name: str) -> bytes:
+    """Return the value that one cell gives. Raises InvalidRow."""
+    if cell is None:
+        raise InvalidRow("value is missing")
+    if isinstance(cell, str | bytes):
+        return _limited(cell.encode() if isinstance(cell, str) else cell)
+    _check_cell(cell, name)
+    return _limited(_json(cell))
+
+
+def cell_values_of(array: pa.Array, name: str) -> tuple[list[bytes], npt.NDArray[np.bool_]]:
+    """Return the values that a column gives, and which of them are invalid."""
+    values, bad = [b""] * len(array), np.zeros(len(array), dtype=bool)
+    for at, cell in enumerate(cells_of(decoded(array))):
+        try:
+            values[at] = cell_value_of(cell, name)
+        except InvalidRow:
+            bad[at] = True
+    return values, bad
+
+
+def from_base64(cell: object, name: str) -> bytes:
+    """Decode a cell; an apostrophe in front only keeps a spreadsheet from computing it. Raises InvalidRow."""
     try:
-        value = _encode(record)
+        return base64.b64decode(str(cell).removeprefix("'"), validate=True)
+    except ValueError:
+        raise InvalidRow("a column is not valid base64", name) from None
+
+
+def _check_cell(cell: object, name: str) -> None:
+    if isinstance(cell, Unreadable):
+        raise InvalidRow("a column can't be read", f"{name}: {cell}")
+    if _has_infinity(cell):
+        raise InvalidRow("a number is infinite: JSON has no infinity", name)
+
+
+def _json(cell: object) -> bytes:
+    try:
+        return _encode(cell)
     except (ValueError, TypeError, OverflowError, RecursionError) as error:
         raise InvalidRow("can't be written as JSON", str(error)) from None
+
+
+def _limited(value: bytes) -> bytes:
     if len(value) > MAX_VALUE_BYTES:
         raise InvalidRow(f"value is longer than {MAX_VALUE_BYTES} bytes", f"{len(value)} bytes")
     return value

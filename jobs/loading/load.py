@@ -290,7 +290,7 @@ def _write(table: LoadTable, first_pass: _FirstPass, batch_items: int, rejects: 
                 batch = outcome.batch
                 place = first_pass.files.place(int(batch.rows[at]))
                 rejects.file = {name: text for name, text in place.items() if name == "file"}
-                record = {**shown_item(batch, at), "value": batch.values[at].decode()}
+                record = {**shown_item(batch, at), "value": batch.values[at].decode(errors="backslashreplace")}
                 rejects.add(place["row"], f"rejected by the store ({type(error).__name__})", record, str(error))
         done = report.rows - first_pass.keys + report.expired + report.loaded + report.unchanged
         first_pass.progress(done, report.rows)
@@ -315,5 +315,7 @@ def _without_expired(batches: Iterator[ItemBatch], report: LoadReport) -> Iterat
             batch = selected(batch, kept)
         if report.dry_run:
             shown = range(min(len(batch), MAX_SAMPLE - len(report.sample)))
-            report.sample += [{**shown_item(batch, at), "value": batch.values[at].decode()} for at in shown]
+            report.sample += [
+                {**shown_item(batch, at), "value": batch.values[at].decode(errors="backslashreplace")} for at in shown
+            ]
         yield batch

@@ -140,9 +140,13 @@ class Conflicts:
 
 def _differences(before: bytes, after: bytes) -> list[str]:
     """Return the names of the fields in which two values differ, at most `MAX_FIELDS`."""
-    old, new = msgspec.json.decode(before), msgspec.json.decode(after)
+    try:
+        old, new = (msgspec.json.decode(value, type=dict[str, Any]) for value in (before, after))
+    except (msgspec.MsgspecError, ValueError, RecursionError):  # of --value
+        return ["value"]
     missing = object()
-    return [name for name in {**old, **new} if old.get(name, missing) != new.get(name, missing)][:MAX_FIELDS]
+    names = [name for name in {**old, **new} if old.get(name, missing) != new.get(name, missing)]
+    return names[:MAX_FIELDS] or ["value"]
 
 
 class Notes:

@@ -4,7 +4,8 @@
 - **time**: a number, an Arrow timestamp or date, or unambiguous text (`times.py`).
 - **id**: the given columns, joined with the byte 0x1F (unit separator); a missing value is empty.
 - **value**: all other columns as one compact JSON object in UTF-8, in the order of the schema (JSON lines: of the
-  line). Timestamps become text, bytes base64 (`item_fields.py`).
+  line). Timestamps become text, bytes base64 (`item_fields.py`). Or one column, as it is: then owner, id and value come
+  from a column `NAME_base64` in the rows that have one, as `timetier export` writes them.
 
 Owner, time and id may name a field of a nested column by dots (`actor.login`); an exact column name wins. The nested
 column stays in the value as a whole.
@@ -23,8 +24,20 @@ import numpy.typing as npt
 import pyarrow as pa
 
 from ...cluster.errors import InvalidRequest
-from .arrow_cells import cell_of, field_names, field_of
-from .item_fields import InvalidRow, id_of, ids_of, owner_of, owners_of, value_of, values_of
+from .arrow_cells import cell_of, cells_of, field_names, field_of
+from .item_fields import (
+    BASE64_SUFFIX,
+    InvalidRow,
+    cell_value_of,
+    cell_values_of,
+    from_base64,
+    id_of,
+    ids_of,
+    owner_of,
+    owners_of,
+    value_of,
+    values_of,
+)
 from .options import TimeOptions
 from .rejects import Rejects
 from .sources import ColumnChunk, RecordChunk, Source
@@ -33,21 +46,23 @@ from .times import TimeReader
 
 @dataclass(frozen=True)
 class Columns:
-    """Names of the columns that form an item. `id`: may be empty, for empty ids."""
+    """Names of the columns that form an item. `id`: may be empty, for empty ids. `value`: None for all others."""
 
     owner: str
     time: str
     id: tuple[str, ...] = ()
+    value: str | None = None
 
     @property
     def used(self) -> list[str]:
         """All names in order, without duplicates."""
-        return list(dict.fromkeys((self.owner, self.time, *self.id)))
+        return list(dict.fromkeys(name for _, name in self.by_option))
 
     @property
     def by_option(self) -> list[tuple[str, str]]:
-        """Each name with the option that gives it: owner, time, then those of the id."""
-        return [("owner", self.owner), ("time", self.time), *(("id", name) for name in self.id)]
+        """Each name with the option that gives it: owner, time, those of the id, and the value."""
+        value = [] if self.value is None else [("value", self.value)]
+        return [("owner", self.owner), ("time", self.time), *(("id", name) for name in self.id), *value]
 
 
 @dataclass(frozen=True)
@@ -81,7 +96,9 @@ def read_rows(
                 raise _no_column(option, name, source.names)
     column_check = _ColumnCheck(columns, times)
     for chunk in source.chunks:
-        if isinstance(chunk, ColumnChunk):
+        if isinstance(chunk, ColumnChunk) and _has_base64(chunk.batch, columns):
+            batch = _from_records(_as_records(chunk), columns, times, rejects)
+        elif isinstance(chunk, ColumnChunk):
             batch = _from_columns(chunk, columns, times, rejects)
         else:
             column_check.add(chunk.records)
@@ -98,7 +115,7 @@ def _no_column(option: str, name: str, names: Iterable[str]) -> InvalidRequest:
 class _ColumnCheck:
     """Checks the names of columns in a file in which each row has its own names.
 
-    Owner and time must be in the first chunk, as all of its rows would be rejected otherwise. A column of the id may
+    Owner and time must be in the first chunk, as all of its rows would be rejected otherwise. The other columns may
     come later. Names in `times.known` have been looked for already.
     """
 
@@ -109,7 +126,7 @@ class _ColumnCheck:
 
     def add(self, records: Sequence[dict[str, Any]]) -> None:
         """Record the names in a chunk."""
-        missing = [name for name in self._columns.id if name not in self._known]
+        missing = [name for _, name in self._columns.by_option[2:] if name not in self._known]
         if self._names and not missing:
             return
         first = not self._names
@@ -121,10 +138,10 @@ class _ColumnCheck:
                 raise _no_column(option, name, self._names)
 
     def check(self) -> None:
-        """Raise InvalidRequest if a column of the id occurred in no chunk."""
-        for name in self._columns.id if self._names else ():
+        """Raise InvalidRequest if a column of the id, or that of the value, occurred in no chunk."""
+        for option, name in self._columns.by_option[2:] if self._names else ():
             if name not in self._known:
-                raise _no_column("id", name, self._names)
+                raise _no_column(option, name, self._names)
 
 
 def _is_in(records: Sequence[dict[str, Any]], name: str) -> bool:
@@ -146,17 +163,39 @@ def _pick(record: dict[str, Any], name: str, default: object = None) -> Any:
     return value
 
 
+def _pick_exact(record: dict[str, Any], name: str) -> Any:
+    """Return a field as `_pick` does, or the bytes of `NAME_base64` if the record has some. Raises InvalidRow."""
+    encoded = record.get(name + BASE64_SUFFIX)
+    return from_base64(encoded, name + BASE64_SUFFIX) if encoded else _pick(record, name)
+
+
+def _has_base64(batch: pa.RecordBatch, columns: Columns) -> bool:
+    return columns.value is not None and any(name + BASE64_SUFFIX in batch.schema.names for name in columns.used)
+
+
+def _as_records(chunk: ColumnChunk) -> RecordChunk:
+    names, rows = chunk.batch.schema.names, zip(*map(cells_of, chunk.batch.columns), strict=True)
+    return RecordChunk([dict(zip(names, row, strict=True)) for row in rows], chunk.rows.tolist())
+
+
+def _value(record: dict[str, Any], columns: Columns, used: frozenset[str]) -> bytes:
+    if columns.value is not None:
+        return cell_value_of(_pick_exact(record, columns.value), columns.value)
+    return value_of({name: cell for name, cell in record.items() if name not in used})
+
+
 def _from_records(chunk: RecordChunk, columns: Columns, times: TimeReader, rejects: Rejects) -> ItemBatch:
     timestamps, problems = times.of_cells([_pick(record, columns.time) for record in chunk.records], columns.time)
     owners, ids, values, kept = [], [], [], []
     used = frozenset(columns.used)
+    pick = _pick if columns.value is None else _pick_exact
     for at, record in enumerate(chunk.records):
         try:
-            owner = owner_of(_pick(record, columns.owner))
+            owner = owner_of(pick(record, columns.owner))
             if at in problems:
                 raise InvalidRow(*problems[at])
-            item_id = id_of([_pick(record, name) for name in columns.id])
-            value = value_of({name: cell for name, cell in record.items() if name not in used})
+            item_id = id_of([pick(record, name) for name in columns.id])
+            value = _value(record, columns, used)
         except InvalidRow as invalid:
             rejects.add(chunk.rows[at], invalid.args[0], record, *invalid.args[1:])
             continue
@@ -171,18 +210,20 @@ def _from_records(chunk: RecordChunk, columns: Columns, times: TimeReader, rejec
 def _from_columns(chunk: ColumnChunk, columns: Columns, times: TimeReader, rejects: Rejects) -> ItemBatch:
     batch = chunk.batch
     fields = {name: _field(batch, option, name) for option, name in columns.by_option}
-    value_names = [name for name in batch.schema.names if name not in fields]
     owners, suspect = owners_of(fields[columns.owner], columns.owner)
     timestamps, problems = times.of_array(fields[columns.time], columns.time)
     suspect[list(problems)] = True
     ids, bad_ids = ids_of([fields[name] for name in columns.id], columns.id, batch.num_rows)
-    values, bad_values = values_of(batch, value_names)
+    if columns.value is None:
+        values, bad_values = values_of(batch, [name for name in batch.schema.names if name not in fields])
+    else:
+        values, bad_values = cell_values_of(fields[columns.value], columns.value)
     suspect |= bad_ids | bad_values
     if not suspect.any():
         return ItemBatch(owners, timestamps.tolist(), ids, values, chunk.rows)
     for at in np.flatnonzero(suspect).tolist():
         record = {name: cell_of(batch.column(name), at) for name in batch.schema.names}
-        reason, *detail = _reason(record, columns, value_names, problems.get(at))
+        reason, *detail = _reason(record, columns, problems.get(at))
         rejects.add(int(chunk.rows[at]), reason, record, *detail)
     keep = np.flatnonzero(~suspect).tolist()
     return ItemBatch(
@@ -201,16 +242,14 @@ def _field(batch: pa.RecordBatch, option: str, name: str) -> pa.Array:
     return array
 
 
-def _reason(
-    record: dict[str, Any], columns: Columns, value_names: Sequence[str], time_problem: tuple[str, ...] | None
-) -> tuple[str, ...]:
+def _reason(record: dict[str, Any], columns: Columns, time_problem: tuple[str, ...] | None) -> tuple[str, ...]:
     """Return why a row can't be loaded, and its details, by the rules for single rows."""
     try:
         owner_of(_pick(record, columns.owner))
         if time_problem is not None:
             return time_problem
         id_of([_pick(record, name) for name in columns.id])
-        value_of({name: record[name] for name in value_names})
+        _value(record, columns, frozenset(columns.used))
     except InvalidRow as invalid:
         return invalid.args
     return ("can't be converted",)
