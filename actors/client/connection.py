@@ -37,7 +37,7 @@ from .pickled_tables import reduce_table
 from .ray_carrier import RayCarrier
 
 if TYPE_CHECKING:
-    from ...cluster.datasets.table_data import LiveData
+    from ...cluster.datasets.table_data import LiveData, WholeTable
 
 
 _SLACK_S = 5.0  # added to the time that the Router itself may wait
@@ -213,12 +213,12 @@ class ClusterStore(AsyncStore):
         """Report the progress of a sink run to the Router: `run` (id), `state` and figures. Raises Unavailable."""
         await self._stub.call("report_run", report)
 
-    async def ray_dataset(self, data: LiveData, parallelism: int) -> Any:
+    async def ray_dataset(self, data: LiveData | WholeTable, parallelism: int) -> Any:
         """Return a `ray.data.Dataset` of live rows, whose tasks connect to this cluster."""
         if inherits_ray():
             raise InvalidRequest(
-                "cold_ray_dataset() can't use Ray in this process, because it was forked from one that uses Ray: start "
-                "it by `spawn`, or use cold_dataset()"
+                "a Ray dataset can't use Ray in this process, because it was forked from one that uses Ray: start "
+                "it by `spawn`, or use dataset() or cold_dataset()"
             )
         from .ray_dataset import ray_dataset  # few programs need it, and Arrow's datasets take long to import
 

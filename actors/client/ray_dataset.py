@@ -1,4 +1,4 @@
-"""Cold data as a `ray.data.Dataset`: each read task gets the names of its blocks, and reads them itself.
+"""A table or its cold data as a `ray.data.Dataset`: each read task gets buckets or blocks, and reads them itself.
 
 A task may run anywhere in the Ray cluster. It connects to the TimeTier cluster, once per process, and reads blocks
 directly from their object store, or from disk if its machine has a copy, else from the cold nodes.
@@ -16,7 +16,9 @@ import pyarrow as pa
 from ...cluster.client.sync_store import Store
 from ...cluster.client.table import access_to
 from ...cluster.datasets.dataset import fragment_file
-from ...cluster.datasets.table_data import LiveData, source_of
+from ...cluster.datasets.table_data import LiveData, WholeTable, source_of
+from ...cluster.datasets.table_dataset import TableDataset
+from ...cluster.datasets.whole_table import TableScan
 from ...cluster.errors import ConfigError, InvalidRequest
 
 StoreFactory = Callable[[], Store]
@@ -25,7 +27,7 @@ StoreFactory = Callable[[], Store]
 _DECODED = 4  # approximate ratio of decoded to encoded size, from which Ray plans its memory
 
 
-def ray_dataset(data: LiveData, place: StoreFactory, parallelism: int) -> Any:
+def ray_dataset(data: LiveData | WholeTable, place: StoreFactory, parallelism: int) -> Any:
     """Return a dataset of live rows, read by `parallelism` tasks (-1: Ray chooses the number).
 
     `place`: of the cluster that has the blocks. Raises InvalidRequest, and ConfigError if Ray Data is not installed.
@@ -35,8 +37,49 @@ def ray_dataset(data: LiveData, place: StoreFactory, parallelism: int) -> Any:
     try:
         import ray.data
     except ImportError as error:
-        raise ConfigError(f"cold_ray_dataset() needs Ray Data ({error}): pip install 'ray[data]'") from None
-    return ray.data.read_datasource(_datasource(data, place), override_num_blocks=max(parallelism, 0) or None)
+        raise ConfigError(f"a Ray dataset needs Ray Data ({error}): pip install 'ray[data]'") from None
+    tasks = max(parallelism, 0) or None
+    if isinstance(data, LiveData):
+        return ray.data.read_datasource(_datasource(data, place), override_num_blocks=tasks)
+    # Ray skips as many outputs of a repeated task as it has delivered. Of a table in use they would have other rows.
+    once = {"max_retries": 0}
+    return ray.data.read_datasource(_table_source(data, place), override_num_blocks=tasks, ray_remote_args=once)
+
+
+def _table_source(data: WholeTable, place: StoreFactory) -> Any:
+    from ray.data import Datasource, ReadTask
+    from ray.data.block import BlockMetadata
+
+    class TableData(Datasource):
+        """The items of a table. Each task reads a range of buckets."""
+
+        def get_name(self) -> str:
+            return f"TimeTier {data.table}"
+
+        def estimate_inmemory_data_size(self) -> None:
+            return None
+
+        def supports_predicate_pushdown(self) -> bool:
+            return True
+
+        def get_read_tasks(self, parallelism: int, *_: Any, **__: Any) -> list[Any]:
+            predicate = getattr(self, "_predicate_expr", None)  # older versions of Ray pass none
+            condition = None if predicate is None else predicate.to_pyarrow()
+            count = max(1, min(parallelism, data.buckets))
+            parts = [range(at * data.buckets // count, (at + 1) * data.buckets // count) for at in range(count)]
+            unknown = BlockMetadata(num_rows=None, size_bytes=None, exec_stats=None, input_files=None)
+            read = partial(_read_buckets, data, place, condition)
+            return [ReadTask(partial(read, part), unknown, schema=data.shape.schema) for part in parts]
+
+    return TableData()  # type: ignore[no-untyped-call]
+
+
+def _read_buckets(data: WholeTable, place: StoreFactory, condition: Any, buckets: range) -> Iterator[pa.Table]:
+    yield data.shape.schema.empty_table()  # Ray learns the columns from blocks
+    store = place()
+    scan = TableScan(access_to(store.table(data.table).asynchronous), store.run, data.shape)
+    for batch in TableDataset(scan, condition, buckets).to_batches():
+        yield pa.Table.from_batches([batch])
 
 
 def _datasource(data: LiveData, place: StoreFactory) -> Any:

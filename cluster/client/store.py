@@ -49,7 +49,7 @@ from .watch_marks import WatchMark
 
 if TYPE_CHECKING:
     from ..admin.explanation import SinkOutlook
-    from ..datasets.table_data import LiveData
+    from ..datasets.table_data import LiveData, WholeTable
 
 T = TypeVar("T")
 
@@ -339,7 +339,7 @@ class AsyncStore:
             raise InvalidRequest("the store is closed: connect again")
         return AsyncWatch(self, timelines, starts, timeout_s)
 
-    async def ray_dataset(self, data: LiveData, parallelism: int) -> Any:
+    async def ray_dataset(self, data: LiveData | WholeTable, parallelism: int) -> Any:
         """Create a `ray.data.Dataset` of live rows, if the store was opened through Ray. Else raises InvalidRequest."""
         raise InvalidRequest("Ray datasets need a store that was opened by timetier.connect()")
 

@@ -16,7 +16,7 @@ from .catalog.table_drop import DroppedTable
 from .catalog.table_listing import TableFacts
 from .changes import BaseWatch, Change, OwnersLike
 from .feeds import Feed
-from .table import AsyncTable, access_to
+from .table import AsyncTable, access_to, dataset_of_table
 from .times import Time
 from .types import AddressLike, Appended, AppendLike, Item, Page, PutLike
 from .watch_marks import After
@@ -282,6 +282,15 @@ class Table(Writes, Reads, Changes, Owners):
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self.name!r})"
+
+    @documented_by(AsyncTable.dataset)
+    def dataset(self, *, text: bool = False, times: bool = False) -> ds.Dataset:
+        self._table.store.require_direct("dataset")
+        return dataset_of_table(self._table, self.store.run, text=text, times=times)
+
+    @documented_by(AsyncTable.ray_dataset)
+    def ray_dataset(self, *, text: bool = False, times: bool = False, parallelism: int = -1) -> Any:
+        return self.store.run(self._table.ray_dataset(text=text, times=times, parallelism=parallelism))
 
     @documented_by(AsyncTable.cold_dataset)
     def cold_dataset(self, *, text: bool = False, times: bool = False) -> ds.Dataset:

@@ -30,6 +30,7 @@ from .bounds import Bound, after_key, before_key, feed_end, feed_position, is_on
 from .catalog.owner_pages import OwnersPage, prefix_bytes, with_text_owner
 from .catalog.table_drop import DroppedTable
 from .catalog.table_listing import TableFacts
+from .catalog.timeline_listing import list_timelines
 from .changes import BaseWatch, OwnersLike, checked_timeout, watched_timelines
 from .feeds import Feed, FeedQuery, MergedItems, to_feed
 from .item_conditions import write_if
@@ -48,7 +49,7 @@ if TYPE_CHECKING:
     import pyarrow.dataset as ds
 
     from ..admin.explanation import Explanation, SinkOutlook
-    from ..datasets.table_data import LiveData
+    from ..datasets.table_data import LiveData, WholeTable
 
 _PAGE_BYTES = 16 << 20  # size of values after which `timeline` returns a page short of its limit
 
@@ -93,7 +94,7 @@ class _Store(TableStore, Protocol):
 
     async def sink_outlook(self) -> SinkOutlook: ...
 
-    async def ray_dataset(self, data: LiveData, parallelism: int) -> Any: ...
+    async def ray_dataset(self, data: LiveData | WholeTable, parallelism: int) -> Any: ...
 
     async def close(self) -> None: ...
 
@@ -570,6 +571,37 @@ class AsyncTable(AsyncWrites, AsyncReads, AsyncChanges, AsyncOwners):
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self.name!r})"
 
+    async def dataset(self, *, text: bool = False, times: bool = False) -> ds.Dataset:
+        """Return all items of the table as a `pyarrow.dataset.Dataset`, for pyarrow, DuckDB, Polars and pandas.
+
+        It is no snapshot: each scan reads the table anew, and returns every item of all tiers once, in no order. It
+        sees every write and deletion that was acknowledged before the scan began, and may see later ones. A timeline is
+        read as of one instant, unless it has over 2 MiB in the storage tier or the sink replaces its files meanwhile.
+
+        Filters on `timestamp`, and on up to 1,000 values of `owner`, skip the other items. `to_batches` holds some MB
+        at a time; a `scanner`, as DuckDB uses it, reads up to 1 GiB ahead of a slow reader. `join` and `sort_by` first
+        copy the items to a temporary file. A scan uses no cache node, and yields to other clients.
+
+        Columns, `text`, `times` and the use under asyncio: see `cold_dataset`. Values are bytes, as they are stored.
+        """
+        self.store.require_direct("dataset")
+        await asyncio.to_thread(_import_datasets)
+        return dataset_of_table(self, partial(run_from_thread, asyncio.get_running_loop()), text=text, times=times)
+
+    async def ray_dataset(self, *, text: bool = False, times: bool = False, parallelism: int = -1) -> Any:
+        """Return the items of `dataset` as a `ray.data.Dataset`. Each execution reads the table anew.
+
+        `filter(expr=...)` skips items as the filters of `dataset` do. A read task whose process dies is not repeated,
+        since it might return items twice: the execution fails. `text`, `times`, `parallelism`: see `cold_ray_dataset`.
+        """
+        self.store.require_direct("ray_dataset")
+        await asyncio.to_thread(_import_datasets)
+        from ..datasets.dataset import DatasetColumns
+        from ..datasets.table_data import WholeTable
+
+        shape = DatasetColumns(self.policy, text=text, times=times)
+        return await self.store.ray_dataset(WholeTable(self.name, self._buckets, shape), parallelism)
+
     async def cold_dataset(self, *, text: bool = False, times: bool = False) -> ds.Dataset:
         """Return the cold tier's rows as a `pyarrow.dataset.Dataset` that pyarrow, DuckDB and Polars read in place.
 
@@ -652,7 +684,18 @@ class AsyncTable(AsyncWrites, AsyncReads, AsyncChanges, AsyncOwners):
 
 def access_to(table: AsyncTable) -> TableAccess:
     """Return what datasets need of a table."""
-    return TableAccess(table.name, table.policy, table.store.view, table.store.carrier)
+    view = table.store.view
+    listing = partial(list_timelines, view, table.name.encode())
+    return TableAccess(table.name, table.policy, view, table.store.carrier, listing)
+
+
+def dataset_of_table(table: AsyncTable, run: Callable[..., Any], *, text: bool, times: bool) -> ds.Dataset:
+    """Return the dataset of a whole table. `run`: see `RunOnLoop`."""
+    from ..datasets.dataset import DatasetColumns
+    from ..datasets.table_dataset import TableDataset
+    from ..datasets.whole_table import TableScan
+
+    return TableDataset(TableScan(access_to(table), run, DatasetColumns(table.policy, text=text, times=times)))
 
 
 # These modules import pyarrow, which is slow and which most clients never need. Calls import them in a thread first, so
@@ -660,7 +703,7 @@ def access_to(table: AsyncTable) -> TableAccess:
 
 
 def _import_datasets() -> None:
-    from ..datasets import table_data  # noqa: F401
+    from ..datasets import table_dataset  # noqa: F401
 
 
 def _import_explain() -> None:

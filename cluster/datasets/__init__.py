@@ -1,6 +1,8 @@
-"""Cold data of a table as Arrow datasets, for pyarrow, DuckDB, Polars and Ray.
+"""A table, or its cold data, as Arrow datasets, for pyarrow, DuckDB, Polars and Ray.
 
-Start with `table_data.py`, which the client calls. `overlays.py` asks the storage tier for the links and for what hides
+A whole table: `whole_table.py` reads it, and `table_dataset.py` presents it to Arrow.
+
+Cold data: start with `table_data.py`. `overlays.py` asks the storage tier for the links and for what hides
 rows of their blocks, `live_blocks.py` turns that into a list of fragments, `block_source.py` reads their blocks (from
 object stores with `direct_reads.py`), and `dataset.py` presents them to Arrow. `listing.py` tells other programs where
 the blocks are.

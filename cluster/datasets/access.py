@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from collections.abc import Callable
+from typing import Any, NamedTuple
 
 from ..carriers.base import Carrier
+from ..scripting.effects import Script
 from ..scripting.view import View
 from ..topology import TablePolicy
 
 
 class TableAccess(NamedTuple):
-    """A table, and the connection to its cluster."""
+    """A table, and the connection to its cluster. `list_timelines`: that of the client, for this table."""
 
     name: str
     policy: TablePolicy
     view: View
     carrier: Carrier
+    list_timelines: Callable[..., Script[Any]]

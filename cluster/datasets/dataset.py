@@ -63,6 +63,12 @@ class DatasetColumns:
         low, high = pa.scalar(oldest, pa.int64()).cast(kind), pa.scalar(newest, pa.int64()).cast(kind)
         return (pc.field("timestamp") >= low) & (pc.field("timestamp") <= high)
 
+    def cast(self, batch: pa.RecordBatch) -> pa.RecordBatch:
+        """Convert rows of a block to these columns. Raises InvalidRequest."""
+        if self._text:
+            _check_text(batch.column("owner"))
+        return batch.cast(self.schema)
+
     def message(self, block: LiveBlock, data: bytes) -> bytes:
         """Encode the visible rows of a block as a record batch, b"" if none. Raises Corrupt, InvalidRequest."""
         if block.is_whole and not self._text:
@@ -103,7 +109,7 @@ def fragment_file(fragment: Fragment, shape: DatasetColumns, read: ReadBlocks) -
 
 def open_dataset(name: str, fragments: Sequence[Fragment], shape: DatasetColumns, read: ReadBlocks) -> ds.Dataset:
     """Create a dataset of the live rows of these fragments. `name`: of the table."""
-    handler = _Handler(name, fragments, shape, read)
+    handler = VirtualFiles(name, len(fragments), lambda at: fragment_file(fragments[at], shape, read), _SEEN_FILES)
     filesystem = fs.PyFileSystem(handler)
     kind = ds.IpcFileFormat()
     made = [
@@ -117,14 +123,14 @@ def open_dataset(name: str, fragments: Sequence[Fragment], shape: DatasetColumns
     return ds.FileSystemDataset(made, shape.schema, kind, filesystem=filesystem)
 
 
-class _Handler(fs.FileSystemHandler):  # type: ignore[misc]  # pyarrow is untyped
-    """A virtual file system with one file per fragment, created when it is opened."""
+class VirtualFiles(fs.FileSystemHandler):  # type: ignore[misc]  # pyarrow is untyped
+    """A virtual file system of `count` files, which `create` makes when they are opened. `kept`: see `_SEEN_FILES`."""
 
-    def __init__(self, name: str, fragments: Sequence[Fragment], shape: DatasetColumns, read: ReadBlocks) -> None:
+    def __init__(self, name: str, count: int, create: Callable[[int], pa.Buffer], kept: int) -> None:
         self._name = name
-        self._fragments = fragments
-        self._shape = shape
-        self._read = read
+        self._count = count
+        self._create = create
+        self._kept = kept
         self._lock = threading.Lock()
         self._seen: OrderedDict[int, pa.Buffer] = OrderedDict()  # files that were opened once, kept for the second time
 
@@ -138,10 +144,10 @@ class _Handler(fs.FileSystemHandler):  # type: ignore[misc]  # pyarrow is untype
         with self._lock:
             data = self._seen.pop(at, None)
         if data is None:
-            data = fragment_file(self._fragments[at], self._shape, self._read)
+            data = self._create(at)
             with self._lock:
                 self._seen[at] = data
-                while len(self._seen) > _SEEN_FILES:
+                while len(self._seen) > self._kept:
                     self._seen.popitem(last=False)
         return pa.BufferReader(data)
 
@@ -155,7 +161,7 @@ class _Handler(fs.FileSystemHandler):  # type: ignore[misc]  # pyarrow is untype
     def get_file_info_selector(self, selector: fs.FileSelector) -> list[fs.FileInfo]:
         if selector.base_dir.strip("/") not in ("", self._name):
             return []
-        return self.get_file_info([self.path(at) for at in range(len(self._fragments))])
+        return self.get_file_info([self.path(at) for at in range(self._count)])
 
     def get_type_name(self) -> str:
         return "timetier-cold"
@@ -173,19 +179,19 @@ class _Handler(fs.FileSystemHandler):  # type: ignore[misc]  # pyarrow is untype
 
     def __reduce__(self) -> Any:
         raise InvalidRequest(
-            "a cold dataset reads through the connection of this process: create it where it is read, "
-            "or use cold_ray_dataset()"
+            "a dataset reads through the connection of this process: create it where it is read, "
+            "or use ray_dataset() or cold_ray_dataset()"
         )
 
     def _number(self, path: str) -> int:
         folder, _, file = path.rpartition("/")
         stem = file.removesuffix(".arrow")
-        if folder != self._name or not stem.isdigit() or int(stem) >= len(self._fragments):
+        if folder != self._name or not stem.isdigit() or int(stem) >= self._count:
             return -1
         return int(stem)
 
     def _refuse(self, *_: Any, **__: Any) -> Any:
-        raise InvalidRequest("cold data is read-only: write through the table")
+        raise InvalidRequest("a dataset is read-only: write through the table")
 
     create_dir = delete_dir = delete_dir_contents = delete_root_dir_contents = delete_file = _refuse
     move = copy_file = open_output_stream = open_append_stream = _refuse

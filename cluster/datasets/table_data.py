@@ -26,6 +26,14 @@ class LiveData(NamedTuple):
     shape: DatasetColumns
 
 
+class WholeTable(NamedTuple):
+    """What a reader in another process needs to know to read all of a table."""
+
+    table: str
+    buckets: int
+    shape: DatasetColumns
+
+
 async def live_data_of(
     table: TableAccess, *, text: bool, times: bool, settings: OverlaySettings | None = None
 ) -> LiveData:

@@ -1,7 +1,8 @@
-"""Messages from the sink to storage nodes."""
+"""Messages from the sink and from datasets to storage nodes."""
 
 from __future__ import annotations
 
+from ..erasures import Erasures
 from ..keys import MIN_TIMESTAMP
 from .base import Erased, Message, Part
 
@@ -115,3 +116,55 @@ class Overlay(Message):
     parts: list[BucketOverlay]
     next_cursor: bytes
     incarnations: list[int]
+
+
+class AskItems(Message):
+    """Request for the items of `timelines` with `low` <= item key < `high`, in all tiers.
+
+    The timelines are of one table, sorted by bucket and owner. `floors`: by timeline, also for the system timelines of
+    their buckets, a version that the replica must have applied. `limit_bytes`: approximate size of the response.
+    """
+
+    timelines: list[bytes]
+    floors: dict[bytes, int]
+    low: bytes
+    high: bytes
+    limit_bytes: int
+
+
+class TimelineItems(Part, gc=False):
+    """The newest row of each item in the storage tier, oldest item first, at one version. `deleted`: tombstones."""
+
+    timeline: bytes
+    wiped: int
+    erasures: Erasures
+    keys: list[bytes] = []
+    values: list[bytes] = []
+    versions: list[int] = []
+    written: list[int] = []
+    deleted: list[bytes] = []
+
+
+class BucketItems(Part):
+    """Timelines of one bucket up to `high`, which is lower than requested for a timeline that did not fit.
+
+    `links`: encoded, oldest first, as they were when the rows were read; without owners, and only with the blocks that
+    may have items of these timelines. `horizon`: as in `Checked`.
+    """
+
+    horizon: int
+    high: bytes
+    timelines: list[TimelineItems] = []
+    links: list[bytes] = []
+
+
+class Items(Message):
+    """Response to `AskItems`, about the first `done` timelines. Those in `behind` are left out.
+
+    `lacking`: the versions that the replica has to reach for them, by timeline or system timeline.
+    """
+
+    done: int = 0
+    parts: list[BucketItems] = []
+    behind: list[bytes] = []
+    lacking: dict[bytes, int] = {}

@@ -32,6 +32,7 @@ from ..messages import (
     AskChanged,
     AskChosen,
     AskDigests,
+    AskItems,
     AskMoving,
     AskOverlay,
     AskOwners,
@@ -55,6 +56,7 @@ from ..messages import (
 )
 from .queries.owners import OwnerLists
 from .queries.slices import Slices, in_one_slice
+from .queries.table_items import TableItems
 from .replica import Replica
 from .state.core import Core
 
@@ -205,6 +207,11 @@ def _scan(replica: Replica, message: Scan) -> Slices[Answer]:
     return replica.scans.slices(message, owned)
 
 
+def _items(replica: Replica, message: AskItems) -> Slices[Answer]:
+    replica.require_owned(message.timelines)
+    return (yield from TableItems(replica.core, replica.links, message).slices())
+
+
 def _digests(replica: Replica, message: AskDigests) -> Slices[Answer]:
     replica.require_owned(message.timelines)
     return replica.digests.slices(message, replica.owned_set)
@@ -230,10 +237,11 @@ QUERIES: dict[type[Message], QueryHandler] = {
     AskAccepted: QueryHandler(lambda replica, message, _: replica.accepted_list(message), in_restore=True),
     AskDigests: QueryHandler(slices=_digests, in_restore=True),
     RepairTimelines: QueryHandler(_mend),
-    # the sink, and readers of cold data
+    # the sink, and datasets
     AskTables: QueryHandler(lambda replica, message, _: (replica.scans.tables(message, replica.owned), 0)),
     Scan: QueryHandler(slices=_scan),
     AskOverlay: QueryHandler(slices=lambda replica, message: replica.overlays.slices(message)),
+    AskItems: QueryHandler(slices=_items),
     # other groups, while buckets move
     AskMoving: QueryHandler(lambda replica, message, _: replica.handover.moving_list(message)),
     AskRows: QueryHandler(lambda replica, message, _: replica.handover.rows(message)),

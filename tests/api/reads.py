@@ -6,6 +6,7 @@ from collections.abc import Iterable, Sequence
 from typing import Any
 
 import pyarrow as pa
+import pyarrow.compute as pc
 import pytest
 from timetier.cluster.admin.explain import MAX_ITEM_BLOCKS
 from timetier.cluster.admin.explanation import BOTH, COLD, LIVE, STORAGE
@@ -133,7 +134,34 @@ class Reads(Session):
             assert item.tier in (COLD, BOTH) or key not in timeline.cold or may_miss, item
             assert item.tier == STORAGE or key in timeline.maybe_cold, item
 
+    def dataset(self, table: str, *, asynchronous: bool = False, **options: Any) -> None:
+        """Read all items, then those of one owner and from one instant on."""
+        handle = self.direct.table(table)
+        dataset = self.loop.run(handle.asynchronous.dataset(**options)) if asynchronous else handle.dataset(**options)
+        rows = sorted(
+            (owner, *key, row.value, row.version)
+            for owner in self.model.owners(table)
+            for key, row in self.model.items(table, owner).items()
+        )
+        if options.get("text") and not all(_is_text(row[0]) for row in rows):
+            with pytest.raises(InvalidRequest, match="not UTF-8"):
+                self.loop.beside(dataset.to_table)
+            return
+        assert sorted(_rows_in(self.loop.beside(dataset.to_table))) == rows
+        if rows:
+            owner, first = rows[len(rows) // 2][:2]
+            name, instant = pa.scalar(owner).cast(dataset.schema[0].type), pa.scalar(first).cast(dataset.schema[1].type)
+            some = dataset.filter((pc.field("owner") == name) & (pc.field("timestamp") >= instant))
+            assert sorted(_rows_in(self.loop.beside(some.to_table))) == [
+                row for row in rows if row[0] == owner and row[1] >= first
+            ]
+
+    def ray_dataset(self, table: str) -> None:
+        with pytest.raises(InvalidRequest, match="Ray"):
+            self.direct.table(table).ray_dataset()
+
     def cold_dataset(self, table: str, *, asynchronous: bool = False, **options: Any) -> None:
+        self.dataset(table, asynchronous=asynchronous, **options)  # in the same step, so that seeds keep their steps
         handle = self.direct.table(table)
         if asynchronous:
             dataset = self.loop.run(handle.asynchronous.cold_dataset(**options))
@@ -150,14 +178,13 @@ class Reads(Session):
         except InvalidRequest:
             assert options.get("text") and not all(_is_text(row[0]) for row in maybe)
             return
-        columns = [read["owner"].cast(pa.binary()), read["timestamp"].cast(pa.int64())]
-        columns += [read[name] for name in ("id", "value", "version")]
-        found = list(zip(*[column.to_pylist() for column in columns], strict=True))
+        found = _rows_in(read)
         assert len(found) == len(set(found)), "a dataset has a row twice"
         assert not surely - set(found), "a dataset lacks rows"
         assert not set(found) - maybe, "a dataset has rows that are not in the cold tier"
 
     def cold_ray_dataset(self, table: str) -> None:
+        self.ray_dataset(table)
         with pytest.raises(InvalidRequest, match="Ray"):
             self.direct.table(table).cold_ray_dataset()
 
@@ -201,6 +228,12 @@ class Reads(Session):
 
 def day_of(written_us: int) -> int:
     return (written_us // 1_000_000 - START_S) // DAY_S
+
+
+def _rows_in(read: pa.Table) -> list[tuple[Any, ...]]:
+    columns = [read["owner"].cast(pa.binary()), read["timestamp"].cast(pa.int64())]
+    columns += [read[name] for name in ("id", "value", "version")]
+    return list(zip(*[column.to_pylist() for column in columns], strict=True))
 
 
 def _is_text(name: bytes) -> bool:

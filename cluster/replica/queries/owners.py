@@ -58,7 +58,7 @@ from .timeline_blocks import TimelineBlocks
 def flags_of_rows(engine: Engine, timeline: Timeline) -> int:
     """Return `HOLDS_ROWS`, `IS_PURGING` or 0, by a timeline's first row in the storage tier."""
     prefix = rows_prefix(timeline.key)
-    first = next(iter(engine.scan(prefix, prefix_end(prefix))), None)
+    first = next(iter(engine.scan_once(prefix, prefix_end(prefix))), None)
     if first is None:
         return 0
     return HOLDS_ROWS if version_of(first[0]) > timeline.wiped else IS_PURGING

@@ -49,7 +49,7 @@ class PinnedTimeline:
         an erasure, and eviction follows a link. A link that was read must not miss its tombstone.
         """
         core = self._core
-        timeline = core.timeline(self.key)
+        timeline = core.read_only(self.key)
         return (
             timeline.floor <= self.version
             and timeline.wiped == self.wiped

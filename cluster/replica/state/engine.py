@@ -45,3 +45,6 @@ class Engine(Protocol):
 
     def scan(self, low: bytes, high: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
         """Return the rows with low <= key < high, as of this moment. Commits what is pending first."""
+
+    def scan_once(self, low: bytes, high: bytes) -> Iterator[tuple[bytes, bytes]]:
+        """Like `scan`, for rows that are not needed again soon: they displace nothing in a cache."""

@@ -266,6 +266,13 @@ class RocksEngine:
             return self._down(self._db.items(backwards=True, read_opt=bounds), low, high, bounds)
         return _up(self._db.iter(bounds), low, high, bounds)
 
+    def scan_once(self, low: bytes, high: bytes) -> Iterator[tuple[bytes, bytes]]:
+        self.commit()
+        bounds = ReadOptions()
+        bounds.set_iterate_upper_bound(high)
+        bounds.fill_cache(False)
+        return _up(self._db.iter(bounds), low, high, bounds)
+
     def _down(self, rows: Any, low: bytes, high: bytes, bounds: ReadOptions) -> Iterator[tuple[bytes, bytes]]:
         """Yield the rows of an open iterator from `high` down to `low`.
 

@@ -21,6 +21,8 @@ CALLS: dict[str, Callable[[AsyncTable], Awaitable[Any]]] = {
     "cold_dataset": lambda table: table.cold_dataset(),
     "cold_ray_dataset": lambda table: table.cold_ray_dataset(),
     "count": lambda table: table.count("a"),
+    "dataset": lambda table: table.dataset(),
+    "ray_dataset": lambda table: table.ray_dataset(),
     "delete": lambda table: table.delete("a", AT),
     "delete_many": lambda table: table.delete_many([("a", AT)]),
     "delete_range": lambda table: table.delete_range("a", keep_last=1),
@@ -70,7 +72,7 @@ def test_all_calls_of_a_table_are_tried() -> None:
 @pytest.mark.parametrize("name", CALLS)
 def test_a_call_on_another_loop_is_refused_and_the_store_goes_on(name: str, first: asyncio.Runner) -> None:
     table = first.run(opened())
-    waits_for_a_thread = name in ("cold_dataset", "cold_ray_dataset", "explain")
+    waits_for_a_thread = name.endswith("dataset") or name == "explain"
     with pytest.raises(InvalidRequest, match="belongs to another event loop: call"):
         (asyncio.run if waits_for_a_thread else run)(awaited(lambda: CALLS[name](table)))
     assert first.run(table.put("a", AT, b"y")) == 2

@@ -204,7 +204,7 @@ def test_batches_that_fail_in_part(
 
 def test_what_a_gateway_does_not_offer_says_so(gateway: ServedGateway, table: timetier.Table) -> None:
     calls: list[Callable[..., Any]] = [table.store.status, table.store.sink_outlook]
-    for call in [*calls, table.cold_dataset, table.cold_ray_dataset]:
+    for call in [*calls, table.dataset, table.ray_dataset, table.cold_dataset, table.cold_ray_dataset]:
         with pytest.raises(InvalidRequest, match=f"does not offer {call.__name__}"):
             call()
     with pytest.raises(InvalidRequest, match="does not offer explain"):

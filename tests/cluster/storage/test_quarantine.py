@@ -21,6 +21,7 @@ from timetier.cluster.messages import (
     AskAccepted,
     AskAges,
     AskDigests,
+    AskItems,
     AskOverlay,
     AskOwners,
     AskRestored,
@@ -55,6 +56,7 @@ from timetier.cluster.replica.queries import (
     overlays,
     owners,
     sink_scans,
+    table_items,
     timeline_inspector,
     watchers,
 )
@@ -510,6 +512,7 @@ def test_links_that_cannot_be_read_take_out_their_bucket(
 QUESTIONS: dict[str, tuple[Any, str, Callable[[OpenTiers], Message]]] = {
     "scan": (sink_scans._Timeline, "read", lambda _: SCAN),
     "overlay": (overlays._Windows, "span", lambda _: AskOverlay(b"t", pack_u32([BUCKET]), b"", 1 << 20)),
+    "items": (table_items.TableItems, "_read", lambda _: AskItems([BAD], {}, b"", b"\xff", 1 << 20)),
     "digests": (digests._Digest, "read", lambda _: AskDigests(0, b"")),
     "dump": (dumps._Piece, "read", lambda _: Dump(bytes(4), 1 << 20)),
     "owners": (owners.OwnerLists, "_facts_of", lambda _: AskOwners(b"t", b"", b"", b"", 10, ALL)),

@@ -25,6 +25,12 @@ class BatchingEngine:
     def delete(self, key: bytes) -> None:
         self._pending.append((key, None))
 
+    def scan(self, low: bytes, high: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
+        raise NotImplementedError
+
+    def scan_once(self, low: bytes, high: bytes) -> Iterator[tuple[bytes, bytes]]:
+        return self.scan(low, high)
+
     def _apply(self) -> None:
         rows, names = self._rows, self._names
         for key, value in self._pending:

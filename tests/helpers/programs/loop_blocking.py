@@ -96,6 +96,8 @@ async def main(namespace: str, address: str | None) -> dict[str, float]:
             "count": ("ticking",),
             "owners": (),
             "explain": ("ticking", 1),
+            "dataset": (),
+            "ray_dataset": (),
             "cold_dataset": (),
             "cold_ray_dataset": (),
             "delete": ("ticking", 1),

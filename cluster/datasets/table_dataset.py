@@ -1,0 +1,126 @@
+"""A whole table as a `pyarrow.dataset`. Each scan reads the table anew (`whole_table.py`), as its filter selects.
+
+pyarrow, DuckDB and Polars call `scanner` or `to_batches`, and get a stream. What Arrow does without them (`join`,
+`sort_by`) sees a dataset of one file, which is written to a temporary file when it is opened.
+"""
+
+from __future__ import annotations
+
+import mmap
+import tempfile
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+import pyarrow as pa
+import pyarrow.compute as pc
+import pyarrow.dataset as ds
+import pyarrow.fs as fs
+
+from ..keys import MAX_OWNER_BYTES, MAX_TIMESTAMP, MIN_TIMESTAMP
+from .dataset import VirtualFiles
+from .whole_table import Selection, TableScan
+
+MAX_FILTERED_OWNERS = 1_000  # the analysis of a filter takes quadratic time
+
+
+class TableDataset(ds.FileSystemDataset):  # type: ignore[misc]  # pyarrow is untyped
+    """The items of a table that meet `condition`, in `buckets`."""
+
+    def __init__(self, scan: TableScan, condition: ds.Expression | None = None, buckets: range | None = None) -> None:
+        self._rows = rows = _Rows(scan, condition, buckets)
+        files = VirtualFiles(scan.name, 1, lambda _: rows.as_file(), kept=0)
+        filesystem, kind = fs.PyFileSystem(files), ds.IpcFileFormat()
+        super().__init__([kind.make_fragment(files.path(0), filesystem)], scan.schema, kind, filesystem)
+
+    def filter(self, expression: ds.Expression) -> TableDataset:
+        return TableDataset(self._rows.scan, self._rows.meeting(expression), self._rows.buckets)
+
+    def scanner(self, columns: Any = None, filter: ds.Expression | None = None, **options: Any) -> ds.Scanner:
+        rows, condition = self._rows, self._rows.meeting(filter)
+        batches = rows.candidates(condition)
+        return ds.Scanner.from_batches(batches, schema=self.schema, columns=columns, filter=condition, **options)
+
+    def to_batches(
+        self, columns: Any = None, filter: ds.Expression | None = None, **options: Any
+    ) -> Iterator[pa.RecordBatch]:
+        return self._rows.batches(columns, filter, **options)
+
+
+class _Rows:
+    """Reads for a dataset. Its file system refers to this: a cycle through Arrow would never be collected."""
+
+    def __init__(self, scan: TableScan, condition: ds.Expression | None, buckets: range | None) -> None:
+        self.scan = scan
+        self.buckets = buckets
+        self._condition = condition
+
+    def meeting(self, other: ds.Expression | None) -> ds.Expression | None:
+        return self._condition if other is None else other if self._condition is None else self._condition & other
+
+    def candidates(self, condition: ds.Expression | None) -> Iterator[pa.RecordBatch]:
+        selection = Selection() if condition is None else selection_of(condition, self.scan.schema)
+        return self.scan.batches(selection._replace(buckets=self.buckets))
+
+    def batches(self, columns: Any, filter: ds.Expression | None, **options: Any) -> Iterator[pa.RecordBatch]:
+        # With a scanner for each batch: one for all would read up to 1 GiB ahead of a slow caller.
+        condition = self.meeting(filter)
+        for batch in self.candidates(condition):
+            yield from ds.dataset(batch).to_table(columns=columns, filter=condition, **options).to_batches()
+
+    def as_file(self) -> pa.Buffer:
+        with tempfile.TemporaryFile() as file:
+            with pa.ipc.new_file(file, self.scan.schema) as writer:
+                for batch in self.batches(None, None):
+                    writer.write_batch(batch)
+            file.flush()
+            return pa.py_buffer(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ))
+
+
+def selection_of(condition: ds.Expression, schema: pa.Schema) -> Selection:
+    """Return owners and a span of time outside of which no row meets a condition.
+
+    Arrow has no way to take a condition apart, but it tells whether one can hold where another is guaranteed.
+    """
+    owner, timestamp = pc.field("owner"), pc.field("timestamp")
+    kind, local = ds.IpcFileFormat(), fs.LocalFileSystem()
+
+    def may_hold(guarantees: Iterable[ds.Expression]) -> bool:
+        fragments = [kind.make_fragment("never opened", local, guarantee) for guarantee in guarantees]
+        try:
+            return bool(list(ds.FileSystemDataset(fragments, schema, kind, local).get_fragments(condition)))
+        except pa.ArrowInvalid:  # an instant that the condition's unit can't express
+            return True
+
+    def bound(end: int, sign: int) -> int:
+        """Return a timestamp beyond which, towards `end`, no row meets the condition."""
+        proven, unproven = end, ~end
+        while abs(proven - unproven) > 1:
+            middle = (proven + unproven) // 2
+            instant = pa.scalar(middle, pa.int64()).cast(schema.field("timestamp").type)
+            if may_hold([timestamp > instant if sign > 0 else timestamp < instant]):
+                unproven = middle
+            else:
+                proven = middle
+        return proven
+
+    names, owners = sorted(_names_in(condition)), None
+    if 0 < len(names) <= MAX_FILTERED_OWNERS:
+        marks = pa.array(names, pa.binary()).view(schema.field("owner").type)
+        gaps = [(owner > marks[at]) & (owner < marks[at + 1]) for at in range(len(marks) - 1)]
+        if not may_hold([owner < marks[0], *gaps, owner > marks[-1]]):
+            owners = frozenset(name for name in names if 0 < len(name) <= MAX_OWNER_BYTES)
+    return Selection(owners, bound(MIN_TIMESTAMP, -1), bound(MAX_TIMESTAMP, 1))
+
+
+def _names_in(condition: ds.Expression) -> set[bytes]:
+    """Return the strings in a condition. Its pickled form is a file with a column for each constant."""
+    found: list[Any] = []
+    try:
+        for column in pa.ipc.open_file(condition.__reduce__()[1][0]).read_all().columns:
+            if pa.types.is_struct(column.type) and column.type.get_field_index("value_set") >= 0:
+                column = pc.list_flatten(pc.struct_field(column, "value_set"))
+            if "string" in str(column.type) or "binary" in str(column.type):
+                found += column.to_pylist()
+    except (pa.ArrowException, TypeError, IndexError):  # then the whole table is read
+        return set()
+    return {one.encode() if isinstance(one, str) else one for one in found if isinstance(one, str | bytes)}
