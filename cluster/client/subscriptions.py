@@ -114,32 +114,32 @@ class WatchBuffer:
         self.is_over = False
         self._blocked: list[WatchCursor] = []  # cursors that found no room
         self._entries = 0
-        self._size = 0
+        self.size = 0
         self._changed = asyncio.Event()
 
     def add(self, cursor: WatchCursor, entry: WatchedEntry) -> bool:
         """Add an entry, or return False if there is no room. A timeline that is being reread gets extra room."""
         share = 2 if cursor.is_reread else 1
-        if self._entries >= share * BUFFER_ENTRIES or self._size >= share * BUFFER_BYTES:
+        if self._entries >= share * BUFFER_ENTRIES or self.size >= share * BUFFER_BYTES:
             self._blocked.append(cursor)
             return False
         if not cursor.entries:
             self.wake(cursor)
         cursor.entries.append(entry)
         self._entries += 1
-        self._size += _bytes_of(entry)
+        self.size += _bytes_of(entry)
         return True
 
     def pop(self, cursor: WatchCursor) -> WatchedEntry:
         """Remove and return the first entry of a cursor."""
         entry = cursor.entries.popleft()
         self._entries -= 1
-        self._size -= _bytes_of(entry)
+        self.size -= _bytes_of(entry)
         return entry
 
     def take_unblocked(self) -> list[WatchCursor]:
         """Return the cursors that found no room, once half of the buffer is free."""
-        if not self._blocked or 2 * self._entries > BUFFER_ENTRIES or 2 * self._size > BUFFER_BYTES:
+        if not self._blocked or 2 * self._entries > BUFFER_ENTRIES or 2 * self.size > BUFFER_BYTES:
             return []
         cursors, self._blocked = self._blocked, []
         for cursor in cursors:

@@ -88,6 +88,11 @@ class AsyncWatch(BaseWatch):
         """Whether the watch, or its store, was closed."""
         return self._buffer.is_over or self._store.view.closing
 
+    @property
+    def buffered_bytes(self) -> int:
+        """The memory of the entries that wait for the reader."""
+        return self._buffer.size
+
     async def begin(self) -> None:
         """Start the watch; does nothing if it has started. Earlier changes are returned only if `after` asks."""
         check_loop(self._loop)

@@ -67,6 +67,8 @@ class Call(Protocol):
 
     def end_stream(self) -> None: ...
 
+    def count_backlog(self) -> None: ...
+
 
 class Connection(web.RequestHandler):
     """aiohttp's protocol for one socket, with deadlines, and with errors and logs that quote nothing of a request."""

@@ -1,7 +1,7 @@
 """The handlers of `watch`: they send an `AsyncWatch` as server-sent events (see `rest/events.py`).
 
 A stream keeps nothing that its client could not bring to another gateway. It takes changes only as fast as they are
-read, so a slow reader holds no more than the buffer of its watch.
+read, so a slow reader holds no more than the buffer of its watch, which counts as its token's bytes.
 """
 
 from __future__ import annotations
@@ -10,13 +10,14 @@ import asyncio
 import contextlib
 import random
 from collections.abc import Sequence
+from typing import cast
 
 import msgspec
 from aiohttp import web
 from msgspec import UNSET
 
-from ..client.changes import BaseWatch, Change
-from ..client.watch import OUTAGE_PAUSE_S
+from ..client.changes import Change
+from ..client.watch import OUTAGE_PAUSE_S, AsyncWatch
 from ..errors import InvalidRequest, TimeTierError, TooLarge, Unauthorized, Unavailable
 from ..keys import owner_bytes
 from ..rest import events
@@ -31,6 +32,7 @@ _HEADERS = {
     "X-Content-Type-Options": "nosniff",
 }
 _PIECE_BYTES = 64 << 10
+_CHANGE_BYTES = 300  # memory of a change, apart from its value
 _encode = msgspec.json.Encoder().encode  # JSON has no line breaks, so no value can end its event
 
 
@@ -82,7 +84,8 @@ class _Stream:
 
     def __init__(self, request: Request, marks: dict[str | bytes, int | str | None], checksum: str | None) -> None:
         self._request = request
-        self._watch: BaseWatch = request.table.watch(marks, after=marks, timeout_s=events.HEARTBEAT_S)
+        self._watch = cast(AsyncWatch, request.table.watch(marks, after=marks, timeout_s=events.HEARTBEAT_S))
+        self._sending = 0  # bytes of the changes of the current event
         self._owners = len(marks)
         self._checksum = checksum
         self._cluster = request.store.view.routing.topology.cluster_id
@@ -93,6 +96,7 @@ class _Stream:
         async with contextlib.aclosing(self._watch):
             await self._watch.begin()  # before the headers, so that its error has a status
             self._response: web.StreamResponse = await request.call.open_stream(_HEADERS, self._owners)
+            request.call.backlog = lambda: self._sending + self._watch.buffered_bytes
             forget = request.verdicts.on_end(request.rights, self._end)
             try:
                 # Maybe in the middle of an event, so nothing more can be said: the next connection learns why.
@@ -132,6 +136,9 @@ class _Stream:
         except Unavailable:  # in a restart, which a new connection would have to begin anew
             await asyncio.sleep(OUTAGE_PAUSE_S)
             await self._write(b":\n")
+        except TooLarge:  # the replicas are full, maybe of others' watches: without a `problem`, the client resumes
+            await asyncio.sleep(OUTAGE_PAUSE_S)
+            return False
         except TimeTierError as error:
             await self._write(_named(events.PROBLEM, problem_of(error)) + b"\n\n")
             return False
@@ -142,12 +149,14 @@ class _Stream:
     async def _send_changes(self, changes: Sequence[Change]) -> None:
         """Send one event, in pieces: the JSON of a version can have 100 MB."""
         piece = bytearray(b"data: [")
+        self._sending = sum([len(change.value) + _CHANGE_BYTES for change in changes])
         for index, change in enumerate(changes):
             if len(piece) > _PIECE_BYTES:
                 await self._write(bytes(piece))
                 piece.clear()
             piece += b"," * bool(index) + _encode(_change(change))
         await self._write(bytes(piece) + b"]" + self._event_end())
+        self._sending = 0
 
     async def _write(self, data: bytes) -> None:
         await self._request.verdicts.confirm(self._request.rights)  # the previous write may have waited for long

@@ -24,6 +24,7 @@ from ..rest import results, types
 from ..rest.errors import NoItem
 from ..rest.names import joined, split, time_of
 from . import scoped
+from .once import with_store
 from .requests import Request
 from .responses import value_response
 
@@ -102,10 +103,25 @@ async def get_page(request: Request) -> types.Page:
     query = request.query
     before, after = _span(query)
     async with _turn(request, _PAGES if after is None and not query.oldest_first else _SCANS):
-        page = await request.table.timeline(
+        page = await with_store(request.table, _PageStore(request)).timeline(
             request.owner, limit=query.limit, before=before, after=after, oldest_first=query.oldest_first
         )
     return results.page(page)
+
+
+class _PageStore:
+    """The store for one page. Large items take several reads, between which they count as the token's bytes."""
+
+    def __init__(self, request: Request) -> None:
+        self._request, self._size = request, 0
+        self.read_span = request.store.read_span
+
+    async def read_page(self, timeline: bytes, before: bytes, limit: int) -> Page:
+        page = await self._request.store.read_page(timeline, before, limit)
+        if page.next is not None and len(page.items) < limit:
+            self._size += sum([len(item.value) + _ITEM_BYTES for item in page.items])
+            self._request.call.keep(self._size)
+        return page
 
 
 async def count_items(request: Request) -> types.Count:
@@ -285,6 +301,7 @@ async def _read_in_pieces(
     room = MAX_BATCH_BYTES
     async with _turn(request, _SCANS if count > 1 else _PAGES):
         while room > 0:
+            request.call.keep(MAX_BATCH_BYTES - room)
             try:
                 piece = await read(slice(len(found), len(found) + size))
             except Corrupt as error:

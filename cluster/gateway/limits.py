@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import Hashable, Mapping
+from collections.abc import Callable, Hashable, Mapping
 from typing import TYPE_CHECKING, cast
 
 from aiohttp import HttpVersion11, web
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 MAX_JSON_BYTES = 2 * MAX_BATCH_BYTES  # the largest batch fits, in base64
 MAX_JSON_DEPTH = 16
-MAX_WATCHED = 400_000  # owners of all streams
+MAX_WATCHED = 100_000  # owners of all streams of a zone: what one replica takes. A token gets a third in each zone
 _BRACKETS = bytes.maketrans(b"{}", b"[]"), bytes(set(range(256)) - set(b"[]{}"))
 
 
@@ -71,7 +71,8 @@ class Limits:
     def __init__(self, config: GatewayConfig, connections: int) -> None:
         self.calls = Quota("calls in flight", connections * 3 // 8, connections // 4)
         self.streams = Quota("open streams", connections // 2, connections * 3 // 8)
-        self.watched = Quota("watched owners", MAX_WATCHED, MAX_WATCHED // 2)
+        watched = MAX_WATCHED // max(config.count, 1)
+        self.watched = Quota("watched owners", watched, watched // 3)
         self.bytes = Quota("bytes of bodies in flight", config.max_queued_mb << 20, config.max_queued_mb << 19)
         self.is_draining = False
         self._rate = config.token_requests_per_s
@@ -95,6 +96,7 @@ class Call:
         "_cors",
         "_held",
         "_limits",
+        "backlog",
         "connection",
         "is_receiving",
         "request",
@@ -110,6 +112,7 @@ class Call:
         self.token: Hashable = None
         self.stream: web.StreamResponse | None = None
         self.task: asyncio.Task[object] | None = None  # of a stream, until it is told to end
+        self.backlog: Callable[[], int] = int  # the bytes of changes that a stream keeps for its reader
         self.is_receiving = False
         self.connection = connection = cast("Connection", request.protocol)
         connection.call, connection.patience = self, PATIENCE
@@ -176,6 +179,14 @@ class Call:
             self.task.cancel()
             self.task = None
 
+    def count_backlog(self) -> None:
+        """Hold what a stream keeps for a slow reader, or else end the stream, which can resume."""
+        self.release(self._limits.bytes)
+        try:
+            self.keep(self.backlog() if self.connection.writing_paused else 0)
+        except Unavailable:
+            self.connection.cut()
+
     def hold(self, quota: Quota, amount: int) -> None:
         quota.take(self.token, amount)
         self._held[quota] = self._held.get(quota, 0) + amount
@@ -188,5 +199,9 @@ class Call:
     def _make_room(self, size: int, limit: int) -> None:
         if size > limit:
             raise TooLarge(f"the body is larger than {limit} bytes: send less", limit=limit)
+        self.keep(size)
+
+    def keep(self, size: int) -> None:
+        """Hold at least so many bytes."""
         if (more := size - self._held.get(self._limits.bytes, 0)) > 0:
             self.hold(self._limits.bytes, more)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, cast
+from typing import Any
 
 from ..client.store_interface import TableStore
 from ..client.table import AsyncTable
@@ -16,10 +16,16 @@ def once(table: AsyncTable, scope: bytes, key: str | None) -> AsyncTable:
     """Return a table for one call with this key, or None for none. `scope` names the token. Raises InvalidRequest."""
     if key is None:
         return table
-    keyed = object.__new__(type(table))  # `copy.copy` goes by way of pickling, which gives a table of another store
-    vars(keyed).update(vars(table))
-    keyed.store = cast(Any, _KeyedStore(table.store, IdempotencyKey(key, scope)))
-    return keyed
+    found = IdempotencyKey(key, scope)
+    found.check_time(table.store.view.wall_s())
+    return with_store(table, _KeyedStore(table.store, found))
+
+
+def with_store(table: AsyncTable, store: Any) -> AsyncTable:
+    """Return a copy of a table that calls a wrapper of its store."""
+    copy = object.__new__(type(table))  # `copy.copy` goes by way of pickling, which gives a table of another store
+    vars(copy).update(vars(table), store=store)
+    return copy
 
 
 def refusal(error: TimeTierError, key: str | None) -> TimeTierError:

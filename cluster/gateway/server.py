@@ -101,7 +101,7 @@ class Gateway:
         call = Call(request, self._limits, cors)
         try:
             response = await self._respond(call, cors)
-            body = getattr(response, "body", None) or b""
+            body: bytes = getattr(response, "body", None) or b""
             if len(body) > _PIECE_BYTES:
                 try:
                     call.release(self._limits.bytes)
@@ -151,7 +151,10 @@ class Gateway:
         stalled: Counter[object] = Counter()
         for connection in self._listener.connections:
             connection.tick()
-            if (call := connection.call) and call.stream is not None and connection.patience < PATIENCE - _STALL:
+            if (call := connection.call) is None or call.stream is None:
+                continue
+            call.count_backlog()
+            if connection.patience < PATIENCE - _STALL:
                 stalled[call.token] += 1
                 if stalled[call.token] > MAX_STALLED:
                     connection.cut()

@@ -29,6 +29,7 @@ from ...request_stamps import stamp_at, time_of_key
 from .write_requests import WriteRequest
 
 NEW_FOR_S = 5.0
+MAX_AHEAD_S = 60
 KEY_PATTERN = r"^([!-:<-~]{1,255})(;first|;retry)?$"
 _KEY = re.compile(KEY_PATTERN)
 _HASH_BYTES = 10  # what the stamp leaves of an id
@@ -48,6 +49,14 @@ class IdempotencyKey:
                 "Only `;first` or `;retry` may follow"
             )
         self._key, self._attempt, self._scope = found[1].strip('"'), found[2], scope
+
+    def check_time(self, wall_s: float) -> None:
+        """Refuse a key from the future: once forgotten, it would fail all retries on its timeline until that date."""
+        if (time_of_key(self._key) or 0) > wall_s + MAX_AHEAD_S:
+            raise InvalidRequest(
+                f"Idempotency-Key: the time in this UUID is over {MAX_AHEAD_S} s ahead of the gateway's clock. "
+                "Set the clocks, or use a UUID of version 4"
+            )
 
     def applied_to(self, requests: Sequence[WriteRequest]) -> list[WriteRequest]:
         """Give all requests of a call their ids, and return them."""

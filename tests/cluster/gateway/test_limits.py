@@ -9,6 +9,7 @@ import pytest
 from timetier.cluster.config.model import GatewayConfig
 from timetier.cluster.errors import InvalidRequest, TooLarge, Unavailable
 from timetier.cluster.gateway.limits import MAX_JSON_DEPTH, Limits, Quota, check_json
+from timetier.cluster.replica.queries.watchers import MAX_WATCHED
 from timetier.cluster.rest.errors import RateLimited
 
 
@@ -17,6 +18,15 @@ def nested(depth: int) -> bytes:
     for level in range(depth):
         value = [0, value] if level % 2 else {"]": value}
     return json.dumps(value).encode()
+
+
+@pytest.mark.parametrize("count", [1, 4])
+def test_one_token_at_all_gateways_of_three_zones_cannot_fill_a_replica_with_watches(count: int) -> None:
+    watched = Limits(GatewayConfig(count=count), 100).watched
+    with pytest.raises(RateLimited):
+        for _ in range(MAX_WATCHED):
+            watched.take("token", 250)
+    assert 0.9 * MAX_WATCHED < 3 * count * watched.used <= MAX_WATCHED
 
 
 def test_nesting_is_limited_whatever_strings_hold() -> None:

@@ -260,6 +260,19 @@ def test_a_bad_key_is_refused(tmp_path: Path, key: str) -> None:
     asyncio.run(body())
 
 
+@pytest.mark.parametrize("mark", ["", ";first", ";retry"])
+def test_a_key_from_the_future_is_refused(tmp_path: Path, mark: str) -> None:
+    """Once forgotten, its stamp would make the retries of all tokens on that timeline fail until that date."""
+
+    async def body() -> None:
+        async with gateway(StorageCluster(tmp_path), "a") as store:
+            once(store.table("t"), TOKEN, timed(-59) + mark)
+            with pytest.raises(InvalidRequest, match="ahead of the gateway's clock"):
+                once(store.table("t"), TOKEN, timed(-61) + mark)
+
+    asyncio.run(body())
+
+
 def test_a_key_holds_where_tables_can_be_pickled(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """In a Ray actor a copy of a table is one that connects anew, and would write without the key."""
     monkeypatch.setitem(copyreg.dispatch_table, AsyncTable, lambda _: pytest.fail("the table was copied by pickling"))

@@ -290,6 +290,28 @@ def test_bytes_in_flight_count_bodies_and_responses_of_each_token(serve: Serve) 
     assert site.request("GET", items("bytes")).status == 200
 
 
+@pytest.mark.parametrize("read", ["read_page", "read_all_items"])
+def test_a_result_is_counted_while_it_is_gathered(serve: Serve, monkeypatch: pytest.MonkeyPatch, read: str) -> None:
+    site, queued = serve(), list[int]()
+    site.gateway.tiers.table().put_many([(read, at, b"x" * (128 << 10)) for at in range(40)])
+    real = getattr(site.gateway.store, read)
+
+    async def noted(*arguments: Any) -> Any:
+        queued.append(site.gateway.server.figures()["queued_bytes"])
+        return await real(*arguments)
+
+    assert site.request("GET", TOKEN).status == 200  # the token's own read
+    monkeypatch.setattr(site.gateway.store, read, noted)
+    if read == "read_page":
+        reply = site.request("GET", items(read) + "?limit=40")
+    else:
+        keys = [{"owner": read, "timestamp": str(at)} for at in range(40)]
+        reply = site.request("POST", "/v1/tables/t/get", {"keys": keys})
+    assert len(reply.json["items"]) == 40
+    assert max(queued) > 3 * MIB
+    site.reach(queued_bytes=0)
+
+
 @both_ways
 def test_idle_and_silent_connections_make_room_for_others(serve: Serve, tls: bool) -> None:
     site = serve(tls, max_connections=16)
@@ -411,7 +433,7 @@ def watch(site: Site, query: str, token: str | None = None) -> tuple[Wire, Reply
 def test_streams_and_their_owners_are_limited_and_leave_room_for_calls(
     serve: Serve, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "MAX_WATCHED", 20)
+    monkeypatch.setattr(limits, "MAX_WATCHED", 30)
     site = serve(max_connections=16)
     other = site.gateway.new_token()
     streams = [watch(site, "owner=a") for _ in range(7)]
@@ -425,6 +447,19 @@ def test_streams_and_their_owners_are_limited_and_leave_room_for_calls(
     streams[0][0].close()
     site.reach(streams=7, in_flight=0)
     assert watch(site, "owner=a")[1].status == 200
+
+
+def test_what_slow_streams_hold_is_counted_and_limited(serve: Serve) -> None:
+    site = serve(max_queued_mb=64)
+    for token in (None, site.gateway.new_token()):
+        assert watch(site, "owner=behind", token)[1].status == 200
+    site.fill("behind", 3)
+    site.wait_for(2, lambda one: one.writing_paused)
+    site.wire().head("POST", "/v1/tables/t/put", f"Content-Length: {32 * MIB}")  # the rest of the first token's share
+    site.reach(in_flight=1)
+    site.tick(1)
+    site.reach(streams=1)
+    assert site.figures()["queued_bytes"] > 33 * MIB
 
 
 def test_only_few_streams_of_a_token_may_stall(serve: Serve, monkeypatch: pytest.MonkeyPatch) -> None:

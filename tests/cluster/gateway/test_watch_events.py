@@ -16,6 +16,7 @@ from support.waiting import TIMEOUT_S, until
 from timetier.cluster.client import watch
 from timetier.cluster.errors import Corrupt, Unavailable
 from timetier.cluster.gateway.tokens import revoke_token
+from timetier.cluster.replica.queries import watchers
 from timetier.cluster.rest import events
 
 pytestmark = pytest.mark.long
@@ -208,6 +209,17 @@ def test_a_restart_waits_through_an_outage_and_reports_damage(
     monkeypatch.setattr(watch.AsyncWatch, "_read_next_page", fail)
     _, problem = stream(f"owner={owner}&after=9")
     assert (problem.name, problem.data["code"]) == ("problem", "corrupt")
+
+
+def test_a_stream_that_full_replicas_have_ended_resumes(
+    gateway: ServedGateway, stream: Opener, owner: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr(watchers, "MAX_WATCHED", 0)
+        (start,) = stream(f"owner={owner}")  # no `problem`, after which clients give up
+    gateway.tiers.table().put(owner, NOW, b"meanwhile")
+    again = stream(f"owner={owner}", last=start.id)
+    assert (next(again).name, next(again).values) == ("start", ["meanwhile"])
 
 
 def test_an_idle_stream_has_heartbeats(stream: Opener, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import http.client
 import json
+import os
 from collections.abc import Coroutine, Iterator, Mapping
 from contextlib import contextmanager
 from email.message import Message
@@ -61,7 +62,7 @@ class ServedGateway:
 
     def new_token(self, **rights: Any) -> str:
         """Create a token. `rights`: the fields of `Rights` that differ from all verbs for all tables."""
-        usual: dict[str, Any] = {"name": f"token-{next(_numbers)}", "tables": ("*",), "verbs": VERBS}
+        usual: dict[str, Any] = {"name": f"token-{os.getpid()}-{next(_numbers)}", "tables": ("*",), "verbs": VERBS}
         return self.run(create_token(self.tiers.tiers.client, Rights(**usual | rights)))
 
     def request(
