@@ -93,8 +93,15 @@ class Site:
 
         return self.gateway.run(run())
 
-    def tick(self, count: int) -> None:
-        self.on_loop(lambda: [self.gateway.server._tick() for _ in range(count)])
+    def tick(self, count: int) -> Any:
+        """Return the figures after the ticks."""
+
+        def run() -> Any:
+            for _ in range(count):
+                self.gateway.server._tick()
+            return self.gateway.server.figures()
+
+        return self.on_loop(run)
 
     def figures(self) -> Any:
         return self.on_loop(self.gateway.server.figures)
@@ -418,7 +425,7 @@ def test_a_response_is_counted_until_it_is_read_or_its_reader_is_cut_off(serve: 
     assert site.figures()["queued_bytes"] > 6 * MIB
     site.tick(PATIENCE)
     assert len(reading.reply().json["items"]) == 3
-    until(lambda: (site.tick(1), site.figures()["queued_bytes"] == 0)[1])
+    until(lambda: site.tick(1)["queued_bytes"] == 0)
     assert len(stuck.rest()) < 3 * MIB
 
 
@@ -457,9 +464,8 @@ def test_what_slow_streams_hold_is_counted_and_limited(serve: Serve) -> None:
     site.wait_for(2, lambda one: one.writing_paused)
     site.wire().head("POST", "/v1/tables/t/put", f"Content-Length: {32 * MIB}")  # the rest of the first token's share
     site.reach(in_flight=1)
-    site.tick(1)
+    assert site.tick(1)["queued_bytes"] > 33 * MIB
     site.reach(streams=1)
-    assert site.figures()["queued_bytes"] > 33 * MIB
 
 
 def test_only_few_streams_of_a_token_may_stall(serve: Serve, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -469,7 +475,7 @@ def test_only_few_streams_of_a_token_may_stall(serve: Serve, monkeypatch: pytest
         assert watch(site, "owner=stalled", token)[1].status == 200
     site.fill("stalled", 2)
     site.wait_for(5, lambda one: one.writing_paused)
-    until(lambda: (site.tick(IDLE), site.figures()["streams"] <= 3)[1])
+    until(lambda: site.tick(IDLE)["streams"] <= 3)
     site.tick(IDLE)
     assert site.figures()["streams"] == 3
     site.drain().result(TIMEOUT_S)
