@@ -1,7 +1,9 @@
 """The work of `timetier load`: files become items of a table. Read `load.py` first; data flows in this order:
 
-1. `places.py` finds the files; `unpacking.py`, `encodings.py` and `code_pages.py` decompress and decode them.
+1. `places.py` finds the files, but not those of `table_formats.py`; `unpacking.py`, `encodings.py` and `code_pages.py`
+   decompress and decode them.
 2. `sources.py` reads chunks of rows, text formats through `csv_files.py`, `json_files.py` and `chat_files.py`.
-3. `rows.py` makes items of rows, with `item_fields.py` and `times.py`; invalid rows go to `rejects.py`.
+3. `rows.py` makes items of rows, with `column_names.py`, `item_fields.py`, `times.py` and `date_order.py`; invalid rows
+   go to `rejects.py`.
 4. `key_memory.py` detects repeated keys, `writes.py` writes the items, and `report.py` holds the result.
 """

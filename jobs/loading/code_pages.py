@@ -2,7 +2,8 @@
 
 Any bytes are text in some code page, so most wrong ones must be ruled out first: those that put a symbol or a letter of
 another script into a word, or a capital after a small letter. `chardet` ranks the rest by how often each language has
-such letters. If the best two read differently and are close, the choice is left to the user.
+such letters. The choice is left to the user if the best two read differently and are close, or if there are few words
+to judge by and several readings.
 """
 
 from __future__ import annotations
@@ -28,9 +29,9 @@ _WINDOWS = ("cp1252", "cp1250", "cp1251", "cp1253", "cp1254", "cp1255", "cp1256"
 _OTHERS = ("cp932", "euc-jp", "gb18030", "cp950", "cp949", "koi8-r", "cp866", "cp850", "iso8859-2", "mac-roman")
 _SUPERSETS = {"big5hkscs": "cp950", "euc_jis_2004": "euc-jp", "shift_jis_2004": "cp932"}  # what `chardet` may answer
 _COMMON = {"cp1252": 1.5}  # by far the most common one, where the letters alone leave it open
+_RARE = re.compile(rb"[\xd0\xdd\xde\xf0\xfd\xfe]")  # but not with these: Icelandic there, Turkish or Czech elsewhere
 _CLEAR = 1.2  # how much more likely the best one must be than any that reads differently
-_CLEAR_FOR_FEW = 1.4
-_FEW_WORDS = 3
+_FEW_WORDS = 3  # with fewer, `chardet` is often sure and wrong
 _SAMPLE_BYTES = 16 << 10
 _MAX_SHOWN = 4
 
@@ -68,24 +69,28 @@ def recognise(sample: bytes, among: Sequence[str] = (*_WINDOWS, *_OTHERS)) -> Re
     least = min(implausible.values())
     possible = [encoding for encoding, share in implausible.items() if share <= least + 0.02]
     others = {char for char in _decoded(sample, possible[0]) if not char.isascii()}
-    if others <= _USUAL_SYMBOLS and not least:  # such as typographic quotes, which the code pages of Windows share
+    may_be_letters = any(_words(_decoded(sample, encoding)) for encoding in possible if encoding in _WINDOWS)
+    if others <= _USUAL_SYMBOLS and not least and not may_be_letters:  # such as quotes, which those of Windows share
         return _certain(sample, possible[0], possible)
     if least > 0.2 or not any(_words(_decoded(sample, encoding)) for encoding in possible):
         return Recognised("utf-8")
     ranked: dict[str, float] = {}
+    common = {} if _RARE.search(sample) else _COMMON
     for found in detect_all(sample, include_encodings=possible, compat_names=False, ignore_threshold=True):
         name = found["encoding"] or ""
         encoding = _SUPERSETS.get(name, name)
         if encoding in possible:
-            ranked[encoding] = max(ranked.get(encoding, 0), found["confidence"] * _COMMON.get(encoding, 1))
+            ranked[encoding] = max(ranked.get(encoding, 0), found["confidence"] * common.get(encoding, 1))
     order = sorted(ranked, key=lambda encoding: -ranked[encoding]) or possible
     text = _decoded(sample, order[0])
+    is_few = len(_words(text)) < _FEW_WORDS
+    if is_few:
+        order = list(dict.fromkeys([*order, *possible]))
     readings = {_decoded(sample, encoding): encoding for encoding in reversed(order)}  # the best one of each reading
     rivals = [encoding for encoding in order[1:] if encoding in readings.values()]
-    clear = _CLEAR if len(_words(text)) >= _FEW_WORDS else _CLEAR_FOR_FEW
-    if not rivals or ranked[order[0]] >= clear * ranked[rivals[0]]:
+    if not rivals or (not is_few and ranked and ranked[order[0]] >= _CLEAR * ranked[rivals[0]]):
         return _certain(sample, order[0], possible)
-    return Recognised(None, _readings(sample, [order[0], *rivals[: _MAX_SHOWN - 1]]))
+    return Recognised(None, _readings(sample, [order[0], *(rivals if is_few else rivals[: _MAX_SHOWN - 1])]))
 
 
 def _certain(sample: bytes, best: str, possible: Sequence[str]) -> Recognised:

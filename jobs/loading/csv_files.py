@@ -19,6 +19,7 @@ from itertools import islice
 from typing import Literal, TextIO
 
 from ...cluster.errors import InvalidRequest
+from .column_names import loose
 from .rejects import Rejects
 
 #
@@ -127,11 +128,11 @@ def _with_columns(samples: dict[str, list[Record]], wanted: Sequence[str]) -> tu
     """Find the first record with all wanted columns: its separator, its index, and the names in it."""
     if not wanted:
         return None
-    for clean in (lambda name: name, str.strip):
+    for clean, key in ((str, str), (str.strip, str), (str.strip, loose)):
         for separator, records in samples.items():
             for at, (_, fields) in enumerate(records[:_LINES_ABOVE]):
                 names = [clean(name) for name in fields]
-                if set(wanted) <= set(names):
+                if set(map(key, wanted)) <= set(map(key, names)):
                     return separator, at, names
     return None
 

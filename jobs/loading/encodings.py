@@ -10,11 +10,12 @@ from __future__ import annotations
 import codecs
 import re
 from collections.abc import Iterator, Sequence
-from io import BufferedReader, RawIOBase
+from io import BufferedReader
 from typing import Any
 
 from ...cluster.errors import InvalidRequest
 from .code_pages import recognise, title
+from .unpacking import Blocks
 
 SAMPLE_BYTES = 1 << 20
 
@@ -51,34 +52,7 @@ def as_utf8(file: Any, encoding: str | None, name: str, notes: list[str]) -> Buf
             raise InvalidRequest(
                 f"unknown --encoding {encoding!r}: pass a name such as utf-8, utf-16, cp1252 or shift_jis"
             ) from None
-    return BufferedReader(_Blocks(file, _blocks(file, encoding, name, notes)), _BLOCK_BYTES)
-
-
-class _Blocks(RawIOBase):
-    """A file of the blocks that an iterator gives."""
-
-    def __init__(self, file: Any, blocks: Iterator[bytes]) -> None:
-        self._file = file
-        self._blocks = blocks
-        self._rest = memoryview(b"")
-
-    def readable(self) -> bool:
-        return True
-
-    def readinto(self, buffer: Any) -> int:
-        while not self._rest:
-            block = next(self._blocks, None)
-            if block is None:
-                return 0
-            self._rest = memoryview(block)
-        count = min(len(buffer), len(self._rest))
-        buffer[:count] = self._rest[:count]
-        self._rest = self._rest[count:]
-        return count
-
-    def close(self) -> None:
-        super().close()
-        self._file.close()
+    return BufferedReader(Blocks(file, _blocks(file, encoding, name, notes)), _BLOCK_BYTES)
 
 
 def _blocks(file: Any, encoding: str | None, name: str, notes: list[str]) -> Iterator[bytes]:
@@ -135,8 +109,11 @@ def _recognised(block: bytes, name: str, notes: list[str], among: Sequence[str] 
 
     Lines that are valid UTF-8 outweigh those that are not. `among`: the only possible encodings, if some are excluded.
     """
+    is_cut = len(block) > SAMPLE_BYTES
+    if is_cut:  # perhaps within a character
+        block = block[:-3] + re.sub(rb"[\xc2-\xf4][\x80-\xbf]*\Z", b"", block[-3:])
     lines = [line for line in re.split(rb"[\r\n]+", block) if not line.isascii()]
-    if len(lines) > 1 and len(block) > SAMPLE_BYTES:
+    if len(lines) > 1 and is_cut:
         del lines[-1]  # it may be cut
     invalid = [line for line in lines if (_differ(line, among) if among else not _is_utf8(line))]
     if 2 * len(invalid) <= len(lines) and not among:

@@ -14,6 +14,7 @@ from typing import Any, BinaryIO
 import msgspec
 
 from ...cluster.errors import InvalidRequest
+from .column_names import loose
 from .csv_files import CHUNK_CHARS, CHUNK_RECORDS, MAX_RECORD_CHARS
 from .json_scanner import JsonScanner, MalformedJson, Path, lists_of_objects
 from .rejects import Rejects
@@ -22,6 +23,8 @@ SAMPLE_BYTES = 1 << 20
 TOP = "."  # as `--records`: the objects at the top of the document
 
 _SAMPLE_LINES = 1_000
+_SEARCHED_MIB = 64  # of a line that is too long for a record: how far a list of records is looked for
+_TOO_LONG = f"longer than {MAX_RECORD_CHARS >> 20} MiB"
 _MAX_NAMED = 10
 _REMEDY = (
     "write one object for each row, in pandas by df.reset_index().to_json(FILE, orient='records', lines=True); objects "
@@ -61,27 +64,52 @@ def find_records(
         return () if given == TOP else tuple(given.split("."))
     with open_file() as file:
         sample = file.read(SAMPLE_BYTES)
-        if b"\n" not in sample:
+        if b"\n" not in sample.lstrip():
             sample += file.read(MAX_RECORD_CHARS)
     beginning = sample.lstrip(b" \t\r\n\x1e")[:1]
     if beginning not in (b"{", b"["):
         return None
     required = list(wanted[:2])
+    has_records = False
 
     def is_found(names: set[str]) -> bool:
-        return bool(required) and _has_all(names, required)
+        nonlocal has_records
+        fits = bool(required) and _has_all(names, required, loose)
+        has_records |= fits
+        return fits
 
+    def blocks(file: BinaryIO) -> Iterator[bytes]:
+        for count, block in enumerate(iter(lambda: file.read(1 << 20), b"")):
+            if is_long and count >= _SEARCHED_MIB and not has_records:
+                return
+            yield block
+
+    is_long = beginning == b"{" and _begins_overlong(sample)
+    if is_long and not any(_fitting(lists_of_objects([sample], is_found), required)):
+        with open_file() as file:  # the lines after it show whether it is a row or a document
+            others = (line for line in _lines(file) if len(line) <= MAX_RECORD_CHARS and not line.isspace())
+            rest = next(others, b"") + file.read(SAMPLE_BYTES)
+        if rest.lstrip().startswith(b"{") and _has_lines(rest):
+            sample = rest
     by_lines = beginning == b"{" and _has_lines(sample)
     if by_lines or beginning == b"[":
         found = lists_of_objects([sample], is_found)
     else:
         with open_file() as file:
-            found = lists_of_objects(iter(lambda: file.read(SAMPLE_BYTES), b""), is_found)
+            found = lists_of_objects(blocks(file), is_found)
     fitting = _fitting(found, required)
     if required and beginning == b"{" and fitting in ([], [()]):
         _refuse_columns(sample, found.get((), set()), required, name)
     if (by_lines or beginning == b"[") and (not required or () in fitting or not fitting):
         return None if by_lines else ()
+    if is_long and fitting == [()]:
+        return None
+    if is_long and not fitting:
+        raise InvalidRequest(
+            f"{name} begins with a line that is {_TOO_LONG}, the limit for a record, and has no list of objects with "
+            f"{' and '.join(map(repr, required))} in its first {_SEARCHED_MIB} MiB: pass --records if one comes later. "
+            f"If it has them in another form, {_REMEDY}"
+        )
     path = _chosen(found, required, name)
     if path:
         notes.append(f"read the list {_shown(path)!r} of the JSON document")
@@ -111,6 +139,13 @@ def _refuse_columns(sample: bytes, names: set[str], required: Sequence[str], fil
     )
 
 
+def _begins_overlong(sample: bytes) -> bool:
+    """Return whether the first line, and the first value in it, are too long for a record."""
+    if len(sample.lstrip().partition(b"\n")[0]) <= MAX_RECORD_CHARS:
+        return False
+    return len(JsonScanner([sample], len(sample)).value()) > MAX_RECORD_CHARS
+
+
 def _has_lines(sample: bytes) -> bool:
     """Return whether the first line is an object of its own, or else at least half of the lines are."""
     whole = total = 0
@@ -127,13 +162,15 @@ def _has_lines(sample: bytes) -> bool:
     return 2 * whole >= total
 
 
-def _has_all(names: set[str], required: Sequence[str]) -> bool:
-    return all(column in names or column.partition(".")[0] in names for column in required)
+def _has_all(names: set[str], required: Sequence[str], key: Callable[[str], str] = str) -> bool:
+    keys = set(map(key, names))
+    return all(key(column) in keys or key(column.partition(".")[0]) in keys for column in required)
 
 
 def _fitting(found: dict[Path, set[str]], required: Sequence[str]) -> list[Path]:
     """Return the lists whose objects have the required columns, without those inside of such objects."""
     fitting = [path for path, names in found.items() if _has_all(names, required)]
+    fitting = fitting or [path for path, names in found.items() if _has_all(names, required, loose)]
     return [path for path in fitting if not any(path[:length] in fitting for length in range(len(path)))]
 
 
@@ -175,7 +212,7 @@ def read_json(open_file: Callable[[], BinaryIO], where: Where, rejects: Rejects,
             problem = detail = ""
             record: Any = None
             if len(text) > MAX_RECORD_CHARS:
-                problem, detail = "malformed JSON", f"the record is longer than {MAX_RECORD_CHARS >> 20} MiB"
+                problem, detail = "malformed JSON", f"the record is {_TOO_LONG}"
             else:
                 try:
                     record = decode_json(text)

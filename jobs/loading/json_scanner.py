@@ -16,9 +16,9 @@ Path = tuple[str, ...]
 _MAX_LISTS = 1_000
 _MAX_NAMES = 1_000  # of one list
 _SPACE = re.compile(rb"[\s\x1e]*")  # 0x1E precedes each record of a JSON text sequence (RFC 7464)
-_STRING = rb'"[^"\\]*(?:\\.[^"\\]*)*"'
+_STRING = rb'"[^"\\]*+(?:\\.[^"\\]*+)*+"'
 _STRUCTURE = re.compile(_STRING + rb'|["{}\[\]]', re.DOTALL)  # a quote alone: its string ends in a later block
-_IN_STRING = re.compile(rb'[^"\\]*(?:\\.[^"\\]*)*', re.DOTALL)
+_IN_STRING = re.compile(rb'[^"\\]*+(?:\\.[^"\\]*+)*+', re.DOTALL)
 _TEXT = rb'[^"{}\[\]]++|' + _STRING  # of a value, between its brackets
 
 
@@ -149,7 +149,7 @@ class JsonScanner:
         while True:
             found = _SCALAR.match(self._data, self._at)
             assert found is not None
-            text += found[0]
+            text += found[0] if len(text) <= self._max_bytes else b""
             self._at = found.end()
             if self._at < len(self._data):
                 break
@@ -184,11 +184,13 @@ class JsonScanner:
                 parts.append(data[start:stop])
                 size += stop - start
             rest = data[stop:]
-            if len(rest) > self._max_bytes:
+            if rest and size + len(rest) > self._max_bytes:
                 rest, skipped = _without_text(rest)
                 parts += [skipped] if size <= self._max_bytes else []
                 size += len(skipped)
             block = next(self._blocks, b"")
+            while size > self._max_bytes and rest == b'"' and block and b'"' not in block and b"\\" not in block:
+                block = next(self._blocks, b"")  # all of it is within a string that is cut anyway
             self._data, self._at = (rest + block, 0) if block else (b"", 0)
             if not block:
                 return b"".join([*parts, rest])

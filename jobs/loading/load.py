@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import itertools
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -32,7 +32,7 @@ from .options import FileOptions, TimeOptions
 from .places import InputPlace, find_places
 from .rejects import Rejects
 from .report import MAX_SAMPLE, Conflicts, FileNames, LoadReport, Notes, shown_item
-from .rows import Columns, ItemBatch, read_rows
+from .rows import Columns, ItemBatch, cells_in, meant_names, read_rows
 from .sources import ColumnChunk, RecordChunk, Source, open_source
 from .times import TimeReader
 from .writes import BatchOutcome, LoadTable, item_bytes, rebatched, selected, write_all
@@ -92,6 +92,7 @@ def load_file(
     with Rejects(rejects) as rejected:
         time_reader = TimeReader(times or TimeOptions(), policy.per_second)
         first_pass = _FirstPass(places, columns, options, time_reader)
+        time_reader.all_cells = first_pass.time_cells
         first_pass.progress = progress or first_pass.progress
         on_note = on_note or (lambda note: None)
         try:
@@ -100,7 +101,7 @@ def load_file(
             for note in first_pass.notes.sentences():  # they help to understand why a file is refused
                 on_note(note)
             raise
-        report.notes = [*first_pass.notes.sentences(), *time_reader.notes]
+        report.notes = [*first_pass.notes.sentences(), *time_reader.notes, *first_pass.owner_notes]
         for note in report.notes:
             on_note(note)
         report.rows = first_pass.items + rejected.count
@@ -145,6 +146,7 @@ class _FirstPass:
         self.items = 0
         self.keys = 0
         self.notes = Notes(len(places))
+        self.owner_notes: list[str] = []
         self.conflicts = Conflicts(self.files)
         self._places = places
         self._columns = columns
@@ -155,12 +157,20 @@ class _FirstPass:
         self._kept: list[ItemBatch] | None = []
         self._memory: KeyMemory | None = None  # only if some key is repeated
 
+    def time_cells(self) -> Iterator[list[object]]:
+        """Read the files anew, and yield only their times, as they are written."""
+        for place in self._places:
+            source, columns, _ = _open(place, Rejects(), self._options, self._columns)
+            yield from (cells_in(chunk, columns.time) for chunk in source.chunks)
+
     def _read(self, rejects: Rejects, notes: Notes) -> Iterator[ItemBatch]:
         for number, place in enumerate(self._places):
             rejects.file = self.files.name(number)
-            source, columns = _open(place, rejects, self._options, self._columns)
+            source, columns, respelled = _open(place, rejects, self._options, self._columns)
             if len(self._places) > 1:
                 source = self._tracking_columns(source, columns)
+                self._times.known |= respelled
+                self._absent -= respelled
             try:
                 for batch in read_rows(source, columns, self._times.per_second, rejects, self._times):
                     yield replace(batch, rows=self.files.with_file(batch.rows, number))
@@ -212,7 +222,9 @@ class _FirstPass:
             report.duplicates += repeats.duplicates
             report.overwritten += repeats.overwritten
             self.conflicts.note(batch, digests, repeats.conflicting)
-            hashes = owner_digests(list(set(batch.owners)))
+            distinct = list(dict.fromkeys(batch.owners))
+            self.owner_notes = self.owner_notes or _blank_notes(distinct)
+            hashes = owner_digests(distinct)
             owners.note(hashes, np.zeros(len(hashes), dtype=np.uint64))
             report.note_times(batch.timestamps)
             kept_bytes += len(batch) * _ITEM_OVERHEAD_BYTES + sum(item_bytes(batch))
@@ -250,22 +262,44 @@ class _FirstPass:
         return InvalidRequest(f"{place.name} has changed while it was loaded: load it again")
 
 
-def _open(place: InputPlace, rejects: Rejects, options: FileOptions, columns: Columns) -> tuple[Source, Columns]:
-    """Open a file; split each name in `columns.id` at its commas, unless a column has exactly this name."""
+def _blank_notes(owners: list[bytes]) -> list[str]:
+    """Return a note if an owner has blanks around it. They stay: earlier loads have made such timelines."""
+    for owner in owners:
+        text = owner.decode(errors="replace")
+        if text != text.strip() and "\ufffd" not in text:
+            return [f"owners keep the blanks around them: {text!r} is another timeline than {text.strip()!r}"]
+    return []
+
+
+def _open(
+    place: InputPlace, rejects: Rejects, options: FileOptions, columns: Columns
+) -> tuple[Source, Columns, set[str]]:
+    """Open a file; return it, the columns as it names them, and the given names that it spells in another way.
+
+    Each name in `columns.id` is split at its commas, unless a column has this name.
+    """
     split = _with_ids(columns, frozenset())
     source = open_source(place, rejects, options, split.used)
-    if split == columns:
-        return source, columns
-    names: Iterable[str] | None = source.names
-    if names is None:  # each row has its own names: use those of the first chunk
-        first = next(source.chunks, None)
+    first = None
+    is_flat = bool(source.layout)  # CSV, whose rejected lines would be counted again if it is opened again
+    if source.names is None or (not is_flat and any("." in name for name in split.used)):
+        first = next(source.chunks, None)  # it has the names of rows that have their own, and of nested fields
         if first is not None:
             source = replace(source, chunks=itertools.chain([first], source.chunks))
-        names = {name for record in first.records for name in record} if isinstance(first, RecordChunk) else ()
-    columns = _with_ids(columns, frozenset(names))
+    names = source.names or []
+    if isinstance(first, RecordChunk) and split != columns:
+        names = list({name for record in first.records for name in record})
+    columns = _with_ids(columns, frozenset([*names, *meant_names(columns.id, names, None)]))
+    meant = meant_names(columns.used, names, first)
+    notes = [
+        f"--{option} {name!r} is the column {meant[name]!r}" for option, name in columns.by_option if name in meant
+    ]
+    owner, at, *ids = (meant.get(name, name) for name in (columns.owner, columns.time, *columns.id))
+    columns = Columns(owner, at, tuple(ids), columns.value and meant.get(columns.value, columns.value))
     if columns != split and source.names is not None:  # the names also determine the layout of the file
         source = open_source(place, rejects, options, columns.used)
-    return source, columns
+    source.notes.extend(notes)
+    return source, columns, set(meant)
 
 
 def _with_ids(columns: Columns, known: frozenset[str]) -> Columns:

@@ -3,20 +3,23 @@
 A folder stands for all files below it, in the order of their paths. Skipped are what Spark and Kafka Connect leave
 beside the data: names that begin with a dot or an underscore, and empty files. So are web pages and pictures, with a
 note. Folders named `column=value` add that column to their files, as in Hive, Spark and DuckDB; its values are text.
+Files of Delta, Iceberg and Hudi tables are refused, unless they are named one by one: then they get a note.
 """
 
 from __future__ import annotations
 
+import os
 import re
 import sys
 import zipfile
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from fnmatch import fnmatchcase
 from functools import partial
 from pathlib import Path
 from typing import Any
-from urllib.parse import unquote
+from urllib.parse import quote, unquote
 
 import pyarrow as pa
 import pyarrow.fs
@@ -24,6 +27,7 @@ import pyarrow.fs
 from ...cluster.backup.listing import list_folder
 from ...cluster.backup.redacted_uri import RedactedUri
 from ...cluster.errors import InvalidRequest
+from .table_formats import table_warning
 from .unpacking import keep_copy, open_member
 
 STANDARD_INPUT = "-"
@@ -97,9 +101,9 @@ def _without_pages(places: list[InputPlace]) -> list[InputPlace]:
     pages = [place.name for place in places if place.name.lower().endswith(_PAGES)]
     if not pages or len(pages) == len(places):
         return places
-    first, *others = [place for place in places if place.name not in pages]
+    first, *others = [place for place in places if not place.name.lower().endswith(_PAGES)]
     more = f" and {len(pages) - 1:,} more" if len(pages) > 1 else ""
-    return [replace(first, notes=(f"left out {pages[0]}{more}",)), *others]
+    return [replace(first, notes=(*first.notes, f"left out {pages[0]}{more}")), *others]
 
 
 def _constants(folders: Iterable[str]) -> dict[str, str | None]:
@@ -113,20 +117,37 @@ def _constants(folders: Iterable[str]) -> dict[str, str | None]:
 
 
 def _local(name: str) -> list[InputPlace]:
-    path = Path(name)
+    path, filesystem = Path(name), pa.fs.LocalFileSystem()
+    anchored = name if path.is_absolute() else f"./{name}"  # Arrow would take `logs:old` for an address
     if path.is_dir():
-        found = list(_below(pa.fs.LocalFileSystem(), name))
+        found = list(_below(filesystem, anchored))
         if not found:
             raise InvalidRequest(f"{name} is a folder without files to load")
     elif path.exists():
         found = [name]
     elif _PATTERN.search(name):
-        found = list(_matching(pa.fs.LocalFileSystem(), *_split_pattern(name)))
+        found = list(_matching(filesystem, *_split_pattern(anchored)))
         if not found:
             raise InvalidRequest(f"no file matches the pattern {name}")
     else:
         raise InvalidRequest(f"{name} is not a file: pass an existing one")
-    return [InputPlace.of(Path(each)) for each in found]
+    notes = _table_notes(filesystem, map(os.path.realpath, found), "", is_named=path.is_file())
+    return [replace(InputPlace.of(Path(each)), notes=notes) for each in found]
+
+
+def _table_notes(filesystem: Any, paths: Iterable[str], prefix: str, *, is_named: bool) -> tuple[str, ...]:
+    """Raise InvalidRequest if files are part of a table with a log; return a note if the user has named the file."""
+
+    def names_in(folder: str) -> list[str]:
+        try:  # a name without a slash would be another bucket
+            return [entry.base_name for entry in list_folder(filesystem, folder)] if "/" in folder else []
+        except (pa.ArrowException, OSError):  # folders above the given one may be closed to this user
+            return []
+
+    warning = table_warning(paths, names_in, prefix)
+    if warning and not is_named:
+        raise InvalidRequest(warning)
+    return (warning,) if warning else ()
 
 
 def _split_pattern(pattern: str) -> tuple[str, list[str]]:
@@ -185,24 +206,27 @@ def _is_hidden(name: str) -> bool:
 
 
 def _at_address(address: str) -> list[InputPlace]:
+    """Find the files at a URI, or else at its path as it is written: Spark names folders `hour=09%3A00`."""
     shown = RedactedUri(address)
     scheme, _, rest = address.partition("://")
     place, question, settings = rest.partition("?")
-    try:
-        if _PATTERN.search(place):
-            folder, parts = _split_pattern(place)
-            filesystem, path = pa.fs.FileSystem.from_uri(f"{scheme}://{folder}{question}{settings}")
-            files = list(_matching(filesystem, path, parts))
-        else:
-            filesystem, path = pa.fs.FileSystem.from_uri(address)
-            (info,) = filesystem.get_file_info([path])
-            files = [path] if info.type == pa.fs.FileType.File else list(_below(filesystem, path))
-        infos = filesystem.get_file_info(files)
-    except (pa.ArrowException, OSError, ValueError) as error:
-        raise InvalidRequest(f"{shown.shown} can't be read: {shown.clear(str(error))}") from None
-    if not files:
-        raise InvalidRequest(f"{shown.shown} is neither a file nor a folder with files to load")
-    return [_remote(filesystem, scheme, each) for each in infos]
+    folder, parts = _split_pattern(place) if _PATTERN.search(place) else (place, [])
+    host, slash, below = folder.partition("/")
+    problems = []
+    for written in dict.fromkeys([below, quote(below, safe="/=:")]):
+        try:
+            filesystem, path = pa.fs.FileSystem.from_uri(f"{scheme}://{host}{slash}{written}{question}{settings}")
+            is_file = not parts and filesystem.get_file_info(path).type == pa.fs.FileType.File
+            files = [path] if is_file else list(_matching(filesystem, path, parts))
+            infos = filesystem.get_file_info(files)
+        except (pa.ArrowException, OSError, ValueError) as error:
+            problems.append(f"can't be read: {shown.clear(str(error))}")
+            continue
+        if files:
+            notes = _table_notes(filesystem, files, f"{scheme}://", is_named=is_file)
+            return [replace(_remote(filesystem, scheme, each), notes=notes) for each in infos]
+        problems.append("is neither a file nor a folder with files to load")
+    raise InvalidRequest(f"{shown.shown} {problems[0]}")  # only in the first are credentials as `clear` knows them
 
 
 def _remote(filesystem: Any, scheme: str, info: Any) -> InputPlace:
@@ -226,14 +250,24 @@ def _standard_input() -> InputPlace:
 def _members(archive: InputPlace) -> Iterator[InputPlace]:
     """Yield the files of a ZIP archive. Raises InvalidRequest."""
     try:
-        with archive.open() as file, zipfile.ZipFile(file) as opened:
-            names = [info.filename for info in opened.infolist() if info.file_size]
+        with archive.open() as file:
+            directory = zipfile.ZipFile(file)
     except (OSError, zipfile.BadZipFile) as error:
         raise InvalidRequest(f"{archive.name} can't be read as a ZIP archive: {error}") from None
-    names = sorted(name for name in names if not any(map(_is_hidden, name.split("/"))))
-    if not names:
+    members, folders = [], defaultdict(list)
+    for info in directory.infolist():
+        parts = [part for part in info.filename.split("/") if part not in ("", ".", "..")]
+        if parts and info.file_size:
+            folders["/".join(["", *parts[:-1]])].append(parts[-1])
+            members += [] if any(map(_is_hidden, parts)) else [("/".join(["", *parts]), info)]
+    if not members:
         raise InvalidRequest(f"{archive.name} is an archive without files to load")
-    for name in names:
-        constants = {**archive.constants, **_constants(name.split("/")[:-1])}
-        opener = partial(open_member, archive.open, name)
-        yield InputPlace(f"{archive.name}/{name}", constants, opener=opener, found_stamp=archive.stamp())
+    counts = Counter(path for path, _ in members)
+    if warning := table_warning(counts, lambda folder: folders.get(folder, ()), archive.name):
+        raise InvalidRequest(warning)
+    stamp = archive.stamp()
+    for path, info in sorted(members, key=lambda member: member[0]):
+        constants = {**archive.constants, **_constants(path.split("/")[:-1])}
+        opener = partial(open_member, archive.open, directory, info)
+        notes = ("the archive has several files of one name: all are read, in its order",) * (counts[path] > 1)
+        yield InputPlace(archive.name + path, constants, opener=opener, found_stamp=stamp, notes=notes)

@@ -25,6 +25,7 @@ import pyarrow as pa
 
 from ...cluster.errors import InvalidRequest
 from .arrow_cells import cell_of, cells_of, field_names, field_of
+from .column_names import dotted_names, meant
 from .item_fields import (
     BASE64_SUFFIX,
     InvalidRow,
@@ -106,6 +107,25 @@ def read_rows(
         if len(batch):
             yield batch
     column_check.check()
+
+
+def meant_names(wanted: Sequence[str], names: Sequence[str], first: ColumnChunk | RecordChunk | None) -> dict[str, str]:
+    """Return the column for each wanted name that a file has only in another spelling. `first`: its first chunk."""
+    known = set(names)
+    if isinstance(first, ColumnChunk):
+        known.update(field_names(first.batch.schema))
+    elif first is not None and not all(_is_in(first.records, name) for name in wanted):
+        known.update(name for record in first.records for name in dotted_names(record))
+    return {name: found for name in wanted if (found := meant(name, known)) != name}
+
+
+def cells_in(chunk: ColumnChunk | RecordChunk, name: str) -> list[Any]:
+    """Return the cells of a column, bytes as text; none if it is missing."""
+    if isinstance(chunk, RecordChunk):
+        return [_pick(record, name) for record in chunk.records]
+    array = field_of(chunk.batch, name)
+    cells = [] if array is None else cells_of(array)
+    return [cell.decode(errors="replace") if isinstance(cell, bytes) else cell for cell in cells]
 
 
 def _no_column(option: str, name: str, names: Iterable[str]) -> InvalidRequest:

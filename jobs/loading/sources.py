@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import csv
 import lzma
 import re
 import zipfile
@@ -68,6 +69,11 @@ class RecordChunk:
     records: list[dict[str, Any]]
     rows: list[int]
 
+    @property
+    def batch(self) -> pa.RecordBatch:
+        """The rows as columns, to inspect any chunk alike. Raises ArrowException if a field has several types."""
+        return pa.RecordBatch.from_struct_array(pa.array(self.records))
+
 
 @dataclass(frozen=True)
 class Source:
@@ -128,7 +134,8 @@ def open_source(
 
 
 # What readers raise for a damaged file, compressed ones included.
-_UNREADABLE = (MalformedJson, pa.ArrowException, OSError, EOFError, lzma.LZMAError, zipfile.BadZipFile, zlib.error)
+_UNPACKING_ERRORS = (EOFError, lzma.LZMAError, zipfile.BadZipFile, zlib.error)
+_UNREADABLE = (MalformedJson, csv.Error, pa.ArrowException, OSError, *_UNPACKING_ERRORS)
 
 
 def _unreadable(name: str, kind: str, error: Exception) -> InvalidRequest:
@@ -196,10 +203,11 @@ def _recognised_format(place: InputPlace, given: str | None, notes: list[str]) -
     file, _ = unpacked(place.open())
     with closing(file):
         beginning = file.read(64)
+    binary = beginning if _CONTROL_BYTE.search(beginning) else b""  # a header may begin with ORCID or PAR1
     for magic, program in _OTHER_FORMATS.items():
-        if beginning.startswith(magic):
+        if binary.startswith(magic):
             raise InvalidRequest(f"{place.name} is {program}")
-    by_content = next((kind for magic, kind in _MAGIC.items() if beginning.startswith(magic)), None)
+    by_content = next((kind for magic, kind in _MAGIC.items() if binary.startswith(magic)), None)
     try:
         by_suffix = file_format(place.name, None)
     except InvalidRequest:
@@ -216,6 +224,7 @@ def _recognised_format(place: InputPlace, given: str | None, notes: list[str]) -
 
 
 _JSON_BEGINNING = re.compile(rb"\s*(?:\{|\[\s*[{\[])")  # logs and chats begin with a date in brackets
+_CONTROL_BYTE = re.compile(rb"[\x00-\x08\x0e-\x1b]")
 _MAGIC: dict[bytes, Format] = {b"PAR1": "parquet", b"ARROW1": "arrow"}
 _OTHER_FORMATS = {
     b"PK\x03\x04": "an Excel workbook or another archive: save its sheet as CSV",
@@ -266,7 +275,7 @@ def _random_access(place: InputPlace) -> Any:
     file, is_packed = unpacked(place.open())
     if place.path is not None and not is_packed:
         file.close()
-        return str(place.path)
+        return str(place.path.absolute())  # Arrow would take `logs:old.parquet` for an address
     if isinstance(file, pa.NativeFile):
         return file
     with closing(file):

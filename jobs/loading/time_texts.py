@@ -30,7 +30,7 @@ _MONTH_NAMES = (
     "nov november novembre noviembre novembro",
     "dec december dez dezember déc décembre dic diciembre dicembre dezembro",
 )
-_MONTHS = {name: month for month, names in enumerate(_MONTH_NAMES, 1) for name in names.split()}
+MONTHS = {name: month for month, names in enumerate(_MONTH_NAMES, 1) for name in names.split()}
 
 _ZONE_HOURS = {"Z": 0, "UTC": 0, "GMT": 0, "UT": 0, "WET": 0, "CET": 1, "MEZ": 1, "CEST": 2, "MESZ": 2}
 # RFC 2822 defines these for mail. Elsewhere CST may be China's, so they count only in its form.
@@ -180,7 +180,7 @@ def _read_iso(text: str) -> Moment:
 def _moment(found: re.Match[str]) -> Moment:
     parts = found.groupdict()
     if "name" in parts:
-        month = _MONTHS.get(parts["name"].lower())
+        month = MONTHS.get(parts["name"].lower())
         if month is None:
             raise ValueError(f"{parts['name']!r} is not a month")
     else:

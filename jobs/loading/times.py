@@ -3,8 +3,9 @@
 - Arrow timestamps and dates are taken as they are.
 - Numbers count the unit that the first chunk of the column shows (`time_numbers.py`). If it shows several, or a later
   number clearly counts another one, the load is refused before anything is written: it needs --time-unit.
-- Texts are dates in a form with one reading (`time_texts.py`), or of the format that --time-format gives. If a column
-  has only texts with several readings, the load is refused; if it has others, those rows are rejected.
+- Texts are dates in a form with one reading (`time_texts.py`), or of the format that --time-format gives. The order of
+  day and month may be shown by any row (`date_order.py`). If a column has only texts with several readings, the load is
+  refused; if it has others, those rows are rejected.
 
 Times without a zone are in --time-zone, else in UTC. What is finer than the table's unit is rounded down, towards the
 past.
@@ -14,7 +15,7 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Sequence
 from datetime import date, datetime
 from decimal import Decimal
 from typing import Any
@@ -27,6 +28,7 @@ from ...cluster.errors import InvalidRequest
 from ...cluster.keys import MAX_TIMESTAMP, MIN_TIMESTAMP
 from ...cluster.support import formatting
 from .arrow_cells import cells_of, decoded, is_text
+from .date_order import DateOrder
 from .options import TimeOptions
 from .time_numbers import (
     CALENDAR_UNITS,
@@ -77,7 +79,8 @@ _TO_ISO = (
 class TimeReader:
     """How the times of one load are read, over all its files and both passes.
 
-    `per_second`: the table's timestamp units per second. Raises InvalidRequest for invalid options.
+    `per_second`: the table's timestamp units per second. `all_cells`: reads the column of all files anew, in chunks;
+    it is called only if the order of day and month is open. Raises InvalidRequest for invalid options.
     """
 
     def __init__(self, options: TimeOptions, per_second: int) -> None:
@@ -94,6 +97,9 @@ class TimeReader:
         self.options = options
         self.per_second = per_second
         self.known: set[str] = set()  # names that some file of the load had (`rows.py`)
+        self.all_cells: Callable[[], Iterable[Sequence[object]]] = tuple
+        self._order = DateOrder()
+        self._order_column = ""
         self._table_unit = next(unit for unit, count in EPOCH_UNITS.items() if count == per_second)
         self._decision = None if options.unit is None else UnitDecision(options.unit)
         self._largest = 0  # of the numbers so far
@@ -113,7 +119,7 @@ class TimeReader:
     @property
     def notes(self) -> list[str]:
         """What was recognised or assumed, one sentence each; complete after the first pass."""
-        notes = list(self._notes.values())
+        notes = [*self._order.notes(self._order_column), *self._notes.values()]
         if self._decision is not None and self.options.unit is None and self._span is not None:
             first, last = (self._instant(time) for time in self._span)
             unit = self._decision.unit
@@ -285,6 +291,8 @@ class TimeReader:
         numbers: dict[int, int | Decimal] = {}
         moments: dict[int, Moment] = {}
         unclear: dict[int, AmbiguousDate] = {}
+        if self.options.format is None:
+            self._learn_order(cells, name)
         for at, cell in enumerate(cells):
             try:
                 found = self._read(cell)
@@ -308,6 +316,16 @@ class TimeReader:
         from_text = any(isinstance(cells[at], str) for at in numbers)
         self._put_numbers(times, problems, numbers, name, from_text)
         return times, problems
+
+    def _learn_order(self, cells: Sequence[object], name: str) -> None:
+        self._order_column = name
+        self._order.learn(cells, name)
+        if self._order.is_open:
+            for others in self.all_cells():
+                self._order.learn(others, name)
+                if not self._order.is_open:
+                    return
+            self.all_cells = tuple  # they have no more to show
 
     def _read(self, cell: object) -> int | Decimal | Moment | None:
         """Return a number, a moment, or None if there is none. Raises ValueError."""
@@ -336,7 +354,7 @@ class TimeReader:
             return read_format(text, self.options.format)
         if _NUMBER.fullmatch(text):
             return _number(Decimal(text) if "." in text else int(text))
-        return read_text(text)
+        return read_text(self._order.settled(text))
 
     def _put_moments(self, times: Numbers, problems: Problems, moments: dict[int, Moment], name: str) -> None:
         places = np.array([at for at, moment in moments.items() if not moment.is_utc], dtype=np.int64)

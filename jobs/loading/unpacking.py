@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import bz2
+import copy
+import gzip
 import lzma
 import os
 import re
 import shutil
 import tempfile
 import zipfile
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from io import BufferedReader, RawIOBase
 from typing import IO, Any
 
@@ -34,9 +37,54 @@ def unpacked(file: Any) -> tuple[Any, bool]:
     kind = next((kind for kind, pattern in _BEGINNINGS.items() if pattern.match(beginning)), None)
     if kind is None:
         return file, False
-    if kind == "xz":
-        return _Unpacked(lzma.open(file), file), True
+    if kind == "gzip":  # unlike Arrow's reader, it skips the zero bytes with which tapes and `dd` fill a block
+        return _Unpacked(gzip.GzipFile(fileobj=file, mode="rb"), file), True
+    if kind in ("xz", "bz2"):
+        streams = _streams(file, lzma.LZMADecompressor if kind == "xz" else bz2.BZ2Decompressor)
+        return BufferedReader(Blocks(file, streams), _BUFFER_BYTES), True
     return _Unpacked(pa.CompressedInputStream(file, kind), file), True
+
+
+def _streams(file: Any, new_decompressor: Callable[[], Any]) -> Iterator[bytes]:
+    """Yield the content of compressed streams that follow each other, with or without zero bytes after each."""
+    data = b""
+    while data or (data := file.read(_BUFFER_BYTES)):
+        if not (data := data.lstrip(b"\0")):
+            continue
+        stream = new_decompressor()
+        while not stream.eof:
+            if stream.needs_input and not data and not (data := file.read(_BUFFER_BYTES)):
+                raise EOFError("the compressed data is cut off")
+            yield stream.decompress(data, _BUFFER_BYTES)
+            data = b""
+        data = stream.unused_data
+
+
+class Blocks(RawIOBase):
+    """A file of the blocks that an iterator gives."""
+
+    def __init__(self, file: Any, blocks: Iterator[bytes]) -> None:
+        self._file = file
+        self._blocks = blocks
+        self._rest = memoryview(b"")
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any) -> int:
+        while not self._rest:
+            block = next(self._blocks, None)
+            if block is None:
+                return 0
+            self._rest = memoryview(block)
+        count = min(len(buffer), len(self._rest))
+        buffer[:count] = self._rest[:count]
+        self._rest = self._rest[count:]
+        return count
+
+    def close(self) -> None:
+        super().close()
+        self._file.close()
 
 
 class _Unpacked(BufferedReader):
@@ -51,11 +99,13 @@ class _Unpacked(BufferedReader):
         self._file.close()
 
 
-def open_member(open_archive: Callable[[], Any], name: str) -> Any:
-    """Open a file of a ZIP archive. Raises OSError."""
-    file = open_archive()
+def open_member(open_archive: Callable[[], Any], directory: zipfile.ZipFile, member: zipfile.ZipInfo) -> Any:
+    """Open a file of a ZIP archive, whose `directory` was read earlier. Raises OSError."""
+    # A new ZipFile would read the whole directory again, and one kept open for each archive could use up descriptors.
+    archive = copy.copy(directory)
+    archive.fp = file = open_archive()
     try:
-        return _Unpacked(zipfile.ZipFile(file).open(name), file)
+        return _Unpacked(archive.open(member), file)
     except (zipfile.BadZipFile, NotImplementedError, RuntimeError) as error:  # the last: it needs a password
         file.close()
         raise OSError(str(error)) from None
@@ -90,7 +140,7 @@ def keep_copy(stream: Any) -> Callable[[], BufferedReader]:
 
     The file has no name, so only this process can read it, and it disappears with the process.
     """
-    copy = tempfile.TemporaryFile()  # noqa: SIM115 - it lives as long as the returned function
-    shutil.copyfileobj(stream, copy, _BUFFER_BYTES)
-    copy.flush()
-    return lambda: BufferedReader(_Shared(copy), _BUFFER_BYTES)
+    kept = tempfile.TemporaryFile()  # noqa: SIM115 - it lives as long as the returned function
+    shutil.copyfileobj(stream, kept, _BUFFER_BYTES)
+    kept.flush()
+    return lambda: BufferedReader(_Shared(kept), _BUFFER_BYTES)

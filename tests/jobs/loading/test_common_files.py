@@ -348,8 +348,11 @@ def test_chats_of_whatsapp_are_read(tmp_path: Path, form: str) -> None:
     expected = [("Ada", "2024-01-15T09:00", "1", {"text": "Hi: all\nmore"})]
     expected += [("Bo", "2024-02-03T18:30:15", "3", {"text": "[x] - y"})]
     same(loaded(path, Columns("name", "time", ("line",)), times=TimeOptions(format=form)), expected)
-    with pytest.raises(InvalidRequest, match="--time-format"):
-        loaded(path, Columns("name", "time"))
+    if form.startswith("%m"):
+        same(loaded(path, Columns("name", "time", ("line",))), expected)
+    else:  # 15.01.24 may be in 2015
+        with pytest.raises(InvalidRequest, match="--time-format"):
+            loaded(path, Columns("name", "time"))
 
 
 def test_notices_in_a_chat_and_lines_before_it_are_rejected(tmp_path: Path) -> None:

@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
+import bz2
+import gzip
 import json
+import lzma
 import zipfile
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pyarrow as pa
+import pyarrow.orc
 import pyarrow.parquet
 import pytest
 from timetier.cluster.errors import InvalidRequest
+from timetier.jobs.loading import json_files, json_scanner
 from timetier.jobs.loading.options import FileOptions
 from timetier.jobs.loading.places import InputPlace, find_places
 from timetier.jobs.loading.rejects import Rejects
@@ -201,6 +207,30 @@ def test_an_encoding_that_is_not_certain_is_left_to_the_user(tmp_path: Path) -> 
     assert refused
 
 
+@pytest.mark.parametrize(
+    ("text", "encoding"),
+    [("Gdańsk", "cp1250"), ("Kůň", "cp1250"), ("żona", "cp1250"), ("Şahin Çağla", "cp1254"), ("Noël", "cp1252")],
+)
+def test_few_words_with_several_readings_are_left_to_the_user(tmp_path: Path, text: str, encoding: str) -> None:
+    with pytest.raises(InvalidRequest, match=f"pass --encoding .*'{text}'"):
+        Read(write(tmp_path / "rows.csv", f"u,at\n{text},1\n", encoding))
+
+
+def test_turkish_names_do_not_become_icelandic(tmp_path: Path) -> None:
+    names = ["Doğan", "Öztürk", "Şahin"]
+    path = write(tmp_path / "rows.csv", "u,at\n" + "".join(f"{name},1\n" for name in names), "cp1254")
+    try:
+        assert [row["u"] for row in Read(path).rows] == names
+    except InvalidRequest as error:
+        assert "cp1254" in error.message
+
+
+@pytest.mark.parametrize("before", ["", "x"])
+def test_utf8_is_recognised_where_the_sample_ends_within_a_character(tmp_path: Path, before: str) -> None:
+    record = {"u": "a", "at": 1, "x": before + "é" * 700_000}
+    assert Read(write(tmp_path / "rows.jsonl", json.dumps(record, ensure_ascii=False))).rows == [record]
+
+
 def test_a_named_encoding_is_taken(tmp_path: Path) -> None:
     path = write(tmp_path / "rows.csv", "u,at\nЩит,1\n".encode("koi8-r"))
     assert Read(path, encoding="koi8-r").rows == [{"u": "Щит", "at": "1"}]
@@ -270,6 +300,45 @@ def test_a_bad_record_of_a_document_is_rejected_and_the_rest_is_read(tmp_path: P
     assert read.notes == ["the JSON document ends before its list does: check that it is complete"]
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("first", ['{"u":"a","at":1,"x":"#"}', '\n{"x":"#","u":"a","at":1}', '{"x":"#"}\n{"x":"#"}'])
+def test_overlong_first_lines_are_rejected_and_the_rest_is_read(tmp_path: Path, first: str) -> None:
+    read = Read(write(tmp_path / "rows.jsonl", "\n".join([first.replace("#", "z" * (6 << 20)), *OBJECTS])))
+    assert read.rows == ROWS
+    assert read.rejects == [
+        (number, "malformed JSON: the record is longer than 4 MiB")
+        for number, line in enumerate(first.split("\n"), 1)
+        if line
+    ]
+
+
+@pytest.mark.long
+def test_a_list_is_looked_for_only_so_far_in_one_line(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    path = write(tmp_path / "rows.json", json.dumps({"picture": "z" * (8 << 20), "messages": ROWS}))
+    assert Read(path).rows == ROWS
+    monkeypatch.setattr(json_files, "_SEARCHED_MIB", 2)
+    with pytest.raises(InvalidRequest, match=r"longer than 4 MiB, the limit .* first 2 MiB: pass --records"):
+        Read(path)
+    assert Read(path, records="messages").rows == ROWS
+    many = [{**ROWS[0], "x": "z" * (1 << 20)}] * 6
+    assert Read(write(path, json.dumps({"messages": many}))).rows == many
+    assert Read(write(path, "".join(map(json.dumps, many)) + "\n" + OBJECTS[0])).rows == [*many, ROWS[0]]
+
+
+def test_the_rest_of_an_overlong_string_is_not_examined() -> None:
+    blocks = [b'[{"x":"', *[b"z" * 100] * 1_000, b"\\", b'"z', b'"},{}]']
+    with mock.patch.object(json_scanner, "_STRUCTURE", wraps=json_scanner._STRUCTURE) as pattern:
+        long, short = json_scanner.JsonScanner(blocks, 200).records(())
+    assert (len(long) > 200, short) == (True, b"{}")
+    assert pattern.finditer.call_count < 10
+
+
+@pytest.mark.long
+def test_an_overlong_header_is_refused_with_the_limit(tmp_path: Path) -> None:
+    with pytest.raises(InvalidRequest, match="longer than 4 MiB"):
+        Read(write(tmp_path / "rows.csv", "u,at," + "z" * (5 << 20) + "\na,1,x\n"))
+
+
 def test_an_object_that_has_the_columns_stays_a_record(tmp_path: Path) -> None:
     record = {"u": "a", "at": 1, "items": [{"u": "b", "at": 2}]}
     assert Read(write(tmp_path / "rows.json", json.dumps(record))).rows == [record]
@@ -279,6 +348,11 @@ def test_json_by_columns_is_refused_with_what_to_do(tmp_path: Path) -> None:
     path = write(tmp_path / "rows.json", '{"u":{"0":"a","1":"b"},"at":{"0":1,"1":2}}')
     with pytest.raises(InvalidRequest, match="orient='records', lines=True"):
         Read(path)
+
+
+def test_records_can_be_seen_as_columns(tmp_path: Path) -> None:
+    (chunk,) = open_source(write(tmp_path / "rows.json", ARRAY), Rejects()).chunks
+    assert chunk.batch.to_pylist() == ROWS
 
 
 def test_nan_becomes_null_in_json(tmp_path: Path) -> None:
@@ -302,6 +376,84 @@ def test_compressed_files_are_read(tmp_path: Path, codec: str) -> None:
     cut = write(tmp_path / "cut.csv", (tmp_path / "rows.csv").read_bytes()[:-12])
     with pytest.raises(InvalidRequest, match="check that it is complete"):
         Read(cut)
+
+
+@pytest.mark.parametrize("codec", [gzip, bz2, lzma])
+@pytest.mark.parametrize("zeros", [3, pytest.param(300_000, marks=pytest.mark.long)])
+def test_zero_bytes_after_compressed_data_are_skipped(tmp_path: Path, codec: Any, zeros: int) -> None:
+    data = b"".join(codec.compress(part.encode()) + bytes(zeros) for part in (CSV[:20], CSV[20:]))
+    assert Read(write(tmp_path / "rows.csv", data)).rows == ROWS
+    for damaged in (data + b"more than padding", data[: -zeros - 5]):
+        with pytest.raises(InvalidRequest, match="check that it is complete"):
+            Read(write(tmp_path / "rows.csv", damaged))
+
+
+@pytest.mark.parametrize("name", ["ORCID", "ORC", "PAR1", "ARROW1"])
+def test_a_header_may_begin_like_a_binary_format(tmp_path: Path, name: str) -> None:
+    assert Read(write(tmp_path / "rows.csv", f"{name},at\na,1\n"), (name, "at")).rows == [{name: "a", "at": "1"}]
+
+
+def test_an_orc_file_is_refused(tmp_path: Path) -> None:
+    pa.orc.write_table(pa.Table.from_pylist(ROWS), tmp_path / "rows.csv")
+    with pytest.raises(InvalidRequest, match="is an ORC file"):
+        Read(tmp_path / "rows.csv")
+
+
+def archive_of(path: Path, members: list[tuple[str, str]]) -> str:
+    with zipfile.ZipFile(path, "w") as archive:
+        for name, text in members:
+            archive.writestr(name, text)
+    return str(path)
+
+
+@pytest.mark.parametrize("count", [5, 20])
+def test_each_entry_of_an_archive_is_parsed_once(tmp_path: Path, count: int) -> None:
+    name = archive_of(tmp_path / "rows.zip", [(f"{number}.csv", CSV) for number in range(count)])
+    with mock.patch.object(zipfile.ZipInfo, "__init__", autospec=True, side_effect=zipfile.ZipInfo.__init__) as parse:
+        assert [Read(place).rows for place in find_places([name])] == [ROWS] * count
+    assert parse.call_count == count
+
+
+def test_members_with_dots_in_front_or_with_one_name_are_all_read(tmp_path: Path) -> None:
+    members = [("./", ""), ("./a.csv", "u,at\na,1"), ("../b.csv", "u,at\nb,1"), ("./.hidden", "x")]
+    with pytest.warns(UserWarning, match="Duplicate name"):
+        name = archive_of(tmp_path / "rows.zip", [*members, ("c.csv", "u,at\nd,1"), ("c.csv", "u,at\nc,1")])
+    reads = [Read(place) for place in find_places([name])]
+    assert [row["u"] for read in reads for row in read.rows] == ["a", "b", "d", "c"]
+    assert ["several files of one name" in "".join(read.notes) for read in reads] == [False, False, True, True]
+
+
+@pytest.mark.parametrize(
+    "log", ["_delta_log/00000.json", "metadata/00001-a.metadata.json", ".hoodie/hoodie.properties"]
+)
+def test_tables_with_a_log_are_refused_with_how_to_export_them(tmp_path: Path, log: str) -> None:
+    table = tmp_path / "lake" / "events"
+    data = table / "day=1" / "part-0.parquet"
+    for path in (data, table / log):
+        path.parent.mkdir(parents=True)
+    pa.parquet.write_table(pa.Table.from_pylist(ROWS), data)
+    write(table / log, "{}")
+    archive = archive_of(tmp_path / "t.zip", [(f"./events/{log}", "{}"), ("./events/day=1/part-0.parquet", "x")])
+    for name in (table, table.parent, data.parent, table / "*" / "*.parquet", table.as_uri(), archive):
+        with pytest.raises(InvalidRequest, match=r"/events is an? (Delta|Iceberg|Hudi) table, .* export it by "):
+            find_places([str(name)])
+    (place,) = find_places([str(data)])
+    assert "also hold deleted and replaced rows" in Read(place).notes[0]
+    (table / log).rename((table / log).with_name("other.csv"))
+    assert find_places([str(data.parent)])[0].notes == ()
+
+
+@pytest.mark.parametrize("folder", ["logs:old", "hour=09%3A00", "two words", "100%"])
+def test_paths_are_taken_as_they_are_written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, folder: str) -> None:
+    monkeypatch.chdir(tmp_path)
+    path = tmp_path / folder / "rows.parquet"
+    path.parent.mkdir()
+    pa.parquet.write_table(pa.Table.from_pylist(ROWS), path)
+    for start in ("", f"{tmp_path}/", f"file://{tmp_path}/"):
+        for end in ("", "/*.parquet", "/rows.parquet"):
+            (place,) = find_places([start + folder + end])
+            assert [row["u"] for row in rows_of(open_source(place, Rejects()))] == ["a", "b"]
+    assert [place.path for place in find_places([path.as_uri()])] == [path]
 
 
 def test_the_files_of_an_archive_are_read(tmp_path: Path) -> None:

@@ -203,10 +203,40 @@ def test_dates_with_several_readings_are_refused_with_the_formats_that_settle_th
         "column 'at' has times with several readings: '03/04/2024' may be 2024-04-03 (--time-format '%d/%m/%Y') or "
         "2024-03-04 (--time-format '%m/%d/%Y')"
     )
-    with pytest.raises(InvalidRequest, match=r"'03.02.2024 9:15', .* pass --time-format '%d.%m.%Y %H:%M' if"):
-        read(["03.02.2024 9:15", "15.01.2024 10:00"])
+    with pytest.raises(InvalidRequest, match=r"'03.02.2024 9:15 Uhr', .* pass --time-format '%d.%m.%Y %H:%M Uhr' if"):
+        read(["03.02.2024 9:15 Uhr", "15.01.2024 10:00 Uhr"])
     assert read(["03/04/2024"], format="%d/%m/%Y")[0] == [us("2024-04-03")]
     assert read(["03/04/2024 9:15 PM"], format="%m/%d/%Y %I:%M %p")[0] == [us("2024-03-04 21:15")]
+
+
+@pytest.mark.parametrize(
+    ("texts", "expected"),
+    [
+        (["01.02.2024 09:15:00", "14.03.2024 09:15:00"], ["2024-02-01 09:15", "2024-03-14 09:15"]),
+        (["1/2/2024 9:15 PM", "3/14/2024 12:05 AM"], ["2024-01-02 21:15", "2024-03-14 00:05"]),
+        (["01-02-2024T09:15+01:00", "14-03-2024-09:15"], ["2024-02-01 08:15", "2024-03-14 09:15"]),
+        (["1. 2. 2024", "14. 3. 2024"], ["2024-02-01", "2024-03-14"]),
+        (["01.02.03", "14.03.99"], ["2003-02-01", "1999-03-14"]),
+        (["01-Feb-03", "14-Mar-99"], ["2003-02-01", "1999-03-14"]),
+        (["14.03.2024", "03/14/2024", "2024-01-15"], ["2024-03-14", "2024-03-14", "2024-01-15"]),
+        (["14.03.2024", "30.02.2024", "13.13.2024", "03/04/2024"], ["2024-03-14", None, None, None]),
+    ],
+)
+def test_one_date_settles_the_order_of_those_written_like_it(texts: list[str], expected: list[str | None]) -> None:
+    found, times = read(texts)
+    assert found == [text and us(text) for text in expected]
+    assert times.notes[0].startswith("the dates in column 'at' are read as ")
+
+
+@pytest.mark.parametrize("texts", [["01/01/2024", "01/02/2024"], ["15.01.24", "30.02.24"], ["1/2/2024", "2/30/2024"]])
+def test_dates_that_settle_nothing_are_refused(texts: list[str]) -> None:
+    with pytest.raises(InvalidRequest, match="--time-format"):
+        read(texts)
+
+
+def test_dates_in_both_orders_are_refused() -> None:
+    with pytest.raises(InvalidRequest, match="different orders, '14/03/2024' and '03/14/2024'"):
+        read(["01/02/2024", "14/03/2024", "03/14/2024"])
 
 
 def test_a_date_with_several_readings_among_others_is_rejected_alone() -> None:
