@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 
 from .actors.runtime import forks as _forks  # noqa: F401  (registers fork hooks)
 from .cluster.errors import (
+    BadValue,
     ConfigError,
     Corrupt,
     Forbidden,
@@ -35,8 +36,10 @@ from .cluster.version import __version__
 __all__ = [
     "Appended",
     "Applied",
+    "AsyncLargeValues",
     "AsyncStore",
     "AsyncTable",
+    "BadValue",
     "Batch",
     "Change",
     "ConfigError",
@@ -49,6 +52,7 @@ __all__ = [
     "InvalidRequest",
     "Item",
     "ItemExists",
+    "LargeValues",
     "OutcomeUnknown",
     "OwnerFacts",
     "OwnersPage",
@@ -82,11 +86,13 @@ if TYPE_CHECKING:
     from .cluster.client.sync_table import Table
     from .cluster.client.table import AsyncTable
     from .cluster.client.types import Appended, Item, Page, Put
+    from .cluster.client.values.large import AsyncLargeValues, LargeValues
 else:
     # Imported when they are used: each node and each command imports this package, too, and most need no client.
     _MODULES = {
         "Appended": "client.types",
         "Applied": "client.batches",
+        "AsyncLargeValues": "client.values.large",
         "AsyncStore": "client.store",
         "AsyncTable": "client.table",
         "Batch": "client.batches",
@@ -96,6 +102,7 @@ else:
         "Feed": "client.feeds",
         "FeedItem": "client.feeds",
         "Item": "client.types",
+        "LargeValues": "client.values.large",
         "OwnerFacts": "client.catalog.owner_pages",
         "OwnersPage": "client.catalog.owner_pages",
         "Page": "client.types",

@@ -154,5 +154,17 @@ class Corrupt(TimeTierError):
     results: Sequence[Any] = ()
 
 
+class BadValue(TimeTierError):
+    """A stored value is not of the kind that the table was opened with, or a large one lacks parts.
+
+    `owner`, `timestamp`, `id`: of the item; the error can be passed as `before` or `after`. `value`: the stored bytes.
+    """
+
+    owner: str | bytes = ""
+    timestamp: int = 0
+    id: bytes = b""
+    value: bytes = b""
+
+
 class ProtocolError(TimeTierError):
     """A peer sent a frame that breaks the protocol. The connection it came by is closed."""

@@ -8,21 +8,31 @@ slices for the node, and one pass over the frame for the client.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, Generic, NamedTuple
 
 import msgspec
 
 from .keys import split_item_keys
 
+# The type of values: bytes unless another is named, for type checkers by the default and for msgspec by the bound.
+if TYPE_CHECKING:
+    from typing_extensions import TypeVar
 
-class Item(NamedTuple):
+    V = TypeVar("V", default=bytes)
+else:
+    from typing import TypeVar
+
+    V = TypeVar("V", bound=bytes)
+
+
+class Item(NamedTuple, Generic[V]):
     """One item. `timestamp`: in the table's unit. `version`: of the timeline, when the item was written.
 
     `written_us`: time at which it was written, microseconds since 1970.
     """
 
     timestamp: int
-    value: bytes
+    value: V
     id: bytes
     version: int
     written_us: int

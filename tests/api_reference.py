@@ -41,6 +41,7 @@ def page() -> str:
     classes = [thing for name in timetier.__all__ if inspect.isclass(thing := getattr(timetier, name))]
     errors = sorted((one for one in classes if issubclass(one, Exception)), key=_ancestry)
     shown = {*errors, *CLASSES, timetier.AsyncStore, timetier.AsyncTable}
+    shown |= {timetier.LargeValues, timetier.AsyncLargeValues}
     parts = [_INTRODUCTION, "## Connecting"]
     for function in FUNCTIONS:
         module = "timetier" if function.__name__ in timetier.__all__ else function.__module__
@@ -50,6 +51,10 @@ def page() -> str:
         parts += [f"## {kind.__name__}", _markdown(description_of(kind)), *_properties(kind, f"{variable}.")]
         for method in methods_of(kind):
             parts += _call(variable, method)
+    parts += ["## LargeValues", _code("LargeValues(table)\nAsyncLargeValues(table)")]
+    parts.append(_markdown(description_of(timetier.AsyncLargeValues)))
+    for method in methods_of(timetier.LargeValues):
+        parts += _call("large", method)
     parts.append("## Data types")
     for kind in classes:
         if kind not in shown:
@@ -90,7 +95,7 @@ def arguments_of(function: Callable[..., Any]) -> list[inspect.Parameter]:
 def _call(prefix: str, function: Callable[..., Any]) -> list[str]:
     bare = inspect.Signature([one.replace(annotation=one.empty) for one in arguments_of(function)])
     returns = inspect.signature(function).return_annotation.replace("ds.", "pyarrow.dataset.")
-    if hasattr(function, "__wrapped__"):  # by `contextmanager`
+    if function in FUNCTIONS and hasattr(function, "__wrapped__"):  # by `contextmanager`
         returns = returns.replace("Iterator", "ContextManager")
     waits = "await " if inspect.iscoroutinefunction(function) else ""
     heading = function.__name__ if function in FUNCTIONS else f"{prefix}.{function.__name__}"

@@ -16,7 +16,7 @@ def test_the_page_is_up_to_date() -> None:
 
 def test_the_page_has_every_public_name() -> None:
     text = page()
-    names = set(timetier.__all__) - {"__version__", "AsyncStore", "AsyncTable"}
+    names = set(timetier.__all__) - {"__version__", "AsyncStore", "AsyncTable", "AsyncLargeValues"}
     assert [name for name in names if f"# {name}\n" not in text] == []
 
 

@@ -130,7 +130,7 @@ def checked_keep_last(keep_last: int | None) -> int:
 def put_request(
     table: bytes,
     buckets: int,
-    item: tuple[str | bytes, Time, bytes, bytes | str],
+    item: tuple[str | bytes, Time, Any, bytes | str],
     if_version: int | None,
     per_second: int = MICROSECONDS,
 ) -> WriteRequest:
@@ -172,7 +172,7 @@ def erase_request(timeline: bytes, low: bytes, high: bytes, if_version: int, kee
 
 
 def append_request(
-    table: bytes, buckets: int, per_second: int, item: tuple[str | bytes, bytes, Time | None], if_version: int | None
+    table: bytes, buckets: int, per_second: int, item: tuple[str | bytes, Any, Time | None], if_version: int | None
 ) -> WriteRequest:
     """Create a request that appends one item; `per_second`: the table's unit. Raises InvalidRequest or TooLarge."""
     owner, value, timestamp = item
@@ -185,7 +185,7 @@ def append_request(
     )
 
 
-def append_requests(table: bytes, buckets: int, per_second: int, items: Iterable[AppendLike]) -> GroupedWrites:
+def append_requests(table: bytes, buckets: int, per_second: int, items: Iterable[AppendLike[Any]]) -> GroupedWrites:
     """Create requests that append many items, those of one timeline in order. Raises InvalidRequest or TooLarge."""
     grouping = _AppendGrouping(table, buckets, APPEND)
     for item in _iterator("items", items):
@@ -225,7 +225,9 @@ def _lost_key(version: int) -> OutcomeUnknown:
     )
 
 
-def put_requests(table: bytes, buckets: int, items: Iterable[PutLike], per_second: int = MICROSECONDS) -> GroupedWrites:
+def put_requests(
+    table: bytes, buckets: int, items: Iterable[PutLike[Any]], per_second: int = MICROSECONDS
+) -> GroupedWrites:
     """Create requests for many items; of two with one key the later wins. Raises InvalidRequest or TooLarge."""
     each = _iterator("items", items)
     first = list(islice(each, MAX_BATCH_ITEMS + 1)) if isinstance(items, (list, tuple)) else _read_ahead(each)

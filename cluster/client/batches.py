@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Literal, NamedTuple, Self
+from typing import Any, Generic, Literal, NamedTuple, Self
 
 from ..erasures import MAX_BATCH_SPANS, span_key
 from ..errors import InvalidRequest, Rejected, TooLarge
 from ..keys import MAX_BATCH_BYTES, MAX_BATCH_ITEMS, check_value
 from ..messages import APPEND, DELETE, ERASE, PUT, WIPE
+from ..packed_items import V
 from .arguments import append_time, checked_key
 from .bounds import Bound, after_key, before_key, lies_outside
 from .times import Time
@@ -21,7 +22,7 @@ class Operation(NamedTuple):
 
     kind: Literal["put", "append", "delete", "delete_range", "clear"]
     timestamp: Time | None = None
-    value: bytes = b""
+    value: Any = b""
     id: bytes | str = b""
     after: Bound | None = None
     before: Bound | None = None
@@ -34,10 +35,11 @@ class Applied(NamedTuple):
     appended: list[Appended]
 
 
-class Batch:
+class Batch(Generic[V]):
     """Writes for `Table.apply`, which checks them. Each method adds one, and returns the batch.
 
-    A batch belongs to no table or owner, and can be applied many times.
+    A batch belongs to no table or owner, and can be applied many times. `Batch[str]()` tells type checkers that its
+    values are not bytes.
 
     >>> len(Batch().delete_range(before="2024-05-01").put(0, b"summary").append(b"hello"))
     3
@@ -49,11 +51,11 @@ class Batch:
     def __len__(self) -> int:
         return len(self.operations)
 
-    def put(self, timestamp: Time, value: bytes, *, id: bytes | str = b"") -> Self:
+    def put(self, timestamp: Time, value: V, *, id: bytes | str = b"") -> Self:
         """Write one item, as `Table.put` does."""
         return self._add(Operation("put", timestamp, value, id))
 
-    def append(self, value: bytes, *, timestamp: Time | None = None) -> Self:
+    def append(self, value: V, *, timestamp: Time | None = None) -> Self:
         """Write one item as `Table.append` does: after those that the batch has written so far, too.
 
         It also goes after items that the batch deletes, unless by `clear`.
@@ -77,7 +79,7 @@ class Batch:
         return self
 
 
-def batch_request(timeline: bytes, batch: Batch, if_version: int, per_second: int) -> WriteRequest:
+def batch_request(timeline: bytes, batch: Batch[Any], if_version: int, per_second: int) -> WriteRequest:
     """Create the request of a batch; it has no keys if there is nothing to write. Raises InvalidRequest or TooLarge."""
     if not isinstance(batch, Batch):
         raise InvalidRequest(f"batch is a {type(batch).__name__}: pass a timetier.Batch")

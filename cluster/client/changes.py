@@ -10,10 +10,11 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from itertools import islice
 from numbers import Real
 from types import TracebackType
-from typing import Any, Literal, NamedTuple, Self
+from typing import Any, Generic, Literal, NamedTuple, Self
 
 from ..errors import InvalidRequest, TooLarge
 from ..keys import MAX_BATCH_ITEMS
+from ..packed_items import V
 from ..support.formatting import seconds
 from . import arguments
 from .watch_marks import NO_CLUSTER, WatchMark
@@ -24,7 +25,7 @@ Kind = Literal["put", "delete", "clear", "clear_range", "restart"]
 OwnersLike = str | bytes | Iterable[str | bytes]
 
 
-class Change(NamedTuple):
+class Change(NamedTuple, Generic[V]):
     """One change of a timeline, as returned by `Table.watch`.
 
     `owner`: as it was passed to `watch`. `version`: of the timeline after this change. `kind` is one of:
@@ -46,13 +47,13 @@ class Change(NamedTuple):
     kind: Kind
     timestamp: int
     id: bytes
-    value: bytes
+    value: V
     written_us: int = 0
     is_last: bool = True
     end: tuple[int, bytes] | None = None
 
 
-class BaseWatch(ABC):
+class BaseWatch(ABC, Generic[V]):
     """An asynchronous iterator over the changes that a subclass puts into `_pending`, and the marks of its reader.
 
     A step that is cancelled, for example by a time-out, loses nothing: the next one returns the same change.
@@ -69,7 +70,7 @@ class BaseWatch(ABC):
         self._cluster = NO_CLUSTER  # the id of the one that issued the versions
         self._delivered: dict[bytes, int] = {}  # version up to which all changes were returned
         self._without_version: set[bytes] = set()  # timelines whose copy at the reader matches no version here
-        self._pending: deque[tuple[bytes, Change]] = deque()  # ready to be returned
+        self._pending: deque[tuple[bytes, Change[V]]] = deque()  # ready to be returned
         self._reading: asyncio.Task[None] | None = None
         self._step_lock = asyncio.Lock()
         self._delivery_lock = threading.Lock()
@@ -114,13 +115,13 @@ class BaseWatch(ABC):
     def __aiter__(self) -> Self:
         return self
 
-    async def __anext__(self) -> Change:
+    async def __anext__(self) -> Change[V]:
         while (change := self.take()) is None:
             if not await self.wait():
                 raise StopAsyncIteration
         return change
 
-    def take(self) -> Change | None:
+    def take(self) -> Change[V] | None:
         """Return the next change if one is ready, else None. Any thread may call this.
 
         A change counts as delivered only when it is taken, so a thread that abandons its `wait` loses nothing.
@@ -153,7 +154,7 @@ class BaseWatch(ABC):
         if not self.is_over:
             reading.result()
 
-    def _note_read(self) -> None:  # noqa: B027
+    def _note_read(self) -> None:
         """Called when a read has ended, also with an error."""
 
     async def _wait_until(self, deadline: float | None, waiting: Awaitable[object]) -> None:

@@ -6,12 +6,12 @@ Each cache node merges the timelines that it serves and sends no more than a pag
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import Any, Generic, NamedTuple
 
 from ..errors import TimeTierError
 from ..keys import item_key, split_timeline
 from ..messages import FeedPart, Message, ReadFeed, unpack_u32
-from ..packed_items import Item
+from ..packed_items import Item, V
 from ..scripting.effects import Call, Script
 from ..scripting.view import View
 from .bounds import FeedPosition, feed_token
@@ -21,25 +21,25 @@ from .transport.reads_and_writes import ReadBatch, fast_path_times, time_left_s
 _BUCKET_BYTES = 4  # of a timeline key, before its name
 
 
-class FeedItem(NamedTuple):
+class FeedItem(NamedTuple, Generic[V]):
     """One item of a feed. `owner`: as it was passed to `Table.feed`. The other fields are those of an `Item`."""
 
     owner: str | bytes
     timestamp: int
-    value: bytes
+    value: V
     id: bytes
     version: int
     written_us: int
 
 
-class Feed(NamedTuple):
+class Feed(NamedTuple, Generic[V]):
     """A page of a feed: the `items` of many timelines, newest first.
 
     `next`: pass it as `before` for older ones; None at the end. If items are large, a page may have fewer of them than
     the limit even though `next` is set.
     """
 
-    items: list[FeedItem]
+    items: list[FeedItem[V]]
     next: str | None
 
 
@@ -170,7 +170,7 @@ def _part_of(answer: FeedPart, indices: Sequence[int]) -> MergedItems | None:
     return MergedItems([(indices[place], item) for place, item in zip(places, answer.items, strict=True)], answer.more)
 
 
-def to_feed(part: MergedItems, query: FeedQuery, owners: Sequence[str | bytes]) -> Feed:
+def to_feed(part: MergedItems, query: FeedQuery, owners: Sequence[str | bytes]) -> Feed[Any]:
     """Convert a part with all timelines to a feed. `owners`: of the timelines, as the caller wrote them."""
     items = [FeedItem(owners[index], *item) for index, item in part.rows]
     if not part.more or not part.rows:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -22,7 +23,7 @@ ROUNDS = 30
 _PAUSE_S = 0.002  # times the number of rounds that were lost
 
 
-async def write_if(store: TableStore, request: WriteRequest, *, exists: bool) -> tuple[Item | None, int]:
+async def write_if(store: TableStore, request: WriteRequest, *, exists: bool) -> tuple[Item[Any] | None, int]:
     """Apply a request of one item if that `exists`, or if it does not. Return the item before, and the version now."""
     for lost in range(ROUNDS):
         item, version = await store.read_with_version(request.timeline, request.keys[0])

@@ -16,7 +16,7 @@ from dataclasses import replace
 from functools import partial
 from random import Random
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, overload
 
 from ..carriers.base import Carrier
 from ..errors import Corrupt, InvalidRequest, TimeTierError
@@ -44,6 +44,7 @@ from .transport.reads_and_writes import WriteRequest, query_status, read_items, 
 from .transport.topology_poller import TopologyPoller, TopologySource
 from .transport.write_requests import WriteShape, bytes_in, timelines_in
 from .types import Item, Page, to_pages
+from .values.typed_table import with_values
 from .watch import AsyncWatch
 from .watch_marks import WatchMark
 
@@ -127,12 +128,28 @@ class AsyncStore:
         """The transport for messages. Raises InvalidRequest on another event loop than the store's."""
         self._carrier = carrier
 
-    def table(self, name: str) -> AsyncTable:
+    @overload
+    def table(self, name: str, *, values: Literal["bytes"] = ...) -> AsyncTable: ...
+    @overload
+    def table(self, name: str, *, values: Literal["text"]) -> AsyncTable[str]: ...
+    @overload
+    def table(self, name: str, *, values: type[T]) -> AsyncTable[T]: ...
+    @overload
+    def table(self, name: str, *, values: object) -> AsyncTable[Any]: ...
+    def table(self, name: str, *, values: object = "bytes") -> AsyncTable[Any]:
         """Return the table called `name`. Raises InvalidRequest, which lists the known tables, if it is not configured.
 
         If the configuration has a `default_table`, any name is accepted, and the table exists from its first item on. A
         warning is then logged if the table is new and its name is similar to another one.
+
+        `values`: what this table's calls take and give. "bytes"; "text": `str`, stored as UTF-8; "json": dicts, lists
+        and the like, stored as JSON; or a type that msgspec can encode, such as a dataclass, stored as JSON too. A
+        value that would not be read back equal, such as NaN, raises InvalidRequest; a stored one that doesn't decode,
+        `BadValue`.
         """
+        return with_values(self._plain_table(name), values)
+
+    def _plain_table(self, name: str) -> AsyncTable:
         if self._closed:
             raise InvalidRequest("the store is closed: connect again")
         raw = arguments.table_bytes(name)

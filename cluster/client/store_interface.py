@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from typing import Protocol
+from typing import Any, Protocol
 
 from ..carriers.base import Carrier
 from ..errors import InvalidRequest, TimeTierError
 from ..scripting.view import View
-from .transport.read_requests import ItemResults, PageResults, ReadQueries
+from .transport.read_requests import PageResults, ReadQueries, ReadResults
 from .transport.reads_and_writes import WriteRequest
 from .types import Item, Page
 
@@ -26,13 +26,13 @@ class TableStore(Protocol):
 
     async def read_all_pages(self, queries: ReadQueries) -> PageResults: ...
 
-    async def read_all_items(self, queries: ReadQueries) -> ItemResults: ...
+    async def read_all_items(self, queries: ReadQueries) -> ReadResults[Item[Any] | None]: ...
 
-    async def read_item(self, timeline: bytes, key: bytes) -> ItemResults: ...
+    async def read_item(self, timeline: bytes, key: bytes) -> ReadResults[Item[Any] | None]: ...
 
     async def read_with_version(self, timeline: bytes, key: bytes) -> tuple[Item | None, int]: ...
 
-    async def read_page(self, timeline: bytes, bound: bytes, limit: int) -> Page: ...
+    async def read_page(self, timeline: bytes, bound: bytes, limit: int) -> Page[Any]: ...
 
 
 def check_loop(own: asyncio.AbstractEventLoop | None) -> None:

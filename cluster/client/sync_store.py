@@ -16,7 +16,7 @@ import threading
 import weakref
 from collections.abc import Callable, Coroutine
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, overload
 
 from ..errors import InvalidRequest, OutcomeUnknown, TimeTierError
 from ..support.event_loop import new_event_loop
@@ -178,9 +178,17 @@ class Store:
             vars(self).update(vars(self._place()))
             return vars(self)[name]
 
+    @overload
+    def table(self, name: str, *, values: Literal["bytes"] = ...) -> Table: ...
+    @overload
+    def table(self, name: str, *, values: Literal["text"]) -> Table[str]: ...
+    @overload
+    def table(self, name: str, *, values: type[T]) -> Table[T]: ...
+    @overload
+    def table(self, name: str, *, values: object) -> Table[Any]: ...
     @documented_by(AsyncStore.table)
-    def table(self, name: str) -> Table:
-        return Table(self, self._store.table(name))
+    def table(self, name: str, *, values: object = "bytes") -> Table[Any]:
+        return Table(self, self._store.table(name, values=values))
 
     @documented_by(AsyncStore.tables)
     def tables(self) -> list[TableFacts]:

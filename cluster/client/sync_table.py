@@ -5,9 +5,10 @@ from __future__ import annotations
 import concurrent.futures
 from collections.abc import Callable, Coroutine, Iterable, Iterator
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Protocol, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, Protocol, Self, TypeVar
 
 from ..errors import InvalidRequest, OutcomeUnknown
+from ..packed_items import V
 from ..topology import TablePolicy
 from .batches import Applied, Batch
 from .bounds import Bound
@@ -60,14 +61,14 @@ class _Store(Protocol):
     def close(self) -> None: ...
 
 
-class Part:
+class Part(Generic[V]):
     """The state of a table, shared by its groups of calls below."""
 
     store: _Store
-    _table: AsyncTable
+    _table: AsyncTable[V]
 
 
-class Writes(Part):
+class Writes(Part[V]):
     """Calls that write."""
 
     @documented_by(AsyncTable.put)
@@ -75,7 +76,7 @@ class Writes(Part):
         self,
         owner: str | bytes,
         timestamp: Time,
-        value: bytes,
+        value: V,
         *,
         id: bytes | str = b"",
         if_version: int | None = None,
@@ -85,14 +86,14 @@ class Writes(Part):
         return self.store.run(put)
 
     @documented_by(AsyncTable.put_many)
-    def put_many(self, items: Iterable[PutLike], *, if_version: int | None = None) -> list[int]:
+    def put_many(self, items: Iterable[PutLike[V]], *, if_version: int | None = None) -> list[int]:
         return self.store.run(self._table.put_many(items, if_version=if_version))
 
     @documented_by(AsyncTable.append)
     def append(
         self,
         owner: str | bytes,
-        value: bytes,
+        value: V,
         *,
         timestamp: Time | None = None,
         if_version: int | None = None,
@@ -103,7 +104,7 @@ class Writes(Part):
 
     @documented_by(AsyncTable.append_many)
     def append_many(
-        self, items: Iterable[AppendLike], *, if_version: int | None = None, keep_last: int | None = None
+        self, items: Iterable[AppendLike[V]], *, if_version: int | None = None, keep_last: int | None = None
     ) -> list[Appended]:
         return self.store.run(self._table.append_many(items, if_version=if_version, keep_last=keep_last))
 
@@ -114,7 +115,7 @@ class Writes(Part):
         return self.store.run(self._table.delete(owner, timestamp, id=id, if_version=if_version))
 
     @documented_by(AsyncTable.pop)
-    def pop(self, owner: str | bytes, timestamp: Time, *, id: bytes | str = b"") -> Item | None:
+    def pop(self, owner: str | bytes, timestamp: Time, *, id: bytes | str = b"") -> Item[V] | None:
         return self.store.run(self._table.pop(owner, timestamp, id=id))
 
     @documented_by(AsyncTable.delete_many)
@@ -140,19 +141,19 @@ class Writes(Part):
         )
 
     @documented_by(AsyncTable.apply)
-    def apply(self, owner: str | bytes, batch: Batch, *, if_version: int | None = None) -> Applied:
+    def apply(self, owner: str | bytes, batch: Batch[V], *, if_version: int | None = None) -> Applied:
         return self.store.run(self._table.apply(owner, batch, if_version=if_version))
 
 
-class Reads(Part):
+class Reads(Part[V]):
     """Calls that read items."""
 
     @documented_by(AsyncTable.get)
-    def get(self, owner: str | bytes, timestamp: Time, *, id: bytes | str = b"") -> Item | None:
+    def get(self, owner: str | bytes, timestamp: Time, *, id: bytes | str = b"") -> Item[V] | None:
         return self.store.run(self._table.get(owner, timestamp, id=id))
 
     @documented_by(AsyncTable.get_many)
-    def get_many(self, keys: Iterable[AddressLike]) -> list[Item | None]:
+    def get_many(self, keys: Iterable[AddressLike]) -> list[Item[V] | None]:
         return self.store.run(self._table.get_many(keys))
 
     @documented_by(AsyncTable.timeline)
@@ -164,7 +165,7 @@ class Reads(Part):
         before: Bound | None = None,
         after: Bound | None = None,
         oldest_first: bool = False,
-    ) -> Page:
+    ) -> Page[V]:
         return self.store.run(
             self._table.timeline(owner, limit=limit, before=before, after=after, oldest_first=oldest_first)
         )
@@ -176,13 +177,13 @@ class Reads(Part):
     @documented_by(AsyncTable.timelines)
     def timelines(
         self, owners: Iterable[str | bytes], *, limit: int = 20, before: Bound | Iterable[Bound | None] | None = None
-    ) -> list[Page]:
+    ) -> list[Page[V]]:
         return self.store.run(self._table.timelines(owners, limit=limit, before=before))
 
     @documented_by(AsyncTable.feed)
     def feed(
         self, owners: Iterable[str | bytes], *, limit: int = 20, before: Bound | None = None, after: Bound | None = None
-    ) -> Feed:
+    ) -> Feed[V]:
         return self.store.run(self._table.feed(owners, limit=limit, before=before, after=after))
 
     @documented_by(AsyncTable.iterate)
@@ -194,7 +195,7 @@ class Reads(Part):
         before: Bound | None = None,
         after: Bound | None = None,
         oldest_first: bool = False,
-    ) -> Iterator[Item]:
+    ) -> Iterator[Item[V]]:
         while True:
             page = self.timeline(owner, limit=limit_per_page, before=before, after=after, oldest_first=oldest_first)
             yield from page.items
@@ -203,11 +204,11 @@ class Reads(Part):
             before, after = (before, page.next) if oldest_first else (page.next, after)
 
 
-class Changes(Part):
+class Changes(Part[V]):
     """Calls that watch for changes."""
 
     @documented_by(AsyncTable.watch)
-    def watch(self, owners: OwnersLike, *, after: After = None, timeout_s: float | None = None) -> Watch:
+    def watch(self, owners: OwnersLike, *, after: After = None, timeout_s: float | None = None) -> Watch[V]:
         watch = self._table.watch(owners, after=after, timeout_s=timeout_s)
         self.store.run(watch.begin())
         return Watch(self.store, watch)
@@ -217,7 +218,7 @@ class Changes(Part):
         return self._table.mark(version)
 
 
-class Owners(Part):
+class Owners(Part[V]):
     """Calls that list owners."""
 
     @documented_by(AsyncTable.owners)
@@ -225,7 +226,7 @@ class Owners(Part):
         return self.store.run(self._table.owners(prefix=prefix, after=after, limit=limit))
 
 
-class Table(Writes, Reads, Changes, Owners):
+class Table(Writes[V], Reads[V], Changes[V], Owners[V]):
     """The timelines of one table, from `store.table(name)`. Arguments, guarantees and errors: see `AsyncTable`.
 
     >>> moments.put("alice", 1_700_000_000_000_000, b"good morning")
@@ -246,15 +247,15 @@ class Table(Writes, Reads, Changes, Owners):
     """
 
     store: _Store
-    _table: AsyncTable
+    _table: AsyncTable[V]
 
-    def __init__(self, store: _Store, table: AsyncTable) -> None:
+    def __init__(self, store: _Store, table: AsyncTable[V]) -> None:
         self.store = store
-        self._name = table.name
+        self._name, self._values = table.name, table._values
         self._table = table
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _unpickled_table, (self.store, self._name)
+        return _unpickled_table, (self.store, self._name, self._values)
 
     if not TYPE_CHECKING:
 
@@ -262,7 +263,7 @@ class Table(Writes, Reads, Changes, Owners):
             """Open an unpickled table when it is first used."""
             if name != "_table" or "_name" not in vars(self):
                 raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
-            self._table = self.store.table(self._name).asynchronous
+            self._table = self.store.table(self._name, values=self._values).asynchronous
             return self._table
 
     @property
@@ -271,7 +272,7 @@ class Table(Writes, Reads, Changes, Owners):
         return self._name
 
     @property
-    def asynchronous(self) -> AsyncTable:
+    def asynchronous(self) -> AsyncTable[V]:
         """The same table for coroutines that run on the store's own event loop (`store.run`)."""
         return self._table
 
@@ -281,7 +282,8 @@ class Table(Writes, Reads, Changes, Owners):
         return self._table.policy
 
     def __repr__(self) -> str:
-        return f"{type(self).__name__}({self.name!r})"
+        values = "" if self._values == "bytes" else f", values={self._values!r}"
+        return f"{type(self).__name__}({self.name!r}{values})"
 
     @documented_by(AsyncTable.dataset)
     def dataset(self, *, text: bool = False, times: bool = False) -> ds.Dataset:
@@ -297,7 +299,7 @@ class Table(Writes, Reads, Changes, Owners):
         self._table.store.require_direct("cold_dataset")
         from ..datasets.table_data import dataset_of
 
-        async def read(table: AsyncTable) -> ds.Dataset:
+        async def read(table: AsyncTable[V]) -> ds.Dataset:
             # The dataset reads through this store, and so keeps it alive.
             return await dataset_of(access_to(table), text=text, times=times, run=self.store.run)
 
@@ -314,10 +316,10 @@ class Table(Writes, Reads, Changes, Owners):
         return self.store.run(self._table.explain(owner, timestamp, id=id))
 
 
-class Watch:
+class Watch(Generic[V]):
     """An iterator over the changes of some timelines, from `Table.watch`. It ends when it or its store closes."""
 
-    def __init__(self, store: _Store, watch: BaseWatch) -> None:
+    def __init__(self, store: _Store, watch: BaseWatch[V]) -> None:
         self._store = store
         self._watch = watch
 
@@ -337,7 +339,7 @@ class Watch:
     def __iter__(self) -> Self:
         return self
 
-    def __next__(self) -> Change:
+    def __next__(self) -> Change[V]:
         while (change := self._watch.take()) is None:
             if not self._wait():
                 raise StopIteration
@@ -365,7 +367,7 @@ class Watch:
         self.close()
 
 
-def _unpickled_table(store: _Store, name: str) -> Table:
-    table = Table.__new__(Table)
-    table.store, table._name = store, name
+def _unpickled_table(store: _Store, name: str, values: Any = "bytes") -> Table:
+    table: Table = Table.__new__(Table)
+    table.store, table._name, table._values = store, name, values
     return table

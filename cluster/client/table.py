@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from dataclasses import replace
 from functools import partial
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Protocol, cast
+from typing import TYPE_CHECKING, Any, Generic, Protocol, cast
 
 from ..datasets.access import TableAccess
 from ..errors import InvalidRequest, ItemExists, TimeTierError, WriteManyError
@@ -21,6 +21,7 @@ from ..keys import (
     timestamp_floor,
 )
 from ..messages import APPEND, PUT
+from ..packed_items import V
 from ..scripting.drive import drive, run_from_thread
 from ..topology import TablePolicy
 from . import arguments
@@ -66,7 +67,7 @@ class _Store(TableStore, Protocol):
     @property
     def cluster_id(self) -> str: ...
 
-    async def read_span(self, span: TimelineSpan, limit: int) -> Page: ...
+    async def read_span(self, span: TimelineSpan, limit: int) -> Page[Any]: ...
 
     async def count_span(self, span: TimelineSpan) -> int: ...
 
@@ -80,7 +81,7 @@ class _Store(TableStore, Protocol):
         timelines: Mapping[bytes, str | bytes],
         starts: Mapping[bytes, WatchMark | None],
         timeout_s: float | None,
-    ) -> BaseWatch: ...
+    ) -> BaseWatch[Any]: ...
 
     def require_direct(self, call: str) -> None: ...
 
@@ -99,7 +100,7 @@ class _Store(TableStore, Protocol):
     async def close(self) -> None: ...
 
 
-class AsyncPart:
+class AsyncPart(Generic[V]):
     """The state of a table, shared by its groups of calls below."""
 
     store: _Store
@@ -113,14 +114,14 @@ class AsyncPart:
         self._warned = store.warned
 
 
-class AsyncWrites(AsyncPart):
+class AsyncWrites(AsyncPart[V]):
     """Calls that write."""
 
     async def put(
         self,
         owner: str | bytes,
         timestamp: Time,
-        value: bytes,
+        value: V,
         *,
         id: bytes | str = b"",
         if_version: int | None = None,
@@ -150,7 +151,7 @@ class AsyncWrites(AsyncPart):
             raise ItemExists(f"{describe_timeline(request.timeline)} already has {found}", version=version)
         return version
 
-    async def put_many(self, items: Iterable[PutLike], *, if_version: int | None = None) -> list[int]:
+    async def put_many(self, items: Iterable[PutLike[V]], *, if_version: int | None = None) -> list[int]:
         """Write many `items` (`Put`, or equivalent tuples). Returns for each the version of its timeline.
 
         The items of one timeline are written atomically: readers see all of them, or none. Of two items with one key
@@ -166,7 +167,7 @@ class AsyncWrites(AsyncPart):
     async def append(
         self,
         owner: str | bytes,
-        value: bytes,
+        value: V,
         *,
         timestamp: Time | None = None,
         if_version: int | None = None,
@@ -195,7 +196,7 @@ class AsyncWrites(AsyncPart):
         return appended
 
     async def append_many(
-        self, items: Iterable[AppendLike], *, if_version: int | None = None, keep_last: int | None = None
+        self, items: Iterable[AppendLike[V]], *, if_version: int | None = None, keep_last: int | None = None
     ) -> list[Appended]:
         """Append many `items`, each `(owner, value)` or `(owner, value, timestamp)`. Returns the position of each.
 
@@ -231,7 +232,7 @@ class AsyncWrites(AsyncPart):
             )
         )
 
-    async def pop(self, owner: str | bytes, timestamp: Time, *, id: bytes | str = b"") -> Item | None:
+    async def pop(self, owner: str | bytes, timestamp: Time, *, id: bytes | str = b"") -> Item[V] | None:
         """Delete one item and return it; if there is none, return None and write nothing.
 
         Of several clients that pop one item, exactly one gets it. It costs a read more than `delete`.
@@ -292,7 +293,7 @@ class AsyncWrites(AsyncPart):
             arguments.erase_request(span.timeline, span.after, span.before, version, keep)
         )
 
-    async def apply(self, owner: str | bytes, batch: Batch, *, if_version: int | None = None) -> Applied:
+    async def apply(self, owner: str | bytes, batch: Batch[V], *, if_version: int | None = None) -> Applied:
         """Apply all operations of a `Batch` to one timeline, in their order and as one version, or none of them.
 
             table.apply("alice", Batch().clear().append(b"summary"), if_version=page.version)
@@ -341,15 +342,15 @@ class AsyncWrites(AsyncPart):
         return await self.store.write_all(writes.requests) if writes.requests else []
 
 
-class AsyncReads(AsyncPart):
+class AsyncReads(AsyncPart[V]):
     """Calls that read items."""
 
-    async def get(self, owner: str | bytes, timestamp: Time, *, id: bytes | str = b"") -> Item | None:
+    async def get(self, owner: str | bytes, timestamp: Time, *, id: bytes | str = b"") -> Item[V] | None:
         """Return the item with this timestamp and id, None if there is none."""
         timeline, key = arguments.item_address(self._raw, self._buckets, (owner, timestamp, id), self.policy.per_second)
         return (await self.store.read_item(timeline, key)).items[0]
 
-    async def get_many(self, keys: Iterable[AddressLike]) -> list[Item | None]:
+    async def get_many(self, keys: Iterable[AddressLike]) -> list[Item[V] | None]:
         """Return the item, or None, for each of at most 10,000 `keys`, in their order.
 
         A key is `(owner, timestamp)` or `(owner, timestamp, id)`. If an item is damaged in every copy, `Corrupt` is
@@ -366,7 +367,7 @@ class AsyncReads(AsyncPart):
         before: Bound | None = None,
         after: Bound | None = None,
         oldest_first: bool = False,
-    ) -> Page:
+    ) -> Page[V]:
         """Return the newest items of a timeline, newest first, across all tiers.
 
         `before`, `after`: only items strictly older, or strictly newer, than a time, a page token, or an item (an
@@ -407,7 +408,7 @@ class AsyncReads(AsyncPart):
 
     async def timelines(
         self, owners: Iterable[str | bytes], *, limit: int = 20, before: Bound | Iterable[Bound | None] | None = None
-    ) -> list[Page]:
+    ) -> list[Page[V]]:
         """Return the newest page of each of at most 10,000 `owners`, in their order.
 
         `limit`: items per page. `before`: as for `timeline`; one bound for all, or a list with one for each owner
@@ -433,7 +434,7 @@ class AsyncReads(AsyncPart):
 
     async def feed(
         self, owners: Iterable[str | bytes], *, limit: int = 20, before: Bound | None = None, after: Bound | None = None
-    ) -> Feed:
+    ) -> Feed[V]:
         """Return the newest items of at most 10,000 `owners`, merged into one list, newest first, across all tiers.
 
         `before`, `after`: as for `timeline`. A `FeedItem` or the `next` of a feed is an exact position, even among
@@ -467,7 +468,7 @@ class AsyncReads(AsyncPart):
         before: Bound | None = None,
         after: Bound | None = None,
         oldest_first: bool = False,
-    ) -> AsyncIterator[Item]:
+    ) -> AsyncIterator[Item[V]]:
         """Iterate over all items of a timeline, reading `limit_per_page` at a time. Under asyncio use `async for`.
 
         `before`, `after`, `oldest_first`: see `timeline`. Each page is read at its own instant: items that are written
@@ -484,10 +485,10 @@ class AsyncReads(AsyncPart):
             before, after = (before, page.next) if oldest_first else (page.next, after)
 
 
-class AsyncChanges(AsyncPart):
+class AsyncChanges(AsyncPart[V]):
     """Calls that watch for changes."""
 
-    def watch(self, owners: OwnersLike, *, after: After = None, timeout_s: float | None = None) -> BaseWatch:
+    def watch(self, owners: OwnersLike, *, after: After = None, timeout_s: float | None = None) -> BaseWatch[V]:
         """Return an iterator over the changes of one timeline, or of many (at most 10,000), as they are written.
 
             with table.watch("alice") as changes:  # under asyncio: `async with` and `async for`
@@ -529,7 +530,7 @@ class AsyncChanges(AsyncPart):
         return mark_of(version, self.store.cluster_id)
 
 
-class AsyncOwners(AsyncPart):
+class AsyncOwners(AsyncPart[V]):
     """Calls that list owners."""
 
     async def owners(self, *, prefix: str | bytes = "", after: str | None = None, limit: int = 1_000) -> OwnersPage:
@@ -551,14 +552,14 @@ class AsyncOwners(AsyncPart):
         return page if as_bytes else OwnersPage(list(map(with_text_owner, page.owners)), page.next)
 
 
-class AsyncTable(AsyncWrites, AsyncReads, AsyncChanges, AsyncOwners):
+class AsyncTable(AsyncWrites[V], AsyncReads[V], AsyncChanges[V], AsyncOwners[V]):
     """The timelines of one table, one for each owner. Get it by `store.table(name)`; it works until the store closes.
 
     An `owner` names a timeline. An item is identified by its `timestamp` and an optional `id`, and holds a `value`.
-    Owners (1 to 255 bytes) and ids (up to 255 bytes) are `str`, stored as UTF-8, or `bytes`. Values are `bytes`, at
-    most 1 MiB. A timestamp is an int in the table's unit (`policy.per_second` of them make a second), a `datetime` with
-    a time zone, a `date`, or text in ISO 8601. Dates, and text without a zone, mean UTC. Precision beyond the table's
-    unit is cut off.
+    Owners (1 to 255 bytes) and ids (up to 255 bytes) are `str`, stored as UTF-8, or `bytes`. Values are `bytes`
+    unless the table was opened with other `values`, and have at most 1 MiB (see `LargeValues`). A timestamp is an int
+    in the table's unit (`policy.per_second` of them make a second), a `datetime` with a time zone, a `date`, or text in
+    ISO 8601. Dates, and text without a zone, mean UTC. Precision beyond the table's unit is cut off.
 
     Every read sees every write that was acknowledged before the read began, by any client. A write is durable on a
     majority of the replicas when it returns. All methods raise `InvalidRequest` or `TooLarge` for invalid arguments,
@@ -567,6 +568,7 @@ class AsyncTable(AsyncWrites, AsyncReads, AsyncChanges, AsyncOwners):
     """
 
     store: _Store
+    _values: Any = "bytes"  # see `values/typed_table.py`
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self.name!r})"
@@ -682,14 +684,14 @@ class AsyncTable(AsyncWrites, AsyncReads, AsyncChanges, AsyncOwners):
         return [escaped_owner(name) for name, items in zip(names, pages.items, strict=True) if items]
 
 
-def access_to(table: AsyncTable) -> TableAccess:
+def access_to(table: AsyncTable[Any]) -> TableAccess:
     """Return what datasets need of a table."""
     view = table.store.view
     listing = partial(list_timelines, view, table.name.encode())
     return TableAccess(table.name, table.policy, view, table.store.carrier, listing)
 
 
-def dataset_of_table(table: AsyncTable, run: Callable[..., Any], *, text: bool, times: bool) -> ds.Dataset:
+def dataset_of_table(table: AsyncTable[Any], run: Callable[..., Any], *, text: bool, times: bool) -> ds.Dataset:
     """Return the dataset of a whole table. `run`: see `RunOnLoop`."""
     from ..datasets.dataset import DatasetColumns
     from ..datasets.table_dataset import TableDataset

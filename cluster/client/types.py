@@ -4,28 +4,29 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import NamedTuple
+from typing import Any, Generic, NamedTuple
 
 from ..keys import encode_token, item_key
 from ..packed_items import Item as Item
+from ..packed_items import V
 from .columns import page_tokens
 from .times import Time
 from .transport.read_requests import PageResults
 
 
-class Page(NamedTuple):
+class Page(NamedTuple, Generic[V]):
     """A page of one timeline: its `items`, and the timeline's `version` at which they were read.
 
     `next`: the token for the next page (see `Table.timeline`), None at the end. If items are large, a page may have
     fewer of them than the limit even though `next` is set.
     """
 
-    items: list[Item]
+    items: list[Item[V]]
     version: int
     next: str | None
 
 
-class Put(NamedTuple):
+class Put(NamedTuple, Generic[V]):
     """An item to write, for `Table.put_many`.
 
     >>> Put("alice", 1_700_000_000_000_000, b"hello")
@@ -34,7 +35,7 @@ class Put(NamedTuple):
 
     owner: str | bytes
     timestamp: Time
-    value: bytes
+    value: V
     id: bytes | str = b""
 
 
@@ -58,14 +59,14 @@ class ItemAddress(NamedTuple):
 
 
 AddressLike = ItemAddress | tuple[str | bytes, Time] | tuple[str | bytes, Time, bytes | str]
-AppendLike = tuple[str | bytes, bytes] | tuple[str | bytes, bytes, Time | None]
-PutLike = Put | tuple[str | bytes, Time, bytes] | tuple[str | bytes, Time, bytes, bytes | str]
+AppendLike = tuple[str | bytes, V] | tuple[str | bytes, V, Time | None]
+PutLike = Put[V] | tuple[str | bytes, Time, V] | tuple[str | bytes, Time, V, bytes | str]
 
 
 _new_page: Callable[[tuple[list[Item], int, str | None]], Page] = partial(tuple.__new__, Page)  # like `_make`, but in C
 
 
-def to_pages(results: PageResults) -> list[Page]:
+def to_pages(results: PageResults) -> list[Page[Any]]:
     """Convert results to pages."""
     tokens = page_tokens(results.items, bytes(results.more))
     if tokens is None:

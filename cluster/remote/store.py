@@ -93,7 +93,7 @@ class RemoteStore(AsyncStore):
     def require_direct(self, call: str) -> NoReturn:
         raise InvalidRequest(f"a gateway does not offer {call}(): connect through Ray, by timetier.connect()")
 
-    def table(self, name: str) -> AsyncTable:
+    def _plain_table(self, name: str) -> AsyncTable:
         if self._closed:
             raise InvalidRequest("the store is closed: connect again")
         raw, facts = arguments.table_bytes(name), self._facts

@@ -27,7 +27,7 @@ def test_every_error_keeps_its_class_message_and_fields(kind: type[TimeTierError
 
 def test_every_error_of_a_call_has_a_code_of_its_own() -> None:
     kinds = {kind for kind in vars(errors).values() if isinstance(kind, type) and issubclass(kind, TimeTierError)}
-    assert kinds - set(CODES) == {errors.ConfigError, errors.ProtocolError}
+    assert kinds - set(CODES) == {errors.BadValue, errors.ConfigError, errors.ProtocolError}
     assert len({code for code, _ in CODES.values()}) == len(CODES)
     assert code_of(Unavailable("")) == ("unavailable", 503)
     assert code_of(OutcomeUnknown("")) == ("outcome_unknown", 504)

@@ -1,0 +1,176 @@
+"""`TypedTable`: a plain table whose values are encoded on their way in, and decoded on their way out."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from itertools import islice
+from operator import attrgetter
+from typing import Any
+
+from ...errors import BadValue, Corrupt
+from ...keys import MAX_BATCH_ITEMS
+from ..batches import Batch
+from ..changes import BaseWatch, Change
+from ..table import AsyncTable
+from ..types import Item, Page
+from .encodings import Encoding, encoding_of
+
+
+def with_values(plain: AsyncTable, values: Any) -> AsyncTable[Any]:
+    """Return a table for the argument `values` of `store.table`. Raises InvalidRequest."""
+    encoding = encoding_of(values)
+    return plain if encoding is None else TypedTable(plain, values, encoding)
+
+
+class TypedTable(AsyncTable[Any]):
+    """The calls below convert values; all others are those of `plain`. Arguments are left for `plain` to check."""
+
+    def __init__(self, plain: AsyncTable, values: Any, encoding: Encoding) -> None:
+        self.plain = plain
+        self.encoding = encoding
+        self._values = values
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.plain, name)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return with_values, (self.plain, self._values)
+
+    def __repr__(self) -> str:
+        return f"{AsyncTable.__name__}({self.name!r}, values={self._values!r})"
+
+    async def put(self, owner: Any, timestamp: Any, value: Any, **options: Any) -> Any:
+        return await self.plain.put(owner, timestamp, self.encoding.encode(value), **options)
+
+    async def put_many(self, items: Any, **options: Any) -> Any:
+        return await self.plain.put_many(self._encoded(items, 2), **options)
+
+    async def append(self, owner: Any, value: Any, **options: Any) -> Any:
+        return await self.plain.append(owner, self.encoding.encode(value), **options)
+
+    async def append_many(self, items: Any, **options: Any) -> Any:
+        return await self.plain.append_many(self._encoded(items, 1), **options)
+
+    async def apply(self, owner: Any, batch: Any, **options: Any) -> Any:
+        return await self.plain.apply(owner, encoded_batch(self.encoding, batch), **options)
+
+    async def pop(self, owner: Any, timestamp: Any, **options: Any) -> Any:
+        return self._decoded(owner, await self.plain.pop(owner, timestamp, **options))
+
+    async def get(self, owner: Any, timestamp: Any, **options: Any) -> Any:
+        return self._decoded(owner, await self.plain.get(owner, timestamp, **options))
+
+    async def get_many(self, keys: Any) -> Any:
+        keys = _listed(keys)
+        if isinstance(keys, list):
+            keys = [_listed(key, 3) if isinstance(key, Iterator) else key for key in keys]
+        return await self._each(self.plain.get_many(keys), lambda: [next(iter(key)) for key in keys])
+
+    async def timeline(self, owner: Any, **options: Any) -> Any:
+        return self._decoded(owner, await self.plain.timeline(owner, **options))
+
+    async def timelines(self, owners: Any, **options: Any) -> Any:
+        owners = _listed(owners)
+        return await self._each(self.plain.timelines(owners, **options), lambda: owners)
+
+    async def feed(self, owners: Any, **options: Any) -> Any:
+        feed = await self.plain.feed(owners, **options)
+        return feed._replace(items=[self.encoding.decode(self.name, item.owner, item) for item in feed.items])
+
+    def watch(self, owners: Any, **options: Any) -> BaseWatch[Any]:
+        return TypedWatch(self.plain.watch(owners, **options), self.name, self.encoding)
+
+    def _encoded(self, items: Any, place: int) -> Any:
+        """Encode the element `place` of each item, only as far as the plain call reads."""
+
+        def one(number: int, item: Any) -> Any:
+            if isinstance(item, str | bytes) or not isinstance(item, Iterable):
+                return item
+            parts = list(islice(item, place + 3))
+            if len(parts) > place:
+                parts[place] = self.encoding.encode(parts[place], f"item {number}: ")
+            return tuple(parts)
+
+        return (one(*pair) for pair in enumerate(items)) if isinstance(items, Iterable) else items
+
+    def _decoded(self, owner: Any, found: Any) -> Any:
+        """Decode an item or a page; None and errors stay as they are."""
+        decode, name = self.encoding.decode, self.name
+        if isinstance(found, Page):
+            return found._replace(items=[decode(name, owner, item) for item in found.items])
+        return decode(name, owner, found) if isinstance(found, Item) else found
+
+    async def _each(self, reading: Awaitable[Iterable[Any]], owners: Callable[[], list[Any]]) -> list[Any]:
+        """Decode the results of a read of many, also those that come with `Corrupt`."""
+        try:
+            results = await reading
+        except Corrupt as error:
+            decoded = []
+            for owner, result in zip(owners(), error.results, strict=False):
+                try:
+                    decoded.append(self._decoded(owner, result))
+                except BadValue as bad:
+                    decoded.append(bad)
+            raise Corrupt(error.message, **error.fields | {"results": decoded}) from None
+        return list(map(self._decoded, owners(), results))
+
+
+def encoded_batch(encoding: Encoding, batch: Any) -> Any:
+    """Return a batch with encoded values. Raises InvalidRequest."""
+    if not isinstance(batch, Batch):
+        return batch
+    return Batch(
+        [
+            one._replace(value=encoding.encode(one.value, f"operation {number}: "))
+            if one.kind in ("put", "append")
+            else one
+            for number, one in enumerate(batch.operations)
+        ]
+    )
+
+
+def _listed(many: Any, most: int = MAX_BATCH_ITEMS) -> Any:
+    """Return a list that can be read twice, with at most one element too many; or the argument if it is no list."""
+    return many if isinstance(many, str | bytes) or not isinstance(many, Iterable) else list(islice(many, most + 1))
+
+
+for _name, _method in inspect.getmembers(AsyncTable, inspect.isfunction):
+    if not _name.startswith("_") and _name not in vars(TypedTable) and _name != "iterate":  # which uses `timeline`
+        setattr(TypedTable, _name, property(attrgetter(f"plain.{_name}")))
+
+
+class TypedWatch(BaseWatch[Any]):
+    """Decodes the changes of a plain watch. One that raises `BadValue` counts as returned, and the watch goes on."""
+
+    def __init__(self, plain: BaseWatch, table: str, encoding: Encoding) -> None:
+        self._plain = plain
+        self._table = table
+        self._encoding = encoding
+
+    @property
+    def is_over(self) -> bool:
+        return self._plain.is_over
+
+    @property
+    def marks(self) -> dict[str | bytes, str]:
+        return self._plain.marks
+
+    @property
+    def versions(self) -> dict[str | bytes, int]:
+        return self._plain.versions
+
+    async def begin(self) -> None:
+        await self._plain.begin()
+
+    async def wait(self) -> bool:
+        return await self._plain.wait()
+
+    async def aclose(self) -> None:
+        await self._plain.aclose()
+
+    def take(self) -> Change[Any] | None:
+        change: Change[Any] | None = self._plain.take()
+        if change is not None and change.kind == "put":
+            change = self._encoding.decode(self._table, change.owner, change)
+        return change
