@@ -19,11 +19,12 @@ from ...cluster.datasets.dataset import fragment_file
 from ...cluster.datasets.table_data import LiveData, WholeTable, source_of
 from ...cluster.datasets.table_dataset import TableDataset
 from ...cluster.datasets.whole_table import TableScan
-from ...cluster.errors import ConfigError, InvalidRequest
+from ...cluster.errors import ConfigError, InvalidRequest, Unavailable
 
 StoreFactory = Callable[[], Store]
 """Returns a store that uses the connection of the current process. It is pickled and sent to the tasks."""
 
+_ATTEMPT = "get_current_task_attempt_number"
 _DECODED = 4  # approximate ratio of decoded to encoded size, from which Ray plans its memory
 
 
@@ -41,9 +42,9 @@ def ray_dataset(data: LiveData | WholeTable, place: StoreFactory, parallelism: i
     tasks = max(parallelism, 0) or None
     if isinstance(data, LiveData):
         return ray.data.read_datasource(_datasource(data, place), override_num_blocks=tasks)
-    # Ray skips as many outputs of a repeated task as it has delivered. Of a table in use they would have other rows.
-    once = {"max_retries": 0}
-    return ray.data.read_datasource(_table_source(data, place), override_num_blocks=tasks, ray_remote_args=once)
+    # See `_read_buckets`. The option is on its way out of Ray.
+    once: dict[str, Any] = {} if hasattr(ray._raylet.CoreWorker, _ATTEMPT) else {"ray_remote_args": {"max_retries": 0}}
+    return ray.data.read_datasource(_table_source(data, place), override_num_blocks=tasks, **once)
 
 
 def _table_source(data: WholeTable, place: StoreFactory) -> Any:
@@ -75,6 +76,11 @@ def _table_source(data: WholeTable, place: StoreFactory) -> Any:
 
 
 def _read_buckets(data: WholeTable, place: StoreFactory, condition: Any, buckets: range) -> Iterator[pa.Table]:
+    from ray._private.worker import global_worker
+
+    # Ray skips as many outputs of a repeated task as it has delivered. Of a table in use they would have other rows.
+    if getattr(global_worker.core_worker, _ATTEMPT, int)():
+        raise Unavailable(f"a task that read table {data.table!r} was lost, and can't be repeated: read it again")
     yield data.shape.schema.empty_table()  # Ray learns the columns from blocks
     store = place()
     scan = TableScan(access_to(store.table(data.table).asynchronous), store.run, data.shape)

@@ -288,7 +288,12 @@ class Table(Writes[V], Reads[V], Changes[V], Owners[V]):
     @documented_by(AsyncTable.dataset)
     def dataset(self, *, text: bool = False, times: bool = False) -> ds.Dataset:
         self._table.store.require_direct("dataset")
-        return dataset_of_table(self._table, self.store.run, text=text, times=times)
+        from ..datasets import table_dataset  # noqa: F401 (here, so that the store's loop does not wait for it)
+
+        async def create(table: AsyncTable) -> ds.Dataset:
+            return dataset_of_table(table, self.store.run, text=text, times=times)
+
+        return self.store.run(create(self._table))
 
     @documented_by(AsyncTable.ray_dataset)
     def ray_dataset(self, *, text: bool = False, times: bool = False, parallelism: int = -1) -> Any:

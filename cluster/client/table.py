@@ -593,15 +593,17 @@ class AsyncTable(AsyncWrites[V], AsyncReads[V], AsyncChanges[V], AsyncOwners[V])
     async def ray_dataset(self, *, text: bool = False, times: bool = False, parallelism: int = -1) -> Any:
         """Return the items of `dataset` as a `ray.data.Dataset`. Each execution reads the table anew.
 
-        `filter(expr=...)` skips items as the filters of `dataset` do. A read task whose process dies is not repeated,
-        since it might return items twice: the execution fails. `text`, `times`, `parallelism`: see `cold_ray_dataset`.
+        `filter(expr=...)` skips items as the filters of `dataset` do. If the process of a read task dies, the
+        execution fails: a repeated task might return items twice.
+
+        `text`, `times`, `parallelism`: see `cold_ray_dataset`.
         """
         self.store.require_direct("ray_dataset")
         await asyncio.to_thread(_import_datasets)
         from ..datasets.dataset import DatasetColumns
         from ..datasets.table_data import WholeTable
 
-        shape = DatasetColumns(self.policy, text=text, times=times)
+        shape = DatasetColumns(access_to(self).policy, text=text, times=times)
         return await self.store.ray_dataset(WholeTable(self.name, self._buckets, shape), parallelism)
 
     async def cold_dataset(self, *, text: bool = False, times: bool = False) -> ds.Dataset:

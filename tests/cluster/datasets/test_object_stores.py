@@ -21,9 +21,9 @@ from timetier.cluster.client.sync_store import LoopThread
 from timetier.cluster.client.table import access_to
 from timetier.cluster.cold_placement import ObjectPrefix
 from timetier.cluster.cold_rebalancing import finished
-from timetier.cluster.datasets import direct_reads
+from timetier.cluster.datasets import direct_reads, whole_table
 from timetier.cluster.datasets.block_source import BlockSource
-from timetier.cluster.datasets.dataset import open_dataset
+from timetier.cluster.datasets.dataset import DatasetColumns, open_dataset
 from timetier.cluster.datasets.overlays import OverlaySettings
 from timetier.cluster.datasets.table_data import LiveData, live_data_of
 from timetier.cluster.errors import Corrupt, Unavailable
@@ -183,6 +183,33 @@ def test_rows_stay_the_same_during_a_move_from_disks_and_while_the_sink_replaces
         with pytest.raises(Unavailable, match="create it again"):
             moved.to_table()
         assert rows_of(taken(tiers, objects)[0]) == written
+
+
+@pytest.mark.long
+def test_a_scan_of_the_whole_table_goes_on_when_its_blocks_have_moved(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(whole_table, "STEP_BYTES", 1_000)
+    with tiers_in_thread(tmp_path) as tiers:
+        cluster = tiers.tiers.storage
+        objects = cluster.stores[PREFIX.url] = MemoryObjects()
+        written = sunk(tiers, range(60)) | put(tiers, range(55, 65), b"again")
+        scan = whole_table.TableScan(
+            access_to(tiers.table().asynchronous), tiers.store.run, DatasetColumns(POLICY, text=False, times=False)
+        )
+        scan._source._opener = lambda *_: objects
+        batches = scan.batches(whole_table.Selection())
+        read = [next(batches)]
+        publish(tiers, cluster.topology.admitting_cold(1, PREFIX))
+        publish(tiers, cluster.topology.with_cold_growth(cluster.topology.moving_cold(1, PREFIX)))
+        script = move_blocks(tiers.tiers.view, run="move-1", now_us=NOW_US, settings=SMALL_BLOCKS)
+        assert not tiers.thread.run(drive(script, cluster.client)).errors
+        for _ in range(3):
+            tiers.sink(before=0)
+        assert cluster.topology.cold_growth is not None and not tiers.tiers.files()
+        publish(tiers, cluster.topology.with_cold_growth(finished(cluster.topology.cold_growth)))
+        read += batches
+        assert sum(map(len, read)) == len(written) and rows_of(ds.dataset(read)) == written
 
 
 # ------------------------------------------------------------ a real server

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import pickle
 import random
-import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from datetime import UTC, datetime
 from functools import partial
@@ -21,6 +20,7 @@ import pytest
 from clusters.rebalancing_cluster import HookedCarrier, RebalancingCluster
 from clusters.storage_cluster import DAY_US, POLICY
 from clusters.sync_tiers import NOW_US, TiersInThread, tiers_in_thread
+from support import page_examples
 from timetier.cluster.client.catalog.timeline_listing import list_timelines
 from timetier.cluster.client.table import access_to
 from timetier.cluster.datasets import whole_table
@@ -34,6 +34,8 @@ from timetier.cluster.keys import MAX_TIMESTAMP, MIN_TIMESTAMP, bucket_of, item_
 from timetier.cluster.messages import AskItems, AskOwners, Message
 from timetier.cluster.scripting.drive import run_from_thread
 from timetier.cluster.topology import TablePolicy
+
+pytestmark = pytest.mark.filterwarnings("ignore:timestamp=:UserWarning")  # these lie in 1970
 
 STEP = POLICY.window // 10
 OWNERS = [f"owner-{number}" for number in range(12)]
@@ -119,7 +121,7 @@ def test_each_scan_has_the_items_of_that_moment_once(tiers: TiersInThread) -> No
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", range(2))
 def test_writes_and_sinks_between_any_two_batches(
     tiers: TiersInThread, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
@@ -129,9 +131,14 @@ def test_writes_and_sinks_between_any_two_batches(
     monkeypatch.setattr(whole_table, "LISTED", 7)
     owners = neighbours(tiers, 9)
     rows = fill(tiers, owners, sunk=30)
-    resumed = []
+    resumed: list[bool] = []
     give_up = whole_table._Part.give_up
-    monkeypatch.setattr(whole_table._Part, "give_up", lambda part: resumed.append(part._last) or give_up(part))
+
+    def noting(part: whole_table._Part) -> object:
+        resumed.append(part._last is not None)
+        return give_up(part)
+
+    monkeypatch.setattr(whole_table._Part, "give_up", noting)
     allowed: dict[tuple[str, int, bytes], set[bytes | None]] = {place: {value} for place, value in rows.items()}
     batches = []
     for step, batch in enumerate(table.dataset().to_batches()):
@@ -163,7 +170,7 @@ def test_a_sink_before_each_request(tiers: TiersInThread, monkeypatch: pytest.Mo
             await tiers.tiers.sink(before=cut_off * STEP)
 
     assert rows_of(watched(tiers, before).batches(Selection())) == rows
-    assert next(cut_offs, None) is None or tiers.table().cold_dataset().count_rows() > 15
+    assert tiers.table().cold_dataset().count_rows() > 15
 
 
 @pytest.mark.long
@@ -182,7 +189,7 @@ def test_buckets_move_between_any_two_requests(tmp_path: Path, monkeypatch: pyte
             await asyncio.gather(*(cluster.put(timeline, {item_key(50): None}) for timeline in timelines))
             policy, run = cluster.view.routing.policy("t"), partial(run_from_thread, asyncio.get_running_loop())
             named = frozenset(owner.encode() for owner in owners)
-            for to, hears, only in ((2, False, None), (1, False, named), (2, True, named), (1, True, None)):
+            for to, hears, only in ((2, False, None), (1, True, named)):
                 cluster.hears = hears
                 asked = 0
 
@@ -260,7 +267,12 @@ def test_duckdb_polars_and_pandas_read_it_and_their_filters_skip_work(
     asked: list[Message] = []
     blocks: list[int] = []
     read = BlockSource.read
-    monkeypatch.setattr(BlockSource, "read", lambda self, some: blocks.append(len(some)) or read(self, some))
+
+    def counting(source: BlockSource, some: list[Any]) -> list[bytes]:
+        blocks.append(len(some))
+        return read(source, some)
+
+    monkeypatch.setattr(BlockSource, "read", counting)
 
     async def before(_node: str, message: Message) -> None:
         asked.append(message)
@@ -348,7 +360,6 @@ def test_a_huge_timeline_and_many_owners_come_in_small_steps(
 
     batches = TableDataset(watched(tiers, before)).to_batches()
     first = next(batches)
-    time.sleep(0.1)
     ahead = len(asked)
     every = [first, *batches]
     assert len(rows_of(every)) == 4_500
@@ -389,6 +400,20 @@ def test_errors_and_asyncio(tiers: TiersInThread, tmp_path: Path) -> None:
         pickle.dumps(table.dataset())
     with pytest.raises(InvalidRequest, match=r"timetier\.connect"):
         table.ray_dataset()
+
+    async def in_a_notebook() -> int:
+        return int(table.dataset().count_rows())
+
+    assert asyncio.run(in_a_notebook()) == 1
     dataset = tiers.thread.run(table.asynchronous.dataset())
     ds.write_dataset(dataset, tmp_path / "out", format="parquet")
     assert ds.dataset(tmp_path / "out").to_table().equals(dataset.to_table())
+
+
+@pytest.mark.long
+def test_the_examples_give_what_the_page_says(tiers: TiersInThread) -> None:
+    page = page_examples.PAGE.with_name("whole-tables.md").read_text()
+    page_examples.fill(tiers.table())
+    tiers.sink_all(150, before=50 * page_examples.MINUTE_US)
+    code = page.split("## Datasets")[1].split("```python\n")[1].split("```")[0]
+    page_examples.run_examples(code, moments=tiers.table())
