@@ -42,6 +42,8 @@ __all__ = [
     "BadValue",
     "Batch",
     "Change",
+    "ChangedOwner",
+    "ChangesPage",
     "ConfigError",
     "Corrupt",
     "DroppedTable",
@@ -77,6 +79,7 @@ if TYPE_CHECKING:
     from .cluster.admin.explanation import Explanation
     from .cluster.client.batches import Applied, Batch
     from .cluster.client.catalog.owner_pages import OwnerFacts, OwnersPage
+    from .cluster.client.catalog.table_changes import ChangedOwner, ChangesPage
     from .cluster.client.catalog.table_drop import DroppedTable
     from .cluster.client.catalog.table_listing import TableFacts
     from .cluster.client.changes import Change
@@ -97,6 +100,8 @@ else:
         "AsyncTable": "client.table",
         "Batch": "client.batches",
         "Change": "client.changes",
+        "ChangedOwner": "client.catalog.table_changes",
+        "ChangesPage": "client.catalog.table_changes",
         "DroppedTable": "client.catalog.table_drop",
         "Explanation": "admin.explanation",
         "Feed": "client.feeds",

@@ -28,6 +28,7 @@ from .commands.scale import scale
 from .commands.scrub import scrub
 from .commands.sink import sink
 from .commands.status import status
+from .commands.table_changes import changes
 from .commands.tables import tables
 from .commands.tiers import tiers
 from .commands.tokens import token
@@ -38,7 +39,7 @@ _SECTIONS: dict[str, tuple[click.Command, ...]] = {
     "Try it": (demo, bench),
     "Run a cluster": (up, down, status, logs, dashboard, config, restart, scale, token),
     "Write and read": (load, put, get, timeline, delete),
-    "Inspect data and set policies": (tables, owners, explain, tiers, files, map_command),
+    "Inspect data and set policies": (tables, owners, changes, explain, tiers, files, map_command),
     "Maintain data": (sink, backup, restore, verify, repair, scrub, disk, adopt),
 }
 

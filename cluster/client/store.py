@@ -30,6 +30,7 @@ from ..topology import Topology
 from . import arguments, feeds, spans
 from .catalog.new_tables import similar_to_new_table
 from .catalog.owner_pages import OwnersPage, cursor_of, facts_of, token_of
+from .catalog.table_changes import ChangesPage, changes_page
 from .catalog.table_drop import DroppedTable, drop_table
 from .catalog.table_listing import TableFacts, list_tables
 from .catalog.timeline_listing import ENOUGH_S, ListedTimeline, list_timelines
@@ -343,6 +344,10 @@ class AsyncStore:
         if len(listed) < len(found):
             next_cursor = found[len(listed)].timeline
         return OwnersPage([facts_of(one) for one in listed if one.items], token_of(next_cursor, table))
+
+    async def list_changes(self, table: bytes, cursor: str | None) -> ChangesPage:
+        """Read a page of changed owners, as bytes."""
+        return await self._read(lambda view, _: changes_page(view, table, cursor))
 
     def open_watch(
         self,

@@ -13,6 +13,7 @@ from ..topology import TablePolicy
 from .batches import Applied, Batch
 from .bounds import Bound
 from .catalog.owner_pages import OwnersPage
+from .catalog.table_changes import ChangesPage
 from .catalog.table_drop import DroppedTable
 from .catalog.table_listing import TableFacts
 from .changes import BaseWatch, Change, OwnersLike
@@ -224,6 +225,10 @@ class Owners(Part[V]):
     @documented_by(AsyncTable.owners)
     def owners(self, *, prefix: str | bytes = "", after: str | None = None, limit: int = 1_000) -> OwnersPage:
         return self.store.run(self._table.owners(prefix=prefix, after=after, limit=limit))
+
+    @documented_by(AsyncTable.changes)
+    def changes(self, cursor: str | None = None) -> ChangesPage:
+        return self.store.run(self._table.changes(cursor))
 
 
 class Table(Writes[V], Reads[V], Changes[V], Owners[V]):

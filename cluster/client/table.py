@@ -29,6 +29,7 @@ from .arguments import GroupedWrites
 from .batches import Applied, Batch, appends_of, batch_request
 from .bounds import Bound, after_key, before_key, feed_end, feed_position, is_one_bound, lies_outside
 from .catalog.owner_pages import OwnersPage, prefix_bytes, with_text_owner
+from .catalog.table_changes import ChangesPage, with_text_owners
 from .catalog.table_drop import DroppedTable
 from .catalog.table_listing import TableFacts
 from .catalog.timeline_listing import list_timelines
@@ -74,6 +75,8 @@ class _Store(TableStore, Protocol):
     async def read_feed(self, query: FeedQuery) -> MergedItems: ...
 
     async def list_owners(self, table: bytes, prefix: bytes, after: str | None, limit: int) -> OwnersPage: ...
+
+    async def list_changes(self, table: bytes, cursor: str | None) -> ChangesPage: ...
 
     def open_watch(
         self,
@@ -550,6 +553,20 @@ class AsyncOwners(AsyncPart[V]):
         start, as_bytes = prefix_bytes(prefix), isinstance(prefix, bytes)
         page = await self.store.list_owners(self._raw, start, after, arguments.checked_limit(limit))
         return page if as_bytes else OwnersPage(list(map(with_text_owner, page.owners)), page.next)
+
+    async def changes(self, cursor: str | None = None) -> ChangesPage:
+        """Return a page of the owners whose timelines have changed since `cursor`, each with a version. It never waits.
+
+        `cursor`: that of the previous page. None begins with a restart, which names all owners (see `ChangesPage`).
+
+        Every write and deletion is told at least once, in no order; expiry by `retention` is no change. A read after
+        the call sees the version told, or a later one. A page without `more` completes all that was acknowledged before
+        the call; but while buckets move, some changes come only with the restart that follows the move.
+
+        A cursor lasts for `storage.log_keep_for` (10 minutes), unless the changes of all tables exceed
+        `storage.journal_mb` sooner; then comes a restart. So keep the cursor of an empty page, too.
+        """
+        return with_text_owners(await self.store.list_changes(self._raw, cursor))
 
 
 class AsyncTable(AsyncWrites[V], AsyncReads[V], AsyncChanges[V], AsyncOwners[V]):

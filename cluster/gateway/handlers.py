@@ -81,6 +81,16 @@ async def list_owners(request: Request) -> types.OwnersPage:
     return types.OwnersPage(owners, page.next)
 
 
+async def list_changes(request: Request) -> types.ChangesPage:
+    """List the owners whose timelines have changed, each at least once. The token must be for all owners."""
+    if not request.rights.has_all_owners:
+        raise request.rights.refusal("a whole table")
+    async with _turn(request, _SCANS):
+        page = await request.table.changes(None if request.query.cursor is UNSET else request.query.cursor)
+    changed = [types.ChangedOwner(version, *split(owner_bytes(owner))) for owner, version in page.changed]
+    return types.ChangesPage(changed, page.cursor, page.more, page.restart)
+
+
 # ------------------------------------------------------------ one timeline
 
 

@@ -40,6 +40,7 @@ ROUTES = (
     Route("GET", "/tables", "listTables", "list", h.list_tables, t.Tables),
     Route("DELETE", _TABLE, "dropTable", "delete", h.drop_table, t.DroppedTable),
     Route("GET", _TABLE + "/owners", "listOwners", "list", h.list_owners, t.OwnersPage, query=t.OwnersQuery),
+    Route("GET", _TABLE + "/changes", "listChanges", "list", h.list_changes, t.ChangesPage, query=t.ChangesQuery),
     Route("DELETE", _OWNER, "deleteTimeline", "delete", h.delete_timeline, t.Written, query=t.OwnerQuery, writes=True),
     Route("GET", _OWNER + "/count", "countItems", "read", h.count_items, t.Count, query=t.SpanQuery),
     Route("GET", _ITEMS, "getPage", "read", h.get_page, t.Page, query=t.PageQuery),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from .base import Message
+from .comparison import Position
 
 # Flags of a timeline in `OwnersList`.
 IS_OPEN = 1  # it has accepted an entry after `versions`, and does not know whether that was chosen
@@ -56,3 +57,31 @@ class OwnersList(Message):
     incarnations: list[int]
     written: bytes = b""
     now_us: int = 0
+
+
+class AskTableChanges(Message):
+    """Request for about `limit` timelines of a table that the replica's journal names after the position `since`.
+
+    `scan`: unless it is b"", also for a brief list of as many timelines, from this cursor on (see `AskOwners`).
+    """
+
+    table: bytes
+    since: Position
+    scan: bytes
+    limit: int
+
+
+class TableChanges(Message):
+    """Response to `AskTableChanges`. `changed`: timeline, last chosen entry, and whether the next one is open.
+
+    `reached`, `more`: as in `ChangedList`. `is_whole`: False if the journal does not go back to `since`; then nothing
+    is listed, and `reached` is its end. `placed`: the version of the rebalancing that the replica has applied.
+    """
+
+    reached: Position
+    more: bool
+    is_whole: bool
+    changed: list[tuple[bytes, int, bool]]
+    listed: OwnersList | None
+    placed: int
+    incarnations: list[int]

@@ -14,6 +14,7 @@ from msgspec import UNSET, UnsetType
 from ..client import arguments
 from ..client.bounds import FeedPosition, feed_token
 from ..client.catalog.owner_pages import OwnerFacts, OwnersPage
+from ..client.catalog.table_changes import ChangedOwner, ChangesPage, bad_cursor
 from ..client.catalog.table_drop import DroppedTable
 from ..client.catalog.table_listing import TableFacts
 from ..client.changes import BaseWatch
@@ -258,6 +259,14 @@ class RemoteStore(AsyncStore):
             OwnerFacts(joined("owner", o.owner, o.owner_base64), int(o.newest), o.items, o.exact) for o in page.owners
         ]
         return OwnersPage(found, page.next)
+
+    async def list_changes(self, table: bytes, cursor: str | None) -> ChangesPage:
+        if cursor is not None and not (isinstance(cursor, str) and cursor.isascii()):
+            raise bad_cursor(cursor)
+        path = _path(table, "/changes", cursor=UNSET if cursor is None else cursor)
+        page = await self._call("GET", path, types.ChangesPage)
+        changed = [ChangedOwner(joined("owner", o.owner, o.owner_base64), o.version) for o in page.changed]
+        return ChangesPage(changed, page.cursor, page.more, page.restart)
 
     def open_watch(
         self,

@@ -39,6 +39,7 @@ from ..messages import (
     AskRestored,
     AskRows,
     AskSame,
+    AskTableChanges,
     AskTables,
     AskTimeline,
     AskVersions,
@@ -56,6 +57,7 @@ from ..messages import (
 )
 from .queries.owners import OwnerLists
 from .queries.slices import Slices, in_one_slice
+from .queries.table_changes import changes_of_table
 from .queries.table_items import TableItems
 from .replica import Replica
 from .state.core import Core
@@ -217,6 +219,12 @@ def _digests(replica: Replica, message: AskDigests) -> Slices[Answer]:
     return replica.digests.slices(message, replica.owned_set)
 
 
+def _table_changes(replica: Replica, message: AskTableChanges) -> Slices[Answer]:
+    if replica.handover.missing:  # their rows will arrive past the journal
+        raise Unavailable(f"replica {replica.core.replica} is still copying buckets that have moved to it")
+    return changes_of_table(replica.core, replica.links, message, replica.handover.version)
+
+
 def _arrived(replica: Replica, _: AskArrived, now: float) -> Answer:
     handover = replica.handover
     placement = handover.placement
@@ -252,6 +260,7 @@ QUERIES: dict[type[Message], QueryHandler] = {
     AskAges: QueryHandler(slices=lambda replica, message: replica.ages.slices(message, replica.owned_set)),
     # lists of timelines
     AskOwners: QueryHandler(slices=lambda replica, message: OwnerLists(replica.core, replica.links).slices(message)),
+    AskTableChanges: QueryHandler(slices=_table_changes),
     # backups
     Dump: QueryHandler(slices=lambda replica, message: replica.dumps.slices(message, replica.owned_set)),
     AskRestored: QueryHandler(

@@ -82,6 +82,10 @@ class FeedQuery(Strict):
     after: Bound | UnsetType = UNSET
 
 
+class ChangesQuery(Strict):
+    cursor: Annotated[str, Meta(description="The `cursor` of the previous page.")] | UnsetType = UNSET
+
+
 class OwnersQuery(Strict):
     prefix: bytes = b""
     after: Annotated[str, Meta(description="The `next` of the previous page.")] | UnsetType = UNSET
@@ -301,6 +305,23 @@ class OwnersPage(Struct):
 
     owners: list[OwnerFacts]
     next: str | None
+
+
+class ChangedOwner(Struct):
+    """`version`: one that its timeline has reached."""
+
+    version: int
+    owner: Text = UNSET
+    owner_base64: Base64 = UNSET
+
+
+class ChangesPage(Struct):
+    """`more`: false if you are up to date. `restart`: this page and the next ones name all owners."""
+
+    changed: list[ChangedOwner]
+    cursor: str
+    more: bool
+    restart: bool
 
 
 class Policy(Struct):

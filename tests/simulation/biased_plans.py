@@ -114,6 +114,14 @@ def keys(seed: int) -> Plan:
     return replace(plan, shape=replace(shape, has_keys=True, log_keep_entries=kept))
 
 
+def indexer(seed: int) -> Plan:
+    """Plans in which replicas fall behind, crash, lose their data or move buckets; a client follows the table."""
+    planners: list[Planner] = [transfers, losses, moves, restarts, power_cuts, duels]
+    plan = planners[seed % len(planners)](seed)
+    keep_s = stream(seed, "journals").choice([0.3, 1.0, plan.shape.log_keep_s])
+    return replace(plan, shape=replace(plan.shape, has_indexer=True, log_keep_s=keep_s))
+
+
 def sinks(seed: int) -> Plan:
     """Everything sinks immediately and is written again, by many runs of the sink, while replicas fall behind."""
     random = stream(seed, "sinks first")
@@ -611,6 +619,7 @@ PLANS: dict[str, Planner] = {
     "crowds": crowds,
     "transfers": transfers,
     "keys": keys,
+    "indexer": indexer,
     "sinks": sinks,
     "old entries": old_entries,
     "erasures": erasures,

@@ -16,7 +16,9 @@ from typing import Any
 import pytest
 from timetier.cluster.carriers import base as carriers
 from timetier.cluster.client import subscriptions
+from timetier.cluster.client.catalog import table_changes
 from timetier.cluster.cold_rebalancing import paused
+from timetier.cluster.replica.state.journal import Journal
 from timetier.cluster.scaling.placement_log import resumed
 
 from .checks.objects import ONE_OWNER
@@ -109,6 +111,10 @@ def run_plan(
         _own_registries(patches)
         if plan.shape.follows:
             tighten(patches)
+        if plan.shape.has_indexer:
+            patches.setattr(table_changes, "PAGE_TIMELINES", 2)
+        else:  # nobody needs the journal's rows to get old, so they are trimmed within a run
+            patches.setattr(Journal, "_old_enough", lambda journal: journal._last)
         _Run(plan, outcome, verbose, first_only).go()
     outcome.seconds = time.perf_counter() - began
     outcome.cpu_s = time.process_time() - cpu_began

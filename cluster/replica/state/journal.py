@@ -17,13 +17,15 @@ another row. A timeline is listed once per *generation*, which ends when a peer 
 What was chosen is marked (`M`) within two seconds, so after a crash some marks lag behind the log. They belong to
 timelines with a row after `settled`; those are read back before the first answer, a slice at each request.
 
-Rows are deleted when every peer has compared itself beyond them, and the oldest ones when they exceed `journal_bytes`.
-A peer that was away for longer is notified of that, and compares all timelines, once.
+Rows are deleted when every peer has compared itself beyond them and they are older than `log_keep_s`, since clients
+read them too (`queries/table_changes.py`); and the oldest ones when they exceed `journal_bytes`. A peer that was away
+for longer is notified of that, and compares all timelines, once.
 """
 
 from __future__ import annotations
 
 import struct
+from collections import deque
 from itertools import filterfalse
 
 import msgspec
@@ -40,6 +42,8 @@ TIMELINES_PER_ANSWER = 5_000
 READ_BACK_PER_QUERY = 200  # each costs a read of its mark and a scan of its log
 ROWS_AT_ONCE = 500  # rows that one slice of trimming scans
 BYTES_AT_ONCE = 256 << 10  # the same in bytes: after large writes a row names thousands of timelines
+ROWS_PER_READ = 2_000  # of a client; their bytes are limited as for trimming
+AGE_STEPS = 16  # times in `log_keep_s` that the end of the journal is noted
 MARKS_PER_GENERATION = 4
 MAX_NOTED = 100_000  # number of names of the present generation that are remembered as already listed
 _PLACE = struct.Struct(">QQ")
@@ -82,7 +86,10 @@ class Journal:
         self._marks = 0
         self._acked: dict[int, JournalOffset] = {}
         self._facts = self._read_facts()
-        self._unread: JournalOffset | None = self._facts.settled  # rows of earlier lives from here on must be read back
+        # Rows of earlier lives from here on must be read back before a peer is answered.
+        self._unread: JournalOffset | None = self._facts.settled if core.peers else None
+        self._ends: deque[tuple[int, JournalOffset]] = deque()  # times, and the last row at each
+        self._aged = _START  # rows up to here are old enough to go
         self._compared = {peer: self._read_compared(peer) for peer in core.peers}
         self._safe = dict(self._compared)
         self._unsafe: dict[int, tuple[int, Position]] = {}  # engine batch that makes a position durable
@@ -138,11 +145,35 @@ class Journal:
         if not self.pending:
             return
         names, self.pending = self.pending, []
-        if self._core.peers:
-            self._last = self._last[0], self._last[1] + 1
-            row = _encoder.encode(names)
-            self._engine.put(journal_key(self._last), row)
-            self._facts.size += len(row)
+        self._last = self._last[0], self._last[1] + 1
+        row = _encoder.encode(names)
+        self._engine.put(journal_key(self._last), row)
+        self._facts.size += len(row)
+
+    # ---- responses to clients
+
+    def end(self) -> Position:
+        """Return the position after which every later change will be listed."""
+        self._engine.commit()
+        self._noted.clear()
+        return self._position(self._last)
+
+    def reaches(self, since: Position) -> bool:
+        """Return whether all rows after a position are here."""
+        return since[0] == self._incarnation and self._facts.trimmed <= since[1:] <= self._last
+
+    def read(self, since: Position, head: bytes, limit: int) -> tuple[list[bytes], Position, bool]:
+        """Return about `limit` keys with `head` after their bucket, how far that is, and whether rows follow."""
+        end = self.end()
+        names: dict[bytes, None] = {}
+        read = 0
+        for count, (key, row) in enumerate(self._engine.scan(_after(since[1:]), prefix_end(b"J")), 1):
+            if head in row:
+                names.update((name, None) for name in _names_decoder.decode(row) if name.startswith(head, 4))
+            read += len(row)
+            if len(names) >= limit or count == ROWS_PER_READ or read >= BYTES_AT_ONCE:
+                return list(names), self._position(_place(key)), _place(key) < self._last
+        return list(names), end, False
 
     # ---- responses to peers
 
@@ -243,7 +274,7 @@ class Journal:
 
     def trim(self) -> bool:
         """Delete a slice of the rows that are no longer needed. True if there are others."""
-        bound = min((self._acked.get(peer, _START) for peer in self._core.peers), default=self._last)
+        bound = min([self._old_enough(), *(self._acked.get(peer, _START) for peer in self._core.peers)])
         over = self._facts.size > self._core.settings.journal_bytes and self._unread is None
         if not over and bound <= self._facts.trimmed:
             return False
@@ -267,6 +298,16 @@ class Journal:
         self._put_facts()
         self._core.is_half_written = False
         return more
+
+    def _old_enough(self) -> JournalOffset:
+        """Return the place up to which rows are older than `log_keep_s`. Those of earlier lives age from the start."""
+        ends, now_us, keep_us = self._ends, self._core.wall_us(), self._core.settings.log_keep_s * 1e6
+        while ends and abs(now_us - ends[0][0]) >= keep_us:
+            self._aged = ends.popleft()[1]
+        is_due = not ends or (abs(now_us - ends[-1][0]) >= keep_us / AGE_STEPS and len(ends) <= AGE_STEPS)
+        if is_due and self._last != (ends[-1][1] if ends else self._aged):
+            ends.append((now_us, self._last))
+        return self._aged
 
 
 def _place(key: bytes) -> JournalOffset:

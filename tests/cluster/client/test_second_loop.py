@@ -32,6 +32,7 @@ CALLS: dict[str, Callable[[AsyncTable], Awaitable[Any]]] = {
     "get": lambda table: table.get("a", AT),
     "get_many": lambda table: table.get_many([("a", AT)]),
     "iterate": lambda table: anext(table.iterate("a")),
+    "changes": lambda table: table.changes(),
     "owners": lambda table: table.owners(),
     "put": lambda table: table.put("a", AT, b"x"),
     "put_many": lambda table: table.put_many([("a", AT, b"x")]),

@@ -53,6 +53,7 @@ CALLS = [
     Call("GET", "/tables", "list", "nothing"),
     Call("DELETE", T, "delete", "all"),
     Call("GET", T + "/owners", "list", "table"),
+    Call("GET", T + "/changes", "list", "all"),
     Call("DELETE", O, "delete", "owner"),
     Call("GET", O + "/count", "read", "owner"),
     Call("GET", O + "/items", "read", "owner"),

@@ -95,6 +95,7 @@ async def main(namespace: str, address: str | None) -> dict[str, float]:
             "feed": (["ticking", "nobody"],),
             "count": ("ticking",),
             "owners": (),
+            "changes": (),
             "explain": ("ticking", 1),
             "dataset": (),
             "ray_dataset": (),

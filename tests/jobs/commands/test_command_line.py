@@ -331,6 +331,7 @@ def test_tables_and_owners_are_listed_and_policies_change_while_the_cluster_runs
     assert sorted(found["owners"], key=lambda one: one["owner"]) == [
         {"owner": owner, "newest": 1_000_000, "items": 1, "exact": True} for owner in ("list-a", "list-b")
     ]
+    assert {"restart", "list-a\t1", "other\t1"} <= set(shell.run("changes", "listed").stdout.decode().splitlines())
     page = shell.json("owners", "listed", "--limit", "2")
     assert len(page["owners"]) + len(shell.json("owners", "listed", "--after", page["next"])["owners"]) == 3
     assert {line.split("\t", 1)[1] for line in shell.run("owners", "listed").stdout.decode().splitlines()} == {

@@ -74,6 +74,25 @@ BUGS = [
         ],
         plans="feeds",
     ),
+    # ---- changes of a table
+    Bug(
+        "changes pass an open entry",
+        "a position in a journal passes an open entry only when that is chosen and told",
+        [Edit("_chosen_versions", "if is_open and", "if False and")],
+        plans="indexer",
+    ),
+    Bug(
+        "journal lists a timeline only once",
+        "a timeline that a client has read of is listed again at its next change",
+        [Edit("Journal.end", "self._noted.clear()", "pass")],
+        plans="indexer",
+    ),
+    Bug(
+        "changes skip a gap",
+        "a position counts only while the journal has all rows after it",
+        [Edit("Journal.reaches", "self._facts.trimmed <= since[1:]", "since[1:]")],
+        plans="indexer",
+    ),
     # ---- watches
     Bug(
         "watcher gets an accepted entry",

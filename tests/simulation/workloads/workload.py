@@ -23,6 +23,7 @@ from ..histories.history import Expire, Recorder, Write, append, key_of
 from ..plan import BUCKETS, TABLE, PlannedOperation, stream
 from ..world import World
 from .gateways import TwoGateways
+from .indexer import SimIndexer
 from .jobs import Jobs
 from .session import Session
 from .watchers import SimWatcher, watch_all
@@ -51,7 +52,7 @@ class Workload:
     def __init__(self, world: World) -> None:
         self.history = Recorder(world.loop.time)
         self.jobs = Jobs(world)
-        self.watchers: list[SimWatcher] = []
+        self.watchers: list[SimWatcher | SimIndexer] = []
         self._world = world
         world.checks.expiry.on_chosen = self._expired
         shape = world.plan.shape
@@ -76,7 +77,9 @@ class Workload:
         for client in self._clients:
             self._start(client)
         if self._world.plan.shape.follows:
-            self.watchers = watch_all(self._world)
+            self.watchers += watch_all(self._world)
+        if self._world.plan.shape.has_indexer:
+            self.watchers.append(SimIndexer(self._world))
 
     def kill_client(self, name: str) -> None:
         """Kill a client and start another in its place; its pending operations may or may not take effect."""

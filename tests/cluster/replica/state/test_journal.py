@@ -125,8 +125,8 @@ def test_what_a_crash_left_unmarked_is_told_all_the_same() -> None:
     assert min(told) >= 3, "entry 3 is proven by entry 4, which a majority has accepted"
 
 
-def test_the_journal_keeps_what_a_peer_lacks_and_nothing_else() -> None:
-    group = ReplicaGroup(4)
+def test_the_journal_keeps_what_is_young_or_a_peer_lacks_and_nothing_else() -> None:
+    group = ReplicaGroup(4, settings=ReplicaSettings(log_keep_s=1.0))
     timelines = names(40)
     write(group, timelines)
     for _ in range(2):  # a position counts for trimming when it is durable, which the next question tells
@@ -137,11 +137,16 @@ def test_the_journal_keeps_what_a_peer_lacks_and_nothing_else() -> None:
             group.replica(number).durable(group.now, group.members[number].engine.commit())
         compare_all(group)
     trim(group)
+    assert min(journal_rows(group, number) for number in range(3)) > 0, "clients may want them for log_keep_s"
+    group.run(1.2)
+    trim(group)
     assert max(journal_rows(group, number) for number in range(3)) == 0
     group.crash(2)
     write(group, timelines, 2)
     compare(group, 0, 1)
     compare(group, 1, 0)
+    trim(group)
+    group.run(1.2)
     trim(group)
     assert journal_rows(group, 0) > 0
     group.start(2)
