@@ -15,6 +15,7 @@ import pyarrow as pa
 import pyarrow.orc
 import pyarrow.parquet
 import pytest
+from servers.minio_server import KEY_ID, SECRET, Minio
 from timetier.cluster.errors import InvalidRequest
 from timetier.jobs.loading import json_files, json_scanner
 from timetier.jobs.loading.options import FileOptions
@@ -526,6 +527,20 @@ def test_addresses_of_pyarrow_are_read(tmp_path: Path) -> None:
     assert [place.name for place in find_places([f"{tmp_path.as_uri()}/*.csv"])] == [str(path)]
     with pytest.raises(InvalidRequest, match="neither a file nor a folder"):
         find_places([f"{tmp_path.as_uri()}/none.csv"])
+
+
+@pytest.mark.minio
+def test_a_bucket_has_folders_of_spark_and_tables_with_a_log(tmp_path: Path, minio: Minio) -> None:
+    url = minio.new_url()
+    pa.parquet.write_table(pa.Table.from_pylist(ROWS), tmp_path / "rows.parquet")
+    minio.put(f"{url}/hour=09%3A00/rows.parquet", (tmp_path / "rows.parquet").read_bytes())
+    address = f"{url}/hour=09%3A00?endpoint_override=127.0.0.1:{minio.port}&scheme=http&region={minio.region}"
+    address = address.replace("s3://", f"s3://{KEY_ID}:{SECRET}@")
+    (place,) = find_places([address])
+    assert Read(place).rows == [{**row, "hour": "09:00"} for row in ROWS]
+    minio.put(f"{url}/_delta_log/00000.json", b"{}")
+    with pytest.raises(InvalidRequest, match=f"^{url} is a Delta table"):
+        find_places([address])
 
 
 # ---------------------------------------------------------------- Spark's timestamps
