@@ -1,0 +1,156 @@
+"""The command that writes the items of a table to a file."""
+
+from __future__ import annotations
+
+import os
+import shlex
+from collections.abc import Iterable, Iterator
+from contextlib import nullcontext
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from ...cluster.support import formatting
+from ..time_argument import TIME
+from .common import ClusterOptions, cluster_options, note, progress, results, show
+
+if TYPE_CHECKING:
+    from ...cluster.client.sync_table import Table
+    from ...cluster.datasets.whole_table import Selection
+
+_ENDINGS = {".parquet": "parquet", ".jsonl": "jsonl", ".ndjson": "jsonl", ".csv": "csv"}
+
+
+@click.command()
+@click.argument("table")
+@click.argument("uri")
+@click.option("--owner", "owners", multiple=True, help="Only the timeline of this owner; can be repeated.")
+@click.option("--after", type=TIME, metavar="TIME", help="Only items newer than this timestamp or ISO date.")
+@click.option("--before", type=TIME, metavar="TIME", help="Only items older than this timestamp or ISO date.")
+@click.option(
+    "--format",
+    "given_format",
+    type=click.Choice(["parquet", "jsonl", "csv"]),
+    help="Format of the file.  [default: from its name; jsonl for -]",
+)
+@click.option("--overwrite", is_flag=True, help="Replace the file if it exists.")
+@cluster_options
+def export(
+    table: str,
+    uri: str,
+    owners: tuple[str, ...],
+    after: int | str | None,
+    before: int | str | None,
+    given_format: str | None,
+    overwrite: bool,
+    cluster: ClusterOptions,
+) -> None:
+    """Write a table to a Parquet, JSON lines or CSV file.
+
+    URI is a file that ends in .parquet, .jsonl or .csv: a local one, or any that pyarrow can open, such as
+    s3://bucket/events.parquet; or - for standard output. The file appears whole or not at all.
+
+    It has each item of all tiers once, in no order, with all that was written before the command began. At the end the
+    command prints the `timetier load` that takes the file back byte for byte.
+    """
+    if not uri:
+        raise click.UsageError("URI is empty: pass a file, or - for standard output")
+    if uri == "-" and cluster.as_json:
+        raise click.UsageError("--json needs a file as URI: with - standard output has the items")
+    if uri == "-" and given_format == "parquet" and results().isatty():
+        raise click.UsageError("Parquet is not for a terminal: pass a file as URI, or redirect the output")
+    from ...cluster.client.table import access_to
+    from ...cluster.datasets.dataset import DatasetColumns
+    from ...cluster.datasets.whole_table import TableScan
+    from ..export import FORMATS, ExportFile
+
+    file = None if uri == "-" else ExportFile(uri, overwrite=overwrite)  # before the working directory changes
+    by_name = _ENDINGS.get(file.ending) if file else None
+    if file:
+        file.check()
+        if not (given_format or by_name):
+            raise click.UsageError(f"{file.uri} ends in none of {', '.join(_ENDINGS)}: pass such a name, or --format")
+    file_format = given_format or by_name or "jsonl"
+    items = 0
+
+    def counted(batches: Iterable[Any]) -> Iterator[Any]:
+        nonlocal items
+        for batch in batches:
+            items += batch.num_rows
+            yield batch
+
+    with cluster.open() as store:
+        source = store.table(table)
+        selection = _selection(source, owners, after, before)
+        columns = DatasetColumns(source.policy, text=False, times=False)
+        scan = TableScan(access_to(source.asynchronous), store.run, columns)
+        # On a terminal the items would tear the bar.
+        is_shown = file is None and results().isatty()
+        with nullcontext(lambda done, total: None) if is_shown else progress("exporting buckets") as advance:
+            pieces = FORMATS[file_format](counted(scan.batches(selection, progress=advance)))
+            size = file.write(pieces) if file else _print(pieces)
+        per_second = source.policy.per_second
+    name = file.uri if file else "-"
+    load = _load_command(name, table, file_format, per_second, cluster, name_format=file_format != by_name)
+    text = f"exported {formatting.count(items, 'item')}, {formatting.size(size)}; to load them again:\n{load}"
+    if file:
+        result = {"uri": name, "format": file_format, "items": items, "bytes": size, "load": load}
+        show(result, text, as_json=cluster.as_json)
+    else:
+        note(text)
+
+
+def _selection(table: Table, owners: tuple[str, ...], after: int | str | None, before: int | str | None) -> Selection:
+    """Return what the options select. Bounds are exclusive, as in `delete`, so that both mean the same items."""
+    from ...cluster.client.times import timestamp_of
+    from ...cluster.client.timestamp_units import unit_warning
+    from ...cluster.datasets.whole_table import Selection
+    from ...cluster.keys import MAX_TIMESTAMP, MIN_TIMESTAMP, owner_bytes
+
+    per_second = table.policy.per_second
+    for name, bound in (("--after", after), ("--before", before)):
+        if isinstance(bound, int) and (warning := unit_warning(name, bound, table.name, per_second)):
+            note(f"timetier: {warning}")
+    low = timestamp_of(after, per_second, "--after")
+    high = timestamp_of(before, per_second, "--before", round_up=True)
+    oldest = MIN_TIMESTAMP if low is None else max(low + 1, MIN_TIMESTAMP)
+    newest = MAX_TIMESTAMP if high is None else min(high - 1, MAX_TIMESTAMP)
+    if oldest > newest:
+        raise click.UsageError("no time is both after --after and before --before; neither is included")
+    return Selection(frozenset(owner_bytes(os.fsencode(owner)) for owner in owners) or None, oldest, newest)
+
+
+def _print(pieces: Iterable[bytes]) -> int:
+    """Write to stdout, and return the number of bytes."""
+    out, size = results(), 0
+    for piece in pieces:
+        size += len(piece)
+        if out.isatty():
+            show({}, piece.decode().replace("\r\n", "\n").removesuffix("\n"), as_json=False)
+        else:
+            out.buffer.write(piece)
+    out.flush()  # an error must come before the report
+    return size
+
+
+def _load_command(
+    name: str, table: str, file_format: str, per_second: int, cluster: ClusterOptions, *, name_format: bool
+) -> str:
+    """Return the command that loads the file; it leaves nothing to be detected."""
+    from ..loading.time_numbers import EPOCH_UNITS
+
+    options = {
+        "--table": table,
+        "--owner": "owner",
+        "--time": "timestamp",
+        "--id": "id",
+        "--value": "value",
+        "--time-unit": next(unit for unit, count in EPOCH_UNITS.items() if count == per_second),
+        "--format": file_format if name_format else None,
+        "--encoding": None if file_format == "parquet" else "utf-8",
+        "--data-dir": cluster.data_dir,
+        "--address": cluster.address,
+        "--namespace": cluster.given_namespace,
+    }
+    words = [str(word) for option, value in options.items() if value for word in (option, value)]
+    return shlex.join(["timetier", "load", name, *words])
