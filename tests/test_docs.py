@@ -28,7 +28,8 @@ def anchors(page: Path) -> set[str]:
 @functools.cache
 def sources() -> list[str]:
     """Return all files and folders of code, as `/cluster/keys.py` and `/cluster/`."""
-    folders = [ROOT / name for name in ("actors", "benchmarks", "cluster", "configs", "examples", "jobs", "tests")]
+    names = ("actors", "benchmarks", "cluster", "configs", "examples", "integrations", "jobs", "tests")
+    folders = [ROOT / name for name in names]
     paths = [ROOT / "__init__.py", *folders, *(path for folder in folders for path in folder.rglob("*"))]
     return [f"/{path.relative_to(ROOT)}{'/' * path.is_dir()}" for path in paths]
 

@@ -34,7 +34,7 @@ IMPORTS_BY_NAME = {
 
 def modules() -> list[Path]:
     """Every module of the package, tests and benchmarks left out."""
-    folders = ("cluster", "actors", "jobs", "configs")
+    folders = ("cluster", "actors", "integrations", "jobs", "configs")
     return sorted([ROOT / "__init__.py", *(path for folder in folders for path in (ROOT / folder).rglob("*.py"))])
 
 

@@ -1,0 +1,66 @@
+"""What the adapters have in common: calls on either kind of table from anywhere, and owners for names of any length."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from collections.abc import Coroutine
+from typing import Any, TypeVar
+
+from .. import AsyncLargeValues, AsyncTable, InvalidRequest, Table
+
+T = TypeVar("T")
+
+_OWNER_BYTES = 255
+
+
+def owner_of(name: object) -> str:
+    """Return the owner for a thread or session: its name, or the start of it and a hash if that can't be an owner.
+
+    Only the latter have the greatest length, so no name is taken for another's hash.
+    """
+    text = str(name)
+    raw = text.encode()
+    if 0 < len(raw) < _OWNER_BYTES:
+        return text
+    digest = hashlib.sha256(raw).hexdigest()
+    start = raw[: _OWNER_BYTES - len(digest)].decode(errors="ignore")
+    return start + digest.rjust(_OWNER_BYTES - len(start.encode()), "#")
+
+
+class Bridge:
+    """Runs coroutines on the event loop of a table's store. `values`: that table, for such coroutines."""
+
+    def __init__(self, table: Table[Any] | AsyncTable[Any]) -> None:
+        """An `AsyncTable` has to be passed on its event loop."""
+        if not isinstance(table, Table | AsyncTable):
+            raise InvalidRequest(f"pass a table, as in store.table('name'), not a {type(table).__name__}")
+        self._place = table.store if isinstance(table, Table) else asyncio.get_running_loop()
+        plain = table.store.table(table.name)  # of bytes, whatever its `values`
+        self.values = AsyncLargeValues(plain.asynchronous if isinstance(plain, Table) else plain)
+
+    def run(self, work: Coroutine[Any, Any, T]) -> T:
+        """Wait for the result in a thread."""
+        if not isinstance(self._place, asyncio.AbstractEventLoop):
+            return self._place.run(work)
+        if self._is_here() or not self._place.is_running():
+            work.close()
+            raise InvalidRequest(
+                "a synchronous call would wait forever for the event loop of connect_async(): "
+                "await the asynchronous call, or pass a table of connect()"
+            )
+        return asyncio.run_coroutine_threadsafe(work, self._place).result()
+
+    async def wait(self, work: Coroutine[Any, Any, T]) -> T:
+        """Wait for the result on any event loop."""
+        if self._is_here():
+            return await work
+        if isinstance(self._place, asyncio.AbstractEventLoop):
+            return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, self._place))
+        return await asyncio.wrap_future(self._place.begin(work))
+
+    def _is_here(self) -> bool:
+        try:
+            return asyncio.get_running_loop() is self._place
+        except RuntimeError:
+            return False

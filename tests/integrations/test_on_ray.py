@@ -1,0 +1,140 @@
+"""Both adapters below their frameworks, on a real cluster: through Ray, and through its gateway."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+import signal
+import time
+from collections.abc import AsyncGenerator, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+import timetier
+from agents import Agent, RunConfig, Runner, function_tool
+from agents.testing import ScriptedModel, assistant_message, function_call
+from langgraph.checkpoint.conformance import checkpointer_test, validate
+from langgraph.checkpoint.conformance.capabilities import ALL_CAPABILITIES
+from langgraph.types import Command
+from on_ray.gateway_calls import new_token
+from support.graphs import Log, review, thread
+from support.waiting import wait_for
+from timetier.actors.client.connection import connect_async
+from timetier.actors.control.gateways import start_gateways
+from timetier.actors.control.launch import start_cluster, stop_cluster
+from timetier.actors.control.status import cluster_status
+from timetier.cluster.config.model import Config
+from timetier.cluster.keys import MAX_TIMESTAMP
+from timetier.integrations.langgraph import TimeTierSaver
+from timetier.integrations.openai_agents import TimeTierSession
+from timetier.jobs.sink import run_sink, tables_to_sink
+
+NAMESPACE = "test-integrations"
+Ways = dict[str, dict[str, Any]]
+each_way = pytest.mark.parametrize("way", ["ray", "http"])
+
+
+@pytest.fixture(scope="module")
+def ways(ray_session: None, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Ways]:
+    """The arguments of `connect`, for either way."""
+    small = {"buckets": 64, "cold": {"replicas": 1}, "default_table": {}, "gateway": {"port": 0}}
+    try:
+        start_cluster(Config.model_validate(small | {"namespace": NAMESPACE, "data_dir": tmp_path_factory.mktemp("i")}))
+        (gateway,) = start_gateways(NAMESPACE)
+        yield {"ray": {"namespace": NAMESPACE}, "http": {"address": gateway["url"], "token": new_token(NAMESPACE)}}
+    finally:
+        stop_cluster(NAMESPACE)
+
+
+@each_way
+def test_langgraphs_suite_passes_with_all_capabilities(ways: Ways, way: str) -> None:
+    async def saver() -> AsyncGenerator[TimeTierSaver]:
+        async with await timetier.connect_async(**ways[way]) as store:
+            yield TimeTierSaver(store.table(f"suite-{way}"))
+
+    results = asyncio.run(validate(checkpointer_test(way)(saver))).results
+    assert [failure for result in results.values() for failure in result.failures] == []
+    assert {name for name, result in results.items() if result.passed} == {one.value for one in ALL_CAPABILITIES}
+    assert sum(result.tests_passed for result in results.values()) >= 81
+
+
+@each_way
+def test_the_runner_of_the_agents_sdk_remembers_earlier_turns(ways: Ways, way: str) -> None:
+    @function_tool
+    def weather(city: str) -> str:
+        return f"rain in {city}"
+
+    steps = [function_call("weather", {"city": "Oslo"}, call_id="1"), *map(assistant_message, ("wet", "yes"))]
+    model = ScriptedModel([[step] for step in steps])
+    agent, quiet = Agent(name="a", model=model, tools=[weather]), RunConfig(tracing_disabled=True)
+
+    async def turn(text: str) -> list[Any]:
+        async with await timetier.connect_async(**ways[way]) as store:
+            session = TimeTierSession(way, store.table("chats"))
+            result = await Runner.run(agent, text, session=session, run_config=quiet)
+            assert await session.get_items() == result.to_input_list()
+            return result.to_input_list()
+
+    first = asyncio.run(turn("weather?"))
+    assert (len(first), first[2]["output"]) == (4, "rain in Oslo")
+    asyncio.run(turn("umbrella?"))
+    assert model.calls[-1].input == [*first, {"role": "user", "content": "umbrella?"}]
+
+
+def test_the_examples_of_the_page_run(ways: Ways, monkeypatch: pytest.MonkeyPatch) -> None:
+    page = (Path(__file__).parents[2] / "docs/use/integrations.md").read_text()
+    agent = Agent(name="a", model=ScriptedModel([[assistant_message("hi")]]))
+    builder = review(None).builder  # type: ignore[arg-type]
+    with timetier.connect(**ways["http"]) as store:
+        monkeypatch.setattr(timetier, "connect", lambda: store)
+        for code in re.findall(r"```python\n(.*?)```", page, re.DOTALL):
+            exec(code, {"builder": builder, "agent": agent, "question": Log(log=[])})
+        assert store.table("threads").count("alice") > 2
+        assert store.table("sessions").count("alice") == 2
+
+
+async def sink_all(table: str) -> None:
+    async with await connect_async(namespace=NAMESPACE) as store:
+        owners = [facts.owner for facts in (await store.table(table).owners()).owners]
+        left = sum([await store.table(table).count(owner) for owner in owners])
+
+        async def has_sunk() -> bool:  # a replica may not know yet that an entry was chosen
+            nonlocal left
+            now_us = time.time_ns() // 1_000
+            tasks = tables_to_sink(store.view.routing.topology, (table,), MAX_TIMESTAMP, True, now_us)
+            report = await run_sink(store, tasks, f"sink-{now_us}", now_us)
+            await store.router_report({"run": f"sink-{now_us}", "state": "succeeded"})
+            assert report.errors == []
+            left -= report.rows
+            return left <= 0
+
+        assert left > 10
+        await wait_for(has_sunk, "all items have sunk")
+
+
+def test_a_graph_is_interrupted_resumed_and_forked_across_a_sink_and_a_killed_node(ways: Ways) -> None:
+    large = "x" * (1 << 20)
+    with timetier.connect(**ways["ray"]) as direct, timetier.connect(**ways["http"]) as remote:
+        one, other = (review(TimeTierSaver(store.table("graphs"))) for store in (direct, remote))
+        cases = [(one, other, thread("a"), "small"), (other, one, thread("b"), large)]
+        for graph, _, config, text in cases:
+            assert graph.invoke({"log": [text]}, config)["__interrupt__"][0].value == "who?"
+        asyncio.run(sink_all("graphs"))
+        for graph, _, config, _ in cases:
+            assert graph.invoke(Command(resume="bob"), config)["__interrupt__"][0].value == "when?"
+        nodes = cluster_status(NAMESPACE)["nodes"]
+        os.kill(next(node["pid"] for node in nodes if node["node"] == "storage-0-0"), signal.SIGKILL)
+        for graph, successor, config, text in cases:
+            done = {"log": [text, "draft", "bob", "now", "sent"]}
+            assert asyncio.run(successor.ainvoke(Command(resume="now"), config)) == done
+            history = list(graph.get_state_history(config))
+            assert [state.next for state in history] == [(), ("send",), ("review",), ("draft",), ("__start__",)]
+            graph.invoke(None, graph.update_state(history[2].config, {"log": ["again"]}))  # a cold checkpoint
+            graph.invoke(Command(resume="eve"), config)
+            forked = graph.invoke(Command(resume="later"), config)
+            assert forked == {"log": [text, "draft", "again", "eve", "later", "sent"]}
+            assert graph.get_state(history[0].config).values == done
+            graph.checkpointer.delete_thread(config["configurable"]["thread_id"])
+        assert direct.table("graphs").owners().owners == []

@@ -1,0 +1,110 @@
+"""The session, by the calls of its protocol. `test_on_ray.py` has it below the SDK's runner."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+import timetier
+from agents.memory import Session
+from servers.gateway import ServedGateway
+from support.waiting import until
+from timetier.integrations import openai_agents
+from timetier.integrations.openai_agents import TimeTierSession
+
+pytestmark = pytest.mark.long
+
+
+def said(*texts: object) -> list[Any]:
+    return [{"role": "user", "content": str(text)} for text in texts]
+
+
+def test_items_keep_their_order_and_limits_take_the_newest(store: timetier.Store) -> None:
+    async def body() -> None:
+        table = store.table("t")
+        session, items = TimeTierSession("a", table), said("é\0😀", "\ud83d", *range(1_200))
+        assert isinstance(session, Session)
+        assert (await session.get_items(), await session.pop_item()) == ([], None)
+        for part in (items[:1], [], items[1:]):
+            await session.add_items(part)
+        assert await session.get_items() == await session.get_items(20_000) == items
+        assert await session.get_items(1_001) == items[-1_001:]
+        assert await session.get_items(0) == await session.get_items(-1) == []
+        limited = TimeTierSession("a", table, session_settings={"limit": 2})
+        assert (await limited.get_items(), await limited.get_items(3)) == (items[-2:], items[-3:])
+        assert await session.pop_item() == items[-1]
+        with pytest.raises(TypeError):
+            await session.add_items([*said("lost"), {"content": object()}])  # type: ignore[list-item]
+        assert await session.get_items() == items[:-1]
+        await session.clear_session()
+        await session.add_items(said("anew"))
+        assert [item.value for item in store.table("t", values="json").iterate("a")] == said("anew")
+
+    asyncio.run(body())
+
+
+def test_sessions_of_any_id_stay_apart(store: timetier.Store) -> None:
+    async def body() -> None:
+        names = ["", "a/b", "x" * 300, "x" * 301]
+        for name in names:
+            await TimeTierSession(name, store.table("t")).add_items(said(name))
+        assert [await TimeTierSession(name, store.table("t")).get_items() for name in names] == list(map(said, names))
+
+    asyncio.run(body())
+
+
+def test_beside_other_writers_each_item_is_popped_once_or_stays(store: timetier.Store) -> None:
+    async def add(name: str) -> None:
+        for number in range(15):
+            await TimeTierSession("a", store.table("t")).add_items(said(f"{name} {number}"))
+
+    async def pop() -> list[Any]:
+        return [await TimeTierSession("a", store.table("t")).pop_item() for _ in range(10)]
+
+    async def body() -> None:
+        session = TimeTierSession("a", store.table("t"))
+        await session.add_items(said(*range(30)))
+        popped, _ = await asyncio.gather(asyncio.gather(pop(), pop(), pop()), asyncio.gather(add("x"), add("y")))
+        found = [item["content"] for items in (*popped, await session.get_items()) for item in items]
+        assert sorted(found) == sorted([*map(str, range(30)), *(f"{name} {at}" for name in "xy" for at in range(15))])
+
+    asyncio.run(body())
+
+
+def test_a_pop_that_is_always_overtaken_gives_up_and_removes_nothing(
+    gateway: ServedGateway, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    delete = timetier.AsyncLargeValues.delete
+
+    async def overtaken(self: Any, *given: Any, **named: Any) -> int:
+        await self.append("a", b"{}")
+        return await delete(self, *given, **named)
+
+    monkeypatch.setattr(timetier.AsyncLargeValues, "delete", overtaken)
+    monkeypatch.setattr(openai_agents, "_ATTEMPTS", 3)
+    session = TimeTierSession("a", gateway.tiers.table())
+    asyncio.run(session.add_items(said("first")))
+    with pytest.raises(timetier.Unavailable, match="nothing was popped"):
+        asyncio.run(session.pop_item())
+    assert asyncio.run(session.get_items()) == [*said("first"), {}, {}, {}]
+
+
+def test_large_items_keep_their_place_and_leave_no_rest(store: timetier.Store) -> None:
+    async def body() -> None:
+        session, items = TimeTierSession("a", store.table("t")), said("look", "i" * (3 << 20), "and", "j" * (2 << 20))
+        await session.add_items(items)
+        assert (await session.get_items(), await session.get_items(3)) == (items, items[1:])
+        assert [await session.pop_item() for _ in range(3)] == items[:0:-1]
+        assert store.table("t").count("a") == 1
+
+    asyncio.run(body())
+
+
+def test_an_idle_session_expires_and_can_begin_anew(gateway: ServedGateway) -> None:
+    session = TimeTierSession("a", gateway.tiers.table("idle"))
+    asyncio.run(session.add_items(said("old", "i" * (2 << 20))))
+    until(lambda: gateway.tiers.sink("idle", before=-1, now_us=1 << 61).idle_timelines, "it has expired")
+    assert (asyncio.run(session.get_items()), gateway.tiers.table("idle").count("a")) == ([], 0)
+    asyncio.run(session.add_items(said("new")))
+    assert asyncio.run(session.get_items()) == said("new")
