@@ -1,22 +1,27 @@
-"""Cold data as a Ray dataset: read tasks connect by themselves and find every live row."""
+"""A table, or its cold data, as a Ray dataset: read tasks connect by themselves and find every live row."""
 
 from __future__ import annotations
 
 import asyncio
+import os
 import pickle
 import random
 from collections.abc import Iterator
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
+import pyarrow as pa
 import pytest
+from ray.data.expressions import col
 from servers.faulty_proxy import Proxy
 from servers.minio_server import Minio
 from support.page_examples import examples, fill, run_examples
 from timetier import Store, connect
 from timetier.actors.control.launch import start_cluster, stop_cluster
 from timetier.actors.router.sink_jobs import SUCCEEDED, SinkOptions
-from timetier.benchmarks.open_formats import compare, readers, rows_of_file, sample_of
+from timetier.benchmarks import whole_table
+from timetier.benchmarks.open_formats import compare, in_order, readers, rows_of_file, sample_of
 from timetier.cluster.client.table import access_to
 from timetier.cluster.config.model import load_config
 from timetier.cluster.datasets.table_data import live_data_of
@@ -67,6 +72,32 @@ def test_ray_data_reads_what_was_loaded_less_what_was_deleted_since(store: Store
     assert pickle.loads(pickle.dumps(data)).fragments == data.fragments
     with pytest.raises(InvalidRequest, match="parallelism=0"):
         table.cold_ray_dataset(parallelism=0)
+
+
+def test_ray_data_reads_all_tiers_anew_each_time(store: Store, tmp_path: Path, ray_folder: Path) -> None:
+    table = store.table("whole")
+    assert 0 < whole_table.fill(table, NAMESPACE, tmp_path, 500, 2) < 1_000
+    export = whole_table.by_export(table, NAMESPACE, ray_folder, tmp_path / "export.parquet")
+    found = {"export": export, "ray_dataset": whole_table.by_ray(table, 2)}
+    assert [(one["rows"], one["peak_mb"] > 0) for one in found.values()] == [(1_000, True)] * 2
+    assert "1,000 rows" in whole_table.text({"loaded": 1_000, "sunk": 500, "readers": found})
+
+    dataset = table.ray_dataset(text=True, parallelism=3)
+    gone, kept = (one.owner for one in table.owners(limit=2).owners)
+    table.delete_timeline(gone)
+    expected = in_order(table.dataset().to_table())
+    assert in_order(pa.Table.from_pylist(dataset.take_all())).equals(expected) and len(expected) < 1_000
+    table.put(b"\xff", datetime.now(UTC), b"a task that read this owner as text would fail")
+    assert dataset.filter(expr=col("owner") == kept).count() == table.count(kept)
+
+    def die_once(batch: Any) -> Any:
+        if not (tmp_path / "died").exists():
+            (tmp_path / "died").touch()
+            os._exit(1)
+        return batch
+
+    with pytest.raises(Exception, match="can't be repeated"):
+        table.ray_dataset(parallelism=1).map_batches(die_once, batch_size=None, batch_format="pyarrow").materialize()
 
 
 def test_the_examples_with_ray_give_what_the_page_says(store: Store) -> None:
