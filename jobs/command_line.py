@@ -20,6 +20,7 @@ from .commands.dashboard import dashboard
 from .commands.data import delete, get, put, timeline
 from .commands.disk import disk
 from .commands.explain import explain
+from .commands.export import export
 from .commands.files import files
 from .commands.load import load
 from .commands.logs import logs
@@ -38,7 +39,7 @@ from .demo import demo
 _SECTIONS: dict[str, tuple[click.Command, ...]] = {
     "Try it": (demo, bench),
     "Run a cluster": (up, down, status, logs, dashboard, config, restart, scale, token),
-    "Write and read": (load, put, get, timeline, delete),
+    "Write and read": (load, export, put, get, timeline, delete),
     "Inspect data and set policies": (tables, owners, changes, explain, tiers, files, map_command),
     "Maintain data": (sink, backup, restore, verify, repair, scrub, disk, adopt),
 }
