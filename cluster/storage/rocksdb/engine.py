@@ -270,7 +270,7 @@ class RocksEngine:
         self.commit()
         bounds = ReadOptions()
         bounds.set_iterate_upper_bound(high)
-        bounds.fill_cache(False)
+        bounds.fill_cache(False)  # type: ignore[call-arg]  # the stub lacks the argument
         return _up(self._db.iter(bounds), low, high, bounds)
 
     def _down(self, rows: Any, low: bytes, high: bytes, bounds: ReadOptions) -> Iterator[tuple[bytes, bytes]]:
