@@ -15,7 +15,7 @@ from timetier.cluster.client.sync_table import Watch
 PAGE = Path(__file__).parent.parent / "docs" / "use" / "api.md"
 
 FUNCTIONS: list[Callable[..., Any]] = [timetier.connect, timetier.connect_async, temporary_cluster]
-CLASSES: list[type] = [timetier.Store, timetier.Table, Watch]
+CLASSES: list[type] = [timetier.Store, timetier.Table, timetier.Batch, Watch]
 """Each stands for its asynchronous twin, too."""
 
 INTERNAL = {"Store.open", "Store.sharing", "WriteManyError.of"}
@@ -27,8 +27,8 @@ _INTRODUCTION = """\
 
 <!-- Written from the docstrings by `python -m tests.api_reference`. Edit those, not this page. -->
 
-[Connecting](#connecting) · [Store](#store) · [Table](#table) · [Watch](#watch) · [Data types](#data-types) ·
-[Errors](#errors). For an introduction with examples, see [Applications](applications.md).
+[Connecting](#connecting) · [Store](#store) · [Table](#table) · [Batch](#batch) · [Watch](#watch) ·
+[Data types](#data-types) · [Errors](#errors). For an introduction with examples, see [Applications](applications.md).
 
 Each call is shown once, in its synchronous form. `AsyncStore` and `AsyncTable`, which `connect_async` gives you, have
 the same calls with the same arguments. Await them, except for `table`, `watch`, `mark` and `iterate`. `run`, `begin`

@@ -297,7 +297,7 @@ class AsyncWrites(AsyncPart[V]):
         )
 
     async def apply(self, owner: str | bytes, batch: Batch[V], *, if_version: int | None = None) -> Applied:
-        """Apply all operations of a `Batch` to one timeline, in their order and as one version, or none of them.
+        """Apply all operations of a `batch` to one timeline, in their order and as one version, or none of them.
 
             table.apply("alice", Batch().clear().append(b"summary"), if_version=page.version)
 

@@ -7,6 +7,7 @@ from datetime import UTC, datetime, timedelta, timezone
 from random import Random
 from typing import Any, NamedTuple
 
+from timetier.cluster.client.batches import Batch, Operation
 from timetier.cluster.client.types import Appended, Item
 from timetier.cluster.keys import encode_token, item_key
 
@@ -28,6 +29,8 @@ _VALID: dict[str, dict[str, Any]] = {
     "put": {**_ITEM, "value": b"", "id": b"", "if_version": None},
     "append": {**_ITEM, "value": b"", "if_version": None, "keep_last": None},
     "delete": {**_ITEM, "id": b"", "if_version": None},
+    "pop": {**_ITEM, "id": b""},
+    "apply": {"owner": "a", "batch": Batch().clear(), "if_version": None},
     "get": {**_ITEM, "id": b""},
     "explain": {**_ITEM, "id": b""},
     "put_many": {"items": [], "if_version": None},
@@ -54,6 +57,7 @@ _BAD: dict[str, list[Any]] = {
     "value": [bytes(MIB + 1), "text", None],
     "items": [[("a",)], [("", 0, b"")], [None], None],
     "keys": [[("a",)], [("a", 0, b"x" * 256)], [("a", 0)] * 10_001, None],
+    "batch": [None, [], Batch().clear().put(0, bytes(MIB + 1)), Batch().delete_range()],
     "if_version": [-1, GREATEST + 1, "1", True],
     "keep_last": [0, -1, GREATEST + 1, 1.0],
     **dict.fromkeys(["limit", "limit_per_page"], _BAD_LIMITS),
@@ -116,6 +120,7 @@ class Steps:
             (4, self._write),
             (0 if size > MOST_ITEMS else 1 if size > 100 else 5, self._write_run),
             (3, self._delete),
+            (3, self._mixed),
             (2, self._sink),
             (2, self._watch),
             (2, self._inspect),
@@ -146,6 +151,31 @@ class Steps:
                 return step("append_many", table, items, **self._shortening())
             case _:
                 return step("append_at_once", table, owner, self._random.choice([2, 30]))
+
+    def _mixed(self) -> Step:
+        table, owner, (timestamp, item_id) = self._table, self._owner, self._address()
+        match self._random.choice(["apply", "apply", "put_if_absent", "pop"]):
+            case "apply":
+                operations = [self._operation() for _ in range(self._random.choice([2, 4, 8, 1, 0]))]
+                return step("apply", table, owner, operations, **self._condition())
+            case "pop":
+                return step("pop", table, owner, timestamp, item_id)
+            case _:
+                return step("put_if_absent", table, owner, timestamp, self._value(), item_id)
+
+    def _operation(self) -> Operation:
+        timestamp, item_id = self._address()
+        match self._random.choice(["put", "append", "delete", "span"] * 3 + ["clear"]):
+            case "put":
+                return Operation("put", timestamp, self._value(), item_id)
+            case "append":
+                return Operation("append", self._own_time(), self._value())
+            case "delete":
+                return Operation("delete", timestamp, id=item_id)
+            case "span":
+                return Operation("delete_range", **(self._span() or {"before": self._bound()}))
+            case _:
+                return Operation("clear")
 
     def _write_run(self) -> Step:
         count, unit = self._random.choice([30, 150, 300, 600]), policy_of(self._table).per_second

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+from timetier import Batch
 
 from .checked import checked
 from .cluster import Shape
@@ -45,6 +46,29 @@ def test_deleted_items_give_an_append_no_time(over_http: bool) -> None:
         api.put_run("plain", "a", 1_000 * NOW_US, 1, 150)
         api.delete_each("plain", "a", None, None)
         api.append("plain", "a", b"")
+
+
+@both_ways
+def test_batches_and_conditions_on_items_that_are_cold_or_expired(over_http: bool) -> None:
+    with checked(over_http=over_http) as api:
+        now = START_S * 1_000
+        api.put_run("expiring", "a", now, 1, 20)
+        api.put("expiring", "a", EXPIRED_MS, b"expires")
+        api.sink("expiring", GREATEST)
+        api.wait()
+        api.watch("expiring", "a")
+        api.timeline("expiring", "a")
+        for timestamp in (now, EXPIRED_MS):
+            api.put_if_absent("expiring", "a", timestamp, b"first")
+            api.pop("expiring", "a", timestamp)
+            api.pop("expiring", "a", timestamp)
+            api.put_if_absent("expiring", "a", timestamp, b"second")
+        batch = Batch().append(b"a").delete_range(before=now + 9).put(now + 3, b"b").delete(now + 12)
+        for one in (batch.delete_range(after=now + 15).append(b"c"), Batch().append(b"d").clear().put(now + 3, b"e")):
+            api.apply("expiring", "a", one.operations)
+            api.timeline("expiring", "a")
+            api.sink("expiring", GREATEST)
+            api.cold_dataset("expiring")
 
 
 @both_ways

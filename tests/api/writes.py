@@ -8,8 +8,9 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 import pytest
+from timetier.cluster.client.batches import Batch, Operation
 from timetier.cluster.client.types import Appended
-from timetier.cluster.errors import InvalidRequest, VersionConflict
+from timetier.cluster.errors import InvalidRequest, ItemExists, VersionConflict
 from timetier.cluster.keys import encode_token, item_key
 
 from .model import GREATEST, LEAST, POLICIES, Key, Owner, between, instant, place, policy_of, raw
@@ -21,6 +22,59 @@ class Writes(Session):
         version = self._write(table, [owner], 1, "put", owner, timestamp, value, **options)
         if version is not None:
             assert version == self.model.write(table, owner, {key_of(table, timestamp, options.get("id", b"")): value})
+
+    def put_if_absent(self, table: str, owner: Owner, timestamp: Any, value: bytes, id: str | bytes = b"") -> None:
+        key, handle = key_of(table, timestamp, id), self.store.table(table)
+        if key not in self.model.items(table, owner):
+            version = handle.put(owner, timestamp, value, id=id, if_absent=True)
+            assert version == self.model.write(table, owner, {key: value})
+            return
+        with pytest.raises(ItemExists) as exists:
+            handle.put(owner, timestamp, value, id=id, if_absent=True)
+        assert exists.value.version == self.model.timeline(table, owner).version
+
+    def pop(self, table: str, owner: Owner, timestamp: Any, id: str | bytes = b"") -> None:
+        key = key_of(table, timestamp, id)
+        row, item = self.model.items(table, owner).get(key), self.store.table(table).pop(owner, timestamp, id=id)
+        assert (item and item[:4]) == (row and (key[0], row.value, key[1], row.version))
+        if row is not None:
+            self.model.write(table, owner, deleted=[key])
+
+    def apply(self, table: str, owner: Owner, operations: list[Operation], **options: Any) -> None:
+        began_us, timeline = self._now_us(), self.model.timeline(table, owner)
+        void = [one for one in operations if one.kind == "delete_range" and not _has_room(table, one.after, one.before)]
+        try:
+            applied = self._write(table, [owner], len(operations), "apply", owner, Batch(operations), **options)
+        except InvalidRequest:
+            assert void, "a span is refused that can have items"
+            return
+        if applied is None or (applied == (timeline.version, []) and void == operations):
+            return
+        lenders, places = set(self.model.items(table, owner)), iter(applied.appended)
+        hot, puts = lenders - timeline.maybe_cold, dict[Key, bytes]()
+        deleted, spanned, spans = set[Key](), set[Key](), 0
+        for kind, time, value, item_id, after, before in operations:
+            if kind in ("put", "append"):
+                key = key_of(table, time, item_id) if kind == "put" else (at := next(places))[:2]
+                if kind == "append":
+                    self._check_place(table, owner, at, time, began_us, lenders, hot)
+                puts[key] = value
+                lenders.add(key)
+                hot |= {key} if key[0] >= self.model.horizons[table] else set()
+                continue
+            if kind == "delete":
+                deleted |= (gone := {key_of(table, time, item_id)})
+            else:
+                spanned |= (gone := set(filter(between(table, after, before), [*timeline.states[-1], *puts])))
+                spans += 1
+            timeline.dead += len(gone & puts.keys())
+            puts, hot = {key: value for key, value in puts.items() if key not in gone}, hot - gone
+            lenders = set() if kind == "clear" else lenders
+        assert next(places, None) is None
+        span = spanned - puts.keys() if spans else None
+        assert applied.version == self.model.write(table, owner, puts, deleted=deleted - puts.keys(), span=span)
+        timeline.spans += max(0, spans - 1)
+        timeline.unread += len(operations)
 
     def put_many(self, table: str, items: Sequence[Any], **options: Any) -> None:
         versions = self._write(table, [item[0] for item in items], len(items), "put_many", items, **options)
@@ -158,25 +212,12 @@ class Writes(Session):
         self, table: str, owner: Owner, items: list[tuple[bytes, Any, Appended]], began_us: int, kept: int | None
     ) -> None:
         """Check the places of the items of one entry, given with value and time, and write them to the model."""
-        timeline, unit = self.model.timeline(table, owner), policy_of(table).per_second
-        earliest, latest = began_us * unit // 1_000_000, self._now_us() * unit // 1_000_000
         live = set(self.model.items(table, owner))
-        hot = live - timeline.maybe_cold  # items that have sunk are not considered
+        hot = live - self.model.timeline(table, owner).maybe_cold  # items that have sunk are not considered
         puts: dict[Key, bytes] = {}
         for value, time, appended in items:
             key = appended.timestamp, appended.id
-            assert key not in live, "an append replaces nothing"
-            if time is None:
-                is_lent = any(key[0] - other[0] in (0, _is_last_id(other[1])) for other in live)
-                assert earliest <= key[0] and (key[0] <= latest or is_lent), f"no item has the time of {appended}"
-                last = max(hot, default=None)
-            else:
-                assert key[0] == key_of(table, time)[0]
-                last = max([other for other in hot if other[0] == key[0]], default=None)
-            is_full = last is not None and _is_last_id(last[1])
-            is_full &= time is not None or key[0] == GREATEST
-            assert last is None or last < key or is_full, f"{appended} is not behind {last}"
-            assert appended.version == timeline.version + 1
+            self._check_place(table, owner, appended, time, began_us, live, hot)
             puts[key] = value
             live.add(key)
             if key[0] >= self.model.horizons[table]:
@@ -186,6 +227,26 @@ class Writes(Session):
         if kept is not None and kept < len(keys) <= kept + kept // 10:  # the store may wait for more
             is_shortened = self.store.table(table).count(owner) < len(keys)
         self.model.write(table, owner, puts, span=keys[:-kept] if kept and is_shortened else None)
+
+    def _check_place(
+        self, table: str, owner: Owner, appended: Appended, time: Any, began_us: int, live: set[Key], hot: set[Key]
+    ) -> None:
+        """Check the place of an appended item. It may have the time of one of `live`, and is behind `hot`."""
+        timeline, unit = self.model.timeline(table, owner), policy_of(table).per_second
+        earliest, latest = began_us * unit // 1_000_000, self._now_us() * unit // 1_000_000
+        key = appended.timestamp, appended.id
+        assert key not in live, "an append replaces nothing"
+        if time is None:
+            is_lent = any(key[0] - other[0] in (0, _is_last_id(other[1])) for other in live)
+            assert earliest <= key[0] and (key[0] <= latest or is_lent), f"no item has the time of {appended}"
+            last = max(hot, default=None)
+        else:
+            assert key[0] == key_of(table, time)[0]
+            last = max([other for other in hot if other[0] == key[0]], default=None)
+        is_full = last is not None and _is_last_id(last[1])
+        is_full &= time is not None or key[0] == GREATEST
+        assert last is None or last < key or is_full, f"{appended} is not behind {last}"
+        assert appended.version == timeline.version + 1
 
 
 def key_of(table: str, time: Any, item_id: str | bytes = b"") -> Key:

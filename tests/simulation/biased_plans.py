@@ -122,6 +122,14 @@ def indexer(seed: int) -> Plan:
     return replace(plan, shape=replace(plan.shape, has_indexer=True, log_keep_s=keep_s))
 
 
+def batches(seed: int) -> Plan:
+    """Mixed batches, and writes that depend on one of a few items, among the faults of other plans."""
+    planners: list[Planner] = [appends, erasures, transfers, keys, watchers, old_entries, duels]
+    plan, random = planners[seed % len(planners)](seed), stream(seed, "batches")
+    kinds = {"apply": 8, "put_new": 6, "pop": 6, "put": 3, "append": 2, "erase": 1, "page": 5, "get": 1}
+    return replace(plan, operations=_operations(random, plan.shape, 70, kinds, random.sample(_KEYS, 4)))
+
+
 def sinks(seed: int) -> Plan:
     """Everything sinks immediately and is written again, by many runs of the sink, while replicas fall behind."""
     random = stream(seed, "sinks first")
@@ -620,6 +628,7 @@ PLANS: dict[str, Planner] = {
     "transfers": transfers,
     "keys": keys,
     "indexer": indexer,
+    "batches": batches,
     "sinks": sinks,
     "old entries": old_entries,
     "erasures": erasures,

@@ -86,7 +86,7 @@ class PlannedOperation:
 
     `keys`: (timestamp, id); `owners`: one per key, or one for all. `condition`: version in a conditional write: "seen",
     the last one that the client saw, "old", an earlier one, or "" for an unconditional write. `after`: lower bound of a
-    span. Appends have no keys if the store chooses the time.
+    span. Appends have no keys if the store chooses the time. `parts`: of a batch.
     """
 
     number: int
@@ -102,6 +102,7 @@ class PlannedOperation:
     after: int | None = None
     oldest_first: bool = False
     keep_last: int = 0
+    parts: tuple[PlannedOperation, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -341,6 +342,23 @@ def _append_many(
     )
 
 
+def _apply(random: Random, number: int, owners: tuple[str, ...], keys: list[tuple[int, bytes]]) -> PlannedOperation:
+    parts = []
+    for at, draw in enumerate(random.choices([_put, _append, _delete, _erase, _wipe], [4, 4, 2, 2, 1], k=len(keys))):
+        part = draw(random, number, owners, random.sample(keys, len(keys)))
+        parts.append(replace(part, values=(_value(random, number, at),)))
+    some, condition = tuple(parts[: random.randint(2, len(parts))]), random.choice(["", "", "", "seen"])
+    return PlannedOperation(number, 0, 0, "apply", owners[:1], condition=condition, parts=some)
+
+
+def _put_new(random: Random, number: int, owners: tuple[str, ...], keys: list[tuple[int, bytes]]) -> PlannedOperation:
+    return replace(_put(random, number, owners, keys), kind="put_new")
+
+
+def _pop(random: Random, number: int, owners: tuple[str, ...], keys: list[tuple[int, bytes]]) -> PlannedOperation:
+    return PlannedOperation(number, 0, 0, "pop", owners[:1], (keys[0],))
+
+
 def _times(random: Random, keys: list[tuple[int, bytes]]) -> tuple[tuple[int, bytes], ...]:
     """Return times for appended items: none, different ones, or one for all."""
     return random.choice([(), tuple(keys), tuple(keys[:1] * len(keys))])
@@ -420,6 +438,9 @@ _OPERATIONS: dict[str, Drawn] = {
     "span": _span,
     "count": _count,
     "erase": _erase,
+    "apply": _apply,
+    "put_new": _put_new,
+    "pop": _pop,
 }
 
 

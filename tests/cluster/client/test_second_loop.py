@@ -13,11 +13,14 @@ from fakes.watch_model import WatchModel
 from support.client_settings import client_settings
 from support.virtual_time import run
 from timetier import AsyncStore, AsyncTable, InvalidRequest
+from timetier.cluster.client.batches import Batch
 
 AT = 1_700_000_000_000_000
 CALLS: dict[str, Callable[[AsyncTable], Awaitable[Any]]] = {
     "append": lambda table: table.append("a", b"x"),
     "append_many": lambda table: table.append_many([("a", b"x")]),
+    "apply": lambda table: table.apply("a", Batch().clear()),
+    "pop": lambda table: table.pop("a", AT),
     "cold_dataset": lambda table: table.cold_dataset(),
     "cold_ray_dataset": lambda table: table.cold_ray_dataset(),
     "count": lambda table: table.count("a"),

@@ -210,6 +210,7 @@ def test_every_write_heeds_if_match(gateway: ServedGateway, owner: str) -> None:
         ("POST", f"{path}/items", b"v"),
         *[("POST", batch, {"items": [{**key, "value": "v"}]}) for batch in ("/put", "/append")],
         ("POST", "/delete", {"keys": [key]}),
+        ("POST", f"{path}/batch", {"operations": [{"op": "clear"}]}),
     ]
     for method, rest, body in writes:
         assert gateway.request(method, T + rest, body, headers={"If-Match": '"7"'}).status == 412, rest

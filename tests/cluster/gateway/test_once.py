@@ -235,6 +235,7 @@ def test_each_writing_route_is_applied_once_through_two_gateways(tmp_path: Path)
         ("POST", "/v1/tables/t/put"): {"items": [item | {"value": "x"}]},
         ("POST", "/v1/tables/t/append"): {"items": [{"owner": "alice", "value": "x"}]},
         ("POST", "/v1/tables/t/delete"): {"keys": [item]},
+        ("POST", f"{alice}/batch"): {"operations": [{"op": "delete", "timestamp": "2"}, {"op": "append", "value": ""}]},
         ("DELETE", f"{alice}/items/1"): None,
         ("DELETE", f"{alice}/items?keep_last=1"): None,
         ("DELETE", alice): None,
@@ -242,7 +243,7 @@ def test_each_writing_route_is_applied_once_through_two_gateways(tmp_path: Path)
     assert len(requests) == sum(route.writes for route in ROUTES)
     with serve_gateway(tmp_path) as a, gateway_of(a.tiers) as b:
         for version, ((method, path), body) in enumerate(requests.items()):
-            headers = {"Idempotency-Key": plain()} | ({"If-Match": f'"{version}"'} if version % 2 else {})
+            headers = {"Idempotency-Key": plain()} | ({"If-Match": f'"{version}"'} if version % 2 == 0 else {})
             first, again = (one.request(method, path, body, token=a.token, headers=headers) for one in (a, b))
             assert (first.status, again.status, again.json) == (200, 200, first.json)
             assert b.request("GET", f"{alice}/items").json["version"] == version + 1

@@ -101,6 +101,8 @@ async def main(namespace: str, address: str | None) -> dict[str, float]:
             "ray_dataset": (),
             "cold_dataset": (),
             "cold_ray_dataset": (),
+            "apply": ("ticking", timetier.Batch().put(3, b"x").append(b"x")),
+            "pop": ("ticking", 3),
             "delete": ("ticking", 1),
             "delete_many": ([("ticking", 2)],),
             "delete_timeline": ("ticking",),

@@ -55,11 +55,14 @@ class Write(msgspec.Struct, frozen=True, tag=True):
     """Mutations that are applied atomically, in that order; with `if_version`, only at that version of the timeline.
 
     `keep_last`: an erase keeps this many of the newest items of its span; appends keep either all items, or this many.
+    `if_exists`: only if the item of its one mutation exists, or does not. `replaced`: the value that it says was there.
     """
 
     mutations: tuple[Mutation, ...]
     if_version: int | None = None
     keep_last: int = 0
+    if_exists: bool | None = None
+    replaced: str | None = None
 
 
 class Get(msgspec.Struct, frozen=True, tag=True):

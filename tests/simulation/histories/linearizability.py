@@ -95,7 +95,7 @@ def _with_keys(operations: list[Operation]) -> list[Operation]:
         arguments = operations[index].arguments
         assert isinstance(arguments, Write)
         known = [msgspec.structs.replace(m, key=m.key or keys.get(m.value)) for m in arguments.mutations]
-        mutations = tuple(mutation for mutation in known if mutation.key is not None)
+        mutations = tuple(mutation for mutation in known if mutation.key is not None or mutation.action == "wipe")
         arguments = msgspec.structs.replace(arguments, mutations=mutations)
         placed[index] = msgspec.structs.replace(operations[index], arguments=arguments)
     if len(keys) < len(lost):

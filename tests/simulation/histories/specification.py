@@ -83,7 +83,7 @@ def after(state: State, operation: Operation, gaps: bool = False) -> list[State]
         horizon = max(state.horizon, arguments.before)
         return [state._replace(rows=tuple(row for row in state.rows if row.key[0] >= horizon), horizon=horizon)]
     if isinstance(arguments, Write) and not isinstance(result, Conflict):
-        if not _come_last(state.rows, arguments.mutations):
+        if not _come_last(state.rows, arguments.mutations) or not _finds_its_item(state.rows, arguments):
             return []
         states = _after_write(state, operation, arguments, gaps)
         return _shortened(state, states, operation, arguments, gaps) if arguments.keep_last else states
@@ -115,16 +115,26 @@ def _shortened(before: State, states: list[State], operation: Operation, write: 
     return states
 
 
+def _finds_its_item(rows: tuple[Row, ...], write: Write) -> bool:
+    if write.if_exists is None or not write.mutations:
+        return True
+    values = [row.value for row in rows if row.key == write.mutations[0].key]
+    return bool(values) == write.if_exists and write.replaced in (None, *values)
+
+
 def _come_last(rows: tuple[Row, ...], mutations: tuple[Mutation, ...]) -> bool:
     """Return whether each appended item comes behind the others of its instant."""
-    appended = [mutation.key for mutation in mutations if mutation.action == "append" and mutation.key is not None]
-    if not appended:
+    if all(mutation.action != "append" for mutation in mutations):
         return True
     last: dict[int, str] = {row.key[0]: row.key[1] for row in rows}  # rows are in order
-    for timestamp, item_id in appended:
-        if item_id <= last.get(timestamp, ""):
-            return False
-        last[timestamp] = item_id
+    for mutation in mutations:
+        if mutation.action == "wipe":
+            last.clear()
+        elif mutation.action in ("put", "append") and mutation.key is not None:
+            timestamp, item_id = mutation.key
+            if mutation.action == "append" and item_id <= last.get(timestamp, ""):
+                return False
+            last[timestamp] = max(item_id, last.get(timestamp, ""))
     return True
 
 

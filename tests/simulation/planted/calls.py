@@ -59,6 +59,12 @@ BUGS = [
         plans="keep last",
     ),
     Bug(
+        "condition on an item that was touched",
+        "a condition on an item moves only past entries that leave the item alone",
+        [Edit("EntryValues._move_condition", "and not any(map(item.is_touched_by, records))", "")],
+        plans="batches",
+    ),
+    Bug(
         "feed of an unproven page",
         "a page in memory is part of a feed only if a majority has confirmed that it is current",
         [Edit("CacheService._begin_feed", "self._prove(lookup, reply, proven)", "proven()")],

@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from random import Random
+from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
+from msgspec.structs import replace
+from timetier.cluster.client.transport.idempotency import IdempotencyKey
 from timetier.cluster.errors import OutcomeUnknown, WriteManyError
-from timetier.cluster.gateway.once import once
+from timetier.cluster.gateway.once import once, with_store
 from timetier.cluster.request_stamps import new_key
 
-WRITES = {"put", "put_many", "append", "append_many", "delete", "delete_timeline", "delete_range"}
+WRITES = {"put", "put_many", "append", "append_many", "delete", "delete_timeline", "delete_range", "apply", "pop"}
 
 
 class TwoGateways:
@@ -33,16 +37,28 @@ class TwoGateways:
         return partial(self._write, name) if name in WRITES else getattr(self._tables[0], name)
 
     async def _write(self, name: str, *arguments: Any, **options: Any) -> Any:
+        if name != "pop" and not options.get("if_absent"):
+            return await self._twice(lambda table: getattr(table, name)(*arguments, **options))
+        # As in the light client: the call reads, and only its write has a key.
+        store = SimpleNamespace(
+            read_with_version=self._tables[0].store.read_with_version,
+            write_one=lambda request: self._twice(lambda table: table.store.write_one(replace(request))),
+        )
+        return await getattr(with_store(self._tables[0], store), name)(*arguments, **options)
+
+    async def _twice(self, write: Callable[[Any], Awaitable[Any]]) -> Any:
         random = self._random
         first, second = random.sample(self._tables, 2)
         if self._has_failed:  # many unknown outcomes make a history too hard to check
-            return await getattr(first, name)(*arguments, **options)
+            return await write(first)
         # A clock that runs fast gives stamps that differ; no clock may matter for safety.
         made_s = first.store.view.wall_s() + 100 * first.store.view.now()
         key = new_key(made_s, random.randbytes(10))
 
         async def attempt(table: Any, mark: str) -> Any:
-            return await getattr(once(table, b"token", key + mark), name)(*arguments, **options)
+            with mock.patch.object(IdempotencyKey, "check_time"):  # as if the gateway's clock ran as fast
+                keyed = once(table, b"token", key + mark)
+            return await write(keyed)
 
         # An attempt that is taken as new may not outlive its retry by many entries: see `idempotency.py`.
         is_killed = random.random() < 0.6

@@ -5,8 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any
 
+from timetier.cluster.client.batches import Batch
 from timetier.cluster.erasures import span_key
 from timetier.cluster.errors import (
+    ItemExists,
     OutcomeUnknown,
     TimeTierError,
     Unavailable,
@@ -127,6 +129,70 @@ class Session:
             ),
             planned.keep_last,
         )
+
+    async def _apply(self, planned: PlannedOperation) -> None:
+        owner, batch, mutations = planned.owners[0], Batch(), []
+        for part in planned.parts:
+            time, item_id = part.keys[0] if part.keys else (None, b"")
+            if part.kind == "append":
+                batch.append(part.values[0], timestamp=time)
+                mutations.append(append(part.values[0]))
+            elif part.kind == "erase":
+                low, high = _bounds(part)
+                if low != high:  # else it would be refused
+                    batch.delete_range(after=part.after, before=time)
+                    mutations.append(erase(low or LOWEST, high))
+            elif time is None:
+                batch.clear()
+                mutations.append(wipe())
+            elif part.kind == "put":
+                batch.put(time, part.values[0], id=item_id)
+                mutations.append(put(time, part.values[0], item_id))
+            else:
+                batch.delete(time, id=item_id)
+                mutations.append(delete(time, item_id))
+        if not mutations:
+            return
+        condition = self._condition(owner, planned.condition)
+        operation = self._called(owner, planned.kind, Write(tuple(mutations), condition))
+        try:
+            version, appended = await self._table.apply(owner, batch, if_version=condition)
+        except TimeTierError as error:
+            self._wrote(operation, owner, (), error)
+            return
+        keys = iter([key_of(one.timestamp, one.id) for one in appended])
+        placed = tuple(append(one.value, next(keys)) if one.action == "append" else one for one in mutations)
+        operation.arguments = Write(placed, condition)
+        self._wrote(operation, owner, placed[-1:], version)  # the others may have been replaced within the entry
+
+    async def _put_new(self, planned: PlannedOperation) -> None:
+        (owner, *_), ((timestamp, item_id), *_), (value, *_) = planned.owners, planned.keys, planned.values
+        mutations, key = (put(timestamp, value, item_id),), key_of(timestamp, item_id)
+        operation = self._called(owner, planned.kind, Write(mutations, if_exists=False))
+        try:
+            outcome = await self._table.put(owner, timestamp, value, id=item_id, if_absent=True)
+        except ItemExists:
+            operation.arguments = Count(key, key_after(key))
+            self._returned(operation, Counted(1))
+            return
+        except TimeTierError as error:
+            outcome = error
+        self._wrote(operation, owner, mutations, outcome)
+
+    async def _pop(self, planned: PlannedOperation) -> None:
+        (owner, *_), ((timestamp, item_id), *_) = planned.owners, planned.keys
+        mutations = (delete(timestamp, item_id),)
+        operation = self._called(owner, planned.kind, Write(mutations, if_exists=True))
+        try:
+            item = await self._table.pop(owner, timestamp, id=item_id)
+        except TimeTierError as error:
+            self._wrote(operation, owner, (), error)
+            return
+        if item is None:
+            operation.arguments = Get(key_of(timestamp, item_id))
+        else:
+            operation.arguments = Write(mutations, if_exists=True, replaced=text_of(item.value))
+        self._returned(operation, Item(None) if item is None else Done())
 
     async def _write(
         self,
@@ -473,6 +539,9 @@ _DOES: dict[str, Callable[[Session, PlannedOperation], Coroutine[Any, Any, None]
     "delete_if": Session._delete,
     "wipe": Session._wipe,
     "erase": Session._erase,
+    "apply": Session._apply,
+    "put_new": Session._put_new,
+    "pop": Session._pop,
     "get": Session._get,
     "get_many": Session._get_many,
     "page": Session._page,

@@ -139,6 +139,8 @@ class Workload:
                     append(
                         m.value, key_of(*split_item_key(key)) if (key := keys.get(m.value.encode("latin-1"))) else None
                     )
+                    if m.action == "append"
+                    else m
                     for m in arguments.mutations
                 )
                 operation.arguments = Write(mutations, arguments.if_version, arguments.keep_last)
