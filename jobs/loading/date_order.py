@@ -34,6 +34,7 @@ class DateOrder:
         """Return a sentence for each order that is settled."""
         return [
             f"the dates in column {column!r} are read as {min(orders)}, as {self._shown_by[style]!r} shows"
+            + (f"; years up to {_LAST_SHORT_YEAR} are 20xx, later ones 19xx" if style[1] == 2 else "")
             for style, orders in self._possible.items()
             if len(orders) == 1
         ]

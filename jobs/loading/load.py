@@ -32,7 +32,7 @@ from .options import FileOptions, TimeOptions
 from .places import InputPlace, find_places
 from .rejects import Rejects
 from .report import MAX_SAMPLE, Conflicts, FileNames, LoadReport, Notes, shown_item
-from .rows import Columns, ItemBatch, cells_in, meant_names, read_rows
+from .rows import Columns, ItemBatch, cells_in, meant_names, read_rows, without_names
 from .sources import ColumnChunk, RecordChunk, Source, open_source
 from .times import TimeReader
 from .writes import BatchOutcome, LoadTable, item_bytes, rebatched, selected, write_all
@@ -299,6 +299,8 @@ def _open(
     if columns != split and source.names is not None:  # the names also determine the layout of the file
         source = open_source(place, rejects, options, columns.used)
     source.notes.extend(notes)
+    if meant and source.names is None:
+        source = replace(source, chunks=without_names(source.chunks, meant))
     return source, columns, set(meant)
 
 

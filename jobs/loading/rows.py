@@ -119,6 +119,17 @@ def meant_names(wanted: Sequence[str], names: Sequence[str], first: ColumnChunk 
     return {name: found for name in wanted if (found := meant(name, known)) != name}
 
 
+def without_names(
+    chunks: Iterator[ColumnChunk | RecordChunk], meant: dict[str, str]
+) -> Iterator[ColumnChunk | RecordChunk]:
+    """Yield the chunks. Raises InvalidRequest if a name for which `meant` has another turns up after all."""
+    for chunk in chunks:
+        for name, taken in meant.items():
+            if isinstance(chunk, RecordChunk) and _is_in(chunk.records, name):
+                raise InvalidRequest(f"the first rows have {taken!r}, later ones {name!r}: give the field one name")
+        yield chunk
+
+
 def cells_in(chunk: ColumnChunk | RecordChunk, name: str) -> list[Any]:
     """Return the cells of a column, bytes as text; none if it is missing."""
     if isinstance(chunk, RecordChunk):

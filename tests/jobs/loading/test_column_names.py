@@ -71,3 +71,12 @@ def test_owners_keep_their_blanks_with_a_note(tmp_path: Path, name: str, owner: 
     loaded = load_path(path, ACCOUNT)
     assert [key[0] for key in loaded.items] == [b"ada", b"a b", owner.encode()]
     assert loaded.report.notes[-1] == f"owners keep the blanks around them: {owner!r} is another timeline than 'ada'"
+
+
+@pytest.mark.long
+def test_a_field_that_is_spelled_as_given_only_in_late_rows_is_refused_and_loses_no_id(tmp_path: Path) -> None:
+    path = tmp_path / "events.jsonl"
+    early = "".join(f'{{"account": "a", "created_at": 1, "eventId": {row}}}\n' for row in range(12_000))
+    path.write_text(early + '{"account": "a", "created_at": 1, "event_id": "late"}\n')
+    with pytest.raises(InvalidRequest, match="the first rows have 'eventId', later ones 'event_id'"):
+        load_path(path, Columns("account", "created_at", ("event_id",)))
