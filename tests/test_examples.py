@@ -94,14 +94,14 @@ def test_four_writers_of_one_account_lose_no_booking(store: timetier.Store, caps
 def test_a_booking_whose_answer_was_lost_is_made_once(store: timetier.Store, monkeypatch: pytest.MonkeyPatch) -> None:
     """The first attempt is applied, the second is not; neither says so."""
     ledger = example("ledger").Ledger(store)
-    append = timetier.Table.append
+    append: Callable[..., object] = timetier.Table.append
     attempts = 0
 
     def lossy(self: timetier.Table, *arguments: object, **named: object) -> object:
         nonlocal attempts
         attempts += 1
         if attempts != 2:
-            append(self, *arguments, **named)  # type: ignore[arg-type]
+            append(self, *arguments, **named)
         raise timetier.OutcomeUnknown("no answer")
 
     monkeypatch.setattr(timetier.Table, "append", lossy)

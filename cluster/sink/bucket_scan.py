@@ -14,12 +14,13 @@ sent it must still serve the bucket: only then can't a replica have deleted a pa
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from dataclasses import dataclass
 from typing import NamedTuple
 
 from ..blocks.link import Link, decode_link
 from ..errors import ProtocolError, Unavailable
-from ..keys import MIN_TIMESTAMP, system_timeline
+from ..keys import MIN_TIMESTAMP, system_timeline, timestamp_floor
 from ..messages import Scan, Scanned
 from ..scripting.bucket_ownership import served_versions
 from ..scripting.effects import Script
@@ -30,6 +31,7 @@ from .plan import ScannedTimeline, horizon_step, split_stale, timelines_of, want
 from .run import SinkRun, TableSink
 from .storage_calls import ask_first, read_links
 
+_COLUMNS = "kinds", "keys", "values", "versions", "written"  # of a `ScannedTimeline`
 _MAX_SCANS = 3  # scans of one page until its snapshot is strong
 _MAX_CLOCK_SKEW_US = 600_000_000  # a larger clock difference is reported
 
@@ -82,6 +84,7 @@ def scan_bucket(
     found: ScannedBucket | None = None
     size = 0
     begun_at = position.cursor
+    held: ScannedTimeline | None = None
     while True:
         bucket, cursor = position.bucket, position.cursor
         page, timelines = yield from _scan_page(
@@ -106,6 +109,7 @@ def scan_bucket(
             raise Unavailable("its links changed during the scan: another run is active")
         usable, stale = split_stale(_continued(timelines, position), found.links)
         run.report.skipped_timelines += len(stale)
+        held = _whole_instants(usable, held, page.next_cursor)
         found.timelines += usable
         size += sum(map(len, page.values)) + sum(map(len, page.keys))
         found.next_bucket = page.next_bucket
@@ -116,7 +120,7 @@ def scan_bucket(
         if (page.next_bucket, page.next_cursor) == (bucket, cursor):
             raise ProtocolError(f"a scan of bucket {bucket} makes no progress")
         position = _position_after(page, usable)
-        if size >= run.settings.bucket_bytes:
+        if size >= run.settings.bucket_bytes and held is None:
             found.resume_at = position
             found.whole = False
             return found
@@ -155,6 +159,25 @@ def _continued(timelines: list[ScannedTimeline], position: ScanPosition) -> list
         first._replace(version=min(first.version, position.version), latest=max(first.version, position.latest)),
         *others,
     ]
+
+
+def _whole_instants(
+    parts: list[ScannedTimeline], held: ScannedTimeline | None, cursor: bytes
+) -> ScannedTimeline | None:
+    """Make the parts of a page begin and end between instants, as links do. Return the rows that are held back.
+
+    A page may end within a very large instant. Its rows so far are `held` until the next page continues the timeline;
+    if that doesn't, they are left for another run.
+    """
+    if held is not None and parts and parts[0].key == held.key:
+        parts[0] = parts[0]._replace(**{name: getattr(held, name) + getattr(parts[0], name) for name in _COLUMNS})
+    if not parts or not cursor.startswith((last := parts[-1]).key):
+        return None
+    cut = bisect_left(last.keys, timestamp_floor(last.until))
+    if cut == len(last.keys):
+        return None
+    parts[-1] = last._replace(**{name: getattr(last, name)[:cut] for name in _COLUMNS})
+    return last._replace(**{name: getattr(last, name)[cut:] for name in _COLUMNS})
 
 
 def _position_after(page: Scanned, usable: list[ScannedTimeline]) -> ScanPosition:

@@ -82,7 +82,8 @@ def _faithful_json(decode: Callable[[bytes], Any], value: Any) -> bytes:
     """Encode a value and read it back: msgspec checks types only when it decodes, and writes NaN as null."""
     stored = msgspec.json.encode(value)
     back = decode(stored)
-    if type(back) is type(value) and type(value).__eq__ is object.__eq__:  # a class that can't compare its instances
+    kind: Any = type(value)
+    if type(back) is kind and kind.__eq__ is object.__eq__:  # a class that can't compare its instances
         back, value = msgspec.to_builtins(back), msgspec.to_builtins(value)
     if back != value:
         raise ValueError(

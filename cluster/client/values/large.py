@@ -257,7 +257,7 @@ class _Write:
         """Apply the operations."""
         for one in operations:
             if one.kind == "put":
-                _checked_id(one.id)
+                _check_length(one.id)
             if isinstance(one.value, bytes) and len(one.value) > MAX_LARGE_BYTES:
                 message = f"value has {len(one.value)} bytes, the limit is {MAX_LARGE_BYTES} bytes"
                 raise TooLarge(message, limit=MAX_LARGE_BYTES)
@@ -294,6 +294,7 @@ class _Write:
     async def _write_chunks(self, number: int, put: Operation) -> bytes:
         """Write the chunks of a put, and return the value that refers to them."""
         starts = range(0, len(put.value), MAX_VALUE_BYTES)
+        _check_length(put.id)  # that of an append is known only now
         chunks = Chunks(*self._place(put), secrets.token_hex(8).encode(), len(starts))
         batch = Batch().put(chunks.timestamp, b"", id=chunks.places[0][1])
         for (timestamp, chunk_id), start in zip(chunks.places[1:], starts, strict=True):
@@ -349,14 +350,13 @@ class _Write:
         return sparing
 
     def _place(self, operation: Any) -> Place:
-        return checked_timestamp(operation.timestamp, self._table.policy.per_second), _checked_id(operation.id)
+        return checked_timestamp(operation.timestamp, self._table.policy.per_second), check_id(operation.id)
 
 
-def _checked_id(id: Any) -> bytes:
+def _check_length(id: bytes | str) -> None:
     raw = check_id(id)
     if len(raw) > MAX_ID_BYTES:
         raise TooLarge(f"id has {len(raw)} bytes, the limit is {MAX_ID_BYTES} with large values", limit=MAX_ID_BYTES)
-    return raw
 
 
 def _deletions(places: Sequence[Place]) -> list[Operation]:

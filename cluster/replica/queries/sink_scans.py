@@ -366,8 +366,8 @@ class _Timeline:
     Rows below `horizon` have expired. Rows at the first instant of all never sink, since links cannot represent it.
 
     `written`: least write time of a row that is old enough, but not eligible. `rest`: start of the item keys that are
-    left for another answer, always between two instants; b"" if there are none. `in_parts`: the answer may also end
-    there when many rows were scanned and none is eligible.
+    left for another answer, between two instants unless one is too large; b"" if there are none. `in_parts`: the answer
+    may also end there when many rows were scanned and none is eligible.
     """
 
     def __init__(self, scans: SinkScans, key: bytes, message: Scan, horizon: int, work: _Work) -> None:
@@ -416,6 +416,9 @@ class _Timeline:
                 is_enough = size >= most or (seen >= ROWS_PER_ANSWER and (found or self.in_parts))
                 if is_enough and last and row[0][:_INSTANT_BYTES] != last[:_INSTANT_BYTES]:
                     self.rest = row[0][:_INSTANT_BYTES]
+                    return pinned, found
+                if size >= MAX_ANSWER_BYTES:  # one instant may have more than a message holds
+                    self.rest = row[0]
                     return pinned, found
                 last = row[0]
                 if row[2] < message.written_before:

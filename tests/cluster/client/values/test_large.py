@@ -5,11 +5,13 @@ from __future__ import annotations
 import random
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, assert_type
 
 import pytest
 import timetier
+from clusters.sync_tiers import SMALL_BLOCKS, tiers_in_thread
 from servers.gateway import ServedGateway, serve_gateway
 from timetier import (
     AsyncLargeValues,
@@ -24,6 +26,7 @@ from timetier import (
     VersionConflict,
 )
 from timetier.cluster.client.values import chunks, large
+from timetier.cluster.replica.queries import sink_scans
 
 pytestmark = pytest.mark.long
 
@@ -91,13 +94,28 @@ def test_64_mib_in_every_tier_and_over_http(tmp_path: Path) -> None:
         assert table.count("o") == 0
 
 
+@pytest.mark.parametrize("bucket_bytes", [1, 1 << 20])
+def test_an_instant_that_is_larger_than_a_scan_sinks(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, bucket_bytes: int
+) -> None:
+    monkeypatch.setattr(sink_scans, "MAX_ANSWER_BYTES", 300)
+    with tiers_in_thread(tmp_path) as tiers:
+        table = tiers.table()
+        table.put_many([(owner, n // 10, BIG, bytes([n])) for owner in "ab" for n in range(9, 31)])
+        before = table.timelines(["a", "b"], limit=99)
+        tiers.sink_all(44, settings=replace(SMALL_BLOCKS, bucket_bytes=bucket_bytes))
+        tiers.wait_for(lambda: min(tiers.evicted()) >= 44, "the rows are evicted")
+        assert table.timelines(["a", "b"], limit=99) == before
+        assert table.cold_dataset().count_rows() == 44
+
+
 @pytest.mark.usefixtures("tiny")
 def test_random_batches_agree_with_a_model(store: timetier.Store, owner: str, monkeypatch: pytest.MonkeyPatch) -> None:
     table, rng = store.table("t"), random.Random(2)
     view, model = LargeValues(table), dict[tuple[int, bytes], bytes]()
 
     def place() -> tuple[int, bytes]:
-        return rng.randrange(3), rng.choice([b"", b"\x00", b"a", b"a\x00b", b"\xff" * 224])
+        return rng.randrange(3), rng.choice([b"", b"\x00", b"a", b"a\x00b", b"\xff" * 200, b"z" * 224])
 
     def value() -> bytes:
         return rng.choice([b"small", rng.randbytes(rng.randrange(11, 60)), chunks.REFERENCE])

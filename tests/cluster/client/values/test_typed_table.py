@@ -170,7 +170,7 @@ def _opened() -> timetier.Store:
 def test_typed_tables_can_be_pickled(gateway: ServedGateway, owner: str, monkeypatch: pytest.MonkeyPatch) -> None:
     _stores.append(gateway.tiers.store)
     monkeypatch.setattr(gateway.tiers.tiers.client, "place", _opened, raising=False)
-    monkeypatch.setitem(copyreg.dispatch_table, AsyncTable, reduce_table)  # type: ignore[misc]
+    monkeypatch.setitem(copyreg.dispatch_table, AsyncTable, reduce_table)
     table = gateway.tiers.store.table("t", values=Note)
     copy = pickle.loads(pickle.dumps(pickle.loads(pickle.dumps(table))))
     copy.put(owner, 1, Note("a"))
