@@ -12,7 +12,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from .actors.runtime import forks as _forks  # noqa: F401  (registers fork hooks)
 from .cluster.errors import (
@@ -64,6 +64,7 @@ __all__ = [
     "Store",
     "Table",
     "TableFacts",
+    "TableSink",
     "TimeTierError",
     "TooLarge",
     "Unauthorized",
@@ -174,6 +175,17 @@ async def connect_async(
     from .actors.client.connection import connect_async as open_async
 
     return await open_async(address, namespace=namespace)
+
+
+def TableSink(table: Table[Any] | AsyncTable[Any]) -> Any:  # noqa: N802  (a class would have to import Ray Data)
+    """Return a `ray.data.Datasink` for `dataset.write_datasink`, whose tasks write their rows as `table.write` does.
+
+    A task that Ray repeats puts the same items again, so nothing is doubled. Of two rows with one key, either may win.
+    The `table` must not be one of a gateway.
+    """
+    from .actors.client.table_sink import table_sink
+
+    return table_sink(table)
 
 
 def _is_gateway(address: object, namespace: str, token: str | None, ca_file: str | None) -> bool:

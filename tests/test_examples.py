@@ -8,9 +8,11 @@ import json
 import os
 import re
 import shutil
+import signal
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from types import ModuleType
 from typing import get_args
@@ -138,6 +140,72 @@ def test_an_actor_that_is_killed_answers_every_question_once(
 ) -> None:
     example("follow").main(store)
     assert "60 questions have 60 answers" in capsys.readouterr().out
+
+
+def test_a_transfer_is_made_once_wherever_its_worker_is_killed(
+    store: timetier.Store, capsys: pytest.CaptureFixture[str]
+) -> None:
+    example("outbox").main(store)
+    assert [line for line in capsys.readouterr().out.splitlines() if "alice has" in line] == [
+        "killed after debit: alice has 70, bob 0, in the outbox: 1",
+        "killed after credit: alice has 70, bob 30, in the outbox: 1",
+        "killed after clear: alice has 70, bob 30, in the outbox: 0",
+        "finished: alice has 70, bob 30, in the outbox: 0",
+    ]
+
+
+def test_workers_that_make_the_same_transfers_at_once_make_each_once(store: timetier.Store) -> None:
+    module = example("outbox")
+    bank = module.Bank(store.table("bank"))
+    bank.open("x", 100)
+    bank.open("y", 100)
+
+    def work(_: int) -> None:
+        for number in range(5):
+            for sender, receiver, amount in (("x", "y", 7), ("y", "x", 2)):
+                bank.send(sender, receiver, amount, reference=str(number))
+                bank.deliver(sender)
+
+    with ThreadPoolExecutor(3) as workers:
+        list(workers.map(work, range(3)))
+    with pytest.raises(module.Overdrawn):
+        bank.send("x", "y", 76, reference="too much")
+    assert [(bank.balance(name)[0], bank.outbox(name)) for name in "xy"] == [(75, []), (125, [])]
+
+
+def test_liked_answers_become_a_training_set(store: timetier.Store, tmp_path: Path) -> None:
+    example("training_set").main(store, tmp_path)
+    found = [json.loads(line) for path in tmp_path.iterdir() for line in path.read_text().splitlines() if line]
+    assert sorted((one["conversation"], [turn["content"] for turn in one["messages"]]) for one in found) == sorted(
+        (f"chat-{n}", [f"what is {n} + 0?", str(n), f"what is {n} + 1?", str(n + 1)]) for n in range(2, 100, 2)
+    )
+
+
+def test_a_sink_whose_task_dies_midway_writes_each_row_once(store: timetier.Store, tmp_path: Path) -> None:
+    """Here for the cluster's sake. The task is killed between two of its batches, when some rows are in the table."""
+    import ray.data  # slow, and only long tests need it
+
+    table, died = store.table("sunk"), tmp_path / "died"
+
+    def rows(_: object) -> dict[str, list[object]]:
+        if not died.exists():
+            put_many = timetier.AsyncTable.put_many
+
+            async def fatal(self: timetier.AsyncTable, items: list[timetier.Put]) -> None:
+                await put_many(self, items)
+                died.write_text(str(await self.count("a")))
+                os.kill(os.getpid(), signal.SIGKILL)
+
+            timetier.AsyncTable.put_many = fatal  # type: ignore[assignment, method-assign]
+        return {"owner": ["a"] * 2_500, "timestamp": [*range(2_500)], "value": [f"{at}" for at in range(2_500)]}
+
+    ray.data.range(1).map_batches(rows).write_datasink(timetier.TableSink(table))
+    assert 0 < int(died.read_text()) < 2_500
+    assert [item.value for item in table.iterate("a", oldest_first=True)] == [b"%d" % at for at in range(2_500)]
+
+    copy = store.table("sunk-copy")
+    table.ray_dataset(times=True, parallelism=1).write_datasink(timetier.TableSink(copy.asynchronous))
+    assert [item[:3] for item in copy.iterate("a")] == [item[:3] for item in table.iterate("a")]
 
 
 def test_the_curl_lines_of_the_readme_write_and_read(typed: Callable[[str, Path], str], tmp_path: Path) -> None:

@@ -118,7 +118,7 @@ def _on_the_stores_loop(method: Callable[..., Awaitable[Any]]) -> Callable[..., 
 
 
 for _name, _method in inspect.getmembers(AsyncTable, inspect.iscoroutinefunction):
-    if not _name.startswith("_"):
+    if not _name.startswith("_") and _name != "write":  # which reads its data on the caller's loop
         setattr(UnpickledTable, _name, _on_the_stores_loop(_method))  # `iterate` uses these methods, too
 
 

@@ -12,6 +12,7 @@ from ..packed_items import V
 from ..topology import TablePolicy
 from .batches import Applied, Batch
 from .bounds import Bound
+from .bulk_writes import BulkWrite
 from .catalog.owner_pages import OwnersPage
 from .catalog.table_changes import ChangesPage
 from .catalog.table_drop import DroppedTable
@@ -89,6 +90,10 @@ class Writes(Part[V]):
     @documented_by(AsyncTable.put_many)
     def put_many(self, items: Iterable[PutLike[V]], *, if_version: int | None = None) -> list[int]:
         return self.store.run(self._table.put_many(items, if_version=if_version))
+
+    @documented_by(AsyncTable.write)
+    def write(self, data: Any) -> int:
+        return BulkWrite(self._table).blocking(data, self.store.run)
 
     @documented_by(AsyncTable.append)
     def append(

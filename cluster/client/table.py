@@ -28,6 +28,7 @@ from . import arguments
 from .arguments import GroupedWrites
 from .batches import Applied, Batch, appends_of, batch_request
 from .bounds import Bound, after_key, before_key, feed_end, feed_position, is_one_bound, lies_outside
+from .bulk_writes import BulkWrite
 from .catalog.owner_pages import OwnersPage, prefix_bytes, with_text_owner
 from .catalog.table_changes import ChangesPage, with_text_owners
 from .catalog.table_drop import DroppedTable
@@ -166,6 +167,19 @@ class AsyncWrites(AsyncPart[V]):
         writes = arguments.put_requests(self._raw, self._buckets, items, self.policy.per_second)
         check_timestamps(self, writes)
         return await self._write_many(writes, if_version)
+
+    async def write(self, data: Any) -> int:
+        """Put any number of rows, some MB at a time, and return their number. Of two with one key the later wins.
+
+        `data`: an Arrow table, dataset or stream, a frame of pandas or Polars, or an iterable of frames, dicts or items
+        as for `put_many`. Frames and dicts have the columns of `dataset`: `owner`, `timestamp`, `value` (the stored
+        bytes, or text for its UTF-8) and optionally `id`; `version` and `written` are ignored. A column of times
+        without a zone means UTC. Under asyncio `data` is read in threads, or may be an asynchronous iterable.
+
+        It is not atomic, and can be repeated. An error names the row, counted from 0, and has in `written` the number
+        of leading rows that were written: for a bad row, all before it. `Unavailable` comes after a minute of retries.
+        """
+        return await BulkWrite(self).on_loop(data)
 
     async def append(
         self,

@@ -136,7 +136,9 @@ def _listed(many: Any, most: int = MAX_BATCH_ITEMS) -> Any:
 
 
 for _name, _method in inspect.getmembers(AsyncTable, inspect.isfunction):
-    if not _name.startswith("_") and _name not in vars(TypedTable) and _name != "iterate":  # which uses `timeline`
+    if (
+        not _name.startswith("_") and _name not in vars(TypedTable) and _name not in ("iterate", "write")
+    ):  # they call others
         setattr(TypedTable, _name, property(attrgetter(f"plain.{_name}")))
 
 

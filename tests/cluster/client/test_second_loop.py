@@ -42,6 +42,7 @@ CALLS: dict[str, Callable[[AsyncTable], Awaitable[Any]]] = {
     "timeline": lambda table: table.timeline("a"),
     "timelines": lambda table: table.timelines(["a"]),
     "watch": lambda table: anext(table.watch("a")),
+    "write": lambda table: table.write([("a", AT, b"x")]),
     "store.status": lambda table: table.store.status(),
     "store.tables": lambda table: table.store.tables(),
     "store.close": lambda table: table.store.close(),
@@ -76,7 +77,7 @@ def test_all_calls_of_a_table_are_tried() -> None:
 @pytest.mark.parametrize("name", CALLS)
 def test_a_call_on_another_loop_is_refused_and_the_store_goes_on(name: str, first: asyncio.Runner) -> None:
     table = first.run(opened())
-    waits_for_a_thread = name.endswith("dataset") or name == "explain"
+    waits_for_a_thread = name.endswith("dataset") or name in ("explain", "write")
     with pytest.raises(InvalidRequest, match="belongs to another event loop: call"):
         (asyncio.run if waits_for_a_thread else run)(awaited(lambda: CALLS[name](table)))
     assert first.run(table.put("a", AT, b"y")) == 2

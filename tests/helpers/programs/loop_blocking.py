@@ -86,6 +86,7 @@ async def main(namespace: str, address: str | None) -> dict[str, float]:
         calls: dict[str, tuple[Any, ...]] = {
             "put": ("ticking", 1, b"x"),
             "put_many": ([("ticking", at, b"x") for at in range(2, 9)],),
+            "write": ((("ticking", at, b"x") for at in range(10, 100)),),
             "append": ("ticking", b"x"),
             "append_many": ([("ticking", b"x"), ("another", b"x")],),
             "get": ("ticking", 1),

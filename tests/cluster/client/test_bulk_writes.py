@@ -1,0 +1,218 @@
+"""`table.write` on real nodes, directly and through a gateway."""
+
+from __future__ import annotations
+
+import asyncio
+import sqlite3
+import subprocess
+import sys
+import threading
+from collections.abc import AsyncIterator, Iterator
+from contextlib import closing
+from typing import Any
+
+import pandas as pd
+import polars as pl
+import pyarrow as pa
+import pytest
+import timetier
+from clusters.storage_cluster import POLICY
+from servers.gateway import ServedGateway, serve_gateway
+from support.waiting import TIMEOUT_S
+from timetier import InvalidRequest, OutcomeUnknown, Put, Table, TooLarge, Unavailable, WriteManyError
+from timetier.cluster.client import bulk_writes, row_sources
+
+pytestmark = pytest.mark.long
+
+AT = 1_700_000_000_000_000
+ROWS = pa.table({"owner": ["a"] * 7, "timestamp": [AT + at for at in range(7)], "id": ["i"] * 7, "value": [*"äbcdefg"]})
+ITEMS = [(AT + at, value.encode(), b"i") for at, value in enumerate("äbcdefg")]
+NANOSECONDS = pa.array([(AT + at) * 1_000 + 999 for at in range(7)], pa.timestamp("ns", "Asia/Tokyo"))
+
+
+@pytest.fixture(scope="module")
+def gateway(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ServedGateway]:
+    tables = {"t": POLICY, "copy": POLICY}
+    with serve_gateway(tmp_path_factory.mktemp("write"), tables=tables) as served:
+        yield served
+
+
+@pytest.fixture
+def table(gateway: ServedGateway, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[Table]:
+    monkeypatch.setattr(bulk_writes, "BATCH_ROWS", 3)
+    monkeypatch.setattr(row_sources, "_SLICE_ROWS", 4)
+    for owner in "ab":
+        gateway.tiers.table().delete_timeline(owner)
+    if getattr(request, "param", "") == "http":
+        with timetier.connect(gateway.url, token=gateway.token) as store:
+            yield store.table("t")
+    else:
+        yield gateway.tiers.table()
+
+
+def stored(table: Table, owner: str = "a") -> list[tuple[Any, ...]]:
+    return [item[:3] for item in table.iterate(owner, oldest_first=True)]
+
+
+def replaced(name: str, column: Any) -> pa.Table:
+    return ROWS.drop_columns(name).append_column(name, pa.array(column))
+
+
+@pytest.mark.parametrize("table", ["direct", "http"], indirect=True)
+def test_every_kind_of_data_gives_the_same_items(table: Table) -> None:
+    zoned, naive = replaced("timestamp", NANOSECONDS), replaced("timestamp", NANOSECONDS.cast(pa.timestamp("ns")))
+    coded = pa.table({name: naive[name].dictionary_encode() for name in naive.column_names})
+    tables = [ROWS, zoned, naive, coded]
+    kinds = [
+        *tables,
+        *[one.to_pandas().set_axis([*"gfedcba"]) for one in tables],
+        ROWS.to_pandas().astype(object),
+        naive.to_pandas(types_mapper=pd.ArrowDtype),
+        pl.DataFrame(zoned).with_columns(pl.col("owner").cast(pl.Categorical)),
+        pl.DataFrame(ROWS).lazy(),
+        ROWS.to_reader(2),
+        ROWS.to_batches()[0],
+        [ROWS[:5], pa.table({}), ROWS[5:].to_pandas()],
+        ROWS.to_pylist(),
+        ROWS.to_pandas().itertuples(index=False),
+        (Put("a", *item) for item in ITEMS),
+    ]
+    for data in kinds:
+        table.delete_timeline("a")
+        assert (table.write(data), stored(table)) == (7, ITEMS), data
+    assert table.write([]) == 0
+    table.write(pa.table({"owner": ["b"], "timestamp": pa.array([-2], pa.timestamp("s")), "value": [b"\xff"]}))
+    assert stored(table, "b") == [(-2_000_000, b"\xff", b"")]
+
+
+def test_the_rows_of_a_dataset_go_back_in(table: Table) -> None:
+    table.write(ROWS)
+    copy = table.store.table("copy")
+    for data in (table.dataset(), table.dataset(text=True, times=True).to_table().to_pandas()):
+        copy.delete_timeline("a")
+        assert (copy.write(data), stored(copy)) == (7, ITEMS)
+
+
+def test_the_later_of_two_rows_wins(table: Table) -> None:
+    assert table.write(("a", AT, b"%d" % number) for number in range(8)) == 8
+    assert stored(table) == [(AT, b"7", b"")]
+
+
+@pytest.mark.parametrize("name", ROWS.column_names)
+def test_a_null_is_named_and_the_rows_before_it_are_written(table: Table, name: str) -> None:
+    cells = (NANOSECONDS if name == "timestamp" else ROWS[name].chunk(0)).take([0, 1, 2, 3, 4, None, 6])
+    for data in (bad := replaced(name, cells), bad.to_pandas(), pl.DataFrame(bad)):
+        table.delete_timeline("a")
+        with pytest.raises(InvalidRequest, match=rf"^row 5: {name} is null.*first 5 rows were written") as caught:
+            table.write(data)
+        assert (vars(caught.value)["written"], stored(table)) == (5, ITEMS[:5])
+
+
+def test_bad_data_gets_one_clear_error(table: Table) -> None:
+    for data, told in [
+        (ROWS.drop_columns("value"), "the columns are"),
+        (ROWS.rename_columns({"id": "ID"}).to_pandas(), "the columns are .*'ID'"),
+        (ROWS.append_column("id", ROWS["id"]), "the columns are"),
+        (replaced("owner", range(7)), "owner=0 is a int"),
+        (replaced("timestamp", [0.5] * 7), "is a float"),
+        (replaced("timestamp", pa.array([1 << 62] * 7, pa.timestamp("s"))), "does not fit in 64 bits"),
+        (replaced("value", [{"a": 1}] * 7), "value is a dict"),
+        (ROWS["owner"], "has no columns"),
+        (ROWS.to_pandas()["owner"], "has no columns"),
+        ("rows.parquet", "data is a str"),
+        (None, "data is a NoneType"),
+        ([("a", AT)], "pass .owner, timestamp, value"),
+    ]:
+        with pytest.raises(InvalidRequest, match=f"^row 0: .*{told}.*first 0 rows"):
+            table.write(data)
+    assert stored(table) == []
+    with pytest.raises(TooLarge, match=r"^row 1: value has"):
+        table.write([("a", AT, b""), ("a", AT, bytes(2 << 20))])
+
+
+def test_data_is_read_in_the_callers_thread_and_no_further_than_a_batch_ahead(
+    table: Table, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(bulk_writes, "BATCH_BYTES", 2)
+
+    def rows() -> Iterator[Any]:
+        for at in range(7):
+            assert table.count("a") == at - at % 2
+            yield database.execute("select 'a', ?, x'00'", [AT + at]).fetchone()
+        raise OSError("the source broke")
+
+    with closing(sqlite3.connect(":memory:")) as database, pytest.raises(OSError, match="first 7 rows were written"):
+        table.write(rows())
+    assert table.count("a") == 7
+
+
+def test_under_asyncio_the_loop_runs_while_data_is_read(table: Table, gateway: ServedGateway) -> None:
+    def rows(loop: asyncio.AbstractEventLoop) -> Iterator[Put]:
+        for item in ITEMS:
+            loop.call_soon_threadsafe((turned := threading.Event()).set)
+            assert turned.wait(TIMEOUT_S)
+            yield Put("b", *item)
+
+    async def parts() -> AsyncIterator[Any]:
+        for item in ITEMS[:4]:
+            yield ("a", *item)
+        yield ROWS[4:]
+        yield None
+
+    async def write() -> None:
+        async with await timetier.connect_async(gateway.url, token=gateway.token) as store:
+            assert await store.table("t").write(rows(asyncio.get_running_loop())) == 7
+            with pytest.raises(InvalidRequest, match=r"^row 7: None"):
+                await store.table("t").write(parts())
+
+    asyncio.run(write())
+    assert stored(table) == stored(table, "b") == ITEMS
+
+
+def test_only_what_was_surely_not_applied_is_sent_again(table: Table, monkeypatch: pytest.MonkeyPatch) -> None:
+    put_many = table.asynchronous.put_many
+    faults: list[Any] = [Unavailable("busy"), None, OutcomeUnknown("no answer")]
+
+    async def faulty(items: list[Put]) -> list[int]:
+        if (fault := faults.pop(0)) is None:
+            return await put_many(items)
+        await put_many([item for item in items if item.owner == b"a"])
+        raise WriteManyError.of([1 if item.owner == b"a" else fault for item in items])
+
+    monkeypatch.setattr(table.asynchronous, "put_many", faulty)
+    rows = [("ab"[at % 2], AT + at, b"") for at in range(9)]
+    with pytest.raises(OutcomeUnknown, match=r"^rows 3 to 5, .*no answer. The first 3 rows were written"):
+        table.write(rows)
+    assert (table.count("a"), table.count("b")) == (3, 1)
+    monkeypatch.setattr(bulk_writes, "RETRY_S", 0.0)
+    faults.append(Unavailable("busy"))
+    with pytest.raises(Unavailable, match=r"^rows 0 to 2"):
+        table.write(rows)
+
+
+def test_a_typed_table_encodes_the_values_of_tuples_only(table: Table) -> None:
+    typed = table.store.table("t", values="json")
+    typed.write([("a", AT, "text"), {"owner": "a", "timestamp": AT + 1, "value": '{"a": 1}'}])
+    assert [item.value for item in typed.iterate("a")] == [{"a": 1}, "text"]
+
+
+def test_rows_need_no_heavy_import_and_a_sink_says_what_it_needs(gateway: ServedGateway) -> None:
+    code = """if True:
+        import sys
+        from timetier import *
+        table = connect(sys.argv[1], token=input()).table("t")
+        assert table.write([("light", 1, b""), {"owner": "light", "timestamp": 2, "value": ""}]) == 2
+        assert not {"ray", "pyarrow", "numpy"} & set(sys.modules)
+        sys.modules["ray"] = None
+        TableSink(table)
+    """
+    command = [sys.executable, "-c", code, gateway.url]
+    done = subprocess.run(command, input=gateway.token, capture_output=True, text=True, timeout=TIMEOUT_S)
+    assert "ConfigError: TableSink needs Ray Data" in done.stderr
+
+
+@pytest.mark.parametrize("table", ["http"], indirect=True)
+def test_a_sink_refuses_a_table_of_a_gateway(table: Table) -> None:
+    for face in (table, table.asynchronous):
+        with pytest.raises(InvalidRequest, match="can't be pickled"):
+            timetier.TableSink(face)
