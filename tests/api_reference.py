@@ -14,8 +14,8 @@ from timetier.cluster.client.sync_table import Watch
 
 PAGE = Path(__file__).parent.parent / "docs" / "use" / "api.md"
 
-CLASSES: list[type] = [timetier.Store, timetier.Table, timetier.Batch, Watch]
 FUNCTIONS: list[Callable[..., Any]] = [timetier.connect, timetier.connect_async, timetier.TableSink, temporary_cluster]
+CLASSES: list[type] = [timetier.Store, timetier.Table, timetier.Batch, Watch]
 """Each stands for its asynchronous twin, too."""
 
 INTERNAL = {"Store.open", "Store.sharing", "WriteManyError.of"}
