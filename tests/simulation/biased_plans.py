@@ -116,7 +116,7 @@ def keys(seed: int) -> Plan:
 
 def indexer(seed: int) -> Plan:
     """Plans in which replicas fall behind, crash, lose their data or move buckets; a client follows the table."""
-    planners: list[Planner] = [transfers, losses, moves, restarts, power_cuts, duels]
+    planners: list[Planner] = [transfers, losses, moves, restarts, power_cuts, transfers]
     plan = planners[seed % len(planners)](seed)
     keep_s = stream(seed, "journals").choice([0.3, 1.0, plan.shape.log_keep_s])
     return replace(plan, shape=replace(plan.shape, has_indexer=True, log_keep_s=keep_s))

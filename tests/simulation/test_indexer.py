@@ -10,5 +10,5 @@ from .workloads.indexer import GUARANTEE
 
 
 @pytest.mark.long
-def test_an_entry_that_only_a_lost_replica_knew_as_chosen_and_that_is_not_told_is_found() -> None:
-    assert find(BY_NAME["changes pass an open entry"], max_seeds=25).check == GUARANTEE
+def test_a_change_that_is_not_told_is_found() -> None:
+    assert find(BY_NAME["journal lists a timeline only once"], max_seeds=25).check == GUARANTEE

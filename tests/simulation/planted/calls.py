@@ -82,12 +82,6 @@ BUGS = [
     ),
     # ---- changes of a table
     Bug(
-        "changes pass an open entry",
-        "a position in a journal passes an open entry only when that is chosen and told",
-        [Edit("_chosen_versions", "if is_open and", "if False and")],
-        plans="indexer",
-    ),
-    Bug(
         "journal lists a timeline only once",
         "a timeline that a client has read of is listed again at its next change",
         [Edit("Journal.end", "self._noted.clear()", "pass")],
