@@ -16,7 +16,7 @@ from contextlib import suppress
 from functools import wraps
 from typing import Any, Concatenate, Generic, ParamSpec, TypeVar
 
-from ...errors import OutcomeUnknown, Rejected, TimeTierError, TooLarge, Unavailable, VersionConflict
+from ...errors import InvalidRequest, OutcomeUnknown, Rejected, TimeTierError, TooLarge, Unavailable, VersionConflict
 from ...keys import MAX_VALUE_BYTES, MIN_TIMESTAMP, check_id, encode_token, item_key
 from ...packed_items import V
 from ..batches import Applied, Batch, Operation
@@ -46,6 +46,7 @@ T = TypeVar("T")
 
 ABANDONED_S = 3_600  # age at which a reader deletes chunks that no item refers to
 _CHUNKS_A_CALL = 4
+_READS_AT_ONCE = 32
 _PAGE_BYTES = 16 << 20
 _MOST_SWEPT = 100
 _IN_USE = 1 << 63  # in place of the time of chunks whose item has been seen
@@ -59,7 +60,8 @@ class AsyncLargeValues(Generic[V]):
     A value over 1 MiB is stored as several items of its timeline, and appears, changes and goes atomically. Use this
     view for all reads and writes of such a timeline: the table itself shows the parts. Ids have at most 224 bytes. The
     calls are those of the table, and small values are stored as ever, at the same cost; only a deletion reads first.
-    Through a gateway, large values need the rights to read, write and delete.
+    A small put over a large value leaves its bytes until the item is deleted, or `timeline` removes them. Tables with
+    `keep_last` take no large values. Through a gateway, large values need the rights to read, write and delete.
     """
 
     def __init__(self, table: AsyncTable[V]) -> None:
@@ -264,6 +266,8 @@ class _Write:
         if not any(needs_chunks(one.value) for one in operations):
             replaced = await self._replaced(operations) if any(one.kind == "delete" for one in operations) else []
             return await self._apply(self._sparing_chunks(operations) + replaced)
+        if self._table.policy.keep_last:
+            raise InvalidRequest(f"table {self._table.name!r} has keep_last, which would count a large value's parts")
         try:
             version = await self._commit(await self._upload(operations))
         except (Rejected, Unavailable):  # after any other error the commit may still need the chunks
@@ -330,9 +334,27 @@ class _Write:
 
     async def _replaced(self, operations: list[Operation]) -> list[Operation]:
         """Return deletions of the chunks of the items that the operations replace or delete."""
-        keys = {(self._owner, *self._place(one)) for one in operations if one.kind in ("put", "delete")}
-        old = filter(None, map(chunks_of, await self._table.get_many(keys)))
-        return _deletions([place for chunks in old for place in chunks.places])
+        final = {self._place(one): one.value for one in operations if one.kind in ("put", "delete")}
+        deleted = list({self._place(one) for one in operations if one.kind == "delete"})
+        old = set(self._uploads.values())
+        if old:
+            old.update(filter(None, map(chunks_of, await self._table.get_many([(self._owner, *at) for at in final]))))
+        for start in range(0, len(deleted), _READS_AT_ONCE):
+            old.update(*await asyncio.gather(*map(self._chunks_at, deleted[start : start + _READS_AT_ONCE])))
+        dead = [chunks for chunks in old if final[chunks.timestamp, chunks.id] != chunks.reference]
+        return _deletions([place for chunks in dead for place in chunks.places])
+
+    async def _chunks_at(self, place: Place) -> list[Chunks]:
+        """Return all chunks of an item, also those of earlier values and of uploads, which it does not refer to."""
+        found = []
+        for after, before in span_above(after_key(place, self._table.policy.per_second)):
+            while True:
+                page = await self._table.timeline(self._owner, limit=1, after=after, before=before, oldest_first=True)
+                if not page.items or (chunks := chunks_around(page.items[0])) is None:
+                    break
+                found += [chunks] if chunks.id == place[1] else []
+                after = chunks.span[1]
+        return found
 
     def _sparing_chunks(self, operations: list[Operation]) -> list[Operation]:
         """Cut out of deleted spans the chunks of the item at their lower bound, and those that are put after them."""

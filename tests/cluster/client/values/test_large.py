@@ -9,6 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, assert_type
 
+import msgspec
 import pytest
 import timetier
 from clusters.sync_tiers import SMALL_BLOCKS, tiers_in_thread
@@ -172,8 +173,21 @@ def test_deletions_take_the_chunks_and_never_only_them(store: timetier.Store, ow
     assert ([item.value[0] for item in view.iterate(owner)], table.count(owner)) == (["d", "a"], 24)
     view.delete(owner, 1, id=second.id)
     assert table.count(owner) == 12
-    table.delete_range(owner, keep_last=11)  # like the policy
+    view.put(owner, 2, "e" * 100)
+    view.put(owner, 2, "small")
+    view.delete(owner, 2)
+    view.apply(owner, Batch[str]().put(3, "f" * 100).delete(3))
+    assert table.count(owner) == 12
+    table.delete_range(owner, keep_last=11)
     assert (assert_type(view.get(owner, 1, id=first.id), Item[str] | None), view.timeline(owner).items) == (None, [])
+
+
+def test_a_table_that_keeps_the_last_items_refuses_large_values(gateway: ServedGateway, owner: str) -> None:
+    table = Stepped(gateway.tiers.table().asynchronous)
+    table.policy = msgspec.structs.replace(table.policy, keep_last=20)
+    with pytest.raises(timetier.InvalidRequest, match="keep_last"):
+        gateway.run(table.large.put(owner, 1, bytes(2 << 20)))
+    assert table.calls == []
 
 
 @pytest.mark.usefixtures("tiny")
