@@ -20,11 +20,14 @@ from typing import Any
 
 import msgspec
 import pyarrow as pa
+import pyarrow.compute as pc
 import pyarrow.fs
 import pyarrow.parquet
 
 from ..cluster.backup.redacted_uri import RedactedUri
 from ..cluster.backup.target import Target
+from ..cluster.client.types import Item
+from ..cluster.client.values import chunks
 from ..cluster.errors import InvalidRequest, Unavailable
 from ..cluster.support.durable_file import sync_folder
 from .loading.item_fields import BASE64_SUFFIX
@@ -38,6 +41,33 @@ S3_COPY_BYTES = 5_000_000_000  # S3 copies no larger object in one request
 _CONTROLS = rb"\x00-\x08\x0b\x0c\x0e-\x1e\x7f"
 _NO_TEXT = {"owner": rb"[%s\x1f]" % _CONTROLS, "id": rb"[%s]" % _CONTROLS, "value": rb"[%s\x1f]" % _CONTROLS}
 _FORMULA = re.compile(r"[\t\r\n]|\s*[=+\-@\uff1d\uff0b\uff0d\uff20]")  # some spreadsheets take the wide forms too
+
+
+class Tally:
+    """Counts items, and finds large values that lack chunks: a long timeline is not read at one instant."""
+
+    def __init__(self) -> None:
+        self.items = 0
+        self._open: dict[tuple[bytes, chunks.Chunks], tuple[int, bool]] = {}  # items so far; is the reference one?
+
+    @property
+    def torn_owners(self) -> list[bytes]:
+        """The owners of references that came without all their chunks."""
+        return sorted({owner for (owner, _), (_, has_reference) in self._open.items() if has_reference})
+
+    def watch(self, batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+        """Pass the batches on."""
+        for batch in batches:
+            self.items += batch.num_rows
+            long_id = pc.greater(pc.binary_length(batch["id"]), chunks.MAX_ID_BYTES)
+            for row in batch.filter(pc.or_(long_id, pc.starts_with(batch["value"], chunks.REFERENCE))).to_pylist():
+                item = Item(row["timestamp"], row["value"], row["id"], 0, 0)
+                around = chunks.chunks_around(item)
+                if upload := around or chunks.chunks_of(item):
+                    count, has_reference = self._open.pop((row["owner"], upload), (0, False))
+                    if count <= upload.size:  # else all have come: the reference, and the chunks from 0
+                        self._open[row["owner"], upload] = count + 1, has_reference or around is None
+            yield batch
 
 
 # ---------------------------------------------------------------- formats

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import os
 import shlex
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from contextlib import nullcontext
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import click
 
@@ -44,7 +44,7 @@ def export(
     given_format: str | None,
     overwrite: bool,
     cluster: ClusterOptions,
-) -> None:
+) -> int:
     """Write a table to a Parquet, JSON lines or CSV file.
 
     URI is a file that ends in .parquet, .jsonl or .csv: a local one, or any that pyarrow can open, such as
@@ -62,7 +62,7 @@ def export(
     from ...cluster.client.table import access_to
     from ...cluster.datasets.dataset import DatasetColumns
     from ...cluster.datasets.whole_table import TableScan
-    from ..export import FORMATS, ExportFile
+    from ..export import FORMATS, ExportFile, Tally
 
     file = None if uri == "-" else ExportFile(uri, overwrite=overwrite)  # before the working directory changes
     by_name = _ENDINGS.get(file.ending) if file else None
@@ -71,14 +71,7 @@ def export(
         if not (given_format or by_name):
             raise click.UsageError(f"{file.uri} ends in none of {', '.join(_ENDINGS)}: pass such a name, or --format")
     file_format = given_format or by_name or "jsonl"
-    items = 0
-
-    def counted(batches: Iterable[Any]) -> Iterator[Any]:
-        nonlocal items
-        for batch in batches:
-            items += batch.num_rows
-            yield batch
-
+    tally = Tally()
     with cluster.open() as store:
         source = store.table(table)
         selection = _selection(source, owners, after, before)
@@ -87,17 +80,23 @@ def export(
         # On a terminal the items would tear the bar.
         is_shown = file is None and results().isatty()
         with nullcontext(lambda done, total: None) if is_shown else progress("exporting buckets") as advance:
-            pieces = FORMATS[file_format](counted(scan.batches(selection, progress=advance)))
+            pieces = FORMATS[file_format](tally.watch(scan.batches(selection, progress=advance)))
             size = file.write(pieces) if file else _print(pieces)
         per_second = source.policy.per_second
     name = file.uri if file else "-"
     load = _load_command(name, table, file_format, per_second, cluster, name_format=file_format != by_name)
-    text = f"exported {formatting.count(items, 'item')}, {formatting.size(size)}; to load them again:\n{load}"
+    text = f"exported {formatting.count(tally.items, 'item')}, {formatting.size(size)}; to load them again:\n{load}"
     if file:
-        result = {"uri": name, "format": file_format, "items": items, "bytes": size, "load": load}
+        result = {"uri": name, "format": file_format, "items": tally.items, "bytes": size, "load": load}
         show(result, text, as_json=cluster.as_json)
     else:
         note(text)
+    if torn := tally.torn_owners:
+        note(
+            f"timetier: large values of {formatting.count(len(torn), 'owner')}, such as {torn[0]!r}, changed during "
+            "the export and lack chunks in it: export again"
+        )
+    return int(bool(torn))
 
 
 def _selection(table: Table, owners: tuple[str, ...], after: int | str | None, before: int | str | None) -> Selection:
