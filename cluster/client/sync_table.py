@@ -300,7 +300,7 @@ class Table(Writes[V], Reads[V], Changes[V], Owners[V]):
         self._table.store.require_direct("dataset")
         from ..datasets import table_dataset  # noqa: F401 (here, so that the store's loop does not wait for it)
 
-        async def create(table: AsyncTable) -> ds.Dataset:
+        async def create(table: AsyncTable[V]) -> ds.Dataset:
             return dataset_of_table(table, self.store.run, text=text, times=times)
 
         return self.store.run(create(self._table))
