@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import importlib.util
 import random
 import statistics
 import time
@@ -75,9 +74,7 @@ def measure(threads: int, turns: int) -> Report:
         stack.enter_context(langsmith.tracing_context(enabled=False))
         savers: dict[str, BaseCheckpointSaver[Any]] = {"memory": InMemorySaver()}
         server = Postgres()
-        missing = server.why_missing()
-        if importlib.util.find_spec("langgraph.checkpoint.postgres") is None:
-            missing = missing or "`pip install -e '.[bench]'`"
+        missing = server.why_missing({"langgraph.checkpoint.postgres": "langgraph-checkpoint-postgres psycopg-binary"})
         if not missing:
             savers["PostgreSQL"] = _postgres_saver(server, folder / "postgres", stack)
         progress("starting TimeTier")

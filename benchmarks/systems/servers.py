@@ -200,13 +200,15 @@ class Etcd(_OtherSystem):
 
 
 class Postgres(_OtherSystem):
-    """One server without replicas, for feeds only."""
+    """One server without replicas, for feeds and checkpoints only."""
 
     name, title = "postgres", "PostgreSQL"
 
-    def why_missing(self) -> str | None:
+    def why_missing(self, modules: Mapping[str, str] | None = None) -> str | None:
+        """`modules`: those of another client than asyncpg, with their packages."""
         found = _postgres_programs()
-        return _why_missing(str(found / "initdb") if found else "initdb", "postgresql", {"asyncpg": "asyncpg"})
+        program = str(found / "initdb") if found else "initdb"
+        return _why_missing(program, "postgresql", modules or {"asyncpg": "asyncpg"})
 
     def parts(self, info: Mapping[str, Any]) -> dict[str, list[int]]:
         """Return the pids of the server, with a process for each connection: the client has opened all of them."""

@@ -121,7 +121,12 @@ def test_a_turn_takes_one_read_and_a_new_subgraph_does_not_read_the_thread(
 
     def count(name: str) -> None:
         real = getattr(gateway.tiers.tiers.client, name)
-        monkeypatch.setattr(gateway.tiers.tiers.client, name, lambda *given: (calls.append(name), real(*given))[1])
+
+        def counted(*given: Any) -> Any:
+            calls.append(name)
+            return real(*given)
+
+        monkeypatch.setattr(gateway.tiers.tiers.client, name, counted)
 
     for name in ("read_page", "read_span", "read_item", "read_all_items", "write_one"):
         count(name)
@@ -166,7 +171,8 @@ def test_a_table_of_asyncio_serves_its_loop_and_other_threads(gateway: ServedGat
         async with await timetier.connect_async(gateway.url, token=gateway.token) as store:
             saver = TimeTierSaver(store.table("t", values="json"))
             graph = review(saver)  # its subgraph is called synchronously, in a thread
-            for given in ({"log": []}, Command(resume="bob"), Command(resume="now")):
+            inputs: list[Any] = [{"log": []}, Command(resume="bob"), Command(resume="now")]
+            for given in inputs:
                 result = await graph.ainvoke(given, thread("a"))
             assert result == {"log": ["draft", "bob", "now", "sent"]}
             assert (await asyncio.to_thread(asyncio.run, graph.aget_state(thread("a")))).values == result

@@ -66,7 +66,8 @@ def test_beside_other_writers_each_item_is_popped_once_or_stays(store: timetier.
         session = TimeTierSession("a", store.table("t"))
         await session.add_items(said(*range(30)))
         popped, _ = await asyncio.gather(asyncio.gather(pop(), pop(), pop()), asyncio.gather(add("x"), add("y")))
-        found = [item["content"] for items in (*popped, await session.get_items()) for item in items]
+        stayed: list[Any] = await session.get_items()
+        found = [item["content"] for items in (*popped, stayed) for item in items]
         assert sorted(found) == sorted([*map(str, range(30)), *(f"{name} {at}" for name in "xy" for at in range(15))])
 
     asyncio.run(body())
