@@ -43,7 +43,8 @@ def ray_dataset(data: LiveData | WholeTable, place: StoreFactory, parallelism: i
     if isinstance(data, LiveData):
         return ray.data.read_datasource(_datasource(data, place), override_num_blocks=tasks)
     # See `_read_buckets`. The option is on its way out of Ray.
-    once: dict[str, Any] = {} if hasattr(ray._raylet.CoreWorker, _ATTEMPT) else {"ray_remote_args": {"max_retries": 0}}
+    raylet: Any = ray._raylet
+    once: dict[str, Any] = {} if hasattr(raylet.CoreWorker, _ATTEMPT) else {"ray_remote_args": {"max_retries": 0}}
     return ray.data.read_datasource(_table_source(data, place), override_num_blocks=tasks, **once)
 
 
@@ -79,7 +80,8 @@ def _read_buckets(data: WholeTable, place: StoreFactory, condition: Any, buckets
     from ray._private.worker import global_worker
 
     # Ray skips as many outputs of a repeated task as it has delivered. Of a table in use they would have other rows.
-    if getattr(global_worker.core_worker, _ATTEMPT, int)():
+    worker: Any = global_worker
+    if getattr(worker.core_worker, _ATTEMPT, int)():
         raise Unavailable(f"a task that read table {data.table!r} was lost, and can't be repeated: read it again")
     yield data.shape.schema.empty_table()  # Ray learns the columns from blocks
     store = place()

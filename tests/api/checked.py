@@ -29,6 +29,19 @@ class Checked(Writes, Reads, Watches):
                 next(result)
         assert not self.cluster.steps["messages"]
 
+    def changes(self, table: str, cursor: str | None, owners: list[str]) -> str:
+        """Follow a table to its end, and return the cursor. These `owners` must be told, with their versions."""
+        told: dict[str | bytes, int] = {}
+        while True:
+            page = self.store.table(table).changes(cursor)
+            told |= {owner: max(version, told.get(owner, 0)) for owner, version in page.changed}
+            cursor = page.cursor
+            if not page.more:
+                break
+        assert told.keys() >= set(owners)
+        assert told == {owner: self.model.timeline(table, owner).version for owner in told}
+        return cursor
+
     def close(self) -> None:
         """Close the store, and go on with a new client."""
         table = self.store.table("plain")

@@ -94,5 +94,5 @@ def test_every_method_has_a_check() -> None:
     methods = {name for kind in kinds for name in dir(kind) if name[0] != "_" and callable(getattr(kind, name))}
     inner = {"write_all", "write_one", "read_all_items", "read_all_pages", "read_item", "read_page"}
     inner |= {"read_span", "count_span", "read_feed", "list_owners", "open_watch", "require_direct"}
-    inner |= {"read_with_version"}
+    inner |= {"read_with_version", "list_changes"}
     assert methods - set(dir(Checked)) == {"table", "open", "sharing", "run", "begin", *inner}

@@ -40,6 +40,18 @@ def test_a_page_does_not_read_the_blocks_of_a_deleted_span(oldest_first: bool, o
         api.timeline("plain", "a", oldest_first=oldest_first)
 
 
+@pytest.mark.long
+@both_ways
+def test_changes_tell_of_written_rows_and_of_a_timeline_that_is_emptied_after_it_has_sunk(over_http: bool) -> None:
+    with checked(over_http=over_http) as api:
+        api.write("plain", [("a", NOW_US, b"first"), ("b", NOW_US, b"other"), ("a", NOW_US, b"later")])
+        cursor = api.changes("plain", None, ["a", "b"])
+        api.sink("plain", GREATEST)
+        api.delete_timeline("plain", "a")
+        api.write("plain", [("c", NOW_US, b"", b"id")])
+        api.changes("plain", cursor, ["a", "c"])
+
+
 @both_ways
 def test_deleted_items_give_an_append_no_time(over_http: bool) -> None:
     with checked(over_http=over_http) as api:

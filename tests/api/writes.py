@@ -85,6 +85,15 @@ class Writes(Session):
             expected = {owner: self.model.write(table, owner, its) for owner, its in puts.items()}
             assert versions == [expected[raw(item[0])] for item in items]
 
+    def write(self, table: str, items: Sequence[Any]) -> None:
+        """Write items that fit into one batch."""
+        assert self.store.table(table).write(iter(items)) == len(items)
+        puts: dict[bytes, dict[Key, bytes]] = defaultdict(dict)
+        for owner, timestamp, value, *rest in items:
+            puts[raw(owner)][key_of(table, timestamp, *rest)] = value
+        for owner, its in puts.items():
+            self.model.write(table, owner, its)
+
     def put_run(self, table: str, owner: Owner, first: int, step: int, count: int) -> None:
         """Put many items at equal distances; those of one instant get ids."""
         self.put_many(table, [(owner, at, b"%d" % at, name) for at, name in _run(first, step, count)])

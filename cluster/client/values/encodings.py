@@ -83,7 +83,7 @@ def _faithful_json(decode: Callable[[bytes], Any], value: Any) -> bytes:
     stored = msgspec.json.encode(value)
     back = decode(stored)
     kind: Any = type(value)
-    if type(back) is kind and kind.__eq__ is object.__eq__:  # a class that can't compare its instances
+    if type(back) is type(value) and kind.__eq__ is object.__eq__:  # a class that can't compare its instances
         back, value = msgspec.to_builtins(back), msgspec.to_builtins(value)
     if back != value:
         raise ValueError(

@@ -191,7 +191,8 @@ def test_only_what_was_surely_not_applied_is_sent_again(table: Table, monkeypatc
 
 
 def test_a_typed_table_encodes_the_values_of_tuples_only(table: Table) -> None:
-    typed = table.store.table("t", values="json")
+    store: Any = table.store
+    typed = store.table("t", values="json")
     typed.write([("a", AT, "text"), {"owner": "a", "timestamp": AT + 1, "value": '{"a": 1}'}])
     assert [item.value for item in typed.iterate("a")] == [{"a": 1}, "text"]
 

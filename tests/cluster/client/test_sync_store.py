@@ -90,7 +90,7 @@ def test_both_faces_have_the_same_methods_arguments_and_docstrings(face: type, t
     inner = {"carrier", "view", "ray_dataset"}
     inner |= {"write_all", "write_one", "read_all_pages", "read_all_items", "read_item", "read_page"}
     inner |= {"read_span", "count_span", "read_feed", "list_owners", "open_watch", "require_direct", "cluster_id"}
-    inner |= {"read_with_version"}
+    inner |= {"read_with_version", "list_changes"}
     names = {name for name in dir(twin) if not name.startswith("_")} - inner
     assert names <= set(dir(face))
     for name in names:
