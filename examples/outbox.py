@@ -14,6 +14,7 @@ stay, as the account's history: a worker that was only slow may repeat a step at
 
 from __future__ import annotations
 
+import hashlib
 import json
 import os
 import signal
@@ -57,8 +58,8 @@ class Bank:
 
     def send(self, sender: str, receiver: str, amount: int, *, reference: str) -> None:
         """Take an amount from the sender, once for each reference. Raises Overdrawn, KeyError, ValueError."""
-        if amount <= 0:
-            raise ValueError(f"amount={amount} is not positive")
+        if not isinstance(amount, int) or amount <= 0:
+            raise ValueError(f"amount={amount} is not a positive whole number")
         self.balance(receiver)  # what is in an outbox must be able to arrive
         order = json.dumps([receiver, amount]).encode()
         self._book_once(sender, -amount, SENT, reference, timetier.Batch().put(OUTBOX, order, id=reference))
@@ -68,7 +69,8 @@ class Bank:
         """Complete the transfers in an outbox. Any number of workers may do so at once."""
         for item in self.outbox(sender):
             receiver, amount = json.loads(item.value)
-            self._book_once(receiver, amount, RECEIVED, json.dumps([sender, item.id.decode()]), timetier.Batch())
+            note = hashlib.sha256(json.dumps([sender, item.id.decode()]).encode()).hexdigest()  # always fits in an id
+            self._book_once(receiver, amount, RECEIVED, note, timetier.Batch())
             self._done("credit")
             self._accounts.delete(sender, OUTBOX, id=item.id)
             self._done("clear")

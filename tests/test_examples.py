@@ -20,6 +20,7 @@ from typing import get_args
 import pytest
 import ray
 import timetier
+from clusters.sync_tiers import tiers_in_thread
 from support.page_examples import examples, run_examples
 from timetier.actors.control.gateways import start_gateways
 from timetier.actors.runtime.local_ray import LocalRay
@@ -171,6 +172,19 @@ def test_workers_that_make_the_same_transfers_at_once_make_each_once(store: time
     with pytest.raises(module.Overdrawn):
         bank.send("x", "y", 76, reference="too much")
     assert [(bank.balance(name)[0], bank.outbox(name)) for name in "xy"] == [(75, []), (125, [])]
+
+
+@pytest.mark.long
+def test_a_transfer_that_could_not_arrive_whole_does_not_leave(tmp_path: Path) -> None:
+    with tiers_in_thread(tmp_path) as tiers:
+        bank = example("outbox").Bank(tiers.table())
+        bank.open("x", 100)
+        bank.open("y", 0)
+        bank.send("x", "y", 1, reference="ж" * 127)
+        bank.deliver("x")
+        with pytest.raises(ValueError, match="whole number"):
+            bank.send("x", "y", 0.5, reference="half")
+        assert (bank.balance("x")[0], bank.balance("y")[0], bank.outbox("x")) == (99, 1, [])
 
 
 def test_liked_answers_become_a_training_set(store: timetier.Store, tmp_path: Path) -> None:
