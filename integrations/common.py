@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 import hashlib
 from collections.abc import Coroutine
+from concurrent.futures import Future
 from typing import Any, TypeVar
 
-from .. import AsyncLargeValues, AsyncTable, InvalidRequest, Table
+from .. import AsyncLargeValues, AsyncTable, InvalidRequest, OutcomeUnknown, Table
 
 T = TypeVar("T")
 
@@ -35,32 +36,53 @@ class Bridge:
         """An `AsyncTable` has to be passed on its event loop."""
         if not isinstance(table, Table | AsyncTable):
             raise InvalidRequest(f"pass a table, as in store.table('name'), not a {type(table).__name__}")
-        self._place = table.store if isinstance(table, Table) else asyncio.get_running_loop()
-        plain = table.store.table(table.name)  # of bytes, whatever its `values`
-        self.values = AsyncLargeValues(plain.asynchronous if isinstance(plain, Table) else plain)
+        self._place = table.store if isinstance(table, Table) else _running_loop()
+        inner = table.asynchronous if isinstance(table, Table) else table
+        self.values = AsyncLargeValues[bytes](getattr(inner, "plain", inner))  # of bytes, whatever its `values`
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
         """Wait for the result in a thread."""
         if not isinstance(self._place, asyncio.AbstractEventLoop):
             return self._place.run(work)
-        if self._is_here() or not self._place.is_running():
+        if self._is_here():
             work.close()
             raise InvalidRequest(
                 "a synchronous call would wait forever for the event loop of connect_async(): "
                 "await the asynchronous call, or pass a table of connect()"
             )
-        return asyncio.run_coroutine_threadsafe(work, self._place).result()
+        return self._begin(work).result()
 
     async def wait(self, work: Coroutine[Any, Any, T]) -> T:
         """Wait for the result on any event loop."""
         if self._is_here():
             return await work
-        if isinstance(self._place, asyncio.AbstractEventLoop):
-            return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, self._place))
-        return await asyncio.wrap_future(self._place.begin(work))
+        try:
+            return await asyncio.wrap_future(self._begin(work))
+        except asyncio.CancelledError:
+            if (task := asyncio.current_task()) is None or task.cancelling():
+                raise
+            raise OutcomeUnknown("the store was closed during the call: read before you retry a write") from None
+
+    def _begin(self, work: Coroutine[Any, Any, T]) -> Future[T]:
+        if not isinstance(self._place, asyncio.AbstractEventLoop):
+            return self._place.begin(work)
+        if not self._place.is_running():
+            work.close()
+            raise InvalidRequest(
+                "the call would wait forever, as the event loop of connect_async() has stopped: "
+                "pass a table of connect()"
+            )
+        return asyncio.run_coroutine_threadsafe(work, self._place)
 
     def _is_here(self) -> bool:
         try:
             return asyncio.get_running_loop() is self._place
         except RuntimeError:
             return False
+
+
+def _running_loop() -> asyncio.AbstractEventLoop:
+    try:
+        return asyncio.get_running_loop()
+    except RuntimeError:
+        raise InvalidRequest("pass a table of connect_async() on its event loop, or one of connect()") from None

@@ -204,8 +204,7 @@ class TimeTierSaver(BaseCheckpointSaver[int]):
         given = (config or {}).get("configurable", {})
         namespace, only = given.get("checkpoint_ns"), given.get("checkpoint_id")
         end = get_checkpoint_id(before) if before else None
-        owners = [owner_of(given["thread_id"])] if "thread_id" in given else [o async for o in self._threads.owners()]
-        for owner in owners:
+        async for owner in _just(owner_of(given["thread_id"])) if "thread_id" in given else self._threads.owners():
             async for entry in self._threads.entries(owner, namespace, only=only, before=end):
                 metadata = self.serde.loads_typed(entry.saved.metadata) if filter else {}
                 if all(metadata.get(key) == value for key, value in (filter or {}).items()):
@@ -236,6 +235,10 @@ class TimeTierSaver(BaseCheckpointSaver[int]):
         while (limit is None or count < limit) and (entry := self._run(_next(entries))):
             yield self._tuple(entry)
             count += 1
+
+
+async def _just(owner: str) -> AsyncIterator[str]:
+    yield owner
 
 
 async def _next(entries: AsyncIterator[Entry]) -> Entry | None:

@@ -60,17 +60,28 @@ class TimeTierSession:
         await await_session_mutation(self._bridge.wait(self._values.delete_timeline(self._owner)))
 
     async def _newest(self, limit: int | None) -> tuple[list[Item], int | None]:
-        """Return the newest items, newest first, and the version at which the read began."""
+        """Return the newest items, newest first, and the version that they are of."""
         items: list[Item] = []
         before = version = None
+        restarts = 0
         while limit is None or len(items) < limit:
             size = _PAGE if limit is None else min(limit - len(items), _PAGE)
             page = await self._values.timeline(self._owner, limit=size, before=before)
+            if items and page.version != version and not await self._is_there(items[-1]):
+                if (restarts := restarts + 1) == _ATTEMPTS:
+                    raise Unavailable(f"others deleted from session {self.session_id!r} during {_ATTEMPTS} reads")
+                items, before = [], None
+                continue
+            version = version if items else page.version
             items += page.items
-            version = page.version if version is None else version
             if (before := page.next) is None:
                 break
         return items, version
+
+    async def _is_there(self, item: Item) -> bool:
+        """While an item is there, neither `pop_item` nor `clear_session` has taken an older one."""
+        found = await self._values.table.get(self._owner, item.timestamp, id=item.id)
+        return found is not None and found.version == item.version
 
     async def _pop(self) -> Item | None:
         for attempt in range(_ATTEMPTS):

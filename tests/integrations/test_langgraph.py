@@ -207,3 +207,19 @@ def test_mistakes_are_refused_and_delete_nothing(gateway: ServedGateway) -> None
         saver.prune(["a"], strategy="all")
     saver.delete_for_runs(["None"])
     assert values(saver, thread("a")) == [2, 1]
+
+
+def test_a_list_of_all_threads_reads_no_more_owners_than_it_needs(
+    gateway: ServedGateway, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    saver, owners, pages = TimeTierSaver(gateway.tiers.table()), timetier.AsyncTable.owners, list[Any]()
+
+    async def one_by_one(self: Any, *, after: str | None) -> Any:
+        pages.append(await owners(self, after=after, limit=1))
+        return pages[-1]
+
+    for name in "abc":
+        put(saver, thread(name), x=name)
+    monkeypatch.setattr(timetier.AsyncTable, "owners", one_by_one)
+    assert values(saver, None, limit=1) == [facts.owner for page in pages for facts in page.owners]
+    assert sorted(values(saver, None)) == [*"abc"]

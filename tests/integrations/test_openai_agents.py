@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from typing import Any
 
 import pytest
 import timetier
 from agents.memory import Session
 from servers.gateway import ServedGateway
-from support.waiting import until
+from support.waiting import TIMEOUT_S, until
+from timetier.actors.client.pickled_tables import UnpickledTable
 from timetier.integrations import openai_agents
 from timetier.integrations.openai_agents import TimeTierSession
 
@@ -109,3 +111,62 @@ def test_an_idle_session_expires_and_can_begin_anew(gateway: ServedGateway) -> N
     assert (asyncio.run(session.get_items()), gateway.tiers.table("idle").count("a")) == ([], 0)
     asyncio.run(session.add_items(said("new")))
     assert asyncio.run(session.get_items()) == said("new")
+
+
+@pytest.mark.parametrize("clears", [True, False])
+def test_a_history_of_several_pages_is_one_that_has_existed(
+    gateway: ServedGateway, monkeypatch: pytest.MonkeyPatch, clears: bool
+) -> None:
+    timeline, pages = timetier.AsyncLargeValues.timeline, list[Any]()
+
+    async def overtaken(self: Any, *given: Any, **named: Any) -> Any:
+        pages.append(await timeline(self, *given, **named))
+        if len(pages) == 1:
+            batch = timetier.Batch().clear() if clears else timetier.Batch()
+            await self.apply("a", batch.append(b"{}"))
+        return pages[-1]
+
+    monkeypatch.setattr(timetier.AsyncLargeValues, "timeline", overtaken)
+    monkeypatch.setattr(openai_agents, "_PAGE", 2)
+    session = TimeTierSession("a", gateway.tiers.table())
+    asyncio.run(session.add_items(said(*range(5))))
+    assert asyncio.run(session.get_items()) == ([{}] if clears else said(*range(5)))
+
+
+def test_a_table_of_asyncio_that_was_passed_to_an_actor_serves_while_its_loop_runs(gateway: ServedGateway) -> None:
+    table = UnpickledTable(lambda: gateway.tiers.store, "t", gateway.tiers.table().policy)
+
+    async def body() -> TimeTierSession:
+        session = TimeTierSession("a", table)
+        await session.add_items(said("hello"))
+        assert await session.get_items() == said("hello")
+        return session
+
+    with pytest.raises(timetier.InvalidRequest, match="on its event loop"):
+        TimeTierSession("a", table)
+    with asyncio.Runner() as runner:
+        session = runner.run(body())
+        with pytest.raises(timetier.InvalidRequest, match="would wait forever"):
+            asyncio.run(asyncio.wait_for(session.get_items(), TIMEOUT_S))
+
+
+def test_a_store_that_is_closed_during_a_write_does_not_cancel_the_caller(
+    gateway: ServedGateway, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    begun = threading.Event()
+
+    async def slow(*_: Any) -> None:
+        begun.set()
+        await asyncio.Event().wait()
+
+    async def body(store: timetier.Store) -> None:
+        adding = asyncio.create_task(TimeTierSession("a", store.table("t")).add_items(said("hello")))
+        assert await asyncio.to_thread(begun.wait, TIMEOUT_S)
+        await asyncio.to_thread(store.close)
+        await asyncio.wait([adding])
+        assert not adding.cancelled()
+        assert isinstance(adding.exception(), timetier.OutcomeUnknown)
+
+    monkeypatch.setattr(timetier.AsyncLargeValues, "apply", slow)
+    with timetier.connect(gateway.url, token=gateway.token) as store:
+        asyncio.run(body(store))
