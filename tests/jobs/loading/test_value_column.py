@@ -42,8 +42,8 @@ def test_bytes_and_wrapped_text_too(tmp_path: Path, cells: pa.Array, value: byte
 
 @each_kind
 def test_other_cells_become_json_and_dots_name_a_field(tmp_path: Path, name: str) -> None:
-    path = write_table(tmp_path, table_of([{"text": "hi", "n": [1, 2]}]), name)
-    for column, value in {"body": b'{"text":"hi","n":[1,2]}', "body.text": b"hi", "other": b"1", "who": b"a"}.items():
+    path = write_table(tmp_path, table_of([{"n": [1, 2], "text": "hi"}]), name)  # old pyarrow sorts fields
+    for column, value in {"body": b'{"n":[1,2],"text":"hi"}', "body.text": b"hi", "other": b"1", "who": b"a"}.items():
         assert list(load_path(path, Columns("who", "at", value=column)).items.values()) == [value]
 
 
