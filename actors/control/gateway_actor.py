@@ -25,6 +25,7 @@ from ...cluster.errors import ConfigError, TimeTierError
 from ...cluster.logs.writer import flush_log
 from ...cluster.support.durable_file import make_folder_durably, write_durably
 from ...cluster.support.event_loop import new_event_loop
+from ...cluster.support.garbage_collector import freeze_start
 from ...cluster.support.process_usage import resident_mb
 from ..router.stub import Backoff
 from ..runtime.actor_log import start_actor_log
@@ -107,6 +108,7 @@ class GatewayActor:
                 await asyncio.sleep(backoff.next_s())
         self._facts["config"] = gateway_fingerprint(store.config)
         gateway = Gateway(store, store.config.gateway)
+        freeze_start()  # the thresholds stay: garbage of a failed request may hold a body of many MB
         port = await self._listen(gateway, store.config.gateway)
         self._gateway = gateway
         try:

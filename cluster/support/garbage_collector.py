@@ -1,4 +1,4 @@
-"""Settings of Python's garbage collector in the process of a node.
+"""Settings of Python's garbage collector in the process of a node or a gateway.
 
 Objects that a node creates for a request are freed by reference counts; cycles are rare. But each write and each page
 creates some ten objects that the collector tracks, and with Python's default thresholds it scans the young ones after
@@ -12,8 +12,13 @@ import gc
 YOUNG_OBJECTS = 50_000  # at most about 5 MB of garbage between collections
 
 
-def collect_rarely() -> None:
-    """Raise the collector's thresholds, and exclude all objects that exist at the start from its scans."""
+def freeze_start() -> None:
+    """Exclude all objects that exist at the start from the collector's scans: with Ray's, one takes 0.1 s."""
     gc.collect()
     gc.freeze()
+
+
+def collect_rarely() -> None:
+    """Raise the collector's thresholds, and do `freeze_start`."""
+    freeze_start()
     gc.set_threshold(YOUNG_OBJECTS, 20, 20)
