@@ -42,6 +42,8 @@ from timetier.cluster.scripting.effects import CallFailed
 from timetier.cluster.scripting.view import View
 from timetier.jobs.commands.explain import explanation_text
 
+pytestmark = pytest.mark.long
+
 OLD = NOW_US - 400 * DAY_US  # sunk in these tests
 YOUNG = NOW_US - 3 * DAY_US
 CUT_OFF = NOW_US - 30 * DAY_US
@@ -255,7 +257,6 @@ def test_a_replica_that_was_away_is_said_to_lag_until_it_has_caught_up(tmp_path:
     run(tmp_path, body)
 
 
-@pytest.mark.long
 def test_a_long_timeline_is_counted_in_several_answers(tmp_path: Path) -> None:
     async def body(tiers: ThreeTiers) -> None:
         count = 25_000  # more than one answer looks at

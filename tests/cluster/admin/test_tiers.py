@@ -27,6 +27,8 @@ from timetier.cluster.scripting.drive import drive
 from timetier.cluster.topology import TablePolicy
 from timetier.jobs.commands.tiers import survey_json, survey_text
 
+pytestmark = pytest.mark.long
+
 HOUR_US = DAY_US // 24
 AGES_US = {  # an age in the middle of each bin
     "hour": HOUR_US // 2,
@@ -171,7 +173,6 @@ def test_the_oldest_unsunk_item_is_as_old_as_the_later_of_its_two_times(tmp_path
     run(tmp_path, body)
 
 
-@pytest.mark.long
 def test_the_reads_of_the_store_itself_are_not_counted(tmp_path: Path) -> None:
     async def body(tiers: ThreeTiers) -> None:
         await fill(tiers)
@@ -190,7 +191,6 @@ def test_the_reads_of_the_store_itself_are_not_counted(tmp_path: Path) -> None:
     run(tmp_path, body)
 
 
-@pytest.mark.long
 def test_deleted_items_are_not_counted_and_late_writes_count_in_both_tiers(tmp_path: Path) -> None:
     async def body(tiers: ThreeTiers) -> None:
         await fill(tiers)
@@ -212,7 +212,6 @@ def test_deleted_items_are_not_counted_and_late_writes_count_in_both_tiers(tmp_p
     run(tmp_path, body)
 
 
-@pytest.mark.long
 def test_a_sample_is_right_within_the_error_that_it_states(tmp_path: Path) -> None:
     async def body(tiers: ThreeTiers) -> None:
         random = Random(7)

@@ -59,6 +59,8 @@ from timetier.cluster.scripting.view import View
 from timetier.cluster.sink.settings import SinkSettings
 from timetier.cluster.topology import Topology
 
+pytestmark = pytest.mark.long
+
 Handler = Callable[[Message], Awaitable[Message | None]]
 OWNERS = [b"owner-%d" % number for number in range(12)]
 CALLS = SinkSettings(scan_bytes=4 << 10, call_timeout_s=5)
@@ -116,7 +118,6 @@ async def expect_prefixes(
         assert {key: value for key, value, _, _ in rows} == memory.states[timeline][version], named(timeline)
 
 
-@pytest.mark.long
 def test_a_backup_beside_writes_and_sinks_has_each_timeline_as_it_was_at_one_version(tmp_path: Path) -> None:
     async def body() -> None:
         target = Target.of(str(tmp_path / "backups"))
@@ -166,7 +167,6 @@ class KeepsAll(Target):
         raise Unavailable(f"can't remove {name}: access denied")
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("kind", [Target, KeepsAll])
 def test_a_bucket_that_sinks_while_it_is_read_is_read_again_with_its_links(tmp_path: Path, kind: type[Target]) -> None:
     async def body() -> None:
@@ -232,7 +232,6 @@ def test_a_timeline_larger_than_an_answer_is_backed_up_and_restored_in_pieces_wh
     asyncio.run(asyncio.wait_for(body(), 600))
 
 
-@pytest.mark.long
 def test_timelines_without_rows_fit_in_messages_with_all_their_request_ids(tmp_path: Path) -> None:
     async def body() -> None:
         target = Target.of(str(tmp_path / "backups"))
@@ -272,7 +271,6 @@ def test_timelines_without_rows_fit_in_messages_with_all_their_request_ids(tmp_p
     asyncio.run(asyncio.wait_for(body(), 600))
 
 
-@pytest.mark.long
 def test_what_a_lagging_replica_lacks_is_in_the_backup(tmp_path: Path) -> None:
     async def body() -> None:
         target = Target.of(str(tmp_path / "backups"))
@@ -405,7 +403,6 @@ def test_an_entry_that_was_never_chosen_and_could_not_be_settled_at_once_does_no
     assert asked.count(Dump) == 2
 
 
-@pytest.mark.long
 def test_later_backups_copy_only_cold_files_that_are_not_there(tmp_path: Path) -> None:
     async def body() -> None:
         target = Target(pa.fs.PyFileSystem(MemoryFiles()), "backups", "memory")
@@ -486,7 +483,6 @@ def test_a_folder_with_other_files_is_left_alone(tmp_path: Path) -> None:
     asyncio.run(asyncio.wait_for(body(), 600))
 
 
-@pytest.mark.long
 def test_clusters_that_were_restored_from_one_backup_can_share_a_folder(tmp_path: Path) -> None:
     async def body() -> None:
         target = Target.of(str(tmp_path / "backups"))

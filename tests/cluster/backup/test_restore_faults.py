@@ -44,6 +44,8 @@ from timetier.cluster.sink.run_record import run_timeline
 from timetier.cluster.sink.settings import SinkSettings
 from timetier.cluster.topology import BEGINNING, COPYING, TablePolicy
 
+pytestmark = pytest.mark.long
+
 OWNERS = [b"owner-%d" % number for number in range(16)]
 REQUEST_ID = b"a request of old"
 
@@ -134,7 +136,6 @@ async def expect_closed(cluster: ScriptedCluster, timeline: bytes) -> None:
             assert "restore" in answer.message
 
 
-@pytest.mark.long
 def test_a_write_that_is_retried_after_the_restore_is_applied_once(backup: tuple[Path, Pages], tmp_path: Path) -> None:
     async def body() -> None:
         folder, expected = backup
@@ -148,7 +149,6 @@ def test_a_write_that_is_retried_after_the_restore_is_applied_once(backup: tuple
     asyncio.run(asyncio.wait_for(body(), 600))
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("cold_groups", [1, 2])
 def test_a_restore_that_is_stopped_anywhere_goes_on_when_it_is_run_again(
     backup: tuple[Path, Pages], tmp_path: Path, cold_groups: int
@@ -177,7 +177,6 @@ def test_a_restore_that_is_stopped_anywhere_goes_on_when_it_is_run_again(
     asyncio.run(asyncio.wait_for(body(), 600))
 
 
-@pytest.mark.long
 def test_a_replica_that_loses_its_data_during_the_restore_has_all_of_it_in_the_end(
     backup: tuple[Path, Pages], tmp_path: Path
 ) -> None:
@@ -199,7 +198,6 @@ def test_a_replica_that_loses_its_data_during_the_restore_has_all_of_it_in_the_e
     asyncio.run(asyncio.wait_for(body(), 600))
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("cold_groups", [1, 2])
 def test_a_cold_node_that_is_away_for_a_moment_is_waited_for(
     backup: tuple[Path, Pages], tmp_path: Path, cold_groups: int
@@ -217,7 +215,6 @@ def test_a_cold_node_that_is_away_for_a_moment_is_waited_for(
     asyncio.run(asyncio.wait_for(body(), 600))
 
 
-@pytest.mark.long
 def test_replicas_that_restart_or_lose_their_data_after_the_restore_come_back_with_all_of_it(
     backup: tuple[Path, Pages], tmp_path: Path
 ) -> None:
@@ -268,7 +265,6 @@ def test_a_replica_with_a_topology_of_before_the_restore_answers_nobody(
     asyncio.run(asyncio.wait_for(body(), 600))
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("part", ["timelines-00002.arrow", "items-00003.arrow", "cold", "cold-files.arrow", MANIFEST])
 def test_a_flipped_bit_in_a_backup_is_named_and_nothing_is_served(
     backup: tuple[Path, Pages], tmp_path: Path, part: str
@@ -310,7 +306,6 @@ def test_an_earlier_backup_is_not_taken_in_place_of_one_with_a_damaged_manifest(
     assert find_backup(target, None).name == "one", "one that was broken off is no backup"
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("part", ["one/timelines-00002.arrow", "one/items-00002.arrow", "cold", "one/manifest.json"])
 def test_a_missing_part_is_named_before_anything_is_begun(
     backup: tuple[Path, Pages], tmp_path: Path, part: str
@@ -393,7 +388,6 @@ def test_a_restore_is_given_up_only_while_nothing_was_installed(backup: tuple[Pa
     asyncio.run(asyncio.wait_for(body(), 600))
 
 
-@pytest.mark.long
 def test_files_of_a_restore_that_was_given_up_go_with_the_next_sink_also_where_one_ran_before(tmp_path: Path) -> None:
     async def body() -> None:
         target = Target.of(str(tmp_path / "backups"))

@@ -73,6 +73,8 @@ from timetier.cluster.replica.upkeep.maintenance import Maintenance
 from timetier.cluster.storage.rocksdb.engine import EngineFailed
 from timetier.cluster.topology import TablePolicy
 
+pytestmark = pytest.mark.long
+
 NOW_US = 1_700_000_000_000_000
 OLD = NOW_US - 400 * DAY_US
 KEPT = TablePolicy(per_second=1_000_000, cold_after=30 * DAY_US, window=365 * DAY_US, retention=100 * DAY_US)
@@ -291,7 +293,6 @@ def test_a_chore_of_the_links_takes_out_their_bucket(tmp_path: Path, monkeypatch
     run(tmp_path, body)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("whole", [False, True], ids=["timeline", "bucket"])
 def test_a_sweep_for_expired_rows(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, whole: bool) -> None:
     real = Expiry.sweep
@@ -343,7 +344,6 @@ def test_a_chore_of_no_timeline_is_suspended_alone(
 
 @pytest.mark.parametrize("is_proposer", [False, True], ids=["peer", "proposer"])
 @pytest.mark.parametrize(("owner", "name"), [(Acceptor, "accept"), (Acceptor, "choose"), (Maintenance, "tail_is_long")])
-@pytest.mark.long
 def test_an_entry_that_fails_in_one_replica_is_decided_by_the_others(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, owner: Any, name: str, is_proposer: bool
 ) -> None:
