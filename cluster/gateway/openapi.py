@@ -12,7 +12,7 @@ from ..client.transport.idempotency import KEY_PATTERN
 from ..rest import types
 from ..rest.errors import CODES, Problem
 from ..version import __version__
-from .requests import Route
+from .requests import ETAG_PATTERN, Route
 
 _ABOUT = """In URLs, owners and ids are percent-encoded bytes. In JSON, a field `X_base64` stands in for `X` if the
 bytes are not UTF-8. After 4xx or 503 nothing was applied, except by dropTable; else a write may have been."""
@@ -23,7 +23,11 @@ _PATH: dict[str, dict[str, Any]] = {
     "timestamp": msgspec.json.schema(types.Time),
 }
 _WRITE_HEADERS: dict[str, dict[str, Any]] = {
-    "If-Match": {**_TEXT, "description": 'The version (ETag) that the timeline must have; "0": never written.'},
+    "If-Match": {
+        **_TEXT,
+        "pattern": ETAG_PATTERN,
+        "description": 'The version (ETag) that the timeline must have; "0": never written.',
+    },
     "Idempotency-Key": {**_TEXT, "pattern": KEY_PATTERN, "description": "Retries with one key are applied once."},
 }
 _RESPONSE_HEADERS = {

@@ -23,7 +23,8 @@ if TYPE_CHECKING:
     from .verdicts import Verdicts
 
 _has_stray_percent = re.compile(r"%(?![0-9A-Fa-f]{2})").search
-_etag = re.compile(r'(?:W/)?"([0-9]{1,19})"|([0-9]{1,19})').fullmatch  # proxies that compress add the W/
+ETAG_PATTERN = r'^(?:(?:W/)?"([0-9]{1,19})"|([0-9]{1,19}))$'  # proxies that compress add the W/
+_etag = re.compile(ETAG_PATTERN).fullmatch
 
 
 @dataclass(slots=True)

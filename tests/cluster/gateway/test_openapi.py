@@ -39,7 +39,7 @@ include-operation-id = "deleteRange"
 parameters = { "path.owner" = "-", "query.after" = "0", "query.before" = "9" }
 
 [[operations]]
-include-operation-id = ["putItem", "appendItem", "deleteItem", "deleteTimeline", "countItems"]
+include-operation-id = ["putItem", "appendItem", "deleteItem", "deleteTimeline", "countItems", "applyBatch"]
 parameters = { "path.owner" = "-" }
 """
 # Runs schemathesis, and ends it before it turns to any other address than the gateway's.
@@ -83,5 +83,6 @@ def test_schemathesis_finds_nothing(tmp_path: Path) -> None:
         environment = {name: value for name, value in os.environ.items() if not name.lower().endswith("_proxy")}
         ran = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=900)
         assert ran.returncode == 0, ran.stdout + ran.stderr
-        served = {name for name, statuses in gateway.server.figures()["requests"].items() if "200" in statuses}
+        requests = gateway.server.figures()["requests"]
+        served = {name for name, statuses in requests.items() if {"200", "412"} & statuses.keys()}  # by the store
     assert served >= {route.name for route in ROUTES if not route.stream}, ran.stdout
