@@ -179,7 +179,7 @@ Operation = PutOperation | AppendOperation | DeleteOperation | DeleteRangeOperat
 
 
 class BatchBody(Strict):
-    operations: Annotated[list[Operation], MANY, Meta(min_length=1)]
+    operations: Annotated[list[Operation], MANY, Meta(min_length=1, examples=[[{"op": "append", "value": "hello"}]])]
 
 
 class KeysBody(Strict):

@@ -16,9 +16,11 @@ from timetier.cluster.gateway.openapi import document
 from timetier.cluster.gateway.routes import ROUTES
 
 # What a schema can't say: which strings are times or page tokens, that `owner` excludes `owner_base64`, lengths in
-# bytes. So valid data may get 400. A deleted timeline is an empty one, not a missing one.
+# bytes. So valid data may get 400. A deleted timeline is an empty one, not a missing one. A conflict of a key
+# marked `;retry` is an unknown outcome, 504; one that comes from an exception shows in the log.
 SETTINGS = """
 [checks]
+not_a_server_error.expected-statuses = ["2xx", "4xx", 504]
 positive_data_acceptance.enabled = false
 use_after_free.enabled = false
 negative_data_rejection.expected-statuses = [400, 401, 404, 405, 413]
@@ -71,7 +73,7 @@ def test_every_route_is_an_operation_with_its_errors() -> None:
 
 
 @pytest.mark.long
-def test_schemathesis_finds_nothing(tmp_path: Path) -> None:
+def test_schemathesis_finds_nothing(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     (tmp_path / "schemathesis.toml").write_text(SETTINGS)
     with serve_gateway(tmp_path / "cluster", tables=dict.fromkeys("tuv", POLICY)) as gateway:
         gateway.tiers.table("v").put("o", 1, b"\xff", id="i")
@@ -85,4 +87,5 @@ def test_schemathesis_finds_nothing(tmp_path: Path) -> None:
         assert ran.returncode == 0, ran.stdout + ran.stderr
         requests = gateway.server.figures()["requests"]
         served = {name for name, statuses in requests.items() if {"200", "412"} & statuses.keys()}  # by the store
+    assert [one.getMessage() for one in caplog.records if one.exc_info and one.name.startswith("timetier")] == []
     assert served >= {route.name for route in ROUTES if not route.stream}, ran.stdout
