@@ -1,1 +1,4 @@
-"""TimeTier compared with Redis, etcd and PostgreSQL. `run.py` measures; `report.py` and `plot.py` show the result."""
+"""TimeTier compared with Redis, etcd and PostgreSQL. `run.py` measures, `rounds.py` sums up, `report.py` shows.
+
+`large/` has the workloads on a million owners.
+"""

@@ -12,6 +12,8 @@ from ..harness.command import Report
 from ..harness.plots import figure_in, log_y_axis
 from ..systems.feeds import COMPARED, NEWEST, NEXT, measured_on
 from ..systems.servers import LINES, TITLES
+from .large.report import tables
+from .rounds import with_range
 
 _PANELS = {"get": "Reads", "put": "Durable writes"}
 _FEED_PAGES = {NEWEST.name: "newest page", NEXT.name: "second page"}
@@ -19,8 +21,22 @@ _FEED_PAGES = {NEWEST.name: "newest page", NEXT.name: "second page"}
 
 def text(report: Report) -> str:
     """Format the tables."""
+    parts = [_head(report), *(_small_tables(report) if report["figures"] else ())]
+    parts += [part for part in (_cold_text(report), _memory_text(report)) if part]
+    parts += [
+        f"{TITLES[name]}: {calls} calls failed during loading, and were retried"
+        for name, calls in report.get("loads_repeated", {}).items()
+        if calls
+    ]
+    parts += [f"{TITLES[name]} is missing: {why}" for name, why in report["missing"].items()]
+    parts += tables(report["large"]) if "large" in report else []
+    parts += [f"failed: {error}" for error in report["errors"]]
+    return "\n\n".join(parts)
+
+
+def _small_tables(report: Report) -> list[str]:
     names = [name for name in TITLES if any(name in found for found in report["figures"].values())]
-    parts = [_head(report)]
+    parts = []
     if not all(measured_on(name, workload) for name in names for workload in report["figures"]):
         parts.append("-: not measured, since etcd is not used for feeds, and PostgreSQL for nothing else")
     parts.append("items, pages or feeds a second: median (min - max)\n" + _table(report, names, _rate_cell))
@@ -30,25 +46,17 @@ def text(report: Report) -> str:
     )
     if len(names) > 1 and "timetier" in names:
         parts.append("TimeTier relative to the others: throughput, p50, CPU\n" + _ratios(report, names))
-    optional = (_parts_text(report), _merging_text(report), _cold_text(report), _memory_text(report))
-    parts += [part for part in optional if part]
-    parts += [
-        f"{TITLES[name]}: {calls} calls failed during loading, and were retried"
-        for name, calls in report.get("loads_repeated", {}).items()
-        if calls
-    ]
-    parts += [f"{TITLES[name]} is missing: {why}" for name, why in report["missing"].items()]
-    parts += [f"failed: {error}" for error in report["errors"]]
-    return "\n\n".join(parts)
+    return parts + [part for part in (_rounds_text(report), _parts_text(report), _merging_text(report)) if part]
 
 
 def _head(report: Report) -> str:
     machine, options = report["machine"], report["options"]
+    idle = ", ".join(f"{TITLES[name]} {cores:.3f} cores" for name, cores in report["idle_cores"].items())
     return (
         f"{machine['cores']} cores, {machine['cpu']}, {machine['file_system']}; {options['items']:,} items of 200 "
         f"bytes; {options['repeats']} slices of {options['seconds']:g} s of each workload and system; "
-        f"{report['cores_kept_awake']} cores kept awake; load before: {machine['load_before']:.1f}; idle: "
-        + ", ".join(f"{TITLES[name]} {cores:.3f} cores" for name, cores in report["idle_cores"].items())
+        f"{report['cores_kept_awake']} cores kept awake; load before: {machine['load_before']:.1f}"
+        + (f"; idle: {idle}" if idle else "")
     )
 
 
@@ -63,8 +71,7 @@ def _table(report: Report, names: list[str], cell: Callable[[dict[str, Any]], st
 
 
 def _rate_cell(found: dict[str, Any]) -> str:
-    rate = found["per_s"]
-    return f"{rate['median']:,.0f} ({rate['min']:,.0f} - {rate['max']:,.0f})"
+    return with_range(found["per_s"], ",.0f")
 
 
 def _latency_cell(found: dict[str, Any]) -> str:
@@ -91,6 +98,19 @@ def _ratios(report: Report, names: list[str]) -> str:
             row.append(" ".join(f"{ratio:6.2f}x" for ratio in ratios))
         rows.append(row)
     return table_of(["workload", *(TITLES[name] for name in others)], rows)
+
+
+def _rounds_text(report: Report) -> str:
+    ratios = report.get("ratios", {})
+    others = [name for name in TITLES if any(name in found for found in ratios.values())]
+    if not others:
+        return ""
+    rows = [
+        [COMPARED[workload].title, *(with_range(found.get(name), ".2f") for name in others)]
+        for workload, found in ratios.items()
+    ]
+    about = "TimeTier's throughput relative to the others within a round: median (min - max)\n"
+    return about + table_of(["workload", *(TITLES[name] for name in others)], rows)
 
 
 def _parts_text(report: Report) -> str:

@@ -1,8 +1,9 @@
 """Compares TimeTier with Redis, etcd and, for feeds, PostgreSQL, in one run on one machine.
 
 Starts each system on loopback, loads the same items into all of them, and checks them by reading them back. Then it
-runs each workload for a short time (a slice) on one system after the other, in several rounds. benchmarks/README.md
-explains the workloads and how the systems differ.
+runs each workload for a short time (a slice) on one system after the other, in several rounds. At the end a new
+cluster and a new Redis run the workloads on a million owners. benchmarks/README.md explains the workloads and how the
+systems differ.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from typing import Any
 
 import click
 from timetier.jobs.bench.data import PER_OWNER
-from timetier.jobs.bench.report import figures, sample, spread
+from timetier.jobs.bench.report import spread
 from timetier.jobs.bench.run import COUNTED
 from timetier.jobs.bench.workloads import Timing
 
@@ -27,7 +28,10 @@ from ..harness.processes import Spinners, StartError, WorkerError, ignoring_sign
 from ..systems.feeds import AUTHORS, COMPARED, FEEDS, measured_on
 from ..systems.running import RunningSystem
 from ..systems.servers import Etcd, Postgres, Redis, System, TimeTier, versions
+from .large.run import LargeComparison, Plan
+from .large.shape import FEWEST_OWNERS, LARGE
 from .report import draw, text
+from .rounds import Timings, figures_of, within_rounds
 
 SYSTEMS = ("timetier", "redis", "etcd", "postgres")
 _WRITERS = 1_000  # a call of 1,000 writes has as many owners
@@ -40,16 +44,18 @@ _LOAD_S = 3_600.0  # a million items on a slow machine
 
 @dataclass(frozen=True)
 class Options:
-    """Options of a run. `memory_items`, `cold_blocks`: 0 skips that part."""
+    """Options of a run. `memory_items`, `cold_blocks`, `owners`: 0 skips that part."""
 
     systems: tuple[str, ...] = SYSTEMS
-    workloads: tuple[str, ...] = tuple(COMPARED)
+    workloads: tuple[str, ...] = (*COMPARED, *LARGE)
     items: int = 200_000
     seconds: float = 1.0
     repeats: int = 5
     memory_items: int = 1_000_000
     cold_blocks: int = 60
     cold_rows: int = 4_096
+    owners: int = 1_000_000
+    mix_seconds: float = 5.0
     keep_awake: bool = True
     redis_unix: bool = False
     seed: int = 1
@@ -82,8 +88,20 @@ class Options:
         }
 
     def workloads_of(self, system: str) -> list[str]:
-        """Return the chosen workloads that a system runs."""
-        return [workload for workload in self.workloads if measured_on(system, workload)]
+        """Return the chosen workloads that a system runs, without those on many owners."""
+        return [workload for workload in self.small() if measured_on(system, workload)]
+
+    def small(self) -> list[str]:
+        return [workload for workload in self.workloads if workload in COMPARED]
+
+    def large(self) -> Plan | None:
+        """Return what is run on many owners, if anything."""
+        workloads = [workload for workload in self.workloads if workload in LARGE]
+        has_mix = any(LARGE[workload].kind == "mix" for workload in workloads)
+        if not (self.owners and workloads and ("timetier" in self.systems or ("redis" in self.systems and has_mix))):
+            return None
+        times = self.mix_seconds, self.seconds, self.repeats
+        return Plan(self.systems, workloads, self.owners, *times, self.redis_unix, self.seed)
 
     def more_than_feeds(self, system: str) -> bool:
         """Return whether a system does anything but feeds, which have data of their own."""
@@ -93,14 +111,15 @@ class Options:
 class Comparison:
     """One run. Use it in a `with` statement, which stops everything that was started."""
 
-    def __init__(self, options: Options, folder: Path) -> None:
-        self._options, self._folder = options, folder
+    def __init__(self, options: Options, folder: Path, template: Path | None = None) -> None:
+        """`template`: the folder that keeps the data of many owners for later runs."""
+        self._options, self._folder, self._template = options, folder, template or folder / "template"
         self._systems: list[System] = []
         self._running: dict[str, RunningSystem] = {}
-        self._timings: dict[str, dict[str, list[Timing]]] = {}
+        self._timings: Timings = {}
         self._errors: list[str] = []
         self._spinners = Spinners()
-        self._report: dict[str, Any] = {"missing": {}}
+        self._report: dict[str, Any] = {"missing": {}, "idle_cores": {}, "merging": {}}
 
     def __enter__(self) -> Comparison:
         return self
@@ -108,10 +127,14 @@ class Comparison:
     def __exit__(self, *_: object) -> None:
         with ignoring_signals():
             self._spinners.stop()
-            for running in self._running.values():
-                running.worker.close()
-            for system in self._systems:
-                system.stop()
+            self._stop_systems()
+
+    def _stop_systems(self) -> None:
+        while self._running:
+            self._running.popitem()[1].worker.close()
+        while self._systems:
+            self._systems[-1].stop()
+            self._systems.pop()
 
     def run(self) -> dict[str, Any]:
         """Run everything and return the report, ready for JSON.
@@ -121,6 +144,23 @@ class Comparison:
         if self._options.keep_awake:
             self._spinners.start()
         self._report |= {"machine": describe_machine(self._folder), "versions": versions()}
+        plan = self._options.large()
+        if self._options.small() or plan is None:
+            self._small()
+        if plan is not None:
+            self._stop_systems()
+            try:
+                with LargeComparison(plan, self._folder / "large", self._template, self._fail) as large:
+                    self._report["large"] = large.run()
+            except (StartError, WorkerError) as error:
+                if not self._timings:
+                    raise
+                self._fail(error)
+        self._report["cores_kept_awake"] = self._spinners.running()
+        return self._report | {"options": asdict(self._options), "errors": self._errors, **self._figures()}
+
+    def _small(self) -> None:
+        """Measure everything but the workloads on many owners."""
         self._start()
         self._load()
         self._idle()
@@ -134,15 +174,6 @@ class Comparison:
                 self._fail(error)
         if more_than_feeds and self._options.memory_items:
             self._memory(more_than_feeds)
-        self._report["cores_kept_awake"] = self._spinners.running()
-        self._report |= {"options": asdict(self._options), "errors": self._errors, "figures": self._figures()}
-        self._report["samples"] = [
-            {"workload": workload, "system": name, "repeat": repeat, **sample(timing)}
-            for workload, by_system in self._timings.items()
-            for name, timings in by_system.items()
-            for repeat, timing in enumerate(timings)
-        ]
-        return self._report
 
     # ------------------------------------------------------------ before the slices
 
@@ -173,7 +204,7 @@ class Comparison:
         if not self._running:
             raise StartError("there is nothing to measure")
 
-    def _fail(self, error: WorkerError) -> None:
+    def _fail(self, error: Exception) -> None:
         """Record a failure; the run continues."""
         self._errors.append(str(error))
         progress(f"failed: {error}")
@@ -186,16 +217,18 @@ class Comparison:
         self._report |= {"loads_per_s": {}, "loads_repeated": {}}
         items = self._options.items
         for name, running in self._running.items():
-            progress(f"loading {items:,} items into {running.system.title}")
-            if self._options.more_than_feeds(name):
-                took = self._fill(running, "reads")
-                self._report["loads_per_s"][name] = round(items / took)
-                for other in ("mix", "writes"):
+            progress(f"loading items into {running.system.title}")
+            kinds = {COMPARED[one].kind for one in self._options.workloads_of(name) if one not in FEEDS}
+            reads = bool(kinds & {"get", "page"})
+            if reads:
+                self._report["loads_per_s"][name] = round(items / self._fill(running, "reads"))
+            for kind, other in (("mix", "mix"), ("put", "writes")):
+                if kind in kinds:
                     self._fill(running, other)
             if any(workload in FEEDS for workload in self._options.workloads_of(name)):
                 self._fill(running, "feeds")
             running.worker.call("prepare_pages", timeout_s=_LOAD_S)
-            if self._options.more_than_feeds(name):
+            if reads:
                 running.worker.call("warm_up", timeout_s=_LOAD_S)
             wrong = running.worker.call("check", timeout_s=_LOAD_S)
             if wrong:
@@ -246,14 +279,14 @@ class Comparison:
         merged: dict[str, list[dict[str, float]]] = {}
         order = random.Random(self._options.seed)
         for repeat in range(self._options.repeats):
-            for workload in self._options.workloads:
+            for workload in self._options.small():
                 progress(f"repeat {repeat + 1} of {self._options.repeats}: {COMPARED[workload].title}")
                 order.shuffle(names)
                 for name in names:
                     if not measured_on(name, workload):
                         continue
                     counted = name == "timetier" and COMPARED[workload].kind in COUNTED
-                    found = self._slice(name, workload, counted=counted)
+                    found = self._slice(name, workload, repeat, counted=counted)
                     if found is not None and counted:
                         merged.setdefault(workload, []).append(found["merging"])
         self._report["merging"] = {
@@ -261,7 +294,7 @@ class Comparison:
             for workload, found in merged.items()
         }
 
-    def _slice(self, name: str, workload: str, *, counted: bool) -> dict[str, Any] | None:
+    def _slice(self, name: str, workload: str, repeat: int, *, counted: bool) -> dict[str, Any] | None:
         time.sleep(_PAUSE_S)
         seconds = self._options.seconds
         try:
@@ -271,15 +304,21 @@ class Comparison:
         except WorkerError as error:
             self._fail(error)
             return None
-        self._timings.setdefault(workload, {}).setdefault(name, []).append(Timing(**found["timing"]))
+        self._timings.setdefault(workload, {}).setdefault(name, {})[repeat] = Timing(**found["timing"])
         return found
 
-    def _figures(self) -> dict[str, dict[str, Any]]:
-        """Return the figures by workload and system."""
-        return {
-            workload: {name: figures(timings) for name, timings in by_system.items()}
+    def _figures(self) -> dict[str, Any]:
+        """Return `figures` and `ratios` by workload and system, and the `samples`."""
+        found = figures_of(self._timings)
+        found["ratios"] = {
+            workload: {
+                name: ratio
+                for name in by_system.keys() - {"timetier"}
+                if (ratio := within_rounds(found["samples"], (workload, "timetier"), (workload, name)))
+            }
             for workload, by_system in self._timings.items()
         }
+        return found
 
     # ------------------------------------------------------------ other measurements
 
@@ -312,13 +351,14 @@ class Comparison:
 
 
 QUICK = {"items": 10_000, "seconds": 0.1, "repeats": 1, "memory_items": 10_000, "cold_blocks": 4, "cold_rows": 512}
+QUICK |= {"owners": FEWEST_OWNERS, "mix_seconds": 0.25}
 
 
 @click.command(help=__doc__)
 @click.option("--quick", is_flag=True, help="A smoke test: little data, short slices; the figures mean nothing.")
 @click.option("--system", "systems", multiple=True, type=click.Choice(SYSTEMS), help="Only this one; repeatable.")
 @click.option(
-    "--workload", "workloads", multiple=True, type=click.Choice(list(COMPARED)), help="Only this one; repeatable."
+    "--workload", "workloads", multiple=True, type=click.Choice([*COMPARED, *LARGE]), help="Only this one; repeatable."
 )
 @click.option("--items", type=click.IntRange(PER_OWNER, 100_000_000), help="Items to read from.  [default: 200,000]")
 @click.option("--seconds", type=click.FloatRange(0.01, 3_600), help="Length of a slice.  [default: 1]")
@@ -328,6 +368,19 @@ QUICK = {"items": 10_000, "seconds": 0.1, "repeats": 1, "memory_items": 10_000, 
 )
 @click.option("--cold-blocks", type=click.IntRange(0, 1_024), help="Blocks that sink.  [default: 60; 0: none]")
 @click.option(
+    "--owners", type=click.IntRange(0, 99_999_999), help="Owners of the large data.  [default: 1,000,000; 0: none]"
+)
+@click.option(
+    "--mix-seconds",
+    type=click.FloatRange(0.01, 3_600),
+    help="Length of TimeTier's slices of the mixes on the large data, and of reads after a fault.  [default: 5]",
+)
+@click.option(
+    "--template",
+    type=click.Path(file_okay=False, resolve_path=True, path_type=Path),
+    help="Keep the large data in this folder, so that later runs need not write it.",
+)
+@click.option(
     "--keep-awake/--no-keep-awake", default=True, help="Keep cores from sleeping.  [default: keep them awake]"
 )
 @click.option("--redis-unix", is_flag=True, help="Connect to Redis by a Unix socket, not by loopback.")
@@ -336,11 +389,13 @@ QUICK = {"items": 10_000, "seconds": 0.1, "repeats": 1, "memory_items": 10_000, 
 )
 @click.option("--folder", type=click.Path(file_okay=False, path_type=Path), help="Folder for data during the run.")
 @output_options(plot=True)
-def main(output: Output, quick: bool, folder: Path | None, **given: Any) -> None:
+def main(output: Output, quick: bool, folder: Path | None, template: Path | None, **given: Any) -> None:
     options = Options(**chosen_options(QUICK if quick else {}, given))
+    if 0 < options.owners < FEWEST_OWNERS:
+        raise click.UsageError(f"--owners must be 0, or at least {FEWEST_OWNERS:,}")
 
     def measure() -> Report:
-        with temporary_folder("compare", folder) as home, Comparison(options, home) as comparison:
+        with temporary_folder("compare", folder) as home, Comparison(options, home.absolute(), template) as comparison:
             return comparison.run()
 
     report = output.run("compare", measure, text, draw)

@@ -7,6 +7,8 @@ starts on it finds the same state as after writing, marking and comparing everyt
 
 from __future__ import annotations
 
+import contextlib
+import os
 import shutil
 from collections.abc import Iterator
 from pathlib import Path
@@ -54,6 +56,23 @@ def fill(folder: Path, topology: Topology, config: Config, table: str, data: Dat
             shutil.copytree(first, other)
 
 
+def fill_engine(folder: Path, config: Config, table: str, data: Dataset) -> None:
+    """Create an engine that any replica of a cluster with one storage group can start on; see `link_engine`."""
+    keys = [timeline_key(table.encode(), name.encode(), config.buckets) for name in data.names]
+    _fill_engine(folder, config, data, sorted((key, number) for number, key in enumerate(keys)))
+
+
+def link_engine(engine: Path, target: Path) -> None:
+    """Copy a closed engine. Its sorted files never change, so they are hard links where the file system allows it."""
+    target.mkdir()
+    for path in engine.iterdir():
+        if path.suffix == ".sst":
+            with contextlib.suppress(OSError):
+                os.link(path, target / path.name)
+                continue
+        shutil.copy(path, target)
+
+
 def _fill_engine(folder: Path, config: Config, data: Dataset, own: list[tuple[bytes, int]]) -> None:
     folder.mkdir(parents=True)
     storage = config.storage
@@ -75,11 +94,11 @@ def _fill_engine(folder: Path, config: Config, data: Dataset, own: list[tuple[by
 
 
 def _rows_of(key: bytes, number: int, data: Dataset, log_keep: int) -> Iterator[tuple[bytes, bytes]]:
-    owner = data.names[number]
+    owner, items = data.names[number], data.items_of(number)
     life = (priority(key, 3)[0], 1, _BOOT)
     ballot = (0, life)
-    log_low = max(1, data.per_owner - log_keep + 1)
-    for entry in range(1, data.per_owner + 1):
+    log_low = max(1, items - log_keep + 1)
+    for entry in range(1, items + 1):
         timestamp = data.base + (entry - 1) * data.step
         content = data.value(owner, timestamp)
         item = item_key(timestamp)
@@ -89,6 +108,6 @@ def _rows_of(key: bytes, number: int, data: Dataset, log_keep: int) -> Iterator[
             request_id = number.to_bytes(8, "big") + entry.to_bytes(8, "big")
             value = Value(life, written, [request_id], bytes((PUT,)), [item], [content])
             yield log_key(key, entry), encode_record(record_of(ballot, value))
-    meta = TimelineMark(chosen=data.per_owner, floor=log_low - 1, log_low=log_low, log_mark=data.per_owner + 1)
+    meta = TimelineMark(chosen=items, floor=log_low - 1, log_low=log_low, log_mark=items + 1)
     meta.checked = meta.chosen
     yield mark_key(key), meta.encode()

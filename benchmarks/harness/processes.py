@@ -78,10 +78,10 @@ class ServerProcesses:
             if process.poll() is not None:
                 raise StartError(f"{name} ended with status {process.returncode}: {self._last_line(name)}")
 
-    def stop(self) -> None:
-        """Stop all of them."""
+    def stop(self, first: int = signal.SIGTERM) -> None:
+        """Stop all of them. `first`: the signal that they get before SIGKILL."""
         for process in self._running.values():
-            process.terminate()
+            process.send_signal(first)
         for process in self._running.values():
             try:
                 process.wait(_END_S)

@@ -64,6 +64,13 @@ class BlockingRedis(_RedisApi):
             pipeline.execute_command("WAIT", _REPLICAS_ACKNOWLEDGE, _WAIT_MS)
             _check_wait(pipeline.execute()[1])
 
+    def append(self, write: Write) -> None:
+        """Add an item to the sorted set of its owner."""
+        with self._redis.pipeline(transaction=False) as pipeline:
+            pipeline.zadd(write[0], {write[2]: write[1]})
+            pipeline.execute_command("WAIT", _REPLICAS_ACKNOWLEDGE, _WAIT_MS)
+            _check_wait(pipeline.execute()[1])
+
     def page(self, owner: str, limit: int) -> Any:
         return self._redis.zrange(owner, 0, limit - 1, desc=True)
 
@@ -90,6 +97,12 @@ class AsyncRedis(_RedisApi):
     async def put_many(self, writes: list[tuple[str, bytes]]) -> None:
         async with self._redis.pipeline(transaction=False) as pipeline:
             pipeline.mset(dict(writes))
+            pipeline.execute_command("WAIT", _REPLICAS_ACKNOWLEDGE, _WAIT_MS)
+            _check_wait((await pipeline.execute())[1])
+
+    async def append(self, write: Write) -> None:
+        async with self._redis.pipeline(transaction=False) as pipeline:
+            pipeline.zadd(write[0], {write[2]: write[1]})
             pipeline.execute_command("WAIT", _REPLICAS_ACKNOWLEDGE, _WAIT_MS)
             _check_wait((await pipeline.execute())[1])
 

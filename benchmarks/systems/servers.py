@@ -13,10 +13,13 @@ import json
 import os
 import pwd
 import shutil
+import signal
 import subprocess
 import sys
 from collections.abc import Mapping
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -34,6 +37,9 @@ LINES: dict[str, dict[str, Any]] = {  # in plots; they differ by more than colou
     "postgres": {"color": PURPLE, "linestyle": "-."},
 }
 REPLICAS = 3
+REDIS_DUMP = "dump.rdb"
+# Short sorted sets stay packed, which takes a fraction of the memory and of the time to load them.
+REDIS_FOR_DUMPS = ("--zset-max-listpack-value", "256")
 _PACKAGES = (
     *("timetier", "ray", "numpy", "rocksdict"),
     *("redis", "hiredis", "python3-etcd3", "grpcio", "protobuf", "asyncpg"),
@@ -78,8 +84,9 @@ class TimeTier:
 
     name, title = "timetier", "TimeTier"
 
-    def __init__(self) -> None:
-        self.client: dict[str, Any] = {}
+    def __init__(self, *, engine: Path | None = None, cache_mb: int = 0) -> None:
+        """Prepare it. `engine`: what its storage nodes start on; then `cache_mb` is the budget of its cache node."""
+        self.client: dict[str, Any] = {} if engine is None else {"engine": str(engine), "cache_mb": cache_mb}
         self._folder: Path | None = None
         self._ray: LocalRay | None = None
 
@@ -89,7 +96,7 @@ class TimeTier:
     def start(self, folder: Path) -> None:
         self._folder = folder
         self._ray = start_local_ray(folder, timeout_s=_START_S)
-        self.client = {"folder": str(folder)}
+        self.client["folder"] = str(folder)
 
     def parts(self, info: Mapping[str, Any]) -> dict[str, list[int]]:
         assert self._ray is not None, "it has been started"
@@ -132,10 +139,13 @@ class Redis(_OtherSystem):
 
     name, title = "redis", "Redis"
 
-    def __init__(self, *, unix: bool = False) -> None:
-        """Prepare it. `unix`: clients use a Unix socket, as TimeTier's do on the machine of a node."""
+    def __init__(self, *, unix: bool = False, dump: Path | None = None) -> None:
+        """Prepare it. `unix`: clients use a Unix socket, as TimeTier's do on the machine of a node.
+
+        `dump`: the data that all three servers begin with.
+        """
         super().__init__()
-        self._unix = unix
+        self._unix, self._dump = unix, dump
 
     def why_missing(self) -> str | None:
         return _why_missing("redis-server", "redis-server", {"redis": "redis", "hiredis": "hiredis"})
@@ -150,8 +160,11 @@ class Redis(_OtherSystem):
             home.mkdir()
             command = ["redis-server", "--port", str(port), "--bind", "127.0.0.1", "--dir", str(home), "--save", ""]
             command += ["--appendonly", "yes", "--appendfsync", "always", "--auto-aof-rewrite-percentage", "0"]
+            command += ["--repl-diskless-sync-delay", "0"]
+            if self._dump is not None:
+                command += ["--enable-debug-command", "local", *REDIS_FOR_DUMPS]
             if number:
-                command += ["--replicaof", "127.0.0.1", str(ports[0]), "--repl-diskless-sync-delay", "0"]
+                command += ["--replicaof", "127.0.0.1", str(ports[0])]
             elif self._unix:
                 command += ["--unixsocket", str(folder / "redis.sock")]
             self._processes.start(f"redis-{number}", command)
@@ -163,7 +176,31 @@ class Redis(_OtherSystem):
 
         wait_until(replicated, self._processes)
         primary.close()
+        if self._dump is not None:
+            homes = [folder / f"redis-{number}" for number in range(REPLICAS)]
+            with ThreadPoolExecutor(REPLICAS) as threads:
+                list(threads.map(partial(self._load, self._dump, self._processes), ports, homes))
         self.client = {"unix_socket_path": str(folder / "redis.sock")} if self._unix else {"port": ports[0]}
+
+    @staticmethod
+    def _load(dump: Path, processes: ServerProcesses, port: int, home: Path) -> None:
+        """Have a server read a dump, which is far quicker than to replicate and log the data. Raises StartError."""
+        import redis
+
+        with redis.Redis(port=port, socket_timeout=None) as server:
+
+            def is_idle() -> bool:
+                state = server.info()
+                busy = state["aof_rewrite_in_progress"] or state["aof_rewrite_scheduled"] or state["loading"]
+                return not busy and state.get("master_link_status", "up") == "up"
+
+            wait_until(is_idle, processes)  # a replica first writes what it got from the primary
+            (home / REDIS_DUMP).unlink(missing_ok=True)
+            (home / REDIS_DUMP).symlink_to(dump)
+            try:
+                server.execute_command("DEBUG", "RELOAD", "NOSAVE")
+            except redis.RedisError as error:
+                raise StartError(f"Redis can't load {dump}: {error}") from None
 
 
 class Etcd(_OtherSystem):
@@ -197,6 +234,10 @@ class Etcd(_OtherSystem):
 
         wait_until(has_leader, self._processes)
         self.client = {"port": found[0]}
+
+    def stop(self) -> None:
+        if self._processes is not None:
+            self._processes.stop(signal.SIGKILL)  # else the leader tries for seconds to hand over to a member that ends
 
 
 class Postgres(_OtherSystem):

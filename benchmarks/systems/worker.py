@@ -11,7 +11,7 @@ import contextlib
 import json
 import os
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import asdict
 from pathlib import Path
 from typing import Any, Protocol
@@ -31,6 +31,7 @@ from ..harness.retries import RetryingStore
 from .feeds import COMPARED, FEEDS, Authors, ComparedBench, FeedSubject, Row, check_feeds
 
 NAMESPACE = "timetier-compare"
+PREFILLED_NAMESPACE = "timetier-compare-large"
 TABLE = "bench"
 _TRIAL_S = 0.3
 _FEWER_CALLERS = 8
@@ -69,9 +70,9 @@ class TimeTierFeeds(TimeTierSubject):
 class TimeTierClient:
     """A client of a cluster in the Ray of a data folder."""
 
-    def __init__(self, store: ClusterStore, nodes: dict[str, int], cold: ColdReads) -> None:
+    def __init__(self, store: ClusterStore, namespace: str, nodes: dict[str, int], cold: ColdReads) -> None:
         """Wrap a connected store. `nodes`: pids by name."""
-        self._store = store
+        self._store, self._namespace = store, namespace
         self.table = store.table(TABLE)
         subject = TimeTierFeeds(self.table)
         self.apis: Mapping[str, Subject] = {"asyncio": subject}
@@ -80,23 +81,35 @@ class TimeTierClient:
         self.cold = cold
 
     @classmethod
-    async def open(cls, folder: Path, seed: int) -> TimeTierClient:
-        """Start the cluster with its data in `folder`, and connect to it."""
+    async def open(cls, folder: Path, seed: int, engine: str | None = None, cache_mb: int = 0) -> TimeTierClient:
+        """Start the cluster with its data in `folder`, and connect to it. `engine`, `cache_mb`: see `TimeTier`."""
         os.chdir(folder)  # Ray's workers look for modules in the folder of the program that starts them
         connect_ray(data_dir=folder)
         from timetier.actors.control.launch import start_cluster  # imports Ray, whose settings connect_ray has made
 
-        start_cluster(None, namespace=NAMESPACE, data_dir=folder, timeout_s=_START_S)
-        store = await connect_async(namespace=NAMESPACE)
+        from .prefilled import start_prefilled
+
+        namespace = NAMESPACE if engine is None else PREFILLED_NAMESPACE
+        if engine is None:
+            start_cluster(None, namespace=namespace, data_dir=folder, timeout_s=_START_S)
+        else:
+            start_prefilled(namespace, folder, Path(engine), cache_mb, _START_S)
+        store = await connect_async(namespace=namespace)
         nodes = (await store.status())["nodes"]
         cold = ColdReads(store, folder, _sink, seed)
-        return cls(store, {name: node["pid"] for name, node in nodes.items()}, cold)
+        return cls(store, namespace, {name: node["pid"] for name, node in nodes.items()}, cold)
 
     async def prepare_pages(self, items: Dataset | None) -> None:
         """Do nothing: pages consist of the same items."""
 
     async def counters(self) -> dict[str, dict[str, float]]:
         return storage_counters((await self._store.status())["nodes"])
+
+    async def statuses(self, names: Iterable[str]) -> dict[str, Any]:
+        """Return the status of some nodes by name, also of those that don't respond."""
+        from timetier.actors.control.status import actor_statuses
+
+        return await asyncio.to_thread(actor_statuses, self._namespace, names)
 
     async def close(self) -> None:
         await self._store.close()
@@ -241,7 +254,7 @@ class CompareWorker(Worker):
 async def _open(system: str, where: dict[str, Any], seed: int) -> Client:
     """Open the client of a system. Imported late, since the packages that other systems need may be missing."""
     if system == "timetier":
-        return await TimeTierClient.open(Path(where["folder"]), seed)
+        return await TimeTierClient.open(Path(where.pop("folder")), seed, **where)
     if system == "redis":
         from .redis_client import RedisClient
 

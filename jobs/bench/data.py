@@ -46,6 +46,10 @@ class Dataset:
         """Names of the owners, by number."""
         return [f"{self.prefix}{number:08d}" for number in range(self.owners)]
 
+    def items_of(self, number: int) -> int:
+        """Return how many items an owner has."""
+        return self.per_owner
+
     def key(self, item: int) -> Key:
         """Return the key of item number 0 .. len-1; items of one owner are consecutive, oldest first."""
         number, at = divmod(item, self.per_owner)

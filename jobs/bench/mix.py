@@ -45,7 +45,7 @@ class Mix:
                 unseen.append((place, owner, time))
                 made.append(MixStep(None, data.write(data.names[owner], time)))
             else:
-                made.append(MixStep((data.names[owner], self._time(newer.get(owner, []), age)), None))
+                made.append(MixStep((data.names[owner], self._time(owner, newer.get(owner, []), age)), None))
         return made
 
     def did(self, steps: list[MixStep]) -> None:
@@ -54,9 +54,9 @@ class Mix:
             if step.write is not None:
                 self._newer.setdefault(int(step.write[0][-8:]), []).append(step.write[1])
 
-    def _time(self, newer: list[int], age: int) -> int:
+    def _time(self, owner: int, newer: list[int], age: int) -> int:
         """Return the timestamp of the item with `age` newer ones in its timeline, or of the oldest item."""
         if age < len(newer):
             return newer[-1 - age]
-        at = max(0, self._data.per_owner - 1 - (age - len(newer)))
+        at = max(0, self._data.items_of(owner) - 1 - (age - len(newer)))
         return self._data.base + at * self._data.step

@@ -160,23 +160,13 @@ class Bench:
         if workload.kind == "mix":
             count = min(_MOST_STEPS, int(seconds * _MIXED_AHEAD_PER_S) + _FEWEST_STEPS)
             steps = self._mix.steps(count, self._times(count))
-        calls = _Counted(self._calls(workload, subject, seconds, steps))
+        calls = CountedCalls(self._calls(workload, subject, seconds, steps))
         warm = list(itertools.islice(calls, 2 + workload.callers))
         await _run(subject, iter(warm), workload.callers, 3600.0)
-        gc.collect()
-        gc.freeze()  # keeps the garbage collector from scanning the prepared calls during the slice
         try:
-            before = self._cpu()
-            began = time.perf_counter()
-            latencies = await _run(subject, calls, workload.callers, seconds)
-            took = time.perf_counter() - began
-            used = {part: after - before[part] for part, after in self._cpu().items()}
+            return await time_calls(subject, calls, workload, seconds, self._cpu)
         finally:
-            gc.unfreeze()
             self._mix.did(steps[: calls.taken])
-        found = np.percentile(np.array(latencies) * 1e6, _PERCENTILES)
-        quantiles = {f"p{at}": round(float(value), 1) for at, value in zip(_PERCENTILES, found, strict=True)}
-        return Timing(len(latencies), len(latencies) * workload.per_call, took, quantiles, used)
 
     def _times(self, count: int) -> int:
         """Reserve `count` unused timestamps, and return the first."""
@@ -186,7 +176,7 @@ class Bench:
     def _calls(self, workload: Workload, subject: Subject, seconds: float, steps: list[MixStep]) -> Iterator[Call]:
         """Prepare all calls of a slice."""
         if workload.kind == "mix":
-            return iter([_step_call(subject, step) for step in steps])
+            return iter([step_call(subject, step) for step in steps])
         if workload.kind == "put":
             return iter(self._write_calls(workload, subject, seconds))
         data, rng, per_call = self._reads, self._rng, workload.per_call
@@ -195,7 +185,7 @@ class Bench:
         if workload.kind == "page":
             drawn = rng.integers(data.owners, size=(min(count, _PAGES_AHEAD), per_call)).tolist()
             named = [[data.names[number] for number in numbers] for numbers in drawn]
-            return itertools.cycle([_page_call(subject, owners) for owners in named])
+            return itertools.cycle([page_call(subject, owners) for owners in named])
         batches = [[subject.key(*key) for key in batch] for batch in data.reads(rng, count, per_call)]
         return itertools.cycle([_get_call(subject, keys) for keys in batches])
 
@@ -216,18 +206,18 @@ def _get_call(subject: Subject, keys: list[Any]) -> Call:
     return (subject.get, (keys[0],)) if len(keys) == 1 else (subject.get_many, (keys,))
 
 
-def _page_call(subject: Subject, owners: list[str]) -> Call:
+def page_call(subject: Subject, owners: list[str]) -> Call:
     return (subject.page, (owners[0], PAGE)) if len(owners) == 1 else (subject.pages, (owners, PAGE))
 
 
-def _step_call(subject: Subject, step: MixStep) -> Call:
+def step_call(subject: Subject, step: MixStep) -> Call:
     if step.key is not None:
         return subject.get, (subject.key(*step.key),)
     assert step.write is not None, "a step reads or writes"
     return subject.put, (subject.write(*step.write),)
 
 
-class _Counted(Iterator[T]):
+class CountedCalls(Iterator[T]):
     """A thread-safe iterator that counts the elements taken: two threads can't run one generator at the same time."""
 
     def __init__(self, inner: Iterator[T]) -> None:
@@ -240,6 +230,25 @@ class _Counted(Iterator[T]):
             taken = next(self._inner)
             self.taken += 1
         return taken
+
+
+async def time_calls(
+    subject: Subject, calls: Iterator[Call], workload: Workload, seconds: float, cpu: CpuClock
+) -> Timing:
+    """Make prepared calls of a workload until the time or the calls run out. Raises the errors of the calls."""
+    gc.collect()
+    gc.freeze()  # keeps the garbage collector from scanning the prepared calls during the slice
+    try:
+        before = cpu()
+        began = time.perf_counter()
+        latencies = await _run(subject, calls, workload.callers, seconds)
+        took = time.perf_counter() - began
+        used = {part: after - before[part] for part, after in cpu().items()}
+    finally:
+        gc.unfreeze()
+    found = np.percentile(np.array(latencies) * 1e6, _PERCENTILES)
+    quantiles = {f"p{at}": round(float(value), 1) for at, value in zip(_PERCENTILES, found, strict=True)}
+    return Timing(len(latencies), len(latencies) * workload.per_call, took, quantiles, used)
 
 
 async def _run(subject: Subject, calls: Iterator[Call], callers: int, seconds: float) -> list[float]:
