@@ -13,6 +13,7 @@ from weakref import WeakKeyDictionary
 
 from ..support.counters import Counters
 from ..support.event_loop import QuickLoop
+from .compression import COMPRESSED, MIN_BYTES, Compressor, DecompressingParser
 from .framing import HEADER, FrameError, FrameParser
 from .handshake import ClientHandshake, ServerHandshake
 from .silence import SILENCE_S, SilenceMonitor
@@ -99,6 +100,7 @@ class FrameConnection(asyncio.Protocol):
         self.counters = counters
         self.closing = False  # no more reads or writes
         self.reading = True  # frames are taken as they arrive
+        self.rests = False  # it has compressed its share, and goes on in the next turn of the loop
         self.end_reason = ""  # reason, if this side ended it
         self.ended: asyncio.Future[None] = self.loop.create_future()
         self.parser = FrameParser(max_frame_bytes)
@@ -106,7 +108,11 @@ class FrameConnection(asyncio.Protocol):
         self.transport: asyncio.Transport
         self._log = log
         self._cork = Cork.of(self.loop)
-        self._corked: deque[bytes] = deque()  # parts of frames that were not yet given to the transport
+        self._max_frame_bytes = max_frame_bytes
+        self._compressor: Compressor | None = None  # if the handshake has agreed on it
+        self._at_once_bytes = _AT_ONCE_BYTES
+        # Parts of frames that were not yet given to the transport. Views are pieces that have yet to be compressed.
+        self._corked: deque[bytes | memoryview] = deque()
         self._corked_bytes = 0
         self._silence: SilenceMonitor | None = None  # for a TCP peer
         self._end_direct_reads: Callable[[], object] | None = None
@@ -123,6 +129,11 @@ class FrameConnection(asyncio.Protocol):
         """Process complete frames from the parser."""
         while (frame := self.parser.next()) is not None:
             self.take_frame(*frame)
+
+    def rested(self) -> None:
+        """Called in the turn after the connection began to rest."""
+        self.rests = False
+        self.flush()
 
     def lost(self, reason: str) -> None:
         """Called once, when the connection has ended."""
@@ -164,6 +175,9 @@ class FrameConnection(asyncio.Protocol):
     def _shake_hands(self, data: bytes) -> None:
         answer = self.handshake.receive(data)
         if self.handshake.done:
+            if self.handshake.compresses:
+                self.parser = DecompressingParser(self._max_frame_bytes)
+                self._compressor, self._at_once_bytes = Compressor(self.counters), MIN_BYTES
             self.opened()
         if answer and not self.closing:
             self.transport.write(answer)
@@ -185,20 +199,24 @@ class FrameConnection(asyncio.Protocol):
     # ------------------------------------------------------------ used by subclasses
 
     def queued_bytes(self) -> int:
-        """Return the number of bytes waiting to be sent."""
+        """Return the number of bytes waiting to be sent; most of them count as they are before compression."""
         return self._corked_bytes + self.transport.get_write_buffer_size()
 
     def write_frame(self, call_id: int, kind: int, payload: bytes) -> None:
         """Send a frame, together with all others that are written meanwhile, see `Cork`."""
         if not self._corked:
             self._cork.add(self)
-        self._corked.append(HEADER.pack(len(payload), call_id, kind))
-        self._corked.append(payload)
+        if self._compressor is not None and len(payload) >= MIN_BYTES and (pieces := self._compressor.split(payload)):
+            self._corked.append(HEADER.pack(len(payload), call_id, kind | COMPRESSED))
+            self._corked += pieces
+        else:
+            self._corked.append(HEADER.pack(len(payload), call_id, kind))
+            self._corked.append(payload)
         self._corked_bytes += HEADER.size + len(payload)
 
     def send_frame(self, call_id: int, kind: int, payload: bytes) -> None:
         """Send a frame at once, behind those that wait: that saves a turn of the loop."""
-        if self._corked or len(payload) >= _AT_ONCE_BYTES or self.transport.get_write_buffer_size():
+        if self._corked or len(payload) >= self._at_once_bytes or self.transport.get_write_buffer_size():
             self.write_frame(call_id, kind, payload)
             self.flush()
             return
@@ -213,7 +231,12 @@ class FrameConnection(asyncio.Protocol):
         while self._corked and not self.closing:
             if not everything and self.transport.get_write_buffer_size() > WRITE_BYTES:
                 return
-            parts: list[bytes] = []
+            if self._compressor is not None:
+                if self.rests and not everything:
+                    return
+                if self._write_compressed(self._compressor, as_it_is=everything):
+                    continue
+            parts: list[bytes | memoryview] = []
             size = 0
             while self._corked and size < WRITE_BYTES and len(self._corked[0]) < _ALONE_BYTES:
                 parts.append(self._corked.popleft())
@@ -228,6 +251,28 @@ class FrameConnection(asyncio.Protocol):
         if self.closing:
             self._corked.clear()
             self._corked_bytes = 0
+
+    def _write_compressed(self, compressor: Compressor, *, as_it_is: bool) -> bool:
+        """Give the transport the next parts, with pieces compressed. Return False if a large plain payload is next."""
+        parts: list[bytes] = []
+        size = 0
+        while self._corked and size < WRITE_BYTES:
+            part = self._corked[0]
+            if isinstance(part, memoryview):
+                parts.append(compressor.encode(part, as_it_is=as_it_is))
+            elif len(part) < _ALONE_BYTES:
+                parts.append(part)
+            else:
+                break
+            size += len(self._corked.popleft())
+        if not parts:
+            return False
+        self._corked_bytes -= size
+        if size >= WRITE_BYTES and self._corked and not self.rests:
+            self.rests = True  # a fast network takes all that it gets, and other work would wait for the whole queue
+            self.loop.call_soon(self.rested)
+        self.transport.write(b"".join(parts))
+        return True
 
     def drop(self, counter: str, reason: str) -> None:
         """End the connection at once, count it and log the reason."""

@@ -1,7 +1,8 @@
 """The direct carrier: frames over Unix sockets and TCP between nodes.
 
-`framing` splits streams into frames and `handshake` implements the challenge; neither does I/O. `connection` has the
-common parts of both ends, `silence` detects machines that are down. This module has the public names.
+`framing` splits streams into frames, `compression` shrinks large ones, and `handshake` implements the challenge; none
+does I/O. `connection` has the common parts of both ends, `silence` detects machines that are down. This module has the
+public names.
 """
 
 from __future__ import annotations

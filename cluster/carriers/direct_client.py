@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-import os
 import random
 import socket
 import ssl
@@ -25,7 +24,7 @@ from ..support.formatting import seconds
 from .base import Address, CallError, Then, begin_task, decode_answer, resolve
 from .connection import BoundedLog, FrameConnection
 from .framing import HEADER, ONE_WAY, REPLY, REQUEST, FrameError
-from .handshake import NONCE_BYTES, ClientHandshake, check_secret
+from .handshake import ClientHandshake, check_secret, new_nonce
 
 CONNECT_TIMEOUT_S = 2.0
 MAX_QUEUE_BYTES = 64 << 20
@@ -57,10 +56,11 @@ class DirectCarrier:
 
     `secret`: the cluster's. `host_id`: identity of this machine (see `host_id()`); a node's Unix socket is tried if
     its address has the same one, then TCP. `max_queue_bytes`: limit of the send queue for one node, plus one frame.
-    `tls`: for TCP, which is not encrypted without it.
+    `tls`: for TCP, which is not encrypted without it. `compress`: offer nodes on other machines to compress large
+    frames.
 
     Counters: connections, failed_connections, silent_peers, malformed_frames, oversized_frames, dropped_frames, calls,
-    timeouts, late_replies.
+    timeouts, late_replies, uncompressed_bytes, compressed_bytes.
     """
 
     def __init__(
@@ -72,6 +72,7 @@ class DirectCarrier:
         max_queue_bytes: int = MAX_QUEUE_BYTES,
         max_frame_bytes: int = MAX_FRAME_BYTES,
         tls: NodeTls | None = None,
+        compress: bool = False,
     ) -> None:
         self.secret = check_secret(secret)
         self.host_id = host_id
@@ -79,6 +80,7 @@ class DirectCarrier:
         self.max_queue_bytes = max_queue_bytes
         self.max_frame_bytes = max_frame_bytes
         self.tls = tls
+        self.compress = compress
         self.counters = Counters()
         self.log = BoundedLog(logger)
         self._peers: dict[str, Peer] = {}
@@ -322,7 +324,8 @@ class ClientConnection(FrameConnection):
     """An open connection to one node, with the calls in flight on it."""
 
     def __init__(self, peer: Peer, name: str, carrier: DirectCarrier) -> None:
-        handshake = ClientHandshake(carrier.secret, name, os.urandom(NONCE_BYTES))
+        nonce = new_nonce(offers_compression=carrier.compress and peer.address.host != carrier.host_id)
+        handshake = ClientHandshake(carrier.secret, name, nonce)
         super().__init__(handshake, carrier.counters, carrier.log, carrier.max_frame_bytes)
         self.ready: asyncio.Future[None] = self.loop.create_future()
         self._peer = peer

@@ -22,7 +22,7 @@ from ..support.latencies import Latencies
 from .base import Address, Begin, Handler, encode_reply, no_fast_path
 from .connection import WRITE_BYTES, BoundedLog, FrameConnection, host_id
 from .framing import ONE_WAY, REPLY, REQUEST, FrameError
-from .handshake import NONCE_BYTES, ServerHandshake, check_secret
+from .handshake import ServerHandshake, check_secret, new_nonce
 
 HANDSHAKE_TIMEOUT_S = 5.0
 MAX_STRANGERS = 128  # connections before the end of the handshake; the oldest is dropped for a new one
@@ -54,9 +54,10 @@ class DirectServer:
     rejected with `Unavailable`. `max_reply_bytes`: total size of unread replies; above it a peer with more than
     1 MiB of them gets an error instead of a large reply, and is disconnected after 10 s. `tls`: for TCP only.
     `latencies`: gets the durations of calls, from the arrival of the request to its response.
+    `compress`: agree to compress large frames, which only peers on other machines offer.
 
     Counters: connections, refused_handshakes, silent_peers, malformed_frames, oversized_frames, dropped_frames, calls,
-    one_way_frames, overload_refusals; gauge open_connections.
+    one_way_frames, overload_refusals, uncompressed_bytes, compressed_bytes; gauge open_connections.
     """
 
     def __init__(
@@ -77,6 +78,7 @@ class DirectServer:
         handshake_timeout_s: float = HANDSHAKE_TIMEOUT_S,
         tls: ssl.SSLContext | None = None,
         latencies: Latencies | None = None,
+        compress: bool = False,
     ) -> None:
         if unix_path is None and tcp_host is None:
             raise InvalidRequest("unix_path, tcp_host: pass at least one of them")
@@ -94,6 +96,7 @@ class DirectServer:
         self.max_reply_bytes = max_reply_bytes
         self.max_handlers = max_handlers
         self.handshake_timeout_s = handshake_timeout_s
+        self.compress = compress
         self.counters = Counters()
         self.latencies = latencies or Latencies({})
         self.log = BoundedLog(logger)
@@ -231,7 +234,8 @@ class ServerConnection(FrameConnection):
     """One peer of a `DirectServer`."""
 
     def __init__(self, server: DirectServer) -> None:
-        self._challenge = ServerHandshake(server.secret, server.name, os.urandom(NONCE_BYTES), server.other_secrets)
+        nonce = new_nonce(offers_compression=server.compress)
+        self._challenge = ServerHandshake(server.secret, server.name, nonce, server.other_secrets)
         super().__init__(self._challenge, server.counters, server.log, server.max_frame_bytes)
         self._server = server
         self._in_flight = 0
@@ -298,7 +302,7 @@ class ServerConnection(FrameConnection):
         """Process complete frames. Return False if some are left, since the peer has too many requests or replies."""
         server = self._server
         while not self.closing:
-            if self._in_flight >= server.max_in_flight or not self._peer_reads:
+            if self._in_flight >= server.max_in_flight or not self._peer_reads or self.rests:
                 return False
             frame = self.parser.next()
             if frame is None:
@@ -351,6 +355,10 @@ class ServerConnection(FrameConnection):
         super().resume_writing()  # which may fill the transport again
         if self._peer_reads:
             self._resume()
+
+    def rested(self) -> None:
+        super().rested()
+        self._resume()
 
     async def _answer(self, message: Message, reply: _ServerReply) -> None:
         answer: Message | Exception | None

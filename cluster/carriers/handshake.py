@@ -8,6 +8,9 @@
 another node. A proof is HMAC-SHA256(secret, role | version | target | server nonce | client nonce). It includes the
 role, so a reflected proof is invalid; the server sends its proof only to a client that has sent a valid one. The
 handshake authenticates peers; protection against an attacker who modifies traffic requires TLS.
+
+A side offers compression by ending its nonce with `COMPRESSION_OFFER`, and it is used if both do. So the proofs cover
+the offers, and a peer that knows no compression sees nothing new.
 """
 
 from __future__ import annotations
@@ -25,6 +28,7 @@ MAGIC = b"TTdc"
 VERSION = 1
 NONCE_BYTES = 32
 MIN_SECRET_BYTES = 16
+COMPRESSION_OFFER = b"TT/lz4/1"
 
 _PREFIX = MAGIC + bytes([VERSION])
 _PROOF_BYTES = 32
@@ -39,15 +43,22 @@ def check_secret(secret: bytes) -> bytes:
     return secret
 
 
+def new_nonce(*, offers_compression: bool) -> bytes:
+    """Return a nonce for one connection."""
+    offer = COMPRESSION_OFFER if offers_compression else b""
+    return os.urandom(NONCE_BYTES - len(offer)) + offer
+
+
 class ServerHandshake:
     """The server's side, which sends `greeting` first. `name`: its node name, "" accepts any target.
 
-    `nonce`: 32 random bytes, used for this connection only. `others`: secrets that are accepted too. `secret`: once
-    `done`, the one that the client has proven.
+    `nonce`: see `new_nonce`. `others`: secrets that are accepted too. Once `done`, `secret` is the one that the client
+    has proven, and `compresses` whether both sides have offered compression.
     """
 
     def __init__(self, secret: bytes, name: str, nonce: bytes, others: Sequence[bytes] = ()) -> None:
         self.done = False
+        self.compresses = False
         self.greeting = _PREFIX + nonce
         self.secret = secret
         self._accepted = (secret, *others)
@@ -73,14 +84,16 @@ class ServerHandshake:
         if self._target and target != self._target:
             raise _refusal("the peer expects another node, its address list is stale")
         self.done = True
+        self.compresses = _both_offer(self._nonce, client_nonce)
         return _proof(self.secret, b"server", target, self._nonce, client_nonce)
 
 
 class ClientHandshake:
-    """The client's side, for a connection to the node `name`. `nonce`: 32 random bytes, for this connection only."""
+    """The client's side, for a connection to the node `name`. `nonce`, `compresses`: as for the server."""
 
     def __init__(self, secret: bytes, name: str, nonce: bytes) -> None:
         self.done = False
+        self.compresses = False
         self._secret = secret
         self._nonce = nonce
         self._target = _digest(name)
@@ -102,6 +115,7 @@ class ClientHandshake:
         if len(self._received) < _GREETING_BYTES:
             return b""
         server_nonce, self._received = self._received[len(_PREFIX) :], b""
+        self.compresses = _both_offer(server_nonce, self._nonce)
         self._expected_proof = _proof(self._secret, b"server", self._target, server_nonce, self._nonce)
         proof = _proof(self._secret, b"client", self._target, server_nonce, self._nonce)
         return _PREFIX + self._nonce + self._target + proof
@@ -115,6 +129,10 @@ os.register_at_fork(before=_proving.acquire, after_in_parent=_proving.release, a
 def _proof(secret: bytes, role: bytes, target: bytes, server_nonce: bytes, client_nonce: bytes) -> bytes:
     with _proving:
         return hmac.digest(secret, b"".join((role, bytes([VERSION]), target, server_nonce, client_nonce)), "sha256")
+
+
+def _both_offer(server_nonce: bytes, client_nonce: bytes) -> bool:
+    return server_nonce.endswith(COMPRESSION_OFFER) and client_nonce.endswith(COMPRESSION_OFFER)
 
 
 def _collect(received: bytes, data: bytes, expected_bytes: int) -> bytes:
