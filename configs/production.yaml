@@ -44,6 +44,7 @@ network:
   tls_key: null
   tls_ca: null
   tls_name: null              # DNS name in all certificates; null = each contains its node's address
+  compress: null              # compress large messages between machines; null = only without TLS
 
 dashboard:
   host: 127.0.0.1             # <- 0.0.0.0 = also from other machines; `timetier dashboard` prints its token

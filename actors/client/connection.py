@@ -318,8 +318,8 @@ async def _open_held(place: RayLocation | None, namespace: str, carrier: str, ho
     if carrier == "ray" or (carrier == "auto" and ray.address.startswith("ray://")):
         chosen = RayCarrier(namespace)
     else:
-        secret = bytes.fromhex(topology.secret)
-        chosen = DirectCarrier(secret, host_id=host_id(), tls=client_tls(config.network))
+        secret, network = bytes.fromhex(topology.secret), config.network
+        chosen = DirectCarrier(secret, host_id=host_id(), tls=client_tls(network), compress=network.compresses)
     return ClusterStore(chosen, topology, stub, config, ray, hold)
 
 

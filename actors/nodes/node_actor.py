@@ -261,6 +261,7 @@ class NodeActor:
             host_id=host_id(),
             max_queue_bytes=sends_mb(self.tier, self.config) << 20,
             tls=self._certificates.client,
+            compress=self.config.network.compresses,
         )
         self.carrier.update(self.topology.addresses)
         await self._listen(self._certificates)
@@ -363,6 +364,7 @@ class NodeActor:
                 max_reply_bytes=queued_mb(self.tier, self.config) << 20,
                 tls=certificates.server,
                 latencies=self._latencies,
+                compress=self.config.network.compresses,
             )
             server.accept(*_secrets_of(self.topology))
             try:

@@ -71,7 +71,8 @@ class StorageAccess:
         topology, config = self._state.topology(), self._state.config
         now = asyncio.get_running_loop().time
         view = View(topology, now=now, random=Random(), settings=settings_of(config.client), wall_s=time.time)
-        carrier = DirectCarrier(bytes.fromhex(topology.secret), host_id=host_id(), tls=client_tls(config.network))
+        secret, network = bytes.fromhex(topology.secret), config.network
+        carrier = DirectCarrier(secret, host_id=host_id(), tls=client_tls(network), compress=network.compresses)
         carrier.update(topology.addresses)
         async with contextlib.AsyncExitStack() as stack:
             stack.push_async_callback(carrier.close)

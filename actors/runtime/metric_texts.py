@@ -47,6 +47,8 @@ _CONNECTIONS = {
     "dropped_frames": "messages dropped because a connection ended or its queue was full",
     "one_way_frames": "messages that need no response",
     "timeouts": "requests without a response in time",
+    "uncompressed_bytes": "bytes of large messages to other machines, before compression",
+    "compressed_bytes": "bytes of large messages to other machines, after compression",
     "late_replies": "responses that came after the time-out",
     "failed_calls": "requests that failed",
 }

@@ -76,7 +76,7 @@ class ClientConfig(Section):
 
 
 class NetworkConfig(Section):
-    """Addresses and certificates of the nodes."""
+    """Addresses and certificates of the nodes, and compression between them."""
 
     tcp_host: str = Field(
         default="127.0.0.1",
@@ -96,6 +96,16 @@ class NetworkConfig(Section):
         max_length=253,
         description="DNS name in the certificates of all nodes; null = each certificate contains its node's address",
     )
+    compress: StrictBool | None = Field(
+        default=None,
+        description="true = large messages between machines are compressed; null = only without TLS, since the length "
+        "of a compressed message tells something about its contents",
+    )
+
+    @property
+    def compresses(self) -> bool:
+        """Whether large messages between machines are compressed."""
+        return self.tls_cert is None if self.compress is None else self.compress
 
     @model_validator(mode="after")
     def _tls_whole(self) -> NetworkConfig:
