@@ -139,7 +139,8 @@ async def serve(server: DirectServer, service: Any, carrier: DirectCarrier) -> N
     await carrier.close()
 
 
-def _make_service(name: str, folder: Path, config: Config, topology: Topology, carrier: DirectCarrier) -> Any:
+def make_service(name: str, folder: Path, config: Config, topology: Topology, carrier: DirectCarrier) -> Any:
+    """Return the service of a node, not yet started."""
     tier, group, number = name.split("-")
     if tier == "cache":
         return CacheService(
@@ -201,7 +202,7 @@ async def _serve(name: str, folder: Path, config: Config) -> None:
     secret = bytes.fromhex(SECRET)
     carrier = DirectCarrier(secret, host_id=host_id(), max_queue_bytes=sends_mb(tier, config) << 20)
     carrier.update(topology.addresses)
-    service = _make_service(name, folder, config, topology, carrier)
+    service = make_service(name, folder, config, topology, carrier)
 
     async def handle(message: Message) -> Message | None:
         if not isinstance(message, StatusRequest):
