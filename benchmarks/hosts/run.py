@@ -209,7 +209,8 @@ def measure(plan: Plan) -> Report:
             "machine": describe_machine(folder),
             "round_trip_ms": hosts.round_trip_ms(),
         }
-        figures, cpu_s = {}, 0.0
+        figures: Report = {}
+        cpu_s = 0.0
         rows = _rows(plan.items)
         for data in plan.values:
             progress(f"{data} values")

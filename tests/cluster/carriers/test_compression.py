@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 import tracemalloc
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -41,6 +42,11 @@ def text(size: int) -> bytes:
     return (_WORDS * (size // len(_WORDS) + 1))[:size]
 
 
+def any_data(rng: random.Random, size: int) -> bytes:
+    kinds: list[Callable[[int], bytes]] = [text, bytes, rng.randbytes]
+    return rng.choice(kinds)(size)
+
+
 def encoded(compressor: Compressor, call_id: int, payload: bytes) -> bytes:
     if pieces := compressor.split(payload):
         return HEADER.pack(len(payload), call_id, REPLY | COMPRESSED) + b"".join(map(compressor.encode, pieces))
@@ -59,7 +65,7 @@ def elsewhere(server: DirectServer) -> Address:
 def test_plain_and_compressed_frames_come_out_of_any_parts_of_the_stream(seed: int) -> None:
     rng = random.Random(seed)
     sizes = [0, 1, 1_024, 5_000, 65_536, PIECE_BYTES - 1, PIECE_BYTES, PIECE_BYTES + 1, 600_000]
-    payloads = [rng.choice([text, bytes, rng.randbytes])(rng.choice(sizes)) for _ in range(20)]
+    payloads = [any_data(rng, rng.choice(sizes)) for _ in range(20)]
     payloads.append(text(PIECE_BYTES) + rng.randbytes(PIECE_BYTES) + bytes(2_000))
     compressor, parser = Compressor(Counters()), DecompressingParser(MAX_FRAME_BYTES)
     stream = b"".join(encoded(compressor, number, payload) for number, payload in enumerate(payloads, 1))
@@ -237,7 +243,7 @@ def test_frames_of_all_kinds_arrive_whole_and_in_order(tmp_path: Path, tls: bool
     file.write_text(TLS_PEM)
     network = NetworkConfig(tls_cert=file, tls_key=file, tls_ca=file) if tls else NetworkConfig()
     sizes = [10, 2_000, 100_000, 2_500_000]
-    values = [rng.choice([text, bytes, rng.randbytes])(rng.choice(sizes)) for _ in range(40)]
+    values = [any_data(rng, rng.choice(sizes)) for _ in range(40)]
     names = [f"{number} " * rng.choice([1, 1_000, 500_000]) for number in range(len(values))]
 
     async def body() -> None:
