@@ -9,6 +9,8 @@ Ray has two time limits without a setting, which a slow machine exceeds:
   processes that it has started are running; the caller sets the time-out.
 * The raylet aborts if its dashboard agent has not reported its port within 15 s, although
   `--dashboard-agent-listen-port` says so: `ray start` does not pass that on. Here it does.
+
+With `--bare` a head has only what actors and jobs need: no server for `ray://`, no autoscaler, no forwarding of logs.
 """
 
 from __future__ import annotations
@@ -27,6 +29,9 @@ from .runtime.proxies import proxy_exceptions
 _PAUSE_S = 0.5
 _AGENT = "--dashboard_agent_command="
 _LISTEN_PORT = "--dashboard_agent_listen_port="
+_BARE = ("--no-monitor", "--include-log-monitor=false")
+# Ray's command line goes on without these commands if it can't import them. With pandas they are most of its imports.
+_OTHER_COMMANDS = ("ray.serve.scripts", "ray.util.state.state_cli", "ray.dashboard.modules.job.cli")
 
 
 def with_retries(function: Callable[..., Any], must_give_up: Callable[[], bool]) -> Callable[..., Any]:
@@ -64,10 +69,17 @@ def without_reports(command: list[str]) -> list[str]:
 
 def main() -> None:
     """Run Ray's own command line."""
-    from ray._private import services
+    if sys.argv[1:2] == ["start"]:
+        modules: dict[str, Any] = sys.modules
+        modules.update(dict.fromkeys(_OTHER_COMMANDS))
+    from ray._private import node, services
     from ray._private.accelerators import tpu
     from ray.scripts import scripts
 
+    if "--bare" in sys.argv:
+        sys.argv = [*(part for part in sys.argv if part != "--bare"), *_BARE]
+        head: Any = node.Node
+        head.start_ray_client_server = lambda self: None  # no option turns it off
     internals: Any = services
     given = [part.partition("=")[2] for part in sys.argv if part.startswith("--node-ip-address=")]
     os.environ.update(proxy_exceptions(os.environ, internals.get_node_ip_address(), *given))

@@ -8,7 +8,7 @@ import shutil
 import signal
 import tempfile
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -46,11 +46,14 @@ def running_cluster(
     timeout_s: float = 600.0,
     progress: Progress | None = None,
     starting_ray: contextlib.AbstractContextManager[object] | None = None,
+    is_bare: bool = False,
+    meanwhile: Callable[[], None] = lambda: None,
 ) -> Iterator[Path]:
     """Like `temporary_cluster`, but with more options, and yield the data folder instead of a store.
 
     `data_dir`: is kept; None for a temporary folder. Either replaces that of `config`. `progress`: see `start_cluster`.
-    For a new Ray only: `num_cpus`, see `start_local_ray`; `starting_ray`, a context that is entered while it starts.
+    For a new Ray only: `num_cpus`, `is_bare`, `meanwhile`, see `start_local_ray`; `starting_ray`, a context that is
+    entered while it starts.
     """
     folder = Path(tempfile.mkdtemp(prefix="timetier-")) if data_dir is None else data_dir.absolute()
     home = Path.cwd()
@@ -59,7 +62,8 @@ def running_cluster(
     try:
         if owns_ray:
             with starting_ray or contextlib.nullcontext():
-                start_local_ray(folder, num_cpus=num_cpus, timeout_s=timeout_s)
+                whole = _signals_deferred()(meanwhile)  # an interrupted import may raise any error, or none
+                start_local_ray(folder, num_cpus=num_cpus, timeout_s=timeout_s, is_bare=is_bare, meanwhile=whole)
             os.chdir(folder)  # Ray's workers look for modules in the folder of the program that starts them
             _connect(folder, undo)
         from .control.launch import start_cluster, stop_cluster  # imports Ray, whose settings are applied by now
@@ -100,12 +104,12 @@ def _stop_ray(folder: Path) -> None:
         import ray
 
         ray.shutdown()
-    stop_local_ray(folder)
+    stop_local_ray(folder, kill=True)  # the nodes have stopped, and the files of Ray itself are removed anyway
 
 
 @contextlib.contextmanager
 def _signals_deferred() -> Iterator[None]:
-    """Handle SIGINT and SIGTERM only after the block, so that a second Ctrl-C does not leave Ray running."""
+    """Handle SIGINT and SIGTERM only after the block: a second Ctrl-C must not leave Ray running, for example."""
     received: list[int] = []
     try:
         with contextlib.ExitStack() as undo:

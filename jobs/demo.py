@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import functools
 import itertools
 import os
 import random
@@ -54,7 +55,7 @@ NEWEST_PAGES = 1_000  # timelines whose newest items are read
 NEWEST = 20
 YEAR_US = 365 * 86_400_000_000
 RECOVERY_S = 600.0  # some seconds, but minutes on a busy machine
-FREEING_PAUSES_S = (0.0, 5.0, 10.0, 15.0)  # storage nodes give space back some seconds after their last deletion
+FREEING_S = 40.0  # storage nodes give space back some seconds after their last deletion
 MICROSECONDS = 1e6
 
 Progress = Callable[[int, int | None], None]
@@ -88,8 +89,8 @@ def demo(data_dir: Path | None, seed: int, cold_url: str, cold_endpoint: str, co
     """See the store at work, in a temporary cluster.
 
     Loads a quarter of a million real events, reads them, moves the old ones to the cold tier, kills two nodes, and
-    compares every item with the file. It stops its cluster at the end. The exit status is 1 if any item is lost or
-    different.
+    compares every item with the file. It stops its cluster at the end, and says how long each step took. The exit
+    status is 1 if any item is lost or different.
     """
     if (cold_endpoint or cold_region) and not cold_url:
         raise click.UsageError("--cold-endpoint and --cold-region go with --cold-url")
@@ -111,7 +112,7 @@ class DemoReport:
     all storage nodes; `cold_bytes`: one copy of the blocks. `data_up_to_age`, `reads_up_to_age`: for each of `ages`,
     the share of all items, and of the items in the newest pages of active timelines. `disks`, `costs`: at the end, as
     in the JSON of `timetier tiers`; `costs_text`: both in words. `cold_url`: the run's prefix in an object store, ""
-    for disks.
+    for disks. `step_seconds`: how long each step took, in their order.
     """
 
     events: int = 0
@@ -143,6 +144,7 @@ class DemoReport:
     costs_text: str = ""
     cold_url: str = ""
     seconds: float = 0.0
+    step_seconds: dict[str, float] = dataclasses.field(default_factory=dict)
     seed: int = 0
 
     @property
@@ -163,11 +165,28 @@ def run_demo(data_dir: Path | None, step: Step, *, seed: int = 0, cold: ObjectPr
         raise InvalidRequest(f"{data_dir} is not empty: pass a new or empty folder, or none for a temporary one")
     report = DemoReport(seed=seed)
     place = contextlib.nullcontext() if cold is None else own_prefix(cold, keep=data_dir is not None)
-    with place as prefix, _own_cluster(data_dir, prefix, step) as store:
+    step = timed(step, report.step_seconds)
+    expected_items: Expected = {}
+    with place as prefix, _own_cluster(data_dir, prefix, step, lambda: _read_file(expected_items, report)) as store:
         report.cold_url = "" if prefix is None else prefix.url
-        _demonstrate(store, step, report, random.Random(seed))
+        _demonstrate(store, step, expected_items, report, random.Random(seed))
     report.seconds = round(time.perf_counter() - began, 1)
     return report
+
+
+def timed(step: Step, seconds: dict[str, float], clock: Callable[[], float] = time.perf_counter) -> Step:
+    """Return steps that record in `seconds` the time since the step before them ended, so that no time is left out."""
+    ended_at = clock()
+
+    @contextlib.contextmanager
+    def timed_step(name: str) -> Iterator[Progress]:
+        nonlocal ended_at
+        with step(name) as advance:
+            yield advance
+        began, ended_at = ended_at, clock()
+        seconds[name] = round(ended_at - began, 1)
+
+    return timed_step
 
 
 @contextlib.contextmanager
@@ -201,8 +220,13 @@ def own_prefix(below: ObjectPrefix, *, keep: bool) -> Iterator[ObjectPrefix]:
 
 
 @contextlib.contextmanager
-def _own_cluster(data_dir: Path | None, prefix: ObjectPrefix | None, step: Step) -> Iterator[Store]:
-    """Run a local Ray and a cluster in it; stop both at the end, even after an error."""
+def _own_cluster(
+    data_dir: Path | None, prefix: ObjectPrefix | None, step: Step, meanwhile: Callable[[], None]
+) -> Iterator[Store]:
+    """Run a local Ray and a cluster in it; stop both at the end, even after an error.
+
+    `meanwhile`: is called once before the store is yielded, while Ray starts if it has to.
+    """
     from .. import connect
     from ..actors.temporary import running_cluster
     from ..cluster.config.model import load_config
@@ -212,36 +236,52 @@ def _own_cluster(data_dir: Path | None, prefix: ObjectPrefix | None, step: Step)
     if data_dir is not None:
         make_folder_durably(data_dir)
     keep_stdout_clean()
-    with contextlib.ExitStack() as nodes_step:  # opened once Ray has started, closed once the nodes have
+
+    @functools.cache
+    def prepare() -> None:
+        from ..actors.control import launch  # noqa: F401  (with Ray itself, these imports take seconds)
+        from ..actors.nodes import cache, cold, storage  # noqa: F401
+
+        meanwhile()
+
+    with contextlib.ExitStack() as own_step:  # for steps that begin or end inside of `running_cluster`
         advance: list[Progress] = []
 
         @contextlib.contextmanager
         def starting_ray() -> Iterator[None]:
-            with step("starting Ray") as finish:
+            with step("starting Ray, reading the file") as finish:
                 yield
                 finish(1, 1)
 
         def starting_nodes(done: int, total: int, _: str) -> None:
             if not advance:
-                advance.append(nodes_step.enter_context(step("starting nodes")))
+                advance.append(own_step.enter_context(step("starting nodes")))
             advance[0](done, total)
 
         with running_cluster(
-            config, namespace=NAMESPACE, data_dir=data_dir, progress=starting_nodes, starting_ray=starting_ray()
+            config,
+            namespace=NAMESPACE,
+            data_dir=data_dir,
+            progress=starting_nodes,
+            starting_ray=starting_ray(),
+            is_bare=True,
+            meanwhile=prepare,
         ):
-            nodes_step.close()
+            own_step.close()
+            prepare()
             with connect(namespace=NAMESPACE) as store:
                 yield store
+            stopped = own_step.enter_context(step("stopping"))
+        stopped(1, 1)
 
 
-def _demonstrate(store: Store, step: Step, report: DemoReport, rng: random.Random) -> None:
+def _demonstrate(store: Store, step: Step, expected_items: Expected, report: DemoReport, rng: random.Random) -> None:
     from .loading.load import load_file
     from .sample import SAMPLE, SAMPLE_COLUMNS, SAMPLE_TABLE
 
     table = store.table(SAMPLE_TABLE)
-    expected_items = _read_file(step, report)
     with step("loading") as advance:
-        loaded = load_file(table, SAMPLE, SAMPLE_COLUMNS, progress=advance)
+        loaded = load_file(table, SAMPLE, SAMPLE_COLUMNS, progress=advance, is_empty=True)
     _record_load(report, loaded)
     with step("reading through the memory tier") as advance:
         report.reads_per_s = _compare_all(table, expected_items, report, advance)
@@ -251,7 +291,9 @@ def _demonstrate(store: Store, step: Step, report: DemoReport, rng: random.Rando
         _sink(cut_off, report, advance)
     with step("reading across the tiers") as advance:
         report.tiered_reads_per_s = _compare_all(table, expected_items, report, advance)
-    _measure_reads(table, expected_items, cut_off, report, rng)
+    with step("reading single items") as advance:
+        _measure_reads(table, expected_items, cut_off, report, rng)
+        advance(1, 1)
     with step("reading and writing with actors killed") as advance:
         _kill_and_continue(table, expected_items, report, rng, advance)
     with step("reading the newest items") as advance:
@@ -260,15 +302,14 @@ def _demonstrate(store: Store, step: Step, report: DemoReport, rng: random.Rando
         _measure_disks(report, advance)
 
 
-def _read_file(step: Step, report: DemoReport) -> Expected:
-    """Read the file's content into a dictionary, to compare with."""
+def _read_file(expected_items: Expected, report: DemoReport) -> None:
+    """Read the file's content into `expected_items`, to compare with."""
     from .loading.rejects import Rejects
     from .loading.rows import read_rows
     from .loading.sources import open_source
     from .sample import SAMPLE, SAMPLE_COLUMNS
 
-    expected_items: Expected = {}
-    with step("reading the file") as advance, Rejects(None) as rejects:
+    with Rejects(None) as rejects:
         source = open_source(SAMPLE, rejects, None)
         for batch in read_rows(source, SAMPLE_COLUMNS, int(MICROSECONDS), rejects):
             for owner, timestamp, item_id, value in zip(
@@ -276,8 +317,6 @@ def _read_file(step: Step, report: DemoReport) -> Expected:
             ):
                 expected_items.setdefault(owner, {})[timestamp, item_id] = value
                 report.raw_bytes += len(owner) + 8 + len(item_id) + len(value)
-            advance(sum(map(len, expected_items.values())), source.total)
-    return expected_items
 
 
 def _record_load(report: DemoReport, loaded: LoadReport) -> None:
@@ -457,11 +496,7 @@ def _up_to_age(timestamps: list[int], edges: list[int]) -> list[float]:
 def _measure_disks(report: DemoReport, advance: Progress) -> None:
     import asyncio
 
-    for pause_s in FREEING_PAUSES_S:
-        time.sleep(pause_s)
-        found, prices, shape = asyncio.run(run_tiers(NAMESPACE, exact=True, progress=advance))
-        if 4 * found.storage.to_free < found.storage.total:
-            break
+    found, prices, shape = asyncio.run(run_tiers(NAMESPACE, exact=True, progress=advance, freeing_s=FREEING_S))
     report.storage_bytes, report.disks = found.storage.total, disks_json(found)
     report.costs, report.costs_text = costs_json(found, prices, shape), costs_text(found, prices, shape)
 
@@ -470,7 +505,7 @@ def _measure_disks(report: DemoReport, advance: Progress) -> None:
 
 
 def report_text(report: DemoReport) -> str:
-    """Format the figures of a run, the two curves and the costs; the last line says whether it passed."""
+    """Format the figures of a run, its times, the two curves and the costs; the last line says whether it passed."""
     size = formatting.size
     where = f"in {report.cold_url}" if report.cold_url else "a copy"
     rows = [
@@ -488,7 +523,8 @@ def report_text(report: DemoReport) -> str:
         ["whole run", f"{report.seconds:.1f} s, with --seed {report.seed}"],
     ]
     curves = curves_text(report.data_up_to_age, report.reads_up_to_age, "share of the newest pages")
-    return "\n\n".join([table_of(["step", "result"], rows), curves, report.costs_text, _verdict(report)])
+    times = table_of(["time for", "seconds"], [[name, f"{took:7.1f}"] for name, took in report.step_seconds.items()])
+    return "\n\n".join([table_of(["step", "result"], rows), times, curves, report.costs_text, _verdict(report)])
 
 
 def _ms(microseconds: int) -> str:

@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
+import functools
 import os
 import secrets
 import shutil
@@ -189,6 +190,8 @@ def start_local_ray(
     client_port: int | None = None,
     timeout_s: float = _START_S,
     report: Callable[[str], None] = lambda what: None,
+    is_bare: bool = False,
+    meanwhile: Callable[[], None] = lambda: None,
 ) -> LocalRay:
     """Start a Ray for this data folder, or return the running one. It outlives this process.
 
@@ -196,6 +199,9 @@ def start_local_ray(
     one. `report`: called regularly with a text about what is awaited; a slow machine takes minutes. Raises Unavailable,
     with the end of Ray's log, when Ray is not ready within `timeout_s` seconds; everything that was started is stopped
     then. Raises ConfigError when `client_port` is in use, or the running Ray has another one.
+
+    `is_bare`: only for actors and jobs, see `ray_head.py`. `meanwhile`: called at most once, while Ray starts, which
+    mostly keeps only one processor busy.
     """
     deadline = _Deadline(timeout_s, report)
     make_folder_durably(_folder(data_dir))
@@ -214,11 +220,11 @@ def start_local_ray(
             # The token of a copy must not give access to the original.
             write_durably(token, secrets.token_hex(32).encode())
         _stop(data_dir)  # cleans up after one that never became ready or was killed
-        quick_ends = 0
+        quick_ends, once = 0, functools.cache(meanwhile)
         while True:
             began = time.monotonic()
             try:
-                return _start(data_dir, num_cpus, client_port, deadline)
+                return _start(data_dir, num_cpus, client_port, deadline, is_bare, once)
             except _EndedEarly as error:
                 quick_ends += time.monotonic() - began < _SLOW_S
                 if quick_ends == _ATTEMPTS or deadline.is_over():
@@ -226,16 +232,17 @@ def start_local_ray(
                 report(f"{error}: trying again")
 
 
-def stop_local_ray(data_dir: Path) -> bool:
+def stop_local_ray(data_dir: Path, *, kill: bool = False) -> bool:
     """Stop the local Ray of this data folder with all its processes, and its supervisor.
 
-    Return False if its head was not running. Raises Unavailable when it does not end.
+    `kill`: don't wait seconds for its processes to end by themselves. Return False if its head was not running.
+    Raises Unavailable when it does not end.
     """
     with supervisor_dismissed(data_dir):
-        return _stop(data_dir)
+        return _stop(data_dir, kill=kill)
 
 
-def _stop(data_dir: Path) -> bool:
+def _stop(data_dir: Path, *, kill: bool = False) -> bool:
     record = _read_record(data_dir)
     if record is None:
         return False
@@ -246,12 +253,12 @@ def _stop(data_dir: Path) -> bool:
             write_ending(data_dir, ending)
             if ending.logs:
                 keep_logs(data_dir, ending.logs, [_log_path(data_dir), *_logs_of_ray(record).glob("*")])
-        _end(record)
+        _end(record, kill=kill)
     _record_path(data_dir).unlink(missing_ok=True)
     return was_running
 
 
-def _end(record: LocalRay) -> None:
+def _end(record: LocalRay, *, kill: bool = False) -> None:
     """Stop the head and all processes that it has started, even if the head was killed; remove its temporary folder."""
     environment = f"TMPDIR={_inner_tmp(record.temp_dir)}"
     head = {record.pid: record.started}
@@ -261,7 +268,7 @@ def _end(record: LocalRay) -> None:
         was_running = record.is_whole()
         send_signal(head if was_running else running, signal.SIGTERM)
         is_ready = was_running and bool(record.address)  # before that it may not handle SIGTERM
-        if not wait_for_exit(running, _END_S if is_ready else _END_ORPHANS_S):
+        if kill or not wait_for_exit(running, _END_S if is_ready else _END_ORPHANS_S):
             send_signal(running, signal.SIGKILL)
         left = process_family(record.pid, record.started, environment)  # processes started meanwhile
         send_signal(left, signal.SIGKILL)
@@ -297,7 +304,14 @@ class _Deadline:
         time.sleep(_POLL_S)
 
 
-def _start(data_dir: Path, num_cpus: int | None, client_port: int | None, deadline: _Deadline) -> LocalRay:
+def _start(
+    data_dir: Path,
+    num_cpus: int | None,
+    client_port: int | None,
+    deadline: _Deadline,
+    is_bare: bool,
+    meanwhile: Callable[[], None],
+) -> LocalRay:
     ports = _free_ports(7)
     if client_port is not None:
         _check_free(client_port)
@@ -311,7 +325,7 @@ def _start(data_dir: Path, num_cpus: int | None, client_port: int | None, deadli
     ):
         fcntl.flock(marker, fcntl.LOCK_EX)  # the head inherits the lock, and holds it until it ends
         process = subprocess.Popen(
-            _command(temp_dir, ports, num_cpus),
+            [*_command(temp_dir, ports, num_cpus), *["--bare"] * is_bare],
             stdin=subprocess.DEVNULL,
             stdout=log,
             stderr=subprocess.STDOUT,
@@ -333,6 +347,7 @@ def _start(data_dir: Path, num_cpus: int | None, client_port: int | None, deadli
     try:
         write_durably(_record_path(data_dir), msgspec.json.encode(record))
         write_durably(_folder(data_dir) / "targets.json", _targets(ports[6]))
+        meanwhile()
         ready = _inner(temp_dir) / "ray_current_cluster"
         while not (ready.exists() and ready.read_text().strip()):
             if process.poll() is not None:

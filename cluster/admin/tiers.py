@@ -51,6 +51,7 @@ DEFAULT_ERROR = 0.05
 _INDEX_BYTES = 90  # of a block, in the footer of its file
 _CALL_TIMEOUT_S = 20.0
 _QUIET_S = 1.0  # a node that does not answer a ping is given up after twice as long
+_FREEING_POLL_S = 0.25
 _ATTEMPTS = 2  # with all nodes that may respond
 _FEW_PAGES = 500  # up to this number, all pages are examined
 
@@ -155,15 +156,17 @@ def survey(
     exact: bool = False,
     error: float = DEFAULT_ERROR,
     progress: Callable[[int, int | None], None] = lambda done, total: None,
+    freeing_s: float = 0.0,
 ) -> Script[Survey]:
     """Measure all tiers. `now_us`: microseconds since 1970. `table`: only this one. `exact`: ask for all buckets.
 
     `error`: the relative error down to which the sample grows. `progress`: called with the buckets asked and wanted.
+    `freeing_s`: how long to wait for storage nodes while a quarter or more of their disks' use is to be freed.
     Raises InvalidRequest for an unknown table, Unavailable if a storage group does not respond.
     """
     if not 0 < error <= 1:
         raise InvalidRequest(f"error={error!r}: pass a number above 0 and up to 1, such as 0.05")
-    return (yield from _Surveyor(view, now_us, exact, error, progress).run(table))
+    return (yield from _Surveyor(view, now_us, exact, error, progress).run(table, freeing_s))
 
 
 class _Surveyor:
@@ -179,7 +182,7 @@ class _Surveyor:
         self.began_s = view.now()
         self.turn = 0  # spreads requests evenly over the replicas
 
-    def run(self, only: str | None) -> Script[Survey]:
+    def run(self, only: str | None, freeing_s: float) -> Script[Survey]:
         self.found.only = only
         names = [only] if only is not None else (yield from self._names())
         for name in names:
@@ -190,25 +193,32 @@ class _Surveyor:
             yield from self._memory(tiers, edges)
             self.found.tables.append(tiers)
         yield from self._reads()
-        yield from self._disks()
+        yield from self._disks(freeing_s)
         self.found.seconds = self.view.now() - self.began_s
         return self.found
 
     def _now_us(self) -> int:
         return self.found.asked_at_us + round((self.view.now() - self.began_s) * 1e6)
 
-    def _disks(self) -> Script[None]:
+    def _disks(self, freeing_s: float) -> Script[None]:
         found, topology = self.found, self.view.routing.topology
-        found.disks_at_us = self._now_us()
-        spaces = yield from ask_space(self.view, found.silent)
-        found.storage = disk_use(
-            storage_groups(topology),
-            spaces,
-            items=sum(tiers.disk_items for tiers in found.tables),
-            log=sum(tiers.disk_log for tiers in found.tables),
-            timelines=sum(tiers.disk_timelines for tiers in found.tables),
-            of_all_tables=found.only is None,
-        )
+        deadline = self.view.now() + freeing_s
+        while True:
+            found.disks_at_us = self._now_us()
+            silent: dict[str, str] = {}
+            spaces = yield from ask_space(self.view, silent)
+            found.storage = disk_use(
+                storage_groups(topology),
+                spaces,
+                items=sum(tiers.disk_items for tiers in found.tables),
+                log=sum(tiers.disk_log for tiers in found.tables),
+                timelines=sum(tiers.disk_timelines for tiers in found.tables),
+                of_all_tables=found.only is None,
+            )
+            if 4 * found.storage.to_free < max(1, found.storage.total) or self.view.now() >= deadline:
+                break
+            yield Sleep(_FREEING_POLL_S)
+        found.silent |= silent
         items = sum(tiers.disk_cold for tiers in found.tables)
         found.cold, found.objects, found.objects_share = cold_use(
             topology, spaces, items=items, of_all_tables=found.only is None

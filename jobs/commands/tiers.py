@@ -64,6 +64,7 @@ async def run_tiers(
     exact: bool = False,
     error: float = 0.05,
     progress: Callable[[int, int | None], None] = lambda done, total: None,
+    freeing_s: float = 0.0,
 ) -> tuple[Survey, PricesConfig, Topology]:
     """Survey the cluster in a Ray namespace; return the survey, the configured prices and the topology.
 
@@ -78,7 +79,9 @@ async def run_tiers(
         if table is not None:
             store.table(table)
         now_us = time.time_ns() // 1_000
-        script = survey(store.view, now_us=now_us, table=table, exact=exact, error=error, progress=progress)
+        script = survey(
+            store.view, now_us=now_us, table=table, exact=exact, error=error, progress=progress, freeing_s=freeing_s
+        )
         return await drive(script, store.carrier), store.config.prices, store.view.routing.topology
 
 

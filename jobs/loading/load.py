@@ -60,6 +60,7 @@ def load_file(
     times: TimeOptions | None = None,
     dry_run: bool = False,
     strict: bool = False,
+    is_empty: bool = False,
     on_note: Callable[[str], None] | None = None,
 ) -> LoadReport:
     """Load a file, or the files that `find_places` found, as one load.
@@ -74,7 +75,8 @@ def load_file(
     the report before anything is written.
 
     `dry_run`: write nothing, only compare with the table and report. `strict`: also write nothing if a row is rejected
-    or overwritten; the report then has `dry_run` set.
+    or overwritten; the report then has `dry_run` set. `is_empty`: the caller knows that the table has no items, so
+    nothing is compared with it.
 
     Raises InvalidRequest when a file or a column is unusable, before anything is written; Unavailable or
     OutcomeUnknown when the store does not respond for a minute: loading the files again resumes then.
@@ -107,7 +109,7 @@ def load_file(
         report.rows = first_pass.items + rejected.count
         report.rejected = rejected.count
         report.dry_run = dry_run or (strict and report.partial)
-        _write(table, first_pass, batch_items, rejected, report)
+        _write(table, first_pass, batch_items, rejected, report, is_empty)
         report.rejected, report.reasons, report.examples = rejected.count, rejected.reasons, rejected.examples
     report.seconds = time.monotonic() - began
     report.rows_per_s = report.rows / max(report.seconds, 1e-9)
@@ -315,7 +317,9 @@ def _split(text: str, known: frozenset[str]) -> list[str]:
     return [name if name in known else name.strip() for name in text.split(",") if name.strip()]
 
 
-def _write(table: LoadTable, first_pass: _FirstPass, batch_items: int, rejects: Rejects, report: LoadReport) -> None:
+def _write(
+    table: LoadTable, first_pass: _FirstPass, batch_items: int, rejects: Rejects, report: LoadReport, is_empty: bool
+) -> None:
     """The second pass: write the items, and complete the report."""
 
     def collect(outcomes: list[BatchOutcome]) -> None:
@@ -333,7 +337,7 @@ def _write(table: LoadTable, first_pass: _FirstPass, batch_items: int, rejects: 
 
     try:
         batches = rebatched(_without_expired(first_pass.items_to_write(), report), batch_items)
-        write_all(table, batches, collect, dry_run=report.dry_run)
+        write_all(table, batches, collect, dry_run=report.dry_run, is_empty=is_empty)
     except (Unavailable, OutcomeUnknown) as error:
         raise type(error)(
             f"the store stopped responding after {report.loaded} or more of {first_pass.keys} items were loaded: "

@@ -47,12 +47,17 @@ class BatchOutcome:
 
 
 def write_all(
-    table: LoadTable, batches: Iterator[ItemBatch], collect: Callable[[list[BatchOutcome]], None], *, dry_run: bool
+    table: LoadTable,
+    batches: Iterator[ItemBatch],
+    collect: Callable[[list[BatchOutcome]], None],
+    *,
+    dry_run: bool,
+    is_empty: bool = False,
 ) -> None:
     """Write all batches, `WRITERS` at a time, and pass their outcomes to `collect`.
 
-    `dry_run`: only compare them with the table; `loaded` counts what would be written. Raises Unavailable or
-    OutcomeUnknown when the store does not respond for `RETRY_S`.
+    `dry_run`: only compare them with the table; `loaded` counts what would be written. `is_empty`: the table has no
+    items to compare with. Raises Unavailable or OutcomeUnknown when the store does not respond for `RETRY_S`.
     """
     stop = threading.Event()
     running: set[Future[BatchOutcome]] = set()
@@ -62,17 +67,17 @@ def write_all(
                 if len(running) >= WRITERS:
                     finished, running = wait(running, return_when=FIRST_COMPLETED)
                     collect([future.result() for future in finished])
-                running.add(pool.submit(_write, table, batch, stop, dry_run))
+                running.add(pool.submit(_write, table, batch, stop, dry_run, is_empty))
             finished, running = wait(running)
             collect([future.result() for future in finished])
         finally:
             stop.set()
 
 
-def _write(table: LoadTable, batch: ItemBatch, stop: threading.Event, dry_run: bool) -> BatchOutcome:
+def _write(table: LoadTable, batch: ItemBatch, stop: threading.Event, dry_run: bool, is_empty: bool) -> BatchOutcome:
     """Write the items that the table lacks. Raises Unavailable or OutcomeUnknown after `RETRY_S` without success."""
     outcome = BatchOutcome(batch)
-    pending: list[int] | None = None
+    pending = list(range(len(batch))) if is_empty else None
     attempt, last_success = 0, time.monotonic()
     while pending is None or pending:
         problem: TimeTierError

@@ -9,13 +9,14 @@ from servers.faulty_proxy import Proxy
 from servers.minio_server import RIGHTS, Minio
 from timetier.cluster.ages import BINS
 from timetier.cluster.cold_placement import ObjectPrefix
-from timetier.jobs.commands.common import run_command
-from timetier.jobs.demo import DemoReport, demo, own_prefix, report_text
+from timetier.jobs.commands.common import progress, run_command
+from timetier.jobs.demo import DemoReport, demo, own_prefix, report_text, timed
 
 REPORT = DemoReport(
     events=1_000,
     events_loaded=1_000,
     cold_read_p50_us=1_234,
+    step_seconds={"loading": 12.3},
     killed=["storage-0-1", "cold-0-2"],
     data_up_to_age=[1.0] * BINS,
     reads_up_to_age=[1.0] * BINS,
@@ -25,8 +26,20 @@ REPORT = DemoReport(
 def test_the_text_has_units_instead_of_field_names_and_ends_with_the_verdict() -> None:
     text = report_text(REPORT)
     assert "median 1.23 ms" in text
+    assert ["loading", "12.3"] in [line.split() for line in text.splitlines()]
     assert "_" not in text
     assert text.splitlines()[-1] == "The demo passed: all 1,000 items were read back unchanged."
+
+
+def test_the_times_of_the_steps_leave_no_time_out() -> None:
+    now = 100.0
+    seconds: dict[str, float] = {}
+    step = timed(progress, seconds, lambda: now)
+    for name in ("first", "second"):
+        now += 1
+        with step(name):
+            now += len(name)
+    assert list(seconds.items()) == [("first", 6.0), ("second", 7.0)]
 
 
 @pytest.mark.parametrize(

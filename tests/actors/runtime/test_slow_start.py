@@ -6,6 +6,7 @@ In the place of `ray start` here is a program that is as slow as each test needs
 from __future__ import annotations
 
 import fcntl
+import json
 import subprocess
 import sys
 import time
@@ -16,6 +17,7 @@ import pytest
 from timetier.actors.ray_head import with_listen_port, with_retries
 from timetier.actors.runtime import local_ray
 from timetier.actors.runtime.local_ray import find_local_ray, start_local_ray, stop_local_ray
+from timetier.actors.runtime.processes import start_time
 from timetier.cluster.errors import Unavailable
 from timetier.cluster.support.system_calls import has_lost_a_child
 from timetier.jobs.command_line import commands
@@ -70,6 +72,30 @@ def test_a_slow_start_is_told_of_and_ends_well(slow_ray: Begin, tmp_path: Path) 
     assert all(what.startswith("waiting for the local Ray to be ready") for what in told)
     assert stop_local_ray(tmp_path)
     assert not Path(started.temp_dir).exists()
+
+
+def test_other_work_is_done_while_ray_starts_and_only_once(slow_ray: Begin, tmp_path: Path) -> None:
+    slow_ray(ends=True)
+    calls: list[None] = []
+    with pytest.raises(Unavailable, match="the port is taken"):
+        start_local_ray(tmp_path, meanwhile=lambda: calls.append(None))
+    assert len(calls) == 1
+    started = start_local_ray(tmp_path, meanwhile=slow_ray())  # it is not ready before that call
+    assert stop_local_ray(tmp_path, kill=True)
+    assert not started.is_whole() and not Path(started.temp_dir).exists()
+
+
+def test_an_error_of_that_work_leaves_no_ray_behind(slow_ray: Begin, tmp_path: Path) -> None:
+    slow_ray()
+    heads: list[int] = []
+
+    def fail() -> None:
+        heads.append(json.loads((tmp_path / "ray" / "head.json").read_bytes())["pid"])
+        raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        start_local_ray(tmp_path, meanwhile=fail)
+    assert not start_time(heads[0]) and not (tmp_path / "ray" / "head.json").exists()
 
 
 def test_the_time_limit_of_the_command_holds_for_ray_too(

@@ -22,6 +22,8 @@ from timetier.cluster.messages import PUT, SpaceUsed
 from timetier.cluster.replica.queries.ages import PackedSize
 from timetier.cluster.replica.state.rows import encode_row, row_key
 from timetier.cluster.scripting.drive import drive
+from timetier.cluster.scripting.effects import Script
+from timetier.cluster.scripting.view import View
 from timetier.cluster.storage.rocksdb.engine import RocksEngine
 from timetier.jobs.commands.tiers import survey_json, survey_text
 
@@ -113,6 +115,24 @@ def test_what_has_sunk_waits_to_be_freed_and_saves_nothing_until_then(tmp_path: 
             assert costs_of(found, PRICES, topology()).saving_share == 0
             assert "No saving yet: space on the SSDs waits to be freed" in survey_text(found, PRICES, topology())
 
+    asyncio.run(asyncio.wait_for(main(), 600))
+
+
+@pytest.mark.long
+def test_a_survey_waits_for_space_to_be_freed_but_not_for_ever(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    garbage: list[int] = []  # on each node, for each time that they are asked; the last one stays
+
+    def spaces(view: View, silent: dict[str, str]) -> Script[dict[str, SpaceUsed]]:
+        nbytes = garbage.pop(0) if len(garbage) > 1 else garbage[0]
+        return {node: SpaceUsed(GB + nbytes, nbytes) for node in (yield from ask_space(view, silent))}
+
+    async def main() -> None:
+        async with ThreeTiers(tmp_path, topology(tables={"t": POLICY}, buckets=4)) as tiers:
+            for garbage[:], freeing_s, left in ([GB, GB, 0], 1e6, 0), ([GB], 0.1, 3 * GB), ([GB, 0], 0.0, 3 * GB):
+                script = survey(tiers.store.view, now_us=NOW_US, freeing_s=freeing_s)
+                assert (await drive(script, tiers.storage.client)).storage.to_free == left
+
+    monkeypatch.setattr("timetier.cluster.admin.tiers.ask_space", spaces)
     asyncio.run(asyncio.wait_for(main(), 600))
 
 

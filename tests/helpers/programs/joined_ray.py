@@ -23,7 +23,7 @@ def main(running: Path, module: str, arguments: list[str]) -> None:
         assert found is not None, f"no Ray is running in {running}"
         return found
 
-    def leave(data_dir: Path) -> bool:
+    def leave(data_dir: Path, **_: object) -> bool:
         return True
 
     setattr(local_ray, "start_local_ray", join)  # noqa: B010

@@ -393,3 +393,11 @@ def test_a_file_that_has_expired_as_a_whole_writes_nothing_and_without_retention
     assert (report.rows, report.expired, report.loaded, table.puts) == (2, 2, 0, 0)
     report = load_file(MemoryTable(), path, Columns("who", "at"))
     assert (report.expired, report.expired_before, report.loaded) == (0, None, 2)
+
+
+def test_a_table_that_is_known_to_be_empty_is_not_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    path = write_table(tmp_path, pa.table({"who": ["a", "b", "a"], "at": [5, 7, 5]}), "rows.parquet")
+    table = MemoryTable()
+    monkeypatch.setattr(table, "get_many", None)
+    report = load_file(table, path, Columns("who", "at"), is_empty=True, batch_items=1)
+    assert (report.rows, report.loaded, report.duplicates, table.puts) == (3, 2, 1, 2)
