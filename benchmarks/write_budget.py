@@ -4,12 +4,14 @@
     python -m benchmarks.write_budget --items 1 --calls 3000
     python -m benchmarks.write_budget --new           # each item for a timeline that did not exist, as when loading
     python -m benchmarks.write_budget --cold          # each item for a timeline that no replica has in memory
+    python -m benchmarks.write_budget --cold --entries 20 --owners 6000   # and that has 20 entries in its log
+    python -m benchmarks.write_budget --cold --restart --calls 10         # and that was last written by another life
     python -m benchmarks.write_budget --append --owners 1   # concurrent appends to one timeline
 
 A client and three replicas in one thread: the production code of each step (arguments, scripts, codec, replicas,
 RocksDB) without sockets, event loop and fsync, so that each step can be timed by itself. Steps of the replicas are
-summed over all three. Printed: microseconds of CPU per item, and messages between replicas per 1,000 items. RocksDB
-flushes and merges its files in threads of its own: that shows from some thousand calls on.
+summed over all three. Printed: microseconds of CPU per item, and messages between replicas and reads of RocksDB per
+1,000 items. RocksDB flushes and merges its files in threads of its own: that shows from some thousand calls on.
 """
 
 from __future__ import annotations
@@ -19,10 +21,10 @@ import json
 import random
 import tempfile
 import time
-from collections import defaultdict
-from collections.abc import Callable
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, ClassVar
 
 from timetier.cluster.client.arguments import append_request, put_requests
 from timetier.cluster.client.transport.reads_and_writes import WriteRequest, write
@@ -48,6 +50,25 @@ WARM_UP_CALLS = 5
 END_OF_STEP = "replica: end a step (messages, version cache, timers)"
 CALL_S = 0.02  # by the replicas' clocks
 SHOWN = ("peer_batches", "peer_messages", "prepares", "flights")
+READS = ("calls of get", "keys read", "scans")
+
+
+class CountingEngine(RocksEngine):
+    """RocksDB. `reads`: of all engines, by the names in `READS`."""
+
+    reads: ClassVar[Counter[str]] = Counter()
+
+    def get(self, key: bytes) -> bytes | None:
+        self.reads.update(READS[:2])
+        return super().get(key)
+
+    def get_many(self, keys: Sequence[bytes]) -> list[bytes | None]:
+        self.reads.update({"calls of get": bool(keys), "keys read": len(keys)})
+        return super().get_many(keys)
+
+    def scan(self, low: bytes, high: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
+        self.reads["scans"] += 1
+        return super().scan(low, high, reverse=reverse)
 
 
 class WritePath:
@@ -70,31 +91,51 @@ class WritePath:
         self._items = items
         self._new = new
         self._append = append
+        self._cold = cold
         self._settings = ReplicaSettings(timelines_in_memory=2 * items) if cold else ReplicaSettings()
         self._calls = 0
         self._owners = [f"owner-{number}" for number in range(owners)]
-        config = Config.from_json(json.dumps({"data_dir": str(folder), "default_table": {}}))
+        self._random.shuffle(self._owners)
+        self._config = config = Config.from_json(json.dumps({"data_dir": str(folder), "default_table": {}}))
         self._topology = config.topology(cluster_id="c", namespace="n", epoch=1, addresses={}, secret="00" * 16)
-        self.replicas = [self._replica(folder, number, config) for number in range(3)]
-        self._view = View(self._topology, now=lambda: self.now, random=random.Random(seed))
+        self._folder = folder
+        # With the default of `timelines_in_memory`, seconds pass before a timeline leaves the memory.
+        self._view = View(
+            self._topology,
+            now=lambda: self.now,
+            random=random.Random(seed),
+            wall_s=lambda: time.time() + self._calls * cold,
+        )
         self._frames: list[tuple[int, int, bytes, str]] = []  # (source, target, frame, step)
         self._answers: dict[int, bytes] = {}
         self._token = 0
+        self._start(1)
+
+    def restart(self) -> None:
+        """Stop all replicas in good order, and start them again with empty memory."""
+        for replica in self.replicas:
+            replica.core.mark_all()
+            replica.core.engine.close()  # type: ignore[attr-defined]
+        self._start(self.replicas[0].core.life[2] + 1)
+
+    def _start(self, boot: int) -> None:
+        self.replicas = [self._replica(number, boot) for number in range(3)]
         self._settle()
         self.now += JOIN_S
         self._settle()
         assert all(replica.state == VOTING for replica in self.replicas), "the replicas do not vote"
 
-    def _replica(self, folder: Path, number: int, config: Config) -> Replica:
-        storage = config.storage
+    def _replica(self, number: int, boot: int) -> Replica:
+        config, storage = self._config, self._config.storage
         return Replica(
             replica=number,
             replicas=3,
-            life=(number, 1, 1),
+            life=(number, 1, boot),
+            past=range(1, boot),
             buckets=config.buckets,
             owned=range(config.buckets),
-            engine=RocksEngine(
-                folder / str(number),
+            engine=CountingEngine(
+                self._folder / str(number),
                 create=True,
                 cache_mb=storage.engine_cache_mb,
                 write_buffer_mb=storage.engine_write_buffer_mb,
@@ -111,13 +152,7 @@ class WritePath:
     def call(self) -> None:
         """Write one item to each of some timelines."""
         self._calls += 1
-        names = (
-            [f"new-{self._calls}-{number}" for number in range(self._items)]
-            if self._new
-            else self._random.choices(self._owners, k=self._items)
-            if len(self._owners) < self._items
-            else self._random.sample(self._owners, self._items)
-        )
+        names = self._names()
         if self._append:
             requests = self._timed("client: arguments", self._appends, names)
         else:
@@ -145,13 +180,14 @@ class WritePath:
         for replica in self.replicas:
             self._timed(END_OF_STEP, replica.core.shrink)
 
-    def write_once(self) -> None:
-        """Write one item to each timeline."""
-        owners = self._owners
-        for start in range(0, len(owners), self._items):
-            self._owners = owners[start : start + self._items]
-            self.call()
-        self._owners = owners
+    def _names(self) -> list[str]:
+        """Return the owners of a call."""
+        owners, count = self._owners, self._items
+        if self._new:
+            return [f"new-{self._calls}-{number}" for number in range(count)]
+        if self._cold:  # in turns
+            return [owners[(self._calls * count + number) % len(owners)] for number in range(count)]
+        return self._random.choices(owners, k=count) if len(owners) < count else self._random.sample(owners, count)
 
     def _appends(self, names: list[str]) -> list[WriteRequest]:
         """Return a request for each item, as of concurrent calls."""
@@ -223,10 +259,12 @@ def main() -> None:
     """Measure and print."""
     parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
     parser.add_argument("--calls", type=int, default=40, help="number of measured calls (default: 40)")
-    parser.add_argument("--owners", type=int, default=2_000, help="number of timelines (default: 2,000)")
+    parser.add_argument("--owners", type=int, help="number of timelines (default: 2,000; with --cold 40,000)")
     parser.add_argument("--items", type=int, default=ITEMS_PER_CALL, help="items per call (default: 1,000)")
     parser.add_argument("--new", action="store_true", help="write to new timelines only")
-    parser.add_argument("--cold", action="store_true", help="write to timelines that are not in memory; 40,000 owners")
+    parser.add_argument("--cold", action="store_true", help="write to timelines that are not in memory")
+    parser.add_argument("--entries", type=int, default=1, help="with --cold: earlier entries of each (default: 1)")
+    parser.add_argument("--restart", action="store_true", help="restart the replicas before the warm-up")
     parser.add_argument("--append", action="store_true", help="append each item, with a request of its own")
     parser.add_argument("--seed", type=int, default=1)
     arguments = parser.parse_args()
@@ -234,14 +272,17 @@ def main() -> None:
         parser.error(f"--items: 1 to {ITEMS_PER_CALL:,}")
     with tempfile.TemporaryDirectory(prefix="timetier-budget-") as folder:
         kind = {"new": arguments.new, "append": arguments.append, "cold": arguments.cold}
-        owners = max(1, arguments.owners, COLD_OWNERS * arguments.cold)
+        owners = max(1, arguments.owners or (COLD_OWNERS if arguments.cold else 2_000))
         budget = WritePath(Path(folder), owners, arguments.items, arguments.seed, **kind)
-        if arguments.cold:
-            budget.write_once()
+        for _ in range(arguments.cold * arguments.entries * owners // arguments.items):
+            budget.call()
+        if arguments.restart:
+            budget.restart()
         for _ in range(max(WARM_UP_CALLS, WARM_UP_ITEMS // arguments.items)):
             budget.call()
         collect_rarely()
         budget.spent_s.clear()
+        CountingEngine.reads.clear()
         counted = [sum(r.core.counters.totals.get(name, 0) for r in budget.replicas) for name in SHOWN]
         others_s = _other_threads_s()
         for _ in range(arguments.calls):
@@ -254,6 +295,8 @@ def main() -> None:
         for name, before in zip(SHOWN, counted, strict=True):
             now = sum(r.core.counters.totals.get(name, 0) for r in budget.replicas)
             print(f"{name} for 1,000 items: {(now - before) / items * 1_000:.2f}")
+        for name in READS:
+            print(f"{name} for 1,000 items: {CountingEngine.reads[name] / items * 1_000:.2f}")
         for replica in budget.replicas:
             replica.core.engine.abandon()  # type: ignore[attr-defined]
 

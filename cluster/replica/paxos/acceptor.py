@@ -40,6 +40,7 @@ from ...messages import (
     Promise,
     Value,
 )
+from ...request_stamps import last_stamp
 from ..state.bucket_summaries import NO_SUMMARY, horizons_in
 from ..state.core import Core
 from ..state.loops import Applied, heads_of
@@ -275,6 +276,7 @@ class Acceptor:
         entry = timeline.chosen = timeline.chosen + 1
         timeline.log_bytes += timeline.open_bytes
         timeline.ballot, timeline.origin = timeline.accepted, record.origin
+        timeline.stamp = max(timeline.stamp, last_stamp(record.request_ids))
         timeline.accepted = timeline.promised = NO_BALLOT
         timeline.record = None
         timeline.learned = False

@@ -351,6 +351,7 @@ class CatchUp:
         elif incoming.wiped != timeline.wiped or incoming.erasures != timeline.erasures:
             engine.put(task_key(key, incoming.version), b"")
             self.core.tasks_due.append((key, incoming.version))
+        timeline.stamp = max(timeline.stamp, last_stamp(one for some in ids.values() for one in some))
         timeline.forgotten = max(timeline.forgotten, incoming.forgotten)
         timeline.checked, timeline.written = 0, max(timeline.written, now_us)
         timeline.floor = max(timeline.floor, incoming.version)

@@ -72,7 +72,7 @@ class EntryValues:
 
         A request with a condition on a version that this replica lacks stays eligible until a majority lacks it too.
         """
-        ids = self.core.ids.of(timeline)
+        ids = self.core.ids.of_waiting(timeline)
         eligible, shortens = [], False
         for waiter in list(timeline.waiting.values()):
             applied = ids.get(waiter.request_id)

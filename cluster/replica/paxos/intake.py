@@ -175,8 +175,7 @@ class Intake:
         kinds, keys = message.kinds, message.keys
         appends: dict[int, ItemPosition] = {}
         try:
-            if len(found) > 1:
-                core.ids.load(found)
+            core.ids.load(found, message.request_ids)
             if APPEND in kinds:
                 kinds, keys, appends = self._place_appends(columns, found)
         except Exception as error:

@@ -105,17 +105,18 @@ static int are_columns(PyObject *const *given, Py_ssize_t count, Py_ssize_t expe
 }
 
 static int is_ready(const Loops *self, PyObject *const *given, Py_ssize_t index, PyObject *timeline, long long chosen) {
-    long long seen, condition, window = PyLong_AsLongLong(given[WINDOW]);
+    long long seen, condition, stamp, window = PyLong_AsLongLong(given[WINDOW]);
     PyObject *ids = get(self, timeline, IDS);
     if ((window == -1 && PyErr_Occurred()) || ids == NULL || number_at(given[SEEN], index, &seen) < 0 ||
-        number_at(given[CONDITIONS], index, &condition) < 0)
+        number_at(given[CONDITIONS], index, &condition) < 0 || get_number(self, timeline, STAMP, &stamp) < 0)
         return -1;
-    if (seen > chosen || seen < chosen - window || (condition >= 0 && condition != chosen) ||
-        (ids == Py_None && chosen))
+    if (seen > chosen || seen < chosen - window || (condition >= 0 && condition != chosen))
         return 0;
     PyObject *request_id = bytes_at(given[REQUEST_IDS], index);
     int known = request_id == NULL ? -1 : PyBytes_GET_SIZE(request_id) != REQUEST_ID_BYTES;
-    if (!known && ids != Py_None) {
+    if (!known && ids == Py_None) {
+        known = chosen && stamp_of(request_id) <= stamp; /* it may be in the log */
+    } else if (!known) {
         if (!PyDict_CheckExact(ids)) {
             PyErr_SetString(PyExc_TypeError, "the ids of a timeline must be a dict");
             Py_DECREF(request_id);

@@ -7,7 +7,7 @@
 const char *const slot_names[SLOTS] = {
     "accepted", "ballot", "checked", "chosen", "digest", "dirty", "erasures", "facts", "floor", "forgotten", "ids",
     "incoming", "key", "log_bytes", "log_low", "log_mark", "noted", "open_bytes", "origin", "promised", "proposal",
-    "settles", "waiting", "wiped", "written",
+    "settles", "stamp", "waiting", "wiped", "written",
 };
 
 typedef struct {
@@ -157,20 +157,28 @@ static int remember(PyObject *ids, PyObject *request_id, PyObject *entry, long l
 enum { CHOSEN_ONES, KEYS, ID_COLUMN, LONG_ONES, BUSY_ONES, OTHERS, CHOSEN_LISTS };
 
 typedef struct {
-    PyObject *ballot;
+    PyObject *ballot, *stamp; /* the last one that a timeline got, or NULL */
     long long window, most_entries, most_bytes;
     Py_ssize_t more;
     PyObject *lists[CHOSEN_LISTS];
 } Choice;
 
+/* Return a number as the same object as the `last` one, if it is equal: that saves time and memory. */
+static PyObject *shared_number(long long number, PyObject **last) {
+    if (*last == NULL || PyLong_AsLongLong(*last) != number)
+        Py_XSETREF(*last, PyLong_FromLongLong(number));
+    return Py_XNewRef(*last);
+}
+
 /* Apply an entry of one timeline. Return 0 if it is not of the usual kind, -1 on an error. */
 static int choose_one(const Loops *self, PyObject *timeline, PyObject *entry, Choice *choice) {
-    long long chosen, log_bytes, open_bytes, log_low, number = PyLong_AsLongLong(entry);
+    long long chosen, log_bytes, open_bytes, log_low, stamp, number = PyLong_AsLongLong(entry);
     PyObject *accepted = get(self, timeline, ACCEPTED), *facts = get(self, timeline, FACTS);
     PyObject *ids = get(self, timeline, IDS), *key = get(self, timeline, KEY);
     if ((number == -1 && PyErr_Occurred()) || accepted == NULL || facts == NULL || ids == NULL || key == NULL ||
         get_number(self, timeline, CHOSEN, &chosen) < 0 || get_number(self, timeline, LOG_BYTES, &log_bytes) < 0 ||
-        get_number(self, timeline, LOG_LOW, &log_low) < 0 || get_number(self, timeline, OPEN_BYTES, &open_bytes) < 0)
+        get_number(self, timeline, LOG_LOW, &log_low) < 0 || get_number(self, timeline, OPEN_BYTES, &open_bytes) < 0 ||
+        get_number(self, timeline, STAMP, &stamp) < 0)
         return -1;
     if (chosen + 1 != number || !PyTuple_CheckExact(facts))
         return 0;
@@ -188,6 +196,9 @@ static int choose_one(const Loops *self, PyObject *timeline, PyObject *entry, Ch
     if (PyList_Append(lists[CHOSEN_ONES], timeline) < 0 || PyList_Append(lists[KEYS], key) < 0 ||
         PyList_Append(lists[ID_COLUMN], request_id) < 0 ||
         (ids != Py_None && remember(ids, request_id, entry, number - choice->window, &choice->more) < 0))
+        return -1;
+    if (stamp_of(request_id) > stamp &&
+        put(self, timeline, STAMP, shared_number(stamp_of(request_id), &choice->stamp)) < 0)
         return -1;
     log_bytes += open_bytes;
     if (put(self, timeline, CHOSEN, Py_NewRef(entry)) < 0 ||
@@ -239,6 +250,7 @@ static PyObject *loops_choose_all(Loops *self, PyObject *arguments) {
 done:
     for (int list = 0; list < CHOSEN_LISTS; list++)
         Py_XDECREF(lists[list]);
+    Py_XDECREF(choice.stamp);
     return found;
 }
 
@@ -353,6 +365,7 @@ static PyMethodDef loops_methods[] = {
     {"find", FAST(loops_find), METH_FASTCALL, "Return the timelines in memory that have these keys."},
     {"chosen_of", (PyCFunction)loops_chosen_of, METH_O, "Return the last chosen entry of each timeline."},
     {"begin", FAST(loops_begin), METH_FASTCALL, "Return timelines without entries."},
+    {"from_marks", FAST(loops_from_marks), METH_FASTCALL, "Return timelines as their marks record them."},
     {"marks", (PyCFunction)loops_marks, METH_O, "Return the rows that record how far timelines are chosen."},
     {"changes", (PyCFunction)loops_changes, METH_VARARGS, "Return what the version cache has to record."},
     {NULL, NULL, 0, NULL},

@@ -89,13 +89,100 @@ PyObject *loops_begin(Loops *self, PyObject *const *given, Py_ssize_t count) {
 enum { MARK_CHOSEN, MARK_FLOOR, MARK_LOG_LOW, MARK_WIPED, MARK_PROMISED_ENTRY, MARK_BALLOT, MARK_LOG_MARK = 9,
        MARK_LOG_BYTES, MARK_CHECKED, MARK_FORGOTTEN, MARK_WRITTEN, MARK_NUMBERS };
 
+#define BALLOT_NUMBERS (MARK_LOG_MARK - MARK_BALLOT)
+#define MORE_TAG 0xC1
+
+static const struct {
+    int place, slot;
+} facts[] = {{MARK_CHOSEN, CHOSEN},   {MARK_FLOOR, FLOOR},         {MARK_LOG_LOW, LOG_LOW},
+             {MARK_WIPED, WIPED},     {MARK_LOG_MARK, LOG_MARK},   {MARK_LOG_BYTES, LOG_BYTES},
+             {MARK_CHECKED, CHECKED}, {MARK_FORGOTTEN, FORGOTTEN}, {MARK_WRITTEN, LAST_WRITE}};
+
+/* Read the numbers of a mark, little-endian as this machine is. Return `is_plain_mark`: see `rows.py`. */
+static int read_mark(PyObject *row, long long *numbers) {
+    const char *start = PyBytes_AS_STRING(row), *more = start + 8 * MARK_CHECKED;
+    memset(numbers, 0, 8 * MARK_NUMBERS);
+    if (PyBytes_GET_SIZE(row) == 8 * MARK_NUMBERS + 1 && (unsigned char)*more == MORE_TAG)
+        memcpy(numbers + MARK_CHECKED, more + 1, 8 * (MARK_NUMBERS - MARK_CHECKED));
+    else if (PyBytes_GET_SIZE(row) != 8 * MARK_CHECKED)
+        return 0;
+    memcpy(numbers, start, 8 * MARK_CHECKED);
+    return numbers[MARK_CHOSEN] > 0 && numbers[MARK_PROMISED_ENTRY] < 0;
+}
+
+/* Give an empty timeline the `numbers` of a plain mark, and the ballot in them. Return -1 on an error. */
+static int fill(const Loops *self, PyObject *timeline, const long long *numbers, PyObject *ballot) {
+    for (size_t fact = 0; fact < sizeof(facts) / sizeof(facts[0]); fact++) {
+        if (put(self, timeline, facts[fact].slot, PyLong_FromLongLong(numbers[facts[fact].place])) < 0)
+            return -1;
+    }
+    put(self, timeline, BALLOT, Py_NewRef(ballot));
+    put(self, timeline, ORIGIN, Py_NewRef(PyTuple_GET_ITEM(ballot, 1)));
+    long long stamp = numbers[MARK_LOG_LOW] <= numbers[MARK_CHOSEN] ? -1 - numbers[MARK_PROMISED_ENTRY] : 0;
+    return put(self, timeline, STAMP, PyLong_FromLongLong(stamp));
+}
+
+/* from_marks(keys, digests, rows, an empty timeline): see `loops.py`. */
+PyObject *loops_from_marks(Loops *self, PyObject *const *given, Py_ssize_t count) {
+    if (count != 4 || !PyList_Check(given[2])) {
+        PyErr_SetString(PyExc_TypeError, "pass keys, digests, marks and a timeline");
+        return NULL;
+    }
+    PyObject *found = loops_begin(self, (PyObject *[]){given[0], given[1], given[3]}, 3), *ballot = NULL;
+    if (found != NULL && PyList_GET_SIZE(found) != PyList_GET_SIZE(given[2])) {
+        PyErr_SetString(PyExc_ValueError, "the columns differ in length");
+        Py_CLEAR(found);
+    }
+    long long numbers[MARK_NUMBERS], last[BALLOT_NUMBERS] = {0};
+    for (Py_ssize_t index = 0; found != NULL && index < PyList_GET_SIZE(found); index++) {
+        PyObject *row = bytes_at(given[2], index);
+        int is_plain = row == NULL ? -1 : read_mark(row, numbers);
+        Py_XDECREF(row);
+        if (is_plain > 0 && (ballot == NULL || memcmp(last, numbers + MARK_BALLOT, sizeof(last)))) {
+            memcpy(last, numbers + MARK_BALLOT, sizeof(last)); /* most have the ballot of the one before */
+            Py_XSETREF(ballot, Py_BuildValue("L(LLL)", last[0], last[1], last[2], last[3]));
+        }
+        if (!is_plain)
+            PyList_SetItem(found, index, Py_NewRef(Py_None));
+        else if (is_plain < 0 || ballot == NULL || fill(self, PyList_GET_ITEM(found, index), numbers, ballot) < 0)
+            Py_CLEAR(found);
+    }
+    Py_XDECREF(ballot);
+    return found;
+}
+
+/* Put the ballot of a timeline's last entry, and its stamp, in the place of the promise if a mark can hold them.
+ * Return -1 on an error. */
+static int note_last_entry(const Loops *self, PyObject *timeline, long long *numbers) {
+    PyObject *ballot = get(self, timeline, BALLOT), *origin = get(self, timeline, ORIGIN);
+    long long stamp, found[BALLOT_NUMBERS];
+    if (ballot == NULL || origin == NULL || get_number(self, timeline, STAMP, &stamp) < 0)
+        return -1;
+    PyObject *life = PyTuple_Check(ballot) && PyTuple_GET_SIZE(ballot) == 2 ? PyTuple_GET_ITEM(ballot, 1) : Py_None;
+    int is_ballot = PyTuple_Check(life) && PyTuple_GET_SIZE(life) == BALLOT_NUMBERS - 1;
+    for (int at = 0, overflow; is_ballot && at < BALLOT_NUMBERS; at++) {
+        PyObject *number = at ? PyTuple_GET_ITEM(life, at - 1) : PyTuple_GET_ITEM(ballot, 0);
+        if ((is_ballot = PyLong_Check(number)) && (found[at] = PyLong_AsLongLongAndOverflow(number, &overflow)) < 0)
+            return 0; /* or it is too large */
+    }
+    if (!is_ballot) {
+        PyErr_SetString(PyExc_TypeError, "the ballot of a timeline must be a round and a life");
+        return -1;
+    }
+    Py_INCREF(life);
+    Py_INCREF(origin);
+    int same = PyObject_RichCompareBool(life, origin, Py_EQ);
+    Py_DECREF(life);
+    Py_DECREF(origin);
+    if (same > 0) {
+        numbers[MARK_PROMISED_ENTRY] = -1 - stamp;
+        memcpy(numbers + MARK_BALLOT, found, sizeof(found));
+    }
+    return same;
+}
+
 /* Return the row that records a timeline: see `TimelineMark.encode`. `numbers`: of one with no ballot promised. */
 static PyObject *mark_of(const Loops *self, PyObject *timeline, const long long *numbers) {
-    static const struct {
-        int place, slot;
-    } facts[] = {{MARK_CHOSEN, CHOSEN},   {MARK_FLOOR, FLOOR},         {MARK_LOG_LOW, LOG_LOW},
-                 {MARK_WIPED, WIPED},     {MARK_LOG_MARK, LOG_MARK},   {MARK_LOG_BYTES, LOG_BYTES},
-                 {MARK_CHECKED, CHECKED}, {MARK_FORGOTTEN, FORGOTTEN}, {MARK_WRITTEN, LAST_WRITE}};
     PyObject *promised = get(self, timeline, PROMISED), *erasures = get(self, timeline, ERASURES);
     if (promised == NULL || erasures == NULL)
         return NULL;
@@ -112,11 +199,13 @@ static PyObject *mark_of(const Loops *self, PyObject *timeline, const long long 
         Py_XDECREF(meta);
         return row;
     }
+    if (found[MARK_LOG_LOW] <= found[MARK_CHOSEN] && note_last_entry(self, timeline, found) < 0)
+        return NULL;
     unsigned char row[8 * MARK_NUMBERS + 1], *end = row;
     int count = found[MARK_CHECKED] || found[MARK_FORGOTTEN] || found[MARK_WRITTEN] ? MARK_NUMBERS : MARK_CHECKED;
     for (int number = 0; number < count; number++) {
         if (number == MARK_CHECKED)
-            *end++ = 0xC1;
+            *end++ = MORE_TAG;
         for (int byte = 0; byte < 8; byte++)
             *end++ = (unsigned char)((unsigned long long)found[number] >> 8 * byte);
     }

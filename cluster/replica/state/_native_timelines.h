@@ -6,7 +6,7 @@
 
 /* What `loops.py` reads and changes of a `Timeline`. */
 enum { ACCEPTED, BALLOT, CHECKED, CHOSEN, DIGEST, DIRTIED, ERASURES, FACTS, FLOOR, FORGOTTEN, IDS, INCOMING, KEY,
-       LOG_BYTES, LOG_LOW, LOG_MARK, NOTED, OPEN_BYTES, ORIGIN, PROMISED, PROPOSAL, SETTLES, WAITING, WIPED,
+       LOG_BYTES, LOG_LOW, LOG_MARK, NOTED, OPEN_BYTES, ORIGIN, PROMISED, PROPOSAL, SETTLES, STAMP, WAITING, WIPED,
        LAST_WRITE, SLOTS };
 extern const char *const slot_names[SLOTS];
 
@@ -63,7 +63,8 @@ static inline PyObject *element(PyObject *list, Py_ssize_t index) {
 
 /* Fetch a timeline far ahead of `index`, and what a nearer one refers to. */
 static inline void fetch_later(const Loops *self, PyObject *list, Py_ssize_t index) {
-    static const int own[] = {CHOSEN, DIGEST, FACTS, IDS, KEY, LOG_BYTES, OPEN_BYTES, PROPOSAL, SETTLES, WAITING};
+    static const int own[] = {CHOSEN, DIGEST, FACTS, IDS, KEY, LOG_BYTES, OPEN_BYTES, PROPOSAL, SETTLES, STAMP,
+                              WAITING};
     if (index + 2 * AHEAD < PyList_GET_SIZE(list)) {
         uintptr_t far = (uintptr_t)PyList_GET_ITEM(list, index + 2 * AHEAD);
         for (Py_ssize_t at = 0; at < self->type->tp_basicsize + 63; at += 64)
@@ -124,12 +125,23 @@ static inline int is_busy(const Loops *self, PyObject *timeline) {
     return busy ? busy : PyObject_IsTrue(settles);
 }
 
+/* Return the stamp of a request id, which must be bytes: see `request_stamps.py`. */
+static inline long long stamp_of(PyObject *request_id) {
+    const unsigned char *id = (const unsigned char *)PyBytes_AS_STRING(request_id);
+    Py_ssize_t size = PyBytes_GET_SIZE(request_id);
+    long long stamp = 0;
+    for (Py_ssize_t at = 2; at < 6 && at < size && id[0] == 0xF7 && id[1] == 0x01; at++)
+        stamp = stamp << 8 | id[at];
+    return stamp;
+}
+
 /* Of `_native_entries.c`. */
 PyObject *loops_claim_all(Loops *self, PyObject *const *given, Py_ssize_t count);
 PyObject *loops_admit_all(Loops *self, PyObject *const *given, Py_ssize_t count);
 
 /* Of `_native_memory.c`. */
 PyObject *loops_begin(Loops *self, PyObject *const *given, Py_ssize_t count);
+PyObject *loops_from_marks(Loops *self, PyObject *const *given, Py_ssize_t count);
 PyObject *loops_find(Loops *self, PyObject *const *given, Py_ssize_t count);
 PyObject *loops_chosen_of(Loops *self, PyObject *timelines);
 PyObject *loops_marks(Loops *self, PyObject *timelines);

@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from ...keys import MIN_ITEM_KEY_BYTES
 from ...messages import DELETE, NO_BALLOT, PUT, Ballot, pack_i64
+from ...request_stamps import stamp_of
 from .rows import (
     AFTER_ID,
     ITEM_KEY_END,
@@ -21,6 +22,7 @@ from .rows import (
     VERSION_BYTES,
     VOTE,
     TimelineMark,
+    is_plain_mark,
     mark_key,
     record_head,
     row_head,
@@ -84,7 +86,7 @@ def claim_all(
             and (timeline.origin == life if timeline.chosen else is_first)
             and timeline.chosen - window <= known <= timeline.chosen
             and (condition == timeline.chosen or condition < 0)
-            and (timeline.ids is not None or not timeline.chosen)
+            and (timeline.ids is not None or not timeline.chosen or stamp_of(request_id) > timeline.stamp)
             and len(request_id) == REQUEST_ID_BYTES
             and not (timeline.ids and request_id in timeline.ids)
             and not timeline.is_occupied
@@ -217,6 +219,8 @@ def choose_all(
             found.others.append(index)
             continue
         timeline.chosen = entry
+        if (stamp := stamp_of(facts[1])) > timeline.stamp:
+            timeline.stamp = stamp
         if ids is not None:
             more -= len(ids)
             ids[facts[1]] = entry
@@ -250,6 +254,14 @@ def chosen_of(timelines: list[Timeline | None]) -> list[int]:
 def begin(keys: list[bytes], digests: list[bytes], empty: Timeline) -> list[Timeline]:
     """Return timelines without entries. `empty`: one of them, with any key."""
     return [Timeline(key, _EMPTY, digest) for key, digest in zip(keys, digests, strict=True)]
+
+
+def from_marks(keys: list[bytes], digests: list[bytes], rows: list[bytes], empty: Timeline) -> list[Timeline | None]:
+    """Return timelines as they were when their marks were written; None unless `is_plain_mark`. `empty`: see above."""
+    return [
+        Timeline(key, TimelineMark.decode(row), digest) if is_plain_mark(row) else None
+        for key, digest, row in zip(keys, digests, rows, strict=True)
+    ]
 
 
 def marks(timelines: list[Timeline]) -> tuple[list[bytes], list[bytes]]:

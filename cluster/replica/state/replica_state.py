@@ -16,11 +16,13 @@ from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence, Set
 from itertools import compress
 from operator import attrgetter
+from typing import cast
 
 from ...bucket_set import BucketSet
 from ...errors import InvalidRequest
 from ...keys import has_right_bucket, have_right_buckets, is_system
 from ...messages import ERASE, NO_BALLOT, NO_LIFE, WIPE, Accept, Ballot, Life, Message, PeerMessage, Prepare, Value
+from ...request_stamps import last_stamp
 from ...support.adaptive_timeout import AdaptiveTimeout
 from ...support.counters import Counters
 from .engine import Engine
@@ -108,6 +110,7 @@ FIRST_INCARNATION = 1
 MAX_ENTRY = (1 << 62) - 1  # of entries, rounds and boots: below the limits of the on-disk formats
 
 _EMPTY = Timeline(b"", TimelineMark())
+_NO_MARK = TimelineMark().encode()
 _NEVER: Ballot = (1 << 63, NO_LIFE)  # above all that are proposed, and more than a mark can hold
 
 
@@ -448,18 +451,22 @@ class ReplicaState:
         absent = [key for key in dict.fromkeys(keys) if key not in known and int.from_bytes(key[:4], "big") in owned]
         if self.quarantine.keys:
             absent = list(itertools.filterfalse(self.quarantine.covers, absent))
-        if len(absent) < 2:
+        if not absent:
             return
-        marks = self.engine.get_many([mark_key(key) for key in absent])
-        marked = [(key, mark) for key, mark in zip(absent, marks, strict=True) if mark is not None]
-        others = [key for key, mark in zip(absent, marks, strict=True) if mark is None]
-        self._begin(list(compress(others, have_right_buckets(others, self.buckets))))
+        marks = self.engine.get_many(list(map(mark_key, absent)))
+        if None in marks:
+            others = [key for key, mark in zip(absent, marks, strict=True) if mark is None]
+            self._begin(list(compress(others, have_right_buckets(others, self.buckets))))
+            absent = [key for key, mark in zip(absent, marks, strict=True) if mark is not None]
         try:
-            self._load_marked(marked)
+            loaded = self._read(absent, [mark for mark in marks if mark is not None])
+            self._keep(loaded)
+            known.update(zip(absent, loaded, strict=True))
         except Exception as error:
             if not self.can_contain(error):
                 raise
-            # The rest is loaded one by one, to find the timeline that fails.
+            for key in absent:  # they are loaded again one by one, to find the timeline that fails
+                self.unmarked.pop(key, None)
 
     def _begin(self, keys: list[bytes]) -> None:
         """Create timelines in memory for which this replica has no state."""
@@ -467,25 +474,51 @@ class ReplicaState:
         self._timelines.update(zip(keys, begun, strict=True))
         self.versions.changed += begun
 
-    def _load_marked(self, marked: Sequence[tuple[bytes, bytes]]) -> None:
-        """Load timelines whose marks were already read.
+    def _read(self, keys: list[bytes], marks: list[bytes], *, is_kept: bool = True) -> list[Timeline]:
+        """Build timelines from their marks, and from the log records that are needed beside them: usually none.
 
-        Most have at most two records from the mark on. Those are read by key, since opening a scan for each timeline
-        would cost ten times as much.
+        A mark may lag behind the log. It does not if the version cache is clean at its version, since then nothing was
+        accepted after it. Records are read by key: a scan costs ten times as much.
         """
-        metas = [TimelineMark.decode(mark) for _, mark in marked]
-        names = [log_key(key, meta.chosen + n) for (key, _), meta in zip(marked, metas, strict=True) for n in range(2)]
-        records = self.engine.get_many(names)
-        open_ones = [number for number, following in enumerate(records[1::2]) if following is not None]
-        later = self.engine.get_many([log_key(marked[number][0], metas[number].chosen + 2) for number in open_ones])
-        lags = {number for number, record in zip(open_ones, later, strict=True) if record is not None}
-        for number, ((key, _), meta) in enumerate(zip(marked, metas, strict=True)):
-            last, following = records[2 * number : 2 * number + 2]
-            if number in lags or (last is None and following is not None):
-                self._timelines[key] = self._load(key)  # the mark lags behind
-                continue
-            found = [(meta.chosen + n, record) for n, record in enumerate((last, following)) if record is not None]
-            self._timelines[key] = self._from_rows(key, meta, found)
+        digests = list(map(self.versions.digest, keys))
+        found: list[Timeline | None] = loops.from_marks(keys, digests, marks, _EMPTY)
+        clean = self.versions.clean_versions(digests)
+        if all(found) and loops.chosen_of(found) == clean:
+            return cast("list[Timeline]", found)
+        metas = [one or TimelineMark.decode(mark) for one, mark in zip(found, marks, strict=True)]
+        lasts = [at for at, meta in enumerate(metas) if meta.ballot == NO_BALLOT and meta.log_low <= meta.chosen]
+        doubts = [at for at, meta in enumerate(metas) if meta.chosen != clean[at]]
+        last = self._records(keys, metas, lasts, 0)
+        following = self._records(keys, metas, doubts, 1)
+        lags = self._records(keys, metas, list(following), 2)
+        for at, (key, meta) in enumerate(zip(keys, metas, strict=True)):
+            if isinstance(meta, Timeline):
+                if at not in following and at not in last:
+                    continue
+                meta = meta.meta()
+            records: Iterable[tuple[int, bytes]] = [some[at] for some in (last, following) if at in some]
+            if at in lags:
+                rows = self.engine.scan(log_key(key, meta.chosen), log_key(key, MAX_ENTRY))
+                records = ((log_entry(name), encoded) for name, encoded in rows)
+            found[at] = self._from_rows(key, meta, records, is_kept=is_kept)
+        return cast("list[Timeline]", found)
+
+    def _records(
+        self, keys: list[bytes], metas: Sequence[Timeline | TimelineMark], indices: list[int], ahead: int
+    ) -> dict[int, tuple[int, bytes]]:
+        """Return, by index, entry and record `ahead` of the marks of some timelines, where there is one."""
+        if not indices:
+            return {}
+        rows = self.engine.get_many([log_key(keys[at], metas[at].chosen + ahead) for at in indices])
+        return {at: (metas[at].chosen + ahead, row) for at, row in zip(indices, rows, strict=True) if row is not None}
+
+    def _keep(self, timelines: list[Timeline]) -> None:
+        """Make timelines that were just read the one object of each."""
+        if self.copied_batch:
+            for timeline in timelines:
+                timeline.dirty = self.copied_batch
+        # The rows were read back from disk, but may not have been fsync'd before this process began.
+        self.versions.changed += timelines
 
     def holds(self, key: bytes) -> bool:
         """Return whether a timeline is in memory."""
@@ -508,19 +541,21 @@ class ReplicaState:
         self.quarantine.require_free(key)
         try:
             row = self.engine.get(mark_key(key))
-            mark = TimelineMark.decode(row) if row is not None else None
-            rows = self.engine.scan(log_key(key, mark.chosen if mark is not None else 0), log_key(key, MAX_ENTRY))
-            return self._from_rows(key, mark, ((log_entry(name), encoded) for name, encoded in rows), is_kept=is_kept)
+            (timeline,) = self._read([key], [_NO_MARK if row is None else row], is_kept=is_kept)
+            if is_kept:
+                self._keep([timeline])
+                if row is None and (timeline.chosen or timeline.record is not None):
+                    self.unmarked[key] = timeline
+            return timeline
         except Exception as error:
             self.contain(key, error)
             self.quarantine.require_free(key)
             raise
 
     def _from_rows(
-        self, key: bytes, mark: TimelineMark | None, records: Iterable[tuple[int, bytes]], *, is_kept: bool = True
+        self, key: bytes, meta: TimelineMark, records: Iterable[tuple[int, bytes]], *, is_kept: bool
     ) -> Timeline:
         """Build a timeline from its mark and its numbered log records, from the marked entry on."""
-        meta = mark or TimelineMark()
         timeline = Timeline(key, meta, self.versions.digest(key))
         for entry, encoded in records:
             record = decode_record(encoded)
@@ -538,13 +573,6 @@ class ReplicaState:
                 self.unmarked[key] = timeline
         if meta.promised_entry == timeline.chosen + 1:
             timeline.promised = meta.promised
-        if not is_kept:
-            return timeline
-        timeline.dirty = self.copied_batch
-        if mark is None and (timeline.chosen or timeline.record is not None):
-            self.unmarked[key] = timeline
-        # The rows were read back from disk, but may not have been fsync'd before this process began.
-        self.versions.changed.append(timeline)
         return timeline
 
     def _apply_loaded(self, timeline: Timeline) -> None:
@@ -557,6 +585,7 @@ class ReplicaState:
         timeline.chosen += 1
         timeline.log_bytes += timeline.open_bytes
         timeline.origin, timeline.ballot = record.origin, record.ballot
+        timeline.stamp = max(timeline.stamp, last_stamp(record.request_ids))
         if WIPE in record.kinds or ERASE in record.kinds:
             timeline.delete_older(record)
         timeline.record, timeline.accepted, timeline.learned = None, NO_BALLOT, False

@@ -1,6 +1,7 @@
 """The ids of the last requests to each timeline, by which a repeated request is recognized (*pure*).
 
-The log holds them. In memory are those of the timelines that were written last.
+The log holds them. In memory are those of the timelines that were written last. They are not read for a request that is
+younger than all of them (`Timeline.stamp`), as nearly every request to a quiet timeline is.
 """
 
 from __future__ import annotations
@@ -8,6 +9,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator
 
+from ...request_stamps import LAST_STAMP, last_stamp, stamp_of
 from .engine import Engine
 from .rows import decode_record, log_entry, log_key
 from .settings import ReplicaSettings
@@ -33,25 +35,36 @@ class RequestIds:
             if not timeline.chosen:
                 return timeline.ids
             low = max(timeline.log_low, timeline.chosen - self._settings.request_id_entries + 1, 1)
-            high = log_key(timeline.key, timeline.chosen + 1)
-            for log_row, encoded in self._engine.scan(log_key(timeline.key, low), high):
-                self._add(timeline, log_entry(log_row), decode_record(encoded).request_ids)
+            if timeline.stamp == LAST_STAMP:
+                low = timeline.log_low
+            rows = self._engine.scan(log_key(timeline.key, low), log_key(timeline.key, timeline.chosen + 1))
+            self._fill(timeline, ((log_entry(name), encoded) for name, encoded in rows))
         self._timelines.move_to_end(timeline.key)
         if self._held > self._settings.request_ids_in_memory:
             self._shrink()
         return timeline.ids
 
-    def load(self, timelines: Iterable[Timeline | None]) -> None:
-        """Do the same as `of` for many timelines at once, for those with only a few such entries.
+    def of_waiting(self, timeline: Timeline) -> dict[bytes, int]:
+        """Return the same as `of`, or nothing if no waiting request can be among them."""
+        if timeline.ids is None and timeline.chosen and all(stamp_of(one) > timeline.stamp for one in timeline.waiting):
+            return {}
+        return self.of(timeline)
+
+    def load(self, timelines: Iterable[Timeline | None], request_ids: Iterable[bytes]) -> None:
+        """Do the same as `of` for many timelines, if their request can be among the ids, and these are only a few.
 
         One by one, each would open a scan, and make the engine commit what the step has written so far.
         """
         wanted: dict[bytes, tuple[Timeline, int]] = {}
         names: list[bytes] = []
-        for timeline in timelines:
-            if timeline is None or timeline.ids is not None or not timeline.chosen or timeline.key in wanted:
+        for timeline, request_id in zip(timelines, request_ids, strict=True):
+            if timeline is None or timeline.ids is not None or stamp_of(request_id) > timeline.stamp:
+                continue
+            if not timeline.chosen or timeline.key in wanted:
                 continue
             low = max(timeline.log_low, timeline.chosen - self._settings.request_id_entries + 1, 1)
+            if timeline.stamp == LAST_STAMP:
+                low = timeline.log_low
             if timeline.chosen - low < FEW_ENTRIES:
                 wanted[timeline.key] = timeline, low
                 names += [log_key(timeline.key, entry) for entry in range(low, timeline.chosen + 1)]
@@ -64,11 +77,23 @@ class RequestIds:
                 continue
             timeline.ids = {}
             self._timelines[timeline.key] = timeline
-            for entry, encoded in enumerate(found, low):
-                if encoded is not None:
-                    self._add(timeline, entry, decode_record(encoded).request_ids)
+            self._fill(timeline, enumerate(filter(None, found), low))
         if self._held > self._settings.request_ids_in_memory:
             self._shrink()
+
+    def _fill(self, timeline: Timeline, records: Iterable[tuple[int, bytes]]) -> None:
+        """Add the ids of numbered records.
+
+        If the timeline's stamp is unknown, they must be its whole log, since a later life may have a greater W.
+        """
+        is_unknown, stamp = timeline.stamp == LAST_STAMP, 0
+        for entry, encoded in records:
+            request_ids = decode_record(encoded).request_ids
+            self._add(timeline, entry, request_ids)
+            if is_unknown:
+                stamp = max(stamp, last_stamp(request_ids))
+        if is_unknown:
+            timeline.stamp = stamp
 
     def older(self, timeline: Timeline, version: int) -> Iterator[tuple[int, list[bytes]]]:
         """Return the entries in the log before the last W up to `version`, each with its request ids."""

@@ -29,6 +29,7 @@ import msgspec
 
 from ...erasures import Erasures, decode_erasures, encode_erasures
 from ...messages import DELETE, ERASE, NO_BALLOT, NO_LIFE, PUT, WIPE, Ballot, Life, Value
+from ...request_stamps import LAST_STAMP
 
 _U64 = struct.Struct(">Q")
 _META = struct.Struct("<11q")
@@ -71,8 +72,11 @@ class TimelineMark(msgspec.Struct):
     `log_mark`, `log_bytes`: where the younger part of the log tail begins, and its bytes; see `Maintenance.trim`.
 
     `checked`, `forgotten`: see `upkeep/old_entries.py`. `written`: no write whose record is gone is later
-    (microseconds, 0 if unknown). `origin`: of the last entry, kept only once its record is gone. Such a mark is stored
-    in a short form.
+    (microseconds, 0 if unknown). A mark of a timeline without records is stored in a short form, with `origin`.
+
+    `ballot`, `origin`: of entry `chosen`. `stamp`: no request id in the log up to there has a greater one. These three
+    spare reading the log. They are stored in the place of the promise, with a negative entry that no earlier release
+    takes for one: so only if there is no promise, and the entry was chosen at a ballot of its origin.
     """
 
     chosen: int = 0
@@ -88,15 +92,19 @@ class TimelineMark(msgspec.Struct):
     forgotten: int = 0
     written: int = 0
     origin: Life = NO_LIFE
+    ballot: Ballot = NO_BALLOT
+    stamp: int = LAST_STAMP
 
     def encode(self) -> bytes:
         if 0 < self.chosen == self.floor < self.log_low:
             promised = self.promised if self.promised_entry == self.log_low else None
             rest = self.wiped, self.checked, self.forgotten, self.written, self.origin, promised, self.erasures
             return _SHORT.pack(-self.chosen) + _record_encoder.encode(rest)
-        number, life = self.promised
+        entry, (number, life) = self.promised_entry, self.promised
+        if not entry and self.log_low <= self.chosen and self.ballot[1] == self.origin and _fits(self.ballot):
+            entry, (number, life) = -1 - self.stamp, self.ballot
         log = self.log_mark, self.log_bytes
-        row = _META.pack(self.chosen, self.floor, self.log_low, self.wiped, self.promised_entry, number, *life, *log)
+        row = _META.pack(self.chosen, self.floor, self.log_low, self.wiped, entry, number, *life, *log)
         if self.checked or self.forgotten or self.written:
             row += _MORE.pack(_MORE_TAG, self.checked, self.forgotten, self.written)
         return row + encode_erasures(self.erasures) if self.erasures else row
@@ -111,6 +119,9 @@ class TimelineMark(msgspec.Struct):
             return cls(chosen, chosen, chosen + 1, wiped, entry, promised or NO_BALLOT, chosen + 1, 0, *rest)
         chosen, floor, log_low, wiped, entry, number, replica, incarnation, boot, mark, size = _META.unpack_from(row)
         meta = cls(chosen, floor, log_low, wiped, entry, (number, (replica, incarnation, boot)), mark, size)
+        if entry < 0:
+            meta.ballot, meta.origin, meta.stamp = meta.promised, meta.promised[1], -1 - entry
+            meta.promised_entry, meta.promised = 0, NO_BALLOT
         if len(row) > (end := _META.size):
             if row.startswith(_MORE_TAG, end):
                 _, meta.checked, meta.forgotten, meta.written = _MORE.unpack_from(row, end)
@@ -131,6 +142,19 @@ SHORT_ITEM = 255  # longer ones have another header
 AFTER_ID = [[bytes((0xC4, 1, kind, 0x91, 0xC4, size)) for size in range(SHORT_ITEM + 1)] for kind in (PUT, DELETE)]
 """By kind and by length of the item's key."""
 VOTE = b"\xc3"
+
+
+def _fits(ballot: Ballot) -> bool:
+    """Return whether a ballot is one that a life can have used, and that a mark can hold."""
+    return min(ballot[0], *ballot[1]) >= 0 and max(ballot[0], *ballot[1]) < 1 << 63
+
+
+def is_plain_mark(row: bytes) -> bool:
+    """Return whether a mark has the ballot of its last entry, and neither a promise nor deleted spans."""
+    if len(row) != _META.size and not (len(row) == _META.size + _MORE.size and row.startswith(_MORE_TAG, _META.size)):
+        return False
+    chosen, _, _, _, entry, *_ = _META.unpack_from(row)
+    return bool(chosen > 0 > entry)
 
 
 def mark_key(timeline: bytes) -> bytes:

@@ -183,6 +183,7 @@ class Timeline:
     * `promised`, `accepted`, `record` (or `facts`): of entry chosen+1, the only one that can be open.
     * `learned`: that entry chosen+1 was accepted is copied knowledge, not a vote of this replica.
     * `dirty`: number of the engine batch that must be durable before this state may be reported to others.
+    * `stamp`: no request id in the records of chosen entries has a greater one; `LAST_STAMP` if that is not known.
     * `digest`, `noted`: its name in the version cache, and the version that was last recorded there.
     * `newest`: entry and ballot of the last appends that this replica has proposed, and the place of the newest item
       after them. Valid while that is the last chosen entry, chosen at that ballot.
@@ -220,6 +221,7 @@ class Timeline:
         "promised",
         "proposal",
         "settles",
+        "stamp",
         "waiting",
         "wakes_at",
         "wiped",
@@ -241,8 +243,9 @@ class Timeline:
         self.checked = meta.checked
         self.forgotten = meta.forgotten
         self.written = meta.written
-        self.ballot: Ballot = NO_BALLOT
+        self.ballot = meta.ballot
         self.origin = meta.origin
+        self.stamp = meta.stamp if meta.log_low <= meta.chosen else 0
         self.promised: Ballot = NO_BALLOT
         self.accepted: Ballot = NO_BALLOT
         self.facts: PlainEntry | Record | None = None
@@ -328,4 +331,6 @@ class Timeline:
             self.forgotten,
             self.written,
             self.origin,
+            self.ballot,
+            self.stamp,
         )

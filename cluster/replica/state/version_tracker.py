@@ -94,6 +94,12 @@ class VersionTracker:
         known: int = self.cache.look_up(timeline.digest)[0]
         return known == timeline.chosen + 1
 
+    def clean_versions(self, digests: list[bytes]) -> list[int]:
+        """Return the version after which nothing is accepted on the disk, of each timeline; `DIRTY` if unknown."""
+        self.flush()
+        found: list[int] = self.cache.look_up(b"".join(digests)).tolist()
+        return found
+
     # ---- answering
 
     def others(self, digests: bytes, versions: bytes) -> list[int]:

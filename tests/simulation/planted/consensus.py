@@ -80,6 +80,12 @@ BUGS = [
         schedule="fsync",
     ),
     Bug(
+        "mark taken for current",
+        "only a clean version proves that nothing follows a mark",
+        [Edit("ReplicaState._read", "loops.chosen_of(found) == clean", "True")],
+        schedule="test_an_open_entry_behind_a_current_mark_is_not_overlooked",
+    ),
+    Bug(
         "torn write of many items",
         "the record and the rows of an entry are one write",
         [
@@ -289,6 +295,30 @@ BUGS = [
         "request ids lost in a restart",
         "request ids are read back from the log",
         [Edit("RequestIds.of", "low = max(timeline.log_low, ", "low = max(timeline.chosen, ")],
+    ),
+    Bug(
+        "stamp not raised by an entry",
+        "no chosen request has a greater stamp than its timeline",
+        [Edit("Acceptor.choose", "last_stamp(record.request_ids)", "0")],
+        schedule="test_a_request_of_several_items_reads_no_ids_either",
+    ),
+    Bug(
+        "stamp not raised by a flight",
+        "no chosen request has a greater stamp than its timeline",
+        [Edit("choose_all", "timeline.stamp = stamp", "pass")],
+        schedule="test_a_retry_is_found_after_its_timeline_has_left_the_memory",
+    ),
+    Bug(
+        "stamp not raised in a restart",
+        "the entries after a mark count for the stamp",
+        [Edit("ReplicaState._apply_loaded", "last_stamp(record.request_ids)", "0")],
+        schedule="test_a_retry_of_an_entry_after_the_mark_is_found",
+    ),
+    Bug(
+        "stamp not raised by a state",
+        "the ids that a state brings count for the stamp",
+        [Edit("CatchUp._install", "max(timeline.stamp,", "min(timeline.stamp,")],
+        schedule="test_the_ids_of_a_state_count_for_the_stamp",
     ),
     Bug(
         "stale request taken",

@@ -194,7 +194,7 @@ BUGS = [
     Bug(
         "copies vouch before the fsync",
         "a replica has a vote about copied timelines once they are on its disk",
-        [Edit("ReplicaState._from_rows", "timeline.dirty = self.copied_batch", "pass")],
+        [Edit("ReplicaState._keep", "timeline.dirty = self.copied_batch", "pass")],
         plans="moves",
         schedule="test_a_replica_that_copied_late_has_no_vote_before_that_is_on_its_disk",
     ),

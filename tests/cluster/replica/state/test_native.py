@@ -26,6 +26,7 @@ from timetier.cluster.replica.state.timeline import (
     WaitingMessage,
 )
 from timetier.cluster.replica.state.version_cache import HEADER_BYTES, ROW_BYTES, CacheOwner, VersionCache
+from timetier.cluster.request_stamps import LAST_STAMP, stamp_at
 
 pytestmark = pytest.mark.native
 
@@ -70,6 +71,10 @@ def loops_in_c() -> Any:
     return module().Loops(Timeline, NO_BALLOT)
 
 
+def an_id(rng: random.Random) -> bytes:
+    return rng.choice([rng.randbytes(6), *map(stamp_at, (4, 5, 6, LAST_STAMP))]) + rng.randbytes(10)
+
+
 def a_timeline(rng: random.Random, number: int) -> Timeline:
     """Return a timeline in any state, the usual one more often."""
     timeline = Timeline(rng.randbytes(rng.choice([6, 12, 40])), TimelineMark(), number.to_bytes(16, "little"))
@@ -77,9 +82,10 @@ def a_timeline(rng: random.Random, number: int) -> Timeline:
     timeline.log_low, timeline.log_bytes, timeline.dirty = 1, rng.choice([0, 90, 1 << 40]), rng.randrange(4)
     timeline.accepted = rng.choice([BALLOT, BALLOT, (0, (1, 1, 1)), (1, BALLOT[1]), NO_BALLOT, (-1, (-1, -1, -1))])
     timeline.noted = rng.choice([NOT_NOTED, -1, timeline.chosen])
+    timeline.stamp = rng.choice([0, 5, LAST_STAMP])
     timeline.open_bytes = rng.randrange(400)
     if rng.random() < 0.9:
-        timeline.facts = 5, rng.randbytes(16), rng.choice([PUT, DELETE]), b"item"
+        timeline.facts = 5, an_id(rng)[: mostly(rng, 16, 0, 1, 2, 5)], rng.choice([PUT, DELETE]), b"item"
     elif rng.random() < 0.5:
         timeline.record = Record(BALLOT, BALLOT[1], 5, [b"1", b"2"], b"\0\0", [b"a", b"b"])
     if rng.random() < 0.8:
@@ -149,12 +155,15 @@ def entries_for(rng: random.Random, count: int) -> tuple[list[Timeline | None], 
         timeline.promised = mostly(rng, NO_BALLOT, (1, BALLOT[1]))
         timeline.accepted = mostly(rng, NO_BALLOT, BALLOT)
         timeline.ids = mostly(rng, {rng.randbytes(16): timeline.chosen} if timeline.chosen else {}, None)
+        timeline.stamp = rng.choice([0, 5, LAST_STAMP])
+        if rng.random() < 0.2:
+            timeline.ids = None
         timeline.proposal = mostly(rng, None, Proposal(1, BALLOT, "accept", 0.0))
         timeline.settles = mostly(rng, [], [SettleWaiter(1, 0.0, WaitingMessage(1, bytearray(1), [0], 1), 0)])
         timeline.incoming = mostly(rng, None, IncomingState(1))
         timelines.append(mostly(rng, timeline, None, timelines[-1] if timelines else None))  # or named twice
         counts.append(mostly(rng, 1, 0, 2, 1 << 20 if number == count - 1 else 3))
-        ids.append(mostly(rng, rng.randbytes(16), b"short", *(timeline.ids or ())))
+        ids.append(mostly(rng, an_id(rng), b"short", *(timeline.ids or ())))
         seen.append(timeline.chosen - mostly(rng, 0, -1, 3, 4, 5, 1 << 40))
         conditions.append(mostly(rng, rng.choice([-1, timeline.chosen]), 0, 8, 1 << 62))
         entries.append(timeline.chosen + mostly(rng, 1, 0, 2, -5))
@@ -201,9 +210,16 @@ def test_both_begin_and_record_timelines_alike(seed: int) -> None:
             timeline.erasures = mostly(rng, (), (Erasure(b"a", b"b", 3),))
             timeline.floor, timeline.wiped, timeline.log_mark = (rng.choice([0, 5, 1 << 61]) for _ in range(3))
             timeline.checked, timeline.forgotten, timeline.written = (rng.choice([0, 0, 1 << 31]) for _ in range(3))
+            timeline.ballot = rng.choice([BALLOT, BALLOT, (3, (2, 1, 1 << 61)), (1 << 63, BALLOT[1]), NO_BALLOT])
+            timeline.origin = rng.choice([timeline.ballot[1]] * 4 + [(1, 1, 1)])
             if rng.random() < 0.2:
                 timeline.floor, timeline.log_low = timeline.chosen, timeline.chosen + 1
-        found.append((state_of(begun), loop.marks(begun + timelines)))
+        names, marks = loop.marks(begun + timelines)
+        loaded = loop.from_marks(keys, digests, marks[len(begun) :], empty)
+        assert 3 < loaded.count(None) < 37
+        for timeline, again in zip(timelines, loaded, strict=True):
+            assert again is None or again.meta() == timeline.meta()
+        found.append((state_of(begun + loaded), (names, marks)))
     assert found[0] == found[1]
     assert found[0][1][1] == [timeline.meta().encode() for timeline in begun + timelines]
 
@@ -281,10 +297,13 @@ def good_calls(timeline: Timeline) -> dict[str, list[Any]]:
         "choose_all": [[timeline], [1], BALLOT, 1, 1, 1],
         "changes": [[timeline], 1, []],
         "begin": [[b"key"], [bytes(16)], timeline],
+        "from_marks": [[b"key"], [bytes(16)], [TimelineMark(1, origin=BALLOT[1], ballot=BALLOT).encode()], timeline],
     }
 
 
-@pytest.mark.parametrize("name", ["claim_all", "admit_all", "accept_all", "choose_all", "changes", "begin"])
+@pytest.mark.parametrize(
+    "name", ["claim_all", "admit_all", "accept_all", "choose_all", "changes", "begin", "from_marks"]
+)
 def test_arguments_of_other_types_or_lengths_are_refused(name: str) -> None:
     call = getattr(loops_in_c(), name)
     call(*good_calls(Timeline(b"key", TimelineMark(), bytes(16)))[name])
