@@ -36,6 +36,9 @@ Life = tuple[int, int, int]
 Ballot = tuple[int, Life]
 """(round, life). Totally ordered, and never used by two lives."""
 
+SplitCall = tuple[bytes, int]
+"""A client's call that went to several replicas of a group: one of its request ids, and a bit for each replica."""
+
 NO_LIFE: Life = (-1, 0, 0)
 NO_BALLOT: Ballot = (-1, NO_LIFE)
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from ..packed_items import Item
-from .base import Message, Part
+from .base import Message, Part, SplitCall
 
 
 class Write(Message):
@@ -20,6 +20,8 @@ class Write(Message):
     after `if_version` has touched its item. It is STALE if the log can't tell.
 
     A `seen` of -1: any entry may have applied the request. The replica then searches its whole log.
+
+    `call`: set if other replicas are sent parts of the same call; see `storage/shared_flush.py`.
     """
 
     epoch: int
@@ -35,6 +37,7 @@ class Write(Message):
     keep_last: bytes = b""
     is_retry: bool = False
     by_item: bytes = b""
+    call: SplitCall | None = None
 
 
 class Written(Message):

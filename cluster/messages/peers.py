@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from ..erasures import Erasures
-from .base import Ballot, Life, Message, Part
+from .base import Ballot, Life, Message, Part, SplitCall
 
 
 class Value(Part, gc=False):
@@ -172,3 +172,4 @@ class PeerBatch(Message):
     past: list[int] = []  # boots of the sender's earlier lives, until the receiver has confirmed the current one
     full: bool = False  # the sender's disk has no space for new values
     placed: int = 0  # version of the rebalancing that the sender has applied
+    calls: list[SplitCall] = []  # those of the `Write` messages that the sender took since its last batch

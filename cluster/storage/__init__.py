@@ -3,6 +3,7 @@
 Read `service.py` first, which dispatches the messages, then `steps.py` (one batch and one fsync for many messages) and
 `life_cycle.py` (start, failure, loss of data). A new query needs no change here: see `replica/query_dispatch.py`.
 
+- When a flush begins, and in which thread: `shared_flush.py`, `flusher.py`.
 - Background work: `anti_entropy.py` with `catch_up.py`, `rejoin.py`, `bucket_placement.py` with `bucket_copies.py`,
   `file_purger.py` with `compactions.py`.
 - Reasons to reject a request: `pending_requests.py`, `disk_space.py`, `restore_gate.py`, `stall_detector.py`.

@@ -275,11 +275,13 @@ class StorageService:
             self._note_request(self._node.now())
         self._disk.require_for_write(self._node.topology.storage_replicas, self._node.now())
         self._submit(Replica.write, message, reply)
+        self._steps.shared_flush.note_write(message.call, self._node.now())
         return True
 
     def _settle(self, message: Settle, reply: Reply) -> bool:
         self._disk.require_for_settling()
         self._submit(Replica.settle, message, reply)
+        self._steps.shared_flush.hurry()
         return True
 
     def _watch_changes(self, message: WatchChanges, reply: Reply) -> bool:
@@ -342,6 +344,7 @@ class StorageService:
             now = self._node.now()
             self._stall_detector.heard()
             self._disk.note_peer(message.life[0], message.full, now)
+            self._steps.shared_flush.note_batch(message, now)
             self._steps.take(Replica.peer, now, message.life[0], self._disk.allowed(message))
             self._life.rejoin_if_fenced()
             if _is_fetching(message):

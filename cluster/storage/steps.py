@@ -2,12 +2,13 @@
 
 The replica takes all of them, the engine gets one batch, the log is flushed once (while a flush runs, the next step
 collects messages), and each peer gets one message. Only output that depends on the disk waits for it; the rest of a
-step is sent at once.
+step is sent at once. The flush may wait a moment for the rest of a client's call (`shared_flush.py`).
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable
 from typing import Any, TypeVar
 
@@ -20,6 +21,7 @@ from .context import NodeContext
 from .life_cycle import LifeCycle
 from .rejoin import ReplicaStep
 from .rocksdb.engine import DurableEngine, EngineFailed
+from .shared_flush import SharedFlush
 
 T = TypeVar("T")
 
@@ -46,6 +48,8 @@ class Steps:
         self._timer: asyncio.TimerHandle | None = None
         self._timer_due = 0.0
         self.flushing_since: float | None = None
+        self.shared_flush = SharedFlush(node.number, node.topology.storage_replicas)
+        self._flush_due = math.inf  # of a flush that waits for the rest of a call
 
     def stop(self) -> None:
         """Cancel the timer for the next step."""
@@ -129,7 +133,7 @@ class Steps:
             replica.tick(now)
             self._send(replica, now)
             batch = engine.commit()
-            if not self._node.flusher.busy and replica.waits_for_disk:
+            if self._is_flush_due(replica, now):
                 self._flush(replica, engine, batch)
                 if not self._node.flusher.busy:
                     return  # the flush ran in place: `_flushed` has already run and set the timer
@@ -139,11 +143,26 @@ class Steps:
         if self._life.replica is replica:
             self._set_timer(replica)
 
+    def _is_flush_due(self, replica: Replica, now: float) -> bool:
+        """Return whether a flush has to begin now. If it is to wait, set `_flush_due`."""
+        self._flush_due = math.inf
+        if self._node.flusher.busy:
+            return False
+        if not replica.waits_for_disk:
+            self.shared_flush.reset()
+            return False
+        if replica.core.replies or self.shared_flush.has_unsent:
+            self.shared_flush.hurry()
+        until = self.shared_flush.wait_until(now)
+        self._flush_due = until or math.inf
+        return not until
+
     def _send(self, replica: Replica, now: float) -> None:
         output = replica.take(now)
         for token, answer in output.replies:
             self._node.pending.answer(token, answer)
         for peer, batch in output.peers:
+            self.shared_flush.announce(peer, batch)
             self._send_to_peer(peer, batch)
         for count, read in output.reads:
             self._read(replica, count, read)
@@ -180,7 +199,7 @@ class Steps:
 
         A timer that would fire too early is kept: a needless wake-up is cheaper than a new timer for each message.
         """
-        due = replica.next_due()
+        due = min(replica.next_due(), self._flush_due)
         if self._timer is not None and self._timer_due <= due:
             return
         now = self._node.now()

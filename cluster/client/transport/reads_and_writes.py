@@ -29,10 +29,11 @@ that time. At the deadline a write with an unknown outcome ends as OutcomeUnknow
 from __future__ import annotations
 
 from collections import defaultdict, deque
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 from ...erasures import MAX_ERASURES
 from ...errors import Corrupt, InvalidRequest, OutcomeUnknown, TimeTierError, TooLarge, Unavailable
+from ...keys import bucket_of
 from ...messages import (
     CONFLICT,
     CORRUPT,
@@ -52,6 +53,7 @@ from ...messages import (
     Pages,
     ReadItems,
     ReadPages,
+    SplitCall,
     StatusRequest,
     Write,
     Written,
@@ -95,6 +97,8 @@ from .write_requests import (
 __all__ = ["WriteRequest", "query_status", "read_items", "read_pages", "write"]
 
 NOT_SEEN = -1  # see `messages.Write`
+SHARED_FLUSH_ITEMS = 300  # larger calls gain nothing: there one piece is flushed while the next is worked on
+SHARED_FLUSH_BYTES = 256 << 10
 _STATUS_CALLS = 64  # concurrent status requests
 _SLOW_BYTES_PER_S = 2 << 20  # minimum write speed: the time-out of a large request grows accordingly
 _READ_SLACK_S = 0.001  # additional time-out for each read in a message
@@ -227,6 +231,7 @@ class _WriteBatch(Batch[WriteRequest, int]):
         self.ids = view.next_request_ids(len(requests))
         self.seen = view.all_seen(self.timelines)
         self.items = len(requests)
+        self.call: SplitCall | None = None  # of this round
         self.unknown: set[int] = set()
         self.logged: set[int] = set()  # requests that need an entry even if they have nothing to delete
         for index, request in enumerate(() if type(requests) is PlainPuts else requests):
@@ -250,8 +255,19 @@ class _WriteBatch(Batch[WriteRequest, int]):
         return self.view.routing.storage_order(self.timelines[index])
 
     def plan(self) -> dict[str, list[int]]:
-        if self._tried or not self.view.all_well:
-            return super().plan()
+        by_node = super().plan() if self._tried or not self.view.all_well else self._by_first_replica()
+        is_small = self.items <= SHARED_FLUSH_ITEMS and self.size_bytes <= SHARED_FLUSH_BYTES
+        self.call = self._split_call(by_node) if len(by_node) > 1 and is_small else None
+        return by_node
+
+    def _split_call(self, nodes: Collection[str]) -> SplitCall | None:
+        """Return what lets these nodes serve all their parts with one flush; None if they are of several groups."""
+        routing, first = self.view.routing, self.pending[0]
+        group = routing.storage_nodes(routing.storage_group_of(bucket_of(self.timelines[first])))
+        bits = [1 << replica for replica, node in enumerate(group) if node in nodes]
+        return (self.ids[first], sum(bits)) if len(bits) == len(nodes) else None
+
+    def _by_first_replica(self) -> dict[str, list[int]]:
         nodes = self.view.routing.first_storage_nodes(self.timelines)
         by_node: defaultdict[str, list[int]] = defaultdict(list)
         for index in self.pending:
@@ -281,6 +297,7 @@ class _WriteBatch(Batch[WriteRequest, int]):
             keep_last_in(self.requests, indices),
             any(some and not some.isdisjoint(indices) for some in (self.unknown, self.logged)),
             by_item_in(self.requests, indices),
+            self.call,
         )
 
     def mark_unknown(self, indices: Sequence[int]) -> None:
