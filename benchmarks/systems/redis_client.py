@@ -164,6 +164,7 @@ class RedisClient:
 
     def __init__(self, where: dict[str, Any]) -> None:
         """Prepare the connections. `where`: arguments of redis-py's clients."""
+        self._where = where
         self._blocking = redis.Redis(**where, max_connections=_CONNECTIONS)
         self._async = redis.asyncio.Redis(**where, max_connections=_CONNECTIONS)
         self.apis: Mapping[str, Subject] = {
@@ -180,6 +181,11 @@ class RedisClient:
         """Load the items once more, as sorted sets."""
         for batch in items.loads(_AT_ONCE) if items is not None else ():
             self.feeds["threads"].put_many(batch)
+
+    def load_dump(self) -> None:
+        """Have the primary read its dump, which takes seconds where replicating and logging the data takes minutes."""
+        with redis.Redis(**self._where, socket_timeout=None) as patient:
+            patient.execute_command("DEBUG", "RELOAD", "NOSAVE")
 
     async def close(self) -> None:
         self._blocking.close()

@@ -17,9 +17,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Mapping
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
-from functools import partial
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -142,7 +140,7 @@ class Redis(_OtherSystem):
     def __init__(self, *, unix: bool = False, dump: Path | None = None) -> None:
         """Prepare it. `unix`: clients use a Unix socket, as TimeTier's do on the machine of a node.
 
-        `dump`: the data that all three servers begin with.
+        `dump`: what the primary reads at `RedisClient.load_dump`.
         """
         super().__init__()
         self._unix, self._dump = unix, dump
@@ -177,30 +175,9 @@ class Redis(_OtherSystem):
         wait_until(replicated, self._processes)
         primary.close()
         if self._dump is not None:
-            homes = [folder / f"redis-{number}" for number in range(REPLICAS)]
-            with ThreadPoolExecutor(REPLICAS) as threads:
-                list(threads.map(partial(self._load, self._dump, self._processes), ports, homes))
+            (folder / "redis-0" / REDIS_DUMP).unlink(missing_ok=True)  # it may have written one for the replicas
+            (folder / "redis-0" / REDIS_DUMP).symlink_to(self._dump)
         self.client = {"unix_socket_path": str(folder / "redis.sock")} if self._unix else {"port": ports[0]}
-
-    @staticmethod
-    def _load(dump: Path, processes: ServerProcesses, port: int, home: Path) -> None:
-        """Have a server read a dump, which is far quicker than to replicate and log the data. Raises StartError."""
-        import redis
-
-        with redis.Redis(port=port, socket_timeout=None) as server:
-
-            def is_idle() -> bool:
-                state = server.info()
-                busy = state["aof_rewrite_in_progress"] or state["aof_rewrite_scheduled"] or state["loading"]
-                return not busy and state.get("master_link_status", "up") == "up"
-
-            wait_until(is_idle, processes)  # a replica first writes what it got from the primary
-            (home / REDIS_DUMP).unlink(missing_ok=True)
-            (home / REDIS_DUMP).symlink_to(dump)
-            try:
-                server.execute_command("DEBUG", "RELOAD", "NOSAVE")
-            except redis.RedisError as error:
-                raise StartError(f"Redis can't load {dump}: {error}") from None
 
 
 class Etcd(_OtherSystem):

@@ -11,15 +11,20 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 from click.testing import CliRunner
 from support.benchmark_run import ROOT, quick_report
 from support.waiting import until
 from timetier.actors.control.launch import stop_cluster
 from timetier.actors.runtime.processes import process_family
+from timetier.benchmarks.compare.large import template
+from timetier.benchmarks.compare.large.shape import FAULTS, LARGE, LongTail
+from timetier.benchmarks.compare.rounds import within_rounds
 from timetier.benchmarks.compare.run import main
 from timetier.benchmarks.systems.feeds import COMPARED, measured_on
-from timetier.benchmarks.systems.worker import NAMESPACE
+from timetier.benchmarks.systems.worker import NAMESPACE, PREFILLED_NAMESPACE
+from timetier.jobs.bench.mix import Mix
 from timetier.jobs.bench.report import figures
 from timetier.jobs.bench.workloads import Timing
 
@@ -44,7 +49,7 @@ def test_without_the_peers_the_comparison_says_which_columns_are_missing_and_goe
 ) -> None:
     plot = tmp_path / "plot.svg"
     options = ["--items", "2500", "--memory-items", "2500", "--seconds", "0.03", "--no-keep-awake"]
-    options += ["--folder", str(tmp_path), "--plot", str(plot)]
+    options += ["--owners", "0", "--folder", str(tmp_path), "--plot", str(plot)]
     try:
         environment = without_peers(tmp_path)
         report = quick_report("compare", *options, ray_folder=ray_folder, environment=environment)
@@ -60,6 +65,56 @@ def test_without_the_peers_the_comparison_says_which_columns_are_missing_and_goe
     assert report["memory"]["timetier"]["after"] > 0
     assert "prepares_per_1000" in report["merging"]["put1000"]
     assert "<svg" in plot.read_text()
+
+
+def test_many_owners_are_measured_in_the_states_that_the_workloads_name(
+    ray_session: None, ray_folder: Path, tmp_path: Path
+) -> None:
+    kept = tmp_path / "template"
+    engine = template.engine(kept, LongTail.of(20_000))
+    files = {path.name: path.read_bytes() for path in engine.iterdir()}
+    # Without those that only add the restart of a node.
+    chosen = [name for name in LARGE if name not in ("pages-empty", "replica-stopped")]
+    options = ["--no-keep-awake", "--folder", str(tmp_path), "--template", str(kept)]
+    try:
+        report = quick_report("compare", *options, *(f"--workload={name}" for name in chosen), ray_folder=ray_folder)
+    finally:
+        stop_cluster(PREFILLED_NAMESPACE)
+    assert f"writing {engine}" not in report["stderr"]
+    assert {path.name: path.read_bytes() for path in engine.iterdir()} == files
+    large = report["large"]
+    counts = {name: {key: one["median"] for key, one in found.items()} for name, found in large["counts"].items()}
+    assert list(large["figures"]) == [name for name in chosen if name not in FAULTS]
+    assert counts["uncached1"]["hit_rate"] == counts["uncached50"]["hit_rate"] == 0
+    assert counts["items-empty"]["pages_before"] == 0
+    assert counts["items-warm"]["cache_mb"] > 0.9 * large["cache_mb"]
+    assert counts["pages-warm"]["hit_rate"] > 0.5
+    assert large["figures"]["items-empty"]["timetier"]["cpu_us_by_part"]["cache"] > 0, "of the new process"
+    assert large["faults"]["replica-killed"]["healthy_per_s"] > 0
+    assert "put-on-disk" in large["ratios"]
+    assert ("pages-warm" in large["ratios"]) != ("redis" in large["missing"])
+    shown = printed(tmp_path, {**report, "errors": ["one"]})
+    assert all(LARGE[name].title in shown for name in chosen)
+    assert "etcd is left out of these" in shown
+
+
+def test_the_mix_reads_only_items_that_owners_of_the_long_tail_have() -> None:
+    data = LongTail.of(20_000)
+    keys = [step.key for step in Mix(data, np.random.default_rng(1)).steps(1_000, 1 << 62) if step.key]
+    numbers = [int(owner[-8:]) for owner, _ in keys]
+    assert min(numbers) < data.full < max(numbers)
+    assert all(key[1] in data.times(number) for number, key in zip(numbers, keys, strict=True))
+
+
+def test_a_ratio_pairs_slices_of_the_same_round_even_if_one_has_failed() -> None:
+    rates = {"timetier": {0: 10.0, 1: 999.0, 2: 60.0}, "redis": {0: 5.0, 2: 20.0}}
+    samples = [
+        {"workload": "put1", "system": system, "repeat": repeat, "items_per_s": rate}
+        for system, found in rates.items()
+        for repeat, rate in found.items()
+    ]
+    assert within_rounds(samples, ("put1", "timetier"), ("put1", "redis")) == {"median": 2.5, "min": 2.0, "max": 3.0}
+    assert within_rounds(samples, ("put1", "timetier"), ("put1", "etcd")) is None
 
 
 def test_an_interrupted_comparison_leaves_nothing_behind() -> None:
@@ -177,9 +232,10 @@ def test_a_report_is_drawn_the_same_each_time(tmp_path: Path) -> None:
         (["--plot", "missing/run.svg"], "there is no folder"),
         (["--plot", "run.txt"], "must end in .svg or .png"),
         (["--load", __file__], "needs a file written by --save"),
+        (["--owners", "5"], "at least 20,000"),
     ],
 )
-def test_files_that_cannot_work_are_refused_before_the_run(options: list[str], message: str) -> None:
+def test_options_that_cannot_work_are_refused_before_the_run(options: list[str], message: str) -> None:
     result = CliRunner().invoke(main, options)
     assert result.exit_code == 2
     assert message in result.output

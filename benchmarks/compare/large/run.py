@@ -105,12 +105,17 @@ class LargeComparison:
                 self._systems.append(Redis(unix=plan.redis_unix, dump=template.redis_dump(self._kept, data)))
         if not self._systems:
             raise StartError("there is nothing to measure")
-        for system in self._systems:
+        given = {"large": dataclasses.asdict(data)}
+        for system in reversed(self._systems):
             progress(f"starting {system.title} with {data.owners:,} owners")
-            given = {"large": dataclasses.asdict(data)}
             running = self._running[system.name] = RunningSystem(system, given, plan.seed, self._folder, module=_WORKER)
+            if system.name == "redis":
+                running.worker.send("load_dump")  # while the cluster starts
+        if "redis" in self._running:
+            self._running["redis"].worker.receive("load_dump", timeout_s=_CALL_S)
+        for running in self._running.values():
             if wrong := running.worker.call("check", timeout_s=_CALL_S):
-                raise StartError(f"{system.title} returned {wrong} items or pages that had not been written")
+                raise StartError(f"{running.system.title} returned {wrong} items or pages that had not been written")
         self._report["face"] = self._call("redis", "choose_api")
 
     def _call(self, system: str, command: str, **arguments: Any) -> Any:

@@ -61,6 +61,10 @@ class LargeWorker(Worker):
         self._in_memory, self._unwritten = tail[:hot], tail[hot:]
         self._unread = self._rng.permutation(range(_CHECKED, data.full)).tolist()
 
+    async def do_load_dump(self) -> None:
+        client: Any = self._client  # of Redis, whose package may be missing where this module runs
+        client.load_dump()
+
     async def do_check(self) -> int:
         """Return how many of some items and pages are wrong."""
         data, subject, wrong = self._all, RetryingStore(self._first), 0
