@@ -373,7 +373,7 @@ QUICK |= {"owners": FEWEST_OWNERS, "mix_seconds": 0.25}
 @click.option(
     "--mix-seconds",
     type=click.FloatRange(0.01, 3_600),
-    help="Length of TimeTier's slices of the mixes on the large data, and of reads after a fault.  [default: 5]",
+    help="Length of a slice of the mixes on the large data, and of reads after a fault.  [default: 5]",
 )
 @click.option(
     "--template",

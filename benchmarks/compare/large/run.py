@@ -33,7 +33,7 @@ _CALL_S = 900.0  # includes the restart of a node on a slow machine
 
 @dataclass(frozen=True)
 class Plan:
-    """What to run. `seconds`: of a slice of TimeTier in a mix, and after a fault; `short_s`: of the other slices."""
+    """What to run. `seconds`: of a slice of a mix, and after a fault; `short_s`: of the other slices."""
 
     systems: Collection[str]
     workloads: Collection[str]
@@ -136,7 +136,7 @@ class LargeComparison:
                 is_mix = workload.kind == "mix"
                 for name in self._order.sample(("timetier", "redis"), 2) if is_mix else ("timetier",):
                     time.sleep(_PAUSE_S)
-                    seconds = plan.seconds if is_mix and name == "timetier" else plan.short_s
+                    seconds = plan.seconds if is_mix else plan.short_s
                     found = self._call(
                         name, "slice", workload=workload.name, seconds=seconds, left=plan.repeats - repeat
                     )

@@ -63,7 +63,8 @@ def _dump(folder: Path, data: LongTail) -> None:
             wait_until(lambda: bool(client.ping()), processes)
             owners = enumerate(data.names)
             while batch := list(itertools.islice(owners, _OWNERS_A_CALL)):
-                pipeline, strings = client.pipeline(transaction=False), {}
+                pipeline = client.pipeline(transaction=False)
+                strings: dict[str, bytes] = {}
                 for number, owner in batch:
                     items = {data.value(owner, time): time for time in data.times(number)}
                     pipeline.zadd(owner, items)

@@ -114,6 +114,7 @@ class LargeWorker(Worker):
         pages = reads_pages(workload)
         mix, subject = self._mixes[pages], self._client.apis[self._api]
         count = min(_MOST_AHEAD, int(seconds * _STEPS_AHEAD_PER_S) + workload.callers)
+        made: list[Call]
         gc.disable()  # it would scan the steps again and again while they are made
         try:
             steps = mix.steps(count, next(self._times))
