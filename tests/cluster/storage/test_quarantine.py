@@ -132,6 +132,8 @@ def plant(
     def is_about(value: Any) -> bool:
         if isinstance(value, list) and value and isinstance(value[0], tuple):
             return any(key == row[0] for row in value)
+        if name == "_read" and isinstance(value, list):
+            return key in value
         held = [getattr(value, field, None) for field in ("key", "_key", "timeline")]
         return any(isinstance(one, bytes) and one == key for one in (value, *held))
 
@@ -423,7 +425,7 @@ def test_a_timeline_that_fails_to_load_is_not_in_the_way_of_others(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def body(tiers: OpenTiers) -> None:
-        plant(monkeypatch, ReplicaState, "_from_rows")
+        plant(monkeypatch, ReplicaState, "_read")
         await restart(tiers)
         await expect_service(tiers, [NEIGHBOUR, STRANGER])
         assert [alarm.startswith(THE_TIMELINE) for told in alarms(tiers) for alarm in told] in ([True] * 2, [True] * 3)

@@ -112,6 +112,7 @@ BUGS = [
         "a replica finds deletions in its log after a restart",
         [Edit("ReplicaState._apply_loaded", "or ERASE in record.kinds", "")],
         plans="erasures",
+        schedule="test_a_span_that_was_deleted_after_the_mark_stays_deleted",
     ),
     Bug(
         "deleted span hides what was written later",

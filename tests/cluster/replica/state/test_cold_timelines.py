@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import replace
+from unittest import mock
 
 import msgspec
 import pytest
@@ -11,8 +12,9 @@ from fakes.counting_engine import CountedReads
 from fakes.memory_engine import MemoryEngine
 from groups.replica_group import ReplicaGroup, key_of, write_message
 from groups.scripted_group import ALICE, ScriptedGroup, open_accept
-from timetier.cluster.keys import priority
-from timetier.cluster.messages import NO_BALLOT, OK, Prepare, Write, Written, pack_i64, pack_u32, unpack_i64
+from timetier.cluster.erasures import span_key
+from timetier.cluster.keys import item_key, priority
+from timetier.cluster.messages import ERASE, NO_BALLOT, OK, Prepare, Write, Written, pack_i64, pack_u32, unpack_i64
 from timetier.cluster.replica.state.request_ids import FEW_ENTRIES
 from timetier.cluster.replica.state.rows import TimelineMark, is_plain_mark, mark_key
 from timetier.cluster.replica.state.settings import ReplicaSettings
@@ -74,6 +76,7 @@ def test_the_state_of_many_timelines_is_read_without_a_scan_for_each() -> None:
     assert max(more) < len(NAMES) // 4, more
 
 
+@pytest.mark.long
 def test_a_retry_is_found_after_its_timeline_has_left_the_memory() -> None:
     group = ReplicaGroup(2, settings=FEW_IN_MEMORY)
     for entry in range(1, FEW_ENTRIES + 4):  # so that both ways to read the ids of requests are taken
@@ -196,6 +199,18 @@ def test_a_retry_of_an_entry_after_the_mark_is_found() -> None:
     assert [put(group, second) for second in (1, 2)] == [1, 2]
     restart(group)
     assert put(group, 1) == 1
+
+
+def test_a_span_that_was_deleted_after_the_mark_stays_deleted() -> None:
+    group = ScriptedGroup(12, NO_MARKS)
+    put(group, 1)
+    message = write_message(ALICE, stamp_at(2) + bytes(10), [(0, b"", b"")], kinds=bytes((ERASE,)))
+    message.keys = [span_key(item_key(0), item_key(2))]
+    with mock.patch.object(group.replica(OWN).maintenance, "run", return_value=False):  # it would mark the timeline
+        group.call(OWN, message)
+    assert mark_of(group, OWN).chosen < 2
+    restart(group)
+    assert group.replica(OWN).core.timeline(ALICE).hides(item_key(1, b"0"), 1)
 
 
 def test_a_promise_takes_the_place_of_the_ballot_in_the_mark() -> None:
