@@ -109,5 +109,5 @@ def _rows_of(key: bytes, number: int, data: Dataset, log_keep: int) -> Iterator[
             value = Value(life, written, [request_id], bytes((PUT,)), [item], [content])
             yield log_key(key, entry), encode_record(record_of(ballot, value))
     meta = TimelineMark(chosen=items, floor=log_low - 1, log_low=log_low, log_mark=items + 1)
-    meta.checked = meta.chosen
+    meta.checked, meta.ballot, meta.origin, meta.stamp = meta.chosen, ballot, life, 0  # the ids have no stamps
     yield mark_key(key), meta.encode()
