@@ -132,6 +132,12 @@ def priority_index(timeline: bytes, replicas: int) -> int:
     return xxhash.xxh3_64_intdigest(timeline, seed=_PRIORITY_SEED) % len(PERMUTATIONS[replicas])
 
 
+def priority_indices(timelines: Sequence[bytes], replicas: int) -> list[int]:
+    """Return the `priority_index` of many timelines."""
+    count, digest = len(PERMUTATIONS[replicas]), xxhash.xxh3_64_intdigest
+    return [digest(timeline, _PRIORITY_SEED) % count for timeline in timelines]
+
+
 def priority(timeline: bytes, replicas: int) -> tuple[int, ...]:
     """Return replica numbers in the order in which to try them; each order is equally frequent."""
     return PERMUTATIONS[replicas][priority_index(timeline, replicas)]

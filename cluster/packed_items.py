@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Generic, NamedTuple
 
 import msgspec
 
-from .keys import split_item_keys
+from .keys import split_item_key, split_item_keys
 
 # The type of values: bytes unless another is named, for type checkers by the default and for msgspec by the bound.
 if TYPE_CHECKING:
@@ -42,6 +42,12 @@ NO_ITEM = b"\xc0"  # MessagePack's nil, in place of a missing item
 
 _encode = msgspec.msgpack.Encoder().encode
 _decoder = msgspec.msgpack.Decoder(list[Item])
+
+
+def pack_item(key: bytes, value: bytes, version: int, written: int) -> bytes:
+    """Pack one item. `key`: its item key."""
+    timestamp, item_id = split_item_key(key)
+    return _encode((timestamp, value, item_id, version, written))
 
 
 def pack_items(

@@ -14,6 +14,8 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from msgspec import Struct, field
+
 from .messages import Ballot
 
 SHORT = 0  # fewer responses than a majority
@@ -34,14 +36,11 @@ class Verdict(NamedTuple):
     nodes: list[str]
 
 
-class Votes:
+class Votes(Struct, eq=False):
     """Responses of the voters of one timeline to one strong read."""
 
-    __slots__ = ("_replicas", "answers")
-
-    def __init__(self, replicas: int) -> None:
-        self._replicas = replicas
-        self.answers: dict[str, tuple[int, Ballot | None]] = {}
+    _replicas: int
+    answers: dict[str, tuple[int, Ballot | None]] = field(default_factory=dict)
 
     def add(self, node: str, chosen: int, ballot: Ballot | None) -> None:
         """Record the response of `node`. `ballot`: at which it has accepted chosen+1, or None.
@@ -58,6 +57,10 @@ class Votes:
         answers = self.answers
         if not answers:
             return Verdict(SHORT, 0, None, [])
+        if len(answers) >= majority and len(alike := set(answers.values())) == 1:
+            chosen, ballot = alike.pop()
+            if ballot is None:  # the usual case, for which the loop below finds the same
+                return Verdict(PROVEN, chosen, None, list(answers))
         chosen = max([answer[0] for answer in answers.values()])
         accepted: dict[Ballot, list[str]] = {}
         silent = 0

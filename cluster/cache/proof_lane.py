@@ -1,8 +1,8 @@
 """Queue of pages to prove: one proof runs at a time, and pages that arrive meanwhile share the next one.
 
 `ReadLane` (`read_lanes.py`) follows the same rule, but is a class of its own. Every cache hit passes this lane, so it
-uses callbacks, queues whole messages and sets a timer only while something is queued. `ReadLane` pays for a task and a
-timer per batch, queues single reads, and skips those whose timeline is being fetched. One class would need both ways.
+queues whole messages. `ReadLane` queues single reads, and skips those whose timeline is being fetched. One class would
+need both ways.
 """
 
 from __future__ import annotations

@@ -7,8 +7,9 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING
 
 from ..config import defaults
@@ -71,7 +72,7 @@ class ReadLane:
 
     def __init__(
         self,
-        run: Callable[[list[Read]], Awaitable[None]],
+        start: Callable[[list[Read], Callable[[], None]], None],
         *,
         parallel: int,
         batch_reads: int,
@@ -79,8 +80,8 @@ class ReadLane:
         stall_s: float,
         one_per_timeline: bool,
     ) -> None:
-        """`run` answers a batch, or passes it on; it raises nothing."""
-        self._run = run
+        """`start` begins a batch, and calls back once when it is answered or passed on; it raises nothing."""
+        self._start = start
         self._parallel = parallel
         self._batch_reads = batch_reads
         self._max_batches = max_batches
@@ -88,8 +89,10 @@ class ReadLane:
         self._one_per_timeline = one_per_timeline
         self._queue: deque[Read] = deque()
         self._busy: set[bytes] = set()
-        self._blocking = 0  # number of batches that delay the next one
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._running = 0
+        self._blocking: dict[object, float] = {}  # batches that delay the next one, and when they began
+        self._timer: asyncio.TimerHandle | None = None  # set while reads wait for those
+        self._starting = False  # `_start_batches` is running
 
     def __len__(self) -> int:
         return len(self._queue)
@@ -99,26 +102,33 @@ class ReadLane:
         self._queue.extend(reads)
         self._start_batches()
 
-    async def stop(self) -> None:
-        """Cancel the batches in progress and drop queued reads."""
+    def stop(self) -> None:
+        """Drop queued reads, and start no more batches."""
         self._queue.clear()
         self._max_batches = 0
-        tasks = list(self._tasks)
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        if self._timer is not None:
+            self._timer.cancel()
 
     def _start_batches(self) -> None:
-        while self._queue and self._blocking < self._parallel and len(self._tasks) < self._max_batches:
-            batch = self._next_batch()
-            if not batch:
-                return
-            self._blocking += 1
-            timelines = {read.timeline for read in batch} if self._one_per_timeline else set()
-            self._busy |= timelines
-            task = asyncio.create_task(self._run_batch(batch, timelines))
-            self._tasks.add(task)
-            task.add_done_callback(self._finished)
+        if self._starting:
+            return  # a batch ended at once: the loop below continues with the next one
+        self._starting = True
+        loop = asyncio.get_running_loop()
+        try:
+            while self._queue and len(self._blocking) < self._parallel and self._running < self._max_batches:
+                batch = self._next_batch()
+                if not batch:
+                    break
+                timelines = {read.timeline for read in batch} if self._one_per_timeline else set()
+                self._busy |= timelines
+                self._running += 1
+                self._blocking[token := object()] = loop.time()
+                self._start(batch, partial(self._finished, token, timelines))
+        finally:
+            self._starting = False
+        if self._queue and self._blocking and self._timer is None:
+            oldest, began = next(iter(self._blocking.items()))
+            self._timer = loop.call_at(began + self._stall_s, self._skip_stalled, oldest)
 
     def _next_batch(self) -> list[Read]:
         queue = self._queue
@@ -139,24 +149,15 @@ class ReadLane:
         queue.extendleft(reversed(skipped))
         return batch
 
-    async def _run_batch(self, batch: list[Read], timelines: set[bytes]) -> None:
-        blocks_next = True
+    def _skip_stalled(self, oldest: object) -> None:
+        """Let the next batch start although the oldest one is still in progress, if it is."""
+        self._timer = None
+        self._blocking.pop(oldest, None)
+        self._start_batches()
 
-        def unblock() -> None:
-            nonlocal blocks_next
-            if blocks_next:
-                blocks_next = False
-                self._blocking -= 1
+    def _finished(self, token: object, timelines: set[bytes]) -> None:
+        self._running -= 1
+        self._blocking.pop(token, None)
+        self._busy -= timelines
+        if self._queue:
             self._start_batches()
-
-        timer = asyncio.get_running_loop().call_later(self._stall_s, unblock)
-        try:
-            await self._run(batch)
-        finally:
-            timer.cancel()
-            self._busy -= timelines
-            unblock()
-
-    def _finished(self, task: asyncio.Task[None]) -> None:
-        self._tasks.discard(task)
-        self._start_batches()  # the queue may be waiting for a free batch

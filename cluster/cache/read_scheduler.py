@@ -10,12 +10,11 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 
 from ..carriers.base import Reply
 from ..errors import TimeTierError, Unavailable
-from ..scripting.drive import ScriptRun, drive
-from ..scripting.effects import Script
+from ..scripting.drive import ScriptRun
 from ..support.admission import overloaded
 from ..support.shared_timer import SharedTimer
 from .lookups import MAX_ANSWER_BYTES, answer_bytes
@@ -65,11 +64,12 @@ class ReadScheduler:
         self._heavy_jobs: deque[ReadJob] = deque()
         self._job_tasks: dict[ScriptRun[StepResult], ReadJob] = {}  # jobs in progress
         self._heavy_tasks: dict[ScriptRun[StepResult], ReadJob] = {}
+        self._batches: dict[ScriptRun[StepResult], ReadJob] = {}  # of the lanes
         self._starting = False  # `_start_jobs` is running
 
     def _fast_lane(self) -> ReadLane:
         return ReadLane(
-            self._run_fast_batch,
+            self._start_fast_batch,
             parallel=1,
             batch_reads=self._limits.batch_reads,
             max_batches=_MAX_BATCHES,
@@ -79,7 +79,7 @@ class ReadScheduler:
 
     def _fill_lane(self) -> ReadLane:
         return ReadLane(
-            self._run_fill_batch,
+            self._start_fill_batch,
             parallel=_FILL_BATCHES,
             batch_reads=self._limits.fetch_reads,
             max_batches=self._limits.max_fetches,
@@ -93,17 +93,17 @@ class ReadScheduler:
         self._jobs.clear()
         self._heavy_jobs.clear()
 
-    async def stop(self) -> None:
+    def stop(self) -> None:
         """Cancel all reads, after `refuse`; their callers get Unavailable."""
+        self._fast.stop()
+        self._fill.stop()
         for ticket in list(self._tickets):
             ticket.end()
-        for running, job in [*self._job_tasks.items(), *self._heavy_tasks.items()]:
-            running.cancel()
-            self._fail(job.reads, Unavailable(f"{self.name} is stopping"))
-        self._job_tasks.clear()
-        self._heavy_tasks.clear()
-        await self._fast.stop()
-        await self._fill.stop()
+        for running in (self._job_tasks, self._heavy_tasks, self._batches):
+            for script, job in running.items():
+                script.cancel()
+                self._fail(job.reads, Unavailable(f"{self.name} is stopping"))
+            running.clear()
 
     def probe(self) -> None:
         """Start the probes of suspected nodes that are due."""
@@ -122,29 +122,56 @@ class ReadScheduler:
 
         `reply` gets errors instead. `wanted`: returns whether the caller still waits.
         """
-        if not reads:
+        if reads:
+            self.close_ticket(self.open_ticket((), deadline, reply, then, wanted), reads.values())
+        else:
             then()
-            return
-        if not self._serving:
-            reply(Unavailable(f"{self.name} is stopping"))
-            return
+
+    def open_ticket(
+        self,
+        reads: Collection[Read],
+        deadline: float,
+        reply: Reply,
+        then: Callable[[], None],
+        wanted: Callable[[], bool],
+    ) -> Ticket:
+        """Begin `read_all` with the reads that are known so far. `then` is not called before `close_ticket`."""
 
         def on_end(ticket: Ticket) -> None:
             self._tickets.discard(ticket)
             if ticket.left:
                 self.counters.add("timeouts", ticket.left)
             try:
-                then()
+                if ticket.is_refused:
+                    reply(Unavailable(f"{self.name} is stopping"))
+                else:
+                    then()
             except Exception as error:
                 reply(error)
             self.answer_bytes -= ticket.nbytes
 
+        ticket = Ticket(on_end, deadline - self._clock(), wanted)
+        self._tickets.add(ticket)
+        self._add(ticket, reads)
+        return ticket
+
+    def close_ticket(self, ticket: Ticket, reads: Collection[Read]) -> None:
+        """Add the last reads of a message."""
+        self._add(ticket, reads)
+        ticket.close()
+
+    def _add(self, ticket: Ticket, reads: Collection[Read]) -> None:
+        if not reads or ticket.is_over:
+            return
+        if not self._serving:
+            ticket.is_refused = True
+            return
         self.open += len(reads)
-        self._tickets.add(Ticket(list(reads.values()), on_end, deadline - self._clock(), wanted))
+        ticket.add(reads)
         is_resident = self._reader.is_resident
         fast: list[Read] = []
         fill: list[Read] = []
-        for read in reads.values():
+        for read in reads:
             (fast if is_resident(read) else fill).append(read)
         if fast:
             self._fast.put(fast)
@@ -153,13 +180,15 @@ class ReadScheduler:
 
     # ------------------------------------------------------------ batches and jobs
 
-    async def _run_fast_batch(self, reads: list[Read]) -> None:
-        await self._run(self._reader.batch(reads), reads, counted=False)
+    def _start_fast_batch(self, reads: list[Read], then: Callable[[], None]) -> None:
+        self._run(ReadJob(self._reader.batch(reads), reads), self._batches, then, counted=False)
 
-    async def _run_fill_batch(self, reads: list[Read]) -> None:
+    def _start_fill_batch(self, reads: list[Read], then: Callable[[], None]) -> None:
         wanted = [read for read in reads if self._is_wanted(read)]
         if wanted:
-            await self._run(self._reader.batch(wanted), wanted, counted=True)
+            self._run(ReadJob(self._reader.batch(wanted), wanted), self._batches, then, counted=True)
+        else:
+            then()
 
     def _is_wanted(self, read: Read) -> bool:
         """Return whether a caller still waits for a read; if not, fail it.
@@ -172,20 +201,25 @@ class ReadScheduler:
         self._fail([read], Unavailable("the deadline of the read has passed"))
         return False
 
-    async def _run(self, script: Script[StepResult], reads: list[Read], *, counted: bool) -> None:
-        """Run a script for `reads`. Raises nothing but cancellation; every read gets an answer or continues in a job.
+    def _run(
+        self, job: ReadJob, running: dict[ScriptRun[StepResult], ReadJob], then: Callable[[], None], *, counted: bool
+    ) -> None:
+        """Run a script until each of its reads has an answer or continues in a job; then call `then`.
 
-        `counted`: answers take their own memory, in addition to the cached pages.
+        `running` has it meanwhile. `counted`: answers take their own memory, in addition to the cached pages.
         """
-        try:
-            step = await drive(script, self._carrier, None, self._timer)
-        except asyncio.CancelledError:
-            self._fail(reads, Unavailable(f"{self.name} is stopping"))
-            raise
-        except Exception as error:
-            self._on_script_error(reads, error)
-        else:
-            self._apply_step(step, counted=counted)
+
+        def done(script: ScriptRun[StepResult]) -> None:
+            del running[script]
+            try:
+                self._apply_step(script.result(), counted=counted)
+            except Exception as error:
+                self._on_script_error(job.reads, error)
+            then()
+
+        script = ScriptRun(job.script, self._carrier, done, None, self._timer)
+        running[script] = job
+        script.start()
 
     def _on_script_error(self, reads: list[Read], error: Exception) -> None:
         """Fail the reads of a script that has raised an error."""
@@ -253,44 +287,38 @@ class ReadScheduler:
             self.counters.add("abandoned", len(job.reads))
             job.script.close()
             self._fail(job.reads, Unavailable("no caller waits for this read any more"))
-            return
-
-        def done(script: ScriptRun[StepResult]) -> None:
-            del running[script]
-            try:
-                step = script.result()
-            except Exception as error:
-                self._on_script_error(job.reads, error)
-            else:
-                self._apply_step(step, counted=True)
-            self._start_jobs()
-
-        script = ScriptRun(job.script, self._carrier, done, None, self._timer)
-        running[script] = job
-        script.start()
+        else:
+            self._run(job, running, self._start_jobs, counted=True)
 
 
 class Ticket:
     """The outstanding reads of one message: `left` is their number.
 
-    `nbytes`: size of the answers held so far. `then` is called once: when all reads are done, at the time-out, or when
-    the node stops.
+    `nbytes`: size of the answers held so far. `then` is called once, and not before `close`: when all reads are done,
+    at the time-out, or when the node stops. `is_refused`: the node was stopping when reads were added.
     """
 
-    __slots__ = ("_wanted", "is_over", "left", "nbytes", "then", "timer")
+    __slots__ = ("_is_open", "_wanted", "is_over", "is_refused", "left", "nbytes", "then", "timer")
 
-    def __init__(
-        self, reads: list[Read], then: Callable[[Ticket], None], timeout_s: float, wanted: Callable[[], bool]
-    ) -> None:
-        self.left = len(reads)
-        self.nbytes = 0
-        self.is_over = False
+    def __init__(self, then: Callable[[Ticket], None], timeout_s: float, wanted: Callable[[], bool]) -> None:
+        self.left = self.nbytes = 0
+        self.is_over = self.is_refused = False
         self.then = then
         self.timer = asyncio.get_running_loop().call_later(timeout_s, self.end)
+        self._is_open = True
         self._wanted = wanted
+
+    def add(self, reads: Collection[Read]) -> None:
+        self.left += len(reads)
+        is_wanted = self.is_wanted
         for read in reads:
-            read.ticket = self
-            read.wanted = self.is_wanted
+            read.ticket, read.wanted = self, is_wanted
+
+    def close(self) -> None:
+        """Record that no more reads are added."""
+        self._is_open = False
+        if self.is_over or not self.left:
+            self.end()
 
     def is_wanted(self) -> bool:
         """Return whether the caller still waits for the answers."""
@@ -298,14 +326,14 @@ class Ticket:
 
     def one_done(self) -> None:
         self.left -= 1
-        if not self.left:
+        if not self.left and not self._is_open:
             self.end()
 
     def end(self) -> None:
-        """Respond to the message with the answers so far; later ones are ignored."""
-        if not self.is_over:
-            self.is_over = True
-            self.timer.cancel()
+        """Respond to the message with the answers so far, once it is closed; later ones are ignored."""
+        self.is_over = True
+        self.timer.cancel()
+        if not self._is_open:
             then, self.then = self.then, _nothing  # breaks the reference cycle of reads and ticket
             then(self)
 

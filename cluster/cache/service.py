@@ -1,8 +1,8 @@
 """The memory tier's node: serves strongly consistent reads of one storage group, merged into batches.
 
 Reads that a cached page covers are answered from it once the page is proven current: one proof at a time, for
-all reads that arrived meanwhile. The others take a strong read (`read_scheduler.py`). A node with a budget of 0 caches
-no pages and serves the same reads; so do storage nodes while no cache node is available.
+all reads that arrived meanwhile. The others take a strong read (`read_scheduler.py`) beside the proof. A node with a
+budget of 0 caches no pages and serves the same reads; so do storage nodes while no cache node is available.
 """
 
 from __future__ import annotations
@@ -208,7 +208,7 @@ class CacheService:
         self._serving = False
         self._scheduler.refuse()
         self._proofs.stop()
-        await self._scheduler.stop()
+        self._scheduler.stop()
         await self._carrier.close()
 
     def _update_gauges(self) -> None:
@@ -230,49 +230,71 @@ class CacheService:
         lookup = PageLookup(self._cache, timelines, bounds, limits)
         wanted = still_wanted(reply)
         reads: dict[int, Read] = {}
+        outcomes = bytearray(count)
         if not message.own:
             reply = self._stats.count_pages(reply, timelines, lookup, bounds, limits, reads)
 
-        def proven() -> None:
-            outcomes = self._validate_timelines(timelines, lookup.rest)
-            for index in lookup.rest:
-                if outcomes[index] == OK and not is_page_read(bounds[index], limits[index]):
+        def reads_of(indices: list[int]) -> list[Read]:
+            new = {}
+            for index in self._served(timelines, indices, outcomes):
+                if is_page_read(bounds[index], limits[index]):
+                    new[index] = Read(timelines[index], bounds[index], limits[index], deadline, max_bytes)
+                else:
                     outcomes[index] = INVALID
-                if outcomes[index] == OK:
-                    reads[index] = Read(timelines[index], bounds[index], limits[index], deadline, max_bytes)
-            self._scheduler.read_all(
-                reads, deadline, reply, lambda: reply(lookup.answer(outcomes, reads, max_bytes)), wanted
-            )
+            reads.update(new)
+            return list(new.values())
 
-        self._prove(lookup, reply, proven)
+        self._read(lookup, reads_of, deadline, reply, lambda: reply(lookup.answer(outcomes, reads, max_bytes)), wanted)
 
     def _begin_items(self, message: ReadItems, reply: Reply) -> None:
         timelines, keys = message.timelines, message.keys
-        self._check_columns(timelines, keys)
+        outcomes = bytearray(self._check_columns(timelines, keys))
+        deadline = self._deadline(message.timeout_ms)
         lookup = ItemLookup(self._cache, timelines, keys)
-        self._prove(lookup, reply, partial(self._answer_items, message, reply, lookup, self._clock()))
+        reads: dict[int, Read] = {}
+
+        def reads_of(indices: list[int]) -> list[Read]:
+            new = {}
+            for index in self._served(timelines, indices, outcomes):
+                if MIN_ITEM_KEY_BYTES <= len(keys[index]) <= MAX_KEY_BYTES:
+                    new[index] = Read(timelines[index], keys[index], 0, deadline)
+                else:
+                    outcomes[index] = INVALID
+            reads.update(new)
+            return list(new.values())
+
+        self._read(
+            lookup, reads_of, deadline, reply, lambda: reply(lookup.answer(outcomes, reads)), still_wanted(reply)
+        )
         if not message.own:
             self._stats.count_items(timelines, keys)  # while the proof is in progress
 
-    def _answer_items(self, message: ReadItems, reply: Reply, lookup: ItemLookup, began: float) -> None:
-        """Answer from the pages that are proven, after reading all other items."""
-        if lookup.rest:
-            self._read_items(message, reply, lookup, began + _timeout_s(message.timeout_ms))
-        else:
-            reply(lookup.answer(bytearray(len(message.keys)), {}))
+    def _read(
+        self,
+        lookup: Lookup,
+        reads_of: Callable[[list[int]], list[Read]],
+        deadline: float,
+        reply: Reply,
+        then: Callable[[], None],
+        wanted: Callable[[], bool],
+    ) -> None:
+        """Prove the pages of a message, read the rest and those that are not proven, and then call `then`.
 
-    def _read_items(self, message: ReadItems, reply: Reply, lookup: ItemLookup, deadline: float) -> None:
-        timelines, keys = message.timelines, message.keys
-        reads: dict[int, Read] = {}
-        outcomes = self._validate_timelines(timelines, lookup.rest)
-        for index in lookup.rest:
-            if outcomes[index] == OK and not MIN_ITEM_KEY_BYTES <= len(keys[index]) <= MAX_KEY_BYTES:
-                outcomes[index] = INVALID
-            if outcomes[index] == OK:
-                reads[index] = Read(timelines[index], keys[index], 0, deadline)
-        self._scheduler.read_all(
-            reads, deadline, reply, lambda: reply(lookup.answer(outcomes, reads)), still_wanted(reply)
-        )
+        `reads_of`: returns the valid reads among those at some indices. Misses share the proof's round trip.
+        """
+        self._admit(lookup)
+        missing, scheduler = len(lookup.rest), self._scheduler
+        ticket = scheduler.open_ticket(reads_of(lookup.rest), deadline, reply, then, wanted) if missing else None
+
+        def proven() -> None:
+            if ticket is not None:
+                scheduler.close_ticket(ticket, reads_of(lookup.rest[missing:]))
+            elif lookup.rest:
+                scheduler.close_ticket(scheduler.open_ticket((), deadline, reply, then, wanted), reads_of(lookup.rest))
+            else:
+                then()
+
+        self._prove(lookup, reply, proven, len(lookup.pages) - missing)
 
     def _begin_feed(self, message: ReadFeed, reply: Reply) -> None:
         timelines = message.timelines
@@ -299,7 +321,8 @@ class CacheService:
                 reply(feed.answer())
                 self._stats.count_found(timelines, *feed.found())
 
-        self._prove(lookup, reply, proven)
+        self._admit(lookup)
+        self._prove(lookup, reply, proven, len(timelines))
 
     def _begin_span(self, message: ReadSpan, reply: Reply) -> None:
         deadline = self._deadline(message.timeout_ms)
@@ -321,7 +344,8 @@ class CacheService:
             reads = {0: span.read} if lookup.rest and outcome == OK else {}
             self._scheduler.read_all(reads, deadline, reply, partial(answer, outcome), wanted)
 
-        self._prove(lookup, reply, proven)
+        self._admit(lookup)
+        self._prove(lookup, reply, proven, len(timelines))
 
     @staticmethod
     def _check_columns(timelines: list[bytes], *columns: Sequence[object]) -> int:
@@ -339,9 +363,14 @@ class CacheService:
         An invalid one must not get into a batch shared with others.
         """
         outcomes = bytearray(len(timelines))
+        self._served(timelines, indices, outcomes)
+        return outcomes
+
+    def _served(self, timelines: list[bytes], indices: list[int], outcomes: bytearray) -> list[int]:
+        """Return those of `indices` whose timelines this group serves, and set the outcomes of the others."""
         if not indices:
-            return outcomes
-        valid = []
+            return []
+        valid, served = [], []
         for index in indices:
             if _is_timeline(timelines[index]):
                 valid.append(index)
@@ -349,15 +378,17 @@ class CacheService:
                 outcomes[index] = INVALID
         groups = self._routing.storage_groups([timelines[index] for index in valid])
         for index, group in zip(valid, groups, strict=True):
-            if group != self.group:
+            if group == self.group:
+                served.append(index)
+            else:
                 outcomes[index] = MISPLACED
-        return outcomes
+        return served
 
     def _deadline(self, timeout_ms: int) -> float:
         return self._clock() + _timeout_s(timeout_ms)
 
-    def _prove(self, lookup: Lookup, reply: Reply, then: Callable[[], None]) -> None:
-        """Prove the pages that cover reads of a message, then call `then`; the other reads need a strong read."""
+    def _admit(self, lookup: Lookup) -> None:
+        """Count the reads of a message. Raises Unavailable if the node can't take them."""
         count = len(lookup.pages)
         self.counters.totals["requests"] += 1
         self.counters.totals["items"] += count
@@ -370,7 +401,10 @@ class CacheService:
                 f"{self.name} is overloaded: {unanswered} reads are in progress, the limit is "
                 f"{self._max_queued_requests}"
             )
-        covered = count - len(lookup.rest)
+
+    def _prove(self, lookup: Lookup, reply: Reply, then: Callable[[], None], count: int) -> None:
+        """Prove the pages that cover reads of a message, then call `then`. `count`: the reads that wait for it."""
+        covered = len(lookup.pages) - len(lookup.rest)
         if not covered:
             then()
             return

@@ -72,6 +72,7 @@ static PyMethodDef loops_methods[] = {
     METHOD(item_columns, "See `page_columns.item_columns`."),
     METHOD(newest_columns, "See `page_columns.newest_columns`."),
     METHOD(newest_of_all, "See `page_columns.newest_of_all`."),
+    METHOD(plain_columns, "See `page_columns.plain_columns`."),
     METHOD(questions, "See `labels.questions`."),
     METHOD(unproven, "See `labels.unproven`."),
     {NULL, NULL, 0, NULL},

@@ -201,6 +201,9 @@ PyObject *loops_newest_columns(Loops *self, PyObject *const *given, Py_ssize_t a
 /* Of `_native_feeds.c`. */
 PyObject *loops_newest_of_all(Loops *self, PyObject *const *given, Py_ssize_t arguments);
 
+/* Of `_native_packing.c`. */
+PyObject *loops_plain_columns(Loops *self, PyObject *const *given, Py_ssize_t arguments);
+
 /* Of `_native_proofs.c`. */
 PyObject *loops_questions(Loops *self, PyObject *const *given, Py_ssize_t arguments);
 PyObject *loops_unproven(Loops *self, PyObject *const *given, Py_ssize_t arguments);

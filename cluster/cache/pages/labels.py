@@ -23,6 +23,9 @@ _DIGEST, _VERSION, _ORDER_AT = slice(16), slice(16, 24), 24 + 8 * MAX_REPLICAS
 _MARKS = [slice(24 + 8 * replica, 32 + 8 * replica) for replica in range(MAX_REPLICAS)]
 _MASK = (1 << 64) - 1
 
+pack_label = _LABEL.pack
+"""Does what `Label.packed` does, given digest, version, each mark and order."""
+
 Vote = tuple[int, list[int]]
 """A replica's mark (see `messages.Same`), and the indices of the pages in its query that it did not confirm."""
 

@@ -20,6 +20,7 @@ find_newest = page_columns.find_newest
 item_columns = page_columns.item_columns
 newest_columns = page_columns.newest_columns
 newest_of_all = page_columns.newest_of_all
+plain_columns = page_columns.plain_columns
 questions = labels.questions
 unproven = labels.unproven
 
@@ -29,5 +30,6 @@ if loops is not None and IN_USE:
     item_columns = loops.item_columns
     newest_columns = loops.newest_columns
     newest_of_all = loops.newest_of_all
+    plain_columns = loops.plain_columns
     questions = loops.questions
     unproven = loops.unproven

@@ -15,21 +15,21 @@ from __future__ import annotations
 from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, field
 from itertools import accumulate
+
+from msgspec import Struct, field
 
 from ...erasures import Erasure, Erasures, erases_any, is_erased, span_of
 from ...keys import MIN_TIMESTAMP, timestamp_floor
 from ...messages import ERASE, PUT, WIPE
-from ...packed_items import Item, pack_items, unpack_items
+from ...packed_items import Item, pack_item, pack_items, unpack_items
 
 _BYTES_HEADER = 40  # header of a bytes object: 33, and on average 7 of padding to a multiple of 16
 _ITEM_OVERHEAD_BYTES = _BYTES_HEADER + 2 * 8  # the key, and two column slots
 _PAGE_OVERHEAD_BYTES = 520  # the page, its columns, low, high and label
 
 
-@dataclass(slots=True)
-class TimelineRows:
+class TimelineRows(Struct):
     """Rows of one timeline, parallel columns. `kinds`: PUT, DELETE (a tombstone), WIPE or ERASE, one byte each."""
 
     keys: list[bytes] = field(default_factory=list)
@@ -43,6 +43,9 @@ class TimelineRows:
 
     def packed(self, places: Sequence[int]) -> list[bytes]:
         """Return the items at these indices, packed."""
+        if len(places) == 1:
+            (at,) = places
+            return [pack_item(self.keys[at], self.values[at], self.versions[at], self.written[at])]
         return pack_items(
             [self.keys[at] for at in places],
             [self.values[at] for at in places],
@@ -51,8 +54,7 @@ class TimelineRows:
         )
 
 
-@dataclass(slots=True)
-class PageSlice:
+class PageSlice(Struct):
     """`count` items of a page, oldest first, packed. `more`: older items than these may exist."""
 
     count: int
@@ -118,7 +120,7 @@ class CachedPage:
         keys = rows.keys[part][::-1]
         items = pack_items(keys, rows.values[part][::-1], rows.versions[part][::-1], rows.written[part][::-1])
         starts = array("q", accumulate(map(len, items), initial=0))
-        return cls(version, low, high, horizon, keys, b"".join(items), starts)._expire(horizon)
+        return cls(version, low, high, horizon, keys, b"".join(items), starts).expire(horizon)
 
     def __len__(self) -> int:
         return len(self.keys)
@@ -222,7 +224,7 @@ class CachedPage:
             return self
         else:
             page = CachedPage(version, self.low, self.high, self.horizon, self.keys, self.packed, self.starts)
-        return page._changed(delta, wiped)._expire(horizon)
+        return page._changed(delta, wiped).expire(horizon)
 
     def _changed(self, delta: TimelineRows, wiped: int) -> CachedPage:
         """Return the page with the relevant rows of a delta applied."""
@@ -266,7 +268,7 @@ class CachedPage:
         ends = self.starts[first + 1 : end + 1]
         starts += array("q", [one + shift for one in ends]) if shift else ends
 
-    def _expire(self, horizon: int) -> CachedPage:
+    def expire(self, horizon: int) -> CachedPage:
         """Return the page without items of a timestamp below `horizon`, which never decreases."""
         if horizon <= self.horizon and horizon == MIN_TIMESTAMP:
             return self
@@ -291,7 +293,7 @@ class CachedPage:
         keys, packed = older.keys + self.keys, older.packed + self.packed
         shift = older.starts[-1]
         starts = older.starts + array("q", [start + shift for start in self.starts[1:]])
-        return CachedPage(self.version, older.low, self.high, self.horizon, keys, packed, starts)._expire(older.horizon)
+        return CachedPage(self.version, older.low, self.high, self.horizon, keys, packed, starts).expire(older.horizon)
 
     def trim(self, max_items: int, max_bytes: int) -> CachedPage:
         """Drop the oldest items, so that the page has at most `max_items`, in at most `max_bytes` of memory.
@@ -319,7 +321,7 @@ def merge(
     """
     floor = timestamp_floor(horizon)
     joined = joined_rows([rows for rows in (hot, *cold) if rows.keys])
-    if _is_plain(joined, wiped, floor) and not erases_any(erasures, joined.keys):
+    if is_plain(joined, wiped, floor) and not erases_any(erasures, joined.keys):
         return joined
     best: dict[bytes, tuple[int, int, bytes, int]] = {}
     for rows in (hot, *cold):
@@ -347,7 +349,7 @@ def joined_rows(parts: list[TimelineRows]) -> TimelineRows:
     return joined
 
 
-def _is_plain(rows: TimelineRows, wiped: int, floor: bytes) -> bool:
+def is_plain(rows: TimelineRows, wiped: int, floor: bytes) -> bool:
     """Return whether all rows are visible as they are: distinct, descending items without tombstones."""
     keys = rows.keys
     return not keys or (

@@ -9,12 +9,13 @@ each read once, passes through probation and leaves frequently read pages in pla
 
 from __future__ import annotations
 
-from collections import OrderedDict
+from collections import OrderedDict, deque
 
 from .page import CachedPage
 
-_ENTRY_OVERHEAD_BYTES = 200  # key, dictionary entries of pages and queue
+_ENTRY_OVERHEAD_BYTES = 250  # key, dictionary entries of pages and queue
 _MAX_REMEMBERED_MISSES = 8_192
+_MAX_STAYING = 1_024
 
 
 class PageCache:
@@ -23,7 +24,8 @@ class PageCache:
     def __init__(self, budget_bytes: int, *, protected_share: float = 0.8) -> None:
         """`protected_share`: the part of the budget for pages that were read again.
 
-        `pages`: by timeline; only the methods change it.
+        `pages`: by timeline; only the methods change it. `staying`: the last timelines whose pages came while there was
+        plenty of room, or became protected; for the caller to take.
         """
         self.budget_bytes = budget_bytes
         self.evictions = 0
@@ -31,8 +33,10 @@ class PageCache:
         self._probation_budget_bytes = int(budget_bytes * (1 - protected_share))
         self._probation_bytes = 0
         self.pages: dict[bytes, CachedPage] = {}
-        self._probation: dict[bytes, None] = {}  # both queues: oldest first
-        self._protected: dict[bytes, None] = {}
+        # Both queues: oldest first. A plain dictionary would search its first entry among all that it has dropped.
+        self._probation: OrderedDict[bytes, None] = OrderedDict()
+        self._protected: OrderedDict[bytes, None] = OrderedDict()
+        self.staying: deque[bytes] = deque(maxlen=_MAX_STAYING)
         self._missed: OrderedDict[bytes, None] = OrderedDict()
 
     def __len__(self) -> int:
@@ -73,6 +77,8 @@ class PageCache:
             self._probation_bytes += size
             self._missed.pop(timeline, None)
             self.nbytes += size
+            if self.nbytes + self._probation_budget_bytes <= self.budget_bytes:
+                self.staying.append(timeline)
         else:
             page.used = known.used
             grown = size - _size(timeline, known)
@@ -121,6 +127,7 @@ class PageCache:
             if on_probation:
                 del self._probation[timeline]
                 self._probation_bytes -= _size(timeline, page)
+                self.staying.append(timeline)
             else:
                 del self._protected[timeline]
             self._protected[timeline] = None  # as the newest entry

@@ -9,15 +9,35 @@ from array import array
 from bisect import bisect_left
 from collections.abc import Mapping, Sequence
 from heapq import heappush, heapreplace
+from itertools import accumulate
 
 from ...keys import MAX_ID_BYTES, MIN_ITEM_KEY_BYTES, MIN_TIMESTAMP
 from ...messages import pack_i64, pack_u32
-from ...packed_items import NO_ITEM, array_head
-from .page import CachedPage
+from ...packed_items import NO_ITEM, array_head, pack_items
+from .page import CachedPage, TimelineRows, is_plain
 
 BUCKET_BYTES = 4  # of a timeline key, before its name
 MAX_KEY_BYTES = 8 + 2 * MAX_ID_BYTES + 2
 NO_PAGE = CachedPage(-1, b"", b"", MIN_TIMESTAMP, [], b"", array("q", (0,)))
+
+
+def plain_columns(
+    keys: list[bytes],
+    kinds: bytes,
+    values: list[bytes],
+    versions: list[int],
+    written: list[int],
+    wiped: int,
+    low: bytes,
+) -> tuple[list[bytes], bytes, bytes] | None:
+    """Return `keys`, `packed` and `starts` (int64 column) of a page, given the columns of `TimelineRows`, newest first.
+
+    None unless each row is an item of its own that is visible as it is, with a key from `low` on.
+    """
+    if not is_plain(TimelineRows(keys, kinds, values, versions, written), wiped, low):
+        return None
+    items = pack_items(keys, values, versions, written)[::-1]
+    return keys[::-1], b"".join(items), pack_i64(list(accumulate(map(len, items), initial=0)))
 
 
 def find_items(

@@ -2,14 +2,53 @@
 
 from __future__ import annotations
 
+from array import array
 from collections.abc import Callable
 
 from ...blocks.block import DecodedBlock
-from ...keys import split_timeline, timestamp_floor
+from ...keys import MIN_TIMESTAMP, split_timeline, timestamp_floor
 from ...messages import DELTA, POINT, PUT, RANGE, LinkRef
+from ..pages.native import plain_columns
 from ..pages.page import CachedPage
 from .merged_range import MergedRange
 from .requests import ItemAnswer, PageAnswer, PartAnswer, Read, Row, RowAnswer, TimelineRead
+
+
+def plain_answer(slot: TimelineRead, read: Read) -> tuple[ItemAnswer | PageAnswer | None, CachedPage | None]:
+    """Do what `AnswerBuilder` does for the only read of a slot without a page, if the rows are visible as they are.
+
+    Return the answer, None if it takes more than that, and the page that the rows form, if any.
+    """
+    assert slot.data is not None, "a slot needs data to be answered"
+    row, answer = slot.rows[0], slot.data[0]
+    if answer.refs or answer.erasures or read.part:
+        return None, None
+    if row.want == POINT:
+        return _item_of_row(slot, answer), None
+    if row.want != RANGE or row.bound:
+        return None, None
+    rows, horizon = answer.rows, slot.horizon
+    low = answer.floor if horizon == MIN_TIMESTAMP else max(answer.floor, timestamp_floor(horizon))
+    columns = plain_columns(rows.keys, rows.kinds, rows.values, rows.versions, rows.written, answer.wiped, low)
+    if columns is None:
+        return None, None
+    keys, packed, starts = columns
+    page = CachedPage(slot.data_version, answer.floor, b"", horizon, keys, packed, array("q", starts)).expire(horizon)
+    if not read.limit:
+        return ItemAnswer(page.version, page.find(read.key)) if read.key >= page.low else None, page
+    items = page.newest(read.limit, read.key, read.max_bytes)
+    return None if items is None else PageAnswer(page.version, items), page
+
+
+def _item_of_row(slot: TimelineRead, answer: RowAnswer) -> ItemAnswer:
+    rows = answer.rows
+    visible = (
+        rows.keys
+        and rows.kinds[0] == PUT
+        and rows.versions[0] > answer.wiped
+        and (slot.horizon == MIN_TIMESTAMP or rows.keys[0] >= timestamp_floor(slot.horizon))
+    )
+    return ItemAnswer(slot.data_version, rows.packed([0])[0] if visible else b"")
 
 
 class AnswerBuilder:
@@ -38,7 +77,7 @@ class AnswerBuilder:
             if row.want == DELTA and answer.payload != RANGE:
                 self._advance(answer)
             elif row.want == POINT and not answer.refs:
-                self._items[row.bound] = self._item_of_row(answer)
+                self._items[row.bound] = _item_of_row(slot, answer)
             else:
                 self._add_range(row, answer)
         self.gather()
@@ -51,16 +90,6 @@ class AnswerBuilder:
         )
         self.same = True
         self.delta_items = len(answer.rows)
-
-    def _item_of_row(self, answer: RowAnswer) -> ItemAnswer:
-        rows = answer.rows
-        visible = (
-            len(rows) > 0
-            and rows.kinds[0] == PUT
-            and rows.versions[0] > answer.wiped
-            and rows.keys[0] >= timestamp_floor(self.slot.horizon)
-        )
-        return ItemAnswer(self.version, rows.packed([0])[0] if visible else b"")
 
     def _add_range(self, row: Row, answer: RowAnswer) -> None:
         """Add a range; a point is a range of one item. If a delta was answered with a range, it is the newest range."""

@@ -1,9 +1,14 @@
-"""State of a reader: single reads, the jobs that serve them, its queries to storage and their responses (*pure*)."""
+"""State of a reader: single reads, the jobs that serve them, its queries to storage and their responses (*pure*).
+
+Each miss creates several of these objects, so they are msgspec's structs, which are created in C.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass, field, replace
+from itertools import accumulate
+
+from msgspec import Struct, field, structs
 
 from ...erasures import Erasures
 from ...errors import ProtocolError, TimeTierError, Unavailable
@@ -43,31 +48,27 @@ class Quarantined(Unavailable):
     """Too many replicas have the timeline in quarantine: no majority is left."""
 
 
-@dataclass(slots=True)
-class PageAnswer:
+class PageAnswer(Struct):
     """Newest items of one timeline at `version`."""
 
     version: int
     items: PageSlice
 
 
-@dataclass(slots=True)
-class ItemAnswer:
+class ItemAnswer(Struct):
     """One item at timeline version `version`: `packed`, b"" if there is none."""
 
     version: int
     packed: bytes = b""
 
 
-@dataclass(slots=True)
-class PartAnswer:
+class PartAnswer(Struct):
     """A part of one timeline, as a page."""
 
     page: CachedPage
 
 
-@dataclass(slots=True, eq=False)
-class Read:
+class Read(Struct, eq=False):
     """One request. `deadline`: monotonic seconds. `answer` is set once, by the reader.
 
     `key`: for an item (`limit` = 0) its key; for a page the item key before which it starts (b"" = the newest).
@@ -116,8 +117,7 @@ class Read:
         return 0 if self.in_part else self.limit
 
 
-@dataclass(slots=True)
-class ReadJob:
+class ReadJob(Struct):
     """A script, and the reads that wait for it (none for a probe). `heavy`: it holds blocks, or a large response."""
 
     script: Script[StepResult]
@@ -125,8 +125,7 @@ class ReadJob:
     heavy: bool = False
 
 
-@dataclass(slots=True)
-class StepResult:
+class StepResult(Struct):
     """Result of a script: the reads in `done` have an answer, the others continue in `then`."""
 
     done: list[Read] = field(default_factory=list)
@@ -136,8 +135,7 @@ class StepResult:
 ReadScript = Script[StepResult]
 
 
-@dataclass(frozen=True, slots=True)
-class Row:
+class Row(Struct, frozen=True):
     """One row of a `Check`: a request for one timeline.
 
     `limit`: number of items requested. `need`: number of items that reads wait for, which justifies reading cold
@@ -157,8 +155,7 @@ class Row:
         return reached, self.bound if self.want == RANGE else b""
 
 
-@dataclass(slots=True)
-class RowAnswer:
+class RowAnswer(Struct):
     """The response to one row; all rows of one timeline are from one instant of one replica."""
 
     payload: int
@@ -166,11 +163,11 @@ class RowAnswer:
     wiped: int
     horizon: int
     floor: bytes
-    refs: list[LinkRef]
-    erasures: Erasures
+    refs: list[LinkRef] = field(default_factory=list)
+    erasures: Erasures = ()
 
 
-class TimelineRead:
+class TimelineRead(Struct, eq=False):
     """One timeline in a strong read (a *slot*), with the reads that share the result.
 
     `page`: the reader's page of the timeline. `data`: the responses to `rows`, at `data_version`. `horizon`: the
@@ -181,66 +178,35 @@ class TimelineRead:
     `check_at`, `ask_at`, `known`: which nodes the next round asks, and for what.
     """
 
-    __slots__ = (
-        "absent",
-        "alone",
-        "ask_at",
-        "check_at",
-        "data",
-        "data_version",
-        "failed",
-        "generation",
-        "horizon",
-        "horizon_round",
-        "is_foreign",
-        "known",
-        "marks",
-        "order",
-        "page",
-        "proven",
-        "proven_at",
-        "quarantines",
-        "reads",
-        "restarts",
-        "rounds",
-        "rows",
-        "settles",
-        "timeline",
-        "tried",
-        "votes",
-        "waited",
-        "why",
-    )
-
-    def __init__(self, timeline: bytes, order: list[str], page: CachedPage | None, reads: list[Read]) -> None:
-        self.timeline = timeline
-        self.order = order
-        self.page = page
-        self.reads = reads
-        self.rows: list[Row] = []
-        self.votes = Votes(len(order))
-        self.generation = 0  # generation of `Incarnations` when its votes began
-        self.proven = -1  # a version that a settled Prepare has proven, and at which node
-        self.proven_at = ""
-        self.data: list[RowAnswer] | None = None
-        self.data_version = -1
-        self.horizon = MIN_TIMESTAMP
-        self.horizon_round = 0  # round in which it was first reported
-        self.marks: dict[str, int] = {}
-        self.failed: set[str] = set()
-        self.absent: set[str] = set()
-        self.is_foreign = False
-        self.quarantines: tuple[str, ...] = ()
-        self.why = ""
-        self.tried: set[tuple[str, int]] = set()  # which node was asked for data of which version
-        self.rounds = 0
-        self.settles = 0
-        self.restarts = 0
-        self.waited = False  # all replicas were asked again after a pause, since the last settle
-        self.alone = False  # its response may be too large to share a message
-        self.check_at: str | None = None
-        self.known: tuple[int, Ballot] | None = None
-        self.ask_at: list[str] = []
+    timeline: bytes
+    order: list[str]
+    page: CachedPage | None
+    reads: list[Read]
+    votes: Votes
+    priority: int = 0  # the timeline's `priority_index`
+    generation: int = 0  # generation of `Incarnations` when its votes began
+    rows: list[Row] = field(default_factory=list)
+    proven: int = -1  # a version that a settled Prepare has proven, and at which node
+    proven_at: str = ""
+    data: list[RowAnswer] | None = None
+    data_version: int = -1
+    horizon: int = MIN_TIMESTAMP
+    horizon_round: int = 0  # round in which it was first reported
+    marks: dict[str, int] = field(default_factory=dict)
+    failed: set[str] = field(default_factory=set)
+    absent: set[str] = field(default_factory=set)
+    is_foreign: bool = False
+    quarantines: tuple[str, ...] = ()
+    why: str = ""
+    tried: set[tuple[str, int]] = field(default_factory=set)  # which node was asked for data of which version
+    rounds: int = 0
+    settles: int = 0
+    restarts: int = 0
+    waited: bool = False  # all replicas were asked again after a pause, since the last settle
+    alone: bool = False  # its response may be too large to share a message
+    check_at: str | None = None
+    known: tuple[int, Ballot] | None = None
+    ask_at: list[str] = field(default_factory=list)
 
     @property
     def have(self) -> int:
@@ -253,6 +219,9 @@ class TimelineRead:
         `fetch_page`: get the newest page even if no read needs it.
         """
         page = self.page
+        if len(self.reads) == 1 and (row := _sole_row(self.reads[0], page, page_items, fetch_page)):
+            self.rows = [row]
+            return
         rows: dict[tuple[int, bytes], Row] = {}
         from_newest = [read for read in self.reads if not read.key and not read.oldest]
         newest = max([read.limit for read in from_newest], default=0)
@@ -289,34 +258,47 @@ class TimelineRead:
         """Reduce the limit of each row after a response was too large. Return False if that is impossible."""
         if all(row.limit <= 1 for row in self.rows):
             return False
-        self.rows = [replace(row, limit=max(1, row.limit // 4)) for row in self.rows]
+        self.rows = [structs.replace(row, limit=max(1, row.limit // 4)) for row in self.rows]
         return True
 
 
-@dataclass(slots=True)
-class Outgoing:
+def _sole_row(read: Read, page: CachedPage | None, page_items: int, fetch_page: bool) -> Row | None:
+    """Return what `plan_rows` requests for the usual reads, of an item or the newest page; None for any other."""
+    limit = read.limit
+    if not limit:
+        if page is None:
+            return None if fetch_page else Row(POINT, read.key, 1, 1)
+        return Row(DELTA, page.high, page_items, 0) if page.contains(read.key) else None
+    if read.key or read.part or read.in_part or read.after or read.oldest:
+        return None
+    if page is None:
+        return Row(RANGE, b"", max(limit, page_items), limit)
+    return Row(DELTA, page.high, max(limit, page_items), limit) if page.covers(b"", limit) else None
+
+
+class Outgoing(Struct):
     """The slots to request from one node in one round: with a `Check`, or for their versions only."""
 
-    checks: list[TimelineRead]
-    asks: list[TimelineRead]
+    checks: list[TimelineRead] = field(default_factory=list)
+    asks: list[TimelineRead] = field(default_factory=list)
 
     def check(self) -> Check:
         """Return the message for `checks`."""
-        rows = [(slot, row) for slot in self.checks for row in slot.rows]
+        timelines, have, bounds, limits, stops = [], [], [], [], []
+        wants = bytearray()
         known: list[Known] = []
-        index = 0
         for slot in self.checks:
             if slot.known is not None:
-                known.append(Known(index, *slot.known))
-            index += len(slot.rows)
+                known.append(Known(len(wants), *slot.known))
+            for row in slot.rows:
+                timelines.append(slot.timeline)
+                have.append(slot.have if row.want == DELTA else -1)
+                wants.append(row.want)
+                bounds.append(row.bound)
+                limits.append(row.limit)
+                stops.append(row.stop)
         return Check(
-            [slot.timeline for slot, _ in rows],
-            pack_i64([slot.have if row.want == DELTA else -1 for slot, row in rows]),
-            bytes([row.want for _, row in rows]),
-            [row.bound for _, row in rows],
-            pack_u32([row.limit for _, row in rows]),
-            known,
-            [row.stop for _, row in rows] if any(row.stop for _, row in rows) else [],
+            timelines, pack_i64(have), bytes(wants), bounds, pack_u32(limits), known, stops if any(stops) else []
         )
 
     def ask(self) -> AskVersions:
@@ -341,19 +323,14 @@ def take_versions(node: str, answer: Versions, slots: list[TimelineRead]) -> Non
 
 def take_checked(node: str, answer: Checked, slots: list[TimelineRead]) -> None:
     """Record a node's response to `Check`. Raises ProtocolError, before anything is recorded."""
-    total = sum([len(slot.rows) for slot in slots])
+    firsts = list(accumulate([len(slot.rows) for slot in slots], initial=0))
     chosen = unpack_i64(answer.chosen)
-    opens = _opens(node, answer.opens, total)
-    answers = _row_answers(node, answer, total)
-    first = 0
-    spans = []
-    for slot in slots:
-        end = first + len(slot.rows)
-        for index in range(first, end):
-            _check_row(node, slot, slot.rows[index - first], answers[index], chosen[index], chosen[first])
-        spans.append((first, end))
-        first = end
-    for slot, (first, end) in zip(slots, spans, strict=True):
+    opens = _opens(node, answer.opens, firsts[-1])
+    answers = _row_answers(node, answer, firsts[-1])
+    for slot, first in zip(slots, firsts, strict=False):
+        for index, row in enumerate(slot.rows, first):
+            _check_row(node, slot, row, answers[index], chosen[index], chosen[first])
+    for slot, first, end in zip(slots, firsts, firsts[1:], strict=False):
         _vote(node, slot, chosen[first], opens.get(first), answers[first].horizon, answer.mark)
         if chosen[first] > slot.data_version:
             slot.data_version = chosen[first]
@@ -368,8 +345,9 @@ def _vote(node: str, slot: TimelineRead, chosen: int, ballot: Ballot | None, hor
         if chosen == IN_QUARANTINE and node not in slot.quarantines:
             slot.quarantines += (node,)
     else:
-        slot.failed.discard(node)
-        slot.absent.discard(node)
+        if slot.failed or slot.absent:
+            slot.failed.discard(node)
+            slot.absent.discard(node)
         slot.marks[node] = mark
         if horizon != slot.horizon and not _is_of_horizon(slot, horizon):
             return
@@ -412,31 +390,19 @@ def _row_answers(node: str, answer: Checked, total: int) -> list[RowAnswer]:
     per_item = {sum(counts), len(answer.kinds), len(answer.keys), len(answer.values), len(versions), len(written)}
     if per_row != {total} or len(per_item) != 1:
         raise ProtocolError(f"columns of a response of {node} differ in length: {per_row} for {total}, {per_item}")
-    if not all(0 <= links.index < total for links in answer.links):
-        raise ProtocolError(f"{node} returned links with an invalid index")
-    refs = {links.index: links.refs for links in answer.links}
-    erased = {one.index: one.erasures for one in answer.erased}
-    rows = []
-    end = 0
-    for index, count in enumerate(counts):
-        if count:
-            part = slice(end, end := end + count)
-            items = TimelineRows(
-                answer.keys[part], answer.kinds[part], answer.values[part], versions[part], written[part]
-            )
-        else:
-            items = TimelineRows()
-        rows.append(
-            RowAnswer(
-                answer.payloads[index],
-                items,
-                wiped[index],
-                horizons[index],
-                answer.floors[index],
-                refs.get(index, []),
-                erased.get(index, ()),
-            )
-        )
+    if not all(0 <= part.index < total for parts in (answer.links, answer.erased) for part in parts):
+        raise ProtocolError(f"{node} returned links or deleted spans with an invalid index")
+    ends = list(accumulate(counts))
+    keys, kinds, values = answer.keys, answer.kinds, answer.values
+    items = [
+        TimelineRows(keys[part], kinds[part], values[part], versions[part], written[part])
+        for part in map(slice, [0, *ends], ends)
+    ]
+    rows = list(map(RowAnswer, answer.payloads, items, wiped, horizons, answer.floors))
+    for links in answer.links:
+        rows[links.index].refs = links.refs
+    for erased in answer.erased:
+        rows[erased.index].erasures = erased.erasures
     return rows
 
 

@@ -6,7 +6,7 @@ the responses, `strong_reader.py` decides when to ask.
 
 from __future__ import annotations
 
-from ...keys import bucket_of
+from ...keys import PERMUTATIONS, bucket_of, priority_indices
 from ...routing import Routing
 from ...scripting.suspicion import Suspicion
 from ...votes import PROVEN, SHORT, Verdict
@@ -20,9 +20,18 @@ class RoundPlanner:
         self.routing = routing
         self._suspicion = suspicion
 
-    def order(self, timeline: bytes) -> list[str]:
-        """Return the replicas of a timeline by priority, the suspected ones last."""
-        return self._suspicion.last(self.routing.storage_order(timeline))
+    def orders(self, timelines: list[bytes]) -> list[tuple[int, list[str]]]:
+        """Return the `priority_index` of each timeline, and its replicas by priority, the suspected ones last.
+
+        Timelines share these lists, which must not be changed.
+        """
+        routing, replicas = self.routing, self.routing.topology.storage_replicas
+        places = list(zip(routing.storage_groups(timelines), priority_indices(timelines, replicas), strict=True))
+        orders = {}
+        for group, index in dict.fromkeys(places):
+            names = routing.storage_nodes(group)
+            orders[group, index] = index, self._suspicion.last([names[one] for one in PERMUTATIONS[replicas][index]])
+        return list(map(orders.__getitem__, places))
 
     def plan_first(self, slot: TimelineRead) -> None:
         """Ask the first replica for data, and the next ones for versions, up to a majority."""
@@ -73,9 +82,10 @@ class RoundPlanner:
         trusted = [node for node in able if node not in self._suspicion]
         return trusted if len(trusted) > len(slot.order) // 2 else able
 
-    def lacks_nodes(self, slot: TimelineRead) -> bool:
-        """Return whether too few replicas are trusted to form a majority."""
-        return sum(node not in self._suspicion for node in slot.order) <= len(slot.order) // 2
+    def lacks_nodes(self, slots: list[TimelineRead]) -> bool:
+        """Return whether too few replicas are trusted to form a majority for one of the slots."""
+        groups = {frozenset(slot.order) for slot in slots}
+        return any(sum(node not in self._suspicion for node in nodes) <= len(nodes) // 2 for nodes in groups)
 
     @staticmethod
     def _plan_data(slot: TimelineRead, verdict: Verdict, reachable: list[str]) -> None:

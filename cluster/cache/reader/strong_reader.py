@@ -18,6 +18,7 @@ Unavailable.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Sequence
 from functools import partial
 from random import Random
@@ -26,16 +27,17 @@ from ...blocks.block import DecodedBlock
 from ...blocks.block_cache import BlockCache
 from ...errors import Corrupt, ProtocolError, Unavailable
 from ...incarnations import Incarnations
-from ...keys import bucket_of, priority_index, timeline_digest
+from ...keys import bucket_of, timeline_digest
 from ...messages import OK, AskVersions, Checked, Failure, Message, Settle, Settled, Versions, pack_i64, unpack_i64
 from ...routing import Routing
 from ...scripting.effects import Call, CallFailed, Script, Sleep
 from ...scripting.suspicion import Suspicion
 from ...support.counters import Counters
-from ...votes import PROVEN, SHORT, Verdict
+from ...votes import PROVEN, SHORT, Verdict, Votes
+from ..pages.labels import pack_label
 from ..pages.page import CachedPage
 from ..pages.page_cache import PageCache
-from .answer_builder import AnswerBuilder
+from .answer_builder import AnswerBuilder, plain_answer
 from .block_prefetch import BlockPrefetcher
 from .block_reader import BlockReader
 from .merged_range import StartOver
@@ -55,6 +57,7 @@ from .requests import (
 )
 from .round_planner import RoundPlanner
 from .settings import ReaderSettings
+from .standby_replicas import StandbyReplicas
 
 _MAX_BLOCKS_HELD = 8  # maximum number of decoded blocks that one script reads at a time
 
@@ -89,6 +92,7 @@ class StrongReader:
         self._incarnations = Incarnations()
         self.timeouts = ReadTimeouts(self.settings, self.suspicion, clock)
         self._prover = PageProver(self.suspicion, self._incarnations, self.counters, self.timeouts)
+        self._standby = StandbyReplicas(cache, self._planner, self.suspicion, self.settings.work_timeout_s)
         self._block_reader = BlockReader(
             routing,
             blocks,
@@ -137,18 +141,26 @@ class StrongReader:
             by_timeline.setdefault(read.timeline, []).append(read)
         self.counters.add("batches")
         self.counters.add("batch_items", len(reads))
-        slots = []
-        for timeline, group in by_timeline.items():
-            page = self.cache.get(timeline)
-            slots.append(self._slot(timeline, page, group, warm=page is None and self.cache.is_warm(timeline)))
-        return (yield from self._round(slots))
+        cache, slots = self.cache, []
+        for (timeline, group), order in zip(by_timeline.items(), self._planner.orders(list(by_timeline)), strict=True):
+            page = cache.get(timeline)
+            slots.append(self._new_slot(timeline, order, page, group, page is None and cache.is_warm(timeline)))
+        step = yield from self._round(slots)
+        step.then += self._standby.due()
+        return step
 
     # ------------------------------------------------------------ one round
 
-    def _slot(self, timeline: bytes, page: CachedPage | None, reads: list[Read], *, warm: bool = False) -> TimelineRead:
-        """Create the state of a timeline for a strong read."""
-        slot = TimelineRead(timeline, self._planner.order(timeline), page, reads)
-        slot.generation = self._incarnations.generation
+    def _slot(self, timeline: bytes, page: CachedPage | None, reads: list[Read]) -> TimelineRead:
+        """Create the state of a timeline for reads that go on, or start over."""
+        return self._new_slot(timeline, self._planner.orders([timeline])[0], page, reads, False)
+
+    def _new_slot(
+        self, timeline: bytes, order: tuple[int, list[str]], page: CachedPage | None, reads: list[Read], warm: bool
+    ) -> TimelineRead:
+        """Create the state of a timeline for a strong read. `order`: see `RoundPlanner.orders`."""
+        priority, nodes = order
+        slot = TimelineRead(timeline, nodes, page, reads, Votes(len(nodes)), priority, self._incarnations.generation)
         slot.plan_rows(self.settings.page_items, fetch_page=warm)
         self._planner.plan_first(slot)
         return slot
@@ -156,16 +168,16 @@ class StrongReader:
     def _round(self, slots: list[TimelineRead]) -> ReadScript:
         """Send the planned requests of the slots, and answer the reads for which that suffices."""
         step = StepResult()
-        outgoing: dict[str, Outgoing] = {}
+        outgoing: defaultdict[str, Outgoing] = defaultdict(Outgoing)
         for slot in slots:
             if slot.check_at is not None:
-                outgoing.setdefault(slot.check_at, Outgoing([], [])).checks.append(slot)
+                outgoing[slot.check_at].checks.append(slot)
             for node in slot.ask_at:
-                outgoing.setdefault(node, Outgoing([], [])).asks.append(slot)
+                outgoing[node].asks.append(slot)
         calls: list[Call] = []
         asked: list[list[TimelineRead]] = []
-        rounds = max(slot.rounds for slot in slots)
-        left_s = max(read.deadline for slot in slots for read in slot.reads) - self._clock()
+        rounds = max([slot.rounds for slot in slots])
+        left_s = max([read.deadline for slot in slots for read in slot.reads]) - self._clock()
         for node, out in outgoing.items():
             if out.checks:
                 check = out.check()
@@ -193,7 +205,7 @@ class StrongReader:
         if unsettled:
             self._schedule_next(unsettled, step)
         if self.suspicion:
-            urgent = any(map(self._planner.lacks_nodes, slots))
+            urgent = self._planner.lacks_nodes(slots)
             for node, query in self.suspicion.due(urgent=urgent):
                 step.then.append(ReadJob(self._probe(node, query, urgent=urgent), []))
         return step
@@ -218,7 +230,7 @@ class StrongReader:
             self.counters.add("bad_answers")
             return
         if node in self.suspicion:
-            self.suspicion.trust(node, at_once=any(map(self._planner.lacks_nodes, slots)))
+            self.suspicion.trust(node, at_once=self._planner.lacks_nodes(slots))
 
     def _note_failure(self, call: Call, slots: list[TimelineRead], reply: Message | CallFailed) -> None:
         node = call.node
@@ -389,6 +401,8 @@ class StrongReader:
 
     def _finish(self, slot: TimelineRead, step: StepResult) -> None:
         """Answer the reads: the version is proven, and the data is at least at it."""
+        if self._finish_plain(slot, step):
+            return
         try:
             work = AnswerBuilder(slot, self._block_reader.kept)
         except StartOver as reason:
@@ -396,13 +410,27 @@ class StrongReader:
         else:
             self._conclude(work, step)
 
+    def _finish_plain(self, slot: TimelineRead, step: StepResult) -> bool:
+        """Answer a miss if that takes no merging and no more data, as most do. Return whether it was such a one."""
+        if slot.page is not None or len(slot.reads) > 1:
+            return False
+        (read,) = slot.reads
+        read.answer, page = plain_answer(slot, read)
+        if read.answer is None:
+            return False
+        step.done.append(read)
+        self.counters.totals["misses"] += 1
+        if page is not None:
+            self._cache_page(slot, page)
+        return True
+
     def _conclude(self, work: AnswerBuilder, step: StepResult) -> None:
         """Answer the reads that the data covers and cache the page; the others read blocks, or older rows."""
         done = work.answer()
         step.done += done
         if done:
             self._count(work, done)
-        self._cache_page(work)
+        self._cache_page(work.slot, work.base)
         work.reads = self._fail_expired(work.reads, "older items or cold blocks were not read in time", step)
         if work.reads and work.pending:
             _wait_for(work.reads, "the cold tier did not return its blocks in time")
@@ -423,23 +451,26 @@ class StrongReader:
         if work.delta_items:
             self.counters.add("deltas")
 
-    def _cache_page(self, work: AnswerBuilder) -> None:
-        base, known = work.base, work.slot.page
-        if base is None or base.high:
+    def _cache_page(self, slot: TimelineRead, page: CachedPage | None) -> None:
+        if page is None or page.high:
             return
-        if base is not known:
-            timeline, settings = work.slot.timeline, self.settings
-            base = base.trim(settings.max_page_items, settings.max_page_bytes)
-            digest = timeline_digest(timeline, self._digest_seed)
-            order = priority_index(timeline, self._routing.topology.storage_replicas)
-            base.label = Label(digest, base.version, self._marks(work.slot), order).packed()
-            self.cache.put(timeline, base)
-        elif known.label:
-            label = Label.of(base)
-            base.label = label._replace(marks=self._marks(work.slot, label.marks)).packed()
+        if page is not slot.page:
+            page = page.trim(self.settings.max_page_items, self.settings.max_page_bytes)
+            digest = timeline_digest(slot.timeline, self._digest_seed)
+            page.label = pack_label(digest, page.version, *self._marks(slot), slot.priority)
+            self.cache.put(slot.timeline, page)
+        elif page.label:
+            label = Label.of(page)
+            page.label = label._replace(marks=self._marks(slot, label.marks)).packed()
 
     def _marks(self, slot: TimelineRead, known: Sequence[int] = (0,) * MAX_REPLICAS) -> tuple[int, ...]:
-        """Return the marks of the replicas: new ones of those that reported the horizon, known ones of the others."""
+        """Return the marks of the replicas: new ones of those that reported the horizon, known ones of the others.
+
+        A mark that all have reported stands for the same horizons at any replica (see `Same`), so it counts for those
+        that were not asked, too. They can then confirm the page as soon as another one fails.
+        """
+        if len(reported := set(slot.marks.values())) == 1:
+            return (*reported,) * MAX_REPLICAS
         group = self._routing.storage_group_of(bucket_of(slot.timeline))
         nodes = self._routing.storage_nodes(group)
         marks = [slot.marks.get(node, mark) for node, mark in zip(nodes, known, strict=False)]

@@ -227,7 +227,7 @@ class OwnerLists:
         ]
 
     def _facts_of(self, timeline: Timeline) -> _Facts:
-        bucket, table, owner = split_timeline(timeline.key)
+        bucket, table, _ = split_timeline(timeline.key)
         summary = self._links.summary(bucket, table)
         flags = IS_OPEN if timeline.accepted != NO_BALLOT else 0
         if self._core.summaries.in_doubt(bucket, table):
@@ -237,7 +237,7 @@ class OwnerLists:
         count = self._count(timeline, summary.horizon)
         flags |= HAS_MORE * count.has_more
         if summary.first != MAX_TIMESTAMP:
-            sunk = TimelineBlocks(self._links.of_table(bucket, table), owner, timeline).newest_timestamp()
+            sunk = TimelineBlocks(self._links.of_table(bucket, table), timeline).newest_timestamp()
             if sunk is not None:
                 flags |= HAS_MORE if count.items and sunk <= split_item_key(count.newest)[0] else HAS_MORE | IS_UNSURE
         if count.has_more and not count.items:

@@ -7,7 +7,7 @@ reports what it has: `chosen`, whether entry chosen+1 is open here, and data as 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Set
+from collections.abc import Callable, Iterable, Iterator, Set
 from itertools import islice
 
 from ...errors import InvalidRequest, TooLarge
@@ -51,9 +51,10 @@ from ..paxos.acceptor import Acceptor
 from ..state.bucket_summaries import NO_SUMMARY
 from ..state.core import Core
 from ..state.hidden_spans import AscendingScan, DescendingScan, note_deleted
-from ..state.link_index import NO_LINKS, LinkIndex
+from ..state.link_index import NO_LINKS, BucketLinks, LinkIndex, TableLinks
+from ..state.loops import ANSWER_ROW_BYTES
+from ..state.native import loops
 from ..state.rows import (
-    ROW_HEAD_BYTES,
     VERSION_BYTES,
     TimelineMark,
     decode_record,
@@ -61,7 +62,6 @@ from ..state.rows import (
     end_of_rows,
     keys_with_rows,
     log_key,
-    row_head_of,
     rows_prefix,
     version_of,
 )
@@ -69,8 +69,6 @@ from ..state.sink_bounds import table_prefix, table_prefix_of
 from ..state.timeline import Timeline
 from ..state.version_cache import DIRTY
 from .timeline_blocks import TimelineBlocks
-
-ROW_BYTES = 32  # of a row in an answer, without its key and value
 
 
 class CheckAnswer:
@@ -100,7 +98,7 @@ class CheckAnswer:
         self.values.append(value)
         self.versions.append(version)
         self.written.append(written)
-        self.size += len(key) + len(value) + ROW_BYTES
+        self.size += len(key) + len(value) + ANSWER_ROW_BYTES
 
     def drop_tombstones(self, start: int) -> None:
         """Remove the tombstones among the rows from index `start` on."""
@@ -175,27 +173,14 @@ def _plain_rows(
     before, stop = span
     prefix = rows_prefix(timeline.key)
     low, high = end_of_rows(prefix, stop) if stop else prefix, end_of_rows(prefix, before)
-    cleared, chosen, key_at, size = timeline.cleared, timeline.chosen, len(prefix), answer.size
-    keys, values, versions, times = answer.keys, answer.values, answer.versions, answer.written
-    start, last = len(keys), b""
-    floor: bytes | None = b""
-    for name, row in core.engine.scan(low, high, reverse=True) if low < high else ():
-        key, version = name[key_at:-VERSION_BYTES], int.from_bytes(name[-VERSION_BYTES:])
-        written, kind = row_head_of(row)
-        if not cleared < version <= chosen or kind == DELETE or key == last:
-            floor = None
-            break
-        if not limit or (last and size >= RANGE_BYTES):
-            floor = last
-            break
-        keys.append(last := key)
-        values.append(row[ROW_HEAD_BYTES:])
-        versions.append(version)
-        times.append(written)
-        size += len(key) + len(row) + ROW_BYTES - ROW_HEAD_BYTES
-        limit -= 1
-    answer.kinds += bytes((PUT,)) * (len(keys) - start)
-    answer.size = size
+    rows = core.engine.scan(low, high, reverse=True) if low < high else ()
+    columns, start = (answer.keys, answer.values, answer.versions, answer.written), len(answer.keys)
+    room = RANGE_BYTES - answer.size
+    taken: tuple[bytes | None, int]
+    taken = loops.plain_rows(rows, len(prefix), timeline.cleared, timeline.chosen, limit, room, *columns)
+    floor, size = taken
+    answer.kinds += bytes((PUT,)) * (len(answer.keys) - start)
+    answer.size += size
     return floor
 
 
@@ -238,6 +223,7 @@ def _other_rows(
 TIMESTAMP_BYTES = 8  # minimum length of an item key, and of a bound between two
 MAX_ANSWER_BYTES = 16 << 20  # for one timeline; twice as much for a whole message
 ROWS_AT_ONCE = 128
+RECORDS_BY_KEY = 4
 MAX_DELTA_ITEMS = 2_000
 CHOSEN_PER_ANSWER = 5_000
 
@@ -364,15 +350,17 @@ class Reads:
             self.core.subject = key
             timeline = self.core.timeline(key)
             self.core.versions.missed(timeline)
-            proof = proofs.get(index)
+            proof = proofs.get(index) if proofs else None
             if (
                 proof is not None
                 and proof.entry == timeline.chosen + 1
                 and proof.ballot == timeline.accepted != NO_BALLOT
             ):
                 self.acceptor.choose(timeline)
-            answer.after = max(answer.after, timeline.dirty)
-            if self._is_behind_its_links(timeline, now) or self._is_in_doubt(*split_timeline(key)[:2]):
+            if timeline.dirty > answer.after:
+                answer.after = timeline.dirty
+            links = self._links_of(timeline, now)
+            if links is None:
                 answer.add_nothing(message.wants[index])
                 continue
             answer.chosen.append(timeline.chosen)
@@ -381,7 +369,7 @@ class Reads:
             answer.wiped.append(timeline.wiped)
             before = len(answer.keys)
             span = message.bounds[index], stops[index]
-            self._answer_one(answer, index, timeline, have[index], message.wants[index], span, limits[index])
+            self._answer_one(answer, index, timeline, links, have[index], message.wants[index], span, limits[index])
             answer.counts.append(len(answer.keys) - before)
             if timeline.erasures and answer.payloads[-1] not in (SAME, DELTA):
                 answer.erased.append(Erased(index, timeline.erasures))
@@ -397,14 +385,25 @@ class Reads:
         self.core.counters.add("checks", len(have))
         return answer.message(self.core.incarnations(), self.core.versions.mark), answer.after
 
-    def _is_behind_its_links(self, timeline: Timeline, now: float) -> bool:
+    def _links_of(self, timeline: Timeline, now: float) -> TableLinks | None:
+        """Return the links of a timeline's table in its bucket; None if this replica can't answer for the timeline."""
+        key, summaries = timeline.key, self.core.summaries
+        if table_prefix_of(key) not in summaries.known and not (summaries.stale and bucket_of(key) in summaries.stale):
+            return NO_LINKS  # without loading the system timeline
+        bucket, table, owner = split_timeline(key)
+        links = self.links.of_bucket(bucket)
+        if self._is_behind_its_links(timeline, links, table, owner, now) or self._is_in_doubt(bucket, table):
+            return None
+        return links.tables.get(table, NO_LINKS)
+
+    def _is_behind_its_links(
+        self, timeline: Timeline, links: BucketLinks, table: bytes, owner: bytes, now: float
+    ) -> bool:
         """Return whether a block holds newer rows of the timeline than this replica has applied.
 
         If so, it also fetches from its peers. An answer would be inconsistent: old hot rows beside a block from which
         deleted items have already been removed.
         """
-        bucket, table, owner = split_timeline(timeline.key)
-        links = self.links.of_bucket(bucket)
         if timeline.linked_at != links.version:
             known = links.tables.get(table, NO_LINKS)
             timeline.linked = known.needed.of(timeline_hash(table, owner)) if known.links else 0
@@ -420,14 +419,13 @@ class Reads:
         answer: CheckAnswer,
         index: int,
         timeline: Timeline,
+        links: TableLinks,
         have: int,
         want: int,
         span: tuple[bytes, bytes],
         limit: int,
     ) -> None:
-        bucket, table, owner = split_timeline(timeline.key)
-        links = self.links.of_table(bucket, table)
-        blocks = TimelineBlocks(links, owner, timeline)
+        blocks = TimelineBlocks(links, timeline)
         answer.horizons.append(links.horizon)
         if want == POINT:
             answer.payloads.append(POINT)
@@ -453,9 +451,7 @@ class Reads:
         entries = []
         items = 0
         first = have + 1
-        for number, (_, encoded) in enumerate(
-            self.core.engine.scan(log_key(key, first), log_key(key, timeline.chosen + 1)), first
-        ):
+        for number, encoded in enumerate(self._records(key, first, timeline.chosen), first):
             record = decode_record(encoded)
             items += len(record.keys)
             if items > MAX_DELTA_ITEMS:
@@ -481,6 +477,15 @@ class Reads:
                 written, _, value = decode_row(row)
                 answer.add_row(item, number, written, kind, value)
         return True
+
+    def _records(self, timeline: bytes, first: int, last: int) -> Iterator[bytes]:
+        """Yield log records. A few are read by key, which costs less than opening a scan."""
+        if last - first >= RECORDS_BY_KEY:
+            yield from (row for _, row in self.core.engine.scan(log_key(timeline, first), log_key(timeline, last + 1)))
+            return
+        for row in self.core.engine.get_many([log_key(timeline, entry) for entry in range(first, last + 1)]):
+            assert row is not None, f"a record of the log entries {first} to {last} is missing"
+            yield row
 
     def _rows_within(self, names: list[bytes], limit_bytes: int) -> list[bytes | None] | None:
         """Return the rows with these names, None if their total size exceeds `limit_bytes`."""

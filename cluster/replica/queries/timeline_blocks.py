@@ -10,7 +10,7 @@ from operator import attrgetter
 
 from ...blocks.link import Link
 from ...blocks.visible import visible_blocks
-from ...keys import MAX_TIMESTAMP, MIN_TIMESTAMP, split_item_key, timestamp_floor
+from ...keys import MAX_TIMESTAMP, MIN_TIMESTAMP, split_item_key, split_timeline, timestamp_floor
 from ...messages import LinkRef
 from ..state.link_index import TableLinks
 from ..state.timeline import Timeline
@@ -25,10 +25,10 @@ class TimelineBlocks:
 
     __slots__ = ("_links", "_owner", "_timeline", "horizon")
 
-    def __init__(self, links: TableLinks, owner: bytes, timeline: Timeline) -> None:
+    def __init__(self, links: TableLinks, timeline: Timeline) -> None:
         self.horizon = links.horizon
         self._links = links
-        self._owner = owner
+        self._owner = split_timeline(timeline.key)[2] if links.links else b""
         self._timeline = timeline
 
     def within(self, low: bytes, high: bytes) -> list[LinkRef]:

@@ -368,6 +368,7 @@ static PyMethodDef loops_methods[] = {
     {"from_marks", FAST(loops_from_marks), METH_FASTCALL, "Return timelines as their marks record them."},
     {"marks", (PyCFunction)loops_marks, METH_O, "Return the rows that record how far timelines are chosen."},
     {"changes", (PyCFunction)loops_changes, METH_VARARGS, "Return what the version cache has to record."},
+    {"plain_rows", (PyCFunction)loops_plain_rows, METH_VARARGS, "Append rows to the columns of an answer."},
     {NULL, NULL, 0, NULL},
 };
 

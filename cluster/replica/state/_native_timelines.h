@@ -146,4 +146,7 @@ PyObject *loops_find(Loops *self, PyObject *const *given, Py_ssize_t count);
 PyObject *loops_chosen_of(Loops *self, PyObject *timelines);
 PyObject *loops_marks(Loops *self, PyObject *timelines);
 
+/* Of `_native_rows.c`. */
+PyObject *loops_plain_rows(Loops *self, PyObject *arguments);
+
 #endif

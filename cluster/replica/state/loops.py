@@ -6,7 +6,7 @@ the acceptor or the proposer: docs/internals/safety-rules.md lists the copies, w
 
 from __future__ import annotations
 
-from collections.abc import Sequence, Set
+from collections.abc import Iterable, Sequence, Set
 from itertools import accumulate
 from typing import NamedTuple
 
@@ -17,6 +17,7 @@ from .rows import (
     AFTER_ID,
     ITEM_KEY_END,
     REQUEST_ID_BYTES,
+    ROW_HEAD_BYTES,
     SHORT_ITEM,
     SYSTEM_BYTES,
     VERSION_BYTES,
@@ -26,6 +27,7 @@ from .rows import (
     mark_key,
     record_head,
     row_head,
+    row_head_of,
 )
 from .timeline import Timeline
 from .version_cache import DIRTY
@@ -299,3 +301,40 @@ def changes(
             clean.append(timeline.digest)
             versions.append(chosen)
     return b"".join(dirty), b"".join(clean), pack_i64(versions)
+
+
+ANSWER_ROW_BYTES = 32  # of a row in an answer to a reader, without its key and value
+
+
+def plain_rows(
+    rows: Iterable[tuple[bytes, bytes]],
+    key_at: int,
+    cleared: int,
+    chosen: int,
+    limit: int,
+    room: int,
+    keys: list[bytes],
+    values: list[bytes],
+    versions: list[int],
+    times: list[int],
+) -> tuple[bytes | None, int]:
+    """Append a timeline's rows, newest first, to four columns for as long as each is a live item of its own.
+
+    `key_at`: where the item key begins in a row's name. It stops after `limit` rows or `room` bytes, but takes at least
+    one. Return the last key if more rows follow, b"" if none do, None at a row of another kind; and the bytes taken.
+    """
+    size, last = 0, b""
+    for name, row in rows:
+        key, version = name[key_at:-VERSION_BYTES], int.from_bytes(name[-VERSION_BYTES:])
+        written, kind = row_head_of(row)
+        if not cleared < version <= chosen or kind == DELETE or key == last:
+            return None, size
+        if not limit or (last and size >= room):
+            return last, size
+        keys.append(last := key)
+        values.append(row[ROW_HEAD_BYTES:])
+        versions.append(version)
+        times.append(written)
+        size += len(key) + len(row) + ANSWER_ROW_BYTES - ROW_HEAD_BYTES
+        limit -= 1
+    return b"", size

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import random
+from collections import defaultdict
 from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
@@ -14,12 +15,13 @@ import pytest
 from clusters.storage_cluster import BUCKETS as CLUSTER_BUCKETS
 from clusters.storage_cluster import StorageCluster
 from fakes.memory_network import MemoryNetwork
-from fakes.storage_model import ModelGroup, key_of, topology
+from fakes.storage_model import ModelGroup, Replica, key_of, topology
 from support import virtual_time
 from support.read_answers import keys_of, travelled, values_of
 from support.waiting import wait_for
 from timetier.cluster.cache.read_lanes import MAX_FETCH_ITEMS, ReadLimits
 from timetier.cluster.cache.reader.settings import ReaderSettings
+from timetier.cluster.cache.reader.standby_replicas import BATCH
 from timetier.cluster.cache.service import CacheService
 from timetier.cluster.cache.shared_block_reads import SharedBlockReads
 from timetier.cluster.carriers.base import CallError
@@ -30,6 +32,8 @@ from timetier.cluster.messages import (
     MISPLACED,
     OK,
     UNAVAILABLE,
+    AskSame,
+    AskVersions,
     BlockBytes,
     BlockRead,
     Check,
@@ -61,12 +65,17 @@ class Node:
         self.gate = asyncio.Event()
         self.gate.set()
         self.messages: list[Message] = []
+        self.asked: list[tuple[str, Message]] = []  # with the name of the replica
         for replica in self.world.replicas:
-            self.network.register(replica.name, self._handler(partial(self.world.answer, replica)))
+            self.network.register(replica.name, self._handler(partial(self._answer, replica)))
         for node in self.world.cold:
             self.network.register(node.name, self._handler(partial(self.world.cold_answer, node)))
         options = {"budget_bytes": 1 << 20, "page_items": 8, "clock": asyncio.get_running_loop().time, **options}
         self.service = CacheService("cache-0-0", 0, topology(groups=groups), self.network.carrier("cache"), **options)
+
+    def _answer(self, replica: Replica, message: Message) -> Message:
+        self.asked.append((replica.name, message))
+        return self.world.answer(replica, message)
 
     def _handler(self, answer: Callable[[Message], Message]) -> Callable[[Message], Awaitable[Message]]:
         async def handle(message: Message) -> Message:
@@ -130,6 +139,37 @@ def test_reads_that_arrive_while_a_batch_is_in_flight_form_the_next_one() -> Non
         totals = node.service.counters.totals
         assert totals["requests"] == totals["items"] == 21 and totals["batches"] <= 4
         await node.service.stop()
+
+    virtual_time.run(main())
+
+
+def test_a_miss_is_read_beside_the_proof_of_the_other_pages() -> None:
+    async def main() -> None:
+        node = Node()
+        other = key_of("bob")
+        node.world.put(other, 9, b"b")
+        await node.pages(T)
+        node.world.put(T, 1, b"a")
+        node.gate.clear()
+        node.messages.clear()
+        both = asyncio.create_task(node.pages(T, other))
+        await asyncio.sleep(0.01)
+        assert node.sent(AskSame) and node.sent(Check), "both are sent before any response"
+        node.gate.set()
+        assert [values_of(page) for page in (await both).items] == [[b"a"], [b"b"]]
+
+    virtual_time.run(main())
+
+
+def test_a_page_is_not_served_without_its_proof_when_the_time_of_a_miss_beside_it_ends() -> None:
+    async def main() -> None:
+        node = Node()
+        await node.pages(T)
+        node.world.put(T, 1, b"a")
+        node.gate.clear()
+        pages = await node.pages(T, key_of("bob"), timeout_ms=5)
+        assert pages.outcomes == bytes((UNAVAILABLE, UNAVAILABLE))
+        await wait_for(lambda: node.service.status()["counters"]["queue"] == 0, "an empty queue")
 
     virtual_time.run(main())
 
@@ -399,3 +439,25 @@ def test_reads_through_real_replicas_are_never_older_than_acknowledged_writes(
             await node.stop()
 
     asyncio.run(main())
+
+
+@pytest.mark.parametrize(("budget_bytes", "least"), [(1 << 20, BATCH), (0, 0), (50_000, 0)])
+def test_the_third_replica_is_asked_about_pages_that_stay_and_not_about_those_of_a_scan(
+    budget_bytes: int, least: int
+) -> None:
+    async def main() -> None:
+        node = Node(budget_bytes=budget_bytes)
+        timelines = [key_of(f"owner-{number}") for number in range(2 * BATCH)]
+        for timeline in timelines:
+            node.world.log(timeline)
+        await node.pages(*timelines)
+        await asyncio.sleep(0.1)
+        asked: defaultdict[bytes, set[str]] = defaultdict(set)
+        for name, message in node.asked:
+            assert isinstance(message, Check | AskVersions)
+            for timeline in message.timelines:
+                asked[timeline].add(name)
+        everywhere = sum(len(names) == 3 for names in asked.values())
+        assert everywhere >= least if least else not everywhere
+
+    virtual_time.run(main())

@@ -95,12 +95,12 @@ BUGS = [
     Bug(
         "accepted rows taken for plain ones",
         "a row above the chosen version is invisible",
-        [Edit("_plain_rows", "cleared < version <= chosen", "cleared < version")],
+        [Edit("plain_rows", "cleared < version <= chosen", "cleared < version")],
     ),
     Bug(
         "tombstones taken for plain rows",
         "a deleted item is invisible",
-        [Edit("_plain_rows", " or kind == DELETE", "")],
+        [Edit("plain_rows", " or kind == DELETE", "")],
     ),
     Bug(
         "wiped rows shown again",

@@ -12,7 +12,7 @@ from timetier.cluster.cache.pages.labels import MAX_REPLICAS, Label
 from timetier.cluster.cache.pages.page import CachedPage, TimelineRows
 from timetier.cluster.cache.pages.page_columns import NO_PAGE
 from timetier.cluster.keys import MIN_TIMESTAMP, PERMUTATIONS, item_key
-from timetier.cluster.messages import PUT
+from timetier.cluster.messages import DELETE, PUT
 from timetier.cluster.packed_items import NO_ITEM
 
 pytestmark = pytest.mark.native
@@ -231,3 +231,45 @@ def test_the_loops_need_a_type_with_slots() -> None:
     with pytest.raises(TypeError):
         kind(type("Other", (), dict.fromkeys(CachedPage.__slots__)), NO_PAGE, 1, 1)
     kind(CachedPage, NO_PAGE, 1, 1)
+
+
+NUMBERS = [
+    sign * (1 << bits) + step for sign in (1, -1) for bits in (0, 5, 7, 8, 15, 16, 31, 32) for step in (-1, 0, 1)
+]
+NUMBERS += [MIN_TIMESTAMP, -MIN_TIMESTAMP - 1]
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_both_pack_plain_rows_as_a_page_does_and_leave_all_others(seed: int) -> None:
+    rng = random.Random(seed)
+    ids = [b"", b"", b"a", b"\0", b"\0\xff", b"\xff\0\0", b"\0" * 255]
+    plain = 0
+    for _ in range(100):
+        keys = sorted([item_key(rng.choice(NUMBERS), rng.choice(ids)) for _ in range(rng.randrange(7))], reverse=True)
+        rows = TimelineRows(
+            keys,
+            bytes(rng.choices([PUT, DELETE], [30, 1], k=len(keys))),
+            [bytes(rng.choice([0, 1, 255, 256, 65_535, 65_536])) for _ in keys],
+            [abs(rng.choice(NUMBERS[:-2])) for _ in keys],
+            rng.choices(NUMBERS, k=len(keys)),
+        )
+        low = rng.choice([b"", b"", item_key(-300), *keys[-1:]])
+        given = rows.keys, rows.kinds, rows.values, rows.versions, rows.written, rng.choice([0, 0, 1]), low
+        found = page_columns.plain_columns(*given)
+        assert loops().plain_columns(*given) == found
+        if found is not None:
+            whole = CachedPage.of(rows, version=1, low=low, high=b"", horizon=MIN_TIMESTAMP)
+            assert found == (whole.keys, whole.packed, whole.starts.tobytes())
+            plain += 1
+    assert 20 < plain < 90
+
+
+@pytest.mark.parametrize(
+    ("place", "wrong"),
+    [(0, [b"short"]), (0, []), (0, ["text"]), (1, b""), (2, [None]), (2, ()), (3, [1 << 63]), (4, [1.5]), (5, 1 << 70)],
+)
+def test_rows_that_can_not_be_packed_are_refused(place: int, wrong: object) -> None:
+    given: list[object] = [[item_key(1)], bytes([PUT]), [b"v"], [1], [1], 0, b""]
+    given[place] = wrong
+    with pytest.raises((TypeError, ValueError, OverflowError)):
+        loops().plain_columns(*given)

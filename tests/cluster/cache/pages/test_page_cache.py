@@ -130,3 +130,15 @@ def test_decoded_blocks_stay_within_their_budget_least_recently_used_first_out()
     assert blocks.get("f", 2) is None and blocks.get("f", 1) is not None
     blocks.put("g", 0, Block(101))
     assert blocks.get("g", 0) is None and blocks.nbytes <= 100
+
+
+def test_in_a_full_cache_only_a_page_that_is_read_again_counts_as_staying() -> None:
+    cache = PageCache(60_000)
+    for number in range(100):
+        cache.put(name(number), page())
+    assert 0 < len(cache.staying) < len(cache)
+    cache.staying.clear()
+    cache.get(name(99))
+    for number in range(100, 200):
+        cache.put(name(number), page())
+    assert list(cache.staying) == [name(99)]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from timetier.cluster.cache.reader.requests import TimelineRead, take_versions
 from timetier.cluster.messages import Versions, pack_i64
-from timetier.cluster.votes import PROVEN, SHORT
+from timetier.cluster.votes import PROVEN, SHORT, Votes
 
 OLD, NEW = 10, 20
 
@@ -14,7 +14,7 @@ def tell(slot: TimelineRead, node: str, version: int, horizon: int) -> None:
 
 
 def test_a_vote_from_before_a_horizon_is_asked_for_again() -> None:
-    slot = TimelineRead(b"", ["a", "b", "c"], None, [])
+    slot = TimelineRead(b"", ["a", "b", "c"], None, [], Votes(3))
     tell(slot, "a", 22, OLD)
     slot.rounds += 1
     tell(slot, "b", 22, NEW)  # it has missed entry 23, which was chosen before the horizon
@@ -27,14 +27,14 @@ def test_a_vote_from_before_a_horizon_is_asked_for_again() -> None:
 
 
 def test_votes_of_one_round_and_horizon_suffice() -> None:
-    slot = TimelineRead(b"", ["a", "b", "c"], None, [])
+    slot = TimelineRead(b"", ["a", "b", "c"], None, [], Votes(3))
     tell(slot, "a", 22, OLD)
     tell(slot, "b", 22, OLD)
     assert slot.votes.verdict().state == PROVEN
 
 
 def test_a_vote_that_does_not_know_the_horizon_of_the_same_round_does_not_count() -> None:
-    slot = TimelineRead(b"", ["a", "b", "c"], None, [])
+    slot = TimelineRead(b"", ["a", "b", "c"], None, [], Votes(3))
     tell(slot, "a", 22, NEW)
     tell(slot, "b", 22, OLD)
     assert slot.votes.verdict().state == SHORT

@@ -16,7 +16,7 @@ from timetier.cluster.replica.state import loops, native
 from timetier.cluster.replica.state.loops import heads_of
 from timetier.cluster.replica.state.native import NativeVersionCache
 from timetier.cluster.replica.state.replica_state import Timelines
-from timetier.cluster.replica.state.rows import Record, TimelineMark
+from timetier.cluster.replica.state.rows import Record, TimelineMark, encode_row
 from timetier.cluster.replica.state.timeline import (
     NOT_NOTED,
     IncomingState,
@@ -373,3 +373,37 @@ def test_masks_of_other_types_are_refused() -> None:
         native.NativeBucketSet([True, False])  # type: ignore[arg-type]
     with pytest.raises(ValueError):
         native.NativeBucketSet(np.zeros(8, dtype=np.int64))
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_both_take_the_same_plain_rows(seed: int) -> None:
+    rng = random.Random(seed)
+    floors = set()
+    for _ in range(200):
+        rows = [
+            (
+                b"prefix" + bytes([key]) * 10 + rng.choices([5, 9, 2, 10, 1 << 63], [40, 40, 1, 1, 1])[0].to_bytes(8),
+                encode_row(rng.choice([-1, 1 << 50]), rng.choices([PUT, DELETE], [40, 1])[0], bytes(rng.randrange(99))),
+            )
+            for key in sorted(rng.choices(range(99), k=rng.randrange(9)), reverse=True)
+        ]
+        bounds = len(b"prefix"), 2, 9, rng.randrange(10), rng.choice([-5, 200, 10_000])
+        results = []
+        for code in (loops, module().Loops(Timeline, NO_BALLOT)):
+            columns: Any = [b"earlier"], [b""], [1], [1]
+            results.append((code.plain_rows(iter(rows), *bounds, *columns), columns))
+        assert results[0] == results[1]
+        floor = results[0][0][0]
+        floors.add(floor and "key")
+    assert floors == {None, b"", "key"}
+
+
+@pytest.mark.parametrize("row", [None, (b"name",), (b"short", bytes(9)), (bytes(30), bytes(8)), ("text", bytes(9))])
+def test_what_is_no_row_is_refused(row: object) -> None:
+    with pytest.raises(ValueError, match="not the name and the row"):
+        module().Loops(Timeline, NO_BALLOT).plain_rows([row], 1, 0, 9, 5, 99, [], [], [], [])
+
+
+def test_an_error_of_the_scan_reaches_the_caller_of_plain_rows() -> None:
+    with pytest.raises(ZeroDivisionError):
+        module().Loops(Timeline, NO_BALLOT).plain_rows((1 // n for n in [0]), 1, 0, 9, 5, 99, [], [], [], [])
