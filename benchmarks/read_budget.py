@@ -61,6 +61,7 @@ VALUE_BYTES = 200
 BUCKETS = 1024
 TABLE = b"bench"
 VERSION = 7
+MARK = 1
 SEED = digest_seed("read budget")
 NAMES = [f"storage-0-{number}" for number in range(3)]
 
@@ -74,10 +75,8 @@ class ReadPath:
         self._random = random.Random(seed)
         self._owners = [f"owner-{number}" for number in range(owners)]
         self._replicas = {
-            name: VersionTracker(
-                open_cache(bytearray(16 << 20), CacheOwner(b"read budget", 1, None, SEED)), (number, 1, 1)
-            )
-            for number, name in enumerate(NAMES)
+            name: VersionTracker(open_cache(bytearray(16 << 20), CacheOwner(b"read budget", 1, None, SEED)))
+            for name in NAMES
         }
         self._cache = PageCache(1 << 30)
         for owner in self._owners:
@@ -94,11 +93,9 @@ class ReadPath:
         )
         page = CachedPage.of(rows, version=VERSION, low=b"", high=b"", horizon=MIN_TIMESTAMP)
         digest, order = timeline_digest(timeline, SEED), priority_index(timeline, len(NAMES))
-        mark = self._replicas[NAMES[0]].mark
-        page.label = Label(digest, VERSION, (mark,) * MAX_REPLICAS, order).packed()
+        page.label = Label(digest, VERSION, (MARK,) * MAX_REPLICAS, order).packed()
         self._cache.put(timeline, page)
         for replica in self._replicas.values():
-            replica.mark = mark  # as if each page had been read from each of them
             replica.cache.note(digest, np.array([VERSION]))
 
     def _timed(self, step: str, work: Callable[[], T]) -> T:
@@ -163,7 +160,7 @@ class ReadPath:
                 "replicas: version caches (two of three for each page)",
                 lambda replica=replica, question=question: replica.others(question.digests, question.versions),  # type: ignore[misc]
             )
-            replies.append(Same(pack_u32(others), replica.mark, [1, 1, 1]))
+            replies.append(Same(pack_u32(others), MARK, [1, 1, 1]))
         assert timed("cache: count votes", lambda: result_of(script, replies)) == [], "a page was not proven"
 
     def per_unit_us(self, units: int) -> dict[str, float]:

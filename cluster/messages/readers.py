@@ -144,8 +144,8 @@ class Same(Message):
 
     Nothing has been accepted after it, either. `others`: uint32 column of indices, about which it implies nothing.
 
-    `mark`: a number of this life of the replica, never used by another replica or life, that changes whenever it
-    accepts or applies a retention horizon. A page that was read when a majority had these marks has no expired items
+    `mark`: a number that changes whenever the replica accepts or applies a retention horizon. Replicas have the same
+    one only if they have the same horizons. A page that was read when a majority had these marks has no expired items
     while a majority has them. `incarnations`: as in `Versions`.
     """
 

@@ -246,7 +246,7 @@ class Acceptor:
         if is_system(key):
             self.core.summaries.invalidate(bucket_of(key))
             if horizons_in(value.keys):
-                self.core.versions.horizon_moved()
+                self.core.summaries.horizon_moved(bucket_of(key))
         self.core.is_half_written = True
         if timeline.record is not None and timeline.record.keys:
             self.cancel_task(timeline)

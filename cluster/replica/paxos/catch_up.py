@@ -344,7 +344,7 @@ class CatchUp:
         if is_system(key):
             self.core.summaries.invalidate(bucket_of(key))
             self.core.summaries.replaced.add(bucket_of(key))
-            self.core.versions.horizon_moved()
+            self.core.summaries.horizon_moved(bucket_of(key))
             for version in sorted({incoming.version, *(version_of(name) for name, _ in incoming.rows)}):
                 engine.put(task_key(key, version), b"")
                 self.core.tasks_due.append((key, version))

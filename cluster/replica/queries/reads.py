@@ -245,7 +245,7 @@ class Reads:
         others = core.versions.others(message.digests, message.versions)
         core.counters.totals["same_questions"] += len(message.versions) // 8
         core.counters.totals["same_others"] += len(others)
-        return Same(pack_u32(others) if others else b"", core.versions.mark, core.incarnations()), 0
+        return Same(pack_u32(others) if others else b"", core.summaries.mark, core.incarnations()), 0
 
     def versions(self, message: AskVersions, foreign: Set[int] = frozenset()) -> tuple[Versions, int]:
         """Return the answer, and the engine batch that must be durable before it is sent.
@@ -276,7 +276,7 @@ class Reads:
             after = max(after, timeline.dirty)
         self.core.subject = b""
         self.core.counters.add("version_questions", len(chosen))
-        rest = pack_i64(horizons) if horizons else b"", pack_u32(unsure), self.core.versions.mark
+        rest = pack_i64(horizons) if horizons else b"", pack_u32(unsure), self.core.summaries.mark
         return Versions(pack_i64(chosen), opens, self.core.incarnations(), *rest), after
 
     def _horizons(self, timelines: list[bytes], of_table: bytes) -> tuple[list[int], list[int]]:
@@ -383,7 +383,7 @@ class Reads:
                 )
         self.core.subject = b""
         self.core.counters.add("checks", len(have))
-        return answer.message(self.core.incarnations(), self.core.versions.mark), answer.after
+        return answer.message(self.core.incarnations(), self.core.summaries.mark), answer.after
 
     def _links_of(self, timeline: Timeline, now: float) -> TableLinks | None:
         """Return the links of a timeline's table in its bucket; None if this replica can't answer for the timeline."""

@@ -14,10 +14,15 @@ of a bucket without a task is correct. A bucket with a task is *stale*: its link
 **Doubt.** A replica that has accepted a horizon, and does not know whether it was chosen, does not know what has
 expired. It reports this doubt, because another replica may know, and may have informed readers (`guarantees.md`,
 "Expired").
+
+**The mark** stands for all horizons of a replica, so that a cache node can tell in one comparison that its pages have
+no expired items (`messages.Same`). It is a hash of the horizons, which replicas that agree have in common, also across
+restarts. From accepting a horizon until its bucket's summary has it, the mark is one that nobody else ever has.
 """
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Iterable
 from typing import NamedTuple
 
@@ -66,6 +71,9 @@ class BucketSummaries:
         self.replaced: set[int] = set()
         self._tables: dict[int, list[bytes]] = {}  # tables of a bucket that are in `known`
         self._doubted: dict[int, float] = {}  # bucket -> time of the first reader's request that could not be answered
+        self._hash = 0  # of the horizons in `known`
+        self._moving: set[int] = set()  # buckets that may have a horizon that `known` lacks
+        self._moves = 0
         for name, row in core.engine.scan(_PREFIX, b"C"):
             tables = _decoder.decode(row)
             self._keep(bucket_of(name[1:]), tables)
@@ -74,6 +82,17 @@ class BucketSummaries:
         for name, _ in core.engine.scan(b"C", b"D"):
             if is_system(name[1:-8]):
                 self.stale[bucket_of(name[1:])] = -1
+        self._moving.update(self.stale)
+        self._set_mark()
+
+    def horizon_moved(self, bucket: int) -> None:
+        """Record that a horizon of the bucket may change: pages that were proven current may hold expired items."""
+        self._moving.add(bucket)
+        self._moves += 1
+        self._set_mark()
+
+    def _set_mark(self) -> None:
+        self.mark = (_hash_of(self._core.life, self._moves) if self._moving else self._hash) or 1
 
     def invalidate(self, bucket: int) -> None:
         """Record that the pending engine batch changes the bucket's system timeline, and has a task for it."""
@@ -84,6 +103,8 @@ class BucketSummaries:
         if self._core.timeline(system_timeline(bucket)).accepted == NO_BALLOT:
             self.stale.pop(bucket, None)
             self._doubted.pop(bucket, None)
+            self._moving.discard(bucket)
+            self._set_mark()
 
     def put(self, bucket: int, version: int, tables: list[tuple[bytes, int, int]]) -> None:
         """Store the bucket's tables with horizon and first window, as of a version of its system timeline."""
@@ -110,11 +131,18 @@ class BucketSummaries:
     def _keep(self, bucket: int, tables: list[tuple[bytes, int, int]]) -> None:
         prefix = bucket_prefix(bucket)
         for table in self._tables.pop(bucket, []):
-            del self.known[table_prefix(prefix, table)]
+            self._toggle(table_prefix(prefix, table), self.known.pop(table_prefix(prefix, table)).horizon)
         if tables:
             self._tables[bucket] = [table for table, _, _ in tables]
         for table, horizon, first in tables:
             self.known[table_prefix(prefix, table)] = TableSummary(horizon, first)
+            self._toggle(table_prefix(prefix, table), horizon)
+        self._set_mark()
+
+    def _toggle(self, place: bytes, horizon: int) -> None:
+        """Add a horizon to the hash of all, or remove it."""
+        if horizon != MIN_TIMESTAMP:
+            self._hash ^= _hash_of(place, horizon)
 
     def tables_of(self, bucket: int) -> list[bytes]:
         """Return the tables that have links or a horizon in a bucket that is not stale."""
@@ -132,6 +160,11 @@ class BucketSummaries:
     def doubted(self, bucket: int, now: float) -> bool:
         """Record that a doubt was reported to a reader. Return whether it has lasted long enough to be settled."""
         return now - self._doubted.setdefault(bucket, now) >= SETTLE_AFTER_S
+
+
+def _hash_of(*facts: object) -> int:
+    """Return a number of 63 bits."""
+    return int.from_bytes(hashlib.blake2b(repr(facts).encode(), digest_size=8, person=b"horizons").digest()) >> 1
 
 
 def horizons_in(keys: Iterable[bytes]) -> list[bytes]:

@@ -155,7 +155,7 @@ class ReplicaState:
         self.counters = counters
         self.durable = 0
         self.adaptive_timeout = AdaptiveTimeout()  # times of proposals, from the first sending to the majority
-        self.versions = VersionTracker(versions, life)
+        self.versions = VersionTracker(versions)
         self.lives: dict[int, Life] = {}
         self._incarnations = [life[1] if number == replica else 0 for number in range(replicas)]
         self.owned = BucketSet.of((), buckets)  # those that this replica serves

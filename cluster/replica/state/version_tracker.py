@@ -14,13 +14,11 @@ it, and lost only the record of it. Without that a replica's answers would go ba
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Iterable, Set
 from typing import Any
 
 from ...errors import InvalidRequest
 from ...keys import timeline_digest
-from ...messages import Life
 from .loops import changes
 from .native import loops, open_cache
 from .timeline import NOT_NOTED, Timeline
@@ -32,7 +30,7 @@ SMALLEST_BYTES = HEADER_BYTES + 64 * ROW_BYTES
 class VersionTracker:
     """The version cache of one life of a replica. `asked`, `known`: timelines looked up in it, and found in it."""
 
-    def __init__(self, cache: VersionCache | None, life: Life) -> None:
+    def __init__(self, cache: VersionCache | None) -> None:
         """`cache`: None for a small one in memory."""
         self.cache = cache or open_cache(bytearray(SMALLEST_BYTES), CacheOwner(b"", 0, None, 0))
         self.changed: list[Timeline] = []
@@ -40,9 +38,6 @@ class VersionTracker:
         self.asked = self.known = 0
         self._waiting: list[Timeline] = []  # chosen, but not completely durable
         self._durable = 0
-        self._life = life
-        self._horizons = 0
-        self.mark = self._next_mark()
 
     def digest(self, timeline: bytes) -> bytes:
         """Return the digest of a timeline key."""
@@ -138,16 +133,3 @@ class VersionTracker:
             "hit_rate": round(self.known / self.asked, 4) if self.asked else None,
             "where": where,
         }
-
-    # ---- horizons
-
-    def horizon_moved(self) -> None:
-        """Record that a retention horizon may have changed: data that was proved current may hold expired items."""
-        self._horizons += 1
-        self.mark = self._next_mark()
-
-    def _next_mark(self) -> int:
-        """Return a number that no other life has (of 63 bits), by the life and a count."""
-        text = repr((self._life, self._horizons)).encode()
-        number = int.from_bytes(hashlib.blake2b(text, digest_size=8, person=b"horizons").digest(), "little")
-        return number >> 1 or 1

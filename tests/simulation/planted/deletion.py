@@ -34,7 +34,13 @@ BUGS = [
     Bug(
         "page with expired items proven",
         "a page is current while a majority knows of no later horizon than when it was read",
-        [Edit("Acceptor._write_entry", "self.core.versions.horizon_moved()", "pass")],
+        [
+            Edit(
+                "BucketSummaries._set_mark",
+                "_hash_of(self._core.life, self._moves) if self._moving else self._hash",
+                "0",
+            )
+        ],
         plans="retention",
     ),
     Bug(

@@ -54,6 +54,7 @@ from timetier.cluster.messages import (
     unpack_u32,
 )
 from timetier.cluster.replica.query_dispatch import ask
+from timetier.cluster.replica.state.bucket_summaries import BucketSummaries
 from timetier.cluster.replica.state.settings import ReplicaSettings
 from timetier.cluster.storage.version_memory import PrivateVersions, SharedVersions, open_version_memory
 
@@ -280,24 +281,45 @@ def mark_of(group: ScriptedGroup, number: int) -> int:
     return answer.mark
 
 
-def test_the_mark_changes_with_a_horizon_and_not_with_links_and_no_two_lives_have_one() -> None:
+def test_the_mark_follows_the_horizons_and_not_links_replicas_or_lives() -> None:
     group = ScriptedGroup(13)
     write_entries(group, 1)
-    marks = [mark_of(group, number) for number in range(3)]
-    assert len(set(marks)) == 3
-    assert all(0 < mark < 1 << 63 for mark in marks)
+    (first,) = {mark_of(group, number) for number in range(3)}
     assert isinstance(group.call(FIRST, link_message(0)), Written)
     group.run(0.1)
-    assert [mark_of(group, number) for number in range(3)] == marks
-    written = group.call(FIRST, horizon_message(1, 50))
-    assert isinstance(written, Written) and written.outcomes[0] == OK
-    group.run(0.1)
-    moved = [mark_of(group, number) for number in range(3)]
-    assert len({*marks, *moved}) == 6
+    assert {mark_of(group, number) for number in range(3)} == {first}
+    seen = {first}
+    for version, horizon in ((1, 50), (2, 60)):
+        written = group.call(FIRST, horizon_message(version, horizon))
+        assert isinstance(written, Written) and written.outcomes[0] == OK
+        group.run(1.0)
+        (mark,) = {mark_of(group, number) for number in range(3)}
+        assert mark not in seen and 0 < mark < 1 << 63
+        seen.add(mark)
     group.crash(THIRD)
     group.start(THIRD)
     group.run_until(lambda: group.votes(THIRD))
-    assert mark_of(group, THIRD) not in {*marks, *moved}
+    group.run(1.0)
+    assert mark_of(group, THIRD) == mark
+
+
+def test_a_replica_that_has_only_accepted_a_horizon_has_a_mark_of_its_own_in_each_life() -> None:
+    group = ScriptedGroup(15)
+    seen = {mark_of(group, THIRD)}
+    life = group.replica(FIRST).core.life
+    value = Value(life, 1, [bytes(16)], bytes((PUT,)), [HORIZON_KEY], [struct.pack("<q", 50)])
+    group.replica(THIRD).acceptor.accept(group.replica(THIRD).core.timeline(SYSTEM), (1, life), value)
+    seen.add(group.replica(THIRD).core.summaries.mark)
+    group.replica(THIRD).core.engine.commit()
+    seen.add(BucketSummaries(group.replica(THIRD).core, group.replica(THIRD).core.expiry).mark)  # as after a start
+    assert len(seen) == 3
+
+
+def test_a_check_loads_no_system_timeline_of_a_bucket_without_links() -> None:
+    group = ScriptedGroup(16)
+    write_entries(group, 1)
+    mark_of(group, THIRD)
+    assert not group.replica(THIRD).core.holds(SYSTEM)
 
 
 def test_the_mark_changes_when_a_state_of_links_is_installed() -> None:
