@@ -23,7 +23,7 @@ def plain_answer(slot: TimelineRead, read: Read) -> tuple[ItemAnswer | PageAnswe
     row, answer = slot.rows[0], slot.data[0]
     if answer.refs or answer.erasures or read.part:
         return None, None
-    if row.want == POINT:
+    if row.want == POINT and not read.limit and row.bound == read.key:  # it may be that of a read that has expired
         return _item_of_row(slot, answer), None
     if row.want != RANGE or row.bound:
         return None, None

@@ -67,7 +67,7 @@ BUGS = [
     Bug(
         "feed of an unproven page",
         "a page in memory is part of a feed only if a majority has confirmed that it is current",
-        [Edit("CacheService._begin_feed", "self._prove(lookup, reply, proven)", "proven()")],
+        [Edit("CacheService._begin_feed", "self._prove(lookup, reply, proven, len(timelines))", "proven()")],
         plans="feeds",
     ),
     Bug(

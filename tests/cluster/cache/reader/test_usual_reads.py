@@ -65,3 +65,16 @@ def test_a_plain_answer_and_its_page_are_those_of_the_answer_builder(key: bytes,
             assert work.answer() == [read] and read.answer == answer
             assert facts(page) == facts(work.base)
     assert plain > 30
+
+
+@pytest.mark.parametrize(("key", "limit"), [(item_key(2), 0), (item_key(7), 1)])
+def test_a_read_is_not_answered_with_the_item_of_one_that_has_expired_since_the_rows_were_planned(
+    key: bytes, limit: int
+) -> None:
+    expired, read = Read(TIMELINE, item_key(7), 0, 0.0), Read(TIMELINE, key, limit, 1.0, 999)
+    slot = slot_of(None, [expired, read], warm=False)
+    slot.reads, slot.data_version = [read], 9
+    slot.data = [
+        RowAnswer(row.want, rows_of([at]), 0, MIN_TIMESTAMP, b"") for row, at in zip(slot.rows, (7, 2), strict=True)
+    ]
+    assert plain_answer(slot, read) == (None, None)
