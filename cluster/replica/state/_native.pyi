@@ -1,4 +1,4 @@
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import final
 
 from ...messages import Ballot
@@ -76,3 +76,17 @@ class Loops:
     def changes(
         self, changed: list[Timeline], durable: int, waiting: list[Timeline], /
     ) -> tuple[bytes, bytes, bytes]: ...
+    def plain_rows(
+        self,
+        rows: Iterable[tuple[bytes, bytes]],
+        key_at: int,
+        cleared: int,
+        chosen: int,
+        limit: int,
+        room: int,
+        keys: list[bytes],
+        values: list[bytes],
+        versions: list[int],
+        times: list[int],
+        /,
+    ) -> tuple[bytes | None, int]: ...

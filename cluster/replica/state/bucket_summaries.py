@@ -128,6 +128,11 @@ class BucketSummaries:
             self._expiry.forget(table_prefix(bucket_prefix(bucket), table))
         self._keep(bucket, [])
 
+    def forget_task(self, bucket: int) -> None:
+        """Stop waiting for a task of a bucket that another group serves; it was deleted."""
+        self._moving.discard(bucket)
+        self._set_mark()
+
     def _keep(self, bucket: int, tables: list[tuple[bytes, int, int]]) -> None:
         prefix = bucket_prefix(bucket)
         for table in self._tables.pop(bucket, []):

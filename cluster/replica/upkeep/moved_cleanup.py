@@ -74,6 +74,8 @@ class MovedCleanup:
         for name in names:
             if kind == b"Q":
                 core.sink_bounds.bounds.pop(name[1:], None)
+            elif kind == b"C":
+                core.summaries.forget_task(bucket_of(name[1:]))
             elif kind == b"B":
                 core.summaries.forget(bucket_of(name[1:]))
             elif kind == b"W":

@@ -27,6 +27,7 @@ from groups.scripted_group import (
 )
 from support.waiting import wait_for
 from timetier.cluster.blocks.link import RECORDS_AT
+from timetier.cluster.bucket_set import BucketSet
 from timetier.cluster.errors import InvalidRequest, Unavailable
 from timetier.cluster.identity import Identity
 from timetier.cluster.keys import digest_seed, item_key, timeline_digest
@@ -56,6 +57,7 @@ from timetier.cluster.messages import (
 from timetier.cluster.replica.query_dispatch import ask
 from timetier.cluster.replica.state.bucket_summaries import BucketSummaries
 from timetier.cluster.replica.state.settings import ReplicaSettings
+from timetier.cluster.replica.upkeep.moved_cleanup import MovedCleanup
 from timetier.cluster.storage.version_memory import PrivateVersions, SharedVersions, open_version_memory
 
 HORIZON_KEY = item_key(RECORDS_AT, b"horizon/t")
@@ -303,7 +305,7 @@ def test_the_mark_follows_the_horizons_and_not_links_replicas_or_lives() -> None
     assert mark_of(group, THIRD) == mark
 
 
-def test_a_replica_that_has_only_accepted_a_horizon_has_a_mark_of_its_own_in_each_life() -> None:
+def test_a_replica_that_has_only_accepted_a_horizon_has_a_mark_of_its_own_also_after_a_start() -> None:
     group = ScriptedGroup(15)
     seen = {mark_of(group, THIRD)}
     life = group.replica(FIRST).core.life
@@ -313,6 +315,20 @@ def test_a_replica_that_has_only_accepted_a_horizon_has_a_mark_of_its_own_in_eac
     group.replica(THIRD).core.engine.commit()
     seen.add(BucketSummaries(group.replica(THIRD).core, group.replica(THIRD).core.expiry).mark)  # as after a start
     assert len(seen) == 3
+
+
+def test_the_mark_is_shared_again_when_the_bucket_of_an_accepted_horizon_has_left() -> None:
+    group = ScriptedGroup(15)
+    shared, replica, life = mark_of(group, THIRD), group.replica(THIRD), group.replica(FIRST).core.life
+    value = Value(life, 1, [bytes(16)], bytes((PUT,)), [HORIZON_KEY], [struct.pack("<q", 50)])
+    replica.acceptor.accept(replica.core.timeline(SYSTEM), (1, life), value)
+    assert replica.core.summaries.mark != shared
+    replica.core.owned = BucketSet.of((), replica.core.buckets)
+    cleanup = MovedCleanup(replica.core)
+    cleanup.update({BUCKET})
+    while cleanup.delete():
+        pass
+    assert replica.core.summaries.mark == shared
 
 
 def test_a_check_loads_no_system_timeline_of_a_bucket_without_links() -> None:
