@@ -46,7 +46,7 @@ _START_S = 600.0  # it takes seconds on an idle machine
 _END_S = 120.0
 _WAIT = threading.Event()  # never set: its `wait` is the pause between two polls
 _AGENT_PORTS = ("dashboard-agent-listen", "dashboard-agent-grpc", "runtime-env-agent", "metrics-export")
-_RAY_OWN_PORTS = range(10002, 20000)
+_PORTS = range(20_000, 32_768)  # above Ray's own, below those that the kernel gives out
 
 Wrap = Callable[[str, list[str]], list[str]]
 """Returns the command that runs a given one within the machine of a zone: (zone, command) -> command."""
@@ -329,16 +329,16 @@ def _own_environment() -> dict[str, str]:
 
 
 def _free_ports(count: int) -> list[int]:
-    found: list[int] = []
-    held: list[socket.socket] = []
+    """Return ports that no connection takes in the seconds until Ray binds them.
+
+    If an agent finds its port taken, the raylet ends as if it had been told to, after `ray start` has reported success.
+    """
+    found: set[int] = set()
     while len(found) < count:
-        held.append(socket.create_server(("", 0)))
-        port = held[-1].getsockname()[1]
-        if port not in _RAY_OWN_PORTS:
-            found.append(port)
-    for each in held:
-        each.close()
-    return found
+        port = secrets.choice(_PORTS)
+        with contextlib.suppress(OSError), socket.create_server(("", port)):
+            found.add(port)
+    return list(found)
 
 
 def _watch(temp: Path) -> None:
