@@ -20,7 +20,7 @@ from timetier.cluster.carriers.base import Handler
 from timetier.cluster.client.store import AsyncStore
 from timetier.cluster.config.model import StorageConfig
 from timetier.cluster.errors import TimeTierError
-from timetier.cluster.messages import BlockRead, Message, Status, StatusRequest
+from timetier.cluster.messages import BlockRead, ChosenAll, Message, PeerBatch, Status, StatusRequest
 from timetier.cluster.storage.rocksdb.engine import RocksEngine
 from timetier.cluster.topology import Restoring, Topology
 
@@ -157,12 +157,18 @@ class Cluster(InProcessCluster):
             self._count("blocks", isinstance(message, BlockRead))
             if isinstance(message, StatusRequest):  # as the node's actor does
                 return Status(json.dumps(node.status()).encode())
+            # Peers learn later what was chosen: that is the work of an earlier call, whenever it arrives.
+            is_late = isinstance(message, PeerBatch) and {*map(type, message.messages)} == {ChosenAll}
+            rows = self.steps["rows"]
             try:
                 return await node.handle(message)
             except Exception as error:
                 if not isinstance(error, TimeTierError):
                     self._report(f"{name} answers {type(message).__name__} with {error!r}")
                 raise
+            finally:
+                if is_late:
+                    self.steps["rows"] = rows
 
         return handle
 
