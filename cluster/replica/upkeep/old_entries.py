@@ -309,6 +309,8 @@ class OldEntries:
                     deleting.add(version)
                     room += _ROWS_PER_ITEM
                 elif not timeline.hides(name[start:-VERSION_BYTES], version):
+                    if kind == DELETE and version <= last:  # younger than its record, by another replica's clock
+                        self._queue.note(timeline.key)
                     last, room = min(last, version - (kind == DELETE)), room - 1
                     if last <= max(wiped, 1) or room < 0:  # at `wiped` + 1 an interrupted visit may have left some
                         return 0
