@@ -347,6 +347,24 @@ def test_tombstones_go_after_a_visit_was_interrupted(how: str) -> None:
     assert kinds_of(group, FIRST) == "LMRV"
 
 
+def test_a_tombstone_goes_that_a_state_has_brought_from_a_clock_ahead() -> None:
+    """Its log record has the receiver's time, so that is old first."""
+    group = ScriptedGroup(1, SETTINGS)
+    for number in (FIRST, SECOND):
+        group.replica(number).core.wall_us = lambda: int((group.now + 1 + 0.9 * KEEP_S) * 1e6)
+    group.cut_off(THIRD)
+    group.put_many(FIRST, 1, 1)
+    change(group, DELETE, item_key(1))
+    group.replica(FIRST).core.timeline(ALICE).floor = 1
+    group.cut = set()
+    group.replica(THIRD).note_behind(group.now, FIRST, ALICE, 2)
+    group.pump(THIRD)
+    group.run_until(lambda: group.chosen(THIRD) == 2)
+    assert group.replica(THIRD).core.counters.read()["states_installed"] == 1
+    work(group, 5 * KEEP_S)
+    assert kinds_of(group, THIRD) == "MV"
+
+
 def test_tombstones_stay_above_live_items_and_blocks() -> None:
     for has_sunk in (False, True):
         group = ScriptedGroup(1, SETTINGS)
