@@ -34,7 +34,7 @@ from ..runtime.ray_session import RayLocation, holds, keep_ray, ray_location
 from ..runtime.tls import client_tls
 from .cluster_search import find_cluster
 from .pickled_tables import reduce_table
-from .ray_carrier import RayCarrier
+from .ray_carrier import RayCarrier, load_node_classes
 
 if TYPE_CHECKING:
     from ...cluster.datasets.table_data import LiveData, WholeTable
@@ -316,6 +316,7 @@ async def _open_held(place: RayLocation | None, namespace: str, carrier: str, ho
     ray = ray_location(namespace)
     chosen: Carrier
     if carrier == "ray" or (carrier == "auto" and ray.address.startswith("ray://")):
+        await load_node_classes(topology, _FIRST_CALL_S)
         chosen = RayCarrier(namespace)
     else:
         secret, network = bytes.fromhex(topology.secret), config.network

@@ -7,6 +7,7 @@ Ray in this process, and actors with the method `async call(frame: bytes) -> byt
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections import deque
 from collections.abc import Mapping
 from typing import Any
@@ -15,6 +16,7 @@ from ...cluster.carriers.base import Address, CallError, Then, begin_task, decod
 from ...cluster.errors import ProtocolError
 from ...cluster.messages import Message, encode
 from ...cluster.support.counters import Counters
+from ...cluster.topology import Topology
 from ..runtime.blocking_calls import in_thread, ray_future
 from ..runtime.ray_session import get_actor, is_ray_client
 
@@ -22,6 +24,7 @@ MAX_OUTSTANDING_CALLS = 1024  # to one node
 MAX_WAITING_SENDS = 256  # to one node; further one-way messages are dropped
 SEND_TIMEOUT_S = 5.0  # for one one-way message; the next one waits until it has completed
 LOOK_UP_TIMEOUT_S = 10.0
+_TRIED_NODES = 3  # of a tier, until one has an actor
 
 
 class RayCarrier:
@@ -211,6 +214,25 @@ class _Node:
             self._method = None
         first_line = (str(error) or "no message").splitlines()[0]
         return CallError(f"{self._name}: {type(error).__name__}: {first_line}", sent=True)
+
+
+async def load_node_classes(topology: Topology, timeout_s: float) -> None:
+    """Look up one storage node and one cache node, waiting up to `timeout_s`. A failure is left to the calls.
+
+    At the first look-up Ray imports the actor's module, here or in its server for this `ray://` session. On a busy
+    machine that takes longer than a call may, and nothing else of the session is served meanwhile.
+    """
+
+    def look_up() -> None:
+        for tier in ("storage-", "cache-"):
+            for name in [name for name in topology.addresses if name.startswith(tier)][:_TRIED_NODES]:
+                with contextlib.suppress(Exception):  # Ray raises errors of many unrelated classes here
+                    get_actor(topology.addresses[name].actor or name, topology.namespace)
+                    break
+
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(timeout_s):
+            await in_thread(look_up)
 
 
 def _find_method(actor_name: str, namespace: str) -> Any:

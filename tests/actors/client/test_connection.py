@@ -37,7 +37,9 @@ ray.cloudpickle.register_pickle_by_value(sys.modules[__name__])  # type: ignore[
 @pytest.fixture(scope="module")
 def store(ray_session: None, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Store]:
     config = load_config(None, data_dir=tmp_path_factory.mktemp("c"))
-    start_cluster(config.model_copy(update={"namespace": NAMESPACE, "buckets": 64}), timeout_s=PROGRAM_S)
+    client = config.client.model_copy(update={"timeout_s": 60.0})  # other tests may keep the machine busy
+    config = config.model_copy(update={"namespace": NAMESPACE, "buckets": 64, "client": client})
+    start_cluster(config, timeout_s=PROGRAM_S)
     with connect(namespace=NAMESPACE) as opened:
         yield opened
     stop_cluster(NAMESPACE)
@@ -151,6 +153,30 @@ def test_a_submitted_job_reads_writes_and_watches_and_ends(store: Store, local_r
     told = jobs.get_job_logs(job)
     assert jobs.get_job_status(job) == JobStatus.SUCCEEDED, told
     assert told.splitlines()[-3:] == ["b'x'", "b'z'", "b'y'"]
+
+
+IMPORTS = """
+import asyncio, sys
+from timetier.actors.client.connection import connect_async
+
+class Watcher:
+    def find_spec(self, name, *_):
+        if name in ("timetier.actors.nodes.storage", "timetier.actors.nodes.cache"):
+            print(name.rsplit(".")[-1])
+
+async def main():
+    async with await connect_async(sys.argv[1], namespace=sys.argv[2], carrier="ray") as store:
+        print("connected")
+        await store.table("moments").put("first", 1, b"x")
+        print((await store.table("moments").get("first", 1)).value)
+
+sys.meta_path.insert(0, Watcher())
+asyncio.run(main())
+"""
+
+
+def test_no_call_over_ray_spends_its_time_on_rays_imports_of_the_nodes(store: Store, local_ray: LocalRay) -> None:
+    assert run(IMPORTS, local_ray.address, NAMESPACE).split() == ["storage", "cache", "connected", "b'x'"]
 
 
 def run_over_ray_client(program: str, ray: LocalRay, *arguments: str, quiet: bool = True) -> str:
