@@ -219,9 +219,9 @@ class Acceptor:
         self.core.touch(timeline)
 
     def cancel_task(self, timeline: Timeline) -> None:
-        """Delete the task of an accepted deletion that another value replaces: it would never become due."""
+        """Delete the task of an accepted entry that something else replaces: it would never become due."""
         record = timeline.record
-        if record is not None and (WIPE in record.kinds or ERASE in record.kinds):
+        if record is not None and (is_system(timeline.key) or WIPE in record.kinds or ERASE in record.kinds):
             self.core.engine.delete(task_key(timeline.key, timeline.chosen + 1))
 
     def install(self, timeline: Timeline, ballot: Ballot, value: Value) -> None:

@@ -297,6 +297,28 @@ def test_a_deletion_that_was_not_chosen_leaves_no_chore() -> None:
     assert group.chosen(FIRST) == 2 and "C" not in kinds_of(group, FIRST)
 
 
+def test_an_open_link_that_a_state_replaces_leaves_no_chore() -> None:
+    """A purge waits for all chores of chosen entries, so it would not end before a restart."""
+    group = ScriptedGroup(1, SETTINGS)
+    commit(group, FIRST, link_of(1), 100, 0)
+    commit(group, FIRST, link_of(1, generation=2), 101, 1)
+    group.run(0.1)
+    group.cut_off(FIRST)
+    lost = write_message(SYSTEM, rid(10), [(0, b"", b"")], kinds=bytes((DELETE,)), seen=2, timeout_ms=50)
+    lost.keys = [link_of(1).key]
+    group.send(FIRST, lost)
+    group.run(0.2)
+    assert group.replica(FIRST).core.timeline(SYSTEM).record is not None
+    for version in (2, 3):
+        commit(group, SECOND, link_of(1, generation=version + 1), 100 + version, version)
+    work(group)
+    group.cut = set()
+    group.replica(FIRST).note_behind(group.now, SECOND, SYSTEM, 4)
+    work(group)
+    assert group.replica(FIRST).core.counters.read()["states_installed"] == 1
+    assert group.chosen(FIRST, SYSTEM) == 4 and "C" not in kinds_of(group, FIRST, SYSTEM)
+
+
 # ---- tombstones
 
 
