@@ -176,6 +176,7 @@ def test_with_the_store_in_trouble_the_sink_waits_and_items_expire(tmp_path: Pat
             assert (record.state, record.unclean) == (run_record.CLEAN, [])
         world.remember()
         world.objects.before = None
+        world.skipped_s += 10  # the longest pause of a node's circuit breaker
         assert [(await world.run(policy=policy, now_us=1_121_000_000 + at)).errors for at in range(2)] == [[], []]
         assert world.file_names() == named(world)
 

@@ -32,13 +32,14 @@ PREFIX = ObjectPrefix("s3://history/test")
 class ObjectWorld(SinkWorld):
     """`objects`: the store in memory. `stamp`: of the storage nodes' folders. `now_s`: the clock of runs and store.
 
-    Each run begins a second after the one before.
+    Each run begins a second after the one before. `skipped_s`: how far the nodes' monotonic clock is ahead.
     """
 
     def __init__(self, folder: Path) -> None:
         super().__init__(folder, files=UnsyncedFiles())
         self.shape = msgspec.structs.replace(self.shape, cold_placements=(ColdPlacement(0, 1, PREFIX),))
         self.now_s = 10_000.0
+        self.skipped_s = 0.0
         self.stamp = "original"
         self.objects = MemoryObjects(lambda: self.now_s)
         self.nodes: dict[str, ColdService | ObjectColdService] = {}
@@ -48,6 +49,9 @@ class ObjectWorld(SinkWorld):
 
     def wall_s(self) -> float:
         return self.now_s
+
+    def clock(self) -> float:
+        return time.monotonic() + self.skipped_s
 
     def contents(self) -> dict[str, bytes]:
         """Return the cold files in the store, by name."""
@@ -87,7 +91,9 @@ class ObjectWorld(SinkWorld):
                     carrier = self.network.carrier(name)
                     node = on_disks(name, group, replica, self.folder / name, shape, carrier, counters=Counters())
                 else:
-                    node = ObjectColdService(name, group, shape, store, counters=Counters(), wall_s=self.wall_s)
+                    node = ObjectColdService(
+                        name, group, shape, store, counters=Counters(), clock=self.clock, wall_s=self.wall_s
+                    )
                 await node.start()
                 self.nodes[name] = node
                 self.network.register(name, node.handle)
