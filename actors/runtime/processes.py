@@ -48,18 +48,23 @@ def become_session_leader() -> None:
 def process_family(leader: int, leader_started: str, environment: str) -> dict[int, str]:
     """Return the running descendants of a session's leader, even if the leader has ended: pid -> `start_time`.
 
-    These are the processes of its session (the kernel does not reuse the session's number while one of them runs), and
-    those that have left it but were started with `environment`, a text like `NAME=value` that is unique to them.
+    These are the processes that were started with `environment`, a text like `NAME=value` that is unique to them, and
+    those of its session. Once a session is empty, the kernel gives its number to another program: so it counts only
+    while it has that leader, or a process with `environment`.
     """
     boot = leader_started.partition(":")[0]
     wanted = environment.encode()
-    found: dict[int, str] = {}
+    session: dict[int, str] = {}
+    marked: dict[int, str] = {}
     for path in Path("/proc").glob("[0-9]*"):
         pid = int(path.name)
         with contextlib.suppress(OSError):  # it has ended meanwhile, or belongs to another user
-            in_session = int(_stat(pid)[3]) == leader
-            if in_session or wanted in (path / "environ").read_bytes().split(b"\0"):
-                found[pid] = start_time(pid)
+            if int(_stat(pid)[3]) == leader:
+                session[pid] = start_time(pid)
+            if wanted in (path / "environ").read_bytes().split(b"\0"):
+                marked[pid] = start_time(pid)
+    is_ours = session.get(leader) == leader_started or not session.keys().isdisjoint(marked)
+    found = session | marked if is_ours else marked
     return {pid: since for pid, since in found.items() if since.startswith(boot + ":") and pid != os.getpid()}
 
 

@@ -53,6 +53,24 @@ def test_a_later_process_with_the_same_pid_is_left_alone() -> None:
         assert process_family(process.pid, "another-boot:1", MARK) == {}
 
 
+@pytest.mark.parametrize("has_ended", [False, True])
+def test_a_later_session_with_the_same_number_is_left_alone(has_ended: bool) -> None:
+    with subprocess.Popen(
+        [sys.executable, "-c", PARENT], stdin=subprocess.PIPE, stdout=subprocess.PIPE, start_new_session=True
+    ) as stranger:
+        earlier = start_time(stranger.pid).partition(":")[0] + ":1"  # since the same boot
+        assert stranger.stdout is not None
+        children = [int(stranger.stdout.readline()) for _ in range(2)]
+        started = {pid: start_time(pid) for pid in [stranger.pid, *children]}
+        try:
+            if has_ended:  # as that of a daemon does
+                stranger.kill()
+                stranger.wait(30)
+            assert process_family(stranger.pid, earlier, MARK) == {}
+        finally:
+            send_signal(started, signal.SIGKILL)
+
+
 @pytest.mark.parametrize("group", [None, 0], ids=["as it is started", "leader of a process group"])
 def test_a_node_leads_a_session_of_its_own(group: int | None) -> None:
     program = (
