@@ -32,8 +32,15 @@ def _reason_in(line: str) -> str:
     return line if _EXCEPTION.fullmatch(line) else ""
 
 
+def lacks_agent(error: Exception) -> bool:
+    """Return whether Ray's job server refused a job because the agent that starts jobs has not registered."""
+    return "No available agent" in str(error)
+
+
 def job_server_problem(error: Exception) -> str:
     """Return what an error of Ray's job client means. Its text may be a whole response of the server."""
+    if lacks_agent(error):
+        return "its agent is not ready: try again, or read dashboard_agent.log in the logs of Ray's head"
     if status := _HTTP_STATUS.search(str(error)):
         return f"it responded with HTTP status {status[1]}"
     if isinstance(error, OSError):

@@ -20,7 +20,7 @@ from ray.util import list_named_actors
 
 from ...cluster.errors import Unavailable
 from ..runtime.ray_errors import root_cause
-from .sink_failures import job_server_problem, with_reason
+from .sink_failures import job_server_problem, lacks_agent, with_reason
 
 PENDING, RUNNING, SUCCEEDED, FAILED = "pending", "running", "succeeded", "failed"
 INTERRUPTED = "interrupted"  # by a stop of the cluster, or of its job
@@ -30,6 +30,7 @@ JOB, TASK = "job", "task"
 _LOG_TAIL_BYTES = 2_000
 _CONNECT_S = 2.0
 _POLL_S = 0.05
+_AGENT_S = 40.0  # for Ray's agent to start. Each attempt takes 10 s, and `timetier sink` waits a minute.
 _SUPERVISORS = "SUPERVISOR_ACTOR_RAY_NAMESPACE"  # of the actors that Ray keeps for its running jobs
 _SUPERVISOR_PREFIX = "_ray_internal_job_actor_"
 # Errors of Ray's job client. OSError covers those of `requests`, whose ConnectionError is not Python's.
@@ -189,14 +190,19 @@ class _Job:
         self._work = _work_of(run)
 
     def submit(self, dashboard: str, arguments: list[str], namespace: str) -> None:
-        try:
-            _client(dashboard).submit_job(
-                entrypoint=f"exec {shlex.join(arguments)}",
-                submission_id=self.run,
-                metadata={"job_name": f"timetier {self._work}", "timetier_namespace": namespace},
-            )
-        except _CLIENT_ERRORS as error:
-            raise _refusal(dashboard, f"did not accept the {self._work}", error) from None
+        deadline = time.monotonic() + _AGENT_S
+        while True:
+            try:
+                _client(dashboard).submit_job(
+                    entrypoint=f"exec {shlex.join(arguments)}",
+                    submission_id=self.run,
+                    metadata={"job_name": f"timetier {self._work}", "timetier_namespace": namespace},
+                )
+                return
+            except _CLIENT_ERRORS as error:
+                if not lacks_agent(error) or time.monotonic() > deadline:
+                    raise _refusal(dashboard, f"did not accept the {self._work}", error) from None
+            time.sleep(_POLL_S)
 
     def is_sink_of(self, namespace: str) -> bool:
         try:
