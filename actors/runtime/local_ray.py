@@ -22,7 +22,6 @@ import os
 import secrets
 import shutil
 import signal
-import socket
 import subprocess
 import sys
 import tempfile
@@ -36,12 +35,12 @@ import msgspec
 from ...cluster.errors import ConfigError, Unavailable
 from ...cluster.support.durable_file import make_folder_durably, private_opener, write_durably
 from .endings import CRASH, REBOOT, VITAL_PARTS, Ending, crash_reason, keep_logs, read_ending, write_ending
+from .ports import free_ports, require_client_port
 from .processes import children_named, is_of_earlier_boot, process_family, send_signal, start_time, wait_for_exit
 from .proxies import proxy_exceptions
 from .supervisor_lock import supervisor_dismissed
 
 _LONGEST_TEMP_DIR = 38  # bytes: Ray adds about 60 for its sockets, and a socket's path is limited to 107
-_RAY_OWN_PORTS = range(10002, 20000)  # Ray's proxy for `ray://` clients allocates these
 _ATTEMPTS = 3  # another process may take a chosen port before Ray binds it
 _SLOW_S = 30.0  # time-out of some steps of Ray's start; on a slow machine the next attempt finds more files cached
 _START_S = 600.0
@@ -312,9 +311,9 @@ def _start(
     is_bare: bool,
     meanwhile: Callable[[], None],
 ) -> LocalRay:
-    ports = _free_ports(7)
+    ports = free_ports(7)
     if client_port is not None:
-        _check_free(client_port)
+        require_client_port(client_port)
         ports[1] = client_port
     temp_dir = _short_temp_dir()
     log_path = _log_path(data_dir)
@@ -529,29 +528,6 @@ def _inner(temp_dir: str) -> Path:
 def _inner_tmp(temp_dir: str) -> Path:
     """Return the TMPDIR of Ray's processes."""
     return Path(temp_dir) / "t"
-
-
-def _free_ports(count: int) -> list[int]:
-    """Return free TCP ports of this machine, outside the range that Ray allocates from."""
-    with contextlib.ExitStack() as stack:
-        ports: list[int] = []
-        while len(ports) < count:
-            held = stack.enter_context(socket.socket())
-            held.bind(("", 0))
-            port = held.getsockname()[1]
-            if port not in _RAY_OWN_PORTS:
-                ports.append(port)
-        return ports
-
-
-def _check_free(port: int) -> None:
-    """Raises ConfigError when a port of this machine is in use."""
-    try:
-        with socket.socket() as probe:
-            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # it may have been used until a moment ago
-            probe.bind(("", port))
-    except OSError as error:
-        raise ConfigError(f"port {port} can't be used for `ray://` ({error.strerror}): choose another one") from None
 
 
 def _log_tail(log_path: Path) -> str:

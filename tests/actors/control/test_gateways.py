@@ -78,7 +78,7 @@ def is_free(port: int) -> bool:
 def cluster(ray_session: None, local_ray: LocalRay, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     folder = tmp_path_factory.mktemp("gateways")
     # Below the ports that the kernel hands out, and above those of Ray.
-    port = next(at for at in range(20_000 + os.getpid() % 5_000 * 2, 32_000, 2) if is_free(at) and is_free(at + 1))
+    port = next(at for at in range(30_000 + os.getpid() % 1_000 * 2, 32_700, 2) if is_free(at) and is_free(at + 1))
     small = {"buckets": 64, "storage": {"replicas": 1}, "cold": {"replicas": 1}, "default_table": {}}
     values = {"namespace": NAMESPACE, "data_dir": folder / "data", "gateway": {"port": port}}
     try:

@@ -23,18 +23,19 @@ import os
 import secrets
 import shutil
 import signal
-import socket
 import subprocess
 import sys
 import tempfile
 import threading
 import time
+import warnings
 from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Self, TypeVar
 
+from timetier.actors.runtime.ports import free_ports
 from timetier.actors.runtime.processes import process_family, send_signal, start_time, wait_for_exit
 
 R = TypeVar("R")
@@ -46,7 +47,7 @@ _START_S = 600.0  # it takes seconds on an idle machine
 _END_S = 120.0
 _WAIT = threading.Event()  # never set: its `wait` is the pause between two polls
 _AGENT_PORTS = ("dashboard-agent-listen", "dashboard-agent-grpc", "runtime-env-agent", "metrics-export")
-_PORTS = range(20_000, 32_768)  # above Ray's own, below those that the kernel gives out
+_REPORTED_PORTS = ("metrics_agent", "metrics_export", "runtime_env_agent")  # the agents write a file for each
 
 Wrap = Callable[[str, list[str]], list[str]]
 """Returns the command that runs a given one within the machine of a zone: (zone, command) -> command."""
@@ -118,6 +119,8 @@ class RayZones:
         """End all processes immediately."""
         for machine in [*self.zones, HEAD]:
             if machine in self._leaders:
+                if not self._has_raylet(machine):  # its logs are about to go
+                    warnings.warn(f"{machine} has lost its raylet: {self._fatal_lines(machine)}", stacklevel=2)
                 self.kill(machine)
         if self._watcher is not None:
             self._watcher.communicate(timeout=_END_S)  # finds nothing left to end
@@ -205,7 +208,7 @@ class RayZones:
     # ------------------------------------------------------------ machinery
 
     def _start_head(self) -> None:
-        ports = _free_ports(2)
+        ports = free_ports(2)
         self.address = self.address or f"{self.addresses[HEAD]}:{ports[0]}"
         options = [
             "--head",
@@ -228,15 +231,27 @@ class RayZones:
     def _what_went_wrong(self, machine: str, log: Path) -> str:
         """Wait until the Ray of a machine is ready. Return "", or the end of its log if it ended or timed out.
 
-        On a busy machine Ray occasionally gives up by itself, half a minute after its start.
+        On a busy machine Ray occasionally gives up by itself, half a minute after its start. And if an agent finds
+        its port taken, the raylet ends after `ray start` has reported success, and that goes on running.
         """
         pid, since = self._leaders[machine]
         deadline = time.monotonic() + _START_S
-        while _STARTED not in (text := log.read_text(errors="replace")):
-            if start_time(pid) != since or time.monotonic() > deadline:
+        while _STARTED not in (text := log.read_text(errors="replace")) or not self._has_agents(machine):
+            has_ended = start_time(pid) != since or (_STARTED in text and not self._has_raylet(machine))
+            if has_ended or time.monotonic() > deadline:
                 return f"{text[-1_000:]}{self._fatal_lines(machine)}" or "(nothing)"
-            _WAIT.wait(0.05)
+            _WAIT.wait(0.2)
         return ""
+
+    def _has_raylet(self, machine: str) -> bool:
+        for pid in self.processes(machine):
+            with contextlib.suppress(OSError):  # it has ended meanwhile
+                if Path(f"/proc/{pid}/comm").read_bytes().strip() == b"raylet":
+                    return True
+        return False
+
+    def _has_agents(self, machine: str) -> bool:
+        return all(any((self._temp / machine).glob(f"r/session_2*/{name}_port_*")) for name in _REPORTED_PORTS)
 
     def _fatal_lines(self, machine: str) -> str:
         """Return what the raylet of a machine wrote before it aborted, as Ray itself repeats only the stack."""
@@ -254,7 +269,7 @@ class RayZones:
             f"--temp-dir={temp / 'r'}",
             f"--node-ip-address={self.addresses[machine]}",
             # Given, since a raylet aborts if its agents take more than 15 s to choose theirs.
-            *(f"--{name}-port={port}" for name, port in zip(_AGENT_PORTS, _free_ports(4), strict=True)),
+            *(f"--{name}-port={port}" for name, port in zip(_AGENT_PORTS, free_ports(4), strict=True)),
             "--min-worker-port=0",
             "--max-worker-port=0",
             f"--object-store-memory={100 << 20}",
@@ -326,19 +341,6 @@ def _enter(environment: dict[str, str]) -> None:
 def _own_environment() -> dict[str, str]:
     """Return the environment of this process, without variables that refer to another Ray."""
     return {k: v for k, v in os.environ.items() if k not in {"RAY_ADDRESS", "RAY_AUTH_TOKEN"}}
-
-
-def _free_ports(count: int) -> list[int]:
-    """Return ports that no connection takes in the seconds until Ray binds them.
-
-    If an agent finds its port taken, the raylet ends as if it had been told to, after `ray start` has reported success.
-    """
-    found: set[int] = set()
-    while len(found) < count:
-        port = secrets.choice(_PORTS)
-        with contextlib.suppress(OSError), socket.create_server(("", port)):
-            found.add(port)
-    return list(found)
 
 
 def _watch(temp: Path) -> None:
