@@ -34,6 +34,7 @@ class TablePolicy(msgspec.Struct, frozen=True):
 
     `cold_after`, `window`: units. `retention`: units, or 0 for no limit. `keep_last`: items of each timeline, or 0 for
     no limit. `idle_after`: units without a write after which a timeline is deleted, or 0 for never.
+    `max_ahead`, `max_behind`: units by which the time of a written item may differ from now, or 0 for no limit.
     """
 
     per_second: int
@@ -42,6 +43,8 @@ class TablePolicy(msgspec.Struct, frozen=True):
     retention: int = 0
     keep_last: int = 0
     idle_after: int = 0
+    max_ahead: int = 0
+    max_behind: int = 0
 
 
 class Topology(msgspec.Struct, frozen=True):

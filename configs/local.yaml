@@ -151,6 +151,8 @@ tables:                       # policy of each table; names are 1 to 64 of A-Z a
     retention: null           # age at which items expire, longer than cold_after; null = never
     keep_last: null           # newest items of each timeline that the sink leaves; null = all
     idle_after: null          # time without a write after which the sink deletes a timeline; null = never
+    max_ahead: null           # how far in the future the time of a written item may be; null = any
+    max_behind: null          # how far in the past the time of a written item may be; null = any
 
 default_table:                # policy of tables that are not listed; null = only listed tables exist
   timestamp_unit: us
@@ -159,3 +161,5 @@ default_table:                # policy of tables that are not listed; null = onl
   retention: null
   keep_last: null             # each key as above
   idle_after: null            # likewise
+  max_ahead: null             # likewise
+  max_behind: null            # likewise

@@ -66,3 +66,5 @@ default_table:                # policy of all other tables; null = only listed t
   retention: null             # age at which items expire; null = never
   keep_last: null             # newest items of each timeline that the sink leaves; null = all
   idle_after: null            # time without a write after which the sink deletes a timeline; null = never
+  max_ahead: null             # how far in the future the time of a written item may be; null = any
+  max_behind: null            # how far in the past the time of a written item may be; null = any

@@ -505,6 +505,8 @@ def _fields(policy: TablePolicy) -> list[tuple[str, str]]:
         ("retention", _duration(policy.retention / each) if policy.retention else "never"),
         ("keep_last", f"{policy.keep_last:,}" if policy.keep_last else "all"),
         ("idle_after", _duration(policy.idle_after / each) if policy.idle_after else "never"),
+        ("max_ahead", _duration(policy.max_ahead / each) if policy.max_ahead else "any"),
+        ("max_behind", _duration(policy.max_behind / each) if policy.max_behind else "any"),
     ]
 
 

@@ -269,7 +269,7 @@ class _TableRestore:
             keys, values = [key for key, _ in rows], [value for _, value in rows]
             requests.append(WriteRequest(one.key, kinds, keys, values, if_version=one.version))
         await self.limiter(sum(request.size_bytes for request in requests))
-        outcomes = await drive(write(self.view, requests, _TIMEOUT_S), self.carrier)
+        outcomes = await drive(write(self.view, requests, _TIMEOUT_S, any_time=True), self.carrier)
         going_on = []
         for one, outcome in zip(timelines, outcomes, strict=True):
             if isinstance(outcome, VersionConflict):

@@ -1,4 +1,4 @@
-"""The section of a table: when its items sink and expire.
+"""The section of a table: which times it takes, and when its items sink and expire.
 
 To add a policy:
 
@@ -55,6 +55,12 @@ class TableConfig(Section):
     idle_after: Duration | None = Field(
         default=None, description="time without a write after which the sink deletes a timeline; null = never"
     )
+    max_ahead: Duration | None = Field(
+        default=None, description="how far in the future the time of a written item may be; null = any"
+    )
+    max_behind: Duration | None = Field(
+        default=None, description="how far in the past the time of a written item may be; null = any"
+    )
 
     @model_validator(mode="after")
     def _check_ages(self) -> TableConfig:
@@ -68,6 +74,12 @@ class TableConfig(Section):
                 f"idle_after = {self.idle_after:g}s would delete timelines that are in use: write at least 1s, or null "
                 "to keep them"
             )
+        for name, bound_s in (("max_ahead", self.max_ahead), ("max_behind", self.max_behind)):
+            if bound_s is not None and bound_s < 1:
+                raise ValueError(
+                    f"{name} = {bound_s:g}s would refuse the present time, since clocks differ: write at least 1s, or "
+                    "null for no bound"
+                )
         return self
 
     def policy(self) -> TablePolicy:
@@ -79,7 +91,8 @@ class TableConfig(Section):
 
         retention = 0 if self.retention is None else max(1, units(self.retention))
         limits = retention, self.keep_last or 0, units(self.idle_after or 0)
-        return TablePolicy(per_second, units(self.cold_after), units(self.window), *limits)
+        bounds = units(self.max_ahead or 0), units(self.max_behind or 0)
+        return TablePolicy(per_second, units(self.cold_after), units(self.window), *limits, *bounds)
 
 
 def check_table_name(name: str) -> str:

@@ -22,6 +22,8 @@ class Write(Message):
     A `seen` of -1: any entry may have applied the request. The replica then searches its whole log.
 
     `call`: set if other replicas are sent parts of the same call; see `storage/shared_flush.py`.
+
+    `any_time`: the tables' `max_ahead` and `max_behind` don't apply, since the items come back from a backup.
     """
 
     epoch: int
@@ -38,6 +40,7 @@ class Write(Message):
     is_retry: bool = False
     by_item: bytes = b""
     call: SplitCall | None = None
+    any_time: bool = False
 
 
 class Written(Message):

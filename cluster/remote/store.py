@@ -392,4 +392,5 @@ def _page(page: types.Page) -> Page:
 
 def _policy(policy: types.Policy) -> TablePolicy:
     spans = int(policy.cold_after), int(policy.window), int(policy.retention)
-    return TablePolicy(policy.per_second, *spans, policy.keep_last, int(policy.idle_after))
+    bounds = int(policy.max_ahead), int(policy.max_behind)
+    return TablePolicy(policy.per_second, *spans, policy.keep_last, int(policy.idle_after), *bounds)

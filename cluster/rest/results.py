@@ -34,4 +34,5 @@ def appended(found: Any) -> types.Appended:
 
 def policy(found: Any) -> types.Policy:
     cold_after, window, retention = str(found.cold_after), str(found.window), str(found.retention)
-    return types.Policy(found.per_second, cold_after, window, retention, found.keep_last, str(found.idle_after))
+    limits = found.keep_last, str(found.idle_after), str(found.max_ahead), str(found.max_behind)
+    return types.Policy(found.per_second, cold_after, window, retention, *limits)

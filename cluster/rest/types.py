@@ -333,6 +333,8 @@ class Policy(Struct):
     retention: Timestamp
     keep_last: int
     idle_after: Timestamp
+    max_ahead: Timestamp = "0"
+    max_behind: Timestamp = "0"
 
 
 class TableFacts(Struct):

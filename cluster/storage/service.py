@@ -60,6 +60,7 @@ from ..messages import (
     Write,
 )
 from ..replica.paxos.member import LEARNING
+from ..replica.paxos.time_bounds import TimeBounds
 from ..replica.query_dispatch import QUERIES, ask
 from ..replica.query_dispatch import slices as slices_of
 from ..replica.replica import Replica
@@ -372,6 +373,8 @@ class StorageService:
         self._placement.apply(topology.growth)
         self._restore_gate.update(topology, self._life.replica)
         self._reader.update(topology)
+        if self._life.replica is not None:
+            self._life.replica.intake.time_bounds = TimeBounds(topology)
 
     def status(self) -> dict[str, Any]:
         replica, engine = self._life.replica, self._life.engine
@@ -441,6 +444,7 @@ class StorageService:
             versions=self._versions.open(owner),
             quarantine=self._quarantine,
         )
+        replica.intake.time_bounds = TimeBounds(topology)
         self._placement.begin(replica)
         return replica
 

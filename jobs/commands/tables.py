@@ -28,9 +28,11 @@ Policy = dict[str, Any]
 """A table's policy as in the configuration, durations in seconds."""
 
 _UNITS = {1: "s", 1_000: "ms", 1_000_000: "us", 1_000_000_000: "ns"}
-_FIELDS = ("timestamp_unit", "cold_after", "window", "retention", "keep_last", "idle_after")
+_FIELDS = ("timestamp_unit", "cold_after", "window", "retention", "keep_last", "idle_after", "max_ahead", "max_behind")
 _NEVER = "never"
 _ALL = "all"
+_ANY = "any"
+_NO_LIMIT = {"retention": _NEVER, "keep_last": _ALL, "idle_after": _NEVER, "max_ahead": _ANY, "max_behind": _ANY}
 
 
 @click.group(invoke_without_command=True)
@@ -68,6 +70,8 @@ def tables(context: click.Context, cluster: ClusterOptions) -> None:
     metavar="DURATION",
     help="Time without a write after which a timeline is deleted, such as 180d; or `never`.",
 )
+@click.option("--max-ahead", metavar="DURATION", help="Refuse items further in the future, such as 5m; or `any`.")
+@click.option("--max-behind", metavar="DURATION", help="Refuse items further in the past, such as 7d; or `any`.")
 @click.option("--timestamp-unit", metavar="UNIT", help="s, ms, us or ns; only for a table without any data.")
 @click.option(
     "--correct-unit", is_flag=True, help="With --timestamp-unit: the stored timestamps were always in that unit."
@@ -82,6 +86,8 @@ def set_command(
     window: str | None,
     keep_last: str | None,
     idle_after: str | None,
+    max_ahead: str | None,
+    max_behind: str | None,
     timestamp_unit: str | None,
     correct_unit: bool,
     as_configured: bool,
@@ -100,11 +106,12 @@ def set_command(
         if keep_last != _ALL and not keep_last.isdecimal():
             raise click.UsageError(f"--keep-last={keep_last!r}: pass a number of items, or {_ALL!r}")
         changes["keep_last"] = None if keep_last == _ALL else int(keep_last)
-    if idle_after is not None:
-        changes["idle_after"] = None if idle_after == _NEVER else idle_after
+    for field, text in (("idle_after", idle_after), ("max_ahead", max_ahead), ("max_behind", max_behind)):
+        if text is not None:
+            changes[field] = None if text == _NO_LIMIT[field] else text
     if bool(changes) == as_configured:
-        options = "--retention, --cold-after, --window, --keep-last, --idle-after or --timestamp-unit"
-        raise click.UsageError(f"pass {options}, or only --as-configured")
+        options = "--retention, --cold-after, --window, --keep-last, --idle-after, --max-ahead, --max-behind"
+        raise click.UsageError(f"pass {options} or --timestamp-unit, or only --as-configured")
     if correct_unit and timestamp_unit is None:
         raise click.UsageError("--correct-unit needs --timestamp-unit")
     if retention == _NEVER:
@@ -319,6 +326,8 @@ def _policy_fields(policy: TablePolicy) -> dict[str, Any]:
         "retention": policy.retention / each if policy.retention else None,
         "keep_last": policy.keep_last or None,
         "idle_after": policy.idle_after / each if policy.idle_after else None,
+        "max_ahead": policy.max_ahead / each if policy.max_ahead else None,
+        "max_behind": policy.max_behind / each if policy.max_behind else None,
     }
 
 
@@ -355,7 +364,7 @@ def _row(facts: TableFacts, were_set: Container[str]) -> list[str]:
 
 def _value_text(field: str, value: Any) -> str:
     if value is None:
-        return {"retention": _NEVER, "keep_last": _ALL, "idle_after": _NEVER}.get(field, "none")
+        return _NO_LIMIT.get(field, "none")
     if field == "keep_last":
         return f"{value:,}"
     return value if isinstance(value, str) else formatting.duration(value)

@@ -14,6 +14,7 @@ All three kinds of batch share the loop of `batch.py`. The rules for one request
 | STALE | | retry with the current version; OutcomeUnknown if the outcome of an earlier attempt is unknown |
 | MISPLACED | fetch the topology, retry after a pause | the same |
 | INVALID | InvalidRequest | InvalidRequest, or OutcomeUnknown if the outcome of an earlier attempt is unknown |
+| TOO_FAR_AHEAD, TOO_FAR_BEHIND | | like INVALID |
 | FULL | | TooLarge: the timeline has too many deleted spans |
 | QUARANTINED | Unavailable | next node at once; ends as at the deadline when a majority has said so |
 | UNCHANGED | | done; sent again, so that its id enters the log, if the outcome of an earlier attempt is unknown |
@@ -33,7 +34,7 @@ from collections.abc import Collection, Sequence
 
 from ...erasures import MAX_ERASURES
 from ...errors import Corrupt, InvalidRequest, OutcomeUnknown, TimeTierError, TooLarge, Unavailable
-from ...keys import bucket_of
+from ...keys import bucket_of, split_timeline
 from ...messages import (
     CONFLICT,
     CORRUPT,
@@ -45,6 +46,8 @@ from ...messages import (
     OK,
     QUARANTINED,
     STALE,
+    TOO_FAR_AHEAD,
+    TOO_FAR_BEHIND,
     UNAVAILABLE,
     UNCHANGED,
     Damage,
@@ -63,6 +66,7 @@ from ...messages import (
 )
 from ...scripting.effects import Call, CallFailed, Script
 from ...scripting.view import View
+from ...support.formatting import instant
 from .batch import (
     MAX_MESSAGE_BYTES,
     MAX_MESSAGE_ITEMS,
@@ -105,12 +109,14 @@ _READ_SLACK_S = 0.001  # additional time-out for each read in a message
 _NOT_COUNTED = "counting the items to keep needs the storage group, and the cold tier for those that have sunk"
 
 
-def write(view: View, requests: Sequence[WriteRequest], timeout_s: float) -> Script[list[int | TimeTierError]]:
+def write(
+    view: View, requests: Sequence[WriteRequest], timeout_s: float, *, any_time: bool = False
+) -> Script[list[int | TimeTierError]]:
     """Apply the requests, each atomically. Result per request: its version, or its error.
 
-    Requests of one call to the same timeline are applied in any order.
+    Requests of one call to the same timeline are applied in any order. `any_time`: see `messages.Write`.
     """
-    return _WriteBatch(view, requests, timeout_s).run()
+    return _WriteBatch(view, requests, timeout_s, any_time).run()
 
 
 def read_pages(view: View, requests: ReadQueries, timeout_s: float, *, own: bool = False) -> Script[PageResults]:
@@ -224,7 +230,8 @@ def query_status(nodes: Sequence[str], timeout_s: float) -> Script[dict[str, Mes
 class _WriteBatch(Batch[WriteRequest, int]):
     stays = True
 
-    def __init__(self, view: View, requests: Sequence[WriteRequest], timeout_s: float) -> None:
+    def __init__(self, view: View, requests: Sequence[WriteRequest], timeout_s: float, any_time: bool = False) -> None:
+        self.any_time = any_time
         self.size_bytes = bytes_in(requests)
         super().__init__(view, requests, timeout_s + self.size_bytes / _SLOW_BYTES_PER_S)
         self.timelines = timelines_in(requests)
@@ -298,6 +305,7 @@ class _WriteBatch(Batch[WriteRequest, int]):
             any(some and not some.isdisjoint(indices) for some in (self.unknown, self.logged)),
             by_item_in(self.requests, indices),
             self.call,
+            self.any_time,
         )
 
     def mark_unknown(self, indices: Sequence[int]) -> None:
@@ -396,6 +404,8 @@ class _WriteBatch(Batch[WriteRequest, int]):
             self.reject(
                 index, InvalidRequest(f"{node} rejected the write to {describe_timeline(request.timeline)} as invalid")
             )
+        elif outcome in (TOO_FAR_AHEAD, TOO_FAR_BEHIND):
+            self.reject(index, self._out_of_bounds(request.timeline, outcome, limit=version))
         elif outcome == FULL:
             message = (
                 f"{describe_timeline(request.timeline)} has {MAX_ERASURES} deleted spans, the most that a timeline "
@@ -408,6 +418,19 @@ class _WriteBatch(Batch[WriteRequest, int]):
             # An append is written even if it can't be counted.
             is_counted = request.keep_last and request.kinds[0] == ERASE
             self.retry_outcome(node, index, outcome, _NOT_COUNTED if is_counted else "")
+
+    def _out_of_bounds(self, timeline: bytes, outcome: int, limit: int) -> InvalidRequest:
+        """Return the error for a time that a table does not take. The date in it shows if a clock is wrong."""
+        policy = self.view.routing.topology.policy(split_timeline(timeline)[1].decode())
+        date = "" if policy is None else f" ({instant(limit * 1_000_000 // policy.per_second)})"
+        if outcome == TOO_FAR_AHEAD:
+            reason = "in the future: the table's max_ahead allows none after"
+        else:
+            reason = "in the past: the table's max_behind allows none before"
+        return InvalidRequest(
+            f"{describe_timeline(timeline)}: a timestamp is too far {reason} {limit}{date} at present. "
+            "Check its unit and the clock that it comes from"
+        )
 
 
 class ReadBatch(Batch[ReadQuery, bool]):

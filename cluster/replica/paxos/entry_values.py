@@ -95,6 +95,10 @@ class EntryValues:
                 self.answers.drop(timeline, waiter, UNKNOWN if waiter.sent else STALE, timeline.chosen)
             elif 0 <= waiter.if_version < timeline.chosen or (waiter.if_version > timeline.chosen and waiter.confirmed):
                 self.answers.drop(timeline, waiter, CONFLICT, timeline.chosen)
+            elif waiter.out_of_bounds is not None:
+                # Not on arrival: a retry gets the answer of its first attempt, although the bounds have moved on.
+                outcome, limit = waiter.out_of_bounds
+                self.answers.drop(timeline, waiter, UNKNOWN if waiter.sent else outcome, limit)
             elif not waiter.keys:
                 self.answers.drop(timeline, waiter, INVALID, timeline.chosen)
             elif ERASE in waiter.kinds and waiter.keep is None and _has_no_room(timeline, waiter):

@@ -43,6 +43,7 @@ from .acceptor import accept_all, first_entry_rights
 from .appends import StillSearching, is_time
 from .flights import ProposalBatch
 from .proposer import LONGEST_PAUSE_S, Proposer
+from .time_bounds import OutOfBounds, TimeBounds
 
 MAX_TIMEOUT_MS = 300_000
 MAX_REQUEST_BYTES = MAX_FRAME_BYTES // 2  # an Accept or a Promise with it fits in a frame, even next to a State's piece
@@ -56,7 +57,7 @@ _Rows = tuple[list[bytes], bytes, list[bytes], list[bytes]]
 class _Columns(msgspec.Struct):
     """A `Write` message, unpacked. `lows`: where the items of each request begin in the flat columns.
 
-    `keep_last`: [] if no request has one.
+    `keep_last`: [] if no request has one. `out_of_bounds`: by the index of the request.
     """
 
     message: Write
@@ -66,6 +67,7 @@ class _Columns(msgspec.Struct):
     lows: list[int]
     keep_last: list[int]
     deadline: float
+    out_of_bounds: dict[int, OutOfBounds]
 
     def waiter(self, index: int, job: WaitingMessage) -> Waiter:
         """Return one request as an object of its own."""
@@ -83,6 +85,7 @@ class _Columns(msgspec.Struct):
             self.deadline,
             [(job, index)],
             by_item=bool(message.by_item and message.by_item[index]),
+            out_of_bounds=self.out_of_bounds.get(index),
         )
 
     def rows(self, indices: list[int], kinds: bytes, keys: list[bytes]) -> _Rows:
@@ -100,11 +103,12 @@ class _Columns(msgspec.Struct):
 
 
 class Intake:
-    """Accepts the write requests of one replica."""
+    """Accepts the write requests of one replica. `time_bounds`: set by its node, for each new topology."""
 
     def __init__(self, core: Core, proposer: Proposer) -> None:
         self.core = core
         self.proposer = proposer
+        self.time_bounds: TimeBounds | None = None
 
     def take(self, now: float, token: int, message: Write) -> None:
         """Start a write batch; its `Written` is sent to `token` when every request has an outcome."""
@@ -126,7 +130,9 @@ class Intake:
         if not count:
             core.reply(token, Written(b"", b""))
         deadline = now + min(message.timeout_ms, MAX_TIMEOUT_MS) / 1000
-        columns = _Columns(message, seen, conditions, counts, list(accumulate(counts, initial=0)), keep_last, deadline)
+        lows = list(accumulate(counts, initial=0))
+        out_of_bounds = self.time_bounds.refusals(message, lows, core.wall_us()) if self.time_bounds else {}
+        columns = _Columns(message, seen, conditions, counts, lows, keep_last, deadline, out_of_bounds)
         job = WaitingMessage(token, bytearray(count), [0] * count, count)
         if APPEND in message.kinds:
             job.appended = [[]] * count
@@ -161,6 +167,8 @@ class Intake:
         """
         core, message = self.core, columns.message
         found = core.find_all(message.timelines)
+        if columns.out_of_bounds:
+            found = [None if index in columns.out_of_bounds else timeline for index, timeline in enumerate(found)]
         if columns.keep_last:
             found = [None if items else timeline for timeline, items in zip(found, columns.keep_last, strict=True)]
         found = [

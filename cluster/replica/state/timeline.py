@@ -45,6 +45,7 @@ class Waiter(msgspec.Struct, gc=False, eq=False):
       and ballot for which `keys` were last chosen (`appends.py`).
     * `keep`, `is_retry`, `by_item`: see `messages.Write`. `is_mixed`: it has an append or a span beside other kinds, or
       several spans; it gets an entry of its own.
+    * `out_of_bounds`: the outcome and the limit, if its table does not take one of its times (`time_bounds.py`).
     """
 
     request_id: bytes
@@ -66,6 +67,7 @@ class Waiter(msgspec.Struct, gc=False, eq=False):
     is_retry: bool = False
     by_item: bool = False
     is_mixed: bool = False
+    out_of_bounds: tuple[int, int] | None = None
 
 
 @dataclass(slots=True)

@@ -1,0 +1,61 @@
+"""The policies `max_ahead` and `max_behind`: how far from now the time of a written item may be (*pure*).
+
+They hold for the times that callers give to puts and appends. A time that the store chooses is never refused, and
+neither is a deletion: it is the way to remove an item from before the bound was set.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from ...errors import InvalidRequest
+from ...keys import MIN_TIMESTAMP, split_timeline
+from ...messages import APPEND, PUT, TOO_FAR_AHEAD, TOO_FAR_BEHIND, Write
+from ...topology import TablePolicy, Topology
+from .appends import TIMESTAMP_BYTES
+
+
+class OutOfBounds(NamedTuple):
+    """Why a request is refused. `limit`: the latest timestamp that its table takes now, or the earliest."""
+
+    outcome: int
+    limit: int
+
+
+class TimeBounds:
+    """The bounds of all tables of a topology."""
+
+    def __init__(self, topology: Topology) -> None:
+        self._topology = topology
+        policies = [*topology.tables.values(), topology.default_table]
+        self._has_any = any(policy and (policy.max_ahead or policy.max_behind) for policy in policies)
+
+    def refusals(self, message: Write, lows: Sequence[int], now_us: int) -> dict[int, OutOfBounds]:
+        """Return the requests with a time out of bounds, by index. `lows`: where the items of each request begin."""
+        found: dict[int, OutOfBounds] = {}
+        if not self._has_any or message.any_time:
+            return found
+        for index, timeline in enumerate(message.timelines):
+            policy = self._policy_of(timeline)
+            if policy is None or not (policy.max_ahead or policy.max_behind):
+                continue
+            now = now_us * policy.per_second // 1_000_000
+            for item in range(lows[index], lows[index + 1]):
+                key = message.keys[item]
+                if message.kinds[item] not in (PUT, APPEND) or len(key) < TIMESTAMP_BYTES:
+                    continue
+                timestamp = int.from_bytes(key[:TIMESTAMP_BYTES], "big") + MIN_TIMESTAMP
+                if policy.max_ahead and timestamp > now + policy.max_ahead:
+                    found[index] = OutOfBounds(TOO_FAR_AHEAD, now + policy.max_ahead)
+                elif policy.max_behind and timestamp < now - policy.max_behind:
+                    found[index] = OutOfBounds(TOO_FAR_BEHIND, now - policy.max_behind)
+        return found
+
+    def _policy_of(self, timeline: bytes) -> TablePolicy | None:
+        """Return None for the store's own timelines, and for an invalid key, which `Intake` refuses."""
+        try:
+            table = split_timeline(timeline)[1]
+        except InvalidRequest:
+            return None
+        return self._topology.policy(table.decode(errors="replace")) if table else None
