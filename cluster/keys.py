@@ -185,6 +185,11 @@ def split_item_key(key: bytes) -> tuple[int, bytes]:
     return _U64.unpack_from(key)[0] - _SIGN, item_id
 
 
+def follows_item_key(bound: bytes) -> bool:
+    """Return whether a bound of a range is the least byte string above some item key."""
+    return len(bound) > MIN_ITEM_KEY_BYTES and bound.endswith(_END + b"\x00")
+
+
 def split_item_keys(keys: Sequence[bytes]) -> tuple[list[int], list[bytes]]:
     """Split item keys into their timestamps and their ids."""
     return [head - _SIGN for (head,) in map(_U64.unpack_from, keys)], item_ids(keys)

@@ -326,7 +326,7 @@ class CacheService:
 
     def _begin_span(self, message: ReadSpan, reply: Reply) -> None:
         deadline = self._deadline(message.timeout_ms)
-        span = SpanRead(message, deadline)
+        span = SpanRead(message, self._clock(), deadline)
         timelines = [message.timeline]
         lookup = FeedLookup(self._cache, timelines)
         if not lookup.rest and not span.read.is_covered_by(lookup.pages[0]):

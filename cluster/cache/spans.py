@@ -11,6 +11,7 @@ from .pages.page import CachedPage
 from .reader.requests import PartAnswer, Read
 
 MAX_SPAN_BYTES = 4 << 20  # items of one response: a slow node has to send it before its caller times out
+SEARCH_SHARE = 0.5  # of a request's time, to look for a first item; then the caller is told how far there is none
 
 
 class SpanRead:
@@ -19,7 +20,7 @@ class SpanRead:
     `read`: a strong read for it, if no page in memory has the span. `found`: the items of the response, packed.
     """
 
-    def __init__(self, message: ReadSpan, deadline: float) -> None:
+    def __init__(self, message: ReadSpan, now: float, deadline: float) -> None:
         """Raises InvalidRequest for a limit or a bound that no client sends."""
         after, before = message.after, message.before
         is_valid = is_page_read(after, message.limit) and is_page_read(before, message.limit)
@@ -31,6 +32,7 @@ class SpanRead:
         self.read = Read(
             message.timeline, before, limit, deadline, MAX_SPAN_BYTES, part=limit, after=after, oldest=message.oldest
         )
+        self.read.searches_until = now + SEARCH_SHARE * (deadline - now)
         self.found = array_head(0)
         self._message = message
 
@@ -52,6 +54,6 @@ class SpanRead:
         else:
             end = part.low if part.low > message.after else b""
         if message.counted:
-            return SpanPart(OK, part.version, len(part), end, [])
+            return SpanPart(OK, part.version, len(part), end, [], horizon=part.horizon)
         self.found = array_head(len(part)) + part.packed
-        return SpanPart(OK, part.version, len(part), end, raw(self.found))
+        return SpanPart(OK, part.version, len(part), end, raw(self.found), horizon=part.horizon)

@@ -15,7 +15,7 @@ from .transport.reads_and_writes import ReadBatch, read_pages
 from .types import Page
 
 _PAGE_BYTES = 16 << 20  # size of values after which a page may be short of its limit
-_MOST_RESTARTS = 3
+_ATTEMPTS = 4  # to get a page with items; an empty one with a token is right too, but of less use
 _COUNTED = 10_000  # items counted in one step
 
 
@@ -39,23 +39,26 @@ def read_span(view: View, span: TimelineSpan, limit: int, timeout_s: float) -> S
         if results.errors:
             raise results.errors[0]
         return Page([], results.versions[0], None)
-    rest, items, version, restarts = span, list[Item](), -1, 0
-    while True:
-        part = yield from _read_part(view, rest, limit - len(items), timeout_s)
-        if version not in (-1, part.version):
-            if items:
-                break  # the next page continues from here
-            if rest is not span and restarts < _MOST_RESTARTS:  # what was found to be empty may have items by now
-                rest, version, restarts = span, -1, restarts + 1
-                continue
-        version = part.version
+    for _ in range(_ATTEMPTS):
+        page = yield from _join_parts(view, span, limit, timeout_s)
+        if page.items or page.next is None:
+            break
+    return page
+
+
+def _join_parts(view: View, span: TimelineSpan, limit: int, timeout_s: float) -> Script[Page]:
+    """Read parts until the page is full. If the timeline changes first, the page ends there, even without items."""
+    first = part = yield from _read_part(view, span, limit, timeout_s)
+    items: list[Item] = []
+    while part.version == first.version and part.horizon == first.horizon:  # expiry makes no new version
         items += part.items if span.oldest else reversed(part.items)
         if not part.end:
-            return Page(items, version, None)
-        rest = rest.beyond(part.end)
+            return Page(items, first.version, None)
+        span = span.beyond(part.end)
         if len(items) >= limit or sum([len(item.value) for item in items]) >= _PAGE_BYTES:
             break
-    return Page(items, version, _token(items, rest))
+        part = yield from _read_part(view, span, limit - len(items), timeout_s)
+    return Page(items, first.version, _token(items, span))
 
 
 def count_span(view: View, span: TimelineSpan, timeout_s: float) -> Script[int]:

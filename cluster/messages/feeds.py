@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from ..keys import MIN_TIMESTAMP
 from ..packed_items import Item
 from .base import Message
 from .clients import Damage
@@ -48,7 +49,7 @@ class SpanPart(Message):
 
     `items`: oldest first, packed by the node. `end`: where to continue, as the next request's `before`, or as its
     `after` if the oldest items were requested; b"" if there are no more. There may be fewer items than requested, even
-    none, and more of them beyond `end`.
+    none, and more of them beyond `end`. `horizon`: items with a lower timestamp had expired.
     """
 
     outcome: int
@@ -57,6 +58,7 @@ class SpanPart(Message):
     end: bytes
     items: list[Item]
     damages: list[Damage] = []
+    horizon: int = MIN_TIMESTAMP
 
 
 class FeedPart(Message):

@@ -81,6 +81,13 @@ def _served_at(routing: Routing, group: int, rebalancing: Rebalancing | None) ->
     return served
 
 
+def groups_in_use(view: View) -> int:
+    """Return how many storage groups may have buckets. A topology names new groups before their nodes have started."""
+    topology = view.routing.topology
+    growth = topology.growth
+    return topology.storage_groups if growth is None or growth.done or growth.is_under_way else growth.low
+
+
 def groups_to_list(view: View) -> list[int]:
     """Return the storage groups in the order in which to query them for their tables.
 

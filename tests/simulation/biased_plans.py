@@ -81,6 +81,32 @@ def feeds(seed: int) -> Plan:
     return Plan(seed, shape, operations, _faults_and_sinks(random, 8, kinds_of_faults, shape))
 
 
+def queues(seed: int) -> Plan:
+    """A timeline is read from its oldest end, where many blocks hold only deleted items, while both ends are written.
+
+    So a page takes several reads of the storage tier, and the timeline changes between them.
+    """
+    random = stream(seed, "queues")
+    shape = replace(_small(seed, random), clients=8, timeout_s=2.0, duration_s=0.4, retention_us=0, page_items=1)
+    shape = replace(shape, cold_after_us=100_000, window_us=8_000_000, block_rows=2, cache_bytes=0)
+    owner = shape.owners
+    *sunk, newest = [(BASE_US - 60_000_000 + number, b"") for number in range(13)]
+    values = tuple(b"sunk %d" % number for number in range(len(sunk)))
+    operations = [PlannedOperation(0, 0, 0.0, "put_many", owner * len(sunk), tuple(sunk), values)]
+    deletions = tuple(PlannedOperation(0, 0, 0.0, "delete", owner, (key,)) for key in sunk)
+    operations.append(PlannedOperation(1, 0, 1.5, "apply", owner, parts=deletions))
+    for number in range(2, 110):
+        at_s, keys = 1.6 + random.uniform(0, shape.duration_s), (random.choice(sunk[:4]), newest)
+        pair = PlannedOperation(number, 0, at_s, "put_many", owner * 2, keys, (b"a%d" % number, b"b%d" % number))
+        clear = PlannedOperation(number, 0, at_s, "apply", owner, parts=deletions[:4])
+        read = PlannedOperation(number, 0, at_s, "span", owner, limit=random.choice([1, 3]), pages=2, oldest_first=True)
+        (one,) = random.choices([pair, clear, read], [2, 4, 3])
+        operations.append(replace(one, client=random.randrange(4) + (4 if one is read else 0)))
+    trouble = _faults_and_sinks(random, random.choice([0, 4]), ["crash", "one-way cut", "pause", "sink"], shape)
+    faults = [Fault(0, at_s, "sink") for at_s in (0.3, 0.6, 0.9)] + [replace(f, at_s=f.at_s + 1.6) for f in trouble]
+    return Plan(seed, shape, sorted(operations, key=lambda one: one.at_s), _numbered(faults))
+
+
 def watchers(seed: int) -> Plan:
     """Clients watch timelines on replicas that crash, lag behind and have short logs.
 
@@ -399,6 +425,16 @@ def dead_movers(seed: int) -> Plan:
     return Plan(seed, shape, operations, faults)
 
 
+def new_groups(seed: int) -> Plan:
+    """A new group takes long to start, gets its buckets and returns them. No call may fail, nor one of `changes`."""
+    plan, random = dead_movers(seed), stream(seed, "new groups")
+    start_s = random.choice([0.5, 8.0])
+    faults = [Fault(0, 0.0, "late start", f"storage-1-{replica}", lasts_s=start_s) for replica in range(3)]
+    faults += [Fault(0, start_s + 0.5, "scale", amount=2), Fault(0, start_s + random.uniform(1, 3), "scale", amount=1)]
+    operations = [replace(one, at_s=one.at_s + start_s * (one.at_s > 0.3)) for one in plan.operations]
+    return Plan(seed, replace(plan.shape, has_indexer=True), operations, _numbered(faults))
+
+
 def cold_moves(seed: int) -> Plan:
     """Blocks move to a second cold group and back, again and again, while the sink writes others.
 
@@ -623,6 +659,7 @@ PLANS: dict[str, Planner] = {
     "restarts": restarts,
     "appends": appends,
     "feeds": feeds,
+    "queues": queues,
     "watchers": watchers,
     "crowds": crowds,
     "transfers": transfers,
@@ -644,5 +681,6 @@ PLANS: dict[str, Planner] = {
     "returns": returns,
     "cold moves": cold_moves,
     "dead movers": dead_movers,
+    "new groups": new_groups,
     **OBJECT_PLANS,
 }

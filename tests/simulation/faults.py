@@ -412,6 +412,7 @@ COMPLAINTS = (
 
 _HAPPENS: dict[str, Callable[[Faults, Fault], None]] = {
     "crash": Faults._crash,
+    "late start": Faults._crash,  # of a node whose group has no buckets yet
     "crash at disk": Faults._crash_at_disk,
     "crash unflushed": Faults._crash_unflushed,
     "crash all": Faults._crash_all,

@@ -6,7 +6,7 @@ from array import array
 from collections.abc import Callable
 
 from ...blocks.block import DecodedBlock
-from ...keys import MIN_TIMESTAMP, split_timeline, timestamp_floor
+from ...keys import MIN_TIMESTAMP, follows_item_key, split_timeline, timestamp_floor
 from ...messages import DELTA, POINT, PUT, RANGE, LinkRef
 from ..pages.native import plain_columns
 from ..pages.page import CachedPage
@@ -161,15 +161,18 @@ class AnswerBuilder:
             self._items[key] = ItemAnswer(self.version, piece.find(key))
         elif not piece.high and self.base is None:
             self.base = piece
+        elif self.base is not None and piece.low and piece.low == self.base.high:
+            # A read of the oldest items goes on. The delta has brought what it had read before to this version.
+            self._pieces.append(piece.extend(self.base))
         else:
             self._pieces.append(piece)
 
-    def answer(self) -> list[Read]:
+    def answer(self, now: float) -> list[Read]:
         """Answer the reads for which the data suffices, and remove them from `reads`."""
         done: list[Read] = []
         rest: list[Read] = []
         for read in self.reads:
-            read.answer = self._answer_page(read) if read.limit else self._answer_item(read)
+            read.answer = self._answer_page(read, now) if read.limit else self._answer_item(read)
             (rest if read.answer is None else done).append(read)
         self.reads = rest
         return done
@@ -179,8 +182,10 @@ class AnswerBuilder:
             return ItemAnswer(self.version, self.base.find(read.key))
         return self._items.get(read.key)
 
-    def _answer_page(self, read: Read) -> PageAnswer | PartAnswer | None:
+    def _answer_page(self, read: Read, now: float) -> PageAnswer | PartAnswer | None:
         pieces = self._pieces if self.base is None else [self.base, *self._pieces]
+        if read.oldest:
+            return self._answer_oldest(read, _furthest_from(read.after, pieces), now)
         if read.part:
             return self._answer_part(read, pieces)
         for page in pieces:
@@ -192,24 +197,31 @@ class AnswerBuilder:
     @staticmethod
     def _answer_part(read: Read, pieces: list[CachedPage]) -> PartAnswer | None:
         for page in pieces:
-            if read.oldest:
-                is_enough = page.low <= read.after and (not page.high or page.high > read.after)
-            else:
-                is_enough = _starts_in(page, read.key) and (
-                    read.in_part
-                    or read.after >= page.low
-                    or page.newest(read.limit, read.key, read.max_bytes) is not None
-                )
-            if is_enough:
+            if _starts_in(page, read.key) and (
+                read.in_part or read.after >= page.low or page.newest(read.limit, read.key, read.max_bytes) is not None
+            ):
                 return PartAnswer(read.part_of(page))
         return None
 
+    @staticmethod
+    def _answer_oldest(read: Read, page: CachedPage | None, now: float) -> PartAnswer | None:
+        if page is None:
+            return None
+        part = read.part_of(page)
+        if part.keys or not read.goes_beyond(page):
+            return PartAnswer(part)
+        # The caller may have to turn the end of an empty part into a page token, which is the key of an item.
+        return PartAnswer(part) if now >= read.searches_until and follows_item_key(part.high) else None
+
     def remaining_by_page(self) -> list[tuple[CachedPage | None, list[Read]]]:
-        """Group the remaining reads by the page from which they have to continue towards older items."""
+        """Group the remaining reads by the page from which they have to continue."""
         groups: dict[int, tuple[CachedPage | None, list[Read]]] = {}
         pieces = self._pieces if self.base is None else [self.base, *self._pieces]
         for read in self.reads:
-            start = next((page for page in pieces if read.limit and _starts_in(page, read.key)), self.base)
+            if read.oldest:
+                start = _furthest_from(read.after, pieces)
+            else:
+                start = next((page for page in pieces if read.limit and _starts_in(page, read.key)), self.base)
             groups.setdefault(id(start), (start, []))[1].append(read)
         return list(groups.values())
 
@@ -219,3 +231,9 @@ def _starts_in(page: CachedPage, before: bytes) -> bool:
     if not before:
         return not page.high
     return before >= page.low and (not page.high or before <= page.high)
+
+
+def _furthest_from(key: bytes, pages: list[CachedPage]) -> CachedPage | None:
+    """Return the page that reaches furthest from an item key towards the newest item; None if none has the key."""
+    around = [page for page in pages if page.contains(key)]
+    return max(around, key=lambda page: (not page.high, page.high), default=None)

@@ -76,7 +76,8 @@ class Read(Struct, eq=False):
     in all. `in_part`: read no blocks, even if the answer then has fewer than `limit` items.
 
     `after`: only for parts, the least item key wanted. `oldest`: return the oldest items from that key on, not the
-    newest; the answer may have fewer than `limit` even if more exist.
+    newest; the answer may have fewer than `limit` even if more exist. `searches_until`: until this time, such a
+    read goes on past ranges without items, so that its answer is empty only at the end of its span.
 
     `waits_for`: the reason that its caller gets if the deadline passes before there is an answer.
     """
@@ -94,6 +95,7 @@ class Read(Struct, eq=False):
     after: bytes = b""
     oldest: bool = False
     waits_for: str = ""
+    searches_until: float = 0.0
 
     def is_covered_by(self, page: CachedPage) -> bool:
         """Return whether a page has everything that the read needs."""
@@ -104,6 +106,10 @@ class Read(Struct, eq=False):
         if self.after >= page.low and not page.high:
             return True
         return page.covers(self.key, self.limit)
+
+    def goes_beyond(self, page: CachedPage) -> bool:
+        """Return whether the span of a read of the oldest items begins in a page, and ends above it."""
+        return page.contains(self.after) and bool(page.high) and (not self.key or page.high < self.key)
 
     def part_of(self, page: CachedPage) -> CachedPage:
         """Return the part of a page that the read wants."""
@@ -240,7 +246,8 @@ class TimelineRead(Struct, eq=False):
             if page is not None and read.is_covered_by(page):
                 continue
             if read.oldest:
-                rows[FORWARD, read.after] = Row(FORWARD, read.after, read.limit, _ALL, bound)
+                start = page.high if page is not None and read.goes_beyond(page) else read.after
+                rows[FORWARD, start] = Row(FORWARD, start, read.limit, _ALL, bound)
                 continue
             if page is not None:
                 below_high = not page.high or (bound and bound <= page.high)

@@ -426,7 +426,7 @@ class StrongReader:
 
     def _conclude(self, work: AnswerBuilder, step: StepResult) -> None:
         """Answer the reads that the data covers and cache the page; the others read blocks, or older rows."""
-        done = work.answer()
+        done = work.answer(self._clock())
         step.done += done
         if done:
             self._count(work, done)

@@ -35,7 +35,7 @@ from ...messages import (
     pack_i64,
     unpack_i64,
 )
-from ...scripting.bucket_ownership import MOVE_ATTEMPTS, await_move
+from ...scripting.bucket_ownership import MOVE_ATTEMPTS, await_move, groups_in_use
 from ...scripting.effects import CallFailed, Script, Sleep, reason_of
 from ...scripting.view import View
 from .timeline_listing import patient_call
@@ -95,9 +95,10 @@ def changes_page(view: View, table: bytes, text: str | None) -> Script[ChangesPa
     while True:
         topology = view.routing.topology
         growth = topology.growth
-        placed = 0 if growth is None else growth.version if growth.done else None
-        if cursor.cluster != topology.cluster_id or placed not in (None, cursor.placed):
-            cursor, restart = _Cursor(table, topology.cluster_id, placed or 0, {}), True
+        ended = 0 if growth is None else None if growth.is_under_way else growth.version
+        if cursor.cluster != topology.cluster_id or ended not in (None, cursor.placed):
+            cursor, restart = _Cursor(table, topology.cluster_id, ended or 0, {}), True
+        placed = ended if growth is None or growth.done else None  # with new groups, a move may begin at any time
         is_first = not cursor.places
         try:
             told, places, more = yield from _round(view, cursor, placed, failures)
@@ -126,7 +127,7 @@ def _round(
     """
     topology = view.routing.topology
     majority = topology.storage_replicas // 2 + 1
-    groups = [view.routing.storage_nodes(group) for group in range(topology.storage_groups)]
+    groups = [view.routing.storage_nodes(group) for group in range(groups_in_use(view))]
     places = {node: cursor.places.get(node, _Place()) for nodes in groups for node in nodes}
     limit = max(1, PAGE_TIMELINES // len(groups))
     asked = [node for node in places if failures or not view.is_suspect(node)]

@@ -1,6 +1,6 @@
 """G10: slow is not dead. While slow nodes are the only fault, no call fails and retries are bounded.
 
-Nor does a call fail if the only fault is that movers of buckets die.
+Nor does a call fail if the only faults are that movers of buckets die, or that a new group is slow to start.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from timetier.cluster.messages import Accept, Accepts, Message, PeerBatch, Write
 from ..histories.history import Operation, Refused
 from ..plan import LONG_KEEP_S, Plan
 
+NONE_FAILS_IN_MOVES = "no call fails while buckets move"
 MOST_SENT = 6  # sends of one item to one node, with the pause doubled each time; for a request: to all nodes
 
 
@@ -25,7 +26,8 @@ class SlownessChecks:
         kinds = {fault.kind for fault in plan.faults}
         self.watches = calm and kinds == {"slow node"}
         is_finished = any(fault.kind == "stand-in" and not fault.lasts_s for fault in plan.faults)
-        self._moves = calm and is_finished and kinds <= {"stand-in", "dying mover"}
+        are_moves = kinds == {"late start", "scale"} or (is_finished and kinds <= {"stand-in", "dying mover"})
+        self.only_moves = calm and are_moves
         self._report = report
         self._sent: Counter[Hashable] = Counter()
 
@@ -42,8 +44,8 @@ class SlownessChecks:
     def ended(self, operations: Iterable[Operation]) -> None:
         """Check the operations after all clients are done."""
         failed = [one for one in operations if one.is_unknown or isinstance(one.result, Refused)]
-        if (self.watches or self._moves) and failed:
-            guarantee = "slow is not dead" if self.watches else "no call fails while buckets move"
+        if (self.watches or self.only_moves) and failed:
+            guarantee = "slow is not dead" if self.watches else NONE_FAILS_IN_MOVES
             self._report(guarantee, f"{len(failed)} calls fail, the first: {failed[0]}")
 
 

@@ -80,7 +80,32 @@ BUGS = [
         ],
         plans="feeds",
     ),
+    # ---- pages from the oldest end
+    Bug(
+        "oldest page joins versions",
+        "a page ends where the next part is of another version",
+        [Edit("_join_parts", "part.version == first.version and", "")],
+        plans="queues",
+    ),
+    Bug(
+        "oldest page misses a write behind the search",
+        "a range that was found empty is brought to the version of the next range",
+        [
+            Edit(
+                "AnswerBuilder._advance",
+                "answer.rows, version",
+                "type(answer.rows)() if self.slot.page.high else answer.rows, version",
+            )
+        ],
+        plans="queues",
+    ),
     # ---- changes of a table
+    Bug(
+        "changes wait for a group without buckets",
+        "a new group is asked for its changes only once buckets move to it",
+        [Edit("_round", "groups_in_use(view)", "topology.storage_groups")],
+        plans="new groups",
+    ),
     Bug(
         "journal lists a timeline only once",
         "a timeline that a client has read of is listed again at its next change",

@@ -8,6 +8,7 @@ from typing import Any
 from timetier.cluster.errors import Unavailable
 from timetier.cluster.keys import timeline_key
 
+from ..checks.slowness import NONE_FAILS_IN_MOVES
 from ..plan import BUCKETS, TABLE, stream
 from ..world import World
 
@@ -49,7 +50,9 @@ class SimIndexer:
             before, growth = self._chosen(), table.store.view.routing.topology.growth
             try:
                 page = await table.changes(cursor)
-            except Unavailable:
+            except Unavailable as error:
+                if world.slowness.only_moves:
+                    world.report(NONE_FAILS_IN_MOVES, f"changes: {error}")
                 continue
             except Exception as error:
                 world.report(GUARANTEE, repr(error))

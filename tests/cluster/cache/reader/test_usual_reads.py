@@ -62,7 +62,7 @@ def test_a_plain_answer_and_its_page_are_those_of_the_answer_builder(key: bytes,
         if answer is not None:
             plain += 1
             work = AnswerBuilder(slot, lambda ref, owner: None)
-            assert work.answer() == [read] and read.answer == answer
+            assert work.answer(0.0) == [read] and read.answer == answer
             assert facts(page) == facts(work.base)
     assert plain > 30
 
