@@ -27,14 +27,19 @@ _FIRST_S, _END_S = 978_307_200, 4_102_444_800  # 2001 and 2100
 _UNITS = {1: "seconds", 1_000: "milliseconds", 1_000_000: "microseconds", 1_000_000_000: "nanoseconds"}
 _KEYS = {unit: (timestamp_floor(_FIRST_S * unit), timestamp_floor(_END_S * unit)) for unit in _UNITS}
 _YEAR_S = 31_556_952
-_AHEAD_S = 86_400  # more than clocks differ, even if one is set to the wrong time zone
+AHEAD_S = 86_400  # more than clocks differ, even if one is set to the wrong time zone
 _MOST_AHEAD = 100  # timelines that a client warns of
 
 
 class Warned:
-    """What a client has warned of: the units of `tables`, and `timelines` that lie in the future."""
+    """What a client has warned of: the units of `tables`, and `timelines` that lie in the future.
+
+    `passed_on`: table and code of the warnings of a gateway. `is_silent`: it gives no warning at all.
+    """
 
     def __init__(self) -> None:
+        self.is_silent = False
+        self.passed_on: set[tuple[bytes, str]] = set()
         self.tables: set[str] = set()
         self.timelines: set[bytes] = set()
 
@@ -70,7 +75,7 @@ def check_bound(table: _Table, name: str, bound: object) -> None:
     It does so every time: if warnings are errors, a second attempt must not delete what the first one has spared.
     """
     warning = unit_warning(name, int(bound), table.name, table.policy.per_second) if isinstance(bound, Integral) else ""
-    if warning:
+    if warning and not table._warned.is_silent:
         # Not `warn`, which remembers every message that it has shown: these differ with every bound.
         frame = sys._getframe(_caller_level() - 1)
         place = frame.f_code.co_filename, frame.f_lineno, frame.f_globals.get("__name__", "")
@@ -79,8 +84,10 @@ def check_bound(table: _Table, name: str, bound: object) -> None:
 
 def check_appended(table: _Table, requests: Iterable[WriteRequest]) -> None:
     """Warn if an item that was appended without a time has got one far in the future; once for each timeline."""
+    if table._warned.is_silent:
+        return
     per_second = table.policy.per_second
-    far = timestamp_floor((int(time.time()) + _AHEAD_S) * per_second)
+    far = timestamp_floor((int(time.time()) + AHEAD_S) * per_second)
     for request in requests:
         if not request.appended or max(request.appended) < far:
             continue
@@ -99,15 +106,27 @@ def check_appended(table: _Table, requests: Iterable[WriteRequest]) -> None:
             return
 
 
+def pass_on(warned: Warned, table: bytes, code: str, message: str) -> None:
+    """Give a warning that came in a gateway's response; once for each table and code."""
+    if (table, code) not in warned.passed_on:
+        warned.passed_on.add((table, code))
+        warnings.warn(message, stacklevel=_caller_level())
+
+
+def other_unit(timestamp: int, own: int) -> int | None:
+    """Return the unit that a timestamp seems to be in, unless that is `own`. Units are given as counts per second."""
+    if timestamp < _FIRST_S or _FIRST_S * own <= timestamp < _END_S * own or own not in _UNITS:
+        return None
+    return next((unit for unit in _UNITS if _FIRST_S * unit <= timestamp < _END_S * unit), None)
+
+
 def unit_warning(name: str, timestamp: int, table: str, own: int) -> str:
     """Say why a timestamp seems to be in another unit than `own`, the table's; "" if it does not.
 
     `name`: of the argument, or of the option of a command.
     """
-    if timestamp < _FIRST_S or _FIRST_S * own <= timestamp < _END_S * own:
-        return ""
-    meant = next((unit for unit in _UNITS if _FIRST_S * unit <= timestamp < _END_S * unit), None)
-    if meant is None or own not in _UNITS:
+    meant = other_unit(timestamp, own)
+    if meant is None:
         return ""
     factor = f"* {own // meant:_}" if own > meant else f"// {meant // own:_}"
     remedy = f"{timestamp * own // meant}, or a date" if name.startswith("--") else f"{name} {factor}"
@@ -118,7 +137,7 @@ def unit_warning(name: str, timestamp: int, table: str, own: int) -> str:
 
 
 def _check(table: _Table, timestamp: int) -> None:
-    if timestamp < _FIRST_S or table.name in table._warned.tables:
+    if timestamp < _FIRST_S or table.name in table._warned.tables or table._warned.is_silent:
         return
     warning = unit_warning("timestamp", timestamp, table.name, table.policy.per_second)
     if warning:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from aiohttp import web
 
-from ..errors import InvalidRequest, OutcomeUnknown, TimeTierError, Unavailable
+from ..errors import InvalidRequest, OutcomeUnknown, TimeTierError, Unavailable, WriteManyError
 from ..keys import MAX_VALUE_BYTES
 from ..rest.errors import NoRoute, WrongMethod, code_of
 from ..rest.names import time_of
@@ -36,6 +36,7 @@ class Api:
 
     def __init__(self, store: AsyncStore) -> None:
         self.store = store
+        store.warned.is_silent = True  # warnings are for the callers, not for this process: see `time_checks.py`
         self.verdicts = Verdicts(store)
         self._routes: dict[tuple[object, ...], dict[str, Route]] = {}
         for route in ROUTES:
@@ -57,6 +58,8 @@ class Api:
             request = await self._checked(call, route, parts, query)
             may_be_applied = request.route.changes_data
             result = await request.route.handler(request)
+            if request.warnings:
+                result.warnings = request.warnings
             return result if isinstance(result, web.StreamResponse) else json_response(result)
         except Exception as error:
             if isinstance(error, TimeTierError) and code_of(error)[0] != "internal":
@@ -64,6 +67,8 @@ class Api:
                     error = refusal(error, call.request.headers.get("Idempotency-Key"))
                 if isinstance(error, Unavailable) and route and route.stream and is_event_source(call.request):
                     return come_again(error)
+                if isinstance(error, WriteManyError) and request is not None and request.warnings:
+                    error.fields["warnings"] = request.warnings
                 return error_response(error)
             _log.exception("the gateway failed in %s", call.route)  # not the URL: it may hold a token
             failed = f"the gateway failed with {type(error).__name__}; its log has the cause"

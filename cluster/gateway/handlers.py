@@ -14,11 +14,10 @@ from msgspec import UNSET, UnsetType
 from ..client.arguments import checked_if_version, item_address
 from ..client.batches import Batch, Operation
 from ..client.bounds import Bound, feed_token
-from ..client.timestamp_units import unit_warning
 from ..client.transport.write_requests import WriteRequest
 from ..client.types import Item, Page
-from ..errors import Corrupt, InvalidRequest, TooLarge
-from ..keys import MAX_BATCH_BYTES, MAX_BATCH_ITEMS, MAX_TIMESTAMP, MIN_TIMESTAMP, item_key, owner_bytes
+from ..errors import Corrupt, InvalidRequest, TooLarge, WriteManyError
+from ..keys import MAX_BATCH_BYTES, MAX_BATCH_ITEMS, item_key, owner_bytes
 from ..messages import DELETE, PUT
 from ..rest import results, types
 from ..rest.errors import NoItem
@@ -27,6 +26,7 @@ from . import scoped
 from .once import with_store
 from .requests import Request
 from .responses import value_response
+from .time_checks import check_appended, check_span, check_times
 
 # Sizes are known only after a read, so batches are read in pieces that can't exceed 32 MiB: an item has at most 1 MiB,
 # and a node's page 4 MiB. A response ends before the part that would take it beyond MAX_BATCH_BYTES.
@@ -51,7 +51,8 @@ async def get_token(request: Request) -> types.TokenFacts:
     default = None if topology.default_table is None else results.policy(topology.default_table)
     facts = rights.name, list(rights.tables), list[str](rights.verbs), rights.expires, topology.cluster_id
     now_us = time.time_ns() // 1_000
-    return types.TokenFacts(*facts, policies, default, now_us, *split(rights.owner), *split(rights.prefix))
+    owners = *split(rights.owner), *split(rights.prefix)
+    return types.TokenFacts(*facts, policies, default, now_us, *owners, rights.max_ahead_s, rights.max_behind_s)
 
 
 async def list_tables(request: Request) -> types.Tables:
@@ -147,6 +148,7 @@ async def put_item(request: Request) -> types.Written:
     `If-None-Match: *` needs the right to read, too, and takes no Idempotency-Key.
     """
     item, item_id, table = (request.owner, request.timestamp, request.body), request.query.id, request.table
+    await check_times(request, [(request.owner, request.timestamp)])
     if "If-None-Match" in request.call.request.headers:
         if request.query.unchanged_since is not UNSET:
             raise InvalidRequest("If-None-Match with unchanged_since: pass one of them")
@@ -161,7 +163,9 @@ async def append_item(request: Request) -> types.Appended:
     """Write the body as one item after all others of the timeline. `keep_last` needs the right to delete, too."""
     at, keep = _time(request.query.timestamp), _keep_last(request, request.query.keep_last)
     table, if_version = request.table, request.if_version
+    await check_times(request, [(request.owner, at)])
     found = await table.append(request.owner, request.body, timestamp=at, if_version=if_version, keep_last=keep)
+    check_appended(request, [(request.owner, at)], [found])
     return results.appended(found)
 
 
@@ -204,7 +208,7 @@ async def _write_if_unchanged(request: Request, kind: int, value: bytes) -> type
 async def delete_range(request: Request) -> types.Written:
     """Delete all items of a span, atomically. It needs `before`, `after` or `keep_last`."""
     (before, after), keep = _span(request.query), request.query.keep_last or None
-    _check_units(request, before, after)
+    check_span(request, before, after)
     return types.Written(
         await request.table.delete_range(
             request.owner, before=before, after=after, keep_last=keep, if_version=request.if_version
@@ -219,8 +223,13 @@ async def delete_timeline(request: Request) -> types.Written:
 
 async def apply_batch(request: Request) -> types.Applied:
     """Apply operations to a timeline, in their order and atomically. Deletions need the right to delete, too."""
-    batch = Batch([_operation(request, one) for one in request.body.operations])
+    operations = request.body.operations
+    batch = Batch([_operation(request, one) for one in operations])
+    puts = [(request.owner, _time(one.timestamp)) for one in operations if isinstance(one, types.PutOperation)]
+    appends = [(request.owner, _time(one.timestamp)) for one in operations if isinstance(one, types.AppendOperation)]
+    await check_times(request, puts + appends)
     version, appended = await request.table.apply(request.owner, batch, if_version=request.if_version)
+    check_appended(request, appends, appended)
     return types.Applied(version, list(map(results.appended, appended)))
 
 
@@ -235,7 +244,7 @@ def _operation(request: Request, one: types.Operation) -> Operation:
     if isinstance(one, types.ClearOperation):
         return Operation("clear")
     before, after = _time(one.before), _time(one.after)
-    _check_units(request, before, after)
+    check_span(request, before, after)
     return Operation("delete_range", after=after, before=before)
 
 
@@ -246,6 +255,7 @@ async def put_many(request: Request) -> types.Versions:
     """Write many items. Those of one timeline are written atomically; timelines succeed or fail independently."""
     items = request.body.items
     puts = [(o, time_of(i.timestamp), _value(i), _id(i)) for o, i in zip(_owners(request, items), items, strict=True)]
+    await check_times(request, [put[:2] for put in puts])
     return types.Versions(await request.table.put_many(puts, if_version=request.if_version))
 
 
@@ -253,7 +263,14 @@ async def append_many(request: Request) -> types.AppendedMany:
     """Append many items, in their order. `keep_last` needs the right to delete, too."""
     items, keep = request.body.items, _keep_last(request, request.body.keep_last)
     appends = [(o, _value(i), _time(i.timestamp)) for o, i in zip(_owners(request, items), items, strict=True)]
-    found = await request.table.append_many(appends, if_version=request.if_version, keep_last=keep)
+    times = [(owner, at) for owner, _, at in appends]
+    await check_times(request, times)
+    try:
+        found = await request.table.append_many(appends, if_version=request.if_version, keep_last=keep)
+    except WriteManyError as error:
+        check_appended(request, times, error.results)
+        raise
+    check_appended(request, times, found)
     return types.AppendedMany(list(map(results.appended, found)))
 
 
@@ -366,16 +383,6 @@ def _bound(name: str, text: str | UnsetType, item_id: bytes | UnsetType) -> Boun
     if text is UNSET:
         raise InvalidRequest(f"`{name}_id` needs the item's timestamp as `{name}`")
     return time_of(text), item_id
-
-
-def _check_units(request: Request, before: Bound | None, after: Bound | None) -> None:
-    """Python's warning would not reach the caller: `after=Date.now()` deletes all of a table in microseconds."""
-    for name, bound in (("before", before), ("after", after)):
-        at = bound[0] if isinstance(bound, tuple) else bound
-        if isinstance(at, int) and not request.query.any_unit and MIN_TIMESTAMP <= at <= MAX_TIMESTAMP:
-            warning = unit_warning(name, at, request.table_name, request.table.policy.per_second)
-            if warning:
-                raise InvalidRequest(f"{warning}. To use it as it is, add any_unit=true")
 
 
 def _keep_last(request: Request, keep_last: int | UnsetType) -> int | None:

@@ -57,6 +57,7 @@ class Request:
     """A valid request whose token has the route's verb for the table and the owner in the path.
 
     `query`, `body`: of the route's types. `table_name`, `table`, `owner`, `timestamp`: only if the path has them.
+    `warnings`: what the handler adds here goes into the response.
     """
 
     __slots__ = (
@@ -72,6 +73,7 @@ class Request:
         "table_name",
         "timestamp",
         "verdicts",
+        "warnings",
     )
     query: Any
     body: Any
@@ -87,6 +89,7 @@ class Request:
         self.store = store
         self.verdicts = verdicts
         self.rights = rights
+        self.warnings: list[types.WriteWarning] = []
 
     def allowed(self, owners: Sequence[bytes]) -> Sequence[bytes]:
         """Return the owners that a query or body names. Raises Forbidden unless the token is for all of them."""

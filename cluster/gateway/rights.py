@@ -9,17 +9,19 @@ import msgspec
 
 from ..errors import Forbidden
 from ..keys import is_internal, owner_bytes, owner_text
+from ..support.formatting import duration, instant
 
 Verb = Literal["read", "write", "delete", "list"]
 VERBS: tuple[Verb, ...] = ("read", "write", "delete", "list")
 ALL_TABLES = "*"  # no table has this name
 
 
-class Rights(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class Rights(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
     """A token as it is stored. A release that does not know a field refuses the token: the field may restrict it.
 
     `digest`: the token's SHA-256. `owner`: its only owner, or b"" for all that begin with `prefix`.
     `created`, `expires`: seconds since 1970; None for never.
+    `max_ahead_s`, `max_behind_s`: how far from now the time of an item that it writes may be; None for any.
     """
 
     name: str
@@ -30,6 +32,8 @@ class Rights(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     expires: float | None = None
     created: float = 0.0
     digest: bytes = b""
+    max_ahead_s: float | None = None
+    max_behind_s: float | None = None
 
     @property
     def has_all_owners(self) -> bool:
@@ -54,6 +58,20 @@ class Rights(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
             for owner in map(owner_bytes, owners):
                 if not self.has_owner(owner):
                     raise self.refusal(f"owner {owner_text(owner)}")
+
+    def require_time(self, timestamp: int, per_second: int, now_s: float) -> None:
+        """Raise Forbidden unless the token may write an item with this timestamp."""
+        ahead_s = (timestamp - int(now_s * per_second)) / per_second
+        if self.max_ahead_s is not None and ahead_s > self.max_ahead_s:
+            bound = f"{duration(self.max_ahead_s)} in the future (its --max-ahead)"
+        elif self.max_behind_s is not None and -ahead_s > self.max_behind_s:
+            bound = f"{duration(self.max_behind_s)} in the past (its --max-behind)"
+        else:
+            return
+        raise Forbidden(
+            f"token {self.name!r} may not write more than {bound}: timestamp={timestamp} is "
+            f"{instant(timestamp * 1_000_000 // per_second)}, and the gateway's clock shows {instant(int(now_s * 1e6))}"
+        )
 
     def refusal(self, what: str) -> Forbidden:
         """Return the error for a call that reaches beyond the token's owners."""

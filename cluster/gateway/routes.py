@@ -1,7 +1,7 @@
 """The table of routes, from which routing and the OpenAPI document come.
 
 To add a route: its types in `rest/types.py`, its handler in `handlers.py`, a row here, and one in the test of rights.
-In a path, fixed segments and parameters alternate.
+In a path, fixed segments and parameters alternate. A handler that writes items calls `time_checks.check_times` first.
 """
 
 from __future__ import annotations
@@ -48,14 +48,15 @@ ROUTES = (
           query=t.AppendQuery, body=bytes, writes=True),
     Route("DELETE", _ITEMS, "deleteRange", "delete", h.delete_range, t.Written, query=t.DeleteRangeQuery, writes=True),
     Route("GET", _ITEM, "getItem", "read", h.get_item, bytes, query=t.ItemQuery),
-    Route("PUT", _ITEM, "putItem", "write", h.put_item, t.Written, query=t.ItemWriteQuery, body=bytes, writes=True),
+    Route("PUT", _ITEM, "putItem", "write", h.put_item, t.Written, query=t.PutQuery, body=bytes, writes=True),
     Route("DELETE", _ITEM, "deleteItem", "delete", h.delete_item, t.Written, query=t.ItemWriteQuery, writes=True),
     Route("POST", _ITEM + "/pop", "popItem", "delete", h.pop_item, t.Popped, query=t.ItemQuery),
     Route("POST", _OWNER + "/batch", "applyBatch", "write", h.apply_batch, t.Applied,
           query=t.BatchQuery, body=t.BatchBody, writes=True),
-    Route("POST", _TABLE + "/put", "putMany", "write", h.put_many, t.Versions, body=t.PutBody, writes=True),
+    Route("POST", _TABLE + "/put", "putMany", "write", h.put_many, t.Versions,
+          query=t.WriteManyQuery, body=t.PutBody, writes=True),
     Route("POST", _TABLE + "/append", "appendMany", "write", h.append_many, t.AppendedMany,
-          body=t.AppendBody, writes=True),
+          query=t.WriteManyQuery, body=t.AppendBody, writes=True),
     Route("POST", _TABLE + "/delete", "deleteMany", "delete", h.delete_many, t.Versions, body=t.KeysBody, writes=True),
     Route("POST", _TABLE + "/get", "getMany", "read", h.get_many, t.Items, body=t.KeysBody),
     Route("POST", _TABLE + "/timelines", "getPages", "read", h.get_pages, t.Pages, body=t.TimelinesBody),

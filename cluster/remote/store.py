@@ -22,7 +22,7 @@ from ..client.feeds import FeedQuery, MergedItems
 from ..client.spans import TimelineSpan
 from ..client.store import AsyncStore
 from ..client.table import AsyncTable
-from ..client.timestamp_units import Warned
+from ..client.timestamp_units import Warned, other_unit, pass_on
 from ..client.transport.read_requests import ItemResults, PageResults, ReadQueries, ReadResults
 from ..client.transport.write_requests import WriteRequest
 from ..client.types import Item, Page
@@ -157,9 +157,12 @@ class RemoteStore(AsyncStore):
 
     async def write_one(self, request: WriteRequest) -> int:
         if request.by_item:
-            path = _path_of_item(request.timeline, request.keys[0], unchanged_since=request.if_version)
+            query = {"unchanged_since": request.if_version, "any_unit": self._any_unit([request])}
+            path = _path_of_item(request.timeline, request.keys[0], **query)
             method, value = ("PUT", request.values[0]) if request.kinds[0] == PUT else ("DELETE", None)
-            return (await self._call(method, path, types.Written, value, effect="write")).version
+            written = await self._call(method, path, types.Written, value, effect="write")
+            self._pass_on(request, written.warnings)
+            return written.version
         if len(request.kinds) > 1 and set(request.kinds) not in ({PUT}, {APPEND}, {DELETE}):
             return await self._apply(request)
         if request.kinds[0] not in (WIPE, ERASE):
@@ -178,22 +181,44 @@ class RemoteStore(AsyncStore):
         path = _path_of(request.timeline, "/batch", any_unit="true")
         applied = await self._call("POST", path, types.Applied, body, effect="write", if_version=request.if_version)
         request.appended = [item_key(int(one.timestamp), _id(one)) for one in applied.appended]
+        self._pass_on(request, applied.warnings)
         return applied.version
 
     async def write_all(self, requests: Sequence[WriteRequest]) -> list[int | TimeTierError]:
         """The requests are those of one call of a table, so they differ only in their timelines and items."""
         first = requests[0]
         kind, body = first.kinds[0], _body_of(requests)
-        path = _path(split_timeline(first.timeline)[1], {PUT: "/put", APPEND: "/append", DELETE: "/delete"}[kind])
+        route = {PUT: "/put", APPEND: "/append", DELETE: "/delete"}[kind]
+        path = _path(split_timeline(first.timeline)[1], route, any_unit=self._any_unit(requests))
         result: Any = types.AppendedMany if kind == APPEND else types.Versions
         try:
             written = await self._call("POST", path, result, body, effect="write", if_version=first.if_version)
             each = iter(written.items if kind == APPEND else written.versions)
+            self._pass_on(first, written.warnings)
         except WriteManyError as error:
             each = iter(error.results)
+            if error.written:
+                self._pass_on(first, error.fields.get("warnings", UNSET))
         except (Unavailable, OutcomeUnknown) as error:
             return [error] * len(requests)
         return [_outcome(request, [next(each) for _ in request.keys]) for request in requests]
+
+    def _any_unit(self, requests: Sequence[WriteRequest]) -> str | UnsetType:
+        """Return the parameter `any_unit` for requests of one kind: as through Ray, Python warns and then writes.
+
+        It is sent only where it is needed, since gateways of earlier releases don't know it on these routes.
+        """
+        table = split_timeline(requests[0].timeline)[1].decode()
+        policy = self._facts.policies.get(table, self._facts.default_policy)
+        if policy is None or table not in self.warned.tables or requests[0].kinds[0] == DELETE:
+            return UNSET
+        keys = (key for request in requests for key in request.keys if len(key) >= _TIMESTAMP_BYTES)
+        return "true" if any(other_unit(split_item_key(key)[0], policy.per_second) for key in keys) else UNSET
+
+    def _pass_on(self, request: WriteRequest, warnings: types.Warnings) -> None:
+        for warning in warnings or ():
+            if warning.code != types.FUTURE_APPEND:  # the table gives that one itself, with a remedy in Python
+                pass_on(self.warned, split_timeline(request.timeline)[1], warning.code, warning.message)
 
     # ------------------------------------------------------------ reads
 

@@ -71,13 +71,14 @@ CODES: dict[type[TimeTierError], tuple[str, int]] = {
     OutcomeUnknown: ("outcome_unknown", 504),
 }
 _KINDS = {code: kind for kind, (code, _) in CODES.items()}
-_FIELDS = ("retry_after_s", "version", "limit", "file", "offset")
+_FIELDS = ("retry_after_s", "version", "limit", "file", "offset", "warnings")
 
 
 class Problem(Struct):
     """An error. `version`: one that the timeline has reached. `limit`: the one that was exceeded.
 
     `file`, `offset`: a damaged block. `results`: of a batch, the outcome of each of its parts.
+    `warnings`: of a batch that was written in part.
     """
 
     code: Annotated[str, Meta(extra_json_schema={"enum": list(_KINDS)})]
@@ -88,6 +89,7 @@ class Problem(Struct):
     file: str | UnsetType = UNSET
     offset: int | UnsetType = UNSET
     results: list[Outcome] | UnsetType = UNSET
+    warnings: types.Warnings = UNSET
 
 
 class Outcome(Struct):

@@ -20,10 +20,11 @@ Time = Annotated[
 Bound = Annotated[str, Meta(min_length=1, description="Exclusive: a time, or a `next`.", examples=["2024-05-01"])]
 Limit = Annotated[int, Meta(extra_json_schema={"minimum": 1, "maximum": 10_000})]
 KeepLast = Annotated[int, Meta(ge=1, description="Delete all but that many of the newest items.")]
-AnyUnit = Annotated[bool, Meta(description="Take bounds that look like another unit than the table's.")]
+AnyUnit = Annotated[bool, Meta(description="Take times that look like another unit than the table's.")]
 MANY = Meta(extra_json_schema={"maxItems": 10_000})
 
 VERSION_HEADER, WRITTEN_HEADER = "Item-Version", "Item-Written-Us"  # of an item that is read as a raw body
+OTHER_UNIT, EXPIRED, FUTURE_APPEND = "other_unit", "expired", "future_append"  # codes of `WriteWarning`
 
 
 class Strict(Struct, forbid_unknown_fields=True, gc=False):
@@ -49,7 +50,16 @@ class ItemWriteQuery(ItemQuery):
     unchanged_since: Annotated[int, Meta(ge=0, description="Only if no later version wrote it.")] | UnsetType = UNSET
 
 
+class PutQuery(ItemWriteQuery):
+    any_unit: AnyUnit = False
+
+
+class WriteManyQuery(Strict):
+    any_unit: AnyUnit = False
+
+
 class AppendQuery(OwnerQuery):
+    any_unit: AnyUnit = False
     timestamp: Time | UnsetType = UNSET
     keep_last: KeepLast | UnsetType = UNSET
 
@@ -201,16 +211,34 @@ class FeedBody(Strict):
 # ------------------------------------------------------------ results: clients ignore fields that they don't know
 
 
+class WriteWarning(Struct):
+    """A doubt about a write. A response has at most one for each `code`, and later releases may add codes.
+
+    `other_unit`: a timestamp looks like another unit than the table's. `expired`: an item is older than the table's
+    retention. `future_append`: an append has got a time over a day ahead, since the newest item lies there.
+    """
+
+    code: str
+    message: str
+
+
+Warnings = (
+    Annotated[list[WriteWarning], Meta(description="Only at the top of a response, if there are any.")] | UnsetType
+)
+
+
 class Written(Struct):
     """The timeline's version after the write."""
 
     version: int
+    warnings: Warnings = UNSET
 
 
 class Versions(Struct):
     """For each item, the version of its timeline after the write."""
 
     versions: list[int]
+    warnings: Warnings = UNSET
 
 
 class Appended(Struct, gc=False):
@@ -220,10 +248,12 @@ class Appended(Struct, gc=False):
     version: int
     id: Text = UNSET
     id_base64: Base64 = UNSET
+    warnings: Warnings = UNSET
 
 
 class AppendedMany(Struct):
     items: list[Appended]
+    warnings: Warnings = UNSET
 
 
 class Applied(Struct):
@@ -231,6 +261,7 @@ class Applied(Struct):
 
     version: int
     appended: list[Appended]
+    warnings: Warnings = UNSET
 
 
 class Item(Struct, gc=False):
@@ -365,6 +396,7 @@ class TokenFacts(Struct):
 
     `expires`: seconds since 1970. `policies`: of its configured tables; `default_policy`: of all others.
     `now_us`: the gateway's clock, in microseconds since 1970.
+    `max_ahead_s`, `max_behind_s`: seconds by which the time of an item that it writes may differ from that clock.
     """
 
     name: str
@@ -379,3 +411,5 @@ class TokenFacts(Struct):
     owner_base64: Base64 = UNSET
     prefix: Text = UNSET
     prefix_base64: Base64 = UNSET
+    max_ahead_s: float | None = None
+    max_behind_s: float | None = None

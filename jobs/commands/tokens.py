@@ -19,6 +19,10 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
+_ANY = "any"
+# A token for one owner is likely to be an end user's. A day is more than clocks differ, even in a wrong time zone.
+_MAX_AHEAD_OF_ONE_OWNER = "1d"
+
 
 @click.group()
 def token() -> None:
@@ -37,6 +41,12 @@ def token() -> None:
 @click.option("--delete", is_flag=True, help="May delete items and timelines; if it is for all owners, whole tables.")
 @click.option("--list", is_flag=True, help="May list its tables and owners.")
 @click.option("--expires", metavar="WHEN", help="A duration such as 12h or 90d, or an ISO date.  [default: never]")
+@click.option(
+    "--max-ahead",
+    metavar="DURATION",
+    help=f"May not write items further in the future.  [default: any; with --owner {_MAX_AHEAD_OF_ONE_OWNER}]",
+)
+@click.option("--max-behind", metavar="DURATION", help="May not write items further in the past.  [default: any]")
 @cluster_options
 def create(
     name: str,
@@ -44,6 +54,8 @@ def create(
     owner: str | None,
     prefix: str | None,
     expires: str | None,
+    max_ahead: str | None,
+    max_behind: str | None,
     cluster: ClusterOptions,
     **verbs: bool,
 ) -> None:
@@ -60,6 +72,11 @@ def create(
         raise click.UsageError("pass --owner or --prefix, not both")
     if "" in (owner, prefix):  # an unset variable of the shell must not give a token for everybody
         raise click.UsageError("--owner or --prefix is empty: for all owners pass neither")
+    if not verbs["write"] and (max_ahead is not None or max_behind is not None):
+        raise click.UsageError("--max-ahead and --max-behind need --write: they limit neither reads nor deletions")
+    if verbs["write"] and owner is not None and max_ahead is None:
+        max_ahead = _MAX_AHEAD_OF_ONE_OWNER
+    max_ahead_s, max_behind_s = _bound_s("--max-ahead", max_ahead), _bound_s("--max-behind", max_behind)
     from ...cluster.gateway.rights import VERBS, Rights
     from ...cluster.gateway.tokens import create_token
 
@@ -73,6 +90,8 @@ def create(
             owner=(owner or "").encode(),
             prefix=(prefix or "").encode(),
             expires=expires_s(),
+            max_ahead_s=max_ahead_s,
+            max_behind_s=max_behind_s,
         )
         return rights, await create_token(store, rights)
 
@@ -92,7 +111,8 @@ def list_command(cluster: ClusterOptions) -> None:
     from ...cluster.gateway.tokens import read_tokens
 
     _, tokens = _on_store(cluster, read_tokens)
-    text = table_of(["name", "tables", "owners", "may", "created", "expires"], [_row(one) for one in tokens])
+    headings = ["name", "tables", "owners", "may", "created", "expires", "max ahead", "max behind"]
+    text = table_of(headings, [_row(one) for one in tokens])
     listed = [{**_fields(one), "created": one.created, "expired": one.has_expired(time.time())} for one in tokens]
     show({"tokens": listed}, text if tokens else "there is no token yet", as_json=cluster.as_json)
 
@@ -135,11 +155,26 @@ def _expiry(text: str | None) -> Callable[[], float | None]:
     return lambda: time.time() + lasts_s if at_ns is None else at_ns / 1e9
 
 
+def _bound_s(option: str, text: str | None) -> float | None:
+    """Return the seconds of `--max-ahead` or `--max-behind`; None for no bound."""
+    if text is None or text == _ANY:
+        return None
+    from ...cluster.config.fields import MAX_DURATION_S, parse_duration
+
+    try:
+        bound_s = parse_duration(text)
+    except (ValueError, OverflowError):
+        bound_s = 0.0
+    if not 1 <= bound_s <= MAX_DURATION_S:
+        raise click.UsageError(f"{option}={text!r}: pass a duration from 1s to 250y, such as 5m or 7d, or `{_ANY}`")
+    return bound_s
+
+
 def _fields(rights: Rights) -> dict[str, Any]:
     fields: dict[str, Any] = {name: getattr(rights, name) for name in ("name", "tables", "verbs", "expires")}
     for name, owners in (("owner", rights.owner), ("prefix", rights.prefix)):
         fields |= formatting.text_fields(name, owners) if owners else {name: None}
-    return fields
+    return fields | {"max_ahead_s": rights.max_ahead_s, "max_behind_s": rights.max_behind_s}
 
 
 def _row(rights: Rights) -> list[str]:
@@ -152,4 +187,5 @@ def _row(rights: Rights) -> list[str]:
         ",".join(rights.verbs),
         formatting.instant(int(rights.created * 1e6)),
         expires + " (expired)" * rights.has_expired(time.time()),
+        *(_ANY if bound is None else formatting.duration(bound) for bound in (rights.max_ahead_s, rights.max_behind_s)),
     ]
