@@ -157,7 +157,7 @@ def test_a_token_is_printed_once_listed_and_revoked(shell: Shell, ray_folder: Pa
     made = json.loads(token("create", "acme", *options, "--json").stdout)
     other = made.pop("token").encode()
     rights = {"tables": ["a", "b"], "verbs": ["delete", "list"], "owner": None, "prefix": "acme/"}
-    assert made == {"name": "acme", **rights, "expires": 4_102_444_800}
+    assert made == {"name": "acme", **rights, "expires": 4_102_444_800, "max_ahead_s": None, "max_behind_s": None}
     token("create", "bob", "--table", "*", "--owner", "bob", "--read", "--expires", "2h")
     acme, bob, _ = json.loads(token("list", "--json").stdout)["tokens"]
     assert made.items() <= acme.items() and not acme["expired"]
@@ -174,6 +174,17 @@ def test_a_token_is_printed_once_listed_and_revoked(shell: Shell, ray_folder: Pa
     assert_one_error_line(token("revoke", "web"), 1, "there is no token 'web'")
     assert token("list").stdout == b"there is no token yet\n"
 
+    for given, bounds, listed in (
+        ("--prefix acme/", (None, None), "any any"),
+        ("--owner room", (86_400, None), "1 day any"),
+        ("--owner room --max-ahead any", (None, None), "any any"),
+        ("--max-ahead 5m --max-behind 1h", (300, 3_600), "5 minutes 1 hour"),
+    ):
+        made = json.loads(token(*web, *given.split(), "--json").stdout)
+        assert (made["max_ahead_s"], made["max_behind_s"]) == bounds
+        assert " ".join(token("list").stdout.decode().split()).endswith(listed)
+        token("revoke", "web")
+
 
 @pytest.mark.parametrize(
     ("options", "word"),
@@ -182,6 +193,8 @@ def test_a_token_is_printed_once_listed_and_revoked(shell: Shell, ray_folder: Pa
         (("--read", "--owner", ""), "empty"),
         (("--read", "--prefix", ""), "empty"),
         (("--read", "--owner", "a", "--prefix", "a"), "not both"),
+        (("--read", "--max-behind", "1d"), "need --write"),
+        *((("--write", "--max-ahead", bound), "--max-ahead=") for bound in ("", "0s", "30", "9" * 400 + "y")),
         *((("--read", "--expires", when), "--expires") for when in ("", "0s", "30", "2001-01-01", "9" * 400 + "y")),
     ],
 )
@@ -375,6 +388,14 @@ def test_tables_and_owners_are_listed_and_policies_change_while_the_cluster_runs
     assert (asked.returncode, b"about 3 timelines were not written for 90 days" in asked.stderr) == (2, True)
     assert set_policy("--idle-after", "never").returncode == 0
     assert facts()["policy"]["idle_after"] is None
+
+    done = set_policy("--max-ahead", "5m", "--max-behind", "7d")
+    assert done.stdout == b"table listed: max_ahead = 5 minutes (was any), max_behind = 7 days (was any)\n"
+    assert facts()["policy"].items() >= {("max_ahead", 300), ("max_behind", 7 * 86_400)}
+    put = partial(shell.run, "put", "--table", "listed", "other", "1000001", "x")
+    until(lambda: b"max_behind allows none before" in put().stderr, "the storage nodes know the bounds")
+    assert set_policy("--max-ahead", "any", "--max-behind", "any").returncode == 0
+    until(lambda: put().returncode == 0, "the bounds are lifted")
 
 
 def _find_idle_later(later_us: int, view: View, table: bytes, cursor: bytes, idle_us: int, now_us: int) -> Any:
