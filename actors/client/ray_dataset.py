@@ -2,6 +2,8 @@
 
 A task may run anywhere in the Ray cluster. It connects to the TimeTier cluster, once per process, and reads blocks
 directly from their object store, or from disk if its machine has a copy, else from the cold nodes.
+
+Ray may repeat a task, and expects the same rows. Cold blocks never change; for tables see `repeatable_reads.py`.
 """
 
 from __future__ import annotations
@@ -12,19 +14,21 @@ from typing import Any
 
 import numpy as np
 import pyarrow as pa
+import pyarrow.dataset as ds
 
 from ...cluster.client.sync_store import Store
 from ...cluster.client.table import access_to
 from ...cluster.datasets.dataset import fragment_file
+from ...cluster.datasets.repeatable_reads import RepeatableRead
 from ...cluster.datasets.table_data import LiveData, WholeTable, source_of
-from ...cluster.datasets.table_dataset import TableDataset
-from ...cluster.datasets.whole_table import TableScan
-from ...cluster.errors import ConfigError, InvalidRequest, Unavailable
+from ...cluster.datasets.table_dataset import selection_of
+from ...cluster.datasets.whole_table import Selection, TableScan
+from ...cluster.errors import ConfigError, InvalidRequest
+from .journal_actor import JournalActor
 
 StoreFactory = Callable[[], Store]
 """Returns a store that uses the connection of the current process. It is pickled and sent to the tasks."""
 
-_ATTEMPT = "get_current_task_attempt_number"
 _DECODED = 4  # approximate ratio of decoded to encoded size, from which Ray plans its memory
 
 
@@ -42,10 +46,7 @@ def ray_dataset(data: LiveData | WholeTable, place: StoreFactory, parallelism: i
     tasks = max(parallelism, 0) or None
     if isinstance(data, LiveData):
         return ray.data.read_datasource(_datasource(data, place), override_num_blocks=tasks)
-    # See `_read_buckets`. The option is on its way out of Ray.
-    raylet: Any = ray._raylet
-    once: dict[str, Any] = {} if hasattr(raylet.CoreWorker, _ATTEMPT) else {"ray_remote_args": {"max_retries": 0}}
-    return ray.data.read_datasource(_table_source(data, place), override_num_blocks=tasks, **once)
+    return ray.data.read_datasource(_table_source(data, place), override_num_blocks=tasks)
 
 
 def _table_source(data: WholeTable, place: StoreFactory) -> Any:
@@ -54,6 +55,8 @@ def _table_source(data: WholeTable, place: StoreFactory) -> Any:
 
     class TableData(Datasource):
         """The items of a table. Each task reads a range of buckets."""
+
+        _projection_map = None  # Ray 2.55 reads it for every filter, but does not set it
 
         def get_name(self) -> str:
             return f"TimeTier {data.table}"
@@ -64,30 +67,67 @@ def _table_source(data: WholeTable, place: StoreFactory) -> Any:
         def supports_predicate_pushdown(self) -> bool:
             return True
 
-        def get_read_tasks(self, parallelism: int, *_: Any, **__: Any) -> list[Any]:
-            predicate = getattr(self, "_predicate_expr", None)  # older versions of Ray pass none
-            condition = None if predicate is None else predicate.to_pyarrow()
+        def get_read_tasks(self, parallelism: int, *_: Any, **options: Any) -> list[Any]:
+            # Ray also asks for tasks that it only counts. It passes a context for those that it runs.
+            journal = None if options.get("data_context") is None else JournalActor()
             count = max(1, min(parallelism, data.buckets))
             parts = [range(at * data.buckets // count, (at + 1) * data.buckets // count) for at in range(count)]
             unknown = BlockMetadata(num_rows=None, size_bytes=None, exec_stats=None, input_files=None)
-            read = partial(_read_buckets, data, place, condition)
+            read = partial(_read_buckets, data, place, self._predicate_expr, journal)
             return [ReadTask(partial(read, part), unknown, schema=data.shape.schema) for part in parts]
 
     return TableData()  # type: ignore[no-untyped-call]
 
 
-def _read_buckets(data: WholeTable, place: StoreFactory, condition: Any, buckets: range) -> Iterator[pa.Table]:
-    from ray._private.worker import global_worker
+def _read_buckets(
+    data: WholeTable, place: StoreFactory, predicate: Any, journal: JournalActor | None, buckets: range
+) -> Iterator[pa.Table]:
+    """Yield the rows of one task. `predicate`: the expression of Ray Data that they must meet, or None."""
+    from ray.data.block import BlockAccessor
 
-    # Ray skips as many outputs of a repeated task as it has delivered. Of a table in use they would have other rows.
-    worker: Any = global_worker
-    if getattr(worker.core_worker, _ATTEMPT, int)():
-        raise Unavailable(f"a task that read table {data.table!r} was lost, and can't be repeated: read it again")
-    yield data.shape.schema.empty_table()  # Ray learns the columns from blocks
+    if journal is None:
+        raise ConfigError("this version of Ray Data runs read tasks in a way that is not supported: use dataset()")
+    schema = data.shape.schema
+    yield schema.empty_table()  # Ray learns the columns from blocks
     store = place()
     scan = TableScan(access_to(store.table(data.table).asynchronous), store.run, data.shape)
-    for batch in TableDataset(scan, condition, buckets).to_batches():
+    condition, others = _split_predicate(predicate)
+    selection = Selection() if condition is None else selection_of(condition, schema)
+
+    def read(part: range) -> Iterator[pa.RecordBatch]:
+        for batch in scan.batches(selection._replace(buckets=part)):
+            rows = pa.Table.from_batches([batch])
+            if condition is not None:
+                rows = ds.dataset(rows).to_table(filter=condition)
+            for other in others:
+                rows = BlockAccessor.for_block(rows).filter(other)  # type: ignore[attr-defined]
+            yield from rows.to_batches()
+
+    for batch in RepeatableRead(data.table, schema, read, journal).batches(buckets):
         yield pa.Table.from_batches([batch])
+
+
+def _split_predicate(predicate: Any) -> tuple[ds.Expression | None, list[Any]]:
+    """Return the part of a conjunction that Arrow can express, and its other terms, which Ray has to evaluate.
+
+    Ray 2.55 leaves every filter to the source, also one that calls a function of the user.
+    """
+    from ray.data.expressions import BinaryExpr, Operation
+
+    condition, others = None, []
+    terms = [] if predicate is None else [predicate]
+    while terms:
+        term = terms.pop()
+        if isinstance(term, BinaryExpr) and term.op is Operation.AND:
+            terms += [term.right, term.left]
+            continue
+        try:
+            converted = term.to_pyarrow()
+        except (TypeError, ValueError, NotImplementedError):
+            others.append(term)
+        else:
+            condition = converted if condition is None else condition & converted
+    return condition, others
 
 
 def _datasource(data: LiveData, place: StoreFactory) -> Any:

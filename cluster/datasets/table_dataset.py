@@ -24,16 +24,16 @@ MAX_FILTERED_OWNERS = 1_000  # the analysis of a filter takes quadratic time
 
 
 class TableDataset(ds.FileSystemDataset):  # type: ignore[misc]  # pyarrow is untyped
-    """The items of a table that meet `condition`, in `buckets`."""
+    """The items of a table that meet `condition`."""
 
-    def __init__(self, scan: TableScan, condition: ds.Expression | None = None, buckets: range | None = None) -> None:
-        self._rows = rows = _Rows(scan, condition, buckets)
+    def __init__(self, scan: TableScan, condition: ds.Expression | None = None) -> None:
+        self._rows = rows = _Rows(scan, condition)
         files = VirtualFiles(scan.name, 1, lambda _: rows.as_file(), kept=0)
         filesystem, kind = fs.PyFileSystem(files), ds.IpcFileFormat()
         super().__init__([kind.make_fragment(files.path(0), filesystem)], scan.schema, kind, filesystem)
 
     def filter(self, expression: ds.Expression) -> TableDataset:
-        return TableDataset(self._rows.scan, self._rows.meeting(expression), self._rows.buckets)
+        return TableDataset(self._rows.scan, self._rows.meeting(expression))
 
     def scanner(self, columns: Any = None, filter: ds.Expression | None = None, **options: Any) -> ds.Scanner:
         rows, condition = self._rows, self._rows.meeting(filter)
@@ -49,9 +49,8 @@ class TableDataset(ds.FileSystemDataset):  # type: ignore[misc]  # pyarrow is un
 class _Rows:
     """Reads for a dataset. Its file system refers to this: a cycle through Arrow would never be collected."""
 
-    def __init__(self, scan: TableScan, condition: ds.Expression | None, buckets: range | None) -> None:
+    def __init__(self, scan: TableScan, condition: ds.Expression | None) -> None:
         self.scan = scan
-        self.buckets = buckets
         self._condition = condition
 
     def meeting(self, other: ds.Expression | None) -> ds.Expression | None:
@@ -59,7 +58,7 @@ class _Rows:
 
     def candidates(self, condition: ds.Expression | None) -> Iterator[pa.RecordBatch]:
         selection = Selection() if condition is None else selection_of(condition, self.scan.schema)
-        return self.scan.batches(selection._replace(buckets=self.buckets))
+        return self.scan.batches(selection)
 
     def batches(self, columns: Any, filter: ds.Expression | None, **options: Any) -> Iterator[pa.RecordBatch]:
         # With a scanner for each batch: one for all would read up to 1 GiB ahead of a slow caller.

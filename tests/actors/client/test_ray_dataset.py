@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import os
 import pickle
 import random
@@ -12,12 +13,17 @@ from pathlib import Path
 from typing import Any
 
 import pyarrow as pa
+import pyarrow.compute as pc
 import pytest
-from ray.data.expressions import col
+import ray
+from ray.data import DataContext
+from ray.data.datatype import DataType
+from ray.data.expressions import col, udf
 from servers.faulty_proxy import Proxy
 from servers.minio_server import Minio
 from support.page_examples import examples, fill, run_examples
-from timetier import Store, connect
+from support.waiting import until
+from timetier import Put, Store, connect
 from timetier.actors.control.launch import start_cluster, stop_cluster
 from timetier.actors.router.sink_jobs import SUCCEEDED, SinkOptions
 from timetier.benchmarks import whole_table
@@ -83,21 +89,71 @@ def test_ray_data_reads_all_tiers_anew_each_time(store: Store, tmp_path: Path, r
     assert "1,000 rows" in whole_table.text({"loaded": 1_000, "sunk": 500, "readers": found})
 
     dataset = table.ray_dataset(text=True, parallelism=3)
-    gone, kept = (one.owner for one in table.owners(limit=2).owners)
-    table.delete_timeline(gone)
+    assert len(dataset.take_all()) == 1_000
+    table.delete_timeline(table.owners(limit=1).owners[0].owner)
     expected = in_order(table.dataset().to_table())
     assert in_order(pa.Table.from_pylist(dataset.take_all())).equals(expected) and len(expected) < 1_000
-    table.put(b"\xff", datetime.now(UTC), b"a task that read this owner as text would fail")
-    assert dataset.filter(expr=col("owner") == kept).count() == table.count(kept)
 
-    def die_once(batch: Any) -> Any:
-        if not (tmp_path / "died").exists():
-            (tmp_path / "died").touch()
-            os._exit(1)
-        return batch
 
-    with pytest.raises(Exception, match="can't be repeated"):
-        table.ray_dataset(parallelism=1).map_batches(die_once, batch_size=None, batch_format="pyarrow").materialize()
+def test_filters_skip_items_and_may_call_functions(store: Store) -> None:
+    @udf(return_dtype=DataType.bool())
+    def is_even(values: Any) -> Any:
+        return pc.ends_with(values, "2")
+
+    table, now = store.table("filtered"), datetime.now(UTC)
+    table.write((owner, now, b"%d" % number, number) for owner in ("alice", "bob") for number in (1, 2))
+
+    def found(condition: Any) -> list[tuple[str, bytes]]:
+        rows = table.ray_dataset(text=True, parallelism=1).filter(expr=condition).take_all()
+        return sorted((row["owner"], row["value"]) for row in rows)
+
+    is_bob, even = col("owner") == "bob", is_even(col("value"))
+    assert found(is_bob | even) == [("alice", b"2"), ("bob", b"1"), ("bob", b"2")]
+    table.put(b"\xff", now, b"a task that read this owner as text would fail")
+    assert found(is_bob & even) == [("bob", b"2")]
+
+
+@pytest.mark.parametrize("accident", ["error", "death"])
+def test_a_repeated_task_gives_the_same_rows_though_the_table_has_changed(
+    store: Store, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, accident: str
+) -> None:
+    table, now = store.table(f"repeated-after-{accident}"), datetime.now(UTC)
+    keys = sorted((f"o{owner}", b"%d" % number) for owner in range(40) for number in range(5))
+    table.write(Put(owner, now, bytes(2_000), item_id) for owner, item_id in keys)
+    monkeypatch.setattr(DataContext.get_current(), "target_max_block_size", 32 << 10)
+    if accident == "error":
+        monkeypatch.setattr(DataContext.get_current(), "retried_map_errors", True)
+        monkeypatch.setattr(DataContext.get_current(), "max_map_retries", 1)
+    seen = []
+
+    def fail_once(row: dict[str, Any]) -> dict[str, Any]:
+        seen.append(row["owner"])
+        if len(seen) == 100 and not (tmp_path / "failed").exists():
+            (tmp_path / "failed").touch()
+            table.delete_timeline(seen[0])
+            if accident == "death":
+                os._exit(1)
+            raise ConnectionError("busy")
+        return row
+
+    earlier = journals()
+    dataset = table.ray_dataset(text=True, parallelism=1).map(fail_once)
+    assert sorted((row["owner"], row["id"]) for row in dataset.take_all()) == keys
+    assert (tmp_path / "failed").exists()
+    (journal,) = journals().keys() - earlier.keys()
+    del dataset
+
+    def has_ended() -> bool:
+        gc.collect()
+        return journals()[journal] == "DEAD"
+
+    until(has_ended)
+
+
+def journals() -> dict[str, str]:
+    """Return the states of all actors that were started as journals."""
+    state: Any = ray._private.state
+    return {key: one["State"] for key, one in state.actors().items() if one["ActorClassName"] == "ReadJournal"}
 
 
 def test_the_examples_with_ray_give_what_the_page_says(store: Store) -> None:
