@@ -59,9 +59,11 @@ def export(
         raise click.UsageError("--json needs a file as URI: with - standard output has the items")
     if uri == "-" and given_format == "parquet" and results().isatty():
         raise click.UsageError("Parquet is not for a terminal: pass a file as URI, or redirect the output")
+    from ...cluster.client.catalog.table_drop import require_table
     from ...cluster.client.table import access_to
     from ...cluster.datasets.dataset import DatasetColumns
     from ...cluster.datasets.whole_table import TableScan
+    from ...cluster.scripting.drive import drive
     from ..export import FORMATS, ExportFile, Tally
 
     file = None if uri == "-" else ExportFile(uri, overwrite=overwrite)  # before the working directory changes
@@ -75,8 +77,10 @@ def export(
     with cluster.open() as store:
         source = store.table(table)
         selection = _selection(source, owners, after, before)
+        access = access_to(source.asynchronous)
+        store.run(drive(require_table(access.view, table), access.carrier))  # with a `default_table` any name opens
         columns = DatasetColumns(source.policy, text=False, times=False)
-        scan = TableScan(access_to(source.asynchronous), store.run, columns)
+        scan = TableScan(access, store.run, columns)
         # On a terminal the items would tear the bar.
         is_shown = file is None and results().isatty()
         with nullcontext(lambda done, total: None) if is_shown else progress("exporting buckets") as advance:

@@ -84,6 +84,7 @@ async def open_tiers(
     folder: Path,
     *,
     tables: dict[str, TablePolicy] | None = None,
+    default_table: TablePolicy | None = None,
     seed: int = 1,
     store: ObjectStore | None = None,
     prefix: ObjectPrefix = PREFIX,
@@ -94,6 +95,7 @@ async def open_tiers(
         storage.use_object_store(store, prefix)
     if tables is not None:
         storage.topology = msgspec.structs.replace(storage.topology, tables=tables)
+    storage.topology = msgspec.structs.replace(storage.topology, default_table=default_table)
     async with storage:
         cold, cache = await storage.start_cold_group(), await storage.start_cache_node("cache-0-0")
         tiers = OpenTiers(storage, cold, cache, Random(seed))

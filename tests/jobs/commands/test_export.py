@@ -63,7 +63,10 @@ class Shell:
 
 @pytest.fixture
 def shell(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsysbinary: pytest.CaptureFixture[bytes]
+    request: pytest.FixtureRequest,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsysbinary: pytest.CaptureFixture[bytes],
 ) -> Iterator[Shell]:
     @contextlib.contextmanager
     def found(*_: object) -> Iterator[Store]:
@@ -74,7 +77,7 @@ def shell(
     folder.mkdir()
     monkeypatch.chdir(folder)
     monkeypatch.setattr(ClusterOptions, "open", found)
-    with tiers_in_thread(tmp_path, tables=TABLES) as tiers:
+    with tiers_in_thread(tmp_path, tables=TABLES, default_table=getattr(request, "param", None)) as tiers:
         yield Shell(tiers, folder, capsysbinary)
 
 
@@ -166,6 +169,18 @@ def test_what_is_refused_changes_no_file(shell: Shell) -> None:
     assert {path.name: path.read_text() for path in shell.folder.iterdir()} == {"old.csv": "old"}
     shell.run("export", "t", "old.csv", "--overwrite")
     assert (shell.folder / "old.csv").read_text().startswith("owner,timestamp,")
+
+
+@pytest.mark.parametrize("shell", [POLICY], indirect=True, ids=["default_table"])
+def test_a_misspelt_table_is_an_error_but_an_empty_one_is_not(shell: Shell) -> None:
+    table = shell.tiers.table("moments")
+    table.put("a", 1, b"")
+    shell.run("export", "momnets", "out.csv", status=1)
+    assert "there is no table 'momnets': did you mean 'moments'?" in shell.errors
+    assert not list(shell.folder.iterdir())
+    table.delete_timeline("a")
+    for name in ("moments", "t"):
+        assert shell.run("export", name, "-") == b"" and "exported 0 items" in shell.errors
 
 
 def test_a_terminal_gets_a_bar_and_no_control_characters(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
