@@ -3,7 +3,7 @@
 Read `table.py` first: it has every call. A call checks its arguments (`arguments.py`, `bounds.py`, `times.py`) and
 hands its requests to the store (`store.py`), which sends them through `transport/`. `sync_table.py` and `sync_store.py`
 run the same code on a thread of their own. Calls that need more than one request have a file each: `feeds.py`,
-`spans.py`, `watch.py`, `item_conditions.py`, `bulk_writes.py` (with `row_sources.py`). `catalog/` lists owners and
-tables, and drops tables. `values/` has typed and large values. `../remote/` has a second store for the same tables,
-over HTTP.
+`spans.py`, `watch.py`, `item_conditions.py`, `bulk_writes.py` (with `row_sources.py` and `frames.py`). `catalog/` lists
+owners and tables, and drops tables. `values/` has typed and large values. `../remote/` has a second store for the same
+tables, over HTTP.
 """

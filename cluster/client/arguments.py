@@ -38,7 +38,7 @@ from .columns import item_columns, put_columns, timeline_keys_of
 from .times import MICROSECONDS, Time, checked_timestamp
 from .transport.read_requests import ReadQueries
 from .transport.write_requests import REQUEST_BYTES, PlainPuts, WriteRequest
-from .types import AddressLike, Appended, AppendLike, ItemAddress, Put, PutLike
+from .types import AddressLike, Appended, AppendLike, ItemAddress, Put, PutLike, in_put_order
 
 T = TypeVar("T")
 
@@ -241,7 +241,7 @@ def put_requests(
                 owner, timestamp, value = item
                 key = checked_key(timestamp, b"", per_second)
             else:
-                owner, timestamp, value, item_id = item if type(item) is Put else Put(*_parts(item, 4))
+                owner, timestamp, value, item_id = item if type(item) is Put else Put(*_parts(in_put_order(item), 4))
                 key = checked_key(timestamp, item_id, per_second)
             if type(value) is not bytes or len(value) > MAX_VALUE_BYTES:
                 value = check_value(value)

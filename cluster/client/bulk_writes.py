@@ -7,7 +7,7 @@ from collections.abc import AsyncIterable, Callable, Coroutine, Iterable, Iterat
 from typing import Any
 
 from ..errors import OutcomeUnknown, Rejected, TimeTierError, Unavailable, WriteManyError
-from .row_sources import items_of, parts_of
+from .row_sources import RowReader, parts_of
 from .types import Put
 
 BATCH_ROWS = 2_000  # an event loop handles as many in some milliseconds
@@ -24,7 +24,7 @@ class BulkWrite:
 
     def __init__(self, table: Any, *, ordered: bool = True) -> None:
         self._table = getattr(table, "plain", table)
-        self._encode: Callable[[Any], bytes] = (lambda value: value) if self._table is table else table.encoding.encode
+        self._reader = RowReader(None if self._table is table else table.encoding)
         self._retried = (Unavailable,) if ordered else (Unavailable, OutcomeUnknown)
         self._batch: list[Put] = []
         self._batch_bytes = self._written = 0
@@ -67,7 +67,7 @@ class BulkWrite:
         per_second = self._table.policy.per_second
         try:
             for part in parts_of(data):
-                yield from items_of(part, per_second, self._encode)
+                yield from self._reader.items_of(part, per_second)
         except Exception as error:
             self._failure = error
 

@@ -6,37 +6,65 @@ Libraries are recognised by what their objects offer, and pyarrow is imported on
 from __future__ import annotations
 
 import reprlib
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+import warnings
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 from ..errors import InvalidRequest
 from ..keys import check_id, check_value, owner_bytes
+from ..support.identifiers import identifier_bytes
+from ..support.lazy_numpy import is_numpy
 from .times import checked_timestamp
-from .types import Put
+from .types import Item, Put, in_put_order
+from .values.chunks import REFERENCE, chunks_around
+from .values.encodings import Encoding
 
 _NEEDED = frozenset(Put._fields[:3])
-_KNOWN = frozenset((*Put._fields, "version", "written"))  # the store sets the last two anew
-_PER_SECOND = {"s": 1, "ms": 1_000, "us": 1_000_000, "ns": 1_000_000_000}
-_SLICE_ROWS = 8_192  # whose timestamps are converted at once
+_DATASET_COLUMNS = ("owner", "timestamp", "id", "value", "version", "written")  # the store sets the last two anew
+_KNOWN = frozenset(_DATASET_COLUMNS)
 
 
-def items_of(data: Any, per_second: int, encode: Callable[[Any], bytes]) -> Iterator[Put]:
-    """Yield the checked items of a row or a frame. `encode`: for the values of tuples. Raises Rejected."""
-    if isinstance(data, tuple) and not isinstance(data, Put) and "owner" in getattr(data, "_fields", ()):
-        data = data._asdict()  # type: ignore[attr-defined]  # as of `itertuples`, where the id is before the value
-    if isinstance(data, tuple | list) and len(data) in (3, 4):
-        yield _checked(per_second, data[0], data[1], encode(data[2]), *data[3:])
-        return
-    for row in _rows(data, per_second):
-        for name, cell in zip(Put._fields, row, strict=False):
-            if cell is None:
-                raise InvalidRequest(f"{name} is null: fill it in, or leave that row out")
-        owner, timestamp, value, *rest = row
-        try:
-            value = value.encode() if isinstance(value, str) else value
-        except UnicodeEncodeError:
-            raise InvalidRequest("value can't be encoded as UTF-8: pass bytes") from None
-        yield _checked(per_second, owner, timestamp, value, *rest)
+class RowReader:
+    """Makes the items of one call of `write`. `encoding`: of the table's values, None for bytes."""
+
+    def __init__(self, encoding: Encoding | None) -> None:
+        self._encoding = encoding
+        self._has_warned = False
+
+    def items_of(self, data: Any, per_second: int) -> Iterator[Put]:
+        """Yield the checked items of a row or a frame. Raises Rejected."""
+        data = _with_names(data)
+        if isinstance(data, tuple | list) and len(data) in (3, 4):
+            self._warn_of_order(data)
+            value = data[2] if self._encoding is None else self._encoding.encode(data[2])
+            yield _checked(per_second, data[0], data[1], value, *data[3:])
+            return
+        for row in _rows(data, per_second):
+            for name, cell in zip(Put._fields, row, strict=False):
+                if cell is None:
+                    raise InvalidRequest(f"{name} is null: fill it in, or leave that row out")
+            owner, timestamp, value, *rest = row
+            try:
+                value = value.encode() if isinstance(value, str) else value
+            except UnicodeEncodeError:
+                raise InvalidRequest("value can't be encoded as UTF-8: pass bytes") from None
+            item = _checked(per_second, owner, timestamp, value, *rest)
+            if self._encoding is not None and not _is_of_large_value(item):
+                self._encoding.check_stored(item.value)
+            yield item
+
+    def _warn_of_order(self, row: Sequence[Any]) -> None:
+        """Warn once of a row that is valid in the order of `Put` and in that of datasets: nothing tells them apart."""
+        if self._has_warned or len(row) < 4 or getattr(row, "_fields", ())[2:] == ("value", "id"):
+            return
+        if type(row[2]) is type(row[3]) and isinstance(row[2], str | bytes):
+            self._has_warned = True
+            warnings.warn(
+                "write() takes a tuple of four as (owner, timestamp, value, id), but datasets and exports have the id "
+                "before the value. If these rows come from one, their ids and values are being swapped. To leave no "
+                "doubt, pass a frame, dicts, or Put(owner, timestamp, value, id)",
+                stacklevel=1,  # under asyncio the caller is in another thread
+            )
 
 
 def parts_of(data: Any) -> Iterable[Any]:
@@ -51,32 +79,57 @@ def parts_of(data: Any) -> Iterable[Any]:
     return data
 
 
+def _with_names(row: Any) -> Any:
+    """Return a tuple whose columns are known as a dict or a `Put`, and anything else as it is."""
+    if isinstance(row, Put):
+        return row
+    if hasattr(type(row), "_asdict"):
+        return row._asdict() if "owner" in row._fields else in_put_order(row)
+    if isinstance(row, tuple | list) and len(row) == len(_DATASET_COLUMNS) and _has_dataset_types(row):
+        return dict(zip(_DATASET_COLUMNS, row, strict=True))
+    return row
+
+
+def _has_dataset_types(row: Sequence[Any]) -> bool:
+    _, _, item_id, value, version, _ = row
+    return isinstance(item_id, bytes) and isinstance(value, bytes) and hasattr(version, "__index__")
+
+
+def _is_of_large_value(put: Put) -> bool:
+    """Return whether an item is a chunk or refers to chunks. These don't decode by themselves."""
+    return put.value.startswith(REFERENCE) or chunks_around(Item(0, put.value, check_id(put.id), 0, 0)) is not None
+
+
 def _checked(per_second: int, owner: Any, timestamp: Any, value: Any, item_id: Any = b"") -> Put:
-    return Put(owner_bytes(owner), checked_timestamp(timestamp, per_second), check_value(value), check_id(item_id))
+    return Put(
+        owner_bytes(_identifier(owner, "owner")),
+        checked_timestamp(timestamp, per_second),
+        check_value(value),
+        check_id(_identifier(item_id, "id")),
+    )
+
+
+def _identifier(cell: Any, name: str) -> Any:
+    """Return a whole number or a UUID as the text that `timetier load` makes of it, and anything else as it is."""
+    if isinstance(cell, str | bytes):
+        return cell
+    is_number = is_numpy(cell, "number") and not is_numpy(cell, "timedelta64")
+    try:
+        return identifier_bytes(cell.item() if is_number else cell) or cell
+    except ValueError as error:
+        raise InvalidRequest(f"{name}={cell!r} is {error}: pass integers or text") from None
 
 
 def _rows(data: Any, per_second: int) -> Iterator[tuple[Any, ...]]:
-    """Yield cells in the order of `Put`. They are copied one by one, as each value may be large."""
+    """Yield cells in the order of `Put`."""
     if isinstance(data, Mapping):
         yield tuple([data[name] for name in _columns(data)])
         return
     if not hasattr(data, "__arrow_c_stream__"):
         raise InvalidRequest(f"{reprlib.repr(data)}: pass (owner, timestamp, value), a Put, a dict or a frame")
-    import pyarrow as pa
+    from .frames import rows_of_frame
 
-    of_pandas = hasattr(type(data), "iloc")  # its stream would copy the whole frame, and add the index
-    try:
-        frames = [data] if of_pandas else pa.RecordBatchReader.from_stream(data)
-    except pa.ArrowInvalid:
-        frames = None
-    if frames is None or getattr(data, "ndim", 2) != 2:
-        raise InvalidRequest(f"a {type(data).__name__} has no columns: pass a table or a frame")
-    for frame in frames:
-        for start in range(0, len(frame), _SLICE_ROWS):
-            part = (frame.iloc if of_pandas else frame)[start : start + _SLICE_ROWS]
-            names = _columns(list(part.columns) if of_pandas else part.schema.names)
-            cells = _pandas_cells if of_pandas else _arrow_cells
-            yield from zip(*[cells(part[name], name, per_second) for name in names], strict=True)
+    yield from rows_of_frame(data, _columns, per_second)
 
 
 def _columns(names: Collection[Any]) -> tuple[str, ...]:
@@ -87,21 +140,3 @@ def _columns(names: Collection[Any]) -> tuple[str, ...]:
             "but version and written"
         )
     return Put._fields if "id" in names else Put._fields[:3]
-
-
-def _pandas_cells(column: Any, name: str, per_second: int) -> Iterable[Any]:
-    import pyarrow as pa
-
-    if name == "timestamp" and column.dtype != object:
-        return _arrow_cells(pa.array(column), name, per_second)
-    return (None if missing else cell for cell, missing in zip(column, column.isna(), strict=True))
-
-
-def _arrow_cells(column: Any, name: str, per_second: int) -> Iterable[Any]:
-    import pyarrow as pa
-
-    kind = column.type.value_type if pa.types.is_dictionary(column.type) else column.type
-    if name != "timestamp" or not pa.types.is_timestamp(kind):
-        return (cell.as_py() for cell in column)
-    unit = _PER_SECOND[kind.unit]  # in every zone they count from 1970 in UTC; Python's integers don't overflow
-    return [None if at is None else at * per_second // unit for at in column.cast(kind).cast(pa.int64()).to_pylist()]

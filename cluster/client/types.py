@@ -39,6 +39,13 @@ class Put(NamedTuple, Generic[V]):
     id: bytes | str = b""
 
 
+def in_put_order(item: Any) -> Any:
+    """Return a named tuple that has its id before its value, as rows of datasets do, as a `Put`; else the argument."""
+    if getattr(item, "_fields", ())[2:] == ("id", "value"):
+        return Put(item[0], item[1], item.value, item.id)
+    return item
+
+
 class Appended(NamedTuple):
     """The `timestamp` and `id` that an appended item got, and the timeline's `version` after the write.
 

@@ -4,4 +4,5 @@
 - Load: `admission.py` (limits on requests), `throttle.py` and `background_work.py`, `adaptive_timeout.py`.
 - The process: `event_loop.py`, `shared_timer.py`, `garbage_collector.py`, `huge_pages.py`, `native_code.py`.
 - Files and text: `durable_file.py`, `system_calls.py` (what differs on macOS), `formatting.py`, `iso_times.py`.
+- Cells of files and frames: `arrow_cells.py`, `identifiers.py`.
 """

@@ -15,7 +15,6 @@ from collections.abc import Callable, Sequence
 from decimal import Decimal
 from functools import lru_cache
 from typing import Any
-from uuid import UUID
 
 import msgspec
 import numpy as np
@@ -25,15 +24,11 @@ import pyarrow.compute as pc
 
 from ...cluster.errors import InvalidRequest
 from ...cluster.keys import MAX_ID_BYTES, MAX_OWNER_BYTES, MAX_VALUE_BYTES
-from .arrow_cells import Unreadable, cells_of, decoded
-
-#
-# Databases and pandas write integers as decimals and floats; they get the same digits. A float above 2^53 may have lost
-# some digits, so it is rejected.
+from ...cluster.support.arrow_cells import Unreadable, cells_of, decoded
+from ...cluster.support.identifiers import identifier_bytes
 
 ID_SEPARATOR = b"\x1f"
 BASE64_SUFFIX = "_base64"  # of the column beside owner, id or value that has the bytes which text can't hold
-_EXACT_FLOATS = 2**53
 
 _BYTES_KINDS: list[Callable[[pa.DataType], bool]] = [
     pa.types.is_string,
@@ -80,22 +75,17 @@ def _part(value: object, name: str) -> bytes:
     """Return a value as bytes, b"" if it is missing. Raises Unfit."""
     if isinstance(value, str):
         return value.encode()
-    if isinstance(value, int) and not isinstance(value, bool):
-        return b"%d" % value
-    if value is None:
-        return b""
     if isinstance(value, bytes):
         return value
-    if isinstance(value, UUID):
-        return str(value).encode()
-    if isinstance(value, float | Decimal):
-        if math.isnan(value):
-            return b""
-        if isinstance(value, float) and abs(value) > _EXACT_FLOATS:
-            raise InvalidRow(f"{name} is a float above 2^53, which may have lost digits", repr(value))
-        if math.isfinite(value) and value == int(value):
-            return b"%d" % int(value)
-    raise InvalidRow(f"{name} is neither text, bytes nor an integer", type(value).__name__)
+    if value is None or (isinstance(value, float | Decimal) and math.isnan(value)):
+        return b""
+    try:
+        text = identifier_bytes(value)
+    except ValueError as error:
+        raise InvalidRow(f"{name} is {error}", repr(value)) from None
+    if text is None:
+        raise InvalidRow(f"{name} is neither text, bytes nor an integer", type(value).__name__)
+    return text
 
 
 def owners_of(array: pa.Array, name: str) -> tuple[list[bytes], npt.NDArray[np.bool_]]:

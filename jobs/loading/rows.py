@@ -24,7 +24,7 @@ import numpy.typing as npt
 import pyarrow as pa
 
 from ...cluster.errors import InvalidRequest
-from .arrow_cells import cell_of, cells_of, field_names, field_of
+from ...cluster.support.arrow_cells import cell_of, cells_of, field_names, field_of
 from .column_names import dotted_names, meant
 from .item_fields import (
     BASE64_SUFFIX,

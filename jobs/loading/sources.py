@@ -22,7 +22,7 @@ import pyarrow.ipc
 import pyarrow.parquet
 
 from ...cluster.errors import InvalidRequest
-from .arrow_cells import period_starts, period_unit
+from ...cluster.support.arrow_cells import period_starts, period_unit
 from .chat_files import is_chat, read_chat
 from .csv_files import SAMPLE_CHARS, distinct, find_layout, read_csv
 from .encodings import as_utf8

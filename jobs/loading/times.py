@@ -27,7 +27,7 @@ import pyarrow.compute as pc
 from ...cluster.errors import InvalidRequest
 from ...cluster.keys import MAX_TIMESTAMP, MIN_TIMESTAMP
 from ...cluster.support import formatting
-from .arrow_cells import cells_of, decoded, is_text
+from ...cluster.support.arrow_cells import cells_of, decoded, is_text
 from .date_order import DateOrder
 from .options import TimeOptions
 from .time_numbers import (

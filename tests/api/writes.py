@@ -8,6 +8,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 import pytest
+from timetier import Put
 from timetier.cluster.client.batches import Batch, Operation
 from timetier.cluster.client.types import Appended
 from timetier.cluster.errors import InvalidRequest, ItemExists, VersionConflict
@@ -87,7 +88,7 @@ class Writes(Session):
 
     def write(self, table: str, items: Sequence[Any]) -> None:
         """Write items that fit into one batch."""
-        assert self.store.table(table).write(iter(items)) == len(items)
+        assert self.store.table(table).write(Put(*item) if len(item) == 4 else item for item in items) == len(items)
         puts: dict[bytes, dict[Key, bytes]] = defaultdict(dict)
         for owner, timestamp, value, *rest in items:
             puts[raw(owner)][key_of(table, timestamp, *rest)] = value

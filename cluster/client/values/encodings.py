@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Callable
+from datetime import datetime, timezone
 from functools import partial
 from typing import Any, NamedTuple
 
 import msgspec
 
 from ...errors import BadValue, InvalidRequest
+from .pydantic_models import dump_model, is_model, load_model
 
 _ERRORS = (msgspec.MsgspecError, TypeError, ValueError, OverflowError, RecursionError)
 
@@ -26,6 +29,16 @@ class Encoding(NamedTuple):
             return self.to_bytes(value)
         except _ERRORS as error:
             raise InvalidRequest(f"{where}the value can't be stored as {self.name}: {error}") from None
+
+    def check_stored(self, stored: bytes) -> None:
+        """Raise InvalidRequest for bytes that no read could decode."""
+        try:
+            self.from_bytes(stored)
+        except _ERRORS as error:
+            raise InvalidRequest(
+                f"value is not {self.name} ({error}): frames and dicts hold values as they are stored; to have a "
+                "value encoded, pass Put(owner, timestamp, value)"
+            ) from None
 
     def decode(self, table: str, owner: str | bytes, item: Any) -> Any:
         """Return an `Item`, `FeedItem` or `Change` with its value decoded. Raises BadValue."""
@@ -54,7 +67,7 @@ def encoding_of(values: Any) -> Encoding | None:
         return Encoding("text", _utf8, bytes.decode)
     if values == "json":
         return _json("JSON", Any)
-    wanted = f"values={values!r}: pass 'bytes', 'text', 'json', or a type that msgspec can encode"
+    wanted = f"values={values!r}: pass 'bytes', 'text', 'json', or a type that msgspec can encode, or a Pydantic model"
     if values is None or isinstance(values, str):
         raise InvalidRequest(wanted)
     try:
@@ -62,7 +75,7 @@ def encoding_of(values: Any) -> Encoding | None:
         encoding = _json(f"JSON of {values.__name__ if isinstance(values, type) else values}", values)
     except (TypeError, NameError) as error:
         raise InvalidRequest(f"{wanted} ({error})") from None
-    if isinstance(found, msgspec.inspect.CustomType):
+    if isinstance(found, msgspec.inspect.CustomType) and not is_model(found.cls):
         raise InvalidRequest(wanted)
     return encoding
 
@@ -74,20 +87,54 @@ def _utf8(value: Any) -> bytes:
 
 
 def _json(name: str, kind: Any) -> Encoding:
-    decode = msgspec.json.Decoder(kind).decode
+    decode = msgspec.json.Decoder(kind, dec_hook=load_model).decode
     return Encoding(name, partial(_faithful_json, decode), decode)
 
 
 def _faithful_json(decode: Callable[[bytes], Any], value: Any) -> bytes:
     """Encode a value and read it back: msgspec checks types only when it decodes, and writes NaN as null."""
-    stored = msgspec.json.encode(value)
+    stored = msgspec.json.encode(value, enc_hook=dump_model)
     back = decode(stored)
     kind: Any = type(value)
     if type(back) is type(value) and kind.__eq__ is object.__eq__:  # a class that can't compare its instances
-        back, value = msgspec.to_builtins(back), msgspec.to_builtins(value)
-    if back != value:
+        back, value = msgspec.to_builtins(back, enc_hook=dump_model), msgspec.to_builtins(value, enc_hook=dump_model)
+    if back != value and _comparable(back) != _comparable(value):
         raise ValueError(
             "it would be read back as another value. JSON has no NaN or infinity; tuples, sets, bytes, dates, objects "
             "and keys other than str need a type that declares them, as `values`"
         )
     return stored
+
+
+def _comparable(value: Any) -> Any:
+    """Return a stand-in for a value in which times have fixed offsets, as they have in JSON.
+
+    In Python a local time in an hour that is repeated or skipped equals no time of another zone, not even the same
+    instant (PEP 495).
+    """
+    if isinstance(value, datetime):
+        offset = value.utcoffset()
+        return value if offset is None else value.replace(tzinfo=timezone(offset))
+    if isinstance(value, dict):
+        return {_comparable(key): _comparable(inner) for key, inner in value.items()}
+    if isinstance(value, list):
+        return list(map(_comparable, value))
+    if isinstance(value, tuple):
+        return tuple(map(_comparable, value))
+    if isinstance(value, set | frozenset):
+        return frozenset(map(_comparable, value))
+    names = _compared_attributes(type(value))
+    return value if names is None else (type(value), *[_comparable(getattr(value, name, None)) for name in names])
+
+
+def _compared_attributes(kind: Any) -> list[str] | None:
+    """Return the attributes by which records of a class are equal, None for other classes."""
+    if is_model(kind):
+        return [*kind.model_fields, "__pydantic_extra__", "__pydantic_private__"]
+    if hasattr(kind, "__struct_fields__"):
+        return list(kind.__struct_fields__)
+    if hasattr(kind, "__attrs_attrs__"):
+        return [field.name for field in kind.__attrs_attrs__ if field.eq]
+    if dataclasses.is_dataclass(kind):
+        return [field.name for field in dataclasses.fields(kind) if field.compare]
+    return None

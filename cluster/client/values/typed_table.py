@@ -13,7 +13,7 @@ from ...keys import MAX_BATCH_ITEMS
 from ..batches import Batch
 from ..changes import BaseWatch, Change
 from ..table import AsyncTable
-from ..types import Item, Page
+from ..types import Item, Page, in_put_order
 from .encodings import Encoding, encoding_of
 
 
@@ -87,7 +87,7 @@ class TypedTable(AsyncTable[Any]):
         def one(number: int, item: Any) -> Any:
             if isinstance(item, str | bytes) or not isinstance(item, Iterable):
                 return item
-            parts = list(islice(item, place + 3))
+            parts = list(islice(in_put_order(item), place + 3))
             if len(parts) > place:
                 parts[place] = self.encoding.encode(parts[place], f"item {number}: ")
             return tuple(parts)

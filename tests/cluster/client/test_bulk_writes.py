@@ -14,13 +14,14 @@ from typing import Any
 import pandas as pd
 import polars as pl
 import pyarrow as pa
+import pyarrow.compute as pc
 import pytest
 import timetier
 from clusters.storage_cluster import POLICY
 from servers.gateway import ServedGateway, serve_gateway
 from support.waiting import TIMEOUT_S
 from timetier import InvalidRequest, OutcomeUnknown, Put, Table, TooLarge, Unavailable, WriteManyError
-from timetier.cluster.client import bulk_writes, row_sources
+from timetier.cluster.client import bulk_writes, frames
 
 pytestmark = pytest.mark.long
 
@@ -40,7 +41,7 @@ def gateway(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ServedGateway]
 @pytest.fixture
 def table(gateway: ServedGateway, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[Table]:
     monkeypatch.setattr(bulk_writes, "BATCH_ROWS", 3)
-    monkeypatch.setattr(row_sources, "_SLICE_ROWS", 4)
+    monkeypatch.setattr(frames, "_SLICE_ROWS", 4)
     for owner in "ab":
         gateway.tiers.table().delete_timeline(owner)
     if getattr(request, "param", "") == "http":
@@ -93,6 +94,25 @@ def test_the_rows_of_a_dataset_go_back_in(table: Table) -> None:
         assert (copy.write(data), stored(copy)) == (7, ITEMS)
 
 
+def test_tuples_of_a_dataset_keep_id_and_value_or_get_a_warning(table: Table) -> None:
+    table.write(ROWS)
+    copy, rows = table.store.table("copy"), pl.DataFrame(table.dataset().to_table())
+    named = rows.drop("version", "written").rename({"owner": "user"}).to_pandas()
+    calls: list[tuple[Any, Any]] = [
+        (copy.write, rows.iter_rows()),
+        (copy.write, named.itertuples(index=False)),
+        (copy.put_many, named.itertuples(index=False)),
+        (table.store.table("copy", values="text").put_many, ROWS.to_pandas().itertuples(index=False)),
+    ]
+    for call, data in calls:
+        copy.delete_timeline("a")
+        call(data)
+        assert stored(copy) == ITEMS
+    with pytest.warns(UserWarning, match="ids and values are being swapped") as warned:
+        copy.write(named.itertuples(index=False, name=None))
+    assert sum("swapped" in str(one.message) for one in warned) == 1
+
+
 def test_the_later_of_two_rows_wins(table: Table) -> None:
     assert table.write(("a", AT, b"%d" % number) for number in range(8)) == 8
     assert stored(table) == [(AT, b"7", b"")]
@@ -113,7 +133,7 @@ def test_bad_data_gets_one_clear_error(table: Table) -> None:
         (ROWS.drop_columns("value"), "the columns are"),
         (ROWS.rename_columns({"id": "ID"}).to_pandas(), "the columns are .*'ID'"),
         (ROWS.append_column("id", ROWS["id"]), "the columns are"),
-        (replaced("owner", range(7)), "owner=0 is a int"),
+        (replaced("owner", [0.5] * 7), "owner=0.5 is a float"),
         (replaced("timestamp", [0.5] * 7), "is a float"),
         (replaced("timestamp", pa.array([1 << 62] * 7, pa.timestamp("s"))), "does not fit in 64 bits"),
         (replaced("value", [{"a": 1}] * 7), "value is a dict"),
@@ -155,7 +175,7 @@ def test_under_asyncio_the_loop_runs_while_data_is_read(table: Table, gateway: S
 
     async def parts() -> AsyncIterator[Any]:
         for item in ITEMS[:4]:
-            yield ("a", *item)
+            yield Put("a", *item)
         yield ROWS[4:]
         yield None
 
@@ -195,6 +215,22 @@ def test_a_typed_table_encodes_the_values_of_tuples_only(table: Table) -> None:
     typed = store.table("t", values="json")
     typed.write([("a", AT, "text"), {"owner": "a", "timestamp": AT + 1, "value": '{"a": 1}'}])
     assert [item.value for item in typed.iterate("a")] == [{"a": 1}, "text"]
+
+
+def test_a_typed_table_refuses_what_no_read_could_decode(table: Table) -> None:
+    for values, good, bad in (("json", b"1", b"hello"), ("text", b"a", b"\xff"), (list[int], b"[1]", b"{}")):
+        typed, frame = table.store.table("t", values=values), replaced("value", [good, *[bad] * 6])
+        for data in (frame, frame.to_pylist(), frame.to_pandas().itertuples(index=False)):
+            with pytest.raises(InvalidRequest, match=r"^row 1: value is not (JSON|text)"):
+                typed.write(data)
+        assert len(list(typed.iterate("a"))) == 1
+
+
+def test_a_typed_table_takes_the_chunks_of_a_large_value(table: Table) -> None:
+    value, copy = ["x" * (1 << 20)], table.store.table("copy", values="json")
+    timetier.LargeValues(table.store.table("t", values="json")).put("b", AT, value)
+    copy.write(table.dataset().filter(pc.field("owner") == b"b"))
+    assert [item.value for item in timetier.LargeValues(copy).timeline("b").items] == [value]
 
 
 def test_rows_need_no_heavy_import_and_a_sink_says_what_it_needs(gateway: ServedGateway) -> None:

@@ -9,7 +9,7 @@ from typing import Any
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from ...cluster.errors import InvalidRequest
+from ..errors import InvalidRequest
 
 #
 _PERIOD_TYPE = "pandas.period"
