@@ -144,9 +144,9 @@ class AsyncStore:
         warning is then logged if the table is new and its name is similar to another one.
 
         `values`: what this table's calls take and give. "bytes"; "text": `str`, stored as UTF-8; "json": dicts, lists
-        and the like, stored as JSON; or a type that msgspec can encode, such as a dataclass, stored as JSON too. A
-        value that would not be read back equal, such as NaN, raises InvalidRequest; a stored one that doesn't decode,
-        `BadValue`.
+        and the like, stored as JSON; or a Pydantic model or a type that msgspec can encode, such as a dataclass, stored
+        as JSON too. A value that would not be read back equal, such as NaN, raises InvalidRequest; a stored one that
+        doesn't decode, `BadValue`.
         """
         return with_values(self._plain_table(name), values)
 

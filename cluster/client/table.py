@@ -176,6 +176,10 @@ class AsyncWrites(AsyncPart[V]):
         bytes, or text for its UTF-8) and optionally `id`; `version` and `written` are ignored. A column of times
         without a zone means UTC. Under asyncio `data` is read in threads, or may be an asynchronous iterable.
 
+        An index of pandas with the name of a column counts as that column. Owners and ids may also be integers or
+        UUIDs, which become their text. Pass an item with an id as a `Put`: datasets have the id before the value, so a
+        plain tuple that could be in either order gets a warning.
+
         It is not atomic, and can be repeated. An error names the row, counted from 0, and has in `written` the number
         of leading rows that were written: for a bad row, all before it. `Unavailable` comes after a minute of retries.
         """
@@ -624,8 +628,9 @@ class AsyncTable(AsyncWrites[V], AsyncReads[V], AsyncChanges[V], AsyncOwners[V])
     async def ray_dataset(self, *, text: bool = False, times: bool = False, parallelism: int = -1) -> Any:
         """Return the items of `dataset` as a `ray.data.Dataset`. Each execution reads the table anew.
 
-        `filter(expr=...)` skips items as the filters of `dataset` do. If the process of a read task dies, the
-        execution fails: a repeated task might return items twice.
+        `filter(expr=...)` skips items as the filters of `dataset` do. A task that Ray repeats gets the same rows
+        again: an actor keeps the latest 4 GiB of them in a temporary file on this machine. If a task needs older rows
+        and these have changed, the execution fails.
 
         `text`, `times`, `parallelism`: see `cold_ray_dataset`.
         """
