@@ -18,10 +18,15 @@ from pathlib import Path
 _OPENAT2 = 437  # number of the system call, which C libraries don't wrap; the same on all architectures
 _AT_FDCWD = -100
 _RESOLVE_CACHED = 0x20
+_RWF_NOWAIT = 0x8
 
 
 class _How(ctypes.Structure):
     _fields_ = (("flags", ctypes.c_uint64), ("mode", ctypes.c_uint64), ("resolve", ctypes.c_uint64))
+
+
+class _IoVector(ctypes.Structure):
+    _fields_ = (("base", ctypes.c_void_p), ("length", ctypes.c_size_t))
 
 
 class CachedReads:
@@ -39,16 +44,28 @@ class CachedReads:
             return None
         data = self._buffer[:length]
         try:
-            return bytes(data) if os.preadv(descriptor, [data], offset, os.RWF_NOWAIT) == length else None
+            return bytes(data) if _read_at_once(descriptor, data, offset) == length else None
         except OSError:
             return None
         finally:
             os.close(descriptor)
 
 
+def _read_at_once(descriptor: int, buffer: memoryview, offset: int) -> int:
+    """Read without waiting for the disk, and return the number of bytes. A failure returns -1, or raises OSError."""
+    if hasattr(os, "RWF_NOWAIT"):
+        return os.preadv(descriptor, [buffer], offset, _RWF_NOWAIT)
+    # A Python that was built for old C libraries, such as conda's, refuses all flags. The machine's library takes them.
+    if _preadv2 is None or not buffer:
+        return -1
+    vector = _IoVector(ctypes.addressof(ctypes.c_char.from_buffer(buffer)), len(buffer))
+    return int(_preadv2(descriptor, ctypes.byref(vector), 1, ctypes.c_int64(offset), _RWF_NOWAIT))
+
+
 if sys.platform == "linux":
     # O_NOATIME: else the read may have to write the time of access to the disk.
     _HOW = ctypes.byref(_How(os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NOATIME, 0, _RESOLVE_CACHED))
     _syscall = ctypes.CDLL(None).syscall
+    _preadv2 = getattr(ctypes.CDLL(None), "preadv64v2", None)
 else:
-    _HOW = _syscall = None
+    _HOW = _syscall = _preadv2 = None

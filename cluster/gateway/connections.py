@@ -11,6 +11,7 @@ import contextlib
 import logging
 import resource
 import socket
+import sys
 from collections import OrderedDict
 from collections.abc import Hashable
 from typing import TYPE_CHECKING, Any, Protocol
@@ -33,6 +34,7 @@ MAX_HEAD_BYTES = 64 << 10  # URL and headers together
 MAX_HEADER_BYTES = 16 << 10
 _OTHER_FILES = 512  # for Ray, the store's client, and connections that are being closed
 _ACCEPTS = 32  # in one turn of the event loop
+_TCP_NOTSENT_LOWAT = 0x201 if sys.platform == "darwin" else 25  # conda's Python has no name for it
 
 _log = logging.getLogger(__name__)
 
@@ -234,8 +236,8 @@ class Listener:
             opening.add_done_callback(self._openings.discard)
 
     async def _open(self, connection: Connection, sock: socket.socket) -> None:
-        with contextlib.suppress(OSError, AttributeError):  # else the kernel hides a slow reader's progress for MBs
-            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, 128 << 10)
+        with contextlib.suppress(OSError):  # else the kernel hides a slow reader's progress for MBs
+            sock.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, 128 << 10)
         try:
             await self._loop.connect_accepted_socket(lambda: connection, sock, ssl=self.certificate.context)
         except OSError:  # a failed handshake

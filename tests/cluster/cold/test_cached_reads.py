@@ -62,6 +62,18 @@ def test_what_is_on_the_disk_only_is_not_waited_for(file: Path) -> None:
     assert read_cached(file, 16_384, 0) == cached(file, 0, 16_384)
 
 
+def test_a_python_without_flags_for_reads_gives_the_same(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """That of conda is one."""
+    expected = cached(file, 5_000, 5_300)
+    monkeypatch.delattr(os, "RWF_NOWAIT", raising=False)
+    assert read_cached(file, 300, 5_000) == expected
+    assert read_cached(file, 100, 16_300) is None
+    assert read_cached(file.parent, 1, 0) is None
+    assert not read_cached(file, 0, 0)
+    monkeypatch.setattr(cached_reads, "_preadv2", None)  # nor has the C library
+    assert read_cached(file, 300, 5_000) is None
+
+
 def test_another_system_has_no_such_reads(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cached_reads, "_syscall", None)
     assert read_cached(file, 1, 0) is None

@@ -332,6 +332,18 @@ def test_idle_and_silent_connections_make_room_for_others(serve: Serve, tls: boo
     assert busy.reply().status == 200
 
 
+def test_the_kernel_holds_few_unsent_bytes_even_if_python_has_no_name_for_that(
+    serve: Serve, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    option = getattr(socket, "TCP_NOTSENT_LOWAT", connections._TCP_NOTSENT_LOWAT)
+    monkeypatch.delattr(socket, "TCP_NOTSENT_LOWAT", raising=False)
+    site = serve()
+    assert site.wire().head("GET", TOKEN).reply().status == 200
+    (connection,) = site.gateway.server._listener.connections
+    assert connection.transport is not None
+    assert connection.transport.get_extra_info("socket").getsockopt(socket.IPPROTO_TCP, option) == 128 << 10
+
+
 def test_the_limit_of_open_files_is_raised_or_else_respected(monkeypatch: pytest.MonkeyPatch) -> None:
     files = [1_024, 4_096]
     monkeypatch.setattr(resource, "getrlimit", lambda _: tuple(files))
