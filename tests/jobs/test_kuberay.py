@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import subprocess
+import sys
 from collections import Counter
 from pathlib import Path
 from typing import Any
@@ -11,7 +12,6 @@ from typing import Any
 import pytest
 import yaml
 from ray.dashboard.modules.job.cli import submit
-from ray.scripts.scripts import start
 from timetier.cluster.config.budget import budget_mb
 from timetier.cluster.config.model import Config, load_config
 from timetier.cluster.config.placement import machines_of, place_nodes
@@ -150,7 +150,13 @@ def size(text: str) -> int:
     return int(text[:-2]) * UNITS[text[-2:]]
 
 
-def test_the_cluster_has_only_fields_and_options_that_kuberay_and_ray_know(manifest: Manifest) -> None:
+def test_the_cluster_has_only_fields_and_options_that_kuberay_and_ray_know(
+    manifest: Manifest, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # Ray's command line does without Ray Serve, whose import is slow and gives warnings of Pydantic.
+    monkeypatch.setitem(sys.modules, "ray.serve.scripts", None)
+    from ray.scripts.scripts import start
+
     assert manifest.cluster["apiVersion"] == "ray.io/v1"
     assert misfits(manifest.cluster, RAY_CLUSTER) == []
     options = {option.removeprefix("--") for parameter in start.params for option in parameter.opts}
