@@ -23,6 +23,7 @@ import pytest
 from hypothesis.internal.conjecture import providers
 from servers.faulty_proxy import Proxy, faulty_proxy
 from servers.minio_server import ENVIRONMENT, Minio, serve_minio
+from support.run_report import RunReport
 from timetier.actors.runtime.local_ray import LocalRay, start_local_ray, stop_local_ray, use_local_ray
 from timetier.actors.runtime.processes import process_family
 from timetier.cluster.support.system_calls import usable_cpus
@@ -55,6 +56,10 @@ _LONG = ("browser", "prometheus", "minio", "native")
 _FIRST = ("tests/test_real_cluster.py", "ray", _ZONES, "tests/simulation/", "tests/cluster/")
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--file-durations", type=int, default=0, metavar="N", help="show the N slowest files of tests")
+
+
 @pytest.hookimpl(tryfirst=True)
 def pytest_cmdline_main(config: pytest.Config) -> None:
     """Decide which tests run and in how many processes, before pytest-xdist looks at its options."""
@@ -81,6 +86,14 @@ def pytest_configure(config: pytest.Config) -> None:
         # Hypothesis also draws constants from the modules imported so far, which depends on the order of tests.
         none = providers._local_constants
         providers._get_local_constants = lambda: none
+
+
+def pytest_sessionstart(session: pytest.Session) -> None:
+    """Report failures and times in the process that writes to the terminal."""
+    config = session.config
+    terminal = config.pluginmanager.get_plugin("terminalreporter")
+    if terminal is not None and not hasattr(config, "workerinput"):
+        config.pluginmanager.register(RunReport(terminal, config.getoption("file_durations")))
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
