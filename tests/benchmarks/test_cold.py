@@ -2,16 +2,23 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import pytest
 from support.benchmark_run import quick_report
 from timetier.benchmarks.cold.run import text
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.minio
+
+PARTS = ["sink", "reads", "scrub", "rebuild", "idle", "objects"]
 
 
-def test_a_small_run_reports_the_sink_reads_scrubbing_a_rebuild_and_idle_runs() -> None:
-    parts = ["--part", "sink", "--part", "reads", "--part", "scrub", "--part", "rebuild", "--part", "idle"]
-    report = quick_report("cold", *parts)
+@pytest.fixture(scope="module")
+def report() -> dict[str, Any]:
+    return quick_report("cold", *(f"--part={part}" for part in PARTS))
+
+
+def test_a_small_run_reports_the_sink_reads_scrubbing_a_rebuild_and_idle_runs(report: dict[str, Any]) -> None:
     sink, reads, idle = report["sink"], report["reads"], report["idle"]
     assert sink["items"] >= 10_000
     assert sink["items_per_s"] > 0
@@ -26,12 +33,10 @@ def test_a_small_run_reports_the_sink_reads_scrubbing_a_rebuild_and_idle_runs() 
     assert report["rebuild"]["mb_per_s"] > 0
     assert idle["timelines"] == 1_000
     assert idle["idle_s"]["median"] > 0
-    assert [part.split()[0] for part in text(report).split("\n\n")] == parts[1::2]
+    assert [part.split()[0] for part in text(report).split("\n\n")] == PARTS
 
 
-@pytest.mark.minio
-def test_a_small_run_counts_the_requests_to_an_object_store() -> None:
-    report = quick_report("cold", "--part", "objects")
+def test_a_small_run_counts_the_requests_to_an_object_store(report: dict[str, Any]) -> None:
     found = report["objects"]
     assert found["sink"]["requests"]["PUT"] >= found["sink"]["files"] > 0
     # On a slow machine a GET may be repeated.

@@ -8,6 +8,7 @@ import json
 import os
 import pickle
 import shlex
+import signal
 import socket
 import subprocess
 import sys
@@ -23,7 +24,9 @@ from servers.recording_proxy import recording
 from support.waiting import until
 from timetier import AsyncStore, AsyncTable, InvalidRequest, Store, Table, connect, connect_async
 from timetier.actors.control.launch import start_cluster, stop_cluster
+from timetier.actors.control.status import cluster_status
 from timetier.actors.runtime.local_ray import LocalRay
+from timetier.cluster.client.subscriptions import subscriptions_of
 from timetier.cluster.config.model import load_config
 
 NAMESPACE = "test-connecting"
@@ -427,3 +430,41 @@ def test_every_coroutine_of_a_table_works_on_an_unpickled_one(table: Table) -> N
     for name, method in inspect.getmembers(AsyncTable):
         if inspect.iscoroutinefunction(method) and not name.startswith("_") and name != "write":  # it calls put_many
             assert getattr(copy, name) is not method, f"{name} would run on the wrong event loop"
+
+
+def test_a_watch_goes_on_when_the_node_that_answers_is_killed(store: Store) -> None:
+    """The last test of the file, since it harms the cluster."""
+    owners = [f"owner-{number}" for number in range(20)]
+
+    async def work() -> None:
+        async with await connect_async(namespace=NAMESPACE) as opened:
+            table = opened.table("watched-through-a-kill")
+            written = dict.fromkeys(owners, 0)
+            stop = asyncio.Event()
+
+            async def write(owner: str) -> None:
+                while not stop.is_set():
+                    written[owner] = await table.put(owner, written[owner], owner.encode())
+                    await asyncio.sleep(0.01)
+
+            async with table.watch(owners) as changes:
+                writers = [asyncio.create_task(write(owner)) for owner in owners]
+                told: dict[str | bytes, int] = dict.fromkeys(owners, 0)
+                killed = ""
+                answering = subscriptions_of(opened)
+                while not (stop.is_set() and told == written):
+                    change = await anext(changes)
+                    assert (change.kind, change.version) == ("put", told[change.owner] + 1)
+                    assert change.value == str(change.owner).encode()
+                    told[change.owner] = change.version
+                    if not killed and min(told.values()) > 5:
+                        killed = next(iter(answering._polls))
+                        pids = {node["node"]: node["pid"] for node in cluster_status(NAMESPACE)["nodes"]}
+                        os.kill(pids[killed], signal.SIGKILL)
+                        at_kill = dict(told)
+                    elif killed and not stop.is_set() and all(told[owner] > at_kill[owner] + 20 for owner in owners):
+                        stop.set()
+                        await asyncio.gather(*writers)
+                assert changes.versions == written
+
+    asyncio.run(asyncio.wait_for(work(), 600))
