@@ -19,6 +19,7 @@ import pytest
 from clusters.scripted_cluster import QUICK, Items, ScriptedCluster, named
 from clusters.storage_cluster import topology
 from fakes.memory_files import MemoryFiles
+from support import fast_forward
 from support.client_settings import client_settings
 from support.waiting import wait_for
 from timetier.cluster.backup.check import check_backup
@@ -299,7 +300,7 @@ def test_what_a_lagging_replica_lacks_is_in_the_backup(tmp_path: Path) -> None:
             await restore_backup(new.view, new.client, new, target, find_backup(target, None), settings=QUICK)
             assert await new.pages(list(expected)) == expected
 
-    asyncio.run(asyncio.wait_for(body(), 600))
+    fast_forward.run(asyncio.wait_for(body(), 600))
 
 
 def test_a_first_write_that_no_replica_at_hand_knows_to_be_chosen_is_in_the_backup(tmp_path: Path) -> None:

@@ -11,6 +11,7 @@ from pathlib import Path
 import msgspec
 import pytest
 from clusters.scripted_cluster import KEPT, POLICY, QUICK, Pages, ScriptedCluster
+from support import fast_forward
 from support.waiting import wait_for
 from timetier.cluster.backup.check import check_backup
 from timetier.cluster.backup.format import MANIFEST
@@ -195,7 +196,7 @@ def test_a_replica_that_loses_its_data_during_the_restore_has_all_of_it_in_the_e
             await expect_whole(new, expected)
             assert new.storage["storage-0-2"].status()["incarnation"] > 1
 
-    asyncio.run(asyncio.wait_for(body(), 600))
+    fast_forward.run(asyncio.wait_for(body(), 600))
 
 
 @pytest.mark.parametrize("cold_groups", [1, 2])
@@ -212,7 +213,7 @@ def test_a_cold_node_that_is_away_for_a_moment_is_waited_for(
             await restore(new, Target.of(str(backup[0])))
             await expect_whole(new, backup[1])
 
-    asyncio.run(asyncio.wait_for(body(), 600))
+    fast_forward.run(asyncio.wait_for(body(), 600))
 
 
 def test_replicas_that_restart_or_lose_their_data_after_the_restore_come_back_with_all_of_it(

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import shutil
-import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import pytest
 from clusters.storage_cluster import BUCKETS, StorageCluster
+from support import fast_forward
 from support.waiting import wait_for
 from timetier.cluster.config.model import StorageConfig
 from timetier.cluster.errors import Corrupt, TimeTierError
@@ -43,6 +43,10 @@ class Complaints:
         return self._open(folder, create)
 
 
+def now() -> float:
+    return asyncio.get_running_loop().time()
+
+
 def rid(number: int) -> bytes:
     return number.to_bytes(16, "big")
 
@@ -67,7 +71,7 @@ def test_an_error_at_opening_that_passes_costs_no_data(tmp_path: Path, error: Ti
             assert service.status()["incarnation"] == 1
             assert service.status()["boot"] == 2, "attempts that nobody heard of are no lives"
 
-    asyncio.run(run())
+    fast_forward.run(run())
 
 
 @pytest.mark.long
@@ -83,7 +87,7 @@ def test_a_start_with_damage_that_passes_costs_no_data(tmp_path: Path) -> None:
             await cluster.ready()
             assert service.status()["incarnation"] == 1
 
-    asyncio.run(run())
+    fast_forward.run(run())
 
 
 @pytest.mark.long
@@ -99,8 +103,8 @@ def test_data_that_look_damaged_are_kept_while_another_replica_has_lost_its_own(
             tired = await cluster.start(TIRED)
             lost = await cluster.start(1, may_format=False, may_learn=True)
             await wait_for(lambda: "storage-0-1" in tired.status()["reason"], "the reason to wait", 20)
-            began = time.monotonic()
-            await wait_for(lambda: time.monotonic() > began + DAMAGED_FOR_S, "one more attempt")
+            began = now()
+            await wait_for(lambda: now() > began + DAMAGED_FOR_S, "one more attempt")
             assert tired.status()["incarnation"] == 1
             assert lost.status()["state"] == "learning"
             assert "storage-0-2" in lost.status()["reason"]
@@ -109,7 +113,7 @@ def test_data_that_look_damaged_are_kept_while_another_replica_has_lost_its_own(
             assert (tired.status()["incarnation"], lost.status()["incarnation"]) == (1, 2)
             assert (await cluster.put(1, ALICE, rid(2), [(item_key(2), b"x")], seen=1)) == (OK, 2)
 
-    asyncio.run(run())
+    fast_forward.run(run())
 
 
 @pytest.mark.long
@@ -119,15 +123,15 @@ def test_damage_that_stays_is_replaced_by_what_the_peers_have(tmp_path: Path) ->
         async with StorageCluster(tmp_path, CONFIG, open_engine=complaints) as cluster:
             assert (await cluster.put(TIRED, ALICE, rid(1), [(item_key(1), b"x")]))[0] == OK
             complaints.error = Corrupt("Corruption: checksum mismatch")
-            service, began = cluster.services[TIRED], time.monotonic()
+            service, began = cluster.services[TIRED], now()
             service._life.end_after_error(EngineFailed("the disk stumbles"))
             await wait_for(lambda: service.status()["incarnation"] == 0, "the data to be given up", 20)
-            assert time.monotonic() - began >= DAMAGED_FOR_S
+            assert now() - began >= DAMAGED_FOR_S
             complaints.error = None
             await wait_for(lambda: service.status()["state"] == "voting", "the replica to have everything", 30)
             assert service.status()["incarnation"] == 2
 
-    asyncio.run(run())
+    fast_forward.run(run())
 
 
 @pytest.mark.long
@@ -141,7 +145,7 @@ def test_a_row_that_can_be_read_again_costs_a_life_and_no_data(tmp_path: Path) -
             await cluster.ready()
             assert service.status()["incarnation"] == 1
 
-    asyncio.run(run())
+    fast_forward.run(run())
 
 
 @pytest.mark.long
@@ -168,7 +172,7 @@ def test_an_error_while_peers_are_asked_keeps_damaged_data_and_the_node_reopens(
             await wait_for(lambda: service.status()["state"] == "voting", "the next life", 20)
             assert service.status()["incarnation"] == 1
 
-    asyncio.run(run())
+    fast_forward.run(run())
 
 
 @pytest.mark.long
@@ -188,7 +192,7 @@ def test_an_error_in_the_middle_of_a_scan_does_not_keep_the_database_locked(tmp_
                 service._life.end_after_error(error)
             await wait_for(lambda: service.status()["state"] == "voting", "the next life", 20)
 
-    asyncio.run(run())
+    fast_forward.run(run())
 
 
 @pytest.mark.long
@@ -208,7 +212,7 @@ def test_an_engine_that_fails_to_close_does_not_keep_the_next_life_from_beginnin
             await wait_for(lambda: service.status()["state"] == "voting", "the next life", 20)
             assert service.status()["boot"] == 2
 
-    asyncio.run(run())
+    fast_forward.run(run())
 
 
 @pytest.mark.long
@@ -242,4 +246,4 @@ def test_an_unexpected_error_ends_neither_a_rejoin_nor_the_comparisons(
                 20,
             )
 
-    asyncio.run(run())
+    fast_forward.run(run())

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 from clusters.storage_cluster import BUCKETS, DAY_US, POLICY
 from clusters.sync_tiers import OpenTiers, open_tiers
+from support import fast_forward
 from support.waiting import wait_for
 from timetier.actors.control.alarms import alarms_of, count_by_kind, state_of
 from timetier.cluster.blocks.link import Link
@@ -109,7 +110,7 @@ def run(folder: Path, body: Body, policy: TablePolicy = POLICY) -> None:
                 core.mark_all()
             await body(tiers)
 
-    asyncio.run(main())
+    fast_forward.run(main())
 
 
 def cores(tiers: OpenTiers) -> list[ReplicaState]:

@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 from clusters.storage_cluster import BUCKETS, StorageCluster
+from support import fast_forward
 from support.waiting import wait_for
 from timetier.cluster.config.model import StorageConfig
 from timetier.cluster.keys import item_key, timeline_key
@@ -137,7 +138,7 @@ def test_a_wiped_replica_copies_everything_from_its_peers_and_votes_again(tmp_pa
             await rejoins(cluster, writer, incarnation=3)
             assert [p.name for p in (tmp_path / f"storage-0-{LOST}").glob("engine*")] == ["engine-3"]
 
-    asyncio.run(run())
+    fast_forward.run(run())
 
 
 @pytest.mark.long
@@ -161,7 +162,7 @@ def test_an_old_folder_put_back_is_found_out_and_replaced(tmp_path: Path, furthe
             shutil.move(tmp_path / "old", folder)
             await rejoins(cluster, writer, incarnation=2)
 
-    asyncio.run(run())
+    fast_forward.run(run())
 
 
 @pytest.mark.long
@@ -190,7 +191,7 @@ def test_a_damaged_database_is_noticed_and_everything_is_copied(tmp_path: Path, 
                 path.write_bytes(content)
             await rejoins(cluster, writer, incarnation=2)
 
-    asyncio.run(run())
+    fast_forward.run(run())
 
 
 @pytest.mark.long
@@ -218,7 +219,7 @@ def test_a_learner_is_in_no_quorum_and_goes_on_where_it_stopped(tmp_path: Path) 
             assert again.status()["boot"] == 2
             await all_are_equal(cluster)
 
-    asyncio.run(run())
+    fast_forward.run(run())
 
 
 def waits_for_votes(service: StorageService) -> bool:
@@ -242,4 +243,4 @@ def test_two_replicas_that_lost_their_data_do_not_vote(tmp_path: Path) -> None:
                 assert status["state"] == "learning"
                 assert status["incarnation"] == 0
 
-    asyncio.run(run())
+    fast_forward.run(run())

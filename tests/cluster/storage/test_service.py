@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 from clusters.storage_cluster import BUCKETS, StorageCluster
+from support import fast_forward
 from support.read_answers import keys_of, values_of
 from support.waiting import wait_for
 from timetier.cluster.blocks.link import FENCE_KEY
@@ -156,7 +157,7 @@ def test_a_failing_disk_ends_the_life_and_the_next_one_serves_again(tmp_path: Pa
             assert (await cluster.put(FIRST, ALICE, rid(4), [(item_key(4), b"x")], seen=2))[0] == OK
             assert item_key(1) in await items_of(cluster, FIRST)
 
-    asyncio.run(run())
+    fast_forward.run(run())
 
 
 def test_storage_nodes_answer_reads_when_there_is_no_cache_node(tmp_path: Path) -> None:
@@ -247,7 +248,7 @@ def test_an_error_in_the_middle_of_a_step_ends_the_life_and_nothing_acknowledged
             assert (await cluster.put(FIRST, ALICE, rid(3), [(item_key(3), b"x")], seen=1)) == (OK, 2)
             assert set(await items_of(cluster, FIRST)) == {item_key(1), item_key(3)}
 
-    asyncio.run(run())
+    fast_forward.run(run())
 
 
 @pytest.mark.long
@@ -276,7 +277,7 @@ def test_on_a_nearly_full_disk_writes_are_refused_reads_go_on_and_writes_come_ba
             assert (await cluster.put(SECOND, ALICE, rid(2), [(item_key(2), b"x")], seen=1)) == (OK, 2)
             assert (await cluster.put(FIRST, ALICE, rid(3), [(item_key(3), b"x")], seen=2)) == (OK, 3)
 
-    asyncio.run(run())
+    fast_forward.run(run())
 
 
 def test_a_disk_whose_free_space_cannot_be_read_leaves_the_other_figures_current(
@@ -336,7 +337,7 @@ def test_an_engine_that_does_not_even_close_is_let_go_and_the_next_life_opens_it
             assert isinstance(answer, Pages), answer
             assert [keys_of(page) for page in answer.items] == [[item_key(1)]]
 
-    asyncio.run(run())
+    fast_forward.run(run())
 
 
 @pytest.mark.long
@@ -367,4 +368,4 @@ def test_a_life_that_fails_to_begin_keeps_no_later_one_out(
             assert service.status()["boot"] == 2, "nobody has heard of the lives that did not begin"
             assert (await cluster.put(FIRST, ALICE, rid(2), [(item_key(2), b"x")], seen=1))[0] == OK
 
-    asyncio.run(run())
+    fast_forward.run(run())

@@ -9,6 +9,7 @@ from typing import Any, Self
 import msgspec
 from fakes.memory_network import MemoryNetwork
 from fakes.memory_objects import MemoryObjects
+from support import fast_forward
 from support.waiting import TIMEOUT_S, wait_for
 from timetier.cluster.cache.service import CacheService
 from timetier.cluster.carriers.base import Handler
@@ -100,7 +101,7 @@ class InProcessCluster:
             carrier=self.network.carrier(name),
             counters=Counters(),
             versions=self.memory_of(identity),
-            **usual | options,
+            **_clock_option() | usual | options,
         )
         try:
             await node.start()
@@ -117,7 +118,9 @@ class InProcessCluster:
         usual: dict[str, Any] = {"disks": self.topology.cold_disks, "read_threads": 1, "counters": Counters()}
         group, replica = _position(name)
         carrier = self.network.carrier(name)
-        node = ColdService(name, group, replica, self.folder / name, self.topology, carrier, **usual | options)
+        node = ColdService(
+            name, group, replica, self.folder / name, self.topology, carrier, **_clock_option() | usual | options
+        )
         await node.start()
         self.network.register(name, self.handler_of(name, node))
         self.cold[name] = node
@@ -129,7 +132,7 @@ class InProcessCluster:
         assert prefix is not None, f"{name} has disks"
         store = self.stores.setdefault(prefix.url, MemoryObjects())
         usual: dict[str, Any] = {"counters": Counters()}
-        node = ObjectColdService(name, group, self.topology, store, **usual | options)
+        node = ObjectColdService(name, group, self.topology, store, **_clock_option() | usual | options)
         await node.start()
         self.network.register(name, self.handler_of(name, node))
         self.object_nodes[name] = node
@@ -145,7 +148,9 @@ class InProcessCluster:
 
     async def start_cache_node(self, name: str, **options: Any) -> CacheService:
         usual: dict[str, Any] = {"budget_bytes": 8 << 20, "page_items": 64}
-        node = CacheService(name, _position(name)[0], self.topology, self.network.carrier(name), **usual | options)
+        node = CacheService(
+            name, _position(name)[0], self.topology, self.network.carrier(name), **_clock_option() | usual | options
+        )
         await node.start()
         self.network.register(name, self.handler_of(name, node))
         self.caches[name] = node
@@ -200,6 +205,10 @@ class InProcessCluster:
                     )
                 except FolderGone:  # a thread of the stopped node still writes there; a process's would have ended
                     await asyncio.sleep(0.05)
+
+
+def _clock_option() -> dict[str, Any]:
+    return {"clock": fast_forward.clock()}
 
 
 def _position(name: str) -> tuple[int, int]:
