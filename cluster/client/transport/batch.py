@@ -149,7 +149,7 @@ class Batch(ABC, Generic[Q, R]):
         """Process a response. Return False if it has the wrong type, or its columns don't match the requests."""
 
     def take_late(self, indices: list[int], answer: Message) -> bool:
-        """Use the good results of a response that came after its time-out. Return whether no request is pending."""
+        """Use the good results of a response that came after its time-out. Return whether it ends the batch."""
         return False
 
     def mark_unknown(self, indices: Sequence[int]) -> None:

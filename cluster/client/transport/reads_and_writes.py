@@ -350,12 +350,13 @@ class _WriteBatch(Batch[WriteRequest, int]):
             return False
         if len(answer.versions) != 8 * len(indices):
             return False
+        had_ended = None not in self.results  # then the script's current calls are not those of this batch
         self._take_keys(indices, answer)
         for index, outcome, version in zip(indices, answer.outcomes, unpack_i64(answer.versions), strict=True):
             if outcome == OK and self.results[index] is None:
                 self.results[index] = version
                 self.view.remember(self.requests[index].timeline, version)
-        return all(self.results[index] is not None for index in self.pending)
+        return not had_ended and all(self.results[index] is not None for index in self.pending)
 
     def _take_keys(self, indices: list[int], answer: Written) -> None:
         """Store the keys of appended items with their requests."""

@@ -593,3 +593,13 @@ def test_status_asks_all_nodes_a_bounded_number_at_a_time() -> None:
     result = hand.run(query_status(nodes, 1.0), lambda call: CallFailed(call.node, f"{call.node} is gone", sent=False))
     assert {node: answer.reason for node, answer in result.items()} == {node: f"{node} is gone" for node in nodes}
     assert max(hand.rounds) <= 64
+
+
+def test_a_late_answer_to_a_write_that_has_ended_leaves_the_next_calls_of_its_script_alone() -> None:
+    """A script such as the sink goes on to other nodes after a write. Their calls must not be given up."""
+    hand, answer = Hand(), Written(bytes((OK,)), pack_i64([1]))
+    answers: list[Message | CallFailed] = [CallFailed("a paused node", "no answer", sent=True), answer]
+    assert hand.write(lambda call: answers.pop(0)) == 1
+    late = hand.calls[0].late
+    assert late is not None
+    assert not late(answer)
