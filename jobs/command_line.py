@@ -14,6 +14,7 @@ from .commands.adopt import adopt
 from .commands.backup import backup, restore
 from .commands.bench import bench
 from .commands.changes import config, restart
+from .commands.clocks import clocks
 from .commands.cluster import down, map_command, up
 from .commands.common import run_command
 from .commands.dashboard import dashboard
@@ -41,7 +42,7 @@ _SECTIONS: dict[str, tuple[click.Command, ...]] = {
     "Run a cluster": (up, down, status, logs, dashboard, config, restart, scale, token),
     "Write and read": (load, export, put, get, timeline, delete),
     "Inspect data and set policies": (tables, owners, changes, explain, tiers, files, map_command),
-    "Maintain data": (sink, backup, restore, verify, repair, scrub, disk, adopt),
+    "Maintain data": (sink, backup, restore, verify, repair, scrub, disk, clocks, adopt),
 }
 
 

@@ -26,6 +26,8 @@ from ..cluster.client.timestamp_units import unit_warning
 from ..cluster.errors import InvalidRequest, TimeTierError, Unavailable
 from ..cluster.keys import MAX_TIMESTAMP, MIN_TIMESTAMP
 from ..cluster.logs.writer import start_log, stop_log
+from ..cluster.messages import CLOCK_TOLERANCE_US
+from ..cluster.scripting.clocks import cluster_time
 from ..cluster.scripting.drive import drive
 from ..cluster.sink.plan import CutOffs, chosen_cut_offs, wait_limit_of
 from ..cluster.sink.script import SinkProgress, SinkReport, TableSink, sink
@@ -196,6 +198,17 @@ async def _report(store: ClusterStore, report: dict[str, Any]) -> None:
         print(f"can't report to the Router: {error}", file=sys.stderr)
 
 
+async def time_of_run(store: AsyncStore) -> int:
+    """Return the storage nodes' time in microseconds. By a clock that is behind, nothing would sink or expire."""
+    try:
+        now_us = (await drive(cluster_time(store.view), store.carrier)).now_us
+    except Unavailable:  # the run waits for the nodes or reports them, and deletes by no later time than theirs
+        return time.time_ns() // 1_000
+    if (error_us := abs(time.time_ns() // 1_000 - now_us)) > CLOCK_TOLERANCE_US:
+        logger.warning("this machine's clock is off by %s: synchronize it", formatting.duration(error_us / 1e6))
+    return now_us
+
+
 async def _run(
     namespace: str,
     tables: tuple[str, ...],
@@ -206,11 +219,11 @@ async def _run(
     check_files: bool,
     purge: bool,
 ) -> bool:
-    now_us = time.time_ns() // 1_000
     async with await connect_async(namespace=namespace) as store:
         if other := await _other_run(store, run, take_over):
             return _give_way(run, other, purge)
         start_log(Path(store.config.data_dir), "sink")
+        now_us = await time_of_run(store)
         if not tables:
             tables = await _tables_with_data(store)
         for warning in _unit_warnings(store.view.routing.topology, tables, before) if isinstance(before, int) else ():

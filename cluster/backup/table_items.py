@@ -12,13 +12,12 @@ from collections.abc import Generator, Iterator
 from contextlib import closing
 
 from ..blocks.block import checksum, decode_block
-from ..blocks.link import Link
+from ..blocks.link import Link, horizon_key
 from ..erasures import decode_erasures, encode_erasures, is_erased
 from ..errors import Corrupt, Unavailable
 from ..keys import MIN_TIMESTAMP, bucket_of, is_system, split_timeline, timeline_key, timestamp_floor
 from ..messages import PUT, TimelineState
 from ..replica.state.rows import VERSION_BYTES, decode_row, version_of
-from ..sink.storage_calls import horizon_key
 from .check import links_of
 from .format import Manifest, buckets_in
 from .reader import ColdSource, read_part

@@ -33,6 +33,16 @@ _OBJECT_BYTES = 500  # in memory, of a link or a block without columns
 _first_owner, _last_owner = attrgetter("first_owner"), attrgetter("last_owner")
 
 
+def horizon_key(table: bytes) -> bytes:
+    """Return the item key of a table's horizon in a system timeline."""
+    return item_key(RECORDS_AT, HORIZON_PREFIX + table)
+
+
+def hold_key(table: bytes) -> bytes:
+    """Return the item key of a table's hold: a horizon by which no row may be removed, as it is being reset."""
+    return item_key(RECORDS_AT, b"hold/" + table)
+
+
 class Block(msgspec.Struct, array_like=True, frozen=True):
     """One Arrow record batch in a cold file: rows sorted by (owner, timestamp, id).
 

@@ -18,7 +18,7 @@ import contextlib
 import math
 from collections.abc import Mapping, Sequence
 
-from ..blocks.link import HORIZON_PREFIX, RECORDS_AT
+from ..blocks.link import horizon_key
 from ..erasures import bound_position, span_of
 from ..errors import Unavailable
 from ..keys import MIN_TIMESTAMP, bucket_of, item_key, split_item_key, system_timeline, timestamp_floor
@@ -303,14 +303,14 @@ async def _update_horizons(store: TableStore, cursors: Sequence[WatchCursor]) ->
     """Read the horizons for the entries that cursors of one table have now. Raises the error of the read."""
     positions = [cursor.position for cursor in cursors]
     buckets = list({bucket_of(cursor.timeline): None for cursor in cursors})
-    key = item_key(RECORDS_AT, HORIZON_PREFIX + cursors[0].table.encode())
+    key = horizon_key(cursors[0].table.encode())
     found = await store.read_all_items(ReadQueries(list(map(system_timeline, buckets)), [key] * len(buckets)))
     horizons = {
         bucket: MIN_TIMESTAMP if item is None else int.from_bytes(item.value, "little", signed=True)
         for bucket, item in zip(buckets, found.items, strict=True)
     }
     for cursor, position in zip(cursors, positions, strict=True):
-        cursor.raise_horizon(horizons[bucket_of(cursor.timeline)])
+        cursor.horizon = horizons[bucket_of(cursor.timeline)]  # lower than before if it was reset
         cursor.checked = position
 
 

@@ -31,6 +31,7 @@ from .backup import *
 from .base import *
 from .changes import *
 from .clients import *
+from .clocks import *
 from .cold import *
 from .columns import *
 from .comparison import *

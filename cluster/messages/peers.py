@@ -173,3 +173,5 @@ class PeerBatch(Message):
     full: bool = False  # the sender's disk has no space for new values
     placed: int = 0  # version of the rebalancing that the sender has applied
     calls: list[SplitCall] = []  # those of the `Write` messages that the sender took since its last batch
+    clock_us: int = 0  # the clock of the sender's machine, and the time that it expects (`storage/group_clock.py`)
+    expected_us: int = 0

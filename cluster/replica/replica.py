@@ -117,7 +117,8 @@ class Replica(Member):
     `owned`: buckets of this group, ascending. `buckets`: number of buckets in the whole cluster. `past`: boots of
     earlier lives of this folder in this incarnation, oldest first. `learner`: whether the replica lost its data.
     `versions`: the version cache of this life; None for a small one in memory. `quarantine`: that of the node; None to
-    have every error raised.
+    have every error raised. `wall_us`: the time for writes. `deletion_time_us`: the time by which the sink may delete
+    items; None for the same.
     """
 
     def __init__(
@@ -137,6 +138,7 @@ class Replica(Member):
         learner: bool = False,
         versions: VersionCache | None = None,
         quarantine: Quarantine | None = None,
+        deletion_time_us: Callable[[], int] | None = None,
     ) -> None:
         if learner and quarantine is not None:
             quarantine.clear()  # of data that is gone
@@ -152,14 +154,16 @@ class Replica(Member):
             counters=counters,
             versions=versions,
             quarantine=quarantine,
+            deletion_time_us=deletion_time_us,
         )
         self._contains = self.core.contains
         self.core.contains &= not learner  # a learner that skipped a timeline would vote on it after a restart
+        self.core.expiry.is_paused = learner  # the horizon that it has copied so far may have been reset since
         self.core.owned = fast_bucket_set(BucketSet.of(owned, buckets))
         self._owned = self.core.owned, list(owned)  # the same buckets as a set and in order
         self.links = LinkIndex(self.core)
         self.acceptor = Acceptor(self.core)
-        self.proposer = Proposer(self.core, self.acceptor)
+        self.proposer = Proposer(self.core, self.acceptor, self.links)
         self.shortening = self.proposer.values.shortening
         self.intake = Intake(self.core, self.proposer)
         self.accept_receiver = AcceptReceiver(self.core, self.acceptor)
@@ -297,6 +301,7 @@ class Replica(Member):
         assert not self.proposer.waits_for_disk, "a learner must not propose"
         self.state, self.reason = VOTING, ""
         self.core.contains = self._contains
+        self.core.expiry.is_paused = False
 
     def foreign(self, timelines: list[bytes]) -> Set[int]:
         """Return the indices of timelines that this replica does not serve."""

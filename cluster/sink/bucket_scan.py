@@ -59,8 +59,8 @@ class ScannedBucket:
     """Result of the scans of one bucket.
 
     `resume_at`: where the rest of the bucket begins, if it was too large. `whole`: this is everything eligible in the
-    bucket. `now_us`: the earlier of a storage node's clock and this run's. Expired items are gone for good, so a single
-    wrong clock must not decide it.
+    bucket. `now_us`: the earlier of the storage group's time (`storage/group_clock.py`) and this run's. Expired items
+    are gone for good, so a single wrong clock must not decide it.
     """
 
     bucket: int
@@ -142,8 +142,8 @@ def _agreed_now_us(run: SinkRun, policy: TablePolicy, their_now_us: int) -> int:
     if policy.retention and ahead_us > _MAX_CLOCK_SKEW_US and not run.is_ahead:
         run.is_ahead = True
         run.report.add_error(
-            f"this machine's clock is {formatting.duration(ahead_us / 1e6)} ahead of a storage node's: items expire "
-            "by the storage node's clock; synchronize the clocks"
+            f"this machine's clock is {formatting.duration(ahead_us / 1e6)} ahead of a storage node's time, by "
+            "which items expire: see `timetier clocks`"
         )
     return min(run.now_us, their_now_us)
 

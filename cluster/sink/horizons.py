@@ -7,15 +7,16 @@ batches. The record of the runs notes when that is complete: until the next step
 
 from __future__ import annotations
 
+from ..blocks.link import horizon_key
 from ..client.transport.reads_and_writes import WriteRequest, write
 from ..errors import TimeTierError, Unavailable, VersionConflict
 from ..keys import MIN_TIMESTAMP, system_timeline
 from ..messages import PUT, AskVersions, Versions, unpack_i64
 from ..scripting.bucket_ownership import MOVE_ATTEMPTS, await_move
 from ..scripting.effects import Call, CallFailed, Script, reason_of
-from .plan import next_horizon
+from .plan import next_horizon, wanted_horizon
 from .run import SinkRun, TableSink
-from .storage_calls import horizon_key, tables_in_use
+from .storage_calls import tables_in_use
 
 BUCKETS_AT_ONCE = 500
 MAX_TABLES = 4_096  # in the record; for further tables, every run checks all buckets
@@ -25,6 +26,8 @@ def spread_horizon(run: SinkRun, task: TableSink, now_us: int) -> Script[None]:
     """Raise the horizon of a table in all buckets, if a step is due. Failures go to the report. Raises Fenced."""
     name = task.table.decode()
     reached = run.epoch.record.horizons.get(name, MIN_TIMESTAMP)
+    if reached > wanted_horizon(task.policy, now_us):  # it may have been reset since, or the retention was raised
+        reached = MIN_TIMESTAMP
     horizon = next_horizon(reached, task.policy, now_us)
     if horizon == reached:
         return

@@ -25,7 +25,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 from ..blocks.block import decode_block
-from ..blocks.link import Link
+from ..blocks.link import Link, horizon_key
 from ..erasures import Erasures
 from ..errors import InvalidRequest, TimeTierError
 from ..keys import is_internal, timeline_key
@@ -47,7 +47,7 @@ from .report import SinkProgress, SinkReport
 from .run import ObjectStores, SinkRun, TableSink
 from .run_record import CLEAN, UNCLEAN, Epoch, Fenced
 from .settings import SinkSettings
-from .storage_calls import deletions, horizon_key
+from .storage_calls import deletions
 
 __all__ = ["SinkProgress", "SinkReport", "TableSink", "sink"]
 

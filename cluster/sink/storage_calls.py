@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import TypeVar
 
-from ..blocks.link import HORIZON_PREFIX, RECORDS_AT, Link, decode_link
+from ..blocks.link import RECORDS_AT, Link, decode_link
 from ..erasures import Erasures
 from ..errors import InvalidRequest, ProtocolError, Unavailable
 from ..keys import MIN_TIMESTAMP, is_internal, item_key, system_timeline
@@ -261,8 +261,3 @@ def _links_in(node: str, answer: Message | CallFailed, version: int) -> tuple[li
 def is_record(key: bytes) -> bool:
     """Return whether an item of a system timeline is a fence or a horizon, not a link."""
     return key.startswith(_RECORDS_PREFIX)
-
-
-def horizon_key(table: bytes) -> bytes:
-    """Return the item key of a table's horizon in a system timeline."""
-    return item_key(RECORDS_AT, HORIZON_PREFIX + table)

@@ -27,6 +27,7 @@ from ..keys import MIN_TIMESTAMP, item_key
 from ..messages import (
     ApplyRebalancing,
     AskAccepted,
+    AskClock,
     AskCompactionTurn,
     AskFolderStamp,
     AskLives,
@@ -71,9 +72,11 @@ from ..routing import Routing
 from ..support.background_work import LONGEST_DELAY_S
 from ..support.counters import Counters
 from ..support.folder_size import folder_size
+from ..support.system_calls import uptime_s
 from ..topology import Topology
 from .anti_entropy import AntiEntropy
 from .bucket_placement import BucketPlacement
+from .clock_monitor import ClockMonitor
 from .context import NodeContext
 from .count_reads import CountReads
 from .data_folder import DataFolder, OpenEngine, remove_engine, rocks_opener
@@ -81,6 +84,7 @@ from .disk_space import DiskSpace
 from .file_purger import FilePurger
 from .flusher import IN_PLACE_S
 from .folder_stamp import folder_stamp
+from .group_clock import GroupClock
 from .life_cycle import REOPEN_S, LifeCycle
 from .pending_requests import weight
 from .restore_gate import RestoreGate, is_refused
@@ -134,6 +138,7 @@ class StorageService:
         seed: int | None = None,
         clock: Callable[[], float] = time.monotonic,
         wall_us: Callable[[], int] = wall_us,
+        uptime_s: Callable[[], float] = uptime_s,
         open_engine: OpenEngine | None = None,
         free_bytes: Callable[[Path], int] = free_bytes,
         remove_engine: Callable[[Path], None] = remove_engine,
@@ -144,7 +149,9 @@ class StorageService:
     ) -> None:
         """Create the service; `start` opens its data.
 
-        `clock`: monotonic seconds. `wall_us`: microseconds since 1970. `open_engine`: opens the engine in a folder;
+        `clock`: monotonic seconds. `wall_us`: microseconds since 1970. `uptime_s`: see `GroupClock`.
+
+        `open_engine`: opens the engine in a folder;
         None for RocksDB with the settings in `config`. `free_bytes`: free space on the disk of a folder; may raise
         OSError, as may `remove_engine`. `versions`: memory for the version cache; None for private memory of this
         process. `flush_in_place_s`: see `Flusher`. `erase_within_s`: after this time no file has a deleted value.
@@ -169,7 +176,9 @@ class StorageService:
         self._note_request = node.background.throttle.note_request
         self._versions = versions or PrivateVersions(config.version_cache_mb << 20)
         self._random = random.Random(seed)
-        self._wall_us = wall_us
+        self._clock = GroupClock(topology.storage_replicas, wall_us, uptime_s)
+        self._clock_monitor = ClockMonitor(self._clock, topology)
+        self._wall_us = self._clock.now_us
         self._folder_stamp = folder_stamp
         self._settings = settings_of(config)
         self._reader = _new_reader(node, self._random.getrandbits(32), wall_us)
@@ -227,6 +236,9 @@ class StorageService:
         match message:
             case AskLives():
                 return self._lives()
+            case AskClock():
+                self._require_replica().require_voting()  # only then does it know the clock of a peer
+                return self._clock_monitor.answer(message)
             case AskFolderStamp():
                 return FolderStamp(self._folder_stamp(self._node.identity.folder))
             case AskRestore():
@@ -344,6 +356,8 @@ class StorageService:
         if self._life.replica is not None and self._life.votes_allowed:
             now = self._node.now()
             self._stall_detector.heard()
+            if message.clock_us and message.life[0] in self._life.replica.core.peers:
+                self._clock.hear(message.life[0], message.clock_us, message.expected_us)
             self._disk.note_peer(message.life[0], message.full, now)
             self._steps.shared_flush.note_batch(message, now)
             self._steps.take(Replica.peer, now, message.life[0], self._disk.allowed(message))
@@ -373,6 +387,7 @@ class StorageService:
         self._placement.apply(topology.growth)
         self._restore_gate.update(topology, self._life.replica)
         self._reader.update(topology)
+        self._clock_monitor.update(topology)
         if self._life.replica is not None:
             self._life.replica.intake.time_bounds = TimeBounds(topology)
 
@@ -392,7 +407,7 @@ class StorageService:
             "boot": self._node.identity.boot,
             "catch_up": dict(self._anti_entropy.figures),
             "takes_writes": not (self._disk.full or self._restore_gate.closed),
-            "alarms": [] if replica is None else replica.catch_up.alarms(),
+            "alarms": [] if replica is None else [*replica.catch_up.alarms(), *self._clock_monitor.alarms(replica)],
             "quarantine": self._quarantine.alarms(),
             "space": self._purger.status(),
         }
@@ -428,6 +443,7 @@ class StorageService:
         identity, topology = self._node.identity, self._node.topology
         owned = self._placement.buckets_at_start(engine)
         owner = owner_of(identity, topology.buckets, owned, topology.digest_seed)
+        self._clock_monitor.load(engine)
         replica = Replica(
             replica=self.number,
             replicas=topology.storage_replicas,
@@ -438,6 +454,7 @@ class StorageService:
             settings=self._settings,
             rng=self._random,
             wall_us=self._wall_us,
+            deletion_time_us=self._clock.deletion_time_us,
             counters=self.counters,
             past=identity.past,
             learner=identity.learning,
@@ -454,6 +471,7 @@ class StorageService:
 
     def _send(self, peer: int, batch: PeerBatch) -> None:
         batch.full = self._disk.full
+        batch.clock_us, batch.expected_us = self._clock.own_us(), self._clock.expected_us()
         self._node.carrier.send(self._names[peer], batch)
 
     # ------------------------------------------------------------ queries
@@ -536,6 +554,7 @@ class StorageService:
         try:
             while (more := replica.run_maintenance(self._node.now())) and self._node.now() < ends:
                 pass
+            self._clock_monitor.save(engine)
             engine.commit()  # here its time counts as that of background work
         except Exception as error:
             self._life.end_after_error(error)

@@ -10,6 +10,7 @@ import fcntl
 import os
 import resource
 import sys
+import time
 from typing import Any
 
 _os: Any = os  # which names these modules have depends on the system
@@ -70,6 +71,11 @@ def has_lost_a_child() -> bool:
         return os.waitpid(-1, os.WNOHANG)[0] != 0
     except ChildProcessError:
         return True
+
+
+def uptime_s() -> float:
+    """Return the seconds of a clock that nobody can set, and that goes on while the machine sleeps."""
+    return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
 
 
 def usable_cpus() -> int:

@@ -135,6 +135,7 @@ class Cluster(InProcessCluster):
                 seed=self._random.getrandbits(32),
                 clock=clock,
                 wall_us=self._now_us,
+                uptime_s=lambda: self._now_us() / 1e6,  # the days of `Session.pass_days` really pass
                 open_engine=lambda path, create: _CountedEngine(path, create, self._count_rows),
             )
         elif name.startswith("cache"):

@@ -198,6 +198,7 @@ class TimelineRead(Struct, eq=False):
     data_version: int = -1
     horizon: int = MIN_TIMESTAMP
     horizon_round: int = 0  # round in which it was first reported
+    horizons_differ: bool = False  # between the replicas that have responded
     marks: dict[str, int] = field(default_factory=dict)
     failed: set[str] = field(default_factory=set)
     absent: set[str] = field(default_factory=set)
@@ -355,6 +356,8 @@ def _vote(node: str, slot: TimelineRead, chosen: int, ballot: Ballot | None, hor
         if slot.failed or slot.absent:
             slot.failed.discard(node)
             slot.absent.discard(node)
+        if horizon != slot.horizon and slot.marks:
+            slot.horizons_differ = True
         slot.marks[node] = mark
         if horizon != slot.horizon and not _is_of_horizon(slot, horizon):
             return

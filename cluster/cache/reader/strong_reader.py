@@ -403,6 +403,10 @@ class StrongReader:
         """Answer the reads: the version is proven, and the data is at least at it."""
         if self._finish_plain(slot, step):
             return
+        if slot.page is not None and slot.page.horizon > slot.horizon:  # it was reset, and the page would hide items
+            self.cache.drop(slot.timeline)
+            step.then.append(ReadJob(self._round([self._slot(slot.timeline, None, slot.reads)]), slot.reads))
+            return
         try:
             work = AnswerBuilder(slot, self._block_reader.kept)
         except StartOver as reason:
@@ -469,6 +473,8 @@ class StrongReader:
         A mark that all have reported stands for the same horizons at any replica (see `Same`), so it counts for those
         that were not asked, too. They can then confirm the page as soon as another one fails.
         """
+        if slot.horizons_differ:  # during a reset the lower one is the newer, and its mark must not confirm the page
+            return (0,) * MAX_REPLICAS
         if len(reported := set(slot.marks.values())) == 1:
             return (*reported,) * MAX_REPLICAS
         group = self._routing.storage_group_of(bucket_of(slot.timeline))

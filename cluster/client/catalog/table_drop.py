@@ -6,7 +6,7 @@
    also fences a run of the sink that has scanned rows before they were wiped.
 
 **Version numbers continue**, as after any wipe, so caches, watches and conditional writes need no rule of their own.
-The retention horizon stays, too: a replica that lags would keep deleting rows by the old one.
+The retention horizon stays, too, unless it lies in the future and would hide all new items (`horizon_reset.py`).
 
 **A replica that lacks a wipe** has evicted rows that only the links know of. Without the links it could give a reader
 the rest of the timeline as if that were all. So links are only deleted when every replica has the wipes. Otherwise they
@@ -22,11 +22,13 @@ from ...blocks.link import FENCE_KEY, Link, encode_link
 from ...errors import InvalidRequest, TimeTierError, Unavailable, VersionConflict
 from ...keys import MIN_TIMESTAMP, bucket_of, bucket_prefix, split_timeline, system_timeline, timeline_hash
 from ...messages import DELETE, IS_PURGING, PUT, AskOwners, OwnersList, unpack_i64
+from ...scripting.clocks import cluster_time
 from ...scripting.effects import Script, Sleep
 from ...scripting.view import View
 from ..transport.reads_and_writes import WriteRequest, write
 from ..transport.write_requests import wipe_of
 from .drop_links import BucketLinks, note_files, read_links, without_blocks
+from .horizon_reset import reset_horizon
 from .new_tables import similar_names
 from .table_listing import written_tables
 from .timeline_listing import ListedTimeline, is_well_formed, list_timelines, patient_call
@@ -83,6 +85,11 @@ def drop_table(view: View, name: str, progress: OnProgress) -> Script[DroppedTab
     while done < total:
         progress(done, total)
         done = yield from drop.clear(range(done, min(done + _BUCKETS_AT_ONCE, total)), progress)
+    policy = view.routing.topology.policy(name)
+    if drop.horizon != MIN_TIMESTAMP and policy is not None:
+        reading = yield from cluster_time(view)
+        if drop.horizon > reading.now_us * policy.per_second // 1_000_000:
+            drop.horizon = (yield from reset_horizon(view, name)).horizon
     progress(total, total)
     return DroppedTable(drop.wiped, None if drop.horizon == MIN_TIMESTAMP else drop.horizon)
 

@@ -210,7 +210,7 @@ class _GroupAnswers:
             reported = [one[name] for one in answers if name in one]
             floor = _Floor(max(f.version + bool(f.flags & IS_OPEN) for f in reported), max(f.horizon for f in reported))
             facts = max(filter(floor.is_met_by, reported), key=attrgetter("written_us"), default=None)
-            facts = facts and facts._replace(now_us=min(f.now_us for f in reported))
+            facts = facts and _with_agreed_times(facts, reported, self._needed)
             if any(f.flags & IS_UNSURE for f in reported):  # maybe about a horizon that the others have not heard of
                 listed[name] = _listed(name, facts or reported[0], is_sure=False)
             elif facts is None:
@@ -218,6 +218,16 @@ class _GroupAnswers:
             else:
                 listed[name] = _listed(name, facts, is_sure=True)
         return listed, floors
+
+
+def _with_agreed_times(facts: _ReplicaFacts, reported: list[_ReplicaFacts], majority: int) -> _ReplicaFacts:
+    """Return the facts with the latest write time and the earliest clock of a majority that has the last entry.
+
+    Without such a majority the write time is unknown: one replica's time may be wrong.
+    """
+    times = [one.written_us for one in reported if one.version + bool(one.flags & IS_OPEN) >= facts.version]
+    written_us = max(times) if facts.written_us and len(times) >= majority else 0
+    return facts._replace(written_us=written_us, now_us=min(one.now_us for one in reported))
 
 
 def _part(view: View, query: AskOwners, width: int, end_bucket: int) -> Script[TimelineListing]:
@@ -278,6 +288,7 @@ def _ask_again(
             if isinstance(answer, OwnersList) and is_well_formed(answer):
                 for name, facts in _facts_in(answer).items():
                     if name in floors and floors[name].is_met_by(facts):
+                        facts = facts._replace(written_us=0)  # the word of one replica is not enough
                         found[name] = _listed(name, facts, is_sure=not facts.flags & IS_UNSURE)
                         del floors[name]
     for _, floors in undecided:

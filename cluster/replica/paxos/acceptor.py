@@ -25,6 +25,7 @@ from operator import attrgetter
 from ...erasures import MANY_ERASURES, without_expired
 from ...keys import bucket_of, first_replicas, is_system, priority, timestamp_floor
 from ...messages import (
+    CLOCK_TOLERANCE_US,
     ERASE,
     NO_BALLOT,
     WIPE,
@@ -95,6 +96,7 @@ def accept_all(
             columns = timelines[part], request_ids[part], kinds[part], items[part], contents[part]
             core.engine.put_all(*loops.accept_all(*columns, time, batch, heads_of(ballot, time)))
     core.versions.changed += timelines
+    _note_own_time(core, timelines, min(written))
     names = list(map(_key_of, timelines))  # not the message's keys: a set finds identical objects faster
     core.journal.note_all(names)
     if core.sink_bounds.watches or core.expiry.watches:
@@ -102,6 +104,18 @@ def accept_all(
             core.sink_bounds.note(name, time, (item,))
             core.expiry.note(name, (item,))
     return batch
+
+
+def _note_own_time(core: Core, timelines: Iterable[Timeline], written: int) -> None:
+    """Record this replica's time in the marks of timelines whose open entries claim to be from well before it.
+
+    Their proposer's time may be wrong, as when its machine was frozen, and must not make the timelines look idle.
+    """
+    now_us = core.wall_us()
+    if written < now_us - CLOCK_TOLERANCE_US:
+        for timeline in timelines:
+            timeline.written = max(timeline.written, now_us)
+            core.mark(timeline)
 
 
 def first_entry_rights(core: Core, life: Life, timelines: Sequence[bytes]) -> list[bool]:
@@ -264,6 +278,8 @@ class Acceptor:
         if is_system(key) or WIPE in value.kinds or ERASE in value.kinds:
             engine.put(task_key(key, entry), b"")
         timeline.record, timeline.open_bytes = facts, open_bytes
+        if items:
+            _note_own_time(self.core, [timeline], value.written)
         if entry == 1:
             self.core.mark(timeline)  # every timeline with any state has a Meta, which peers use to find it
         self.core.touch(timeline)
@@ -285,7 +301,8 @@ class Acceptor:
             timeline.delete_older(record)
             if len(timeline.erasures) > MANY_ERASURES:
                 horizon = core.summaries.known.get(table_prefix_of(key), NO_SUMMARY).horizon
-                timeline.erasures = without_expired(timeline.erasures, timestamp_floor(horizon))
+                if not core.expiry.is_held(table_prefix_of(key)):
+                    timeline.erasures = without_expired(timeline.erasures, timestamp_floor(horizon))
             core.tasks_due.append((key, entry))
         elif is_system(key):
             core.tasks_due.append((key, entry))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from ...messages import CONFLICT, OK, STALE, UNCHANGED, Settled, Written, pack_i64
 from ..state.core import Core
+from ..state.link_index import LinkIndex
 from ..state.timeline import Timeline, Waiter, WaitingMessage
 from .appends import Appends
 
@@ -13,9 +14,9 @@ NOBODY = -1  # token of a job without a caller
 class Answers:
     """Responses that a proposer owes its callers. `queued`, `queued_bytes`: writes that wait for their entry."""
 
-    def __init__(self, core: Core) -> None:
+    def __init__(self, core: Core, links: LinkIndex) -> None:
         self.core = core
-        self.appends = Appends(core)
+        self.appends = Appends(core, links)
         self.queued = 0
         self.queued_bytes = 0
 

@@ -5,13 +5,18 @@ when it forms the entry, so concurrent appends get places of their own, in the o
 entry has plain PUTs. An entry with appends has nothing else, but what they delete (`shortening.py`), or the rest of one
 mixed request. There an append goes after the items of the timeline and the puts before it; only a WIPE lowers that.
 
-**Time.** An item without a time of its own gets the proposer's clock, or the newest timestamp of the timeline if that
-is later, since clocks differ. Deleted items give no time, however many they are.
+**Time.** An item without a time of its own gets the proposer's time, or the newest timestamp of the timeline if that
+is later, since clocks differ; it is never below the retention horizon. Deleted items give no time, however many they
+are.
 
 **Id.** `~` and the number of the entry; the request's place in the entry and the item's place in the request follow
 unless both are 0. Each number has a letter for its number of digits before it, so that ids sort as numbers do: `~b42`,
 `~b42a0a1`, `~b42a1`, `~c100`. As the number of an entry never returns, nothing that was appended is ever replaced. If
 the instant already has an id that sorts after this one, the new id begins with that.
+
+**Instants that may have sunk.** A timeline can hold such ids from elsewhere, as after a copy, and the proposer does not
+read blocks to find them. So where blocks may have the instant, the id begins with `~z`, which sorts behind all plain
+ids, and ends with 64 random bits: `~zb42.5f0c9a1be2d47c03`.
 
 **Retries.** A request that was applied before is answered with the keys of that time. The log record of the entry has
 them. Where only request ids are left of it, their order gives the item's id, by which the row is found.
@@ -20,13 +25,16 @@ them. Where only request ids are left of it, their order gives the item's id, by
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence, Set
+from functools import cache
 from itertools import chain, compress, islice
 
-from ...keys import MAX_ID_BYTES, MAX_TIMESTAMP, MIN_TIMESTAMP, item_key, split_item_key, timestamp_floor
+from ...keys import MAX_ID_BYTES, MAX_TIMESTAMP, MIN_TIMESTAMP, bucket_of, item_key, split_item_key, timestamp_floor
 from ...messages import PUT, WIPE, Ballot
 from ..state.core import Core
 from ..state.hidden_spans import DescendingScan
+from ..state.link_index import LinkIndex
 from ..state.rows import VERSION_BYTES, decode_record, log_key, row_head_of, rows_prefix
+from ..state.sink_bounds import table_prefix_of
 from ..state.timeline import ItemPosition, Timeline, Waiter
 
 MARK = b"~"
@@ -64,6 +72,20 @@ def append_id(entry: int, request: int = 0, item: int = 0) -> bytes:
     return MARK + _number(entry) + places
 
 
+def unique_id(plain: bytes, random_bits: int) -> bytes:
+    """Return the form of an `append_id` that no other item has, whatever timeline it was copied from.
+
+    >>> unique_id(b"~b42", 255)
+    b'~zb42.00000000000000ff'
+    """
+    return b"%bz%b.%016x" % (MARK, plain[len(MARK) :], random_bits)
+
+
+def _append_id_in(key: bytes) -> bytes:
+    """Return the `append_id` from which the key of an appended item was made."""
+    return MARK + key[key.rfind(MARK) + len(MARK) : -len(_END)].removeprefix(b"z").partition(b".")[0]
+
+
 def _number(number: int) -> bytes:
     digits = b"%d" % number
     return bytes((ord("a") - 1 + len(digits),)) + digits
@@ -87,8 +109,9 @@ def id_behind(last: bytes, own: bytes) -> bytes:
 class Appends:
     """Gives the items of append requests their keys, for all timelines of one replica."""
 
-    def __init__(self, core: Core) -> None:
+    def __init__(self, core: Core, links: LinkIndex) -> None:
         self._core = core
+        self._links = links
 
     def place(self, timeline: Timeline, ballot: Ballot, waiters: Sequence[Waiter]) -> None:
         """Set the keys of append requests that are about to be proposed, together, for entry chosen+1 at `ballot`.
@@ -105,7 +128,8 @@ class Appends:
     def key_for(self, timeline: Timeline, time: bytes) -> tuple[bytes, ItemPosition]:
         """Return the key of an item that enters entry chosen+1 alone, given its time, and the newest place after it."""
         timestamp = _timestamp_of(time, self._core.wall_us())
-        if timestamp <= self._newest(timeline, timestamp)[0]:
+        horizon, sunk = self._horizon_and_newest_sunk(timeline)
+        if timestamp < horizon or timestamp <= sunk or timestamp <= self._newest(timeline, timestamp)[0]:
             ((key,),), newest = self.keys_for(timeline, [[time]])
             return key, newest
         own = append_id(timeline.chosen + 1)
@@ -121,6 +145,8 @@ class Appends:
         """
         entry, now_us = timeline.chosen + 1, self._core.wall_us()
         times = [[_timestamp_of(t, now_us) if is_time(t) else MAX_TIMESTAMP for t in request] for request in requests]
+        horizon, sunk = self._horizon_and_newest_sunk(timeline)
+        random_bits = cache(lambda: self._core.rng.getrandbits(64))  # the same for all items, so that they compress
         newest, last = self._newest(timeline, min(map(min, times)))
         given = {_timestamp_of(time, 0) for request in requests for time in request if len(time) == TIMESTAMP_BYTES}
         lasts = self._last_ids(timeline, {timestamp for timestamp in given if timestamp < newest})
@@ -137,18 +163,27 @@ class Appends:
                         timestamp, own = split_item_key(time)
                         newest, lasts[timestamp] = max(newest, timestamp), max(lasts.get(timestamp, b""), own)
                     continue
-                if timestamp < newest and len(time) == UNIT_BYTES:
-                    timestamp = newest
-                own = append_id(entry, place, number)
-                if timestamp in lasts:
-                    own = id_behind(lasts[timestamp], own)
-                    if own <= lasts[timestamp] and len(time) == UNIT_BYTES and timestamp < MAX_TIMESTAMP:
-                        timestamp += 1  # no id is left at the newest instant
-                lasts[timestamp] = own
+                if len(time) == UNIT_BYTES:
+                    timestamp = max(timestamp, newest, horizon)
+                plain, last = append_id(entry, place, number), lasts.get(timestamp, b"")
+                own = id_behind(last, plain)
+                if timestamp <= sunk or own <= last:  # among ids that are not known here
+                    own = id_behind(last, unique_id(plain, random_bits()))
+                    if own <= last and len(time) == UNIT_BYTES and timestamp < MAX_TIMESTAMP:
+                        timestamp, last = timestamp + 1, b""  # no id is left at the newest instant
+                lasts[timestamp] = max(own, last)
                 newest = max(newest, timestamp)
                 keys.append(item_key(timestamp, own))
             columns.append(keys)
         return columns, (newest, lasts[newest])
+
+    def _horizon_and_newest_sunk(self, timeline: Timeline) -> tuple[int, int]:
+        """Return the timeline's retention horizon, and a timestamp that none of its items in blocks exceeds."""
+        summaries, place = self._core.summaries, table_prefix_of(timeline.key)
+        if not summaries.stale and place not in summaries.known:
+            return MIN_TIMESTAMP, MIN_TIMESTAMP - 1
+        bucket, table = bucket_of(place), place[5:]
+        return self._links.summary(bucket, table).horizon, self._links.newest_sunk(bucket, table)
 
     def _newest(self, timeline: Timeline, least: int) -> ItemPosition:
         """Return the place of the newest item if it is from `least` or later, else one before that.
@@ -227,11 +262,11 @@ class Appends:
         if record is None or waiter.request_id not in record.request_ids:
             return [b""] * len(times)
         place = record.request_ids.index(waiter.request_id)
-        wanted = {append_id(entry, place, number) + _END: number for number in range(len(times))}
+        wanted = {append_id(entry, place, number): number for number in range(len(times))}
         found = [b""] * len(times)
         missing = len(times)
         for key in record.keys or self._keys_of_rows(timeline, entry, times):
-            number = wanted.get(key[key.rfind(MARK) :])
+            number = wanted.get(_append_id_in(key))
             if number is not None and not found[number]:
                 found[number] = key
                 missing -= 1

@@ -41,6 +41,7 @@ from ...messages import (
     unpack_u32,
 )
 from ..state.core import Core
+from ..state.link_index import LinkIndex
 from ..state.replica_state import FIRST_INCARNATION
 from ..state.timeline import (
     ACCEPT,
@@ -140,10 +141,10 @@ LONGEST_PAUSE_S = 2.0  # maximum wait before a resend, however slow the peers ar
 class Proposer:
     """Proposer of all timelines of one replica."""
 
-    def __init__(self, core: Core, acceptor: Acceptor) -> None:
+    def __init__(self, core: Core, acceptor: Acceptor, links: LinkIndex) -> None:
         self.core = core
         self.acceptor = acceptor
-        self.answers = Answers(core)
+        self.answers = Answers(core, links)
         self.appends = self.answers.appends
         self.values = EntryValues(core, acceptor, self.answers)
         self.accept_sender = AcceptSender(core)

@@ -212,7 +212,7 @@ class OwnerLists:
         self._core.counters.add("owners_listed", len(answer.names))
         message = answer.message(self._core.incarnations())
         if is_brief:
-            message.written, message.now_us = answer.written(), self._core.wall_us()
+            message.written, message.now_us = answer.written(), self._core.deletion_time_us()
         return message, answer.after
 
     def _current(self, marks: list[_Mark]) -> list[Timeline]:

@@ -171,11 +171,13 @@ class SinkScans:
 
     def _begin(self, bucket: int, table: bytes) -> _Answer:
         system = self.core.timeline(system_timeline(bucket))
-        return _Answer(bucket, self.links.summary(bucket, table), system.chosen, system.dirty, self.core.wall_us())
+        return _Answer(
+            bucket, self.links.summary(bucket, table), system.chosen, system.dirty, self.core.deletion_time_us()
+        )
 
     def _stop_before(self, bucket: int) -> tuple[Scanned, int]:
         """Return an empty answer that continues at `bucket`, since the scan limit is reached; -1: nothing is left."""
-        return _Answer(bucket, NO_SUMMARY, 0, 0, self.core.wall_us()).message(bucket, b""), 0
+        return _Answer(bucket, NO_SUMMARY, 0, 0, self.core.deletion_time_us()).message(bucket, b""), 0
 
     def _scan_bucket(
         self, bucket: int, message: Scan, cursor: bytes, work: _Work

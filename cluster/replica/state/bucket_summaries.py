@@ -23,6 +23,7 @@ restarts. From accepting a horizon until its bucket's summary has it, the mark i
 from __future__ import annotations
 
 import hashlib
+from collections import Counter
 from collections.abc import Iterable
 from typing import NamedTuple
 
@@ -61,6 +62,7 @@ class BucketSummaries:
 
     `stale`: buckets whose summary may lag -> version of the system timeline as of which it is right, -1 for none.
     `replaced`: buckets whose system timeline got a whole state, so that links parsed before it are useless.
+    `newest_sunk`: by bucket and table, the greatest timestamp in any block, once an append has asked for it.
     """
 
     def __init__(self, core: ReplicaState, expiry: Expiry) -> None:
@@ -71,6 +73,8 @@ class BucketSummaries:
         self.replaced: set[int] = set()
         self._tables: dict[int, list[bytes]] = {}  # tables of a bucket that are in `known`
         self._doubted: dict[int, float] = {}  # bucket -> time of the first reader's request that could not be answered
+        self.newest_sunk: dict[int, dict[bytes, int]] = {}
+        self._horizons: Counter[tuple[bytes, int]] = Counter()  # number of buckets, by table and horizon
         self._hash = 0  # of the horizons in `known`
         self._moving: set[int] = set()  # buckets that may have a horizon that `known` lacks
         self._moves = 0
@@ -108,6 +112,7 @@ class BucketSummaries:
 
     def put(self, bucket: int, version: int, tables: list[tuple[bytes, int, int]]) -> None:
         """Store the bucket's tables with horizon and first window, as of a version of its system timeline."""
+        self.newest_sunk.pop(bucket, None)
         if bucket in self.stale:
             self.stale[bucket] = version
         before = [
@@ -126,6 +131,7 @@ class BucketSummaries:
         """Drop a bucket's summaries after its row was deleted, because another group serves it."""
         for table in self.tables_of(bucket):
             self._expiry.forget(table_prefix(bucket_prefix(bucket), table))
+        self.newest_sunk.pop(bucket, None)
         self._keep(bucket, [])
 
     def forget_task(self, bucket: int) -> None:
@@ -136,18 +142,25 @@ class BucketSummaries:
     def _keep(self, bucket: int, tables: list[tuple[bytes, int, int]]) -> None:
         prefix = bucket_prefix(bucket)
         for table in self._tables.pop(bucket, []):
-            self._toggle(table_prefix(prefix, table), self.known.pop(table_prefix(prefix, table)).horizon)
+            self._count(prefix, table, self.known.pop(table_prefix(prefix, table)).horizon, -1)
         if tables:
             self._tables[bucket] = [table for table, _, _ in tables]
         for table, horizon, first in tables:
             self.known[table_prefix(prefix, table)] = TableSummary(horizon, first)
-            self._toggle(table_prefix(prefix, table), horizon)
+            self._count(prefix, table, horizon, 1)
         self._set_mark()
 
-    def _toggle(self, place: bytes, horizon: int) -> None:
-        """Add a horizon to the hash of all, or remove it."""
+    def _count(self, prefix: bytes, table: bytes, horizon: int, change: int) -> None:
+        """Add a bucket's horizon to the hash and the counts of all (`change` = 1), or remove it (-1)."""
         if horizon != MIN_TIMESTAMP:
-            self._hash ^= _hash_of(place, horizon)
+            self._hash ^= _hash_of(table_prefix(prefix, table), horizon)
+            self._horizons[table, horizon] += change
+            if not self._horizons[table, horizon]:
+                del self._horizons[table, horizon]
+
+    def latest_horizons(self) -> dict[bytes, int]:
+        """Return by table the greatest horizon that it has in any bucket."""
+        return dict(sorted(self._horizons))
 
     def tables_of(self, bucket: int) -> list[bytes]:
         """Return the tables that have links or a horizon in a bucket that is not stale."""

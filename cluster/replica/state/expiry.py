@@ -8,6 +8,8 @@ of an open entry stay until it is chosen.
 This happens as soon as a replica has applied a horizon, and some time after rows were written below it. Both causes are
 recorded on disk in the same write as the change itself, as a row `X bucket table`. That row is deleted when all of the
 table's timelines in the bucket have been processed. So a crash loses nothing, and repeated work does no harm.
+
+A horizon that is being reset has a *hold* beside it, and no row is deleted by it (`client/catalog/horizon_reset.py`).
 """
 
 from __future__ import annotations
@@ -16,9 +18,11 @@ import heapq
 import itertools
 from collections.abc import Callable, Generator, Iterator, Sequence, Set
 
-from ...keys import MIN_TIMESTAMP, bucket_of, timestamp_floor
+from ...blocks.link import hold_key
+from ...keys import MIN_TIMESTAMP, bucket_of, system_timeline, timestamp_floor
+from ...messages import PUT
 from .replica_state import ReplicaState
-from .rows import prefix_end, rows_prefix, version_of
+from .rows import decode_row, prefix_end, rows_prefix, version_of
 from .sink_bounds import SinkBounds, table_prefix_of
 from .timeline import Timeline
 
@@ -35,6 +39,7 @@ class Expiry:
     """Tables that may still have expired rows, by bucket and table (`sink_bounds.table_prefix`)."""
 
     def __init__(self, core: ReplicaState, sink_bounds: SinkBounds) -> None:
+        self.is_paused = False  # every horizon counts as held
         self._core = core
         self._quiet = sink_bounds
         self._floors: dict[bytes, bytes] = {}  # the smallest item key that has not expired
@@ -68,6 +73,8 @@ class Expiry:
         """Schedule the deletion of the rows that a newly applied horizon hides."""
         floor = timestamp_floor(horizon)
         if horizon != MIN_TIMESTAMP and self._floors.get(place) != floor:
+            if floor < self._floors.get(place, b""):
+                self._quiet.forget_table(place)  # its bound leaves out the rows below the old horizon
             self._floors[place] = floor
             if self._quiet.may_be_below(place, floor):
                 self._note(place)
@@ -115,12 +122,25 @@ class Expiry:
                 self._due[name[1:]] = 1
                 heapq.heappush(self._queue, (0.0, name[1:]))
 
+    def is_held(self, place: bytes) -> bool:
+        """Return whether the horizon that this replica goes by may yet be lowered, or has been."""
+        system = system_timeline(bucket_of(place))
+        prefix, is_held = rows_prefix(system) + hold_key(place[5:]), False
+        for name, row in list(self._core.engine.scan(prefix, prefix_end(prefix))):
+            _, kind, value = decode_row(row)
+            holds = kind == PUT and timestamp_floor(int.from_bytes(value, "little", signed=True)) == self._floors.get(
+                place
+            )
+            # An open entry may be chosen or not, so it can begin a hold, but not end one.
+            is_held = holds or (is_held and version_of(name) > self._core.timeline(system).chosen)
+        return is_held or self.is_paused
+
     # ---- the task
 
     def next(self, now: float) -> bytes | None:
         """Return which table of which bucket is to be processed at this time, None for none."""
         self._now = now
-        while self._queue and self._queue[0][0] <= now:
+        while self._queue and self._queue[0][0] <= now and not self.is_paused:
             place = heapq.heappop(self._queue)[1]
             if bucket_of(place) not in self._core.owned or self._core.quarantine.covers_bucket(place):
                 self.put_off(place)
@@ -130,6 +150,14 @@ class Expiry:
 
     def sweep(self, place: bytes, now: float, delete: Delete, settle: Settle) -> Iterator[bool]:
         """Delete the expired rows of a table in a bucket. Yields True after each slice."""
+        floor, slices = self._floors.get(place), self._sweep(place, now, delete, settle)
+        while not self.is_held(place) and self._floors.get(place, b"") >= (floor or b""):
+            if not next(slices, False):
+                return
+            yield True
+        heapq.heappush(self._queue, (now + self._core.settings.expire_rest_s, place))
+
+    def _sweep(self, place: bytes, now: float, delete: Delete, settle: Settle) -> Iterator[bool]:
         noted, floor = self._due[place], self._floors.get(place)
         is_complete, was_hurried = True, place in self._hurried
         start = b"R" + place

@@ -140,6 +140,16 @@ class LinkIndex:
             self.refresh(bucket)
         return self.core.summaries.known.get(table_prefix(bucket_prefix(bucket), table), NO_SUMMARY)
 
+    def newest_sunk(self, bucket: int, table: bytes) -> int:
+        """Return a timestamp that no item of a table in the blocks of a bucket exceeds."""
+        if self.summary(bucket, table).first == MAX_TIMESTAMP:
+            return MIN_TIMESTAMP - 1
+        known = self.core.summaries.newest_sunk.setdefault(bucket, {})
+        if table not in known:
+            blocks = next((link.blocks for link in reversed(self.of_table(bucket, table).links) if link.blocks), [])
+            known[table] = max([split_item_key(block.high)[0] for block in blocks], default=MIN_TIMESTAMP - 1)
+        return known[table]
+
     def refresh(self, bucket: int) -> None:
         """Update the bucket's summary to what this replica has applied."""
         version = self.core.timeline(system_timeline(bucket)).chosen

@@ -140,6 +140,7 @@ class ReplicaState:
         counters: Counters,
         versions: VersionCache | None = None,
         quarantine: Quarantine | None = None,
+        deletion_time_us: Callable[[], int] | None = None,
     ) -> None:
         self.replica = replica
         self.replicas = replicas
@@ -152,6 +153,7 @@ class ReplicaState:
         self.settings = settings
         self.rng = rng
         self.wall_us = wall_us
+        self.deletion_time_us = deletion_time_us or wall_us
         self.counters = counters
         self.durable = 0
         self.adaptive_timeout = AdaptiveTimeout()  # times of proposals, from the first sending to the majority

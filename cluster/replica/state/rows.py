@@ -71,8 +71,9 @@ class TimelineMark(msgspec.Struct):
     up to this one are deleted; `erasures`: so are these spans. `promised`: valid for entry `promised_entry` only.
     `log_mark`, `log_bytes`: where the younger part of the log tail begins, and its bytes; see `Maintenance.trim`.
 
-    `checked`, `forgotten`: see `upkeep/old_entries.py`. `written`: no write whose record is gone is later
-    (microseconds, 0 if unknown). A mark of a timeline without records is stored in a short form, with `origin`.
+    `checked`, `forgotten`: see `upkeep/old_entries.py`. `written`: no write is later whose record is gone, or has
+    too early a time (microseconds, 0 if unknown).
+    A mark of a timeline without records is stored in a short form, with `origin`.
 
     `ballot`, `origin`: of entry `chosen`. `stamp`: no request id in the log up to there has a greater one. These three
     spare reading the log. They are stored in the place of the promise, with a negative entry that no earlier release
@@ -192,6 +193,7 @@ def life_key(replica: int) -> bytes:
 
 
 IDENTITY_KEY = b"Nidentity"
+CLOCK_KEY = b"Nclock"  # the expected time, see `storage/group_clock.py`
 LEARNING_KEY = b"Nlearning"  # how far a learner has copied
 RESTORE_KEY = b"Nrestore"  # which restore this replica takes part in, or has taken part in
 

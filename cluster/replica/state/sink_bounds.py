@@ -117,7 +117,10 @@ class SinkBounds:
     def forget(self, timeline: bytes) -> None:
         """Drop the bound, since rows of a timeline are replaced in the pending batch by others, of any age."""
         self.hidden.forget(timeline)
-        place = table_prefix_of(timeline)
+        self.forget_table(table_prefix_of(timeline))
+
+    def forget_table(self, place: bytes) -> None:
+        """Drop the bound of a table in a bucket."""
         self._scans.pop(place, None)
         if self.bounds.pop(place, None) is not None:
             self._core.engine.delete(_PREFIX + place)

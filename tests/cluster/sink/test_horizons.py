@@ -12,9 +12,9 @@ from clusters.storage_cluster import DAY_US
 from clusters.three_tiers import NOW_US, POLICY, ThreeTiers
 from fakes.cold_model import BUCKETS, TABLE
 from fakes.sink_world import SinkWorld, with_world
+from timetier.cluster.blocks.link import horizon_key
 from timetier.cluster.keys import system_timeline
 from timetier.cluster.messages import PUT, Message, Versions
-from timetier.cluster.sink.storage_calls import horizon_key
 from timetier.cluster.topology import TablePolicy
 
 HORIZON = NOW_US - POLICY.retention

@@ -14,7 +14,7 @@ from random import Random
 from support.client_settings import client_settings
 from support.topologies import small_topology
 from timetier.cluster.blocks.block import DecodedBlock, FileBuilder
-from timetier.cluster.blocks.link import Block, Link, decode_link, evict_up_to
+from timetier.cluster.blocks.link import Block, Link, decode_link, evict_up_to, horizon_key
 from timetier.cluster.blocks.rows import Rows
 from timetier.cluster.keys import (
     MIN_TIMESTAMP,
@@ -62,7 +62,7 @@ from timetier.cluster.messages import (
 from timetier.cluster.packed_items import Item
 from timetier.cluster.routing import Routing
 from timetier.cluster.scripting.view import View
-from timetier.cluster.sink.storage_calls import horizon_key, is_record
+from timetier.cluster.sink.storage_calls import is_record
 from timetier.cluster.topology import TablePolicy, Topology
 
 POLICY = TablePolicy(per_second=1, cold_after=100, window=50)

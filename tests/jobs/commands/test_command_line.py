@@ -268,6 +268,14 @@ def test_status_shows_every_actor(shell: Shell) -> None:
     assert all(node["node"] in text for node in found["nodes"])
 
 
+def test_clocks_are_shown_and_confirmed_and_a_sound_horizon_is_left_alone(shell: Shell) -> None:
+    readings = shell.json("clocks", "--confirm")["nodes"]
+    assert {node: one["jump_us"] for node, one in readings.items()} == {f"storage-0-{n}": 0 for n in range(3)}
+    assert shell.run("clocks").stdout.startswith(b"storage-0-0  20")
+    assert shell.json("clocks", "--reset-horizon", "moments") == {"table": "moments", "buckets": 0, "horizon": None}
+    assert b"did you mean 'moments'" in shell.run("clocks", "--reset-horizon", "momentz").stderr
+
+
 def test_the_sink_is_run_and_followed_and_everything_stays_readable(shell: Shell) -> None:
     for at in range(1, 4):
         shell.quick("put", "--table", "commits", "old", str(at), f"v{at}")

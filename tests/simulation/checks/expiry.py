@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING
 
 from timetier.cluster.blocks.block import DecodedBlock
-from timetier.cluster.blocks.link import RECORDS_AT, Block, Link
+from timetier.cluster.blocks.link import RECORDS_AT, Block, Link, horizon_key
 from timetier.cluster.erasures import Erasure, Erasures, is_erased, span_of, with_erasure
 from timetier.cluster.keys import (
     MIN_TIMESTAMP,
@@ -19,7 +19,6 @@ from timetier.cluster.keys import (
 )
 from timetier.cluster.messages import ERASE, WIPE
 from timetier.cluster.replica.state.rows import VERSION_BYTES, decode_row, rows_prefix
-from timetier.cluster.sink.storage_calls import horizon_key
 
 from ...helpers.fakes.memory_engine import Batch
 from ..plan import TABLE

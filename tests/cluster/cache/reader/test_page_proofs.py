@@ -113,7 +113,7 @@ def test_a_page_is_not_proven_once_one_of_those_asked_has_accepted_a_later_horiz
     assert unproven(bench, page) == [0]
     page = page_of(bench)
     assert page.keys == [item_key(50)]
-    assert unproven(bench, page) == []
+    assert unproven(bench, page) == [0], "the lower horizon may be the newer one, by a reset"
     bench.world.replicas[bench.order()[1 - moved]].lags = False
     assert unproven(bench, page) == [0], "it can't be told from here that this is the same horizon"
     assert unproven(bench, page_of(bench)) == []

@@ -7,6 +7,7 @@ import struct
 import pytest
 from groups.replica_group import BUCKETS, ReplicaGroup, key_of, write_message
 from groups.scripted_group import ALICE, BUCKET, FIRST, SECOND, SYSTEM, THIRD
+from timetier.cluster.blocks.link import horizon_key
 from timetier.cluster.keys import MAX_TIMESTAMP, MIN_TIMESTAMP, item_key
 from timetier.cluster.messages import (
     DELETE,
@@ -33,7 +34,6 @@ from timetier.cluster.messages import (
 from timetier.cluster.replica.queries.slices import in_one_slice
 from timetier.cluster.replica.state.rows import prefix_end, rows_prefix
 from timetier.cluster.replica.state.settings import ReplicaSettings
-from timetier.cluster.sink.storage_calls import horizon_key
 
 PLACE = ALICE[:4] + b"\x01t"
 SMALL = ReplicaSettings(request_id_entries=8, log_keep_entries=8, slice_rows=3, expire_rest_s=0.2)

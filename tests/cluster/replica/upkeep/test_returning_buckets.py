@@ -7,6 +7,7 @@ import struct
 import pytest
 from groups.rebalancing_groups import BUCKETS, MOVING, RebalancingGroups, moving_key
 from groups.replica_group import write_message
+from timetier.cluster.blocks.link import horizon_key
 from timetier.cluster.errors import Unavailable
 from timetier.cluster.keys import MAX_TIMESTAMP, bucket_of, item_key, priority, system_timeline
 from timetier.cluster.messages import (
@@ -23,7 +24,6 @@ from timetier.cluster.messages import (
 from timetier.cluster.replica.state.link_index import BucketLinks, LinkIndex
 from timetier.cluster.replica.state.rows import rows_prefix
 from timetier.cluster.replica.state.sink_bounds import table_prefix_of
-from timetier.cluster.sink.storage_calls import horizon_key
 
 KEY = moving_key()
 FIRST, SECOND, _ = priority(KEY, 3)

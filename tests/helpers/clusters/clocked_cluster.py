@@ -1,0 +1,144 @@
+"""An in-process cluster in virtual time, in which a test sets the clock of each storage node."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from concurrent.futures import Future
+from pathlib import Path
+from random import Random
+from typing import Any, TypeVar
+
+from fakes.client_model import FixedSource
+from support import virtual_time
+from timetier.cluster.carriers.base import Handler
+from timetier.cluster.client.store import AsyncStore
+from timetier.cluster.keys import timeline_key
+from timetier.cluster.messages import Message, PeerBatch, SingleMessage
+from timetier.cluster.scripting.drive import drive
+from timetier.cluster.scripting.effects import Script
+from timetier.cluster.sink.plan import chosen_cut_offs
+from timetier.cluster.sink.script import SinkReport, TableSink, sink
+from timetier.cluster.topology import TablePolicy
+
+from clusters.in_process import InProcessCluster, Node
+from clusters.storage_cluster import DAY_US, topology
+from clusters.three_tiers import NOW_US, SINK
+
+T = TypeVar("T")
+
+YEAR_US = 365 * DAY_US
+HEARD_S = 7.0  # then each replica has new readings of its peers' clocks, and has forgotten the old ones
+
+
+class ClockedCluster(InProcessCluster):
+    """`skew_us`: by replica, the error of its clock. `frozen_us`: time that neither its clock nor its uptime has seen.
+
+    `intercept`: may change each message before a node gets it.
+    """
+
+    def __init__(self, folder: Path, replicas: int, policy: TablePolicy) -> None:
+        super().__init__(folder, topology(buckets=2, storage_replicas=replicas, tables={"t": policy}))
+        self.policy = policy
+        self.names = [f"storage-0-{number}" for number in range(replicas)]
+        self.skew_us, self.frozen_us = [0] * replicas, [0] * replicas
+        self.passed_us = self._runs = 0
+        self.intercept: Callable[[str, Message], None] = lambda _node, _message: None
+        self._loop = asyncio.get_running_loop()
+        self._random = Random(0)
+        self.store = AsyncStore(self.network.carrier("user"), self.topology, FixedSource(), random=Random(1))
+        self.table = self.store.table("t")
+
+    def now_us(self) -> int:
+        """Return the true time."""
+        return NOW_US + self.passed_us + int(self._loop.time() * 1e6)
+
+    async def start(self) -> None:
+        """Start the storage nodes that don't run."""
+        for number, name in enumerate(self.names):
+            if name not in self.storage:
+                await self.start_storage_node(
+                    name,
+                    may_format=not self.cold,
+                    may_learn=True,
+                    seed=self._random.getrandbits(32),
+                    clock=self._loop.time,
+                    wall_us=lambda n=number: self.now_us() - self.frozen_us[n] + self.skew_us[n],
+                    uptime_s=lambda n=number: (self.now_us() - self.frozen_us[n] - NOW_US) / 1e6,
+                    flush_in_place_s=1.0,
+                )
+        await self.ready()
+        await asyncio.sleep(0.5)
+
+    async def set_all_clocks(self, skew_us: int) -> None:
+        """Step every clock, as on a single machine."""
+        self.skew_us = [skew_us] * len(self.names)
+        await asyncio.sleep(HEARD_S)
+
+    def first_replica(self, owner: str) -> int:
+        """Return the replica that proposes the writes of a timeline."""
+        key = timeline_key(b"t", owner.encode(), self.topology.buckets)
+        return self.names.index(self.store.view.routing.storage_order(key)[0])
+
+    def alarms(self) -> dict[str, list[str]]:
+        """Return the alarms of the storage nodes that have any."""
+        return {name: alarms for name, node in self.storage.items() if (alarms := node.status()["alarms"])}
+
+    async def values(self, owner: str) -> list[bytes]:
+        """Return the values of a timeline, oldest first."""
+        return [item.value for item in reversed((await self.table.timeline(owner, limit=1_000)).items)]
+
+    async def run(self, script: Script[T]) -> T:
+        return await drive(script, self.client)
+
+    async def sink(self, before: int | None = None) -> SinkReport:
+        """Run the sink on the machine of replica 0, and let the replicas evict."""
+        await asyncio.sleep(0.1)
+        self._runs, now_us = self._runs + 1, self.now_us() + self.skew_us[0]
+        cut_offs = chosen_cut_offs(self.policy, now_us, before=before, by_event_time=before is not None)
+        tasks = [TableSink(b"t", self.policy, cut_offs)]
+        report = await self.run(sink(self.store.view, tasks, run=f"run{self._runs}", now_us=now_us, settings=SINK))
+        await asyncio.sleep(0.5)
+        return report
+
+    def withhold(self, name: str, concerns: Callable[[bytes], bool]) -> None:
+        """Keep a replica behind on some timelines: it gets no message of its peers about them."""
+
+        def intercept(node: str, message: Message) -> None:
+            if node == name and isinstance(message, PeerBatch):
+                singles = [one for one in message.messages if isinstance(one, SingleMessage)]
+                message.messages = [one for one in singles if not concerns(one.timeline)]
+
+        self.intercept = intercept
+
+    def handler_of(self, name: str, node: Node) -> Handler:
+        async def handle(message: Message) -> Message | None:
+            self.intercept(name, message)
+            return await node.handle(message)
+
+        return handle
+
+
+def play(folder: Path, steps: Callable[[ClockedCluster], Awaitable[None]], *, replicas: int = 3, **policy: int) -> None:
+    """Take the steps of a test on a new cluster. `policy`: fields of the `TablePolicy` of its table."""
+
+    async def main() -> None:
+        loop: Any = asyncio.get_running_loop()
+        loop.run_in_executor = _run_in_place  # virtual time would run ahead of a thread
+        whole = TablePolicy(**{"per_second": 1_000_000, "cold_after": 30 * DAY_US, "window": 30 * DAY_US, **policy})
+        async with ClockedCluster(folder, replicas, whole) as cluster, cluster.store:
+            await cluster.start()
+            await cluster.start_cold_nodes(clock=loop.time)
+            await cluster.start_cache_node("cache-0-0", clock=loop.time, seed=0)
+            await steps(cluster)
+
+    virtual_time.run(main())
+
+
+def _run_in_place(_executor: object, work: Callable[..., T], *arguments: object) -> asyncio.Future[T]:
+    result: Future[T] = Future()
+    try:
+        result.set_result(work(*arguments))
+    except Exception as error:
+        result.set_exception(error)
+    return asyncio.wrap_future(result)
