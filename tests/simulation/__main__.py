@@ -26,7 +26,7 @@ from pathlib import Path
 from typing import Any
 
 from .biased_plans import PLANS, Planner
-from .campaign import run_seeds, with_object_stores
+from .campaign import run_seeds, with_special_plans
 from .plan import DEFAULT_OPERATIONS, Plan, make_plan
 from .planted.search import MAX_SEEDS, run_planted
 from .runner import Outcome, run_plan
@@ -160,7 +160,7 @@ def _campaign(options: argparse.Namespace) -> int:
     counters: Counter[str] = Counter()
     seeds = itertools.count(base_seed)
     chosen = iter(range(base_seed, base_seed + count)) if count else seeds
-    planned = ((options.plans, seed) for seed in chosen) if options.plans else with_object_stores(chosen)
+    planned = ((options.plans, seed) for seed in chosen) if options.plans else with_special_plans(chosen)
     for outcome in run_seeds(planned, _planner(options), jobs=options.jobs, seconds=options.seconds):
         runs += 1
         failed += bool(outcome.violations)

@@ -12,6 +12,7 @@ from random import Random
 
 from timetier.cluster.keys import timeline_hash
 from timetier.cluster.rebalancing import moving_buckets
+from timetier.cluster.replica.paxos.appends import append_id
 from timetier.cluster.static_map import load_map
 
 from .plan import (
@@ -35,6 +36,8 @@ from .plan import (
 )
 
 Planner = Callable[[int], Plan]
+
+_CLOCK_ERRORS_S = (3.0, 20.0, 600.0, 3 * 86_400.0, 3e7, 8e8)  # up to 25 years
 
 
 def duels(seed: int) -> Plan:
@@ -231,6 +234,62 @@ def retention(seed: int) -> Plan:
     operations = _operations(random, shape, 120, kinds)
     kinds_of_faults = ["crash", "isolate", "one-way cut", "pause", "slow link", "sink", "sink", "sink", "sink"]
     return Plan(seed, shape, operations, _faults_and_sinks(random, 20, kinds_of_faults, shape))
+
+
+def clocks(seed: int) -> Plan:
+    """One machine's clock steps by seconds to decades, while items expire and idle timelines are deleted.
+
+    In a quarter of the seeds all replicas share that clock. Then its steps are large: small ones can't be noticed.
+    """
+    random = stream(seed, "wrong clocks")
+    shape = replace(_small(seed, random), owners=make_plan(seed, 1).shape.owners, duration_s=16.0, timeout_s=2.0)
+    shape = replace(shape, retention_us=random.choice([0, 9_000_000]), idle_after_us=9_000_000, exact_clocks=True)
+    shape = replace(shape, grows=False, cold_grows=False)
+    operations = _operations(random, shape, 50, {"append": 10, "put": 3, "put_many": 2, "delete": 1, "page": 8})
+    for at, one in enumerate(operations):  # soon the first timeline is only read
+        owner = random.choice(shape.owners if one.at_s < 3.0 or one.kind == "page" else shape.owners[1:])
+        operations[at] = replace(one, owners=(owner,) * len(one.owners))
+    faults = _faults_and_sinks(random, 12, ["crash", "isolate", "pause", "wipe", "sink", "sink", "sink"], shape)
+    node, errors_s = (
+        ("", _CLOCK_ERRORS_S[-3:])
+        if random.random() < 0.25
+        else (random.choice(shape.storage_nodes()), _CLOCK_ERRORS_S)
+    )
+    for at_s in [random.uniform(0.0 if node else 3.0, shape.duration_s) for _ in range(4)]:
+        error_s = random.choice([-1, -1, 0, 1, 1]) * random.choice(errors_s)
+        faults.append(Fault(len(faults), at_s, "set clock", node, amount=error_s))
+    return Plan(seed, shape, operations, faults)
+
+
+def all_with_a_wrong_clock(seed: int) -> Plan:
+    """A general plan, with its faults, in which one machine's clock steps by seconds to decades."""
+    plan, random = make_plan(seed), stream(seed, "a wrong clock")
+    node, faults = random.choice(plan.shape.storage_nodes()), [one for one in plan.faults if one.kind != "clock jump"]
+    for number, at_s in enumerate([0.0, random.uniform(0.0, plan.shape.duration_s)], len(plan.faults)):
+        error_s = random.choice([-1, 1]) * random.choice(_CLOCK_ERRORS_S)
+        faults.append(Fault(number, at_s, "set clock", node, amount=error_s))
+    return replace(plan, shape=replace(plan.shape, exact_clocks=True), faults=faults)
+
+
+def drops(seed: int) -> Plan:
+    """The table is dropped again and again while it is written and sinks, and replicas fall behind."""
+    plan, random = sinks(seed), stream(seed, "drops")
+    faults = plan.faults[:14]
+    for _ in range(4):
+        killed_after_s = random.choice([0.0, 0.0, random.uniform(0.005, 0.1)])
+        faults.append(Fault(len(faults), random.uniform(0.2, plan.shape.duration_s), "drop", lasts_s=killed_after_s))
+    return replace(plan, faults=faults)
+
+
+def copies(seed: int) -> Plan:
+    """A timeline gets the items of another one, with the ids of its appends. They sink, and appends follow."""
+    plan, random = sinks(seed), stream(seed, "copies")
+    shape, instants = replace(plan.shape, retention_us=0, block_rows=64), _KEYS[:2]
+    keys = tuple((timestamp, append_id(entry)) for timestamp, _ in instants for entry in range(1, 25))
+    operations = _operations(random, shape, 30, {"append": 10, "append_many": 3, "page": 3, "count": 1}, instants)
+    values = tuple(b"copy.%d" % number for number in range(len(keys)))
+    copy = PlannedOperation(len(operations), 0, 0.0, "put_many", shape.owners * len(keys), keys, values)
+    return Plan(seed, shape, [copy, *(replace(one, at_s=one.at_s + 0.5) for one in operations)], plan.faults[:16])
 
 
 def expiring_watchers(seed: int) -> Plan:
@@ -653,6 +712,13 @@ OBJECT_PLANS: dict[str, Planner] = {
     "all in objects": all_in_objects,
 }
 
+TABLE_PLANS: dict[str, Planner] = {
+    "clocks": clocks,
+    "all with a wrong clock": all_with_a_wrong_clock,
+    "drops": drops,
+    "copies": copies,
+}
+
 PLANS: dict[str, Planner] = {
     "everything": make_plan,
     "duels": duels,
@@ -682,5 +748,6 @@ PLANS: dict[str, Planner] = {
     "cold moves": cold_moves,
     "dead movers": dead_movers,
     "new groups": new_groups,
+    **TABLE_PLANS,
     **OBJECT_PLANS,
 }

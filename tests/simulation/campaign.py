@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable, Iterator
 from itertools import islice
 
-from .biased_plans import OBJECT_PLANS, PLANS, Planner
+from .biased_plans import OBJECT_PLANS, PLANS, TABLE_PLANS, Planner
 from .plan import Plan, make_plan
 from .runner import Outcome, run_plan
 
@@ -17,17 +17,19 @@ Run = tuple[str, int]  # kind of plan ("" for the campaign's own), and seed
 
 HANG_S = 300  # per run; a healthy one takes less than a second
 
-OBJECTS_EVERY = 5  # seeds
+SPECIAL_EVERY = 5  # seeds
 
 _CHUNK = 4
 
 
-def with_object_stores(seeds: Iterator[int]) -> Iterator[Run]:
-    """Yield a general run for each seed, and for some also one with an object store, of each kind in turn."""
+def with_special_plans(seeds: Iterator[int]) -> Iterator[Run]:
+    """Yield a general run for each seed, and for some also one with what general plans lack, each kind in turn."""
     for seed in seeds:
         yield "", seed
-        turn, place = divmod(seed, OBJECTS_EVERY)
-        if place == OBJECTS_EVERY - 1:
+        turn, place = divmod(seed, SPECIAL_EVERY)
+        if place == SPECIAL_EVERY - 2:
+            yield list(TABLE_PLANS)[turn % len(TABLE_PLANS)], seed
+        if place == SPECIAL_EVERY - 1:
             yield list(OBJECT_PLANS)[turn % len(OBJECT_PLANS)], seed
 
 

@@ -19,7 +19,7 @@ from .environment.object_store import REFUSALS, RELIABLE, StoreConditions
 from .plan import Fault, stream
 from .workloads.twin import run_twin
 from .workloads.workload import Workload
-from .world import World
+from .world import MACHINES, World
 
 POWER_CUT_S = 0.3
 PURGE_SHARE = 0.25  # of the runs of the sink
@@ -69,6 +69,7 @@ class Faults:
         world.trace.note("faults", "are over")
         for end in list(self._ends.values()):
             end()
+        world.machine_skew_us = [0] * MACHINES
         world.network.heal()  # after them: the end of a storm brings back the plan's usual weather
         for node in world.nodes.values():
             node.disk.crash_after = node.disk.crash_behind = None
@@ -134,6 +135,9 @@ class Faults:
         name = f"sink-{fault.number}"
         purge = stream(self._world.plan.seed, f"{name} purges").random() < PURGE_SHARE
         self._workload.jobs.run_sink(name, killed_after_s=fault.lasts_s or PURGE_S * purge, purge=purge)
+
+    def _drop(self, fault: Fault) -> None:
+        self._workload.jobs.drop_table(f"drop-{fault.number}", killed_after_s=fault.lasts_s)
 
     def _scale(self, fault: Fault) -> None:
         to = to_groups(self._world.routing, int(fault.amount))
@@ -343,6 +347,11 @@ class Faults:
     def _clock_jump(self, fault: Fault) -> None:
         self._world.skew_us[fault.node] += int(fault.amount * 1e6)
 
+    def _set_clock(self, fault: Fault) -> None:
+        """Make the clock of a node's machine wrong by `amount` seconds; without a node, those of all machines."""
+        for machine in [self._world.nodes[fault.node].number] if fault.node else range(MACHINES):
+            self._world.machine_skew_us[machine] = int(fault.amount * 1e6)
+
     def _flip_cold(self, fault: Fault) -> None:
         folder = self._world.nodes[fault.node].cold
         files = folder.files()
@@ -427,6 +436,8 @@ _HAPPENS: dict[str, Callable[[Faults, Fault], None]] = {
     "full disk": Faults._full_disk,
     "broken disk": Faults._broken_disk,
     "clock jump": Faults._clock_jump,
+    "set clock": Faults._set_clock,
+    "drop": Faults._drop,
     "kill client": Faults._kill_client,
     "flip cold": Faults._flip_cold,
     "lose cold": Faults._lose_cold,

@@ -63,6 +63,8 @@ class Shape:
     log_keep_s: float = LONG_KEEP_S
     cold_url: str = ""  # the prefix in an object store that the cluster is created with; "" for disks
     changes_store: bool = False  # blocks move between disks and object stores
+    idle_after_us: int = 0  # 0: no timeline is deleted as idle
+    exact_clocks: bool = False  # all clocks are right but for the faults "set clock", so that times can be checked
     contest: str = ""  # how a second cluster tries to get the prefix at the end: "clone", "adoption"
 
     @property

@@ -107,7 +107,8 @@ def run_plan(
     began, cpu_began = time.perf_counter(), time.process_time()
     if patch is not None:
         patch()
-    with _quiet(), pytest.MonkeyPatch.context() as patches:
+    with _quiet(), pytest.MonkeyPatch.context() as patches, warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "an item was appended")  # in the future, while all clocks are ahead
         _own_registries(patches)
         if plan.shape.follows:
             tighten(patches)

@@ -11,8 +11,8 @@ import pytest
 from timetier.cluster.errors import Unavailable
 from timetier.cluster.objects.store import STORE_REASON, NoSuchKey, ObjectStore
 
-from .biased_plans import OBJECT_PLANS
-from .campaign import with_object_stores
+from .biased_plans import OBJECT_PLANS, TABLE_PLANS
+from .campaign import with_special_plans
 from .environment.loop import Life, SimLoop
 from .environment.object_store import RELIABLE, SimObjectStore, StoreConditions
 from .plan import make_plan
@@ -73,9 +73,10 @@ def test_a_listing_may_be_stale_but_a_get_is_not() -> None:
 
 
 def test_a_campaign_keeps_its_general_runs_and_adds_each_kind_of_plan_with_an_object_store() -> None:
-    runs = list(with_object_stores(iter(range(25))))
+    runs = list(with_special_plans(iter(range(25))))
     assert [seed for plans, seed in runs if not plans] == list(range(25))
-    assert [plans for plans, _ in runs if plans] == list(OBJECT_PLANS)
+    assert [plans for plans, _ in runs if plans in OBJECT_PLANS] == list(OBJECT_PLANS)
+    assert {plans for plans, _ in runs} > set(TABLE_PLANS)
     assert not any(make_plan(seed, 1).shape.has_objects for seed in range(25))
 
 

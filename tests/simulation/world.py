@@ -40,6 +40,7 @@ from timetier.cluster.storage import service as storage_module
 from timetier.cluster.support.counters import Counters
 from timetier.cluster.topology import TablePolicy, Topology
 
+from .checks.clocks import ClockChecks
 from .checks.objects import ORIGINAL
 from .checks.run_checks import RunChecks, chosen_of, noted_life
 from .checks.slowness import SlownessChecks
@@ -53,6 +54,7 @@ from .plan import BASE_US, BUCKETS, LONG_KEEP_S, TABLE, Plan, stream
 from .trace import Trace, show_timeline
 
 CLUSTER = "simulated"
+MACHINES = 3  # each has one replica of each group, some clients and jobs, and one clock for them all
 RESTART_S = 0.5  # after a failed start
 SCRUB_EVERY_S = 3.0
 LOSS_S = 0.5  # after a loss of data: for this time the number of copies of earlier writes is not checked
@@ -96,6 +98,7 @@ class World:
         )
         self.checks = self._make_checks()
         self.slowness = SlownessChecks(plan, report)
+        self.clocks = ClockChecks(self)
         self.network.on_message = self._sends
         self.topology = _topology(plan)
         self.routing = Routing(self.topology)
@@ -114,7 +117,8 @@ class World:
             self._add_node(name)
         self._graves: list[Life] = []
         clocks = stream(plan.seed, "clocks")
-        for name in self.nodes:
+        self.machine_skew_us = [0] * MACHINES
+        for name in () if shape.exact_clocks else self.nodes:
             self.skew_us[name] = int(clocks.choice([0.0, 0.0, 0.05, 2.0]) * clocks.uniform(-1e6, 1e6))
 
     def _surroundings(self, verbose: bool) -> tuple[SimLoop, Trace, SimObjectStore]:
@@ -127,6 +131,7 @@ class World:
         return RunChecks(self, self.report)
 
     def _sends(self, source: str, target: str, message: Message) -> None:
+        self.clocks.sends(source, message)
         self.slowness.sends(source, target, message)
         self.checks.objects.sends(message)
 
@@ -221,6 +226,7 @@ class World:
             seed=node.random.getrandbits(32),
             clock=self.loop.time,
             wall_us=lambda: self.wall_us(node.name),
+            uptime_s=self.loop.time,
             open_engine=open_engine,
             free_bytes=node.disk.free_bytes,
             remove_engine=node.disk.remove_engine,
@@ -398,14 +404,19 @@ class World:
         store = store_module.AsyncStore(carrier, self.topology, source, settings=settings, random=random)
         clock = stream(self.plan.seed, f"clock of {life.name}")
         skew_s = clock.choice([0.0, 0.0, -30.0, 30.0]) if shape.log_keep_s < LONG_KEEP_S else 0.0
-        store.view.wall_s = lambda: BASE_US / 1e6 + self.loop.now + skew_s
+        store.view.wall_s = lambda: BASE_US / 1e6 + self.loop.now + skew_s + self._machine_skew_us(life.name) / 1e6
         return store
 
     # ------------------------------------------------------------ time
 
     def wall_us(self, name: str) -> int:
         """Return the time of a node's clock: microseconds since 1970."""
-        return BASE_US + int(self.loop.now * 1e6) + self.skew_us.get(name, 0)
+        return BASE_US + int(self.loop.now * 1e6) + self.skew_us.get(name, 0) + self._machine_skew_us(name)
+
+    def _machine_skew_us(self, name: str) -> int:
+        """Return the error of the clock of a process's machine, which the number at the end of its name gives."""
+        number = name.rpartition("-")[2]
+        return self.machine_skew_us[int(number) % MACHINES if number.isdigit() else 0]
 
     def later(self, delay_s: float, work: Callable[[], None]) -> None:
         """Schedule an event that belongs to no process."""
@@ -587,7 +598,9 @@ def _with_checks(kind: Any, checks: RunChecks) -> Any:
 
 def _topology(plan: Plan) -> Topology:
     shape = plan.shape
-    policy = TablePolicy(1_000_000, shape.cold_after_us, shape.window_us, shape.retention_us)
+    policy = TablePolicy(
+        1_000_000, shape.cold_after_us, shape.window_us, shape.retention_us, idle_after=shape.idle_after_us
+    )
     return Topology(
         cluster_id=CLUSTER,
         namespace="simulation",

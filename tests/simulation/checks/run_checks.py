@@ -123,6 +123,7 @@ class RunChecks:
 
     def _on_version(self, timeline: bytes, number: int) -> None:
         """Run the checks for a version that the first replica has reached."""
+        self._world.clocks.chosen(timeline, number)
         if is_system(timeline):
             self._check_links(timeline)
             self.sinks.links_chosen(

@@ -1,4 +1,4 @@
-"""Background jobs of the simulated cluster: the sink, moves between groups, and readers of cold datasets."""
+"""Background jobs of the simulated cluster: the sink, drops, moves between groups, and readers of cold datasets."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from timetier.cluster.datasets.live_blocks import LiveBlock, live_blocks, visibl
 from timetier.cluster.datasets.overlays import OverlaySettings
 from timetier.cluster.errors import (
     InvalidRequest,
+    OutcomeUnknown,
     ProtocolError,
     TimeTierError,
     Unavailable,
@@ -22,6 +23,8 @@ from timetier.cluster.errors import (
 from timetier.cluster.keys import (
     item_key,
     timeline_hash,
+    timeline_key,
+    timestamp_floor,
 )
 from timetier.cluster.rebalancing import Rebalancing
 from timetier.cluster.scaling.mover import Mover, MoveSettings, finish_steps, move_buckets
@@ -126,6 +129,29 @@ class Jobs:
             # A step of the horizon in all buckets would take most of a run's time.
             used_buckets=frozenset(timeline_hash(TABLE.encode(), owner.encode()) % BUCKETS for owner in shape.owners),
         )
+
+    # ------------------------------------------------------------ drops
+
+    def drop_table(self, name: str, killed_after_s: float = 0.0) -> None:
+        """Drop the table, and check that no item from before is left; kill that after some time, unless that is 0."""
+        world = self._world
+
+        async def work(store: Any, _random: Any, _end: Callable[[], None]) -> None:
+            keys = [timeline_key(TABLE.encode(), owner.encode(), BUCKETS) for owner in world.plan.shape.owners]
+            before = {key: world.checks.truth.of(key).version for key in keys}
+            try:
+                await store.drop_table(TABLE)
+            except (Unavailable, OutcomeUnknown) as error:
+                world.trace.note(name, f"gives up: {error}")
+                return
+            world.counters["drops"] += 1
+            for key, version in before.items():
+                history, floor = world.checks.truth.of(key), timestamp_floor(world.checks.expiry.horizon_of(key))
+                items = history.items(history.version)
+                if left := [row for item, row in items.items() if row.version <= version and item >= floor]:
+                    world.report("a drop leaves no item", f"{name} has left {left}")
+
+        self._start(name, work, killed_after_s)
 
     # ------------------------------------------------------------ moves between groups
 

@@ -19,7 +19,7 @@ from timetier.cluster.keys import (
 from timetier.cluster.messages import Settle, pack_i64
 
 from ..environment.loop import Life
-from ..histories.history import Expire, Recorder, Write, append, key_of
+from ..histories.history import Expire, Recorder, Write, append, key_of, wipe
 from ..plan import BUCKETS, TABLE, PlannedOperation, stream
 from ..world import World
 from .gateways import TwoGateways
@@ -55,6 +55,7 @@ class Workload:
         self.watchers: list[SimWatcher | SimIndexer] = []
         self._world = world
         world.checks.expiry.on_chosen = self._expired
+        world.clocks.on_wipe = self._wiped
         shape = world.plan.shape
         self._clients = [
             Client(number, [one for one in world.plan.operations if one.client == number])
@@ -157,6 +158,10 @@ class Workload:
                     with contextlib.suppress(CallError):
                         await carrier.call(self._world.voters(timeline)[attempt % 3], question, 5.0)
                         break
+
+    def _wiped(self, job: str, owner: str, since_s: float) -> None:
+        """Record that a job's deletion of a timeline was chosen between `since_s` and now."""
+        self.history.happened(job, owner, "wipe", Write((wipe(),)), since_s)
 
     def _expired(self, bucket: int, horizon: int, since_s: float) -> None:
         """Record a retention horizon that was chosen between `since_s` and now."""

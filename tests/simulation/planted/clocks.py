@@ -1,0 +1,119 @@
+"""Planted bugs in the rules for clocks, for resetting horizons, for drops, and for the ids of appends to copies."""
+
+from __future__ import annotations
+
+from .planting import Bug, Edit
+
+BUGS = [
+    # ---- clocks
+    Bug(
+        "writes by the own clock",
+        "a replica whose clock differs from its group's goes by the group's",
+        [Edit("GroupClock.now_us", "own_us + self._correction_us", "own_us")],
+        plans="clocks",
+    ),
+    Bug(
+        "deletions by the own clock",
+        "items expire by a time that a majority of the clocks has reached",
+        [Edit("GroupClock.deletion_time_us", "self._compare()", "return self.own_us()")],
+        plans="clocks",
+    ),
+    Bug(
+        "jump of all clocks accepted",
+        "a jump of all clocks deletes nothing until it is confirmed",
+        [Edit("GroupClock._compare", "not self._is_jump()", "True")],
+        plans="clocks",
+    ),
+    Bug(
+        "timeline in use taken for idle",
+        "a timeline is idle only when its last write is `idle_after` ago",
+        [Edit("find_idle", "0 < one.written_us < min(now_us, one.now_us) - idle_us", "0 < one.written_us")],
+        plans="clocks",
+    ),
+    Bug(
+        "restart confirms a jump",
+        "the expected time outlasts the process",
+        [Edit("ClockMonitor.load", "self._clock.resume(self._saved_us)", "pass")],
+        schedule="test_only_an_operator_confirms_a_jump",
+    ),
+    Bug(
+        "wiped replica confirms a jump",
+        "a replica without an expected time takes that of a peer",
+        [Edit("GroupClock.hear", "expected_us and self._expected is None", "False")],
+        schedule="test_only_an_operator_confirms_a_jump",
+    ),
+    Bug(
+        "two clocks taken the wrong way",
+        "of two clocks that differ, writes go by the later and deletions by the earlier",
+        [Edit("GroupClock._compare", "offsets[-needed], offsets[needed - 1]", "offsets[needed - 1], offsets[-needed]")],
+        schedule="test_of_two_clocks_writes_go_by_the_later_and_deletions_by_the_earlier",
+    ),
+    Bug(
+        "delayed clock readings believed",
+        "the greatest recent reading of a peer's clock counts",
+        [Edit("GroupClock._compare", "max(peer.current, peer.previous)", "peer.current")],
+        schedule="test_messages_that_have_waited_do_not_put_the_time_back",
+    ),
+    Bug(
+        "acceptor believes the proposer's time",
+        "a replica notes its own time for an entry that is dated back",
+        [Edit("_note_own_time", "written < now_us - CLOCK_TOLERANCE_US", "False")],
+        schedule="test_a_write_with_a_stale_time_keeps_its_timeline",
+    ),
+    Bug(
+        "idle by one replica",
+        "a timeline is idle only by the times of a majority that has its last entry",
+        [Edit("_with_agreed_times", "len(times) >= majority", "True")],
+        schedule="test_one_replica_cannot_say_that_a_timeline_is_idle",
+    ),
+    Bug(
+        "append below the horizon",
+        "a time that the store chooses has not expired",
+        [Edit("Appends.keys_for", "max(timestamp, newest, horizon)", "max(timestamp, newest)")],
+        schedule="test_an_append_is_never_given_an_expired_time",
+    ),
+    # ---- resetting a horizon
+    Bug(
+        "held horizon swept",
+        "a replica removes no rows by a horizon that is being reset",
+        [Edit("Expiry.sweep", "not self.is_held(place)", "True")],
+        schedule="test_a_replica_that_lags_behind_a_reset_keeps_new_rows",
+    ),
+    Bug(
+        "horizon lowered before all hold it",
+        "a horizon is lowered only when every replica has the hold",
+        [Edit("_Reset._lower", "yield from self._await_all_replicas(held)", "pass")],
+        schedule="test_a_horizon_is_not_lowered_while_a_replica_lacks_the_hold",
+    ),
+    Bug(
+        "expired items return with a reset",
+        "what is below a horizon is deleted before the horizon is lowered",
+        [Edit("_Reset._delete_expired", "system in held and current[system] == held[system]", "False")],
+        schedule="test_after_a_reset_readers_and_watchers_see_new_items",
+    ),
+    Bug(
+        "cached page outlives a reset",
+        "a page is read anew when its horizon was lowered",
+        [Edit("StrongReader._finish", "slot.page.horizon > slot.horizon", "False")],
+        schedule="test_after_a_reset_readers_and_watchers_see_new_items",
+    ),
+    # ---- drops and copies
+    Bug(
+        "drop skips a busy timeline",
+        "a drop deletes a timeline that was written since it was listed",
+        [Edit("_Drop._wipe", "left[request.timeline] = outcome.version", "pass")],
+        plans="drops",
+    ),
+    Bug(
+        "plain id at an instant that has sunk",
+        "an append replaces no copied item in a block",
+        [Edit("Appends.keys_for", "timestamp <= sunk or own <= last", "own <= last")],
+        plans="copies",
+    ),
+    Bug(
+        "unique id without random bits",
+        "an append replaces no item of the copy of a copy",
+        [Edit("Appends.keys_for", "self._core.rng.getrandbits(64)", "0")],
+        schedule="test_appends_replace_nothing_in_the_copy_of_a_copy",
+    ),
+]
