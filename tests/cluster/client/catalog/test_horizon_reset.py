@@ -22,7 +22,6 @@ from timetier.cluster.scripting.clocks import read_clocks
 from timetier.cluster.scripting.effects import Script
 
 FAR_US = NOW_US + 20 * YEAR_US
-SWEPT_S = 65.0  # rows that are written below a horizon are removed after a minute
 
 
 async def expire_by_a_wrong_time(cluster: ClockedCluster) -> None:
@@ -130,7 +129,9 @@ def test_a_replica_that_lags_behind_a_reset_keeps_new_rows(tmp_path: Path) -> No
         cluster.withhold(lagging, is_system)
         await cluster.start()
         await cluster.table.put("a", cluster.now_us(), b"between")
-        await asyncio.sleep(SWEPT_S)
+        await asyncio.sleep(1.0)
+        await cluster.stop_nodes(lagging)
+        await cluster.start()  # a new life removes rows below its horizon at once, not a minute later
         cluster.intercept = lambda _node, _message: None
         await cluster.run(reset_horizon(cluster.store.view, "t"))
         assert (await cluster.run(verify_replicas(cluster.store.view.routing))).ok
