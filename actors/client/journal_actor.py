@@ -35,6 +35,7 @@ class JournalActor:
 
     def _call(self, method: str, *arguments: Any) -> Any:
         try:
-            return ray.get(getattr(self._actor, method).remote(*arguments))
+            # Not by `ray.get`, which gives up the task's CPU: Ray would start further worker processes for it.
+            return getattr(self._actor, method).remote(*arguments).future().result()
         except RayActorError as error:
             raise Unavailable("the actor that records what this dataset has read is lost: run the job again") from error

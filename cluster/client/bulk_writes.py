@@ -24,7 +24,7 @@ class BulkWrite:
 
     def __init__(self, table: Any, *, ordered: bool = True) -> None:
         self._table = getattr(table, "plain", table)
-        self._reader = RowReader(None if self._table is table else table.encoding)
+        self._reader = RowReader(None if self._table is table else table)
         self._retried = (Unavailable,) if ordered else (Unavailable, OutcomeUnknown)
         self._batch: list[Put] = []
         self._batch_bytes = self._written = 0

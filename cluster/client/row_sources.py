@@ -15,9 +15,7 @@ from ..keys import check_id, check_value, owner_bytes
 from ..support.identifiers import identifier_bytes
 from ..support.lazy_numpy import is_numpy
 from .times import checked_timestamp
-from .types import Item, Put, in_put_order
-from .values.chunks import REFERENCE, chunks_around
-from .values.encodings import Encoding
+from .types import Put, in_put_order
 
 _NEEDED = frozenset(Put._fields[:3])
 _DATASET_COLUMNS = ("owner", "timestamp", "id", "value", "version", "written")  # the store sets the last two anew
@@ -25,10 +23,10 @@ _KNOWN = frozenset(_DATASET_COLUMNS)
 
 
 class RowReader:
-    """Makes the items of one call of `write`. `encoding`: of the table's values, None for bytes."""
+    """Makes the items of one call of `write`. `typed`: the `TypedTable`, or None for a table of bytes."""
 
-    def __init__(self, encoding: Encoding | None) -> None:
-        self._encoding = encoding
+    def __init__(self, typed: Any) -> None:
+        self._typed = typed
         self._has_warned = False
 
     def items_of(self, data: Any, per_second: int) -> Iterator[Put]:
@@ -36,7 +34,7 @@ class RowReader:
         data = _with_names(data)
         if isinstance(data, tuple | list) and len(data) in (3, 4):
             self._warn_of_order(data)
-            value = data[2] if self._encoding is None else self._encoding.encode(data[2])
+            value = data[2] if self._typed is None else self._typed.encoding.encode(data[2])
             yield _checked(per_second, data[0], data[1], value, *data[3:])
             return
         for row in _rows(data, per_second):
@@ -49,8 +47,8 @@ class RowReader:
             except UnicodeEncodeError:
                 raise InvalidRequest("value can't be encoded as UTF-8: pass bytes") from None
             item = _checked(per_second, owner, timestamp, value, *rest)
-            if self._encoding is not None and not _is_of_large_value(item):
-                self._encoding.check_stored(item.value)
+            if self._typed is not None:
+                self._typed.check_stored(item.id, item.value)
             yield item
 
     def _warn_of_order(self, row: Sequence[Any]) -> None:
@@ -93,11 +91,6 @@ def _with_names(row: Any) -> Any:
 def _has_dataset_types(row: Sequence[Any]) -> bool:
     _, _, item_id, value, version, _ = row
     return isinstance(item_id, bytes) and isinstance(value, bytes) and hasattr(version, "__index__")
-
-
-def _is_of_large_value(put: Put) -> bool:
-    """Return whether an item is a chunk or refers to chunks. These don't decode by themselves."""
-    return put.value.startswith(REFERENCE) or chunks_around(Item(0, put.value, check_id(put.id), 0, 0)) is not None
 
 
 def _checked(per_second: int, owner: Any, timestamp: Any, value: Any, item_id: Any = b"") -> Put:

@@ -14,6 +14,7 @@ from ..batches import Batch
 from ..changes import BaseWatch, Change
 from ..table import AsyncTable
 from ..types import Item, Page, in_put_order
+from .chunks import REFERENCE, chunks_around
 from .encodings import Encoding, encoding_of
 
 
@@ -80,6 +81,11 @@ class TypedTable(AsyncTable[Any]):
 
     def watch(self, owners: Any, **options: Any) -> BaseWatch[Any]:
         return TypedWatch(self.plain.watch(owners, **options), self.name, self.encoding)
+
+    def check_stored(self, item_id: bytes, value: bytes) -> None:
+        """Raise InvalidRequest for an item that no read could decode. Parts of large values don't decode alone."""
+        if not value.startswith(REFERENCE) and chunks_around(Item(0, value, item_id, 0, 0)) is None:
+            self.encoding.check_stored(value)
 
     def _encoded(self, items: Any, place: int) -> Any:
         """Encode the element `place` of each item, only as far as the plain call reads."""

@@ -24,6 +24,7 @@ from servers.minio_server import Minio
 from support.page_examples import examples, fill, run_examples
 from support.waiting import until
 from timetier import Put, Store, connect
+from timetier.actors.client.journal_actor import JournalActor
 from timetier.actors.control.launch import start_cluster, stop_cluster
 from timetier.actors.router.sink_jobs import SUCCEEDED, SinkOptions
 from timetier.benchmarks import whole_table
@@ -31,7 +32,7 @@ from timetier.benchmarks.open_formats import compare, in_order, readers, rows_of
 from timetier.cluster.client.table import access_to
 from timetier.cluster.config.model import load_config
 from timetier.cluster.datasets.table_data import live_data_of
-from timetier.cluster.errors import InvalidRequest
+from timetier.cluster.errors import InvalidRequest, Unavailable
 from timetier.jobs.commands.sink import follow_sink
 from timetier.jobs.loading.load import load_file
 from timetier.jobs.sample import SAMPLE_COLUMNS, SAMPLE_TABLE
@@ -96,10 +97,8 @@ def test_ray_data_reads_all_tiers_anew_each_time(store: Store, tmp_path: Path, r
 
 
 def test_filters_skip_items_and_may_call_functions(store: Store) -> None:
-    @udf(return_dtype=DataType.bool())
-    def is_even(values: Any) -> Any:
-        return pc.ends_with(values, "2")
-
+    as_expression: Any = udf(return_dtype=DataType.from_arrow(pa.bool_()))
+    is_even = as_expression(lambda values: pc.ends_with(values, "2"))
     table, now = store.table("filtered"), datetime.now(UTC)
     table.write((owner, now, b"%d" % number, number) for owner in ("alice", "bob") for number in (1, 2))
 
@@ -148,6 +147,14 @@ def test_a_repeated_task_gives_the_same_rows_though_the_table_has_changed(
         return journals()[journal] == "DEAD"
 
     until(has_ended)
+
+
+def test_a_lost_journal_is_an_error_and_not_an_empty_journal(ray_session: None) -> None:
+    journal = JournalActor()
+    assert journal.find(0) is None
+    ray.kill(journal._actor, no_restart=False)
+    with pytest.raises(Unavailable, match="run the job again"):
+        until(lambda: journal.find(0))
 
 
 def journals() -> dict[str, str]:

@@ -94,7 +94,7 @@ def test_the_rows_of_a_dataset_go_back_in(table: Table) -> None:
         assert (copy.write(data), stored(copy)) == (7, ITEMS)
 
 
-def test_tuples_of_a_dataset_keep_id_and_value_or_get_a_warning(table: Table) -> None:
+def test_tuples_of_a_dataset_keep_id_and_value_or_get_a_warning(table: Table, gateway: ServedGateway) -> None:
     table.write(ROWS)
     copy, rows = table.store.table("copy"), pl.DataFrame(table.dataset().to_table())
     named = rows.drop("version", "written").rename({"owner": "user"}).to_pandas()
@@ -102,7 +102,7 @@ def test_tuples_of_a_dataset_keep_id_and_value_or_get_a_warning(table: Table) ->
         (copy.write, rows.iter_rows()),
         (copy.write, named.itertuples(index=False)),
         (copy.put_many, named.itertuples(index=False)),
-        (table.store.table("copy", values="text").put_many, ROWS.to_pandas().itertuples(index=False)),
+        (gateway.tiers.store.table("copy", values="text").put_many, ROWS.to_pandas().itertuples(index=False)),
     ]
     for call, data in calls:
         copy.delete_timeline("a")
@@ -217,18 +217,18 @@ def test_a_typed_table_encodes_the_values_of_tuples_only(table: Table) -> None:
     assert [item.value for item in typed.iterate("a")] == [{"a": 1}, "text"]
 
 
-def test_a_typed_table_refuses_what_no_read_could_decode(table: Table) -> None:
+def test_a_typed_table_refuses_what_no_read_could_decode(table: Table, gateway: ServedGateway) -> None:
     for values, good, bad in (("json", b"1", b"hello"), ("text", b"a", b"\xff"), (list[int], b"[1]", b"{}")):
-        typed, frame = table.store.table("t", values=values), replaced("value", [good, *[bad] * 6])
+        typed, frame = gateway.tiers.store.table("t", values=values), replaced("value", [good, *[bad] * 6])
         for data in (frame, frame.to_pylist(), frame.to_pandas().itertuples(index=False)):
             with pytest.raises(InvalidRequest, match=r"^row 1: value is not (JSON|text)"):
                 typed.write(data)
         assert len(list(typed.iterate("a"))) == 1
 
 
-def test_a_typed_table_takes_the_chunks_of_a_large_value(table: Table) -> None:
-    value, copy = ["x" * (1 << 20)], table.store.table("copy", values="json")
-    timetier.LargeValues(table.store.table("t", values="json")).put("b", AT, value)
+def test_a_typed_table_takes_the_chunks_of_a_large_value(table: Table, gateway: ServedGateway) -> None:
+    value, copy = ["x" * (1 << 20)], gateway.tiers.store.table("copy", values="json")
+    timetier.LargeValues(gateway.tiers.store.table("t", values="json")).put("b", AT, value)
     copy.write(table.dataset().filter(pc.field("owner") == b"b"))
     assert [item.value for item in timetier.LargeValues(copy).timeline("b").items] == [value]
 
