@@ -178,7 +178,9 @@ class Replica(Member):
         self.restores = Restores(self.core, self.catch_up)
         self.handover = Handover(self.core, self.acceptor, self.proposer, self.catch_up, self.maintenance)
         self.old_entries = OldEntries(self.core, self.links, self.catch_up, self._settle_in_background)
-        self.purges = RowPurger(self.core, self.old_entries, self.handover, self._settle_in_background)
+        self.purges = RowPurger(
+            self.core, self.old_entries, self.maintenance, self.handover, self._settle_in_background
+        )
         self.inspector = TimelineInspector(self.core, self.links)
         self.ages = AgeScans(self.core, self.links)
         self.watchers = Watchers(self.core)

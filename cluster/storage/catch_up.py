@@ -24,6 +24,7 @@ COMPARED_AT_ONCE = 200
 ENTRIES_UNDER_WAY = 400
 ENTRIES_AN_ANSWER = 256  # at most; the replica itself fetches the rest of a longer timeline
 POLL_S = 0.004
+PATIENCE_S = 10.0  # without any timeline arriving, until a catch-up that must complete fails
 
 
 def catch_up(
@@ -33,9 +34,10 @@ def catch_up(
 
     The cost depends on what has changed at the peer since the last comparison (`state/journal.py`); all timelines are
     compared only if its journal does not reach back that far. What does not arrive before its fetch times out is left
-    for the next comparison, or is an error if `must_complete`. Raises Unavailable, ProtocolError.
+    for the next comparison. With `must_complete` it is fetched again, and is an error only when nothing arrives any
+    more. Raises Unavailable, ProtocolError.
     """
-    window = _Window(step, clock, peer)
+    window = _Window(step, clock, peer, PATIENCE_S if must_complete else 0.0)
     query = step(lambda replica: replica.core.journal.question(peer))
     behind = 0
     while True:
@@ -127,7 +129,10 @@ def _lacking(replica: Replica, name: bytes, chosen: int) -> int:
 class _Window:
     """The timelines being fetched: by name, the version to reach and the number of entries expected."""
 
-    def __init__(self, step: ReplicaStep, clock: Callable[[], float], peer: int) -> None:
+    def __init__(self, step: ReplicaStep, clock: Callable[[], float], peer: int, patience_s: float) -> None:
+        """`patience_s`: fetches that time out are repeated, until no timeline has arrived for this long."""
+        self._patience_s = patience_s
+        self._progress_at = clock()
         self._step = step
         self._clock = clock
         self._peer = peer
@@ -142,6 +147,7 @@ class _Window:
         self._step(lambda replica: replica.note_behind(self._clock(), self._peer, name, chosen))
         self._under_way[name] = (chosen, weight)
         self._entries += weight
+        self._progress_at = self._clock()
 
     def drain(self, entries: int) -> Script[None]:
         """Wait until at most `entries` entries are in flight."""
@@ -154,6 +160,10 @@ class _Window:
         """Remove the timelines that have arrived or timed out."""
         for name, (chosen, weight) in list(self._under_way.items()):
             has_come = _lacking(replica, name, chosen) <= 0
+            if has_come:
+                self._progress_at = self._clock()
+            elif not self.overdue and self._clock() < self._progress_at + self._patience_s:
+                replica.note_behind(self._clock(), self._peer, name, chosen)  # sends nothing while a fetch is under way
             if has_come or self._clock() >= replica.core.timeline(name).asked_until:
                 self.overdue += not has_come
                 del self._under_way[name]

@@ -244,19 +244,21 @@ class Rejoin:
             query = AskDigests(answer.next_bucket, answer.next_cursor)
             asked_before = False
             rounds = 0
+            reported = dict.fromkeys(answer.timelines, 0)
             while again := self._compare(peer, answer):
                 yield Sleep(POLL_S)
-                # Request digests as of the version reported before, which this replica has reached by then: the current
-                # version of a timeline that is written constantly is always ahead. Every other time, request them as of
-                # the current version, in case the reported one is gone.
+                # Request digests as of the version that this replica has reached: the current version of a timeline
+                # that is written constantly is always ahead. Every other time, request them as of the current version,
+                # in case the other one is gone. The peer then keeps the next ones (`held_versions.py`).
                 asked_before = not asked_before
-                reported = dict(zip(answer.timelines, unpack_i64(answer.versions), strict=True))
+                versions = zip(answer.timelines, unpack_i64(answer.versions), strict=True)
+                reported |= {key: version for key, version in versions if version >= 0}
                 rounds += 1
                 if not rounds % SETTLE_ROUNDS:
                     # After a restart, the peer may not know that its last entry was chosen, although this replica does.
                     entries = pack_i64([reported[key] + 1 for key in again])
                     yield from self._ask(peer, Settle(again, entries, int(1000 * ASK_S)))
-                at = [reported[key] if asked_before else -1 for key in again]
+                at = (yield from self._versions_to_compare(again, reported)) if asked_before else [-1] * len(again)
                 found = yield from self._ask(peer, AskDigests(0, b"", again, pack_i64(at)))
                 if isinstance(found, Digests) and self._is_of_its_life(peer, found):
                     answer = found
@@ -267,6 +269,17 @@ class Rejoin:
                     yield Sleep(RETRY_S)
         self.progress.buckets_done = self.progress.buckets
         return True
+
+    def _versions_to_compare(self, keys: list[bytes], reported: dict[bytes, int]) -> Script[list[int]]:
+        """Wait a while for fetches; return the versions reached, but none below what the peer has `reported`."""
+
+        def is_fetching(replica: Replica) -> bool:
+            return any(replica.core.read_only(key).asked_until > self._clock() for key in keys)
+
+        deadline = self._clock() + STUCK_S
+        while self._step(is_fetching) and self._clock() < deadline:
+            yield Sleep(POLL_S)
+        return self._step(lambda replica: [max(replica.core.read_only(key).chosen, reported[key]) for key in keys])
 
     def _compare(self, peer: int, answer: Digests) -> list[bytes]:
         """Return the timelines that are not proven equal yet.

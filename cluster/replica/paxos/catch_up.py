@@ -16,6 +16,7 @@ is kept. Nor is a row kept if an older row of its item is lacking: the older one
 from __future__ import annotations
 
 from bisect import bisect_right
+from collections.abc import Iterable
 from operator import attrgetter
 
 from ...erasures import joined
@@ -320,14 +321,16 @@ class CatchUp:
         open_entry = incoming.version + 1 if stays else MAX_ENTRY
         prefix = rows_prefix(key)
         rows = engine.scan(prefix, prefix_end(prefix))
-        old = [name for name, _ in rows if version_of(name) < open_entry and not (kept and is_kept(kept, name))]
+        # Replaced values are left out, so that a state does not bring back what a purge has deleted.
+        new = incoming.rows if is_system(key) else _without_replaced(incoming.rows)
+        old = _obsolete((name for name, _ in rows if version_of(name) < open_entry), len(prefix), kept, new)
         old += [name for name, _ in engine.scan(log_key(key, 0), log_key(key, open_entry))]
         self.core.is_half_written = True
         for name in old:
             engine.delete(name)
         if not stays:
             self.acceptor.cancel_task(timeline)
-        for name, row in incoming.rows:
+        for name, row in new:
             engine.put(prefix + name, row)
         self.core.sink_bounds.forget(key)
         if incoming.rows:
@@ -368,7 +371,8 @@ class CatchUp:
         timeline.mending = False
         self._too_large.discard(key)
         self.core.ids.forget(timeline)
-        self.core.trim_queue.replaced(key)
+        self.core.trim_queue.replaced(key, is_clean=not stays and not is_system(key))
+        self.core.held_versions.release(key)
         self.core.mark(timeline)
         self.core.touch(timeline)
         self.core.is_half_written = False
@@ -459,6 +463,31 @@ def split_piece(
     if first:
         runs.append(RowRun(first, last, chosen))
     return list(lacking.items()), runs
+
+
+def _without_replaced(rows: list[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]]:
+    """Return the newest row of each item."""
+    return list({row[0][:-VERSION_BYTES]: row for row in sorted(rows)}.values())
+
+
+def _obsolete(names: Iterable[bytes], start: int, kept: list[RowRun], new: list[tuple[bytes, bytes]]) -> list[bytes]:
+    """Return which rows on disk (ascending) a state removes: all but kept ones that are the newest of their item.
+
+    `start`: the length of their prefix. `new`: the rows that the state adds, named without it.
+    """
+    if not kept:
+        return list(names)
+    added = {name[:-VERSION_BYTES] for name, _ in new}
+    obsolete: list[bytes] = []
+    last_kept = b""
+    for name in names:
+        if not is_kept(kept, name) or name[start:-VERSION_BYTES] in added:
+            obsolete.append(name)
+            continue
+        if last_kept[:-VERSION_BYTES] == name[:-VERSION_BYTES]:
+            obsolete.append(last_kept)
+        last_kept = name
+    return obsolete
 
 
 def is_kept(runs: list[RowRun], name: bytes) -> bool:

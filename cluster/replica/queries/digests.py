@@ -73,6 +73,7 @@ class DigestIndex:
                 break
             self.core.set_subject(key)
             found = yield from read_pinned(_Digest(self, key, at).read)
+            self._update_hold(key, at, is_found=found.digest is not None)
             self.core.subject = b""
             answer.timelines.append(key)
             versions.append(-1 if found.digest is None else found.version)
@@ -133,6 +134,14 @@ class DigestIndex:
                 yield
         return found, start
 
+    def _update_hold(self, key: bytes, at: int, *, is_found: bool) -> None:
+        """Hold a timeline from a request for a version that is gone, until one for a certain version succeeds."""
+        held = self.core.held_versions
+        if is_found and at >= 0:
+            held.release(key)
+        elif key in held or (not is_found and at < self.core.read_only(key).chosen):
+            held.hold(self.core.read_only(key))
+
     def of(self, timeline: Timeline, at: int) -> tuple[bytes | None, int]:
         """Return the digest as of version `at`, None if this replica cannot compute it, and the bytes read for it."""
         found = in_one_slice(_Digest(self, timeline.key, at).read(True))
@@ -170,7 +179,10 @@ class _Digest:
         system = self._core.timeline(system_timeline(bucket_of(self._key)))
         pinned = PinnedTimeline(self._core, timeline, system, at)
         low = max(at - self._core.settings.request_id_entries + 1, timeline.log_low)
-        if not timeline.floor <= at <= timeline.chosen or 0 < at <= timeline.cleared:
+        is_cleared = 0 < at <= timeline.cleared
+        if is_cleared and (held := self._core.held_versions.deletions_at(timeline, at)):
+            pinned.wiped, pinned.erasures = held.wiped, held.erasures
+        elif is_cleared or not timeline.floor <= at <= timeline.chosen:
             return _Found(at, pinned.system_version, None, pinned.dirty, 0)
         ids = self._request_ids(low, at)
         is_linked = self._rule_of_links()

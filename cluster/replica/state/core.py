@@ -6,6 +6,7 @@ from typing import Any
 
 from .bucket_summaries import BucketSummaries
 from .expiry import Expiry
+from .held_versions import HeldVersions
 from .journal import Journal
 from .replica_state import ReplicaState
 from .sink_bounds import SinkBounds
@@ -21,6 +22,7 @@ class Core(ReplicaState):
         super().__init__(**arguments)
         self.journal = Journal(self)
         self.trim_queue = TrimQueue(self, self.journal)
+        self.held_versions = HeldVersions(self)
         self.links_dropped = 0  # how often tombstones of system timelines were dropped
         self.sink_bounds = SinkBounds(self)
         self.expiry = Expiry(self, self.sink_bounds)

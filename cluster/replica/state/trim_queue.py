@@ -42,12 +42,13 @@ class DueTimelines(NamedTuple):
 class TrimQueue:
     """The queue of one replica.
 
-    `visiting`: the timeline that is being visited, b"" once its state is replaced. `states`: how many were replaced.
+    `visiting`: the timeline that is being visited, b"" once its state is replaced.
+    `unclean_states`: how many states were installed that may have left hidden rows.
     """
 
     def __init__(self, core: ReplicaState, journal: Journal) -> None:
         self.visiting = b""
-        self.states = 0
+        self.unclean_states = 0
         self._core = core
         self._journal = journal
         self._number = 0
@@ -66,9 +67,9 @@ class TrimQueue:
         """Schedule a visit to a timeline for when `log_keep_s` has passed."""
         self._pending.append(timeline)
 
-    def replaced(self, timeline: bytes) -> None:
-        """Record that an incoming state replaces a timeline's rows."""
-        self.states += 1
+    def replaced(self, timeline: bytes, *, is_clean: bool) -> None:
+        """Record that an incoming state replaces a timeline's rows. `is_clean`: none of them is hidden then."""
+        self.unclean_states += not is_clean
         if timeline == self.visiting:
             self.visiting = b""
 
@@ -127,9 +128,11 @@ class TrimQueue:
         return self._head is None and not (self._swept or self._pending or self._journal.pending)
 
     def _is_due(self, name: bytes, time_us: int, now_us: int) -> bool:
+        if self._hurried_to:  # under steady writes other rows keep getting old, and the hurry would never end
+            return name <= self._hurried_to
         # A row also stands for the changes in the rest of its generation. One more generation allows for clock skew.
         wait_us = (GENERATIONS + 2) * self._generation_us
-        return name <= self._hurried_to or name == b"T" or abs(now_us - time_us) >= wait_us
+        return name == b"T" or abs(now_us - time_us) >= wait_us
 
     def take(self) -> DueTimelines | None:
         """Return the next timelines that are due, None if there are none. They are returned again until `done`."""

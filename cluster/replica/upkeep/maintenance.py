@@ -139,7 +139,10 @@ class Maintenance:
 
     def run(self, now: float) -> bool:
         """Run one slice. True if there is more to do at once."""
-        room = max(0, MAX_IN_MEMORY - len(self._ready))
+        self.core.held_versions.expire(now)
+        # While tasks wait on disk, new ones queue up there too: under steady writes they would overtake them for good.
+        has_backlog = (self._missed or self._unread is not None) and len(self._later) < MAX_IN_MEMORY
+        room = 0 if has_backlog else max(0, MAX_IN_MEMORY - len(self._ready))
         due = [task_key(key, entry) for key, entry in self.core.tasks_due[:room]]
         self._ready.extend(name for name in due if self._is_served(name))
         self._missed |= len(self.core.tasks_due) > room
@@ -149,12 +152,13 @@ class Maintenance:
         if self._running is None:
             if not self._ready and len(self._later) < MAX_IN_MEMORY:
                 self._read_more()
-            if self._ready:
-                self._current = self._ready.popleft()
-                self._running = self._task(self._current, now)
-            elif (place := self.core.expiry.next(now)) is not None:
+            may_sweep = not self._ready or self.core.expiry.is_hurried  # a purge can't wait for a pause in the tasks
+            if may_sweep and (place := self.core.expiry.next(now)) is not None:
                 self._current, self._sweeps = b"", place
                 self._running = self.core.expiry.sweep(place, now, self._delete, self.settle)
+            elif self._ready:
+                self._current = self._ready.popleft()
+                self._running = self._task(self._current, now)
             else:
                 return False
         try:
@@ -207,6 +211,8 @@ class Maintenance:
             yield from self._check_wipes(bucket)
             self.links.refresh(bucket)
             self.core.summaries.settled(bucket)
+        elif key in self.core.held_versions:
+            yield False
         else:
             yield from self._purge(key, entry)
             self._note_wipe(key)
@@ -238,6 +244,16 @@ class Maintenance:
             yield from self._purge_span(key, prefix, prefix_end(prefix))
         for one in timeline.erasures:
             if one.version == entry - 1:
+                yield from self._purge_span(key, prefix + one.low, end_of_rows(prefix, one.high))
+
+    def purge_since(self, key: bytes, entry: int) -> Iterator[bool]:
+        """Delete the rows that an entry and all later ones have hidden so far, ahead of their tasks."""
+        prefix, timeline = rows_prefix(key), self.core.timeline(key)
+        if timeline.wiped >= entry - 1:
+            yield from self._purge_span(key, prefix, prefix_end(prefix))
+            return
+        for one in timeline.erasures:
+            if one.version >= entry - 1:
                 yield from self._purge_span(key, prefix + one.low, end_of_rows(prefix, one.high))
 
     def _purge_span(self, key: bytes, low: bytes, high: bytes) -> Iterator[bool]:

@@ -48,6 +48,7 @@ from ..state.rows import (
     version_of,
 )
 from ..state.timeline import Timeline
+from ..state.trim_queue import MAX_NOTED
 
 logger = logging.getLogger(__name__)
 
@@ -82,11 +83,23 @@ class OldEntries:
         self._settle = settle
         self._running: Iterator[None] | None = None
         self._now = 0.0
+        self._visited: set[bytes] = set()  # since `hurry`
+        self._again: list[bytes] = []  # see `visit_again`
 
     def hurry(self) -> None:
-        """Start deleting all rows that are hidden by now, whatever their age. Done when `TrimQueue.is_hurried` ends."""
+        """Start deleting all rows that are hidden by now, whatever their age. Done when `is_hurried` ends."""
         self._queue.hurry()
         self._running, self.opens = None, {}  # visits in progress have skipped young entries
+        self._visited.clear()
+
+    def visit_again(self, keys: list[bytes]) -> None:
+        """Do the same as `hurry`, for only these timelines."""
+        self._running, self._again = None, keys
+
+    @property
+    def is_hurried(self) -> bool:
+        """Whether something is left of what `hurry` or `visit_again` has asked for."""
+        return self._queue.is_hurried or bool(self._again)
 
     def run(self, now: float) -> bool:
         """Run one slice. True if there may be more to do at once."""
@@ -98,12 +111,21 @@ class OldEntries:
         return self._running is not None
 
     def _visit_due(self) -> Iterator[None]:
+        while self._again:
+            if not (yield from self._try_visit(self._again[-1])):
+                self._queue.note(self._again[-1])
+            self._again.pop()
+            yield
         while (due := self._queue.take()) is not None:
             for key in due.timelines:
-                if not (yield from self._try_visit(key)):
+                # A busy timeline is listed many times. In a hurry, its first visit has done all that is urgent.
+                if key in self._visited or not (yield from self._try_visit(key)):
                     self._queue.note(key)
+                if self._queue.is_hurried and len(self._visited) < MAX_NOTED:
+                    self._visited.add(key)
                 yield
             self._queue.done(due)
+        self._visited.clear()
 
     def _try_visit(self, key: bytes) -> Generator[None, None, bool]:
         """Visit a timeline as long as that is possible. Return False if it needs another visit."""
@@ -113,6 +135,8 @@ class OldEntries:
         self._queue.visiting = key
         steps = self._visit(key)
         while self._queue.visiting == key and bucket_of(key) in core.owned and not core.quarantine.covers(key):
+            if key in core.held_versions and not self.is_hurried:
+                return False
             try:
                 next(steps)
             except StopIteration as stop:
@@ -129,7 +153,10 @@ class OldEntries:
 
     def _visit(self, key: bytes) -> Generator[None, None, bool]:
         core = self._core
-        timeline = yield from self._delete_hidden(core.read_only(key))
+        timeline = core.read_only(key)
+        if timeline.record is not None and self._queue.is_hurried:
+            self.opens[key] = timeline.chosen + 1  # this visit leaves it out, even if it is chosen meanwhile
+        timeline = yield from self._delete_hidden(timeline)
         if timeline.log_low <= timeline.floor or timeline.log_low > timeline.chosen > 0:
             old = yield from self._old_records(timeline)
             timeline = core.read_only(key)
@@ -138,9 +165,7 @@ class OldEntries:
                 timeline = core.read_only(key)
             self._delete_records(timeline, old)
         record = timeline.record
-        if record is not None and self._queue.is_hurried:
-            self.opens[key] = timeline.chosen + 1
-        elif record is not None and self._is_old(record.written):
+        if record is not None and not self.is_hurried and self._is_old(record.written):
             self._settle(core.timeline(key), self._now)  # its writer is gone, and maybe nobody will read it
         return record is None and timeline.checked == timeline.chosen and timeline.log_low > timeline.floor
 
@@ -197,7 +222,7 @@ class OldEntries:
 
     def _delete_hidden(self, timeline: Timeline) -> Generator[None, None, Timeline]:
         """Check the old entries after `checked`. Return the timeline as of the present slice."""
-        core, key, is_hurried = self._core, timeline.key, self._queue.is_hurried
+        core, key, is_hurried = self._core, timeline.key, self.is_hurried
         end = timeline.chosen if is_hurried else self._catch_up.sent_version(timeline)
         while timeline.checked < end:
             records = self._records(key, timeline.checked + 1, end, any_age=is_hurried)

@@ -1,19 +1,20 @@
 """Deletes at once all values that a replica no longer shows, and reports when that is done (*pure*).
 
-A purge adds no work of its own. It hurries the work that is recorded on disk, and waits for what was there when it
-began: visits (`old_entries.py`), tasks and sweeps for expired rows. So later writes can't keep it from ending. It
-can't end while buckets move or states are installed, or while something is in quarantine.
+A purge hurries the work that is recorded on disk: visits (`old_entries.py`), tasks and sweeps for expired rows. Each of
+its steps passes a timeline once, so later writes can't keep it from ending. It can't end while buckets move or while
+something is in quarantine. It starts over after a repair, and after the links of a bucket were copied from a peer.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 
-from ...keys import bucket_of
+from ...keys import bucket_of, is_system
 from ..state.core import Core
-from ..state.rows import log_entry
+from ..state.rows import log_entry, prefix_end
 from ..state.timeline import Timeline
 from .handover import Handover
+from .maintenance import Maintenance
 from .old_entries import OldEntries
 
 SETTLE_AFTER_S = 1.0  # an entry that has been open for less time is probably still being decided
@@ -23,11 +24,17 @@ class RowPurger:
     """The purges of one life of a replica. Tickets up to `done` are served."""
 
     def __init__(
-        self, core: Core, old_entries: OldEntries, handover: Handover, settle: Callable[[Timeline, float], None]
+        self,
+        core: Core,
+        old_entries: OldEntries,
+        maintenance: Maintenance,
+        handover: Handover,
+        settle: Callable[[Timeline, float], None],
     ) -> None:
         self.done = 0
         self._core = core
         self._old_entries = old_entries
+        self._maintenance = maintenance
         self._handover = handover
         self._settle = settle
         self._asked = 0
@@ -55,25 +62,25 @@ class RowPurger:
         """Yields True after each slice, and False while it waits."""
         handover, version = self._handover, self._handover.version
         growth, queue = handover.growth, self._core.trim_queue
-        states = queue.states  # an installed state ends a visit and may add hidden rows: then start over
+        states = queue.unclean_states  # such a state ends a visit and may add hidden rows: then start over
         if self._core.quarantine.keys or (growth is not None and not growth.done) or handover.missing:
             return
-        yield from self._visit_all()
-        if self._old_entries.opens:
+        self._old_entries.hurry()
+        yield from self._wait_for_visits()
+        if opened := list(self._old_entries.opens):
             yield from self._settle_all(self._old_entries.opens)  # they may be deletions that were acknowledged
-            yield from self._visit_all()
-        self._old_entries.opens = {}
-        yield from self._wait_for_chores()
+            self._old_entries.visit_again(opened)
+            yield from self._wait_for_visits()
+        yield from self._finish_tasks()
         self._core.expiry.hurry()
         while self._core.expiry.is_hurried or handover.has_moved_rows:
             yield False
-        if handover.version == version and queue.states == states and not self._core.quarantine.keys:
+        if handover.version == version and queue.unclean_states == states and not self._core.quarantine.keys:
             self.done = ticket
 
-    def _visit_all(self) -> Iterator[bool]:
-        self._old_entries.hurry()
+    def _wait_for_visits(self) -> Iterator[bool]:
         yield True
-        while self._core.trim_queue.is_hurried:
+        while self._old_entries.is_hurried:
             yield False
 
     def _settle_all(self, opens: dict[bytes, int]) -> Iterator[bool]:
@@ -93,16 +100,30 @@ class RowPurger:
             while opens and self._now < again:
                 yield False
 
-    def _wait_for_chores(self) -> Iterator[bool]:
-        """Wait for each task on disk in turn. One that leaves rows to another sorts before it."""
+    def _finish_tasks(self) -> Iterator[bool]:
+        """Wait for the tasks of links, and do the deletions of the others here.
+
+        Those can't be waited for: each may leave its rows to a later one, and writers keep adding tasks.
+        """
         at = b"C"
         while (row := next(self._core.engine.scan(at, b"D"), None)) is not None:
             at = row[0]
-            if self._is_applied(at[1:-8], log_entry(at)):
-                yield False
-            else:
-                at += b"\x00"
+            key, entry = at[1:-8], log_entry(at)
+            if self._is_applied(key, entry):
+                if is_system(key):
+                    yield False
+                    continue
+                yield from self._delete_cleared(key, entry)
+            at = prefix_end(b"C" + key)
+            yield True
+
+    def _delete_cleared(self, key: bytes, entry: int) -> Iterator[bool]:
+        steps, version = self._maintenance.purge_since(key, entry), self._handover.version
+        try:
+            while self._is_served(key) and self._handover.version == version and next(steps, False):
                 yield True
+        except Exception as error:
+            self._core.contain(key, error)
 
     def _is_applied(self, key: bytes, entry: int) -> bool:
         try:

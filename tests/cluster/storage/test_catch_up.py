@@ -120,3 +120,22 @@ def test_an_answer_that_is_none_ends_it_with_the_reason(
     next(script)
     with pytest.raises(error, match=words):
         script.send([answer])
+
+
+def test_a_catch_up_that_must_complete_fetches_again_until_nothing_arrives() -> None:
+    group = group_with_one_away(dict.fromkeys(TIMELINES[:2], 2))
+    group.cut = {frozenset((0, AWAY)), frozenset((1, AWAY))}
+    driver = Driver(group)
+
+    def run(silent_until: float) -> None:
+        def carry_out(effect: list[Call] | Sleep) -> Any:
+            if group.now >= silent_until:
+                group.cut.clear()
+            return driver.carry_out(Sleep(0.2) if isinstance(effect, Sleep) else effect)
+
+        play_script(catch_up(driver.step, lambda: group.now, 0, "storage-0-0", must_complete=True), carry_out)
+
+    with pytest.raises(Unavailable, match="have not arrived"):
+        run(group.now + 60)
+    run(group.now + 3 * group.settings.fetch_timeout_s)
+    assert chosen_of(group.replica(AWAY))[:2] == [2, 2]

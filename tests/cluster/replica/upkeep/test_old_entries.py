@@ -252,6 +252,9 @@ def test_hidden_rows_of_a_state_go() -> None:
     group.replica(THIRD).note_behind(group.now, FIRST, ALICE, 3)
     group.pump(THIRD)
     group.run_until(lambda: group.chosen(THIRD) == 3)
+    assert kinds_of(group, THIRD) == "LLLMR"
+    for name, row in rows(group, FIRST, b"R").items():  # earlier releases installed the replaced rows too
+        group.members[THIRD].engine.put(name, row)
     assert kinds_of(group, THIRD) == "LLLMRRR"
     work(group)
     assert kinds_of(group, THIRD) == "MR" and group.shown(THIRD) == {item_key(1): b"3"}
