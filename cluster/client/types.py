@@ -18,7 +18,8 @@ class Page(NamedTuple, Generic[V]):
     """A page of one timeline: its `items`, and the timeline's `version` at which they were read.
 
     `next`: the token for the next page (see `Table.timeline`), None at the end. If items are large, a page may have
-    fewer of them than the limit even though `next` is set.
+    fewer of them than the limit even though `next` is set. So may a page with `oldest_first` of a timeline that is
+    being written; behind very many deleted items it can even be empty.
     """
 
     items: list[Item[V]]

@@ -19,7 +19,7 @@ from ...ages import add_to, buckets_at_once
 from ...errors import Unavailable
 from ...keys import bucket_of, bucket_prefix, is_internal
 from ...messages import Ages, AskAges, AskTables, Message, Tables, pack_i64, pack_u32, unpack_i64
-from ...scripting.bucket_ownership import await_move, groups_to_list
+from ...scripting.bucket_ownership import await_move, groups_in_use, groups_to_list
 from ...scripting.effects import CallFailed, Script, Sleep, reason_of
 from ...scripting.view import View
 from ...topology import TablePolicy
@@ -80,6 +80,8 @@ def written_tables(view: View, *, with_emptied: bool = False) -> Script[set[str]
                 if failures == _ATTEMPTS:
                     raise
                 yield from await_move(view, failures)
+                if group >= groups_in_use(view):
+                    break  # it has no buckets yet, and its nodes may be starting
                 continue
             names.update(answer.names, answer.emptied if with_emptied else ())
             if 0 <= answer.next_bucket <= bucket:

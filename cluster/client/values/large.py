@@ -51,7 +51,7 @@ _PAGE_BYTES = 16 << 20
 _MOST_SWEPT = 100
 _IN_USE = 1 << 63  # in place of the time of chunks whose item has been seen
 _ATTEMPTS = 100
-_STRICT_ATTEMPTS = 5  # of a read that begins again because the timeline changed before it had found any item
+_PARTS_AT_ONCE = 4  # of a page that is read again because the timeline changed before any item was found
 
 
 class AsyncLargeValues(Generic[V]):
@@ -119,10 +119,14 @@ class AsyncLargeValues(Generic[V]):
         after: Bound | None = None,
         oldest_first: bool = False,
     ) -> Page[V]:
-        """See `Table.timeline`. It deletes the parts that it meets of uploads that were given up over an hour ago."""
+        """See `Table.timeline`. It deletes the parts that it meets of uploads that were given up over an hour ago.
+
+        A page with large values takes several reads. `Unavailable` is raised if the timeline changes between them in
+        each of 100 attempts.
+        """
         met: dict[Chunks, int] = {}
-        for attempt in range(_ATTEMPTS):
-            if page := await self._page(owner, (after, before), limit, oldest_first, met, attempt < _STRICT_ATTEMPTS):
+        for _ in range(_ATTEMPTS):
+            if page := await self._page(owner, (after, before), limit, oldest_first, met):
                 return Page([self._decoded(owner, item) for item in page.items], page.version, page.next)
         raise _too_busy(owner)
 
@@ -166,7 +170,7 @@ class AsyncLargeValues(Generic[V]):
         return item if self._encoding is None else self._encoding.decode(self._plain.name, owner, item)
 
     async def _page(
-        self, owner: str | bytes, span: Span, limit: int, oldest_first: bool, met: dict[Chunks, int], strict: bool
+        self, owner: str | bytes, span: Span, limit: int, oldest_first: bool, met: dict[Chunks, int]
     ) -> Page | None:
         """Read a page of whole items; None if it has to be read again.
 
@@ -176,13 +180,24 @@ class AsyncLargeValues(Generic[V]):
         unused: list[Item] = []  # reserved places
         held: dict[Place, bytes] = {}
         version, size, per_second = -1, 0, self._plain.policy.per_second
+
+        async def read(part: Span, count: int) -> Page:
+            after, before = part
+            return await self._plain.timeline(owner, limit=count, after=after, before=before, oldest_first=oldest_first)
+
+        ahead: list[tuple[Span, Page]] = []
+        if met:  # reads that are sent together mostly see one version, even of a busy timeline
+            parts = without(span, [chunks.span for chunks in met], per_second)
+            first = (parts if oldest_first else parts[::-1])[:_PARTS_AT_ONCE]
+            ahead = list(zip(first, await asyncio.gather(*[read(part, limit) for part in first]), strict=True))
         while parts := without(span, [chunks.span for chunks in met], per_second) if met else [span]:
             after, before = parts[0 if oldest_first else -1]
             left = limit - len(items) if items else limit  # the first read checks it
-            raw = await self._plain.timeline(owner, limit=left, after=after, before=before, oldest_first=oldest_first)
+            known = [page for part, page in ahead if part == (after, before) and len(page.items) <= left]
+            raw = known[0] if known else await read((after, before), left)
             if version < 0:
                 version = raw.version
-            elif raw.version != version and (items or strict):
+            elif raw.version != version:
                 return _short_page(items, version)
             latest = {}
             for item in raw.items:
@@ -348,12 +363,16 @@ class _Write:
         """Return all chunks of an item, also those of earlier values and of uploads, which it does not refer to."""
         found = []
         for after, before in span_above(after_key(place, self._table.policy.per_second)):
+            start: Bound = after
             while True:
-                page = await self._table.timeline(self._owner, limit=1, after=after, before=before, oldest_first=True)
+                page = await self._table.timeline(self._owner, limit=1, after=start, before=before, oldest_first=True)
+                if not page.items and page.next is not None:
+                    start = page.next
+                    continue
                 if not page.items or (chunks := chunks_around(page.items[0])) is None:
                     break
                 found += [chunks] if chunks.id == place[1] else []
-                after = chunks.span[1]
+                start = chunks.span[1]
         return found
 
     def _sparing_chunks(self, operations: list[Operation]) -> list[Operation]:

@@ -6,12 +6,15 @@ import random
 
 import pytest
 from fakes.cache_node import ModelNode
-from fakes.storage_model import DEAD, UP, WINDOW, key_of
+from fakes.client_model import PATIENT, FixedSource
+from fakes.storage_model import DEAD, UP, WINDOW, key_of, topology
 from support import virtual_time
 from support.read_answers import keys_of, travelled
+from timetier.cluster.client.spans import TimelineSpan
+from timetier.cluster.client.store import AsyncStore
 from timetier.cluster.errors import InvalidRequest
 from timetier.cluster.keys import item_key, timestamp_floor
-from timetier.cluster.messages import DELETE, MISPLACED, OK, PUT, WIPE, Check, ReadSpan, SpanPart
+from timetier.cluster.messages import DELETE, MISPLACED, OK, PUT, WIPE, Check, Message, ReadSpan, SpanPart
 
 T = key_of("alice")
 
@@ -106,5 +109,25 @@ def test_malformed_and_foreign_spans_are_refused() -> None:
             with pytest.raises(InvalidRequest, match="malformed"):
                 await node.service.handle(ReadSpan(1, T, after, before, limit, True, False, 100))
         await node.service.stop()
+
+    virtual_time.run(main())
+
+
+def test_a_page_ends_where_items_expire_between_its_parts() -> None:
+    async def main() -> None:
+        node = ModelNode(budget_bytes=0)
+        for start in (0, WINDOW, 2 * WINDOW):
+            node.world.put(T, start)
+            node.world.sink_on_all(T, start)
+
+        async def expire_after_first_part(message: Message) -> Message | None:
+            if isinstance(message, ReadSpan) and message.after:
+                node.world.horizon = WINDOW + 1
+            return await node.service.handle(message)
+
+        node.network.register("cache-0-0", expire_after_first_part)
+        async with AsyncStore(node.network.carrier("user"), topology(), FixedSource(), settings=PATIENT) as store:
+            page = await store.read_span(TimelineSpan(T, b"", b"", oldest=True), 10)
+        assert [item.timestamp for item in page.items] == [0] and page.next is not None
 
     virtual_time.run(main())

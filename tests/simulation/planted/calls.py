@@ -99,6 +99,13 @@ BUGS = [
         ],
         plans="queues",
     ),
+    Bug(
+        "oldest page joins horizons",
+        "a page ends where items have expired before its next part",
+        [Edit("_join_parts", "and part.horizon == first.horizon", "")],
+        plans="queues",
+        schedule="test_a_page_ends_where_items_expire_between_its_parts",
+    ),
     # ---- changes of a table
     Bug(
         "changes wait for a group without buckets",

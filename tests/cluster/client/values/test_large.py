@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import random
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -278,3 +279,22 @@ def test_a_reader_beside_a_change_sees_one_state(gateway: ServedGateway, owner: 
                 assert (item and item.value) == (OTHER if replaces else None)
             else:
                 assert [item.value for item in gateway.run(reader.timeline(owner, limit=2)).items] == new
+
+
+@pytest.mark.usefixtures("tiny")
+def test_a_page_never_joins_versions_however_often_the_timeline_changes(
+    gateway: ServedGateway, owner: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    table = gateway.tiers.table()
+    LargeValues(table).put(owner, 1, BIG)
+    monkeypatch.setattr(large, "_ATTEMPTS", 10)
+    reader, one_at_a_time = Stepped(table.asynchronous), asyncio.Lock()
+
+    async def write_and_read(*arguments: Any, **named: Any) -> Any:
+        async with one_at_a_time:
+            await table.asynchronous.put(owner, 0, b"changed")
+            return await table.asynchronous.timeline(*arguments, **named)
+
+    monkeypatch.setattr(reader, "timeline", write_and_read)
+    with pytest.raises(Unavailable, match="changed during each"):
+        gateway.run(reader.large.timeline(owner, limit=2))
