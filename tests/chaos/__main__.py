@@ -1,4 +1,4 @@
-"""Chaos: real processes, real faults, and a history that must be linearizable.
+"""Chaos: real processes, real faults, every public call, and a history that must be linearizable.
 
     python -m tests.chaos --seconds 180 --seed 1       (from the root of the repository)
 
@@ -12,6 +12,7 @@ import json
 import os
 import random
 import sys
+from dataclasses import replace
 from pathlib import Path
 
 import click
@@ -27,8 +28,9 @@ from .run import Options, run
 @click.option("--only", multiple=True, metavar="FAULT", help="Only this kind of fault; may be given several times.")
 @click.option("--per-second", default=75.0, type=click.FloatRange(3, 10_000), show_default=True, help="Operations.")
 @click.option("--folder", type=click.Path(path_type=Path), help="Keep histories, logs and data in this folder.")
-@click.option("--no-sink", is_flag=True, help="Run no sinks besides.")
+@click.option("--shared-only", is_flag=True, help="No scenarios, jobs or moves: for the latencies of faults alone.")
 @click.option("--grow", is_flag=True, help="Go from one to three, two and one storage groups all the time.")
+@click.option("--ballast", default=20, type=click.IntRange(20), show_default=True, help="Timelines of 48 kB to read.")
 @click.option("--list", "as_list", is_flag=True, help="List the kinds of faults.")
 def main(
     seconds: float,
@@ -36,8 +38,9 @@ def main(
     only: tuple[str, ...],
     per_second: float,
     folder: Path | None,
-    no_sink: bool,
+    shared_only: bool,
     grow: bool,
+    ballast: int,
     as_list: bool,
 ) -> None:
     if as_list:
@@ -52,9 +55,11 @@ def main(
     out = os.fdopen(os.dup(1), "w")
     os.dup2(2, 1)
     chosen = random.randrange(1 << 32) if seed is None else seed
-    options = Options(
-        seconds, chosen, only, per_second, folder=folder, sinks=not no_sink, groups=(3, 2, 1) if grow else ()
-    )
+    options = Options(seconds, chosen, only, per_second, folder=folder, shared_only=shared_only, ballast=ballast)
+    if grow:
+        options = replace(options, groups=(3, 2, 1), between_moves_s=15.0)
+    elif not shared_only:
+        options = replace(options, groups=(2, 1))
     try:
         report = run(options)
     except KeyboardInterrupt:

@@ -1,12 +1,15 @@
 """What stands between a client and the gateways: a load balancer that repeats nothing, and loses some answers.
 
 Requests go to the gateways in turn, and the retry of a write to the next after that of its last attempt. A request to
-a paused gateway stays in its socket, and may be carried out long after its retry.
+a paused gateway stays in its socket, and may be carried out long after its retry. The stream of a watch is passed on
+as it comes, and breaks now and then.
 """
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
+import io
 import itertools
 from collections import Counter
 from collections.abc import AsyncIterator, Mapping, Sequence
@@ -16,15 +19,18 @@ import aiohttp
 from aiohttp import web
 from yarl import URL
 
+from .settings import TABLE
+
 LOST_SHARE = 0.05  # of the answers: without that, few retries would be of a write that has been applied
 _PATIENCE_S = 1.0  # for one request; doubled for each retry of a write, so that a slow cluster is still heard
+_LONG_PATIENCE_S = 20.0  # for the requests of scenarios, which scan all buckets or carry megabytes
 _OF_ONE_HOP = {"connection", "content-length", "expect", "host", "keep-alive", "transfer-encoding"}
 
 
 class Balancer:
     """Passes requests on to `gateways` (URLs).
 
-    `counts`: requests `answered`, `lost` on purpose, `broken` or `silent`; and writes `retried_elsewhere`.
+    `counts`: requests `answered`, `lost` on purpose, `broken` or `silent`; writes `retried_elsewhere`; `streams_cut`.
     """
 
     def __init__(self, gateways: Sequence[str], random: Random) -> None:
@@ -38,7 +44,7 @@ class Balancer:
     async def serving(self) -> AsyncIterator[str]:
         """Listen on loopback, and yield the URL."""
         async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0)) as self._session:
-            runner = web.ServerRunner(web.Server(self._pass_on), shutdown_timeout=1.0)
+            runner = web.ServerRunner(web.Server(self._pass_on, handler_cancellation=True), shutdown_timeout=1.0)
             await runner.setup()
             try:
                 await web.TCPSite(runner, "127.0.0.1", 0).start()
@@ -46,18 +52,24 @@ class Balancer:
             finally:
                 await runner.cleanup()
 
-    async def _pass_on(self, request: web.BaseRequest) -> web.Response:
+    async def _pass_on(self, request: web.BaseRequest) -> web.StreamResponse:
         key = request.headers.get("Idempotency-Key", "").partition(";")[0]  # without the mark of the attempt
         turn, attempts = self._tried.pop(key) if key in self._tried else (next(self._turns), 0)
         self.counts["retried_elsewhere"] += attempts % len(self._gateways) > 0
+        is_short = request.path.startswith(f"/v1/tables/{TABLE}/")
         try:
-            async with self._session.request(
-                request.method,
-                URL(self._gateways[(turn + attempts) % len(self._gateways)] + request.raw_path, encoded=True),
-                headers=_end_to_end(request.headers),
-                data=await request.read() or None,
-                timeout=aiohttp.ClientTimeout(total=_PATIENCE_S * 2**attempts),
-            ) as answer:
+            async with (
+                asyncio.timeout(_PATIENCE_S * 2**attempts if is_short else _LONG_PATIENCE_S) as patience,
+                self._session.request(
+                    request.method,
+                    URL(self._gateways[(turn + attempts) % len(self._gateways)] + request.raw_path, encoded=True),
+                    headers=_end_to_end(request.headers),
+                    data=io.BytesIO(await request.content.read()) if request.body_exists else None,
+                ) as answer,
+            ):
+                if answer.content_type == "text/event-stream":
+                    patience.reschedule(None)
+                    return await self._stream(request, answer)
                 body = await answer.read()
         except TimeoutError:
             outcome = "silent"
@@ -71,6 +83,18 @@ class Balancer:
         if key:
             self._tried[key] = turn, attempts + 1
         return web.Response(status=504 if outcome == "silent" else 502, text=outcome)
+
+    async def _stream(self, request: web.BaseRequest, answer: aiohttp.ClientResponse) -> web.StreamResponse:
+        response = web.StreamResponse(status=answer.status, headers=_end_to_end(answer.headers))
+        with contextlib.suppress(aiohttp.ClientError, OSError):  # either side has gone
+            await response.prepare(request)
+            async for chunk in answer.content.iter_any():
+                if self._random.random() < LOST_SHARE:
+                    self.counts["streams_cut"] += 1
+                    await response.write(chunk[: len(chunk) // 2])
+                    break
+                await response.write(chunk)
+        return response
 
 
 def _end_to_end(headers: Mapping[str, str]) -> dict[str, str]:

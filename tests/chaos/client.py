@@ -3,7 +3,8 @@
     python -m tests.chaos.client '{"folder": ..., "client": "c0", ...}'        (see `Task`; started by `clients.py`)
 
 Operations begin at random instants at a given rate, not when the one before has ended: a store that stops answering
-is noticed by as many operations as applications would have begun meanwhile. It ends when its input is closed.
+is noticed by as many operations as applications would have begun meanwhile. Its scenarios run beside them, in
+threads. It ends when its input is closed.
 """
 
 from __future__ import annotations
@@ -12,18 +13,26 @@ import asyncio
 import contextlib
 import os
 import sys
+import threading
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 from random import Random
-from typing import IO
+from typing import IO, Any, TypeVar
 
 import msgspec
-from timetier import AsyncStore, AsyncTable, Unavailable, connect_async
+import timetier
 
 from ..simulation.histories.history import Recorder, Refused
 from .balancer import Balancer
-from .workload import READ, TABLE, Timing, Workload
+from .calls import Calls
+from .notices import Notices
+from .scenarios.context import Context
+from .scenarios.runner import Runner
+from .settings import TABLE
+from .workload import READ, Timing, Workload
+
+T = TypeVar("T")
 
 AT_ONCE = 50  # operations under way; what would begin beyond that is counted instead
 _END_S = 20.0
@@ -38,6 +47,7 @@ class Task(msgspec.Struct):
     `folder`: where its files go. `client`: its name. `started_at`: of the run (monotonic). `per_second`: operations.
     `owners`: read these timelines from end to end, once, instead of anything else.
     `gateways`: call these URLs with `token`, instead of joining Ray.
+    `scenarios`: the names of those that it repeats. `ballast`: see `Context`.
     """
 
     folder: str
@@ -49,6 +59,8 @@ class Task(msgspec.Struct):
     owners: list[str] | None = None
     gateways: list[str] = []
     token: str = ""
+    scenarios: list[str] = []
+    ballast: int = 0
 
     @property
     def history(self) -> Path:
@@ -61,20 +73,33 @@ class Task(msgspec.Struct):
         return Path(self.folder) / f"timings-{self.client}.jsonl"
 
     @property
-    def requests(self) -> Path:
-        """File of what became of its HTTP requests: `Balancer.counts`."""
-        return Path(self.folder) / f"requests-{self.client}.json"
+    def summary(self) -> Path:
+        """File of its `Summary`."""
+        return Path(self.folder) / f"summary-{self.client}.json"
+
+
+class Summary(msgspec.Struct):
+    """What a client leaves at its end. `wrong`: the violations that it has noticed itself.
+
+    `requests`: see `Balancer.counts`. `calls`: see `Calls.answered`. `scenarios`: see `Runner.rounds`.
+    """
+
+    wrong: list[str] = []
+    requests: dict[str, int] = {}
+    calls: dict[str, int] = {}
+    scenarios: dict[str, dict[str, int]] = {}
 
 
 class Progress(msgspec.Struct):
     """What a client reports once a second: calls that ended since, those that failed, how many are under way, and how
-    many were not begun since too many were."""
+    many were not begun since too many were. `unfinished`: kinds of operation and scenarios without a verdict yet."""
 
     reads: int = 0
     writes: int = 0
     errors: int = 0
     under_way: int = 0
     not_begun: int = 0
+    unfinished: list[str] = []
 
 
 class Timings:
@@ -93,10 +118,10 @@ class Timings:
         else:
             self.progress.writes += 1
 
-    def take(self, under_way: int) -> Progress:
+    def take(self, under_way: int, unfinished: list[str]) -> Progress:
         """Progress since the last time."""
         taken, self.progress = self.progress, Progress()
-        taken.under_way = under_way
+        taken.under_way, taken.unfinished = under_way, unfinished
         return taken
 
     def close(self) -> None:
@@ -104,50 +129,86 @@ class Timings:
         self._file.close()
 
 
-async def run(task: Task, tell: IO[str]) -> None:
-    """Connect, and work until the input ends. Progress is written to `tell`."""
+async def run(task: Task, ended: threading.Event, tell: Callable[[Progress], None]) -> None:
+    """Connect, and work until the run has `ended`. `tell` is called once a second."""
     recorder = Recorder(time.monotonic, task.history)
     timings = Timings(task.timings)
-    try:
-        async with _table(task) as table:
-            random = Random(f"{task.seed} {task.client}")
-            work = Workload(table, recorder, task.client, random, task.started_at, timings.note)
+    summary = Summary()
+    random = Random(f"{task.seed} {task.client}")
+    with contextlib.closing(recorder), contextlib.closing(timings):
+        async with (
+            _address(task, summary) as address,
+            await _connect(lambda: timetier.connect_async(**address)) as store,
+            _scenarios(task, address, summary) as unfinished,
+        ):
+            table, over_http = store.table(TABLE), bool(task.gateways)
+            work = Workload(table, recorder, task.client, random, task.started_at, timings.note, over_http)
+
+            def report(under_way: int) -> None:
+                tell(timings.take(under_way, [*sorted(work.unfinished), *unfinished()]))
+
             if task.owners is not None:
                 await _read_all(work, task.owners, recorder)
             else:
-                await _work(work, task.per_second, random, timings, tell)
-    finally:
-        recorder.close()
-        timings.close()
+                await _work(work, task.per_second, random, timings, ended, report)
+    summary.wrong += [f"{task.client}, {kind}: {error}" for kind, error in work.wrong.items()]
+    task.summary.write_bytes(msgspec.json.encode(summary))
 
 
 @contextlib.asynccontextmanager
-async def _table(task: Task) -> AsyncIterator[AsyncTable]:
+async def _address(task: Task, summary: Summary) -> AsyncIterator[dict[str, Any]]:
+    """Yield the arguments of `timetier.connect`: of Ray, or of a balancer in front of the gateways."""
     if not task.gateways:
-        async with await connect_async(namespace=task.namespace) as store:
-            yield store.table(TABLE)
+        yield {"namespace": task.namespace}
         return
     balancer = Balancer(task.gateways, Random(f"{task.seed} {task.client} balancer"))
-    async with balancer.serving() as url, await _connect(url, task.token) as remote:
-        yield remote.table(TABLE)
-    task.requests.write_bytes(msgspec.json.encode(dict(balancer.counts)))
+    async with balancer.serving() as url:
+        yield {"address": url, "token": task.token}
+    summary.requests = dict(balancer.counts)
 
 
-async def _connect(url: str, token: str) -> AsyncStore:
-    """Connect, also in the middle of a fault: unlike calls, `connect_async` tries only once."""
+@contextlib.asynccontextmanager
+async def _scenarios(task: Task, address: dict[str, Any], summary: Summary) -> AsyncIterator[Callable[[], list[str]]]:
+    """Run the task's scenarios on a synchronous store. Yield a function that names the unfinished ones."""
+    if not task.scenarios:
+        yield list
+        return
+    store = await _connect(lambda: asyncio.to_thread(timetier.connect, **address))
+    calls, random = Calls(), Random(f"{task.seed} {task.client} scenarios")
+    notices = Notices(Path(task.folder))
+    context = Context(calls.counted(store), calls, address, notices, task.client, random, task.ballast)
+    runner = Runner(context, task.scenarios)
+    runner.start()
+    try:
+        yield runner.unfinished
+    finally:
+        await asyncio.to_thread(runner.stop)  # the balancer needs this loop meanwhile
+        await asyncio.to_thread(store.close)
+    summary.calls, summary.scenarios = dict(sorted(calls.answered.items())), runner.rounds
+    summary.wrong += [f"{task.client}, {name}: {error}" for name, error in runner.wrong.items()]
+
+
+async def _connect(connect: Callable[[], Awaitable[T]]) -> T:
+    """Connect, also in the middle of a fault: unlike a call, that is tried only once."""
     async with asyncio.timeout(_CONNECT_S):
         while True:
-            with contextlib.suppress(Unavailable):
-                return await connect_async(url, token=token)
+            with contextlib.suppress(timetier.Unavailable):
+                return await connect()
             await asyncio.sleep(0.1)
 
 
-async def _work(work: Workload, per_second: float, random: Random, timings: Timings, tell: IO[str]) -> None:
+async def _work(
+    work: Workload,
+    per_second: float,
+    random: Random,
+    timings: Timings,
+    ended: threading.Event,
+    report: Callable[[int], None],
+) -> None:
     loop = asyncio.get_running_loop()
-    end = loop.run_in_executor(None, sys.stdin.read)
     under_way: set[asyncio.Task[None]] = set()
     next_at = told_at = loop.time()
-    while not end.done():
+    while not ended.is_set():
         next_at += random.expovariate(per_second)
         await asyncio.sleep(max(0.0, next_at - loop.time()))
         if len(under_way) < AT_ONCE:
@@ -158,10 +219,11 @@ async def _work(work: Workload, per_second: float, random: Random, timings: Timi
             timings.progress.not_begun += 1
         if loop.time() - told_at >= _PROGRESS_S:
             told_at = loop.time()
-            tell.write(msgspec.json.encode(timings.take(len(under_way))).decode() + "\n")
-            tell.flush()
+            report(len(under_way))
     if under_way:
         await asyncio.wait(under_way, timeout=_END_S)
+    for late in under_way:  # else they would fail for the closed store; in the history their outcome is unknown
+        late.cancel()
 
 
 async def _read_all(work: Workload, owners: list[str], recorder: Recorder) -> None:
@@ -178,9 +240,16 @@ def main() -> None:
     """The program."""
     task = msgspec.json.decode(sys.argv[1], type=Task)
     # Ray prints remarks on dead nodes: they go into the log, and progress alone to the run.
-    tell = os.fdopen(os.dup(1), "w")
+    out = os.fdopen(os.dup(1), "w")
     os.dup2(2, 1)
-    asyncio.run(run(task, tell))
+    ended = threading.Event()
+
+    def wait_for_end() -> None:
+        os.read(sys.stdin.fileno(), 1)
+        ended.set()
+
+    threading.Thread(target=wait_for_end, daemon=True).start()
+    asyncio.run(run(task, ended, lambda progress: print(msgspec.json.encode(progress).decode(), file=out, flush=True)))
 
 
 if __name__ == "__main__":

@@ -14,7 +14,7 @@ import msgspec
 from .client import Progress, Task
 
 ROOT = Path(__file__).resolve().parents[2]
-_END_S = 40.0
+_END_S = 180.0
 _READ_S = 150.0
 
 
@@ -30,19 +30,33 @@ class Clients:
         self._lock = threading.Lock()
         self._told = Progress()
         self.not_begun = 0
+        self._unfinished: dict[str, list[str]] = {}
+        self._working = threading.Event()
         self._processes = [_start(task, environment) for task in tasks]
-        self._listeners = [threading.Thread(target=self._listen, args=(p,), daemon=True) for p in self._processes]
+        self._listeners = [
+            threading.Thread(target=self._listen, args=pair, daemon=True)
+            for pair in zip(tasks, self._processes, strict=True)
+        ]
         for listener in self._listeners:
             listener.start()
 
+    def wait_until_working(self) -> None:
+        """Wait until each has connected and told its progress. Raises RuntimeError when one has given up instead."""
+        while not self._working.wait(1.0):
+            self._check_running()
+
     def take(self) -> Progress:
         """Return the progress of all clients since the last call. Raises RuntimeError when one has ended."""
-        for task, process in zip(self.tasks, self._processes, strict=True):
-            if process.poll() is not None:
-                raise RuntimeError(f"client {task.client} ended with status {process.returncode}: {_log_of(task)}")
+        self._check_running()
         with self._lock:
             told, self._told = self._told, Progress()
         return told
+
+    def unfinished(self) -> list[str]:
+        """Return what the clients have not yet done once. Raises RuntimeError when one has ended."""
+        self._check_running()
+        with self._lock:
+            return [f"{name} of {client}" for client, names in self._unfinished.items() for name in names]
 
     def stop(self) -> None:
         """Let them finish their operations in flight, and wait for that. Raises RuntimeError when one fails."""
@@ -60,7 +74,12 @@ class Clients:
             process.kill()
             process.wait(_END_S)
 
-    def _listen(self, process: subprocess.Popen[str]) -> None:
+    def _check_running(self) -> None:
+        for task, process in zip(self.tasks, self._processes, strict=True):
+            if process.poll() is not None:
+                raise RuntimeError(f"client {task.client} ended with status {process.returncode}: {_log_of(task)}")
+
+    def _listen(self, task: Task, process: subprocess.Popen[str]) -> None:
         assert process.stdout is not None
         for line in process.stdout:
             heard = msgspec.json.decode(line, type=Progress)
@@ -70,6 +89,9 @@ class Clients:
                 self._told.errors += heard.errors
                 self._told.under_way += heard.under_way
                 self.not_begun += heard.not_begun
+                self._unfinished[task.client] = heard.unfinished
+                if len(self._unfinished) == len(self.tasks):
+                    self._working.set()
 
 
 def read_all(task: Task, environment: Mapping[str, str]) -> None:

@@ -17,7 +17,7 @@ from typing import Any
 
 import msgspec
 
-from ..simulation.histories.history import Done, Operation, Page, Seen, Write
+from ..simulation.histories.history import Done, Mutation, Operation, Page, Seen, Write
 from .faults import Window
 from .workload import ALL, READ, WRITE, Timing
 
@@ -29,6 +29,7 @@ SLOW = ("busy",)  # the aim: calls take longer, and none fails
 HEALTHY, BETWEEN = "healthy", "between"
 FIRST, AFTER, HEALING = "first_second", "after", "healing"
 _MS = 1_000
+_ADDING = ("put", "append")
 
 
 def load_timings(paths: Iterable[Path]) -> list[Timing]:
@@ -160,8 +161,8 @@ def _told(timing: Timing, windows: Sequence[Window]) -> dict[str, Any]:
 def missing_writes(history: Sequence[Operation], final: Sequence[Operation]) -> list[str]:
     """Acknowledged writes that are not there at the end, in words, one a line.
 
-    `final`: reads of whole timelines, made when nothing else ran. A put at version v must be there, unless something
-    that may have come later is: the same item at a greater version, or a delete or wipe that may have.
+    `final`: reads of whole timelines, made when nothing else ran. An item of version v must be there, unless something
+    that may have come later is: the same item at a greater version, or a deletion that may have.
     """
     found: dict[str, dict[Any, Seen]] = {}
     for read in final:
@@ -174,32 +175,32 @@ def missing_writes(history: Sequence[Operation], final: Sequence[Operation]) -> 
         if not isinstance(operation.result, Done) or not isinstance(operation.arguments, Write):
             continue
         version = operation.result.version
-        assert version is not None, "the client tells versions"
+        if version is None:  # `write` and `pop` tell none: they are left to the check of linearizability
+            continue
         if operation.timeline not in found:
             missing.append(f"{operation.timeline} can't be read; {operation.kind} got version {version}")
             continue
         for mutation in operation.arguments.mutations:
-            if mutation.action != "put":
+            if mutation.action not in _ADDING or mutation.key is None:
                 continue
             seen = found[operation.timeline].get(mutation.key)
             if seen is not None and seen.version is not None and seen.version >= version:
                 continue
-            lasts = [removals.get((operation.timeline, key), -1.0) for key in (mutation.key, None)]
-            if seen is None and max(lasts) >= version:
+            later = (removal for at, removal in removals.get(operation.timeline, ()) if at >= version)
+            if seen is None and any(removal.changes(mutation.key) for removal in later):
                 continue
             missing.append(f"{operation.timeline}: {mutation} of version {version} is not there; there is {seen}")
     return missing
 
 
-def _removals(history: Iterable[Operation]) -> dict[tuple[str, Any], float]:
-    """Greatest version of a delete by (timeline, key), and of a wipe by (timeline, None); infinite if unknown."""
-    found: dict[tuple[str, Any], float] = {}
+def _removals(history: Iterable[Operation]) -> dict[str, list[tuple[float, Mutation]]]:
+    """Return the deletions of each timeline, each after its version, which is infinite if it is unknown."""
+    found: dict[str, list[tuple[float, Mutation]]] = {}
     for operation in history:
         if not operation.is_write or not isinstance(operation.arguments, Write):
             continue
         version = operation.result.version if isinstance(operation.result, Done) else None
         for mutation in operation.arguments.mutations:
-            if mutation.action != "put":
-                place = (operation.timeline, mutation.key)
-                found[place] = max(found.get(place, -1.0), math.inf if version is None else float(version))
+            if mutation.action not in _ADDING:
+                found.setdefault(operation.timeline, []).append((math.inf if version is None else version, mutation))
     return found

@@ -1,8 +1,7 @@
-"""One chaos run: clients work, faults come and go, a sink runs now and then; then everything is checked."""
+"""One chaos run: clients work, faults come and go, jobs run and buckets move; then everything is checked."""
 
 from __future__ import annotations
 
-import asyncio
 import itertools
 import json
 import math
@@ -12,28 +11,34 @@ import sys
 import threading
 import time
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+import msgspec
+import timetier
+
 from ..simulation.histories.history import Operation, load_history
 from ..simulation.histories.linearizability import check_history
-from .client import Task
+from .calls import public_calls
+from .client import Summary, Task
 from .clients import Clients, read_all
-from .faults import HEAL_S, Faults, Window
+from .faults import Faults, Window
+from .jobs import Jobs
+from .notices import Notices
 from .plan import Fault, plan
 from .report import figures, load_timings, missing_writes
+from .scenarios.runner import scenario_names
 from .system import System
-from .workload import SINK_BEFORE, TABLE, Timing
+from .workload import Timing
 from .zoned import ZonedSystem
 
 HEALTHY_SHARE = 0.08  # of a run, before the first fault: what the faults are compared with
 _TELL_S = 5.0
 _WATCHER_S = 10.0
 _TURN_S = 1.0
-_SETTLES_S = 15.0  # between two changes: each starts or ends up to eight actors
-_TURNS_BACK = 0.1  # chance that a change of the number of groups turns back, each second
+_FINISH_S = 300.0  # after the last fault, for whatever has not succeeded once
 _MB_PER_S = 50.0
 _SHOWN = 20  # violations in the report
 _WAIT = threading.Event()  # never set: its `wait` lets time pass
@@ -46,6 +51,8 @@ class Options:
     `clients`: processes; every second one goes through the gateways, if there are any. `per_second`: operations of all
     of them together. `warm_up_s`, `healthy_s`: rest before the run, and before each fault. `groups`: numbers of storage
     groups that the cluster is to have in turn. `least_faults`: so many happen even if the seconds are over.
+    `between_moves_s`: a purge can succeed only then. `turns_back`: the chance, each second, that a move does.
+    `ballast`: timelines that fill the caches. `shared_only`: no scenarios, and no jobs but the sink of `kill-cold`.
     """
 
     seconds: float
@@ -55,10 +62,13 @@ class Options:
     healthy_s: float = 5.0
     warm_up_s: float = 3.0
     folder: Path | None = None
-    sinks: bool = True
+    shared_only: bool = False
     clients: int = 4
     groups: Sequence[int] = ()
     least_faults: int = 0
+    between_moves_s: float = 90.0
+    turns_back: float = 0.05
+    ballast: int = 20
 
 
 def tell(text: str) -> None:
@@ -79,20 +89,21 @@ def run(options: Options) -> dict[str, Any]:
 
 @dataclass(slots=True)
 class Observed:
-    """What is left when a run is over. `trouble`: why the cluster did not heal, "" if it did."""
+    """What is left when a run is over. `wrong`: the violations that were noticed without the history."""
 
     history: list[Operation]
     final: list[Operation]
     timings: list[Timing]
     windows: list[Window]
-    trouble: str
+    wrong: list[str]
     facts: dict[str, Any]
 
 
 def observe(system: System, options: Options) -> Observed:
     """Let clients work and faults happen on a cluster that has been started."""
     faults = plan(options.seed, options.seconds, only=options.only, cuts=not system.no_network)
-    return _Run(options, system).carry_out(_bounded(faults, options.seconds))
+    with timetier.connect(namespace=system.namespace) as store:
+        return _Run(options, system, Jobs(system, store, tell)).carry_out(_bounded(faults, options.seconds))
 
 
 def judge(options: Options, observed: Observed) -> dict[str, Any]:
@@ -109,8 +120,7 @@ def judge(options: Options, observed: Observed) -> dict[str, Any]:
     tell(f"checked in {time.monotonic() - began:.1f} s")
     violations = [f"{violation.timeline}: not linearizable" for violation in checked.violations]
     undecided = [f"{timeline}: undecided" for timeline in checked.undecided]
-    if observed.trouble:
-        violations.append(observed.trouble)
+    violations += observed.wrong
     return {
         "seed": options.seed,
         "ok": not (violations or undecided or missing),
@@ -129,15 +139,17 @@ def _bounded(faults: Iterator[Fault], seconds: float) -> list[Fault]:
 
 
 class _Run:
-    def __init__(self, options: Options, system: System) -> None:
+    def __init__(self, options: Options, system: System, jobs: Jobs) -> None:
         self._options = options
         self._system = system
         self._windows: list[Window] = []
-        self._sinks: list[threading.Thread] = []
-        self._sunk: list[str] = []
+        self._jobs = jobs
+        self._events: list[threading.Thread] = []
+        self._faults_ended = threading.Event()
         self._moves: list[str] = []
         self._now = "warming up"
         self._ended = threading.Event()
+        self._given_up = threading.Event()
         self._loads = [_load()]
 
     def carry_out(self, faults: list[Fault]) -> Observed:
@@ -147,6 +159,9 @@ class _Run:
         over_http = tasks[1::2] if system.gateways else []
         for task in over_http:
             task.gateways, task.token = list(system.gateways.values()), system.token
+        with_scenarios = [] if options.shared_only else [tasks[0], *over_http[:1]]
+        for task in with_scenarios:
+            task.scenarios, task.ballast = scenario_names(bool(task.gateways)), options.ballast
         clients = Clients(tasks, system.environment)
         watchers = [
             threading.Thread(target=self._tell_progress, args=(clients,), daemon=True),
@@ -154,32 +169,41 @@ class _Run:
         ]
         for watcher in watchers:
             watcher.start()
-        mover = threading.Thread(target=self._grow_and_shrink, daemon=True)
-        if options.groups:
-            mover.start()
         try:
-            trouble = self._work(faults, started_at)
+            clients.wait_until_working()
+            trouble = self._work(faults) or self._finish(clients)
             self._ended.set()
             tell("clients end")
             clients.stop()
         finally:
+            self._faults_ended.set()
             self._ended.set()
             clients.kill()
             for watcher in watchers:
                 watcher.join(_WATCHER_S)
         seconds = time.monotonic() - started_at
-        for sink in self._sinks:
-            sink.join(HEAL_S)
-        if options.groups:
-            mover.join(HEAL_S)
-            if mover.is_alive():
-                trouble = trouble or f"buckets still move {HEAL_S:.0f} s after the run"
+        wrong = [trouble] if trouble else []
+        for event in self._events:
+            event.join(_FINISH_S)
+            if event.is_alive():
+                wrong.append(f"{event.name} has not ended {_FINISH_S:.0f} s after the run")
+        self._given_up.set()
+        summaries = {task.client: msgspec.json.decode(task.summary.read_bytes(), type=Summary) for task in tasks}
+        wrong += [*self._jobs.wrong, *(line for summary in summaries.values() for line in summary.wrong)]
+        ways = {"http" if task.gateways else "ray": summaries[task.client] for task in with_scenarios}
+        for way, summary in ways.items():
+            if missing := sorted(public_calls() - set(summary.calls)):
+                wrong.append(f"never called over {way}: {', '.join(missing)}")
         history = load_history([task.history for task in tasks])
-        final = self._read_back(sorted({operation.timeline for operation in history}), started_at)
+        owners = sorted({operation.timeline for operation in history})
+        history += self._jobs.backups_as_reads(owners)
+        final = self._read_back(owners, started_at)
         facts = {
             "seconds": round(seconds, 1),
             "not_begun": clients.not_begun,
-            "sinks": self._sunk,
+            "calls": {way: summary.calls for way, summary in ways.items()},
+            "scenarios": {way: summary.scenarios for way, summary in ways.items()},
+            "jobs": self._jobs.outcomes,
             "moves": self._moves,
             "left_out": {} if not system.no_network else {"cut-zone, flap-cut": system.no_network},
             "verify": system.verify(),
@@ -187,11 +211,11 @@ class _Run:
             "cpus": os.cpu_count(),
         }
         if over_http:  # apart, since their balancers add waits of their own
-            requests = sum((Counter(json.loads(task.requests.read_bytes())) for task in over_http), Counter[str]())
+            requests = sum((Counter(summaries[task.client].requests) for task in over_http), Counter[str]())
             found = figures(load_timings([task.timings for task in over_http]), self._windows)
             facts["over_http"] = {"requests": dict(requests), **found}
         timings = load_timings([task.timings for task in tasks if not task.gateways])
-        return Observed(history, final, timings, self._windows, trouble, facts)
+        return Observed(history, final, timings, self._windows, wrong, facts)
 
     def _task(self, client: str, started_at: float, owners: list[str] | None = None) -> Task:
         return Task(
@@ -206,18 +230,20 @@ class _Run:
 
     # ------------------------------------------------------------ while clients work
 
-    def _work(self, plans: list[Fault], started_at: float) -> str:
+    def _work(self, plans: list[Fault]) -> str:
         """Fault after fault. Returns why the system did not heal, "" if it did."""
         options = self._options
-        ends = started_at + options.warm_up_s + options.seconds
-        faults = Faults(self._system, self._start_sink, tell)
+        ends = time.monotonic() + options.warm_up_s + options.seconds
+        faults = Faults(self._system, lambda: self._start("a sink", lambda: self._jobs.run("sink")), tell)
         self._rest(options.warm_up_s, "warming up")
         self._rest(max(options.healthy_s, HEALTHY_SHARE * options.seconds), "healthy")
+        if not options.shared_only:
+            self._start("a job", lambda: self._jobs.repeat(self._ended, max(options.healthy_s, 2.0)))
+        if options.groups:
+            self._start("a move of buckets", self._grow_and_shrink)
         for fault in plans:
             if time.monotonic() + fault.hold_s >= ends and len(self._windows) >= options.least_faults:
                 continue  # a shorter one may fit
-            if options.sinks and len(self._windows) % 4 == 1:
-                self._start_sink()
             self._now = fault.describe()
             tell(f"fault: {self._now}")
             try:
@@ -231,60 +257,53 @@ class _Run:
             self._rest(min(options.healthy_s, max(1.0, ends - time.monotonic())), "healthy")
         return ""
 
+    def _finish(self, clients: Clients) -> str:
+        """Go on without faults until everything has succeeded once. Returns what has not, or ""."""
+        self._faults_ended.set()
+        deadline = time.monotonic() + _FINISH_S
+        while unfinished := [*clients.unfinished(), *([] if self._options.shared_only else self._jobs.unfinished)]:
+            if time.monotonic() > deadline:
+                return f"not completed {_FINISH_S:.0f} s after the last fault: {', '.join(unfinished)}"
+            self._rest(0.2, f"waiting for {', '.join(unfinished)}")
+        return ""
+
     def _rest(self, seconds: float, now: str) -> None:
         self._now = now
         _WAIT.wait(seconds)
 
-    def _start_sink(self) -> threading.Thread:
-        thread = threading.Thread(target=self._sink_once, daemon=True)
-        self._sinks.append(thread)
-        thread.start()
-        return thread
-
-    def _sink_once(self) -> None:
-        """One run of the sink. That it fails while nodes are away is right; what it does then is what is checked."""
-        from timetier.actors.router.sink_jobs import SinkOptions
-        from timetier.cluster.errors import TimeTierError
-        from timetier.jobs.commands.sink import follow_sink
-
-        began = time.monotonic()
-        try:
-            options = SinkOptions(before=SINK_BEFORE, by_event_time=True, table=TABLE, take_over=True)
-            found = asyncio.run(follow_sink(self._system.namespace, options, lambda done, total: None))
-            outcome = f"{found['state']}, {found.get('rows', 0)} rows"
-        except TimeTierError as error:
-            outcome = f"{type(error).__name__}: {error}"
-        self._sunk.append(f"{outcome}, {time.monotonic() - began:.1f} s")
-        tell(f"sink: {self._sunk[-1]}")
+    def _start(self, name: str, event: Callable[[], None]) -> None:
+        self._events.append(threading.Thread(target=event, name=name, daemon=True))
+        self._events[-1].start()
 
     def _grow_and_shrink(self) -> None:
-        """Change the number of storage groups until the end of the run, and let the last change end."""
+        """Change the number of storage groups until the last fault is over, and let the last change end."""
         from timetier.actors.control.scale import order_bucket_mover, scale_storage
         from timetier.actors.control.status import rebalancing_status
         from timetier.cluster.errors import TimeTierError
 
         chance = random.Random(self._options.seed)
         goals = itertools.cycle(self._options.groups)
-        ends = math.inf
+        notices = Notices(self._system.folder)
         moved_at = -math.inf
-        while time.monotonic() < ends:
-            _WAIT.wait(_TURN_S)
-            has_ended = self._ended.is_set()
-            if has_ended:
-                ends = min(ends, time.monotonic() + HEAL_S)
+        while not self._given_up.wait(_TURN_S):
+            has_ended = self._faults_ended.is_set()
             try:
                 found = rebalancing_status(self._system.namespace)
                 at_rest = found["state"] in ("none", "done")
-                if not at_rest and self._moves:  # the first change begins at once
+                if at_rest and notices.read("move_ended") == math.inf:
+                    notices.post("move_ended", time.monotonic())
+                    tell("growth: no buckets move any more")
+                if not at_rest:
                     moved_at = time.monotonic()
                 elif at_rest and has_ended:
                     return
-                elif at_rest and time.monotonic() < moved_at + _SETTLES_S:
+                elif at_rest and time.monotonic() < moved_at + self._options.between_moves_s:
                     continue
                 if at_rest:
                     goal = next(goal for goal in goals if goal != found["storage_groups"])
+                    notices.post("move_ended", math.inf)
                     found = scale_storage(self._system.namespace, groups=goal, mb_per_s=_MB_PER_S)
-                elif not has_ended and chance.random() < _TURNS_BACK:
+                elif not has_ended and found.get("buckets_moved") and chance.random() < self._options.turns_back:
                     found = order_bucket_mover(self._system.namespace, "roll back")
                 else:
                     continue

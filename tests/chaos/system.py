@@ -24,7 +24,7 @@ from timetier.cluster.gateway.rights import VERBS, Rights
 from timetier.cluster.gateway.tokens import create_token
 
 from .network import ZoneNetwork
-from .workload import TABLE
+from .settings import SECTIONS, SINK_BEFORE
 
 _POLL_S = 0.25
 _VERIFY_S = 180.0
@@ -42,6 +42,7 @@ class System:
 
     network: ZoneNetwork | None = None
     no_network = "there are no zones"
+    buckets = 256  # enough for three groups
 
     def __init__(self, folder: Path, namespace: str, environment: Mapping[str, str]) -> None:
         self.folder = folder
@@ -53,27 +54,27 @@ class System:
         self._stopped: dict[int, str] = {}  # processes that are paused
 
     def start(self, **sections: Any) -> Self:
-        """Start the cluster; `sections` of its configuration replace the usual ones. Returns itself."""
+        """Start the cluster; the keys in `sections` are added to the usual configuration. Returns itself."""
         from timetier.actors.control.launch import start_cluster
 
         usual = {
             "namespace": self.namespace,
             "data_dir": self.data_dir,
-            "buckets": 256,  # enough for three groups
-            "sink": {"orphan_grace": 1.0, "block_rows": 256},
-            "tables": {TABLE: {"timestamp_unit": "us", "cold_after": "30d", "window": "30d"}},
+            "buckets": self.buckets,
+            **SECTIONS,
         }
-        start_cluster(Config.model_validate({**usual, **sections}))
+        changed = {name: SECTIONS.get(name, {}) | keys for name, keys in sections.items()}
+        start_cluster(Config.model_validate({**usual, **changed}))
         return self
 
     def open_gateways(self) -> Self:
-        """Start the gateways of the configuration, and create a token for the table. Returns itself."""
+        """Start the gateways of the configuration, and create a token for all tables. Returns itself."""
         from timetier import connect_async
         from timetier.actors.control.gateways import start_gateways
 
         async def new_token() -> str:
             async with await connect_async(namespace=self.namespace) as store:
-                return await create_token(store, Rights(name="chaos", tables=(TABLE,), verbs=VERBS))
+                return await create_token(store, Rights(name="chaos", tables=("*",), verbs=VERBS))
 
         self.gateways = {gateway["node"]: gateway["url"] for gateway in start_gateways(self.namespace)}
         self.token = asyncio.run(new_token())
@@ -161,7 +162,7 @@ class System:
         """kill -9 of a node, and its folder is gone before anybody can start it again: it is stopped meanwhile."""
         process = self.process(node)
         self.pause(process)
-        gone = self.data_dir / f"wiped-{time.monotonic_ns()}"
+        gone = self.folder / f"wiped-{time.monotonic_ns()}"
         (self.data_dir / node).rename(gone)
         self._kill_process(*process)
         self._stopped.pop(process[0], None)
@@ -203,6 +204,25 @@ class System:
             return len(restart_cluster(self.namespace, config=changed, timeout_s=timeout_s, tell=tell)["restarted"])
         except Unavailable as error:
             raise TimeoutError(error.message) from None
+
+    def sink(self, purge: bool) -> dict[str, Any]:
+        """Run the sink for all tables as `timetier sink` does, and return its report."""
+        from timetier.actors.router.sink_jobs import SinkOptions
+        from timetier.jobs.commands.sink import follow_sink
+
+        options = SinkOptions(before=SINK_BEFORE, by_event_time=True, take_over=True, purge=purge)
+        return asyncio.run(follow_sink(self.namespace, options, lambda done, total: None))
+
+    def backup(self, folder: Path, name: str) -> None:
+        """Take a backup and prune older ones, as `timetier backup` does."""
+        from timetier.actors.client.connection import connect_async
+        from timetier.jobs.backup import run_backup
+
+        async def take() -> None:
+            async with await connect_async(namespace=self.namespace) as store:
+                await run_backup(store, str(folder), name=name, keep=2)
+
+        asyncio.run(take())
 
     def verify(self) -> dict[str, Any]:
         """What `timetier verify` says of the replicas, with its exit status."""

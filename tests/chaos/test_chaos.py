@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 import resource
 from dataclasses import replace
@@ -9,8 +10,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from timetier import connect_async
 from timetier.actors.control.launch import stop_cluster
-from timetier.actors.control.scale import scale_storage
 from timetier.actors.runtime.local_ray import LocalRay
 from timetier.actors.runtime.processes import process_family
 
@@ -24,10 +25,13 @@ from ..simulation.histories.history import (
     Seen,
     Unknown,
     Write,
+    append,
     delete,
+    erase,
     put,
 )
 from .faults import Faults, Window
+from .in_process import sink_all_tables
 from .network import NoNetwork, ZoneNetwork
 from .plan import BUSY, KINDS, Fault, plan
 from .report import figures, missing_writes
@@ -41,6 +45,8 @@ pytestmark = pytest.mark.long
 class LocalSystem(System):
     """A cluster in the Ray of the tests."""
 
+    buckets = 128
+
     def __init__(self, folder: Path, namespace: str, ray: LocalRay) -> None:
         super().__init__(folder, namespace, {"RAY_ADDRESS": ray.address})
         self._ray = ray
@@ -48,57 +54,56 @@ class LocalSystem(System):
     def owns(self, pid: int) -> bool:
         return pid in process_family(self._ray.pid, self._ray.started, f"TMPDIR={self._ray.temp_dir}/t")
 
+    def sink(self, purge: bool) -> dict[str, Any]:
+        """Run the sink in this process: the start of a Ray job takes longer than a fault of this short run."""
+
+        async def run() -> dict[str, Any]:
+            async with await connect_async(namespace=self.namespace) as store:
+                return await sink_all_tables(store, purge)
+
+        return asyncio.run(run())
+
 
 SHORT = Options(
     seconds=9,
     seed=4,
-    only=("kill-storage", "pause-storage"),
-    per_second=60,
+    only=("kill-storage", "pause-storage", "kill-gateway", "pause-gateway"),
+    least_faults=4,
+    per_second=40,
     healthy_s=0.5,
-    warm_up_s=1.0,
-    sinks=False,
+    warm_up_s=0.0,
     clients=2,
+    groups=(2, 1),
+    between_moves_s=600,
+    turns_back=0.0,
 )
 
 
-def report_of(system: LocalSystem, namespace: str, options: Options) -> dict[str, Any]:
-    """Run chaos in a cluster, end it, and return the report, in which nothing may be wrong."""
+def test_every_call_is_right_while_replicas_and_gateways_fail_and_jobs_run_and_buckets_move(
+    ray_session: None, local_ray: LocalRay, namespace: str, tmp_path: Path
+) -> None:
+    system = LocalSystem(tmp_path, namespace, local_ray)
     try:
-        if options.groups:
-            scale_storage(namespace, groups=2, mb_per_s=50.0)  # its nodes take longer to start than the run lasts
-        observed = observe(system, options)
+        system.start(cold={"replicas": 1}, gateway={"count": 2, "port": 0}).open_gateways()
+        observed = observe(system, SHORT)
     finally:
         system.let_go()
         stop_cluster(namespace)
-    report = judge(options, observed)
+    report = judge(SHORT, observed)
     print(report)
     assert report["told"] == []
     assert (report["violations"], report["undecided"], report["acknowledged_missing"]) == (0, 0, 0)
     assert report["verify"]["ok"], report["verify"]
-    return report
-
-
-def test_killed_and_paused_replicas_and_gateways_cost_no_acknowledged_write_and_no_consistency(
-    ray_session: None, local_ray: LocalRay, namespace: str, tmp_path: Path
-) -> None:
-    system = LocalSystem(tmp_path, namespace, local_ray)
-    system.start(storage={"engine_write_buffer_mb": 4}, gateway={"count": 2, "port": 0}).open_gateways()
-    kinds = (*SHORT.only, "kill-gateway", "pause-gateway")
-    report = report_of(system, namespace, replace(SHORT, only=kinds, least_faults=len(kinds), per_second=80))
-    assert set(report["faults"]) == set(kinds)
+    assert set(report["faults"]) == set(SHORT.only)
+    assert set(report["calls"]) == {"ray", "http"}, "a call that either has not made would be among the violations"
+    for kind in ("sink", "backup", "purge"):
+        assert any(outcome.startswith("succeeded") for outcome in report["jobs"][kind]), report["jobs"]
     for way in (report, report["over_http"]):
         assert way["reads"] > 100
         assert way["writes"] > 50
         assert sum(way["errors"].values()) < way["operations"] / 2, "a history of failures proves nothing"
     requests = report["over_http"]["requests"]
     assert {"lost", "broken", "silent", "retried_elsewhere"} <= set(requests), requests
-
-
-def test_buckets_move_between_groups_while_replicas_are_killed_and_paused(
-    ray_session: None, local_ray: LocalRay, namespace: str, tmp_path: Path
-) -> None:
-    system = LocalSystem(tmp_path, namespace, local_ray).start(cold={"replicas": 1})
-    report = report_of(system, namespace, replace(SHORT, seconds=12, seed=5, groups=(1, 2)))
     assert any("buckets are there" in move for move in report["moves"]), report["moves"]
 
 
@@ -177,6 +182,13 @@ def test_a_write_may_be_gone_for_a_later_one_and_for_a_delete_that_may_be_later(
     assert len(missing_writes([one, written(2, delete(5)), later], [final()])) == 1, "that delete came before"
     refused = Operation("c", "t", "delete", Write((delete(5),), 7), Conflict(1), 1.0, 2.0)
     assert len(missing_writes([one, refused], [final()])) == 1, "a delete that met a conflict has deleted nothing"
+
+
+def test_an_appended_item_may_be_gone_only_with_a_span_that_has_it() -> None:
+    one = written(1, append("a", (5, "id")))
+    assert missing_writes([one, written(2, erase((5, ""), (6, "")))], [final()]) == []
+    assert len(missing_writes([one, written(2, erase((6, ""), None))], [final()])) == 1
+    assert len(missing_writes([one, written(None, append("b"))], [final()])) == 1
 
 
 # ---------------------------------------------------------------- figures

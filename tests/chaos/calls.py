@@ -1,0 +1,72 @@
+"""Which public calls there are, by introspection, and which of them a client has really made.
+
+A call is named as in the API reference, where the synchronous form stands for its asynchronous twin too.
+"""
+
+from __future__ import annotations
+
+import inspect
+import threading
+from collections import Counter
+from collections.abc import Callable
+from functools import partial
+from typing import Any, TypeVar, cast
+
+import timetier
+from timetier.cluster.client.values.typed_table import TypedTable
+
+from ..api_reference import CLASSES, members_of
+
+T = TypeVar("T")
+
+_CLASSES = (*CLASSES, timetier.LargeValues)
+
+
+def public_calls() -> set[str]:
+    """Return the names of all public calls. Those that a typed table implements anew are listed a second time."""
+    calls = {name for name in timetier.__all__ if inspect.isfunction(getattr(timetier, name))}
+    for kind in _CLASSES:
+        calls |= {f"{kind.__name__}.{name}" for name, member in members_of(kind).items() if callable(member)}
+    typed = [name for name, member in vars(TypedTable).items() if callable(member)]
+    return calls | {f"TypedTable.{name}" for name in typed if f"Table.{name}" in calls}
+
+
+class Calls:
+    """Counts, in `answered`, the calls that have returned or were rejected. Calls that these make do not count."""
+
+    def __init__(self) -> None:
+        self.answered: Counter[str] = Counter()
+        self._lock = threading.Lock()
+
+    def counted(self, thing: T) -> T:
+        """Return a proxy of a public object that counts its calls, and those of the objects that they return."""
+        return cast(T, _Proxy(self, thing)) if isinstance(thing, _CLASSES) else thing
+
+    def make(self, name: str, function: Callable[..., T], /, *arguments: Any, **options: Any) -> T:
+        """Make a call, and count it under `name`."""
+        try:
+            result = function(*(one.target if isinstance(one, _Proxy) else one for one in arguments), **options)
+        except timetier.Rejected:
+            self._count(name)
+            raise
+        self._count(name)
+        return self.counted(result)
+
+    def _count(self, name: str) -> None:
+        with self._lock:
+            self.answered[name] += 1
+
+
+class _Proxy:
+    def __init__(self, calls: Calls, target: Any) -> None:
+        self.target = target
+        self._calls = calls
+        is_typed = isinstance(target, timetier.Table) and isinstance(target.asynchronous, TypedTable)
+        self._kind = "TypedTable" if is_typed else type(target).__name__
+
+    def __getattr__(self, name: str) -> Any:
+        member = getattr(self.target, name)
+        return partial(self._calls.make, f"{self._kind}.{name}", member) if inspect.ismethod(member) else member
+
+    def __next__(self) -> Any:
+        return next(self.target)

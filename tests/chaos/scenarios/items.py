@@ -1,0 +1,145 @@
+"""Scenarios of single timelines: plain, typed and large values, and long pages beside a writer."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+from contextlib import closing, suppress
+from dataclasses import dataclass
+from typing import Any
+
+from timetier import AsyncLargeValues, BadValue, Item, LargeValues, Table, Unavailable
+from timetier.cluster.client.sync_table import Watch
+from timetier.cluster.keys import MAX_VALUE_BYTES
+
+from ..follower import Follower
+from ..settings import PRIVATE, SINK_BEFORE, TIMESTAMPS
+from .context import Context, expect, expect_error
+from .timeline import TableTimeline, Timeline, pairs
+
+_WATCH_S = 120.0  # longer than any fault
+_BALLAST_BYTES = 48_000
+_BALLAST_A_CALL = 20
+
+
+@dataclass
+class Note:
+    text: str
+    lengths: tuple[int, ...]
+
+
+_TYPES: list[tuple[object, Callable[[str], Any]]] = [
+    ("text", lambda text: f"{text} é"),
+    ("json", lambda text: {"text": text, "more": [1, None]}),
+    (Note, lambda text: Note(text, (len(text),))),
+]
+
+
+def plain_values(context: Context) -> None:
+    """Make every call on items, and follow them with a watch."""
+    _all_steps(context, context.store.table(PRIVATE), str.encode)
+
+
+def typed_values(context: Context) -> None:
+    """Do the same with text, JSON or a dataclass. Bytes that do not decode raise `BadValue`."""
+    kind, value = context.random.choice(_TYPES)
+    table, owner = context.store.table(PRIVATE, values=kind), context.name()
+    _all_steps(context, table, value)
+    context.retry(context.store.table(PRIVATE).put, owner, 0, b"\xff")
+    expect_error(BadValue, lambda: context.retry(table.get, owner, 0), f"get of bytes as {kind}")
+
+
+def _all_steps(context: Context, table: Table[Any], value: Callable[[str], Any]) -> None:
+    timeline, follower = TableTimeline(context, table, value), Follower()
+    owner, steps = timeline.owner, timeline.shuffled_steps()
+    marks: dict[str | bytes, str] = {owner: table.mark(0)}
+    for half in (steps[::2], steps[1::2]):
+        timeline.put_many()  # while no watch is open
+        with closing(context.retry(table.watch, [owner], after=marks, timeout_s=1.0)) as watch:
+            for step in half:
+                step()
+                timeline.check()
+                _catch_up(context, watch, follower, timeline)
+            marks = watch.marks
+            expect(watch.versions, {owner: timeline.version}, "versions of a watch")
+            expect(marks, {owner: table.mark(timeline.version)}, "marks of a watch")
+        expect(next(watch, None), None, "step of a closed watch")
+
+
+def _catch_up(context: Context, watch: Watch[Any], follower: Follower, timeline: Timeline) -> None:
+    deadline = time.monotonic() + _WATCH_S
+    while follower.version < timeline.version:
+        assert time.monotonic() < deadline, f"the watch of {timeline.owner} never gets version {timeline.version}"
+        context.pause(0)
+        with suppress(TimeoutError, Unavailable):
+            follower.take(next(watch))
+    expect((follower.version, follower.items), (timeline.version, timeline.items), f"watch of {timeline.owner}")
+
+
+def large_values(context: Context) -> None:
+    """Write, replace, read and delete values of two chunks, in the storage tier and in the cold tier."""
+    table = context.store.table(PRIVATE)
+    large = context.calls.counted(LargeValues(table))
+    timeline = Timeline(context, large, lambda text: text.encode() * (MAX_VALUE_BYTES // len(text) + 10))
+
+    async def read_all() -> list[Item]:
+        return [item async for item in AsyncLargeValues(table.asynchronous).iterate(timeline.owner)]
+
+    timeline.apply()
+    timeline.append(SINK_BEFORE - 1)
+    timeline.timeline()
+    context.wait_for_sink()
+    expect(dict(pairs(context.retry(lambda: context.store.run(read_all())))), timeline.items, "large values")
+    timeline.get()
+    timeline.put(2)  # over the one that the batch has put
+    for step in (timeline.delete, timeline.delete_range, timeline.delete_timeline):
+        step()
+        timeline.check()
+
+
+def busy_queue(context: Context) -> None:
+    """Read a long timeline forward while pairs of items come and go. No page may have half of a pair.
+
+    Its oldest item has sunk and was popped, so that a page is read in several parts.
+    """
+    table, owner = context.store.table(PRIVATE), context.name()
+    waiting = [(owner, TIMESTAMPS + number, b"waiting") for number in range(1_200)]
+    context.retry(table.put_many, [(owner, 1, b"done"), *waiting], if_version=0)
+    context.wait_for_sink()
+    context.retry(table.pop, owner, 1)
+    queue = table.asynchronous
+
+    async def write_pairs() -> None:
+        for _ in range(10):
+            await queue.put_many([(owner, 0, b"early"), (owner, SINK_BEFORE, b"late")])
+            await queue.delete_many([(owner, 0), (owner, SINK_BEFORE)])
+
+    async def write_others() -> None:
+        for _ in range(20):
+            await queue.put(*waiting[-1])
+
+    async def write() -> None:
+        await asyncio.gather(write_pairs(), write_others(), write_others())
+
+    writing = context.store.begin(write())
+    while not writing.done():
+        values = [item.value for item in context.retry(table.timeline, owner, limit=3, oldest_first=True).items]
+        right = [b"early", b"late", b"waiting"][: len(values)], [b"waiting"] * len(values)
+        assert values in right, f"a page of {owner} is torn: {values}"
+    writing.result()
+    expect(context.retry(table.count, owner), len(waiting), f"count of {owner}")
+    context.retry(table.delete_timeline, owner)
+
+
+def ballast(context: Context) -> None:
+    """Read timelines that take room in the caches. Enough of them evict those of all other calls."""
+    table = context.store.table("ballast")
+    for first in range(0, context.ballast, _BALLAST_A_CALL):
+        owners = [f"{context.prefix}-{first + number}" for number in range(_BALLAST_A_CALL)]
+        values = [owner.encode().ljust(_BALLAST_BYTES) for owner in owners]
+        if not all(page.version for page in context.retry(table.timelines, owners)):
+            table.put_many([(owner, SINK_BEFORE, value) for owner, value in zip(owners, values, strict=True)])
+        pages = context.retry(table.timelines, owners)
+        expect([item.value for page in pages for item in page.items], values, f"ballast from {owners[0]} on")
+        context.pause(0.5)

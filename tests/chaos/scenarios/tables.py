@@ -1,0 +1,146 @@
+"""Scenarios of whole tables: listing, following, copying and dropping them, and the policies that delete."""
+
+from __future__ import annotations
+
+import time
+
+from timetier import OutcomeUnknown, OwnerFacts, Put, Table, Unavailable
+
+from ..settings import IDLE, IDLE_AFTER_S, KEEP_LAST, PRIVATE, SHORT, SINK_BEFORE
+from .context import Context, expect
+from .timeline import TableTimeline, pairs
+
+
+def filled_table(context: Context) -> tuple[Table, list[TableTimeline]]:
+    """Return a new table and its three timelines."""
+    table = context.store.table(context.name())
+    timelines = [TableTimeline(context, table) for _ in range(3)]
+    for timeline in timelines:
+        timeline.put_many()
+    return table, timelines
+
+
+def drop(context: Context, table: Table) -> int | None:
+    """Drop a table, and return the number of its timelines; None if that took several calls."""
+    is_first = True
+    while True:
+        try:
+            dropped = context.store.drop_table(table.name)
+        except (Unavailable, OutcomeUnknown):
+            is_first = False
+            context.pause()
+        else:
+            return dropped.timelines if is_first else None
+
+
+def list_and_drop(context: Context) -> None:
+    """List a table with items in both tiers, drop it, and use its name again."""
+    table, timelines = filled_table(context)
+    context.wait_for_sink()
+    owners = _owners(context, table)
+    expect([facts[:2] for facts in owners], [(one.owner, max(one.items)[0]) for one in timelines], "owners of a table")
+    for facts, timeline in zip(owners, timelines, strict=True):
+        count = len(timeline.items)
+        assert facts.items == count if facts.exact else 0 < facts.items <= count, f"{facts} has {count} items"
+    while table.name not in (listed := {facts.name: facts for facts in context.retry(context.store.tables)}):
+        context.pause(1.0)  # the list may come from a replica that is still catching up
+    expect((listed[table.name].policy, listed[table.name].configured), (table.policy, False), "policy of a table")
+
+    dropped = drop(context, table)
+    expect(_owners(context, table), [], f"owners of {table.name} after its drop")
+    for timeline in timelines:
+        timeline.items.clear()
+        timeline.check()
+    if dropped is None:
+        return  # a call that has failed may still be at work, and delete new items
+    expect(dropped, len(timelines), f"timelines dropped of {table.name}")
+    timelines[0].version += 1
+    timelines[0].put(0)
+    timelines[0].check()
+    drop(context, table)
+
+
+def _owners(context: Context, table: Table) -> list[OwnerFacts]:
+    found: list[OwnerFacts] = []
+    after = None
+    while True:
+        page = context.retry(table.owners, after=after, limit=2)
+        found += page.owners
+        if (after := page.next) is None:
+            return sorted(found)
+
+
+def copy_and_append(context: Context) -> None:
+    """Copy appended items with their ids, let the copies sink, and append at their instant. None may be replaced."""
+    old, new = context.store.table(context.name()), context.store.table(PRIVATE)
+    original, copy = TableTimeline(context, old), TableTimeline(context, new)
+    for _ in range(5):
+        original.append(SINK_BEFORE - 1)
+    if context.over_http:
+        items = old.iterate(original.owner)
+        written = new.write(Put(original.owner, item.timestamp, item.value, item.id) for item in items)
+    else:
+        written = new.write(old.dataset())
+    expect(written, len(original.items), "rows copied")
+    copy.owner, copy.items = original.owner, dict(original.items)
+    copy.version = context.retry(new.timeline, copy.owner).version
+    context.wait_for_sink()
+    context.pause(1.0)  # replicas evict the rows that have sunk
+    for _ in range(5):
+        copy.append(SINK_BEFORE - 1)
+    copy.check()
+    drop(context, old)
+
+
+def changes(context: Context) -> None:
+    """Follow a table that others write too. Every write must be told, at the latest when no buckets move."""
+    table = context.store.table(PRIVATE)
+    timelines = [TableTimeline(context, table) for _ in range(3)]
+    told: dict[str | bytes, int] = {}
+    cursor, complete_rounds = None, 0
+    while complete_rounds < 4:
+        timeline = context.random.choice(timelines)
+        context.random.choice((timeline.put_many, timeline.delete, timeline.delete_timeline))()
+        began, more = time.monotonic(), True
+        while more:
+            page = context.retry(table.changes, cursor)
+            assert page.restart or cursor, "changes without a cursor must begin with a restart"
+            for owner, version in page.changed:
+                told[owner] = max(version, told.get(owner, 0))
+            cursor, more = page.cursor, page.more
+        if context.notices.read("move_ended") < began:
+            wanted = {one.owner: one.version for one in timelines}
+            expect({owner: told.get(owner, 0) for owner in wanted}, wanted, "versions told by changes")
+            complete_rounds += 1
+        else:
+            context.pause(1.0)
+
+
+def idle_timelines(context: Context) -> None:
+    """Keep writing one timeline until the sink has deleted another one that is left alone."""
+    table, idle, busy = context.store.table(IDLE), context.name(), context.name()
+    idle_since = previous_began = time.monotonic()
+    context.retry(table.append, idle, b"left alone")
+    wanted = 0
+    while context.retry(table.count, idle):
+        began = time.monotonic()
+        context.retry(table.append, busy, b"in use")
+        wanted += 1
+        found = context.retry(table.count, busy)
+        if found <= 1 and time.monotonic() - previous_began >= IDLE_AFTER_S:
+            wanted = found  # a fault has held the writer up for so long that the timeline was idle indeed
+        expect(found, wanted, f"items of {busy}, which is in use")
+        previous_began = began
+        context.pause(IDLE_AFTER_S / 4)
+    assert time.monotonic() - idle_since >= IDLE_AFTER_S, f"{idle} was deleted before it was idle"
+
+
+def shortened_timelines(context: Context) -> None:
+    """In a table with `keep_last` a timeline has all its items, until the sink leaves exactly the newest ones."""
+    table = context.store.table(SHORT)
+    timeline = TableTimeline(context, table)
+    timeline.put_many()
+    written = sorted(timeline.items.items(), reverse=True)
+    while (found := pairs(context.retry(table.timeline, timeline.owner).items)) != written[:KEEP_LAST]:
+        expect(found, written, f"items of {timeline.owner}")
+        context.wait_for_sink()

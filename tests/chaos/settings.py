@@ -1,0 +1,31 @@
+"""The tables of a chaos run, and the limits that are made small so that a short run reaches them."""
+
+from __future__ import annotations
+
+from typing import Any
+
+TABLE = "chaos"  # all clients write the same timelines here
+PRIVATE = "private"  # each timeline belongs to one scenario
+IDLE = "idle"
+SHORT = "short"
+
+TIMESTAMPS = 40
+SINK_BEFORE = 20  # the older half of the timestamps is what sinks
+IDLE_AFTER_S = 2
+KEEP_LAST = 3
+
+_POLICY = {"timestamp_unit": "s", "cold_after": 10, "window": 10}  # what sinks fills two windows
+
+SECTIONS: dict[str, dict[str, Any]] = {
+    # A gateway takes an idempotency key for new during 5 s, so the log has to remember a write for longer than that.
+    "storage": {"log_keep_for": 8, "timelines_in_memory": 1_000, "engine_cache_mb": 8, "engine_write_buffer_mb": 4},
+    "cache": {"budget_mb": 16, "block_cache_mb": 1, "page_items": 4},
+    "sink": {"every": None, "orphan_grace": 1.0, "block_rows": 16},
+    "default_table": _POLICY,
+    "tables": {
+        TABLE: _POLICY,
+        PRIVATE: _POLICY,
+        IDLE: {"idle_after": IDLE_AFTER_S},
+        SHORT: {**_POLICY, "keep_last": KEEP_LAST},
+    },
+}
