@@ -50,10 +50,9 @@ if sys.dont_write_bytecode:
 if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:  # by a shell that runs the tests in the background: so would
     signal.signal(signal.SIGINT, signal.default_int_handler)  # the commands that they start and interrupt
 
-_ZONES = "tests/actors/control/test_zones.py"  # has a Ray of its own
 _LONG = ("browser", "prometheus", "minio", "native")
 # Groups of tests: what takes longest begins first.
-_FIRST = ("tests/test_real_cluster.py", "ray", _ZONES, "tests/simulation/", "tests/cluster/")
+_FIRST = ("tests/test_real_cluster.py", "ray", "tests/actors/", "tests/simulation/", "tests/cluster/")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -106,7 +105,6 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             item.add_marker(pytest.mark.minio)
         if with_ray or any(item.get_closest_marker(name) for name in _LONG):
             item.add_marker(pytest.mark.long)
-        with_ray = with_ray or (path.startswith("tests/actors/") and path != _ZONES)
         group = "ray" if with_ray else path
         order[item] = next((at for at, name in enumerate(_FIRST) if group.startswith(name)), len(_FIRST))
         if item.config.pluginmanager.hasplugin("xdist"):
