@@ -1,4 +1,4 @@
-"""The text of numbers and UUIDs that identify something in a file or a frame (*pure*)."""
+"""The text of numbers and UUIDs that identify something in a file or a frame."""
 
 from __future__ import annotations
 

@@ -9,7 +9,6 @@ from pathlib import Path
 from random import Random
 from typing import Any, TypeVar
 
-from fakes.client_model import FixedSource
 from support import virtual_time
 from timetier.cluster.carriers.base import Handler
 from timetier.cluster.client.store import AsyncStore
@@ -46,8 +45,12 @@ class ClockedCluster(InProcessCluster):
         self.intercept: Callable[[str, Message], None] = lambda _node, _message: None
         self._loop = asyncio.get_running_loop()
         self._random = Random(0)
-        self.store = AsyncStore(self.network.carrier("user"), self.topology, FixedSource(), random=Random(1))
+        self.store = AsyncStore(self.network.carrier("user"), self.topology, self, random=Random(1))
         self.table = self.store.table("t")
+
+    async def fetch(self, known_epoch: int, timeout_s: float) -> None:
+        """See `TopologySource`: the topology never changes."""
+        await asyncio.sleep(timeout_s)
 
     def now_us(self) -> int:
         """Return the true time."""
