@@ -16,7 +16,7 @@ from .common import ClusterOptions, cluster_options, run_async, show
 @click.option("--reset-horizon", "table", metavar="TABLE", help="Take back a retention horizon that is in the future.")
 @cluster_options
 def clocks(confirm: bool, table: str | None, cluster: ClusterOptions) -> None:
-    """Show the clocks of the storage nodes, or recover from a wrong one.
+    """Show the clocks, or recover from a wrong one.
 
     When all clocks have jumped, or the whole cluster was stopped for more than a day, items don't expire by the new
     time until you --confirm it. If a wrong time has let a table expire, --reset-horizon makes new items visible again;
