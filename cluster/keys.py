@@ -19,6 +19,7 @@ import operator
 import re
 import struct
 from collections.abc import Sequence
+from typing import AnyStr
 
 import xxhash
 
@@ -28,14 +29,17 @@ from .support.lazy_numpy import np, npt
 MAX_OWNER_BYTES = 255
 MAX_ID_BYTES = 255
 MAX_TABLE_BYTES = 64
-MAX_VALUE_BYTES = 1 << 20
+MAX_VALUE_BYTES = 1 << 20  # in one row; a larger value is stored in parts, see `heads.py`
+MAX_LARGE_VALUE_BYTES = 64 << 20
 TABLE_NAME = re.compile(rf"(?!_)[A-Za-z0-9_.-]{{1,{MAX_TABLE_BYTES}}}")
 MAX_BATCH_ITEMS = 10_000
-MAX_BATCH_BYTES = 16 << 20
+MAX_BATCH_BYTES = 16 << 20  # in one entry of a log, without the values that are stored in parts
+MAX_CALL_BYTES = 256 << 20
 
 MIN_TIMESTAMP = -(1 << 63)
 MAX_TIMESTAMP = (1 << 63) - 1
 
+_PARTS = b"+"  # ends the name of a parts table
 _SIGN = 1 << 63
 _BUCKET = struct.Struct(">I")
 _U64 = struct.Struct(">Q")
@@ -49,12 +53,14 @@ PERMUTATIONS: dict[int, list[tuple[int, ...]]] = {n: list(itertools.permutations
 
 
 def timeline_hash(table: bytes, owner: bytes) -> int:
-    """Return the 64-bit hash of (table, owner); its low bits give the bucket."""
+    """Return the 64-bit hash of (table, owner); its low bits give the bucket, except in a parts table."""
     return xxhash.xxh3_64_intdigest(bytes((len(table),)) + table + owner)
 
 
 def timeline_key(table: bytes, owner: bytes, buckets: int) -> bytes:
     """Return the key of a timeline in a cluster with `buckets` (a power of two) buckets."""
+    if table[-1:] == _PARTS:
+        return parts_timeline(timeline_key(table[:-1], owner, buckets))
     head = bytes((len(table),)) + table
     bucket = xxhash.xxh3_64_intdigest(head + owner) & (buckets - 1)
     return _BUCKET.pack(bucket) + head + bytes((len(owner),)) + owner
@@ -73,6 +79,33 @@ def is_system(timeline: bytes) -> bool:
 def is_internal(table: bytes | str) -> bool:
     """Return whether a table is internal: applications can't name it, it does not sink and is not listed."""
     return table[:1] in (b"_", "_")
+
+
+def parts_table(table: AnyStr) -> AnyStr:
+    """Return the name of the table that holds the parts of a table's large values. Applications can't name it."""
+    return table + (_PARTS if isinstance(table, bytes) else _PARTS.decode())
+
+
+def is_parts_table(table: bytes | str) -> bool:
+    """Return whether a table holds the parts of another table's large values."""
+    return table[-1:] == (_PARTS if isinstance(table, bytes) else _PARTS.decode())
+
+
+def main_table(table: AnyStr) -> AnyStr:
+    """Return the table to which a parts table belongs, and any other table itself."""
+    return table[:-1] if is_parts_table(table) else table
+
+
+def parts_timeline(timeline: bytes) -> bytes:
+    """Return the timeline with the parts of a timeline's large values. It sorts later within the same bucket."""
+    end = 5 + timeline[4]  # of the table
+    return timeline[:4] + bytes((timeline[4] + 1,)) + timeline[5:end] + _PARTS + timeline[end:]
+
+
+def main_timeline(parts: bytes) -> bytes:
+    """Return the timeline to which a timeline of parts belongs."""
+    end = 5 + parts[4]
+    return parts[:4] + bytes((parts[4] - 1,)) + parts[5 : end - 1] + parts[end:]
 
 
 def bucket_of(timeline: bytes) -> int:
@@ -107,7 +140,9 @@ def split_timeline(timeline: bytes) -> tuple[int, bytes, bytes]:
 def has_right_bucket(timeline: bytes, buckets: int) -> bool:
     """Return whether a timeline key names the bucket that its hash gives."""
     bucket, table, owner = split_timeline(timeline)
-    return bucket < buckets and (is_system(timeline) or timeline_hash(table, owner) & (buckets - 1) == bucket)
+    return bucket < buckets and (
+        is_system(timeline) or timeline_hash(main_table(table), owner) & (buckets - 1) == bucket
+    )
 
 
 def have_right_buckets(timelines: Sequence[bytes], buckets: int) -> list[bool]:
@@ -119,7 +154,9 @@ def have_right_buckets(timelines: Sequence[bytes], buckets: int) -> list[bool]:
             is_key = len(timeline) == end + 1 + timeline[end]
         except IndexError:
             is_key = False
-        if is_key and not is_system(timeline):
+        if is_key and timeline[end - 1] == _PARTS[0]:
+            found.append(has_right_bucket(timeline, buckets))
+        elif is_key and not is_system(timeline):
             digest = xxhash.xxh3_64_intdigest(timeline[4:end] + timeline[end + 1 :]) & (buckets - 1)
             found.append(timeline[:4] == _BUCKET.pack(digest))
         else:
