@@ -1,7 +1,8 @@
 """The *head* of a large value: what its item stores in its place (*pure*).
 
 The bytes themselves are *parts*: items of the same owner in the parts table (`keys.parts_table`). Nodes take heads and
-parts for ordinary values. `client/large/` writes, joins and collects them; docs/internals/cold-format.md has the layout.
+parts for ordinary values. `client/large/` writes, joins and collects them.
+docs/internals/cold-format.md has the layout.
 
 No value of a user is ever mistaken for a head: one that looks like a head is stored in parts itself.
 """

@@ -8,7 +8,7 @@ from .carriers.base import Address
 from .cold_placement import ColdPlacement, ObjectPrefix, lowest_free, name_of
 from .cold_rebalancing import ColdRebalancing, resized
 from .errors import InvalidRequest
-from .keys import digest_seed, is_internal
+from .keys import digest_seed, is_internal, is_parts_table, main_table
 from .rebalancing import Rebalancing
 
 FORMAT = 3  # of this document and of the data folders; a node rejects a greater one
@@ -45,6 +45,14 @@ class TablePolicy(msgspec.Struct, frozen=True):
     idle_after: int = 0
     max_ahead: int = 0
     max_behind: int = 0
+
+    def for_parts(self) -> TablePolicy:
+        """Return the policy of this table's parts table.
+
+        Parts sink when items do, but only the collector deletes them. Their windows are short, since the sink holds a
+        window in memory, and rewrites all of it to remove one value.
+        """
+        return TablePolicy(self.per_second, self.cold_after, window=1)
 
 
 class Topology(msgspec.Struct, frozen=True):
@@ -167,7 +175,8 @@ class Topology(msgspec.Struct, frozen=True):
 
     def policy(self, table: str) -> TablePolicy | None:
         """Return the policy of a table, or None if there is no such table."""
-        return None if is_internal(table) else self.tables.get(table, self.default_table)
+        policy = None if is_internal(table) else self.tables.get(main_table(table), self.default_table)
+        return policy.for_parts() if policy is not None and is_parts_table(table) else policy
 
     # ------------------------------------------------------------ changes of the cold tier, as the Router makes them
 

@@ -26,6 +26,7 @@ UNCHANGED = 10  # there was nothing to delete at the version in `versions`, so n
 COUNTING = 11  # surely not applied by this attempt: the node still counts the items to keep, so ask it again
 TOO_FAR_AHEAD = 12  # a time is beyond the table's `max_ahead`; `versions` has the latest timestamp that it takes
 TOO_FAR_BEHIND = 13  # likewise for `max_behind`, with the earliest timestamp
+FENCED = 14  # an entry after the request's guard is a fence (`fences.py`): no attempt with that guard is ever applied
 
 IN_QUARANTINE = -2  # instead of a replica's version of such a timeline; like all below 0 it is no vote
 

@@ -24,6 +24,9 @@ class Write(Message):
     `call`: set if other replicas are sent parts of the same call; see `storage/shared_flush.py`.
 
     `any_time`: the tables' `max_ahead` and `max_behind` don't apply, since the items come back from a backup.
+
+    `guards`: int64 for each request, or b"" if all are -1. The request is FENCED if an entry after that version is a
+    fence (`fences.py`), and STALE if the log can't tell.
     """
 
     epoch: int
@@ -41,6 +44,7 @@ class Write(Message):
     by_item: bytes = b""
     call: SplitCall | None = None
     any_time: bool = False
+    guards: bytes = b""
 
 
 class Written(Message):

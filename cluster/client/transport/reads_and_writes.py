@@ -12,6 +12,7 @@ All three kinds of batch share the loop of `batch.py`. The rules for one request
 | UNKNOWN | next node, after a pause | next node, after a pause; the outcome is unknown |
 | CONFLICT | | VersionConflict |
 | STALE | | retry with the current version; OutcomeUnknown if the outcome of an earlier attempt is unknown |
+| FENCED | | OutdatedGuard; so is STALE for a guarded request, in place of the retry |
 | MISPLACED | fetch the topology, retry after a pause | the same |
 | INVALID | InvalidRequest | InvalidRequest, or OutcomeUnknown if the outcome of an earlier attempt is unknown |
 | TOO_FAR_AHEAD, TOO_FAR_BEHIND | | like INVALID |
@@ -34,12 +35,14 @@ from collections.abc import Collection, Sequence
 
 from ...erasures import MAX_ERASURES
 from ...errors import Corrupt, InvalidRequest, OutcomeUnknown, TimeTierError, TooLarge, Unavailable
+from ...fences import NO_GUARD
 from ...keys import bucket_of, split_timeline
 from ...messages import (
     CONFLICT,
     CORRUPT,
     COUNTING,
     ERASE,
+    FENCED,
     FULL,
     INVALID,
     MISPLACED,
@@ -88,10 +91,12 @@ from .read_requests import (
     page_results,
 )
 from .write_requests import (
+    OutdatedGuard,
     PlainPuts,
     WriteRequest,
     by_item_in,
     bytes_in,
+    guards_in,
     keep_last_in,
     mutations_in,
     picked,
@@ -306,6 +311,7 @@ class _WriteBatch(Batch[WriteRequest, int]):
             by_item_in(self.requests, indices),
             self.call,
             self.any_time,
+            guards_in(self.requests, indices),
         )
 
     def mark_unknown(self, indices: Sequence[int]) -> None:
@@ -376,6 +382,9 @@ class _WriteBatch(Batch[WriteRequest, int]):
             self.results[index] = conflict
             if version < request.if_version:
                 self.reject(index, conflict)
+        elif outcome == FENCED or (outcome == STALE and request.guard != NO_GUARD and index not in self.unknown):
+            self.view.remember(request.timeline, version)
+            self.results[index] = OutdatedGuard(f"{describe_timeline(request.timeline)} may have a new fence")
         elif outcome == STALE:
             self.view.remember(request.timeline, version)
             if self.seen[index] != NOT_SEEN and request.new_until_s <= self.view.wall_s():

@@ -12,6 +12,8 @@ from typing import Any, TypeVar, overload
 
 import msgspec
 
+from ...errors import Rejected
+from ...fences import NO_GUARD
 from ...messages import PUT, WIPE, pack_i64, pack_u32
 from .lanes import ListShape
 
@@ -32,7 +34,7 @@ class WriteRequest(msgspec.Struct, gc=False):
     got, once the request is applied; b"" for one that the store no longer knows. `keep_last`: see
     `messages.Write`; `is_unchanged`: a request with `keep_last` found nothing to delete. `new_until_s`,
     `may_be_retry`, `is_retry`: of a `request_id` that other clients may have sent, see `idempotency.py`.
-    `by_item`: see `messages.Write`.
+    `by_item`, `guard`: see `messages.Write`.
     """
 
     timeline: bytes
@@ -49,6 +51,7 @@ class WriteRequest(msgspec.Struct, gc=False):
     may_be_retry: bool = False
     is_retry: bool = False
     by_item: bool = False
+    guard: int = NO_GUARD
 
     @property
     def size_bytes(self) -> int:
@@ -58,6 +61,10 @@ class WriteRequest(msgspec.Struct, gc=False):
                 REQUEST_BYTES + len(self.timeline) + sum(map(len, self.keys)) + sum(map(len, self.values))
             )
         return self.known_size_bytes
+
+
+class OutdatedGuard(Rejected):
+    """A guarded request was not applied, since there is or may be a fence after its guard. Users never get this."""
 
 
 class PlainPuts(Sequence[WriteRequest]):
@@ -145,6 +152,12 @@ def by_item_in(requests: Sequence[WriteRequest], indices: Sequence[int]) -> byte
     """Return the column `by_item` of the requests at these indices."""
     column = [] if type(requests) is PlainPuts else [requests[index].by_item for index in indices]
     return bytes(column) if any(column) else b""
+
+
+def guards_in(requests: Sequence[WriteRequest], indices: Sequence[int]) -> bytes:
+    """Return the column `guards` of the requests at these indices."""
+    column = [] if type(requests) is PlainPuts else [requests[index].guard for index in indices]
+    return pack_i64(column) if column.count(NO_GUARD) < len(column) else b""
 
 
 class WriteShape(ListShape):

@@ -3,7 +3,22 @@
 from __future__ import annotations
 
 from ...erasures import MAX_ERASURES, Erasure, span_of, with_erasure
-from ...messages import CONFLICT, DELETE, ERASE, FULL, INVALID, NO_BALLOT, OK, STALE, UNKNOWN, WIPE, Ballot, Value
+from ...fences import is_fence
+from ...messages import (
+    CONFLICT,
+    DELETE,
+    ERASE,
+    FENCED,
+    FULL,
+    INVALID,
+    NO_BALLOT,
+    OK,
+    STALE,
+    UNKNOWN,
+    WIPE,
+    Ballot,
+    Value,
+)
 from ..state.core import Core
 from ..state.timeline import CATCH_UP, Proposal, Timeline, Waiter
 from .acceptor import Acceptor
@@ -90,6 +105,8 @@ class EntryValues:
                 waiter.asked_peers = True
                 self._catch_up_first(timeline, now)
                 return []
+            elif 0 <= waiter.guard < timeline.chosen and (outcome := self._move_guard(timeline, waiter)) != OK:
+                self.answers.drop(timeline, waiter, outcome, timeline.chosen)
             elif waiter.by_item and not self._move_condition(timeline, waiter):
                 # No CONFLICT, which is final: a replica with a longer log may still apply another attempt.
                 self.answers.drop(timeline, waiter, UNKNOWN if waiter.sent else STALE, timeline.chosen)
@@ -107,6 +124,16 @@ class EntryValues:
                 eligible.append(waiter)
                 shortens = shortens or waiter.keep is not None
         return self.shortening.admit(timeline, eligible, now) if shortens else eligible
+
+    def _move_guard(self, timeline: Timeline, waiter: Waiter) -> int:
+        """Move a guard to the last entry if there is no fence on the way. Return OK, or why the request is refused."""
+        request_ids = self.core.ids.since(timeline, waiter.guard)
+        if request_ids is None:  # not FENCED, which is final: a replica with a longer log may apply another attempt
+            return UNKNOWN if waiter.sent else STALE
+        if any(map(is_fence, request_ids)):
+            return FENCED
+        waiter.guard = timeline.chosen
+        return OK
 
     def _move_condition(self, timeline: Timeline, waiter: Waiter) -> bool:
         """Move a condition on an item to the last entry, unless one has touched the item. False if that is unknown."""

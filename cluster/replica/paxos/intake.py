@@ -17,6 +17,7 @@ import msgspec
 
 from ...erasures import MAX_BATCH_SPANS, is_span_key, span_of
 from ...errors import InvalidRequest
+from ...fences import NO_GUARD
 from ...keys import MAX_ID_BYTES, MIN_ITEM_KEY_BYTES, bucket_of, has_right_bucket, is_system
 from ...messages import (
     APPEND,
@@ -57,7 +58,7 @@ _Rows = tuple[list[bytes], bytes, list[bytes], list[bytes]]
 class _Columns(msgspec.Struct):
     """A `Write` message, unpacked. `lows`: where the items of each request begin in the flat columns.
 
-    `keep_last`: [] if no request has one. `out_of_bounds`: by the index of the request.
+    `keep_last`, `guards`: [] if no request has one. `out_of_bounds`: by the index of the request.
     """
 
     message: Write
@@ -68,6 +69,7 @@ class _Columns(msgspec.Struct):
     keep_last: list[int]
     deadline: float
     out_of_bounds: dict[int, OutOfBounds]
+    guards: list[int]
 
     def waiter(self, index: int, job: WaitingMessage) -> Waiter:
         """Return one request as an object of its own."""
@@ -86,6 +88,7 @@ class _Columns(msgspec.Struct):
             [(job, index)],
             by_item=bool(message.by_item and message.by_item[index]),
             out_of_bounds=self.out_of_bounds.get(index),
+            guard=self.guards[index] if self.guards else NO_GUARD,
         )
 
     def rows(self, indices: list[int], kinds: bytes, keys: list[bytes]) -> _Rows:
@@ -116,10 +119,12 @@ class Intake:
         count = len(message.timelines)
         seen, conditions = unpack_i64(message.seen), unpack_i64(message.if_version)
         counts, keep_last = unpack_u32(message.counts), unpack_i64(message.keep_last) if message.keep_last else []
+        guards = unpack_i64(message.guards) if message.guards else []
         if not (
             count == len(message.request_ids) == len(seen) == len(conditions) == len(counts)
             and sum(counts) == len(message.kinds) == len(message.keys) == len(message.values)
             and len(keep_last) in (0, count)
+            and len(guards) in (0, count)
             and len(message.by_item) in (0, count)
         ):
             core.reply(token, Written(bytes((INVALID,)) * count, pack_i64([0] * count)))
@@ -132,7 +137,7 @@ class Intake:
         deadline = now + min(message.timeout_ms, MAX_TIMEOUT_MS) / 1000
         lows = list(accumulate(counts, initial=0))
         out_of_bounds = self.time_bounds.refusals(message, lows, core.wall_us()) if self.time_bounds else {}
-        columns = _Columns(message, seen, conditions, counts, lows, keep_last, deadline, out_of_bounds)
+        columns = _Columns(message, seen, conditions, counts, lows, keep_last, deadline, out_of_bounds, guards)
         job = WaitingMessage(token, bytearray(count), [0] * count, count)
         if APPEND in message.kinds:
             job.appended = [[]] * count
@@ -169,6 +174,8 @@ class Intake:
         found = core.find_all(message.timelines)
         if columns.out_of_bounds:
             found = [None if index in columns.out_of_bounds else timeline for index, timeline in enumerate(found)]
+        if columns.guards:
+            found = [one if guard == NO_GUARD else None for one, guard in zip(found, columns.guards, strict=True)]
         if columns.keep_last:
             found = [None if items else timeline for timeline, items in zip(found, columns.keep_last, strict=True)]
         found = [

@@ -102,6 +102,15 @@ class RequestIds:
             for name, encoded in self._engine.scan(log_key(timeline.key, timeline.log_low), log_key(timeline.key, end)):
                 yield log_entry(name), decode_record(encoded).request_ids
 
+    def since(self, timeline: Timeline, version: int) -> list[bytes] | None:
+        """Return the request ids of all chosen entries after `version`; None if the log lacks one of these entries."""
+        if version + 1 < timeline.log_low:
+            return None
+        rows = list(self._engine.scan(log_key(timeline.key, version + 1), log_key(timeline.key, timeline.chosen + 1)))
+        if len(rows) < timeline.chosen - version:
+            return None
+        return [request_id for _, encoded in rows for request_id in decode_record(encoded).request_ids]
+
     def remember(self, timeline: Timeline, entry: int, request_ids: list[bytes]) -> None:
         """Add the ids of a chosen entry to those in memory, and drop those of entries older than W."""
         self._add(timeline, entry, request_ids)

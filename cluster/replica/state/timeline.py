@@ -15,6 +15,7 @@ from typing import Any, NamedTuple, cast
 import msgspec
 
 from ...erasures import Erasure, Erasures, is_erased, last_version, span_of, with_erasure
+from ...fences import NO_GUARD
 from ...messages import ERASE, NO_BALLOT, NO_LIFE, WIPE, Accept, Ballot, Life, Prepare, Value
 from ...request_stamps import stamp_of
 from .rows import Record, TimelineMark
@@ -46,6 +47,7 @@ class Waiter(msgspec.Struct, gc=False, eq=False):
     * `keep`, `is_retry`, `by_item`: see `messages.Write`. `is_mixed`: it has an append or a span beside other kinds, or
       several spans; it gets an entry of its own.
     * `out_of_bounds`: the outcome and the limit, if its table does not take one of its times (`time_bounds.py`).
+    * `guard`: the version after which a fence refuses it (`fences.py`).
     """
 
     request_id: bytes
@@ -68,6 +70,7 @@ class Waiter(msgspec.Struct, gc=False, eq=False):
     by_item: bool = False
     is_mixed: bool = False
     out_of_bounds: tuple[int, int] | None = None
+    guard: int = NO_GUARD
 
 
 @dataclass(slots=True)
