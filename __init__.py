@@ -12,7 +12,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from .actors.runtime import forks as _forks  # noqa: F401  (registers fork hooks)
 from .cluster.errors import (
@@ -86,8 +86,7 @@ if TYPE_CHECKING:
     from .cluster.client.changes import Change
     from .cluster.client.feeds import Feed, FeedItem
     from .cluster.client.store import AsyncStore
-    from .cluster.client.sync_store import Store
-    from .cluster.client.sync_table import Table
+    from .cluster.client.sync_store import Store, Table
     from .cluster.client.table import AsyncTable
     from .cluster.client.types import Appended, Item, Page, Put
     from .cluster.client.values.large import AsyncLargeValues, LargeValues
@@ -114,7 +113,7 @@ else:
         "Page": "client.types",
         "Put": "client.types",
         "Store": "client.sync_store",
-        "Table": "client.sync_table",
+        "Table": "client.sync_store",
         "TableFacts": "client.catalog.table_listing",
     }
 
@@ -170,7 +169,7 @@ async def connect_async(
         await asyncio.to_thread(_import_remote)
         from .cluster.remote.store import connect as open_remote
 
-        return await open_remote(str(address), token, ca_file)
+        return cast("AsyncStore", await open_remote(str(address), token, ca_file))  # it is registered as one
     await asyncio.to_thread(_import_connection)
     from .actors.client.connection import connect_async as open_async
 

@@ -21,7 +21,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 from timetier import connect
 from timetier.actors.temporary import running_cluster
-from timetier.cluster.client.sync_table import Table
+from timetier.cluster.client.sync_store import Table
 from timetier.jobs.loading.load import load_file
 from timetier.jobs.loading.rejects import Rejects
 from timetier.jobs.loading.rows import read_rows

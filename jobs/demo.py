@@ -38,8 +38,7 @@ from .commands.sink import follow_sink
 from .commands.tiers import costs_json, costs_text, curves_text, disks_json, run_tiers
 
 if TYPE_CHECKING:
-    from ..cluster.client.sync_store import Store
-    from ..cluster.client.sync_table import Table
+    from ..cluster.client.sync_store import Store, Table
     from .loading.load import LoadReport
 
 

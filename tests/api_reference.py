@@ -10,7 +10,7 @@ from typing import Any
 
 import timetier
 from timetier.actors.temporary import temporary_cluster
-from timetier.cluster.client.sync_table import Watch
+from timetier.cluster.client.sync_store import Watch
 
 PAGE = Path(__file__).parent.parent / "docs" / "use" / "api.md"
 
@@ -75,10 +75,8 @@ def description_of(thing: Any) -> str:
 
 
 def members_of(kind: type) -> dict[str, Any]:
-    """Return the public members that a class and the bases in its file define, in the order of the source."""
-    own = [one for one in kind.__mro__ if one.__module__ == kind.__module__]
-    in_order = [kind] if issubclass(kind, Exception) else [*own[1:], kind]
-    names = [name for one in in_order for name in vars(one) if not name.startswith("_")]
+    """Return the public members that a class defines, in the order of the source."""
+    names = [name for name in vars(kind) if not name.startswith("_")]
     return {name: getattr(kind, name) for name in names if f"{kind.__name__}.{name}" not in INTERNAL}
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import inspect
 from collections.abc import Awaitable, Callable
 from functools import wraps
 from typing import Any
@@ -17,8 +16,43 @@ from ...cluster.topology import TablePolicy
 from ..runtime.blocking_calls import in_thread
 
 
+def _on_the_stores_loop(method: Callable[..., Awaitable[Any]]) -> Any:
+    @wraps(method)
+    async def call(self: UnpickledTable, *arguments: Any, **named: Any) -> Any:
+        store = await self.connected()
+        table = store.table(self.name).asynchronous
+        return await asyncio.wrap_future(store.begin(method(table, *arguments, **named)))  # type: ignore[arg-type]
+
+    return call
+
+
 class UnpickledTable(AsyncTable):
     """An `AsyncTable` for any event loop: its calls run on the event loop of the process's shared connection."""
+
+    # `iterate` and `write` are inherited: they stay on the caller's loop, and make these calls.
+    put = _on_the_stores_loop(AsyncTable.put)
+    put_many = _on_the_stores_loop(AsyncTable.put_many)
+    append = _on_the_stores_loop(AsyncTable.append)
+    append_many = _on_the_stores_loop(AsyncTable.append_many)
+    apply = _on_the_stores_loop(AsyncTable.apply)
+    pop = _on_the_stores_loop(AsyncTable.pop)
+    get = _on_the_stores_loop(AsyncTable.get)
+    get_many = _on_the_stores_loop(AsyncTable.get_many)
+    timeline = _on_the_stores_loop(AsyncTable.timeline)
+    timelines = _on_the_stores_loop(AsyncTable.timelines)
+    feed = _on_the_stores_loop(AsyncTable.feed)
+    delete = _on_the_stores_loop(AsyncTable.delete)
+    delete_many = _on_the_stores_loop(AsyncTable.delete_many)
+    delete_timeline = _on_the_stores_loop(AsyncTable.delete_timeline)
+    delete_range = _on_the_stores_loop(AsyncTable.delete_range)
+    count = _on_the_stores_loop(AsyncTable.count)
+    owners = _on_the_stores_loop(AsyncTable.owners)
+    changes = _on_the_stores_loop(AsyncTable.changes)
+    dataset = _on_the_stores_loop(AsyncTable.dataset)
+    ray_dataset = _on_the_stores_loop(AsyncTable.ray_dataset)
+    cold_dataset = _on_the_stores_loop(AsyncTable.cold_dataset)
+    cold_ray_dataset = _on_the_stores_loop(AsyncTable.cold_ray_dataset)
+    explain = _on_the_stores_loop(AsyncTable.explain)
 
     def __init__(self, place: Callable[[], Store], name: str, policy: TablePolicy, cluster: str = NO_CLUSTER) -> None:
         """`cluster`: the id of the cluster that the table was pickled in."""
@@ -105,21 +139,6 @@ class UnpickledWatch(AsyncWatch):
         self._closed = True
         if self._watch is not None:
             await asyncio.wrap_future((await self._table.connected()).begin(self._watch.aclose()))
-
-
-def _on_the_stores_loop(method: Callable[..., Awaitable[Any]]) -> Callable[..., Awaitable[Any]]:
-    @wraps(method)
-    async def call(self: UnpickledTable, *arguments: Any, **named: Any) -> Any:
-        store = await self.connected()
-        table = store.table(self.name).asynchronous
-        return await asyncio.wrap_future(store.begin(method(table, *arguments, **named)))  # type: ignore[arg-type]
-
-    return call
-
-
-for _name, _method in inspect.getmembers(AsyncTable, inspect.iscoroutinefunction):
-    if not _name.startswith("_") and _name != "write":  # which reads its data on the caller's loop
-        setattr(UnpickledTable, _name, _on_the_stores_loop(_method))  # `iterate` uses these methods, too
 
 
 def reduce_table(table: AsyncTable) -> tuple[Any, ...]:

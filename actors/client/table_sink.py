@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from ...cluster.client.bulk_writes import BulkWrite
-from ...cluster.client.sync_table import Table
+from ...cluster.client.sync_store import Table
 from ...cluster.client.table import AsyncTable
 from ...cluster.errors import ConfigError, InvalidRequest
 

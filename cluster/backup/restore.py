@@ -22,8 +22,8 @@ from dataclasses import dataclass, field
 from typing import Protocol, TypeVar
 
 from ..carriers.base import CallError, Carrier
+from ..client.restore_record import distrust_versions_request, trust_versions_request
 from ..client.transport.reads_and_writes import WriteRequest, write
-from ..client.watch_marks import distrust_versions_request, trust_versions_request
 from ..config import defaults
 from ..errors import Corrupt, InvalidRequest, ProtocolError, TimeTierError, Unavailable
 from ..keys import bucket_of, is_system

@@ -1,7 +1,7 @@
 """`AsyncStore`: the client for asyncio. It owns the connection, and sends the requests of its tables (`table.py`).
 
 A request waits for its lane (`transport/lanes.py`) and travels in a batch (`transport/reads_and_writes.py`). The
-synchronous API in `sync_store.py` runs the same code in its own thread.
+synchronous API in `sync_store.py` runs the same code in its own thread. `store_interface.py` describes each call.
 """
 
 from __future__ import annotations
@@ -15,8 +15,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence, Sized
 from dataclasses import replace
 from functools import partial
 from random import Random
-from types import TracebackType
-from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Literal, TypeVar, overload
 
 from ..carriers.base import Carrier
 from ..errors import Corrupt, InvalidRequest, TimeTierError
@@ -35,7 +34,7 @@ from .catalog.table_drop import DroppedTable, drop_table
 from .catalog.table_listing import TableFacts, list_tables
 from .catalog.timeline_listing import ENOUGH_S, ListedTimeline, list_timelines
 from .changes import BaseWatch
-from .store_interface import check_loop
+from .store_interface import TableStore, check_loop
 from .table import AsyncTable
 from .timestamp_units import Warned
 from .transport.lanes import LaneLimits, Lanes, OnPingReply
@@ -66,7 +65,7 @@ _OWNERS_READ_AT_ONCE = 250
 _ITEMS_READ = 20  # of an owner whose newest item may be in the cold tier
 
 
-class AsyncStore:
+class AsyncStore(TableStore):
     """A connection to one cluster, for one event loop. Get one by `await timetier.connect_async()`.
 
     Concurrent calls share messages, so many tasks on one store are fast. Close it with
@@ -88,7 +87,7 @@ class AsyncStore:
         """
         loop = asyncio.get_running_loop()
         self.carrier = carrier
-        self.view = View(topology, now=loop.time, random=random or Random(), settings=settings, wall_s=time.time)
+        self._view = View(topology, now=loop.time, random=random or Random(), settings=settings, wall_s=time.time)
         carrier.update(topology.addresses)
         settings = self.view.settings
         limits = LaneLimits(
@@ -111,22 +110,24 @@ class AsyncStore:
         self._prober = Prober(self.view, carrier)
         self._loop = loop
         self._read_slots = asyncio.Semaphore(_READS_IN_FLIGHT)
-        self.buckets = topology.buckets  # fixed for the life of a cluster
+        self.buckets = topology.buckets
         self.warned = Warned()
         self._timer = SharedTimer()
         self._name_checks: dict[str, asyncio.Task[None] | None] = {}  # by name of an unconfigured table
         self._closed = False
-        self.is_abandoned = False  # it is closed by the garbage collector or at exit, not by the program
+        self.is_abandoned = False
+
+    @property
+    def view(self) -> View:
+        return self._view
 
     @property
     def carrier(self) -> Carrier:
-        """What carries the messages. Raises InvalidRequest on another event loop than the store's."""
         check_loop(self._loop)
         return self._carrier
 
     @carrier.setter
     def carrier(self, carrier: Carrier) -> None:
-        """The transport for messages. Raises InvalidRequest on another event loop than the store's."""
         self._carrier = carrier
 
     @overload
@@ -138,16 +139,6 @@ class AsyncStore:
     @overload
     def table(self, name: str, *, values: object) -> AsyncTable[Any]: ...
     def table(self, name: str, *, values: object = "bytes") -> AsyncTable[Any]:
-        """Return the table called `name`. Raises InvalidRequest, which lists the known tables, if it is not configured.
-
-        If the configuration has a `default_table`, any name is accepted, and the table exists from its first item on. A
-        warning is then logged if the table is new and its name is similar to another one.
-
-        `values`: what this table's calls take and give. "bytes"; "text": `str`, stored as UTF-8; "json": dicts, lists
-        and the like, stored as JSON; or a Pydantic model or a type that msgspec can encode, such as a dataclass, stored
-        as JSON too. A value that would not be read back equal, such as NaN, raises InvalidRequest; a stored one that
-        doesn't decode, `BadValue`.
-        """
         return with_values(self._plain_table(name), values)
 
     def _plain_table(self, name: str) -> AsyncTable:
@@ -167,25 +158,10 @@ class AsyncStore:
         return AsyncTable(self, name, raw, policy)
 
     async def tables(self) -> list[TableFacts]:
-        """Return all tables that are configured or have data, sorted by name, with their policies and rough sizes.
-
-        The size of a large table is estimated from a sample of its owners. The call scans all buckets, which takes
-        seconds in a cluster with tens of thousands of them.
-        """
         self._check_open()
         return await drive(list_tables(self.view), self.carrier, self._note_ping)
 
     async def drop_table(self, name: str, *, progress: Callable[[int, int], None] | None = None) -> DroppedTable:
-        """Delete all items of the table `name` in all tiers, and any policy that `timetier tables set` gave it.
-
-        It is like `delete_timeline` for one owner after the other, and takes that long. Everything that was
-        acknowledged before the call is gone when it returns; a write during the call may survive. After an error or an
-        interruption the table is partly deleted: call it again. The next runs of the sink remove the cold files.
-
-        The name can be used again. Version numbers continue, and what had expired by a retention stays expired. A table
-        that is in the configuration remains, empty. `progress` is called on the store's event loop with the number of
-        finished buckets and the total. Raises InvalidRequest if there never was such a table.
-        """
         self._check_open()
         arguments.table_bytes(name)
         script = drop_table(self.view, name, progress or (lambda _done, _total: None))
@@ -198,11 +174,6 @@ class AsyncStore:
         """Remove the policy that was set for a table. Without a Router there is none."""
 
     async def status(self, *, timeout_s: float = 2.0) -> dict[str, Any]:
-        """Return the state of the cluster as this client sees it, ready for JSON.
-
-        `nodes` has the status of every node by name. A node that does not respond within `timeout_s` seconds has the
-        state "unreachable", one with an unexpected response "unknown", both with a reason.
-        """
         self._check_open()
         topology = self.view.routing.topology
         answers = await drive(query_status(topology.node_names(), timeout_s), self.carrier)
@@ -221,13 +192,11 @@ class AsyncStore:
         }
 
     async def sink_outlook(self) -> SinkOutlook:
-        """Return when the sink next moves old items to the cold tier (`next_at_us`, None if that is unknown)."""
         from ..admin.explanation import SinkOutlook  # its classes take long to create
 
         return SinkOutlook(reason="this store is not connected to a Router")
 
     async def close(self) -> None:
-        """Close the connection. Calls in flight raise Unavailable, or OutcomeUnknown if a write may be applied."""
         if self._closed:
             return
         if not self._loop.is_closed():
@@ -256,30 +225,19 @@ class AsyncStore:
         for lanes in (self._writes, self._pages, self._items):
             await lanes.close()
 
-    async def __aenter__(self) -> Self:
-        return self
-
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
-        await self.close()
-
-    # ------------------------------------------------------------ used by the tables; `remote/store.py` has the same
+    # ------------------------------------------------------------ used by the tables
 
     @property
     def cluster_id(self) -> str:
-        """The id of the cluster."""
         return self.view.routing.topology.cluster_id
 
     def require_direct(self, call: str) -> None:
-        """Raise InvalidRequest, which names the `call`, unless this store talks to the nodes themselves."""
+        """Nothing to refuse: this store talks to the nodes."""
 
     async def write_all(self, requests: Sequence[WriteRequest]) -> list[int | TimeTierError]:
-        """Send write requests. Returns the version or the error of each."""
         return await self._writes.submit(self._groups(timelines_in(requests)), requests)
 
     async def write_one(self, request: WriteRequest) -> int:
-        """Send one write request and return its version. Raises its error."""
         (outcome,) = await self._writes.lane(self._group(request.timeline)).submit([request], request.size_bytes)
         if isinstance(outcome, TimeTierError):
             raise outcome
@@ -287,33 +245,28 @@ class AsyncStore:
         return version
 
     async def read_all_pages(self, queries: ReadQueries) -> PageResults:
-        """Read pages, in the order of the queries. Raises the first error, if any."""
         results = await self._pages.submit(self._groups(queries.timelines), queries)
         if results.errors:
             raise _first_error(results.errors, len(results), lambda: to_pages(results))
         return results
 
     async def read_all_items(self, queries: ReadQueries) -> ItemResults:
-        """Read items, in the order of the queries. Raises the first error, if any."""
         results = await self._items.submit(self._groups(queries.timelines), queries)
         if results.errors:
             raise _first_error(results.errors, len(results), lambda: results.items)
         return results
 
     async def read_item(self, timeline: bytes, key: bytes) -> ItemResults:
-        """Read one item. Raises its error."""
         results = await self._items.lane(self._group(timeline)).submit(ReadQueries([timeline], [key]), _QUERY_BYTES)
         if results.errors:
             raise results.errors[0]
         return results
 
     async def read_with_version(self, timeline: bytes, key: bytes) -> tuple[Item | None, int]:
-        """Return an item or None, and the version of its timeline at that instant."""
         found = await self.read_item(timeline, key)
         return found.items[0], found.versions[0]
 
     async def read_page(self, timeline: bytes, bound: bytes, limit: int) -> Page:
-        """Read one page. Raises its error."""
         queries = ReadQueries([timeline], [bound], [limit])
         results = await self._pages.lane(self._group(timeline)).submit(queries, _QUERY_BYTES)
         if results.errors:
@@ -321,19 +274,15 @@ class AsyncStore:
         return to_pages(results)[0]
 
     async def read_span(self, span: spans.TimelineSpan, limit: int) -> Page:
-        """Read a page from either end of a span."""
         return await self._read(lambda view, timeout_s: spans.read_span(view, span, limit, timeout_s))
 
     async def count_span(self, span: spans.TimelineSpan) -> int:
-        """Count the items of a span."""
         return await self._read(lambda view, timeout_s: spans.count_span(view, span, timeout_s))
 
     async def read_feed(self, query: feeds.FeedQuery) -> feeds.MergedItems:
-        """Read the newest items of many timelines."""
         return await self._read(lambda view, timeout_s: feeds.read_feed(view, query, timeout_s))
 
     async def list_owners(self, table: bytes, prefix: bytes, after: str | None, limit: int) -> OwnersPage:
-        """Read a page of owners, as bytes."""
         view = self.view
         script = list_timelines(view, table, prefix, cursor_of(after, table, self.buckets), limit)
         found, next_cursor = await drive(script, self.carrier, self._note_ping)
@@ -346,7 +295,6 @@ class AsyncStore:
         return OwnersPage([facts_of(one) for one in listed if one.items], token_of(next_cursor, table))
 
     async def list_changes(self, table: bytes, cursor: str | None) -> ChangesPage:
-        """Read a page of changed owners, as bytes."""
         return await self._read(lambda view, _: changes_page(view, table, cursor))
 
     def open_watch(
@@ -356,13 +304,11 @@ class AsyncStore:
         starts: Mapping[bytes, WatchMark | None],
         timeout_s: float | None,
     ) -> BaseWatch:
-        """Create a watch that has not begun. Any thread may call this."""
         if self._closed:
             raise InvalidRequest("the store is closed: connect again")
         return AsyncWatch(self, timelines, starts, timeout_s)
 
     async def ray_dataset(self, data: LiveData | WholeTable, parallelism: int) -> Any:
-        """Create a `ray.data.Dataset` of live rows, if the store was opened through Ray. Else raises InvalidRequest."""
         raise InvalidRequest("Ray datasets need a store that was opened by timetier.connect()")
 
     async def _read_unsure(self, found: list[ListedTimeline]) -> list[ListedTimeline]:

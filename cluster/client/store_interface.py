@@ -1,38 +1,185 @@
-"""What tables and watches need of their store. `AsyncStore` creates them, so they can't import it."""
+"""`TableStore`: what every store does, for applications and for its tables.
+
+It has two implementations: `AsyncStore` (`store.py`) talks to the nodes, `RemoteStore` (`../remote/`) to a gateway.
+"""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
-from typing import Any, Protocol
+from abc import abstractmethod
+from collections.abc import Callable, Mapping, Sequence
+from types import TracebackType
+from typing import TYPE_CHECKING, Any, Protocol, Self
 
 from ..carriers.base import Carrier
 from ..errors import InvalidRequest, TimeTierError
 from ..scripting.view import View
+from . import feeds, spans
+from .catalog.owner_pages import OwnersPage
+from .catalog.table_changes import ChangesPage
+from .catalog.table_drop import DroppedTable
+from .catalog.table_listing import TableFacts
+from .changes import BaseWatch
+from .timestamp_units import Warned
 from .transport.read_requests import PageResults, ReadQueries, ReadResults
 from .transport.reads_and_writes import WriteRequest
 from .types import Item, Page
+from .watch_marks import WatchMark
+
+if TYPE_CHECKING:
+    from ..admin.explanation import SinkOutlook
+    from ..datasets.table_data import LiveData, WholeTable
 
 
 class TableStore(Protocol):
-    """The part of a store that its tables use; see `AsyncStore`."""
+    """A connection to one cluster, for one event loop."""
 
-    view: View
-    carrier: Carrier
+    buckets: int  # fixed for the life of a cluster
+    warned: Warned
+    is_abandoned: bool  # it is closed by the garbage collector or at exit, not by the program
 
-    async def write_all(self, requests: Sequence[WriteRequest]) -> list[int | TimeTierError]: ...
+    @abstractmethod
+    def table(self, name: str, *, values: object = "bytes") -> Any:  # an `AsyncTable`, whose file imports this one
+        """Return the table called `name`. Raises InvalidRequest, which lists the known tables, if it is not configured.
 
-    async def write_one(self, request: WriteRequest) -> int: ...
+        If the configuration has a `default_table`, any name is accepted, and the table exists from its first item on. A
+        warning is then logged if the table is new and its name is similar to another one.
 
-    async def read_all_pages(self, queries: ReadQueries) -> PageResults: ...
+        `values`: what this table's calls take and give. "bytes"; "text": `str`, stored as UTF-8; "json": dicts, lists
+        and the like, stored as JSON; or a Pydantic model or a type that msgspec can encode, such as a dataclass, stored
+        as JSON too. A value that would not be read back equal, such as NaN, raises InvalidRequest; a stored one that
+        doesn't decode, `BadValue`.
+        """
 
-    async def read_all_items(self, queries: ReadQueries) -> ReadResults[Item[Any] | None]: ...
+    @abstractmethod
+    async def tables(self) -> list[TableFacts]:
+        """Return all tables that are configured or have data, sorted by name, with their policies and rough sizes.
 
-    async def read_item(self, timeline: bytes, key: bytes) -> ReadResults[Item[Any] | None]: ...
+        The size of a large table is estimated from a sample of its owners. The call scans all buckets, which takes
+        seconds in a cluster with tens of thousands of them.
+        """
 
-    async def read_with_version(self, timeline: bytes, key: bytes) -> tuple[Item | None, int]: ...
+    @abstractmethod
+    async def drop_table(self, name: str, *, progress: Callable[[int, int], None] | None = None) -> DroppedTable:
+        """Delete all items of the table `name` in all tiers, and any policy that `timetier tables set` gave it.
 
-    async def read_page(self, timeline: bytes, bound: bytes, limit: int) -> Page[Any]: ...
+        It is like `delete_timeline` for one owner after the other, and takes that long. Everything that was
+        acknowledged before the call is gone when it returns; a write during the call may survive. After an error or an
+        interruption the table is partly deleted: call it again. The next runs of the sink remove the cold files.
+
+        The name can be used again. Version numbers continue, and what had expired by a retention stays expired. A table
+        that is in the configuration remains, empty. `progress` is called on the store's event loop with the number of
+        finished buckets and the total. Raises InvalidRequest if there never was such a table.
+        """
+
+    @abstractmethod
+    async def status(self, *, timeout_s: float = 2.0) -> dict[str, Any]:
+        """Return the state of the cluster as this client sees it, ready for JSON.
+
+        `nodes` has the status of every node by name. A node that does not respond within `timeout_s` seconds has the
+        state "unreachable", one with an unexpected response "unknown", both with a reason.
+        """
+
+    @abstractmethod
+    async def sink_outlook(self) -> SinkOutlook:
+        """Return when the sink next moves old items to the cold tier (`next_at_us`, None if that is unknown)."""
+
+    @abstractmethod
+    async def close(self) -> None:
+        """Close the connection. Calls in flight raise Unavailable, or OutcomeUnknown if a write may be applied."""
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        await self.close()
+
+    # ------------------------------------------------------------ used by the tables
+
+    @property
+    @abstractmethod
+    def cluster_id(self) -> str:
+        """The id of the cluster."""
+
+    @abstractmethod
+    async def write_all(self, requests: Sequence[WriteRequest]) -> list[int | TimeTierError]:
+        """Send write requests. Returns the version or the error of each."""
+
+    @abstractmethod
+    async def write_one(self, request: WriteRequest) -> int:
+        """Send one write request and return its version. Raises its error."""
+
+    @abstractmethod
+    async def read_all_pages(self, queries: ReadQueries) -> PageResults:
+        """Read pages, in the order of the queries. Raises the first error, if any."""
+
+    @abstractmethod
+    async def read_all_items(self, queries: ReadQueries) -> ReadResults[Item[Any] | None]:
+        """Read items, in the order of the queries. Raises the first error, if any."""
+
+    @abstractmethod
+    async def read_item(self, timeline: bytes, key: bytes) -> ReadResults[Item[Any] | None]:
+        """Read one item. Raises its error."""
+
+    @abstractmethod
+    async def read_with_version(self, timeline: bytes, key: bytes) -> tuple[Item | None, int]:
+        """Return an item or None, and the version of its timeline at that instant."""
+
+    @abstractmethod
+    async def read_page(self, timeline: bytes, bound: bytes, limit: int) -> Page[Any]:
+        """Read one page. Raises its error."""
+
+    @abstractmethod
+    async def read_span(self, span: spans.TimelineSpan, limit: int) -> Page[Any]:
+        """Read a page from either end of a span."""
+
+    @abstractmethod
+    async def count_span(self, span: spans.TimelineSpan) -> int:
+        """Count the items of a span."""
+
+    @abstractmethod
+    async def read_feed(self, query: feeds.FeedQuery) -> feeds.MergedItems:
+        """Read the newest items of many timelines."""
+
+    @abstractmethod
+    async def list_owners(self, table: bytes, prefix: bytes, after: str | None, limit: int) -> OwnersPage:
+        """Read a page of owners, as bytes."""
+
+    @abstractmethod
+    async def list_changes(self, table: bytes, cursor: str | None) -> ChangesPage:
+        """Read a page of changed owners, as bytes."""
+
+    @abstractmethod
+    def open_watch(
+        self,
+        table: str,
+        timelines: Mapping[bytes, str | bytes],
+        starts: Mapping[bytes, WatchMark | None],
+        timeout_s: float | None,
+    ) -> BaseWatch[Any]:
+        """Create a watch that has not begun. Any thread may call this."""
+
+    # ------------------------------------------------------------ a store of a gateway raises InvalidRequest
+
+    @property
+    @abstractmethod
+    def view(self) -> View:
+        """What the client knows of the nodes."""
+
+    @property
+    @abstractmethod
+    def carrier(self) -> Carrier:
+        """What carries the messages. Raises InvalidRequest on another event loop than the store's."""
+
+    @abstractmethod
+    def require_direct(self, call: str) -> None:
+        """Raise InvalidRequest, which names the `call`, unless this store talks to the nodes themselves."""
+
+    @abstractmethod
+    async def ray_dataset(self, data: LiveData | WholeTable, parallelism: int) -> Any:
+        """Create a `ray.data.Dataset` of live rows, if the store was opened through Ray. Else raises InvalidRequest."""
 
 
 def check_loop(own: asyncio.AbstractEventLoop | None) -> None:

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+from collections.abc import AsyncIterator, Callable, Iterable
 from dataclasses import replace
 from functools import partial
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Generic, Protocol, cast
+from typing import TYPE_CHECKING, Any, Generic, cast
 
 from ..datasets.access import TableAccess
 from ..errors import InvalidRequest, ItemExists, TimeTierError, WriteManyError
@@ -31,85 +31,48 @@ from .bounds import Bound, after_key, before_key, feed_end, feed_position, is_on
 from .bulk_writes import BulkWrite
 from .catalog.owner_pages import OwnersPage, prefix_bytes, with_text_owner
 from .catalog.table_changes import ChangesPage, with_text_owners
-from .catalog.table_drop import DroppedTable
-from .catalog.table_listing import TableFacts
 from .catalog.timeline_listing import list_timelines
 from .changes import BaseWatch, OwnersLike, checked_timeout, watched_timelines
-from .feeds import Feed, FeedQuery, MergedItems, to_feed
+from .feeds import Feed, FeedQuery, to_feed
 from .item_conditions import write_if
 from .lookalikes import escaped_owner, lookalikes
 from .spans import TimelineSpan
 from .store_interface import TableStore
 from .times import Time, checked_timestamp
-from .timestamp_units import Warned, check_appended, check_bound, check_timestamp, check_timestamps
+from .timestamp_units import check_appended, check_bound, check_timestamp, check_timestamps
 from .transport.batch import describe_timeline, version_conflict
 from .transport.read_requests import ReadQueries
 from .transport.write_requests import are_versions
 from .types import AddressLike, Appended, AppendLike, Item, Page, PutLike, to_pages
-from .watch_marks import After, WatchMark, mark_of, starts_of
+from .watch_marks import After, mark_of, starts_of
 
 if TYPE_CHECKING:
     import pyarrow.dataset as ds
 
-    from ..admin.explanation import Explanation, SinkOutlook
-    from ..datasets.table_data import LiveData, WholeTable
+    from ..admin.explanation import Explanation
 
 _PAGE_BYTES = 16 << 20  # size of values after which `timeline` returns a page short of its limit
 
 
-class _Store(TableStore, Protocol):
-    """The type of `AsyncTable.store`: an `AsyncStore`, which can't be imported here because it creates the tables.
+class AsyncTable(Generic[V]):
+    """The timelines of one table, one for each owner. Get it by `store.table(name)`; it works until the store closes.
 
-    Tables use its `view` and `carrier` only after `require_direct`: a store that talks to a gateway has neither.
+    An `owner` names a timeline. An item is identified by its `timestamp` and an optional `id`, and holds a `value`.
+    Owners (1 to 255 bytes) and ids (up to 255 bytes) are `str`, stored as UTF-8, or `bytes`. Values are `bytes`
+    unless the table was opened with other `values`, and have at most 1 MiB (see `LargeValues`). A timestamp is an int
+    in the table's unit (`policy.per_second` of them make a second), a `datetime` with a time zone, a `date`, or text in
+    ISO 8601. Dates, and text without a zone, mean UTC. Precision beyond the table's unit is cut off.
+
+    Every read sees every write that was acknowledged before the read began, by any client. A write is durable on a
+    majority of the replicas when it returns. All methods raise `InvalidRequest` or `TooLarge` for invalid arguments,
+    before anything is sent, and `Unavailable` if the cluster did not respond in time; writes raise `OutcomeUnknown` if
+    they may or may not have been applied.
     """
 
-    buckets: int
-    warned: Warned
+    store: TableStore
+    _values: Any = "bytes"  # see `values/typed_table.py`
 
-    @property
-    def cluster_id(self) -> str: ...
-
-    async def read_span(self, span: TimelineSpan, limit: int) -> Page[Any]: ...
-
-    async def count_span(self, span: TimelineSpan) -> int: ...
-
-    async def read_feed(self, query: FeedQuery) -> MergedItems: ...
-
-    async def list_owners(self, table: bytes, prefix: bytes, after: str | None, limit: int) -> OwnersPage: ...
-
-    async def list_changes(self, table: bytes, cursor: str | None) -> ChangesPage: ...
-
-    def open_watch(
-        self,
-        table: str,
-        timelines: Mapping[bytes, str | bytes],
-        starts: Mapping[bytes, WatchMark | None],
-        timeout_s: float | None,
-    ) -> BaseWatch[Any]: ...
-
-    def require_direct(self, call: str) -> None: ...
-
-    def table(self, name: str) -> AsyncTable: ...
-
-    async def tables(self) -> list[TableFacts]: ...
-
-    async def drop_table(self, name: str, *, progress: Callable[[int, int], None] | None = None) -> DroppedTable: ...
-
-    async def status(self, *, timeout_s: float = ...) -> dict[str, Any]: ...
-
-    async def sink_outlook(self) -> SinkOutlook: ...
-
-    async def ray_dataset(self, data: LiveData | WholeTable, parallelism: int) -> Any: ...
-
-    async def close(self) -> None: ...
-
-
-class AsyncPart(Generic[V]):
-    """The state of a table, shared by its groups of calls below."""
-
-    store: _Store
-
-    def __init__(self, store: _Store, name: str, raw_name: bytes, policy: TablePolicy) -> None:
+    def __init__(self, store: TableStore, name: str, raw_name: bytes, policy: TablePolicy) -> None:
         self.store = store
         self.name = name
         self.policy = policy
@@ -117,9 +80,10 @@ class AsyncPart(Generic[V]):
         self._buckets = store.buckets
         self._warned = store.warned
 
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}({self.name!r})"
 
-class AsyncWrites(AsyncPart[V]):
-    """Calls that write."""
+    # ------------------------------------------------------------ calls that write
 
     async def put(
         self,
@@ -362,9 +326,7 @@ class AsyncWrites(AsyncPart[V]):
             return [await self.store.write_one(request) for request in writes.conditional(if_version)]
         return await self.store.write_all(writes.requests) if writes.requests else []
 
-
-class AsyncReads(AsyncPart[V]):
-    """Calls that read items."""
+    # ------------------------------------------------------------ calls that read items
 
     async def get(self, owner: str | bytes, timestamp: Time, *, id: bytes | str = b"") -> Item[V] | None:
         """Return the item with this timestamp and id, None if there is none."""
@@ -505,9 +467,7 @@ class AsyncReads(AsyncPart[V]):
                 return
             before, after = (before, page.next) if oldest_first else (page.next, after)
 
-
-class AsyncChanges(AsyncPart[V]):
-    """Calls that watch for changes."""
+    # ------------------------------------------------------------ calls that watch for changes
 
     def watch(self, owners: OwnersLike, *, after: After = None, timeout_s: float | None = None) -> BaseWatch[V]:
         """Return an iterator over the changes of one timeline, or of many (at most 10,000), as they are written.
@@ -550,9 +510,7 @@ class AsyncChanges(AsyncPart[V]):
         """
         return mark_of(version, self.store.cluster_id)
 
-
-class AsyncOwners(AsyncPart[V]):
-    """Calls that list owners."""
+    # ------------------------------------------------------------ calls that list owners
 
     async def owners(self, *, prefix: str | bytes = "", after: str | None = None, limit: int = 1_000) -> OwnersPage:
         """Return a page of the owners that have items, each with its newest timestamp and its number of items.
@@ -586,27 +544,7 @@ class AsyncOwners(AsyncPart[V]):
         """
         return with_text_owners(await self.store.list_changes(self._raw, cursor))
 
-
-class AsyncTable(AsyncWrites[V], AsyncReads[V], AsyncChanges[V], AsyncOwners[V]):
-    """The timelines of one table, one for each owner. Get it by `store.table(name)`; it works until the store closes.
-
-    An `owner` names a timeline. An item is identified by its `timestamp` and an optional `id`, and holds a `value`.
-    Owners (1 to 255 bytes) and ids (up to 255 bytes) are `str`, stored as UTF-8, or `bytes`. Values are `bytes`
-    unless the table was opened with other `values`, and have at most 1 MiB (see `LargeValues`). A timestamp is an int
-    in the table's unit (`policy.per_second` of them make a second), a `datetime` with a time zone, a `date`, or text in
-    ISO 8601. Dates, and text without a zone, mean UTC. Precision beyond the table's unit is cut off.
-
-    Every read sees every write that was acknowledged before the read began, by any client. A write is durable on a
-    majority of the replicas when it returns. All methods raise `InvalidRequest` or `TooLarge` for invalid arguments,
-    before anything is sent, and `Unavailable` if the cluster did not respond in time; writes raise `OutcomeUnknown` if
-    they may or may not have been applied.
-    """
-
-    store: _Store
-    _values: Any = "bytes"  # see `values/typed_table.py`
-
-    def __repr__(self) -> str:
-        return f"{type(self).__name__}({self.name!r})"
+    # ------------------------------------------------------------ calls that need a connection through Ray
 
     async def dataset(self, *, text: bool = False, times: bool = False) -> ds.Dataset:
         """Return all items of the table as a `pyarrow.dataset.Dataset`, for pyarrow, DuckDB, Polars and pandas.

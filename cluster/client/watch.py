@@ -32,11 +32,12 @@ from .changes import OwnersLike as OwnersLike
 from .changes import checked_timeout as checked_timeout
 from .changes import watched_timelines as watched_timelines
 from .current_versions import CurrentVersions, current_versions
+from .restore_record import marked_by_this_cluster
 from .store_interface import TableStore, check_loop
 from .subscriptions import Subscriptions, WatchBuffer, WatchCursor, subscriptions_of
 from .transport.batch import WORK_TIMEOUT_FACTOR
 from .transport.read_requests import ReadQueries
-from .watch_marks import WatchMark, marked_by_this_cluster
+from .watch_marks import WatchMark
 
 PAGE_ITEMS = 1_000
 STEPS_PER_TURN = 50  # after this many steps without a wait, the watch yields to other tasks

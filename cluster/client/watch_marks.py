@@ -1,12 +1,11 @@
-"""Marks from which a watch resumes, and whether they can be trusted.
+"""Marks from which a watch resumes.
 
 A restored cluster continues from the versions of its backup, so it issues again the versions that the lost cluster
 issued after the backup. A version alone therefore does not say which items a watcher has. The *mark* of a watch is a
 version together with the id of the cluster that issued it, as text: `13@5f0c…`. The id identifies one history, since a
 backup is only ever restored into a new cluster.
 
-A plain version may come from either cluster. So a restore leaves a record, and plain versions are not trusted while
-that exists. The record is an item of an internal timeline, which backups leave out.
+A plain version may come from either cluster: see `restore_record.py`.
 """
 
 from __future__ import annotations
@@ -15,18 +14,13 @@ import operator
 import re
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
-from weakref import WeakSet
 
 from ..errors import InvalidRequest
-from ..keys import MAX_TIMESTAMP, item_key, timeline_key
-from ..messages import DELETE, PUT
+from ..keys import MAX_TIMESTAMP
 from . import arguments
-from .store_interface import TableStore
-from .transport.reads_and_writes import WriteRequest
 
 NO_CLUSTER = "none"  # in a mark: the watcher's copy matches no version, so the timeline must be reread
 _MARK = re.compile(r"([0-9]{1,19})@([!-~]+)")
-_KEY = item_key(0, b"restored")
 
 After = int | str | Mapping[str | bytes, int | str | None] | None
 
@@ -81,42 +75,3 @@ def _version_in(given: object) -> int | None:
     except TypeError:
         return None
     return version if 0 <= version <= MAX_TIMESTAMP else None
-
-
-# ---------------------------------------------------------------- the record of a restore
-
-_trusting: WeakSet[TableStore] = WeakSet()
-
-
-def restore_record_timeline(buckets: int) -> bytes:
-    """Return the key of the timeline that holds the record, in a cluster with `buckets` buckets."""
-    return timeline_key(b"_timetier", b"restore", buckets)
-
-
-def distrust_versions_request(buckets: int, restore: str) -> WriteRequest:
-    """Return the write after which plain versions are not trusted. `restore`: its name."""
-    return WriteRequest(restore_record_timeline(buckets), bytes((PUT,)), [_KEY], [restore.encode()])
-
-
-def trust_versions_request(buckets: int) -> WriteRequest:
-    """Return the write after which plain versions are trusted again."""
-    return WriteRequest(restore_record_timeline(buckets), bytes((DELETE,)), [_KEY], [b""])
-
-
-async def marked_by_this_cluster(store: TableStore, marks: Mapping[bytes, WatchMark]) -> set[bytes]:
-    """Return the timelines whose marks come from the store's cluster. The timelines must have reached these versions.
-
-    So a plain version above 0 proves that the cluster has data. No restore can start then, and the result of the check
-    can be kept.
-    """
-    topology = store.view.routing.topology
-    if store not in _trusting and any(mark.version and not mark.cluster for mark in marks.values()):
-        found = await store.read_item(restore_record_timeline(topology.buckets), _KEY)
-        if found.items[0] is None:
-            _trusting.add(store)
-    own = {topology.cluster_id, ""} if store in _trusting else {topology.cluster_id}
-    return {
-        timeline
-        for timeline, mark in marks.items()
-        if mark.cluster in own or (not mark.version and mark.cluster != NO_CLUSTER)  # every history begins empty
-    }

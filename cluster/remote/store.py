@@ -1,4 +1,4 @@
-"""`RemoteStore`: the operations of `AsyncStore` that tables use, as calls of a gateway's public routes."""
+"""`RemoteStore`: the operations of a `TableStore` as calls of a gateway's public routes."""
 
 from __future__ import annotations
 
@@ -21,11 +21,13 @@ from ..client.changes import BaseWatch
 from ..client.feeds import FeedQuery, MergedItems
 from ..client.spans import TimelineSpan
 from ..client.store import AsyncStore
+from ..client.store_interface import TableStore, check_loop
 from ..client.table import AsyncTable
 from ..client.timestamp_units import Warned, other_unit, pass_on
 from ..client.transport.read_requests import ItemResults, PageResults, ReadQueries, ReadResults
 from ..client.transport.write_requests import WriteRequest
 from ..client.types import Item, Page
+from ..client.values.typed_table import with_values
 from ..client.watch_marks import WatchMark
 from ..erasures import span_of
 from ..errors import Corrupt, Forbidden, InvalidRequest, OutcomeUnknown, TimeTierError, Unavailable, WriteManyError
@@ -63,8 +65,9 @@ async def _token_facts(gateway: GatewayClient) -> types.TokenFacts:
     return facts
 
 
-class RemoteStore(AsyncStore):
-    """An `AsyncStore` over HTTP. It knows no nodes, so it has no `view` and no `carrier`."""
+@AsyncStore.register  # applications know only that name, and may pass it to `isinstance`
+class RemoteStore(TableStore):
+    """A store over HTTP. It knows no nodes, and refuses the calls that need them."""
 
     buckets = 1  # timeline keys are only names here
 
@@ -94,7 +97,18 @@ class RemoteStore(AsyncStore):
     def require_direct(self, call: str) -> NoReturn:
         raise InvalidRequest(f"a gateway does not offer {call}(): connect through Ray, by timetier.connect()")
 
-    def _plain_table(self, name: str) -> AsyncTable:
+    @property
+    def view(self) -> NoReturn:
+        self.require_direct("view")
+
+    @property
+    def carrier(self) -> NoReturn:
+        self.require_direct("carrier")
+
+    async def ray_dataset(self, data: object, parallelism: int) -> NoReturn:
+        self.require_direct("ray_dataset")
+
+    def table(self, name: str, *, values: object = "bytes") -> AsyncTable[Any]:
         if self._closed:
             raise InvalidRequest("the store is closed: connect again")
         raw, facts = arguments.table_bytes(name), self._facts
@@ -104,7 +118,7 @@ class RemoteStore(AsyncStore):
         if policy is None:
             known = ", ".join(sorted(facts.policies)) or "none"
             raise InvalidRequest(f"table={name!r} is not configured; known tables: {known}")
-        return AsyncTable(self, name, raw, _policy(policy))
+        return with_values(AsyncTable(self, name, raw, _policy(policy)), values)
 
     async def tables(self) -> list[TableFacts]:
         found = (await self._call("GET", "/v1/tables", types.Tables)).tables
@@ -148,6 +162,11 @@ class RemoteStore(AsyncStore):
         except asyncio.CancelledError:  # also if the loop ends, and nobody has closed the store
             self._gateway.close()
             raise
+
+    def _check_open(self) -> None:
+        if self._closed:
+            raise InvalidRequest("the store is closed: connect again")
+        check_loop(self._loop)
 
     def _call(self, method: str, path: str, result: type[T], body: object = None, **options: Any) -> Awaitable[T]:
         self._check_open()

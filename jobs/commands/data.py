@@ -25,7 +25,7 @@ from .common import (
 )
 
 if TYPE_CHECKING:
-    from ...cluster.client.sync_table import Table
+    from ...cluster.client.sync_store import Table
     from ...cluster.client.types import Item, Page
 
 id_option = click.option(

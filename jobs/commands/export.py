@@ -15,7 +15,7 @@ from ..time_argument import TIME
 from .common import ClusterOptions, cluster_options, note, progress, results, show
 
 if TYPE_CHECKING:
-    from ...cluster.client.sync_table import Table
+    from ...cluster.client.sync_store import Table
     from ...cluster.datasets.whole_table import Selection
 
 _ENDINGS = {".parquet": "parquet", ".jsonl": "jsonl", ".ndjson": "jsonl", ".csv": "csv"}

@@ -15,7 +15,7 @@ from .common import ClusterOptions, bytes_text, cluster_options, note, one_line,
 
 if TYPE_CHECKING:
     from ...cluster.client.catalog.table_changes import ChangesPage
-    from ...cluster.client.sync_table import Table
+    from ...cluster.client.sync_store import Table
 
 _POLL_S = 0.5
 

@@ -17,8 +17,9 @@ from timetier.cluster.backup.reader import find_backup
 from timetier.cluster.backup.restore import restore_backup
 from timetier.cluster.backup.take import take_backup
 from timetier.cluster.backup.target import Target
+from timetier.cluster.client.loop_thread import LoopThread
 from timetier.cluster.client.store import AsyncStore
-from timetier.cluster.client.sync_store import LoopThread, Store
+from timetier.cluster.client.sync_store import Store
 from timetier.cluster.scripting.drive import drive
 from timetier.cluster.sink.plan import chosen_cut_offs
 from timetier.cluster.sink.script import TableSink, sink

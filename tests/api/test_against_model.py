@@ -13,8 +13,7 @@ from hypothesis import HealthCheck, Phase, note, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, rule, run_state_machine_as_test
 from timetier.cluster.client.store import AsyncStore
-from timetier.cluster.client.sync_store import Store
-from timetier.cluster.client.sync_table import Table
+from timetier.cluster.client.sync_store import Store, Table
 from timetier.cluster.client.table import AsyncTable
 
 from .checked import Checked, checked

@@ -16,7 +16,7 @@ from timetier import AsyncStore
 from timetier.cluster.backup.take import take_backup
 from timetier.cluster.backup.target import Target
 from timetier.cluster.carriers.base import Address, CallError, Carrier, Then, begin_task
-from timetier.cluster.client.sync_store import LoopThread
+from timetier.cluster.client.loop_thread import LoopThread
 from timetier.cluster.config.defaults import ERASE_WITHIN_S
 from timetier.cluster.config.model import GatewayConfig, StorageConfig
 from timetier.cluster.config.tables import TableConfig

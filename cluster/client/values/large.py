@@ -21,7 +21,7 @@ from ...keys import MAX_VALUE_BYTES, MIN_TIMESTAMP, check_id, encode_token, item
 from ...packed_items import V
 from ..batches import Applied, Batch, Operation
 from ..bounds import Bound, after_key
-from ..sync_table import Table
+from ..sync_store import Table
 from ..table import AsyncTable
 from ..times import Time, checked_timestamp
 from ..types import Appended, Item, Page

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from itertools import islice
 from operator import attrgetter
@@ -24,8 +23,27 @@ def with_values(plain: AsyncTable, values: Any) -> AsyncTable[Any]:
     return plain if encoding is None else TypedTable(plain, values, encoding)
 
 
+def _of_plain(name: str) -> Any:
+    return property(attrgetter(f"plain.{name}"))
+
+
 class TypedTable(AsyncTable[Any]):
-    """The calls below convert values; all others are those of `plain`. Arguments are left for `plain` to check."""
+    """Calls with values convert them; all others are those of `plain`. Arguments are left for `plain` to check."""
+
+    # `iterate` and `write` are inherited: they make other calls.
+    delete = _of_plain("delete")
+    delete_many = _of_plain("delete_many")
+    delete_timeline = _of_plain("delete_timeline")
+    delete_range = _of_plain("delete_range")
+    count = _of_plain("count")
+    mark = _of_plain("mark")
+    owners = _of_plain("owners")
+    changes = _of_plain("changes")
+    dataset = _of_plain("dataset")
+    ray_dataset = _of_plain("ray_dataset")
+    cold_dataset = _of_plain("cold_dataset")
+    cold_ray_dataset = _of_plain("cold_ray_dataset")
+    explain = _of_plain("explain")
 
     def __init__(self, plain: AsyncTable, values: Any, encoding: Encoding) -> None:
         self.plain = plain
@@ -139,13 +157,6 @@ def encoded_batch(encoding: Encoding, batch: Any) -> Any:
 def _listed(many: Any, most: int = MAX_BATCH_ITEMS) -> Any:
     """Return a list that can be read twice, with at most one element too many; or the argument if it is no list."""
     return many if isinstance(many, str | bytes) or not isinstance(many, Iterable) else list(islice(many, most + 1))
-
-
-for _name, _method in inspect.getmembers(AsyncTable, inspect.isfunction):
-    if (
-        not _name.startswith("_") and _name not in vars(TypedTable) and _name not in ("iterate", "write")
-    ):  # they call others
-        setattr(TypedTable, _name, property(attrgetter(f"plain.{_name}")))
 
 
 class TypedWatch(BaseWatch[Any]):

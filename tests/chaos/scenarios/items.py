@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from timetier import AsyncLargeValues, BadValue, Item, LargeValues, Table, Unavailable
-from timetier.cluster.client.sync_table import Watch
+from timetier.cluster.client.sync_store import Watch
 from timetier.cluster.keys import MAX_VALUE_BYTES
 
 from ..follower import Follower

@@ -20,10 +20,10 @@ from pathlib import Path
 import pytest
 import timetier
 from fakes.client_model import open_store
-from timetier.cluster.client import sync_table
+from timetier.cluster.client import sync_store
+from timetier.cluster.client.loop_thread import LoopThread
 from timetier.cluster.client.store import AsyncStore
-from timetier.cluster.client.sync_store import LoopThread, Store
-from timetier.cluster.client.sync_table import Table
+from timetier.cluster.client.sync_store import Store, Table
 from timetier.cluster.client.table import AsyncTable
 from timetier.cluster.errors import InvalidRequest, OutcomeUnknown, Unavailable, VersionConflict
 from timetier.cluster.messages import Message, ReadItems
@@ -95,7 +95,7 @@ def test_both_faces_have_the_same_methods_arguments_and_docstrings(face: type, t
     assert names <= set(dir(face))
     for name in names:
         mine, theirs = getattr(face, name), getattr(twin, name)
-        assert mine.__doc__ == theirs.__doc__ and mine.__doc__
+        assert inspect.getdoc(mine) == inspect.getdoc(theirs) and mine.__doc__
         assert inspect.signature(mine).parameters == inspect.signature(theirs).parameters
 
 
@@ -269,4 +269,4 @@ def test_importing_the_package_does_not_import_ray() -> None:
 def test_the_public_face_is_complete() -> None:
     for name in timetier.__all__:
         assert getattr(timetier, name) is not None
-    assert timetier.Table is sync_table.Table
+    assert timetier.Table is sync_store.Table

@@ -17,7 +17,7 @@ from clusters.sync_tiers import NOW_US, SMALL_BLOCKS, TiersInThread, tiers_in_th
 from fakes.memory_objects import MemoryObjects
 from servers.faulty_proxy import Proxy, faulty_proxy
 from servers.minio_server import ENVIRONMENT, Minio
-from timetier.cluster.client.sync_store import LoopThread
+from timetier.cluster.client.loop_thread import LoopThread
 from timetier.cluster.client.table import access_to
 from timetier.cluster.cold_placement import ObjectPrefix
 from timetier.cluster.cold_rebalancing import finished

@@ -20,9 +20,9 @@ from fakes.client_model import PATIENT, FixedSource
 from support.client_settings import client_settings
 from support.waiting import wait_for
 from timetier.cluster.cache.service import CacheService
+from timetier.cluster.client.loop_thread import LoopThread
 from timetier.cluster.client.store import AsyncStore
-from timetier.cluster.client.sync_store import LoopThread, Store
-from timetier.cluster.client.sync_table import Table
+from timetier.cluster.client.sync_store import Store, Table
 from timetier.cluster.cold.service import ColdService
 from timetier.cluster.cold_placement import ObjectPrefix
 from timetier.cluster.objects.store import ObjectStore

@@ -6,7 +6,7 @@ import doctest
 import re
 from pathlib import Path
 
-from timetier.cluster.client.sync_table import Table
+from timetier.cluster.client.sync_store import Table
 
 PAGE = Path(__file__).parents[3] / "docs" / "use" / "cold-data.md"
 MINUTE_US = 60_000_000

@@ -18,8 +18,7 @@ import pytest
 from clusters.storage_cluster import POLICY
 from clusters.sync_tiers import TiersInThread, tiers_in_thread
 from timetier import LargeValues
-from timetier.cluster.client.sync_store import Store
-from timetier.cluster.client.sync_table import Table
+from timetier.cluster.client.sync_store import Store, Table
 from timetier.cluster.keys import MAX_TIMESTAMP, MAX_VALUE_BYTES, MIN_TIMESTAMP
 from timetier.cluster.sink.settings import SinkSettings
 from timetier.jobs.command_line import commands

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from timetier.cluster.client.catalog.drop_links import notes_timeline
-from timetier.cluster.client.watch_marks import restore_record_timeline
+from timetier.cluster.client.restore_record import restore_record_timeline
 from timetier.cluster.keys import system_timeline, timeline_key
 from timetier.cluster.replica.state.rows import TimelineMark, log_key, mark_key, prefix_end
 from timetier.cluster.replica.state.version_cache import DIGEST_BYTES, DIRTY, Ints
