@@ -13,6 +13,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import TypeVar
 
 import xxhash
@@ -34,7 +35,7 @@ from ..messages import (
     pack_u32,
     unpack_i64,
 )
-from ..scripting.bucket_ownership import await_move, groups_to_list
+from ..scripting.bucket_ownership import ask_group, await_move, groups_to_list
 from ..scripting.effects import Call, CallFailed, Script, Sleep, reason_of
 from ..scripting.view import View
 from .disk_use import DiskUse, ask_space, cold_use, disk_use, storage_groups
@@ -231,7 +232,9 @@ class _Surveyor:
         for group in groups_to_list(self.view):
             bucket = 0
             while bucket >= 0:
-                answer = yield from self._ask(group, AskTables(bucket), Tables)
+                answer = yield from ask_group(self.view, group, partial(self._ask, group, AskTables(bucket), Tables))
+                if answer is None:
+                    break
                 names.update(answer.names)
                 if 0 <= answer.next_bucket <= bucket:
                     raise Unavailable(f"storage group {group} makes no progress in listing its tables")

@@ -7,8 +7,8 @@ two moments show that.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
-from typing import TypeAlias
+from collections.abc import Callable, Collection, Sequence
+from typing import TypeAlias, TypeVar
 
 import msgspec
 
@@ -32,6 +32,8 @@ from ..routing import Routing
 from ..support.lazy_numpy import np, npt
 from .effects import Call, CallFailed, Script, Sleep, reason_of
 from .view import View
+
+T = TypeVar("T")
 
 MOVE_ATTEMPTS = 12  # with the pauses between them, some seconds: a batch of buckets is sealed for much less
 _MOVE_PAUSE_S = 0.02
@@ -96,6 +98,24 @@ def groups_to_list(view: View) -> list[int]:
     rebalancing = view.routing.topology.growth
     groups = list(range(view.routing.topology.storage_groups))
     return groups if rebalancing is None or rebalancing.done else 2 * groups
+
+
+def ask_group(view: View, group: int, ask: Callable[[], Script[T]]) -> Script[T | None]:
+    """Return the result of a query to a storage group; None if the group does not respond and has no buckets.
+
+    Its nodes have then yet to start, or were removed. Raises Unavailable for any other group.
+    """
+    while group < view.routing.topology.storage_groups:
+        was_in_use = group < groups_in_use(view)
+        try:
+            return (yield from ask())
+        except Unavailable:
+            yield from await_move(view, 1)
+            if group >= groups_in_use(view):
+                break
+            if was_in_use:
+                raise
+    return None
 
 
 def await_move(view: View, attempt: int) -> Script[None]:

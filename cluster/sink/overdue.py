@@ -11,7 +11,7 @@ from ..scripting.effects import Script
 from ..scripting.view import View
 from .plan import CutOffs, wait_limit_of
 from .settings import SinkSettings
-from .storage_calls import ask_first, tables_in_use
+from .storage_calls import ask_listed_group, tables_in_use
 
 LONGEST_GRACE_S = 2 * 86_400.0  # somebody who starts the sink daily may miss a day
 
@@ -39,7 +39,9 @@ def _has_rows(view: View, table: bytes, cut_offs: CutOffs, settings: SinkSetting
         bucket, cursor = 0, b""
         while bucket >= 0:
             scan = Scan(bucket, table, cut_offs.event_before, cut_offs.written_before, cursor, 1, all_links=False)
-            _, page = yield from ask_first(view, view.routing.storage_nodes(group), scan, Scanned, settings)
+            page = yield from ask_listed_group(view, group, scan, Scanned, settings)
+            if page is None:
+                break
             if page.keys:
                 return True
             bucket, cursor = page.next_bucket, page.next_cursor

@@ -23,7 +23,7 @@ from ..messages import (
     pack_u32,
     unpack_i64,
 )
-from ..scripting.bucket_ownership import MOVE_ATTEMPTS, await_move, groups_to_list, served_versions
+from ..scripting.bucket_ownership import MOVE_ATTEMPTS, ask_group, await_move, groups_to_list, served_versions
 from ..scripting.effects import Call, CallFailed, Script, Sleep, reason_of
 from ..scripting.view import View
 from .settings import SinkSettings
@@ -62,6 +62,14 @@ def ask_first(
     raise Unavailable(f"no answer to {type(message).__name__} ({reason})")
 
 
+def ask_listed_group(view: View, group: int, query: Message, want: type[M], settings: SinkSettings) -> Script[M | None]:
+    """Return the response of a replica of one of the `groups_to_list`, or None: see `ask_group`."""
+    found = yield from ask_group(
+        view, group, lambda: ask_first(view, view.routing.storage_nodes(group), query, want, settings)
+    )
+    return None if found is None else found[1]
+
+
 def tables_in_use(view: View, settings: SinkSettings, *, any_will_do: bool = False) -> Script[list[bytes]]:
     """Return the applications' tables that have rows or cold links anywhere, sorted. Raises Unavailable.
 
@@ -73,8 +81,9 @@ def tables_in_use(view: View, settings: SinkSettings, *, any_will_do: bool = Fal
     for group in groups_to_list(view):
         bucket = 0
         while bucket >= 0:
-            query = AskTables(bucket)
-            _, answer = yield from ask_first(view, routing.storage_nodes(group), query, Tables, settings)
+            answer = yield from ask_listed_group(view, group, AskTables(bucket), Tables, settings)
+            if answer is None:
+                break
             names.update(name for name in answer.names if not is_internal(name))
             policies = {name: routing.topology.policy(name.decode()) for name in answer.emptied}
             names.update(name for name, policy in policies.items() if policy is not None and policy.retention)

@@ -6,9 +6,15 @@ import asyncio
 from pathlib import Path
 
 import msgspec
+import pytest
+from clusters.clocked_cluster import ClockedCluster, play
 from clusters.storage_cluster import topology
-from clusters.three_tiers import NOW_US, ThreeTiers
+from clusters.three_tiers import NOW_US, SINK, ThreeTiers
+from timetier.cluster.admin.tiers import survey
+from timetier.cluster.errors import Unavailable
 from timetier.cluster.rebalancing import Rebalancing
+from timetier.cluster.sink.overdue import overdue_tables
+from timetier.cluster.sink.storage_calls import tables_in_use
 
 
 def test_changes_and_lists_go_on_while_a_new_group_starts(tmp_path: Path) -> None:
@@ -27,3 +33,25 @@ def test_changes_and_lists_go_on_while_a_new_group_starts(tmp_path: Path) -> Non
             assert await table.count("alice") == 0
 
     asyncio.run(main())
+
+
+def test_the_sink_and_surveys_need_a_new_group_only_once_buckets_move(tmp_path: Path) -> None:
+    async def steps(cluster: ClockedCluster) -> None:
+        view, first = cluster.store.view, cluster.topology
+
+        def grow(version: int) -> None:
+            epoch, growth = first.epoch + 1 + version, Rebalancing(version, 1, 2)
+            view.update(msgspec.structs.replace(first, epoch=epoch, storage_groups=2, growth=growth))
+
+        await cluster.table.put("alice", NOW_US, b"hello")
+        grow(0)
+        assert await cluster.run(tables_in_use(view, SINK)) == [b"t"]
+        assert await cluster.run(overdue_tables(view, NOW_US)) == []
+        assert [one.table for one in (await cluster.run(survey(view, now_us=NOW_US))).tables] == ["t"]
+        report = await cluster.sink(before=NOW_US + 1)
+        assert (report.errors, report.rows) == ([], 1)
+        grow(1)
+        with pytest.raises(Unavailable, match="no answer to AskTables"):
+            await cluster.run(tables_in_use(view, SINK))
+
+    play(tmp_path, steps, buckets=128, retention=NOW_US // 2)

@@ -36,8 +36,8 @@ class ClockedCluster(InProcessCluster):
     `intercept`: may change each message before a node gets it.
     """
 
-    def __init__(self, folder: Path, replicas: int, policy: TablePolicy) -> None:
-        super().__init__(folder, topology(buckets=2, storage_replicas=replicas, tables={"t": policy}))
+    def __init__(self, folder: Path, replicas: int, policy: TablePolicy, buckets: int = 2) -> None:
+        super().__init__(folder, topology(buckets=buckets, storage_replicas=replicas, tables={"t": policy}))
         self.policy = policy
         self.names = [f"storage-0-{number}" for number in range(replicas)]
         self.skew_us, self.frozen_us = [0] * replicas, [0] * replicas
@@ -56,8 +56,8 @@ class ClockedCluster(InProcessCluster):
         """Return the true time."""
         return NOW_US + self.passed_us + int(self._loop.time() * 1e6)
 
-    async def start(self) -> None:
-        """Start the storage nodes that don't run."""
+    async def start(self, *, wait: bool = True) -> None:
+        """Start the storage nodes that don't run. `wait`: until all of them vote."""
         for number, name in enumerate(self.names):
             if name not in self.storage:
                 await self.start_storage_node(
@@ -70,7 +70,8 @@ class ClockedCluster(InProcessCluster):
                     uptime_s=lambda n=number: (self.now_us() - self.frozen_us[n] - NOW_US) / 1e6,
                     flush_in_place_s=1.0,
                 )
-        await self.ready()
+        if wait:
+            await self.ready()
         await asyncio.sleep(0.5)
 
     async def set_all_clocks(self, skew_us: int) -> None:
@@ -122,14 +123,21 @@ class ClockedCluster(InProcessCluster):
         return handle
 
 
-def play(folder: Path, steps: Callable[[ClockedCluster], Awaitable[None]], *, replicas: int = 3, **policy: int) -> None:
+def play(
+    folder: Path,
+    steps: Callable[[ClockedCluster], Awaitable[None]],
+    *,
+    replicas: int = 3,
+    buckets: int = 2,
+    **policy: int,
+) -> None:
     """Take the steps of a test on a new cluster. `policy`: fields of the `TablePolicy` of its table."""
 
     async def main() -> None:
         loop: Any = asyncio.get_running_loop()
         loop.run_in_executor = _run_in_place  # virtual time would run ahead of a thread
         whole = TablePolicy(**{"per_second": 1_000_000, "cold_after": 30 * DAY_US, "window": 30 * DAY_US, **policy})
-        async with ClockedCluster(folder, replicas, whole) as cluster, cluster.store:
+        async with ClockedCluster(folder, replicas, whole, buckets) as cluster, cluster.store:
             await cluster.start()
             await cluster.start_cold_nodes(clock=loop.time)
             await cluster.start_cache_node("cache-0-0", clock=loop.time, seed=0)
