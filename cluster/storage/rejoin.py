@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from itertools import cycle
 from typing import Protocol, TypeVar
 
 from ..digest_parts import comparable
@@ -44,7 +45,7 @@ FETCH_S = 0.001  # replaces POLL_S while entries arrive
 TURN_BYTES = 64 << 10  # fetched between two pauses
 STUCK_S = 5.0
 SETTLE_ROUNDS = 100
-VERIFY_ATTEMPTS = 10  # failed requests to a peer, after which verification against the other one is enough
+VERIFY_ATTEMPTS = 10  # failed requests to a peer, after which the comparison begins anew with another
 _BEHIND_ALL = b"\xff"  # a cursor after which there is no timeline
 
 
@@ -132,10 +133,7 @@ class Rejoin:
         yield from self.fence()
         for peer in self._nodes:
             yield from self._copy(peer)
-        verified = 0
-        while not verified:
-            for peer in self._nodes:
-                verified += yield from self._verify(peer)
+        yield from self.verify()
 
     # ---- fence
 
@@ -224,6 +222,17 @@ class Rejoin:
         return self._step(lambda replica: replica.core.counters.totals.get("catch_up_bytes", 0))
 
     # ---- verify
+
+    def verify(self) -> Script[None]:
+        """Run until all timelines have been found equal to those of one peer.
+
+        Votes are safe because of the copy from all peers; this checks the copy. A second comparison would prove no
+        more, since the learner follows the last peer wherever two differ. And waiting for a peer that has failed since
+        the copy would leave the group without a majority. The peer that most data came from is tried last.
+        """
+        for peer in cycle(reversed(self._nodes)):
+            if (yield from self._verify(peer)):
+                return
 
     def _verify(self, peer: int) -> Script[bool]:
         """Compare all timelines with a peer and repair differences. Return False if the peer stops responding."""

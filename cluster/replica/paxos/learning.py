@@ -6,7 +6,7 @@ Such a replica could break promises that it no longer knows. It restarts under a
 2. The learner asks each of them, timeline by timeline, how far it has chosen, and what it has promised and accepted
    for the entry after. It catches up to that version, takes the highest promise as its own, and keeps the highest
    accepted value as *knowledge*: it reports the value in promises like an acceptance of its own, but it is no vote.
-3. It compares digests with them.
+3. It compares the digests of all timelines with one of them.
 4. It votes.
 
 Why that is enough: whatever an earlier vote of the lost replica has helped to decide was counted by a proposer, and its

@@ -11,16 +11,19 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from clusters.clocked_cluster import ClockedCluster, play
 from clusters.storage_cluster import BUCKETS, StorageCluster
 from support import fast_forward
 from support.waiting import wait_for
 from timetier.cluster.config.model import StorageConfig
+from timetier.cluster.errors import Unavailable
 from timetier.cluster.keys import item_key, timeline_key
 from timetier.cluster.messages import (
     OK,
     PUT,
     AskDigests,
     Digests,
+    Message,
     Write,
     Written,
     pack_i64,
@@ -244,3 +247,29 @@ def test_two_replicas_that_lost_their_data_do_not_vote(tmp_path: Path) -> None:
                 assert status["incarnation"] == 0
 
     fast_forward.run(run())
+
+
+def test_a_learner_votes_only_after_a_whole_comparison_with_one_peer(tmp_path: Path) -> None:
+    async def steps(cluster: ClockedCluster) -> None:
+        *peers, lost = cluster.names
+        failing, asked = set(peers), set()
+
+        def intercept(node: str, message: Message) -> None:
+            if isinstance(message, AskDigests) and node in failing:
+                asked.add(node)
+                raise Unavailable("no digests")
+
+        await cluster.table.append("alice", b"first")
+        await cluster.stop_nodes(lost)
+        shutil.rmtree(tmp_path / lost)
+        cluster.intercept = intercept
+        await cluster.start(wait=False)
+        await asyncio.sleep(60)
+        assert asked == failing and cluster.storage[lost].status()["rejoin"]["phase"] == "verifying"
+        await cluster.stop_nodes(peers[1])
+        failing.clear()
+        await asyncio.sleep(30)
+        await cluster.table.append("alice", b"second")
+        assert await cluster.values("alice") == [b"first", b"second"]
+
+    play(tmp_path, steps)
