@@ -341,11 +341,12 @@ def check_timestamp(timestamp: int) -> int:
 
 
 def check_value(value: bytes) -> bytes:
-    """Return a value of at most 1 MiB as bytes. Raises InvalidRequest or TooLarge."""
+    """Return a value of at most 64 MiB as bytes. Raises InvalidRequest or TooLarge."""
     if type(value) is not bytes:
         if not isinstance(value, bytes):
             raise InvalidRequest(f"value is a {type(value).__name__}: pass bytes")
         value = _exactly(value)
-    if len(value) > MAX_VALUE_BYTES:
-        raise TooLarge(f"value has {len(value)} bytes, the limit is {MAX_VALUE_BYTES} bytes", limit=MAX_VALUE_BYTES)
+    if len(value) > MAX_LARGE_VALUE_BYTES:
+        message = f"value has {len(value)} bytes, the limit is {MAX_LARGE_VALUE_BYTES} bytes"
+        raise TooLarge(message, limit=MAX_LARGE_VALUE_BYTES)
     return value

@@ -24,7 +24,7 @@ from ..cluster.client.store import AsyncStore
 from ..cluster.client.times import timestamp_of
 from ..cluster.client.timestamp_units import unit_warning
 from ..cluster.errors import InvalidRequest, TimeTierError, Unavailable
-from ..cluster.keys import MAX_TIMESTAMP, MIN_TIMESTAMP
+from ..cluster.keys import MAX_TIMESTAMP, MIN_TIMESTAMP, main_table
 from ..cluster.logs.writer import start_log, stop_log
 from ..cluster.messages import CLOCK_TOLERANCE_US
 from ..cluster.scripting.clocks import cluster_time
@@ -261,7 +261,8 @@ def _log_end(run: str, report: SinkReport) -> None:
 
 async def _tables_with_data(store: AsyncStore) -> tuple[str, ...]:
     """Return the tables that have rows and a policy; tables without a policy do not sink."""
-    names = [name.decode() for name in await drive(tables_in_use(store.view, SinkSettings()), store.carrier)]
+    in_use = await drive(tables_in_use(store.view, SinkSettings()), store.carrier)
+    names = sorted({main_table(name).decode() for name in in_use})
     known = tuple(name for name in names if store.view.routing.topology.policy(name) is not None)
     for name in sorted(set(names) - set(known)):
         print(f"table {name!r} has data but no policy in the configuration: it does not sink", file=sys.stderr)

@@ -17,6 +17,7 @@ from ..errors import InvalidRequest, OutcomeUnknown, Rejected, TimeTierError, To
 from ..keys import (
     MAX_BATCH_BYTES,
     MAX_BATCH_ITEMS,
+    MAX_CALL_BYTES,
     MAX_OWNER_BYTES,
     MAX_TABLE_BYTES,
     MAX_TIMESTAMP,
@@ -418,11 +419,11 @@ class _Grouping:
             timeline = timeline_key(self._table, owner_bytes(owner), self._buckets)
             place = self._request_of_owner[owner] = self._request_of_timeline.setdefault(timeline, len(self._requests))
         size = len(key) + len(value)
-        self._size_bytes += len(owner) + size
-        if self._size_bytes > MAX_BATCH_BYTES:
+        self._size_bytes += len(value)
+        if self._size_bytes > MAX_CALL_BYTES:
             raise TooLarge(
-                f"the call has {self._size_bytes} bytes up to here, the limit is {MAX_BATCH_BYTES}: split it",
-                limit=MAX_BATCH_BYTES,
+                f"the call has {self._size_bytes} bytes up to here, the limit is {MAX_CALL_BYTES}: split it",
+                limit=MAX_CALL_BYTES,
             )
         self.places.append(place)
         if place == len(self._requests):

@@ -7,7 +7,7 @@ from typing import Any, Generic, Literal, NamedTuple, Self
 
 from ..erasures import MAX_BATCH_SPANS, span_key
 from ..errors import InvalidRequest, Rejected, TooLarge
-from ..keys import MAX_BATCH_BYTES, MAX_BATCH_ITEMS, check_value
+from ..keys import MAX_BATCH_ITEMS, MAX_CALL_BYTES, check_value
 from ..messages import APPEND, DELETE, ERASE, PUT, WIPE
 from ..packed_items import V
 from .arguments import append_time, checked_key
@@ -96,9 +96,9 @@ def batch_request(timeline: bytes, batch: Batch[Any], if_version: int, per_secon
             kinds.append(kind)
             keys.append(key)
             values.append(value)
-            size += len(key) + len(value)
-            if size > MAX_BATCH_BYTES:
-                raise TooLarge(f"the batch has more than {MAX_BATCH_BYTES} bytes: split it", limit=MAX_BATCH_BYTES)
+            size += len(value)
+            if size > MAX_CALL_BYTES:
+                raise TooLarge(f"the batch has more than {MAX_CALL_BYTES} bytes: split it", limit=MAX_CALL_BYTES)
     if kinds.count(ERASE) > MAX_BATCH_SPANS:
         raise TooLarge(f"the batch deletes more than {MAX_BATCH_SPANS} spans: split it", limit=MAX_BATCH_SPANS)
     return WriteRequest(timeline, bytes(kinds), keys, values, if_version)

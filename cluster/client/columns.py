@@ -1,15 +1,16 @@
 """The hot loops that convert arguments to columns, and results to page tokens (*pure*).
 
-`messages/_native.c` has `item_columns`, `put_columns` and `page_tokens` in C, too; this code specifies them.
+`messages/_native.c` has `item_columns`, `put_columns`, `page_tokens` and `has_head` in C; this code specifies them.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from itertools import islice
+from itertools import chain, islice
 from operator import itemgetter
 from typing import Any
 
+from ..heads import HEAD_BYTES, is_head
 from ..keys import (
     MAX_TIMESTAMP,
     MIN_TIMESTAMP,
@@ -118,12 +119,21 @@ def page_tokens_in_python(pages: list[list[Item]], more: bytes) -> list[str | No
     return [next(each) if has_more else None for has_more in more]
 
 
-_timestamp_of, _id_of = itemgetter(0), itemgetter(2)
+def has_head_in_python(things: list[Any]) -> bool:
+    """Return whether there is the head of a large value in a list: of values, of items and None, or of such lists."""
+    found = list(filter(None, chain.from_iterable(things) if things and type(things[0]) is list else things))
+    values = list(map(_value_of, found)) if found and isinstance(found[0], tuple) else found
+    return HEAD_BYTES in map(len, values) and any(map(is_head, values))
 
+
+_timestamp_of, _value_of, _id_of = itemgetter(0), itemgetter(1), itemgetter(2)
+
+has_head = has_head_in_python
 item_columns = item_columns_in_python
 put_columns = put_columns_in_python
 page_tokens = page_tokens_in_python
 if native.module is not None and native.IN_USE:
+    has_head = native.module.has_head
     item_columns = native.module.item_columns
     put_columns = native.module.put_columns
     page_tokens = native.module.page_tokens

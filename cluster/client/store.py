@@ -2,6 +2,9 @@
 
 A request waits for its lane (`transport/lanes.py`) and travels in a batch (`transport/reads_and_writes.py`). The
 synchronous API in `sync_store.py` runs the same code in its own thread. `store_interface.py` describes each call.
+
+Reads give whole values (`large/`). With `heads=True` they leave the heads of large values as they are stored, for a
+caller that streams the parts itself or does not need them.
 """
 
 from __future__ import annotations
@@ -34,6 +37,9 @@ from .catalog.table_drop import DroppedTable, drop_table
 from .catalog.table_listing import TableFacts, list_tables
 from .catalog.timeline_listing import ENOUGH_S, ListedTimeline, list_timelines
 from .changes import BaseWatch
+from .columns import has_head
+from .large.collector import Collector
+from .large.whole_values import WholeValues, are_small, needs_upload
 from .store_interface import TableStore, check_loop
 from .table import AsyncTable
 from .timestamp_units import Warned
@@ -112,6 +118,7 @@ class AsyncStore(TableStore):
         self._read_slots = asyncio.Semaphore(_READS_IN_FLIGHT)
         self.buckets = topology.buckets
         self.warned = Warned()
+        self.whole_values = WholeValues(self.view, lambda script: drive(script, self.carrier, self._note_ping))
         self._timer = SharedTimer()
         self._name_checks: dict[str, asyncio.Task[None] | None] = {}  # by name of an unconfigured table
         self._closed = False
@@ -163,9 +170,12 @@ class AsyncStore(TableStore):
 
     async def drop_table(self, name: str, *, progress: Callable[[int, int], None] | None = None) -> DroppedTable:
         self._check_open()
-        arguments.table_bytes(name)
+        raw = arguments.table_bytes(name)
         script = drop_table(self.view, name, progress or (lambda _done, _total: None))
         dropped = await drive(script, self.carrier, self._note_ping)
+        # Not a drop of the parts table: a write during this call may have survived, and needs its parts.
+        collection = Collector(self.view, self.view.settings.timeout_s).collect(raw, is_dropped=True)
+        await drive(collection, self.carrier, self._note_ping)
         if name in self.view.routing.topology.tables:
             await self._unset_policy(name, keep_unit=dropped.expired_before is not None)
         return dropped
@@ -235,52 +245,80 @@ class AsyncStore(TableStore):
         """Nothing to refuse: this store talks to the nodes."""
 
     async def write_all(self, requests: Sequence[WriteRequest]) -> list[int | TimeTierError]:
-        return await self._writes.submit(self._groups(timelines_in(requests)), requests)
+        if are_small(requests):
+            return await self._write_small(requests)
+        self._check_open()
+        return await self.whole_values.write_all(requests, self._write_small)
+
+    def _write_small(self, requests: Sequence[WriteRequest]) -> Awaitable[list[int | TimeTierError]]:
+        return self._writes.submit(self._groups(timelines_in(requests)), requests)
 
     async def write_one(self, request: WriteRequest) -> int:
+        if needs_upload(request):
+            self._check_open()
+            return await self.whole_values.write_one(request)
         (outcome,) = await self._writes.lane(self._group(request.timeline)).submit([request], request.size_bytes)
         if isinstance(outcome, TimeTierError):
             raise outcome
         version: int = outcome
         return version
 
-    async def read_all_pages(self, queries: ReadQueries) -> PageResults:
+    async def read_all_pages(self, queries: ReadQueries, *, heads: bool = False) -> PageResults:
         results = await self._pages.submit(self._groups(queries.timelines), queries)
+        if not heads and has_head(results.items):
+            await self.whole_values.join_pages(queries, results, partial(self.read_all_pages, heads=True))
         if results.errors:
             raise _first_error(results.errors, len(results), lambda: to_pages(results))
         return results
 
-    async def read_all_items(self, queries: ReadQueries) -> ItemResults:
+    async def read_all_items(self, queries: ReadQueries, *, heads: bool = False) -> ItemResults:
         results = await self._items.submit(self._groups(queries.timelines), queries)
+        if not heads and has_head(results.items):
+            await self.whole_values.join_items(queries, results, partial(self.read_all_items, heads=True))
         if results.errors:
             raise _first_error(results.errors, len(results), lambda: results.items)
         return results
 
-    async def read_item(self, timeline: bytes, key: bytes) -> ItemResults:
-        results = await self._items.lane(self._group(timeline)).submit(ReadQueries([timeline], [key]), _QUERY_BYTES)
+    async def read_item(self, timeline: bytes, key: bytes, *, heads: bool = False) -> ItemResults:
+        queries = ReadQueries([timeline], [key])
+        results = await self._items.lane(self._group(timeline)).submit(queries, _QUERY_BYTES)
+        if not heads and has_head(results.items):
+            await self.whole_values.join_items(queries, results, partial(self.read_all_items, heads=True))
         if results.errors:
             raise results.errors[0]
         return results
 
-    async def read_with_version(self, timeline: bytes, key: bytes) -> tuple[Item | None, int]:
-        found = await self.read_item(timeline, key)
+    async def read_with_version(self, timeline: bytes, key: bytes, *, heads: bool = False) -> tuple[Item | None, int]:
+        found = await self.read_item(timeline, key, heads=heads)
         return found.items[0], found.versions[0]
 
-    async def read_page(self, timeline: bytes, bound: bytes, limit: int) -> Page:
+    async def read_page(self, timeline: bytes, bound: bytes, limit: int, *, heads: bool = False) -> Page:
         queries = ReadQueries([timeline], [bound], [limit])
         results = await self._pages.lane(self._group(timeline)).submit(queries, _QUERY_BYTES)
+        if not heads and has_head(results.items):
+            await self.whole_values.join_pages(queries, results, partial(self.read_all_pages, heads=True))
         if results.errors:
             raise results.errors[0]
         return to_pages(results)[0]
 
-    async def read_span(self, span: spans.TimelineSpan, limit: int) -> Page:
-        return await self._read(lambda view, timeout_s: spans.read_span(view, span, limit, timeout_s))
+    async def read_span(self, span: spans.TimelineSpan, limit: int, *, heads: bool = False) -> Page:
+        while True:
+            page = await self._read(lambda view, timeout_s: spans.read_span(view, span, limit, timeout_s))
+            if heads or not has_head(page.items):
+                return page
+            if (whole := await self.whole_values.join_page(span.timeline, page)) is not None:
+                return whole
 
     async def count_span(self, span: spans.TimelineSpan) -> int:
         return await self._read(lambda view, timeout_s: spans.count_span(view, span, timeout_s))
 
-    async def read_feed(self, query: feeds.FeedQuery) -> feeds.MergedItems:
-        return await self._read(lambda view, timeout_s: feeds.read_feed(view, query, timeout_s))
+    async def read_feed(self, query: feeds.FeedQuery, *, heads: bool = False) -> feeds.MergedItems:
+        while True:
+            feed = await self._read(lambda view, timeout_s: feeds.read_feed(view, query, timeout_s))
+            if heads or not has_head([item for _, item in feed.rows]):
+                return feed
+            if (whole := await self.whole_values.join_feed(query.timelines, feed)) is not None:
+                return whole
 
     async def list_owners(self, table: bytes, prefix: bytes, after: str | None, limit: int) -> OwnersPage:
         view = self.view
@@ -303,10 +341,13 @@ class AsyncStore(TableStore):
         timelines: Mapping[bytes, str | bytes],
         starts: Mapping[bytes, WatchMark | None],
         timeout_s: float | None,
+        *,
+        heads: bool = False,
     ) -> BaseWatch:
         if self._closed:
             raise InvalidRequest("the store is closed: connect again")
-        return AsyncWatch(self, timelines, starts, timeout_s)
+        read_stored = partial(self.read_all_pages, heads=True)
+        return AsyncWatch(self, timelines, starts, timeout_s, read_stored, None if heads else self.whole_values)
 
     async def ray_dataset(self, data: LiveData | WholeTable, parallelism: int) -> Any:
         raise InvalidRequest("Ray datasets need a store that was opened by timetier.connect()")

@@ -9,6 +9,9 @@ reader's copy is complete only once the log has reached the version of the last 
 **Expiry.** The log still has expired items until a replica deletes their rows, and the replica that sends an entry may
 not yet know a horizon that readers have seen. So in a table that may have a horizon, entries are held back for a strong
 read of the horizon that starts after they arrived.
+
+**Large values** are read one at a time, when the reader has taken all changes before them. If the parts of one have
+been collected by then, the watch rereads the timeline, as if the log had lost that entry.
 """
 
 from __future__ import annotations
@@ -16,11 +19,14 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
-from collections.abc import Mapping, Sequence
+from collections import deque
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 
 from ..blocks.link import horizon_key
 from ..erasures import bound_position, span_of
 from ..errors import Unavailable
+from ..fences import NO_ITEM_KEY
+from ..heads import is_head
 from ..keys import MIN_TIMESTAMP, bucket_of, item_key, split_item_key, system_timeline, timestamp_floor
 from ..messages import DELETE, ERASE, WIPE, WatchedEntry
 from ..scripting.drive import drive
@@ -32,11 +38,13 @@ from .changes import OwnersLike as OwnersLike
 from .changes import checked_timeout as checked_timeout
 from .changes import watched_timelines as watched_timelines
 from .current_versions import CurrentVersions, current_versions
+from .large.whole_values import WholeValues
 from .restore_record import marked_by_this_cluster
 from .store_interface import TableStore, check_loop
 from .subscriptions import Subscriptions, WatchBuffer, WatchCursor, subscriptions_of
 from .transport.batch import WORK_TIMEOUT_FACTOR
-from .transport.read_requests import ReadQueries
+from .transport.read_requests import PageResults, ReadQueries
+from .types import Item
 from .watch_marks import WatchMark
 
 PAGE_ITEMS = 1_000
@@ -71,10 +79,16 @@ class AsyncWatch(BaseWatch):
         store: TableStore,
         timelines: Mapping[bytes, str | bytes],
         starts: Mapping[bytes, WatchMark | None],
-        timeout_s: float | None = None,
+        timeout_s: float | None,
+        read_stored: Callable[[ReadQueries], Awaitable[PageResults]],
+        whole_values: WholeValues | None,
     ) -> None:
+        """`read_stored`: reads pages with heads. `whole_values`: None if the reader wants the heads of large values."""
         super().__init__(timelines, starts, timeout_s)
         self._store = store
+        self._read_stored = read_stored
+        self._whole_values = whole_values
+        self._unjoined: deque[tuple[WatchCursor, Change]] = deque()  # a large value, and the changes behind it
         self._subscriptions: Subscriptions | None = None  # None until the watch has started
         self._buffer = WatchBuffer()
         self._cursors: list[WatchCursor] = []
@@ -153,6 +167,8 @@ class AsyncWatch(BaseWatch):
             raise error
         if self._reading is not None or self._subscriptions is None:
             await self._read(self._begin, deadline)
+        elif self._unjoined:
+            await self._read(self._join_next, deadline)
         elif self._unread and not self._turns_before_page:
             await self._read(self._continue_reread, deadline)
         elif buffer.ready and _waits_for_horizon(view, buffer.ready[0]):
@@ -202,14 +218,21 @@ class AsyncWatch(BaseWatch):
         """Queue a change for the reader. During a reread the latest one is held back."""
         reread = self._rereads.get(cursor.timeline)
         if reread is None:
-            self._pending.append((cursor.timeline, change))
+            self._release(cursor, change)
             return
         if reread.held is not None:
-            self._pending.append((cursor.timeline, reread.held))
+            self._release(cursor, reread.held)
         reread.held = change._replace(is_last=False)
 
+    def _release(self, cursor: WatchCursor, change: Change) -> None:
+        """Let the reader take a change, once it and those before it have their whole values."""
+        if self._unjoined or (self._whole_values is not None and is_head(change.value)):
+            self._unjoined.append((cursor, change))
+        else:
+            self._pending.append((cursor.timeline, change))
+
     def _skip_version(self, cursor: WatchCursor, version: int) -> None:
-        """Count a version as delivered, because all of its items have expired."""
+        """Count a version as delivered, because it changes nothing, or all of its items have expired."""
         reread = self._rereads.get(cursor.timeline)
         if reread is None:
             with self._delivery_lock:
@@ -225,6 +248,41 @@ class AsyncWatch(BaseWatch):
         except Unavailable:
             await asyncio.sleep(OUTAGE_PAUSE_S)
 
+    # ------------------------------------------------------------ large values
+
+    async def _join_next(self) -> None:
+        """Read the first large value that waits, and release the changes up to the next one."""
+        assert self._whole_values is not None, "else no change waits"
+        cursor, change = self._unjoined[0]
+        stored = Item(change.timestamp, change.value, change.id, change.version, change.written_us)
+        try:
+            joined = await self._whole_values.join([(cursor.timeline, stored)])
+        except Unavailable:
+            await asyncio.sleep(OUTAGE_PAUSE_S)
+            return
+        if not joined:
+            self.restart(cursor.timeline)
+            return
+        self._unjoined.popleft()
+        self._pending.append((cursor.timeline, change._replace(value=joined[0].value)))
+        while self._unjoined and not is_head(self._unjoined[0][1].value):
+            self._pending.append((cursor.timeline, self._unjoined.popleft()[1]))
+
+    def restart(self, timeline: bytes) -> None:
+        """Drop the changes of a timeline that the reader has not taken yet, and reread it."""
+        assert self._subscriptions is not None, "there are changes only after the start"
+        cursor = next(cursor for cursor in self._cursors if cursor.timeline == timeline)
+        self._unjoined.clear()  # they all come from one step, and so from one timeline
+        with self._delivery_lock:
+            self._pending = deque(one for one in self._pending if one[0] != timeline)
+        while cursor.entries:
+            self._buffer.pop(cursor)
+        if cursor in self._buffer.ready:
+            self._buffer.ready.remove(cursor)
+        cursor.has_gap = cursor.is_reread = True
+        self._rereads[timeline] = self._unread[timeline] = _Reread(cursor)
+        self._subscriptions.join([cursor, *self._buffer.take_unblocked()])
+
     # ------------------------------------------------------------ rereading
 
     async def _continue_reread(self) -> None:
@@ -239,7 +297,7 @@ class AsyncWatch(BaseWatch):
         """
         assert self._subscriptions is not None, "timelines are reread only after the start"
         cursor = reread.cursor
-        found = await self._store.read_all_pages(ReadQueries([cursor.timeline], [reread.before], [PAGE_ITEMS]))
+        found = await self._read_stored(ReadQueries([cursor.timeline], [reread.before], [PAGE_ITEMS]))
         version, items = found.versions[0], found.items[0]
         if reread.base < 0:
             reread.base = cursor.position = version
@@ -263,7 +321,7 @@ class AsyncWatch(BaseWatch):
         """Release the change that was held back, if all pages were read and the log has reached the last one."""
         reread = self._rereads.get(cursor.timeline)
         if reread is not None and reread.held is not None and 0 <= reread.until <= reread.held.version:
-            self._pending.append((cursor.timeline, reread.held._replace(is_last=True)))
+            self._release(cursor, reread.held._replace(is_last=True))
             del self._rereads[cursor.timeline]
             cursor.is_reread = False
 
@@ -319,6 +377,8 @@ def _changes_of(owner: str | bytes, entry: WatchedEntry, horizon: int) -> list[C
     """Return the changes of an entry, without items that have expired."""
     changes = []
     for kind, key, value in zip(entry.kinds, entry.keys, entry.values, strict=True):
+        if key == NO_ITEM_KEY:
+            continue
         if kind == ERASE:
             low, high = map(bound_position, span_of(key))
             first = low or (MIN_TIMESTAMP, b"")

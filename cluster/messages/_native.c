@@ -408,12 +408,32 @@ static int module_exec(PyObject *module) {
     return failed ? -1 : 0;
 }
 
+#define HEAD_BYTES 64 /* see heads.py */
+static const char MARKER[] = "\xc1\xf5\x9e\x3a\xb7\xd4\x08\x62" "tt:head1";
+
+static int holds_head(PyObject *thing, int depth) {
+    if (PyList_Check(thing)) {
+        for (Py_ssize_t at = 0; depth > 0 && at < PyList_GET_SIZE(thing); at++) {
+            if (holds_head(PyList_GET_ITEM(thing, at), depth - 1)) return 1;
+        }
+        return 0;
+    }
+    if (PyTuple_Check(thing) && PyTuple_GET_SIZE(thing) == ITEM_FIELDS) thing = PyTuple_GET_ITEM(thing, 1);
+    return PyBytes_Check(thing) && PyBytes_GET_SIZE(thing) == HEAD_BYTES &&
+           memcmp(PyBytes_AS_STRING(thing), MARKER, sizeof MARKER - 1) == 0;
+}
+
+static PyObject *has_head(PyObject *Py_UNUSED(module), PyObject *things) {
+    return PyBool_FromLong(holds_head(things, 2));
+}
+
 #define FAST(function) (PyCFunction)(void (*)(void))(function)
 
 static PyMethodDef module_methods[] = {
     {"item_columns", FAST(item_columns), METH_FASTCALL, "Return columns of timelines and keys, None for unusual addresses."},
     {"put_columns", FAST(put_columns), METH_FASTCALL, "Return the columns of items to write, None for unusual ones."},
     {"page_tokens", FAST(page_tokens), METH_FASTCALL, "Return the tokens of pages, None if an item has an id."},
+    {"has_head", has_head, METH_O, "Return whether a list of values or items, or of such lists, has a head."},
     {NULL, NULL, 0, NULL},
 };
 

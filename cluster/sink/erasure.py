@@ -103,9 +103,9 @@ class ColdErasure:
         """Begin a new round, which replaces the last one."""
         now_us, state = self._run.time_us(), self._state
         erased_us = state.erased_us if state.erased_us <= now_us else 0
-        self._state = ErasureRounds(
-            erased_us, min(state.first_us or now_us, now_us), state.within_s, ErasureRound(now_us, due_us)
-        )
+        # The parts of a large value are hidden only once they are collected.
+        new = ErasureRound(self._run.collected_us or now_us, due_us, skipped=self._run.uncollected[:_SKIPPED_CHARS])
+        self._state = ErasureRounds(erased_us, min(state.first_us or now_us, now_us), state.within_s, new)
 
     def continue_round(self, *, hurry: bool) -> Script[bool]:
         """Continue the round; return whether it has ended. `hurry`: ignore `rewrite_bytes`. Raises Fenced."""

@@ -39,7 +39,7 @@ from ..client.transport.reads_and_writes import WriteRequest, read_pages, write
 from ..client.transport.write_requests import wipe_of
 from ..client.types import Page, to_pages
 from ..errors import TimeTierError, VersionConflict
-from ..keys import item_key
+from ..keys import item_key, parts_table
 from ..messages import DELETE
 from ..scripting.effects import Script
 from ..support import formatting
@@ -80,7 +80,7 @@ class GarbageCollector:
         self.visits: dict[bytes, set[int]] = {}
         self.was_empty = False
         self._run = run
-        self._tables = {task.table for task in run.tables}
+        self._tables = {table for task in run.tables for table in (task.table, parts_table(task.table))}
         self._low: dict[str, InspectedFile] = {}  # files whose live share is too low
         self.recall()
 

@@ -20,7 +20,8 @@ class SinkReport:
     the storage tier, tombstones included. `raw_bytes`, `cold_bytes`: size of the rows in the linked blocks, before and
     after encoding. `fenced_buckets`: buckets whose links had changed since the scan. `skipped_timelines`: timelines
     without a strong snapshot. `shortened_timelines`: those that had more items than the table's `keep_last`.
-    `idle_timelines`: those that were deleted by its `idle_after`.
+    `idle_timelines`: those that were deleted by its `idle_after`. `deleted_parts`: of large values that no item
+    has any more, or that were never finished.
     `waiting_windows`, `waiting_rows`: too few to sink yet. `orphans_removed`: files of crashed runs that no link ever
     named. `removed_files`, `removed_bytes`: those, and files whose last block was
     replaced or expired. `waiting_files`: files of the latter kind that are not yet old enough to be removed.
@@ -48,6 +49,7 @@ class SinkReport:
     skipped_timelines: int = 0
     shortened_timelines: int = 0
     idle_timelines: int = 0
+    deleted_parts: int = 0
     waiting_windows: int = 0
     waiting_rows: int = 0
     orphans_removed: int = 0

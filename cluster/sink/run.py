@@ -71,7 +71,8 @@ class SinkRun:
     `now_us`: its start in microseconds since 1970; `began_s`: its start on the view's clock. `unclean`: the outcome of
     some write is unknown. `unlinked`: buckets whose rows of the current table were read but may not be named by any
     link of this run. `scanning`: the bucket being read, as far as known. `is_ahead`: its clock is ahead of those of
-    storage nodes.
+    storage nodes. `collected_us`: large values that were deleted before this time have no parts any more, unless
+    `uncollected` says why they may; None if there are no large values.
     """
 
     view: View
@@ -87,6 +88,8 @@ class SinkRun:
     unlinked: set[int] = field(default_factory=set)
     scanning: int = 0
     is_ahead: bool = False
+    collected_us: int | None = None
+    uncollected: str = ""
 
     def time_us(self) -> int:
         """Return microseconds since 1970."""

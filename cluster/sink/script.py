@@ -7,8 +7,9 @@
    (`plan.py`), merge with the blocks that get a next generation, and add blocks to the file of the bucket's cold group;
    `file_writer.py` copies and links files.
 4. For each table with retention: give its horizon to the buckets that had no work (`horizons.py`).
-5. Erase deleted values from cold files, if that is due or a purge was requested (`erasure.py`).
-6. Judge the files that lost blocks, and record how the run ended.
+5. Delete the parts of large values that no item needs, and sink the others as in step 3 (`large_values.py`).
+6. Erase deleted values from cold files, if that is due or a purge was requested (`erasure.py`).
+7. Judge the files that lost blocks, and record how the run ended.
 
 The storage nodes evict by themselves what a chosen link covers.
 
@@ -28,7 +29,7 @@ from ..blocks.block import decode_block
 from ..blocks.link import Link, horizon_key
 from ..erasures import Erasures
 from ..errors import InvalidRequest, TimeTierError
-from ..keys import is_internal, timeline_key
+from ..keys import is_internal, main_table, timeline_key
 from ..messages import DELETE, PUT
 from ..scripting.effects import Script
 from ..scripting.rate_limits import Traffic, rate_limited
@@ -41,6 +42,7 @@ from .file_writer import FileWriter, PendingLinks
 from .garbage import GarbageCollector, take_dropped_files
 from .hidden_rows import after_deletions
 from .horizons import spread_horizon
+from .large_values import collect_parts
 from .merge import OldBlock, merge_window, split_blocks
 from .plan import WindowPlan, expired_links, next_horizon, split_waiting, windows_of, with_rewritten, with_wiped
 from .report import SinkProgress, SinkReport
@@ -124,15 +126,13 @@ class _Sinker:
             yield from run.timed("garbage", self.garbage.begin(check_files=check_files))
             self.writer.skip_unclaimed()
             for task in run.tables:
-                run.unlinked.clear()
-                self.scanned_from.clear()
                 yield from run.timed("idle", delete_idle(run, task))
                 yield from run.timed("keep last", self._apply_keep_last(task))
-                for group in range(run.view.routing.topology.storage_groups):
-                    yield from self._sink_group(task, group)
-                yield from self._rewrite_rest(task)
+                yield from self._sink_table(task)
                 if task.policy.retention and self.now_us is not None:
                     yield from run.timed("expire", spread_horizon(run, task, self.now_us))
+            for task in (yield from run.timed("parts", collect_parts(run, erase_within_s, purge=purge))):
+                yield from self._sink_table(task)
             if erase_within_s:
                 erasure = ColdErasure(run, self.garbage, self.writer, erase_within_s)
                 yield from run.timed("erase", purge_all(run, self.garbage, erasure) if purge else erasure.keep_up())
@@ -141,6 +141,13 @@ class _Sinker:
         except Fenced as fenced:
             run.report.fenced = str(fenced)
             run.report.add_error(f"this run has stopped: {fenced}")
+
+    def _sink_table(self, task: TableSink) -> Script[None]:
+        self.run.unlinked.clear()
+        self.scanned_from.clear()
+        for group in range(self.run.view.routing.topology.storage_groups):
+            yield from self._sink_group(task, group)
+        yield from self._rewrite_rest(task)
 
     def _apply_keep_last(self, task: TableSink) -> Script[None]:
         """Delete the items beyond the table's `keep_last`, before they would sink."""
@@ -208,7 +215,8 @@ class _Sinker:
     def _report_progress(self, task: TableSink, done: int) -> None:
         report = self.run.report
         total = self.run.view.routing.topology.buckets * len(self.run.tables)
-        self.progress(SinkProgress(task.table.decode(), min(done, total), total, report.rows, report.raw_bytes))
+        table = main_table(task.table).decode()
+        self.progress(SinkProgress(table, min(done, total), total, report.rows, report.raw_bytes))
 
     def _rewrite_rest(self, task: TableSink) -> Script[None]:
         """Rewrite windows in buckets that had nothing to sink."""

@@ -150,20 +150,20 @@ def read_pages(view: View, requests: ReadQueries, timeout_s: float, *, own: bool
     return batch.columns()
 
 
-def read_items(view: View, requests: ReadQueries, timeout_s: float) -> Script[ItemResults]:
+def read_items(view: View, requests: ReadQueries, timeout_s: float, *, own: bool = False) -> Script[ItemResults]:
     """Read single items: from the cache nodes, or from the storage nodes if no cache node responds."""
     node, began = view.sole_cache, view.now()
     first = None
     if node is not None and view.is_well(node) and len(requests) <= MAX_MESSAGE_ITEMS:
         attempt_s, node_ms = fast_path_times(view, len(requests), timeout_s)
         epoch = view.routing.topology.epoch
-        message = ReadItems(epoch, requests.timelines, requests.keys, node_ms, view.reads_are_own)
+        message = ReadItems(epoch, requests.timelines, requests.keys, node_ms, own or view.reads_are_own)
         (answer,) = yield [Call(node, message, attempt_s, view.settings.quiet_s, view.silence_s(node, stays=False))]
         if _has_all_items(answer, len(requests)) and answer.outcomes.count(OK) == len(requests):
             return item_results(answer)
         first = (node, answer)
     left_s = timeout_s if first is None else time_left_s(view, first[1], began, timeout_s)
-    batch = _ItemBatch(view, requests, left_s)
+    batch = _ItemBatch(view, requests, left_s, own)
     yield from batch.run(first)
     return batch.columns()
 
@@ -540,8 +540,9 @@ class _PageBatch(ReadBatch):
 class _ItemBatch(ReadBatch):
     """A batch of item reads."""
 
-    def __init__(self, view: View, requests: ReadQueries, timeout_s: float) -> None:
+    def __init__(self, view: View, requests: ReadQueries, timeout_s: float, own: bool) -> None:
         super().__init__(view, requests, timeout_s)
+        self._own = own or view.reads_are_own
         self._queries = requests
         self._parts: list[tuple[Sequence[int], ItemResults]] = []
 
@@ -565,7 +566,7 @@ class _ItemBatch(ReadBatch):
         timelines, keys = self._queries.timelines, self._queries.keys
         if len(indices) < len(keys):
             timelines, keys = [timelines[index] for index in indices], [keys[index] for index in indices]
-        return ReadItems(self.view.routing.topology.epoch, timelines, keys, timeout_ms, self.view.reads_are_own)
+        return ReadItems(self.view.routing.topology.epoch, timelines, keys, timeout_ms, self._own)
 
     def take_response(self, node: str, indices: list[int], answer: Message) -> bool:
         requests = len(indices)

@@ -1,0 +1,233 @@
+"""Deletes the parts that no item needs. *Pure* (scripts, see `effects.py`).
+
+It compares each manifest with the items that it names. So it does not matter how an item lost its head, or in which
+tier: by a new value, any kind of deletion, or expiry. A head that is gone never comes back, since every write of a
+large value has an upload of its own.
+
+An upload that has not moved for a while is stopped by fences (see `upload.py`). The clock decides when that happens,
+never whether it is safe. Any number of collectors may run at once, and each may die at any step.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from ...blocks.link import FENCE_KEY
+from ...errors import Corrupt, VersionConflict
+from ...fences import NO_ITEM_KEY, new_fence_id
+from ...heads import head_of
+from ...keys import (
+    MAX_TIMESTAMP,
+    bucket_of,
+    bucket_prefix,
+    decode_token,
+    item_key,
+    main_timeline,
+    parts_table,
+    system_timeline,
+    timestamp_floor,
+)
+from ...messages import DELETE, PUT
+from ...scripting.effects import Script, Sleep
+from ...scripting.view import View
+from ..catalog.timeline_listing import list_timelines
+from ..spans import TimelineSpan, read_span
+from ..transport.write_requests import WriteRequest, wipe_of
+from ..types import Item
+from .calls import read_stored, write_one
+from .manifests import MANIFEST_TIMESTAMP, UNKNOWN_PLACE, Manifest, Stage, UploadedValue, decode_manifest
+
+ABANDONED_S = 3_600.0
+_PAGE_ITEMS = 1_000
+_HEADS_AT_ONCE = 32  # each item may have a small value of a MiB by now
+_POLL_S = 0.1
+_FIRST_PART = timestamp_floor(MANIFEST_TIMESTAMP + 1)
+
+
+class _Unfinished(NamedTuple):
+    """An upload that was under way: the `timeline` of its parts, and the `item` of its manifest at that time."""
+
+    timeline: bytes
+    item: Item
+
+
+class Collector:
+    """One pass over some tables. `abandoned_s`: for how long an upload may pause.
+
+    `deleted_parts`: their number. `damage`: the first error of a timeline that was skipped, as it can't be read.
+    """
+
+    def __init__(self, view: View, timeout_s: float, abandoned_s: float = ABANDONED_S) -> None:
+        self.deleted_parts = 0
+        self.damage: Corrupt | None = None
+        self._view = view
+        self._timeout_s = timeout_s
+        self._abandoned_s = abandoned_s
+        self._unfinished: list[_Unfinished] = []
+
+    @property
+    def complete_before_us(self) -> int:
+        """No upload that was left alone has a value that was deleted before this time."""
+        return min([one.item.written_us for one in self._unfinished], default=MAX_TIMESTAMP)
+
+    def collect(self, table: bytes, *, is_dropped: bool = False) -> Script[None]:
+        """Delete the parts that a table no longer needs. Raises the first error; what was deleted stays deleted.
+
+        `is_dropped`: also wipe the timelines that have no parts left, so that the next sink run removes their blocks.
+        """
+        cursor = bucket_prefix(0)
+        while cursor:
+            listing = yield from list_timelines(self._view, parts_table(table), b"", cursor, _PAGE_ITEMS, brief=True)
+            cursor = listing.next
+            for one in listing.found:
+                if not one.may_hold_rows:
+                    continue
+                try:
+                    yield from self._collect_timeline(one.timeline, one.now_us or int(self._view.wall_s() * 1e6))
+                except Corrupt as error:
+                    self.damage = self.damage or error
+                if is_dropped:
+                    yield from self._wipe_if_empty(one.timeline)
+
+    def await_unfinished(self) -> Script[None]:
+        """Wait until each upload that `collect` has left alone moves on, or has paused for too long.
+
+        Its writer may have died right after the commit, and its value may have been deleted since.
+        """
+        deadline = self._view.now() + self._abandoned_s
+        while self._unfinished:
+            timeline, item = self._unfinished.pop()
+            while (yield from self._reread(timeline, item))[0] == item and self._view.now() < deadline:
+                yield Sleep(_POLL_S)
+            yield from self._collect_stopped(timeline, (yield from self._stop(timeline, item)))
+
+    def _collect_timeline(self, timeline: bytes, now_us: int) -> Script[None]:
+        span = TimelineSpan(timeline, b"", _FIRST_PART)
+        while True:
+            page = yield from read_span(self._view, span, _PAGE_ITEMS, self._timeout_s)
+            stopped = []
+            for item in page.items:
+                manifest = decode_manifest(item.value)
+                if not manifest.is_under_way:
+                    stopped.append(manifest)
+                elif abs(now_us - item.written_us) > self._abandoned_s * 1e6:  # or written by clocks that were ahead
+                    stopped += yield from self._stop(timeline, item)
+                else:
+                    self._unfinished.append(_Unfinished(timeline, item))
+            yield from self._collect_stopped(timeline, stopped)
+            if page.next is None:
+                return
+            span = span.beyond(decode_token(page.next))
+
+    # ------------------------------------------------------------ uploads without a writer
+
+    def _stop(self, timeline: bytes, seen: Item) -> Script[list[Manifest]]:
+        """Stop an upload, unless it has moved since its manifest was `seen`. Return that, if no writer can go on."""
+        while True:
+            item, version = yield from self._reread(timeline, seen)
+            if item is None:
+                return []
+            manifest = decode_manifest(item.value)
+            if item != seen:
+                return [] if manifest.is_under_way else [manifest]
+            manifest = replace(manifest, stage=Stage.ABANDONED if manifest.stage == Stage.OPEN else Stage.CLOSED)
+            try:
+                yield from self._fence(replace(manifest.put(timeline), if_version=version, by_item=True))
+            except VersionConflict:
+                continue
+            return [manifest]
+
+    def _settle(self, timeline: bytes, manifest: Manifest) -> Script[Manifest]:
+        """Make sure that no head of an upload is still on its way, and record where its items are."""
+        main = main_timeline(timeline)
+        located = yield from self._locate(main, manifest)
+        # One head shows that the commit is over. That spares the timeline a version in which nothing changes.
+        if manifest.stage == Stage.CLOSED and not (yield from self._in_use(main, [located])):
+            yield from self._fence(WriteRequest(main, bytes((DELETE,)), [NO_ITEM_KEY], [b""]))
+        if manifest.stage == Stage.CLOSED:  # the commit may have come in the middle of the first search
+            located = yield from self._locate(main, manifest)
+        settled = replace(located, stage=Stage.SETTLED)
+        yield from write_one(self._view, settled.put(timeline), self._timeout_s)
+        return settled
+
+    def _locate(self, main: bytes, manifest: Manifest) -> Script[Manifest]:
+        """Search the timeline for the appended items of an upload. Those that it lacks get `NO_ITEM_KEY`."""
+        keys = {value.first: value.key for value in manifest.values if value.key != UNKNOWN_PLACE}
+        span = TimelineSpan(main, b"", b"")
+        while len(keys) < len(manifest.values):
+            page = yield from read_span(self._view, span, _PAGE_ITEMS, self._timeout_s)
+            for item in page.items:
+                if (head := head_of(item.value)) is not None and head.upload == manifest.upload:
+                    keys[head.first] = item_key(item.timestamp, item.id)
+            if page.next is None:
+                break
+            span = span.beyond(decode_token(page.next))
+        values = tuple(value._replace(key=keys.get(value.first, NO_ITEM_KEY)) for value in manifest.values)
+        return replace(manifest, values=values)
+
+    def _fence(self, request: WriteRequest) -> Script[None]:
+        request.request_id = new_fence_id(self._view.random)
+        yield from write_one(self._view, request, self._timeout_s, any_time=True)
+
+    def _reread(self, timeline: bytes, item: Item) -> Script[tuple[Item | None, int]]:
+        found = yield from read_stored(self._view, [timeline], [item_key(item.timestamp, item.id)], self._timeout_s)
+        return found.items[0], found.versions[0]
+
+    # ------------------------------------------------------------ parts without a head
+
+    def _collect_stopped(self, timeline: bytes, manifests: list[Manifest]) -> Script[None]:
+        settled = []
+        for manifest in manifests:
+            if manifest.stage == Stage.ABANDONED:
+                yield from self._delete(timeline, manifest, range(manifest.parts))
+            elif manifest.stage == Stage.CLOSED or any(value.key == UNKNOWN_PLACE for value in manifest.values):
+                settled.append((yield from self._settle(timeline, manifest)))
+            else:
+                settled.append(manifest)
+        in_use = yield from self._in_use(main_timeline(timeline), settled)
+        garbage = []
+        for manifest in settled:
+            kept, dead = list[UploadedValue](), list[int]()
+            for value in manifest.values:
+                if (manifest.upload, value.first) in in_use:
+                    kept.append(value)
+                else:
+                    dead += range(value.first, value.first + value.parts)
+            if len(kept) < len(manifest.values):
+                garbage.append((replace(manifest, values=tuple(kept)), dead))
+        if garbage:
+            yield from self._warn_backups(timeline)
+        for rest, dead in garbage:
+            yield from self._delete(timeline, rest, dead)
+
+    def _warn_backups(self, timeline: bytes) -> Script[None]:
+        """Make a backup that has copied the heads, but not yet their parts, read the bucket again."""
+        request = WriteRequest(system_timeline(bucket_of(timeline)), bytes((PUT,)), [FENCE_KEY], [b""])
+        yield from write_one(self._view, request, self._timeout_s)
+
+    def _in_use(self, main: bytes, manifests: list[Manifest]) -> Script[set[tuple[bytes, int]]]:
+        """Return the upload and the first part of each head that the items of these manifests have now."""
+        keys = sorted({value.key for manifest in manifests for value in manifest.values} - {NO_ITEM_KEY})
+        in_use = set()
+        for start in range(0, len(keys), _HEADS_AT_ONCE):
+            some = keys[start : start + _HEADS_AT_ONCE]
+            for item in (yield from read_stored(self._view, [main] * len(some), some, self._timeout_s)).items:
+                if item is not None and (head := head_of(item.value)) is not None:
+                    in_use.add((head.upload, head.first))
+        return in_use
+
+    def _delete(self, timeline: bytes, rest: Manifest, numbers: Sequence[int]) -> Script[None]:
+        for request in rest.deletions(timeline, numbers):
+            yield from write_one(self._view, request, self._timeout_s)
+        self.deleted_parts += len(numbers)
+
+    def _wipe_if_empty(self, timeline: bytes) -> Script[None]:
+        page = yield from read_span(self._view, TimelineSpan(timeline, b"", _FIRST_PART), 1, self._timeout_s)
+        if not page.items and page.next is None:
+            try:
+                yield from write_one(self._view, wipe_of(timeline, page.version), self._timeout_s)
+            except VersionConflict:
+                return  # an upload has begun

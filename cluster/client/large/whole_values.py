@@ -1,0 +1,191 @@
+"""Gives the calls of a store whole values: uploads what is too large for a row, and replaces heads by their values.
+
+Parts don't travel in the store's lanes, so small calls never queue behind them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any, TypeVar
+
+from ...errors import Corrupt, TimeTierError
+from ...heads import head_of, length_of
+from ...keys import MAX_BATCH_BYTES, MAX_VALUE_BYTES, encode_token, item_key
+from ...scripting.effects import Script
+from ...scripting.view import View
+from ..columns import has_head
+from ..feeds import MergedItems
+from ..transport.read_requests import ItemResults, PageResults, ReadQueries
+from ..transport.write_requests import PlainPuts, WriteRequest, bytes_in
+from ..types import Item, Page
+from .reading import read_values, require_changed
+from .upload import large_in, write_large
+
+T = TypeVar("T")
+
+Outcomes = list[int | TimeTierError]
+
+PAGE_BYTES = 16 << 20  # size of values after which a page is short of its limit
+_UPLOADS_AT_ONCE = 4  # further ones wait
+_READS_AT_ONCE = 8
+
+
+def needs_upload(request: WriteRequest) -> bool:
+    """Return whether a request has a value that must be stored in parts."""
+    return has_head(request.values) or (request.size_bytes > MAX_VALUE_BYTES and bool(large_in(request)))
+
+
+def are_small(requests: Sequence[WriteRequest]) -> bool:
+    """Return whether requests can be sent as they are, and all at once."""
+    if type(requests) is PlainPuts:
+        return not has_head(requests.values)
+    size = bytes_in(requests)
+    if size <= MAX_VALUE_BYTES:
+        return not has_head([request.values for request in requests])
+    return size <= MAX_BATCH_BYTES and not any(map(needs_upload, requests))
+
+
+class WholeValues:
+    """The large values of one store. `run`: runs a script on its carrier.
+
+    A method that joins a page returns None if even its first item has changed since: the caller reads it again. That
+    takes a run of the collector between the two reads, so writers alone can't keep a reader from its result.
+    """
+
+    def __init__(self, view: View, run: Callable[[Script[Any]], Awaitable[Any]]) -> None:
+        self._view = view
+        self._run = run
+        self._uploads = asyncio.Semaphore(_UPLOADS_AT_ONCE)
+        self._reads = asyncio.Semaphore(_READS_AT_ONCE)
+
+    # ------------------------------------------------------------ writing
+
+    async def write_one(self, request: WriteRequest) -> int:
+        """Apply a request with large values, and return its version. Raises its error."""
+        async with self._uploads:
+            version: int = await self._run(write_large(self._view, request, self._view.settings.timeout_s))
+        return version
+
+    async def write_all(
+        self, requests: Sequence[WriteRequest], write_small: Callable[[list[WriteRequest]], Awaitable[Outcomes]]
+    ) -> Outcomes:
+        """Apply requests of any size. `write_small`: sends some that need no upload."""
+        each = list(requests)
+        pieces: list[list[int]] = []
+        large, room = [], 0
+        for index, request in enumerate(each):
+            if needs_upload(request):
+                large.append(index)
+                continue
+            if request.size_bytes > room:
+                pieces.append([])
+                room = MAX_BATCH_BYTES
+            pieces[-1].append(index)
+            room -= request.size_bytes
+        outcomes: dict[int, int | TimeTierError] = {}
+        for piece in pieces:
+            found = await _or_error(write_small([each[index] for index in piece]))
+            outcomes.update(zip(piece, found if isinstance(found, list) else [found] * len(piece), strict=True))
+        uploaded = await asyncio.gather(*[_or_error(self.write_one(each[index])) for index in large])
+        outcomes.update(zip(large, uploaded, strict=True))
+        return [outcomes[index] for index in range(len(each))]
+
+    # ------------------------------------------------------------ reading
+
+    async def join(self, rows: Sequence[tuple[bytes, Item]]) -> list[Item]:
+        """Return the first of some stored items, each given with its timeline, with their whole values.
+
+        The result ends after `PAGE_BYTES`, or before an item whose parts were collected. Raises the error of a read.
+        """
+        items: list[Item] = []
+        heads, size = {}, 0
+        for timeline, item in rows:
+            if size >= PAGE_BYTES:
+                break
+            if (head := head_of(item.value)) is not None:
+                heads[len(items)] = timeline, head
+            items.append(item)
+            size += length_of(item.value)
+        view, timeout_s = self._view, self._view.settings.timeout_s
+        async with self._reads:
+            values = await self._run(read_values(view, list(heads.values()), timeout_s))
+        for (index, (timeline, head)), value in zip(heads.items(), values, strict=True):
+            item = items[index]
+            if value is None:
+                await self._run(require_changed(view, timeline, item_key(item.timestamp, item.id), head, timeout_s))
+                return items[:index]
+            items[index] = item._replace(value=value)
+        return items
+
+    async def join_page(self, timeline: bytes, page: Page) -> Page | None:
+        """Return a page with whole values, which may be shorter."""
+        items = await self.join([(timeline, item) for item in page.items])
+        if len(items) == len(page.items):
+            return page._replace(items=items)
+        return Page(items, page.version, encode_token(item_key(items[-1].timestamp, items[-1].id))) if items else None
+
+    async def join_feed(self, timelines: list[bytes], feed: MergedItems) -> MergedItems | None:
+        """Return a feed with whole values, which may be shorter."""
+        items = await self.join([(timelines[index], item) for index, item in feed.rows])
+        rows = [(index, item) for (index, _), item in zip(feed.rows, items, strict=False)]
+        return MergedItems(rows, feed.more or len(rows) < len(feed.rows)) if rows else None
+
+    async def join_pages(
+        self, queries: ReadQueries, results: PageResults, read: Callable[[ReadQueries], Awaitable[PageResults]]
+    ) -> None:
+        """Put whole values into the results of queries. `read`: reads stored pages again."""
+        more = results.more = bytearray(results.more)
+
+        async def join_one(index: int) -> None:
+            while has_head(stored := results.items[index]):
+                if items := await self.join([(queries.timelines[index], item) for item in stored]):
+                    results.items[index], more[index] = items, more[index] or len(items) < len(stored)
+                    return
+                again = await read(queries[index : index + 1])
+                results.items[index], results.versions[index] = again.items[0], again.versions[0]
+                more[index] = again.more[0]
+
+        await _join_each(results, join_one)
+
+    async def join_items(
+        self, queries: ReadQueries, results: ItemResults, read: Callable[[ReadQueries], Awaitable[ItemResults]]
+    ) -> None:
+        """Put whole values into the results of queries. `read`: reads stored items again."""
+
+        async def join_one(index: int) -> None:
+            while (stored := results.items[index]) is not None and has_head([stored]):
+                if items := await self.join([(queries.timelines[index], stored)]):
+                    results.items[index] = items[0]
+                    return
+                again = await read(queries[index : index + 1])
+                results.items[index], results.versions[index] = again.items[0], again.versions[0]
+
+        await _join_each(results, join_one)
+
+
+async def _join_each(results: PageResults | ItemResults, join_one: Callable[[int], Awaitable[None]]) -> None:
+    """Join the results that have heads, a few at a time. Damage fails one result, any other error is raised."""
+    left = iter([index for index, found in enumerate(results.items) if has_head([found])])
+    errors = results.errors = dict(results.errors)
+
+    async def work() -> None:
+        for index in left:
+            try:
+                await join_one(index)
+            except Corrupt as error:
+                errors[index] = error
+
+    workers = [asyncio.ensure_future(work()) for _ in range(min(len(results), _READS_AT_ONCE))]
+    try:
+        await asyncio.gather(*workers)
+    finally:
+        for worker in workers:
+            worker.cancel()
+
+
+async def _or_error(call: Awaitable[T]) -> T | TimeTierError:
+    try:
+        return await call
+    except TimeTierError as error:
+        return error

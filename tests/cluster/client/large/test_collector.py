@@ -1,0 +1,186 @@
+"""Parts go when their item does, and never before."""
+
+import asyncio
+from contextlib import suppress
+from itertools import count
+
+import pytest
+from clusters.clocked_cluster import play
+from clusters.large_values import MIB, TIMEOUT_S, collect, large, parts_and_manifests, timeline_of
+from clusters.storage_cluster import DAY_US
+from clusters.three_tiers import SINK
+from support.markers import files_with
+from timetier import Batch, Unavailable
+from timetier.cluster.client.arguments import append_request, put_request
+from timetier.cluster.client.large.upload import Upload, write_large
+from timetier.cluster.keys import parts_timeline
+from timetier.cluster.replica.state.rows import prefix_end, rows_prefix
+from timetier.cluster.sink.plan import CutOffs
+from timetier.cluster.sink.script import TableSink, sink
+
+VALUE = large("value")
+_runs = count()
+
+
+class PausedWriter:
+    """An upload that takes only as many steps as it is told."""
+
+    def __init__(self, cluster, owner, kind="put", value=VALUE):
+        buckets = cluster.topology.buckets
+        if kind == "put":
+            request = put_request(b"t", buckets, (owner, 1, value, b""), None)
+        else:
+            request = append_request(b"t", buckets, 1_000_000, (owner, value, None), None)
+        self._cluster, self._script = cluster, write_large(cluster.store.view, request, TIMEOUT_S)
+        self._effect = next(self._script)
+        self.version = None
+
+    async def go(self, steps=1_000):
+        def script():
+            try:
+                for _ in range(steps):
+                    self._effect = self._script.send((yield self._effect))
+            except StopIteration as end:
+                self.version = end.value
+
+        await self._cluster.run(script())
+
+    async def go_until(self, owner):
+        """Stop right after the commit."""
+        while not await self._cluster.table.count(owner):
+            await self.go(1)
+
+
+async def purge(cluster):
+    await asyncio.sleep(0.1)
+    tasks, options = [TableSink(b"t", cluster.policy, CutOffs(0, 0))], {"erase_within_s": 86_400, "purge": True}
+    run = sink(cluster.store.view, tasks, run=f"p{next(_runs)}", now_us=cluster.now_us(), settings=SINK, **options)
+    report = await cluster.run(run)
+    assert report.purged, report.errors
+
+
+def stored(folder, values):
+    """Return the names of the values of which a file has a piece of either part."""
+    return {name for name, value in values.items() if files_with(folder, value[500:-500])}
+
+
+@pytest.mark.parametrize("kind", ["put", "append"])
+@pytest.mark.parametrize("goes_on", [False, True])
+def test_a_writer_that_is_taken_for_dead_at_any_step_leaves_all_or_nothing(tmp_path, kind, goes_on):
+    async def steps(cluster):
+        outcomes = set()
+        for step in count(1):
+            owner = f"o{step}"
+            writer = PausedWriter(cluster, owner, kind)
+            await writer.go(step)
+            if writer.version is not None:
+                break
+            await collect(cluster, impatient=True)
+            if goes_on:
+                with suppress(Unavailable):
+                    await writer.go()
+                assert (writer.version is not None) == bool(await cluster.table.count(owner))
+            await collect(cluster, impatient=True)
+            page = await cluster.table.timeline(owner)
+            assert all(item.value == VALUE for item in page.items)
+            outcomes.add((len(page.items), await parts_and_manifests(cluster, owner), page.version))
+        assert outcomes == {(0, 0, 0), (0, 0, 1), (1, 3, 1)}  # the second with a fence in place of the commit
+
+    play(tmp_path, steps)
+
+
+def test_a_fence_for_another_upload_disturbs_neither_writers_nor_watches(tmp_path):
+    async def steps(cluster):
+        async with cluster.table.watch("x", timeout_s=10_000) as watch:
+            await PausedWriter(cluster, "x", "append").go(3)  # sealed
+            assert await collect(cluster) == 0
+            for _ in range(3):
+                cluster.passed_us += 1_300_000_000
+                await asyncio.sleep(7)
+            writers = [PausedWriter(cluster, "x", "append") for _ in range(2)]
+            await writers[0].go(1)
+            await writers[1].go(3)
+            assert await collect(cluster) == 2
+            for writer in writers:
+                await writer.go()
+                change = await anext(watch)
+                assert (change.version, change.kind, change.value) == (writer.version, "put", VALUE)
+            assert [writer.version for writer in writers] == [2, 3]
+
+    play(tmp_path, steps)
+
+
+def test_an_upload_takes_pieces_of_any_size(tmp_path):
+    async def steps(cluster):
+        value, upload = large("pieces", 3 * MIB), Upload(cluster.store.view, timeline_of(cluster, "x"), 1, TIMEOUT_S)
+        for start in range(0, len(value), 700_001):
+            await cluster.run(upload.add(value[start : start + 700_001]))
+        request = put_request(b"t", cluster.topology.buckets, ("x", 1, upload.end_value().encode(), b""), None)
+        assert await cluster.run(upload.commit(request)) == 1
+        await cluster.run(upload.abandon())  # too late
+        assert await cluster.values("x") == [value]
+
+    play(tmp_path, steps)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_sunk", [False, True])
+def test_a_purge_erases_a_large_value_however_it_was_removed(tmp_path, is_sunk):
+    async def steps(cluster):
+        table, at = cluster.table, cluster.now_us() - DAY_US
+        removals = {
+            "small put": lambda owner: table.put(owner, at, b"small"),
+            "large put": lambda owner: table.put(owner, at, VALUE),
+            "delete": lambda owner: table.delete(owner, at),
+            "pop": lambda owner: table.pop(owner, at),
+            "span": lambda owner: table.delete_range(owner, before=at + 1),
+            "keep_last": lambda owner: table.append(owner, b"new", keep_last=1),
+            "the table's keep_last": lambda owner: table.append_many([(owner, b"new")] * 3),
+            "clear": lambda owner: table.apply(owner, Batch().clear().append(b"new")),
+            "timeline": table.delete_timeline,
+        }
+        values = {name: large(name) for name in (*removals, "expired", "idle", "kept")}
+        await table.put("idle", at, values["idle"])
+        await pass_days(cluster, 3)
+        for name in values.keys() - {"idle"}:
+            await table.put(name, at - 15 * DAY_US * (name == "expired"), values[name])
+        if is_sunk:
+            assert (await cluster.sink(before=at + 1)).rows == 4 * len(values)
+        assert stored(tmp_path, values) == set(values)
+
+        await pass_days(cluster, 3)
+        for name, remove in removals.items():
+            await remove(name)
+        await purge(cluster)
+        assert stored(tmp_path, values) == {"kept"}
+        assert await cluster.values("kept") == [values["kept"]]
+
+        await cluster.store.drop_table("t")
+        assert await parts_and_manifests(cluster, "kept") == 0
+        await purge(cluster)
+        assert stored(tmp_path, values) == set()
+
+    play(tmp_path, steps, retention=20 * DAY_US, idle_after=5 * DAY_US, keep_last=3, window=DAY_US)
+
+
+async def pass_days(cluster, days):
+    cluster.passed_us += days * DAY_US
+    await asyncio.sleep(7)
+
+
+def test_a_purge_erases_what_dead_writers_have_left_and_no_row_stays(tmp_path):
+    async def steps(cluster):
+        values = {name: large(name) for name in ("unfinished", "committed")}
+        await PausedWriter(cluster, "unfinished", value=values["unfinished"]).go(1)
+        await PausedWriter(cluster, "committed", "append", values["committed"]).go_until("committed")
+        await cluster.table.delete_timeline("committed")
+        assert stored(tmp_path, values) == set(values)
+        await purge(cluster)
+        assert stored(tmp_path, values) == set()
+        await cluster.sink(before=cluster.now_us())
+        for node in cluster.storage.values():
+            for name in values:
+                prefix = rows_prefix(parts_timeline(timeline_of(cluster, name)))
+                assert [key for key, _ in node.replica.core.engine.scan(prefix, prefix_end(prefix))] == []
+
+    play(tmp_path, steps)
