@@ -20,7 +20,7 @@ from collections.abc import Iterable
 from operator import attrgetter
 
 from ...erasures import joined
-from ...keys import bucket_of, is_system, owner_text, split_timeline, system_timeline
+from ...keys import bucket_of, is_parts_table, is_system, main_table, owner_text, split_timeline, system_timeline
 from ...messages import DELETE, NO_BALLOT, Accept, Entries, Fetch, Prepare, State
 from ...request_stamps import last_stamp
 from ..state.core import Core
@@ -77,7 +77,8 @@ class CatchUp:
 
         A transfer needs the rows as of its version, and the entries since. Otherwise a large timeline that is written
         constantly would outrun its own transfer forever. The tail is kept only up to a limit of entries and bytes, so
-        that a receiver that has disappeared can't delay trimming forever.
+        that a receiver that has disappeared can't delay trimming forever. Two uploads would exceed that limit, so
+        the tail of a timeline of parts is kept for as long as pieces are fetched.
         """
         settings = self.core.settings
         if timeline.mending and timeline.chosen - timeline.log_low < TRANSFER_TAILS * settings.log_keep_entries:
@@ -89,6 +90,8 @@ class CatchUp:
             timeline.chosen - since < TRANSFER_TAILS * settings.log_keep_entries
             and timeline.log_bytes < TRANSFER_TAILS * settings.log_keep_bytes
         ):
+            return True
+        if is_parts_table(split_timeline(timeline.key)[1]) and self.sent_version(timeline) == since:
             return True
         self._end_sending(timeline.key)
         return False
@@ -435,7 +438,7 @@ def _describe(key: bytes) -> str:
     if is_system(key):
         return f"the links of bucket {bucket_of(key)}"
     _, table, owner = split_timeline(key)
-    return f"the timeline of owner {owner_text(owner)} in table {owner_text(table)}"
+    return f"the timeline of owner {owner_text(owner)} in table {owner_text(main_table(table))}"
 
 
 def split_piece(

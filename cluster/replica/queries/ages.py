@@ -17,7 +17,7 @@ from ...ages import MAX_BUCKETS, add_to, bin_of, spread
 from ...blocks.link import EvictionRule, evict_up_to
 from ...erasures import is_erased
 from ...errors import InvalidRequest, Unavailable
-from ...keys import MAX_TIMESTAMP, bucket_prefix, split_item_key, system_timeline, timeline_hash
+from ...keys import MAX_TIMESTAMP, bucket_prefix, is_parts_table, split_item_key, system_timeline, timeline_hash
 from ...messages import PUT, Ages, AskAges, BucketSizes, pack_i64, unpack_i64, unpack_u32
 from ..state.core import Core
 from ..state.link_index import LinkIndex, TableLinks
@@ -25,7 +25,7 @@ from ..state.rows import VERSION_BYTES, TimelineMark, mark_key, prefix_end, row_
 from ..state.sink_bounds import table_prefix
 from ..state.timeline import Timeline
 from .exact_counts import ExactCounts
-from .slices import Slices
+from .slices import Slices, rows_per_slice
 
 _BLOCK_BYTES = 8 << 10
 _FIRST_BLOCKS = 16  # this many blocks are all packed
@@ -96,6 +96,7 @@ def _shared(one: bytes, other: bytes) -> int:
 
 MAX_EDGES = 64
 ROWS_PER_ANSWER = 50_000  # rows scanned, which bounds the duration of an answer
+_ROW_BYTES = 1_024  # a part of a large value counts as one row scanned for each of these
 _SEEK_ROWS = 8  # cost of a seek, in rows scanned
 _LOG = b"L"
 _BESIDE_ITEMS = (_LOG, b"M", b"V")  # kinds of rows, in order; a cursor among them is a whole name, so it sorts last
@@ -277,7 +278,7 @@ class _Rows:
         An item is not split, so slightly more than `at_most` rows may be scanned.
         """
         low, high = max(b"R" + cursor, self._prefix), prefix_end(self._prefix)
-        rows_a_slice = self._core.settings.slice_rows
+        rows_a_slice, has_parts = rows_per_slice(self._core, self._table), is_parts_table(self._table)
         seen = 0
         while True:
             part = list(islice(self._core.engine.scan(low, high), rows_a_slice))
@@ -288,7 +289,7 @@ class _Rows:
                     if seen >= at_most:
                         return seen, name[1:]
                     self._begin(item)
-                seen += 1
+                seen += 1 + len(row) // _ROW_BYTES if has_parts else 1
                 if self._census is None or version_of(name) <= self._state.chosen:
                     self._newest = name, row
                 self._nbytes += len(name) + len(row)

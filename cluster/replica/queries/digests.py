@@ -22,6 +22,7 @@ from ...keys import (
     bucket_of,
     bucket_prefix,
     is_system,
+    parts_table,
     split_item_key,
     split_timeline,
     system_timeline,
@@ -111,7 +112,7 @@ class DigestIndex:
         return (name[1:] for name, _ in self.core.engine.scan(b"M" + low, b"M" + high if high else b"N"))
 
     def _of_table(self, table: bytes, start: bytes, owned: Set[int]) -> Slices[tuple[list[bytes], bytes]]:
-        """Return the timelines of one table, and where to continue, b"" at the end.
+        """Return the timelines of one table and of its parts, and where to continue, b"" at the end.
 
         A table's timelines are contiguous within each bucket, so those of other tables are skipped by seeking.
         """
@@ -121,14 +122,13 @@ class DigestIndex:
             if first is None:
                 return found, b""
             bucket = bucket_of(first)
-            low = bucket_prefix(bucket) + bytes((len(table),)) + table
-            if bucket in owned and first < prefix_end(low):
-                part = list(
-                    islice(self._names(max(low, first), prefix_end(low)), TIMELINES_PER_ANSWER + 1 - len(found))
-                )
-                found += part
-                if len(found) > TIMELINES_PER_ANSWER:
-                    return found, found.pop()
+            for name in (table, parts_table(table)):
+                low = bucket_prefix(bucket) + bytes((len(name),)) + name
+                if bucket in owned and first < prefix_end(low):
+                    room = TIMELINES_PER_ANSWER + 1 - len(found)
+                    found += islice(self._names(max(low, first), prefix_end(low)), room)
+                    if len(found) > TIMELINES_PER_ANSWER:
+                        return found, found.pop()
             start = bucket_prefix(bucket + 1)
             if look % LOOKS_PER_SLICE == 0:
                 yield
@@ -197,7 +197,7 @@ class _Digest:
                 if not is_linked(name, row):
                     digest.update(len(name).to_bytes(4, "big") + name + len(row).to_bytes(4, "big") + row)
                     nbytes += len(name) + len(row)
-            if len(part) == self._core.settings.slice_rows and not whole:
+            if len(part) == pinned.slice_rows and not whole:
                 yield
         for name, row in newest.last():
             if not is_linked(name, row):

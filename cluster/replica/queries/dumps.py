@@ -136,7 +136,7 @@ class _Piece:
             for name, row in newest.of(part):
                 if self._is_full(state, name, row):
                     return True
-            if not whole and len(part) == core.settings.slice_rows:
+            if not whole and len(part) == pinned.slice_rows:
                 yield
         for name, row in newest.last():
             self._is_full(state, name, row)

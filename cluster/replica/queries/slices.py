@@ -14,14 +14,21 @@ from itertools import islice
 from typing import TypeVar
 
 from ...erasures import is_erased
+from ...keys import is_parts_table, split_timeline
 from ..state.core import Core
 from ..state.timeline import Timeline
 
 MAX_RESTARTS = 3
+SLICE_PARTS = 4  # rows in a slice of a parts table, of up to 1 MiB each
 
 T = TypeVar("T")
 Slices = Generator[None, None, T]
 """Generator that yields after each slice, and returns the result."""
+
+
+def rows_per_slice(core: Core, table: bytes) -> int:
+    """Return how many rows of a table one slice reads."""
+    return SLICE_PARTS if is_parts_table(table) else core.settings.slice_rows
 
 
 class PinnedTimeline:
@@ -41,6 +48,11 @@ class PinnedTimeline:
         self._core = core
         self._system_key = system.key
         self._links_dropped = core.links_dropped
+
+    @property
+    def slice_rows(self) -> int:
+        """The number of rows in a full slice."""
+        return rows_per_slice(self._core, split_timeline(self.key)[1])
 
     def holds(self) -> bool:
         """Return whether all rows of the version still exist, except those covered by links known at pinning.
@@ -65,17 +77,16 @@ class PinnedTimeline:
     def rows(self, low: bytes, high: bytes, *, whole: bool) -> Iterator[list[tuple[bytes, bytes]] | None]:
         """Yield engine rows with low <= name < high in slices; the last is None if the version no longer holds.
 
-        `whole`: all in one slice.
+        `whole`: the caller does not pause between them, so the version holds.
         """
-        at_most = self._core.settings.slice_rows
+        at_most = self.slice_rows
         while True:
-            scan = self._core.engine.scan(low, high)
-            part = list(scan if whole else islice(scan, at_most))
+            part = list(islice(self._core.engine.scan(low, high), at_most))
             yield part
-            if whole or len(part) < at_most:
+            if len(part) < at_most:
                 return
             low = part[-1][0] + b"\x00"
-            if not self.holds():
+            if not whole and not self.holds():
                 yield None
                 return
 

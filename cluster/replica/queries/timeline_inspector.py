@@ -12,9 +12,11 @@ from collections.abc import Iterator
 from ...blocks.link import Link
 from ...erasures import is_erased
 from ...errors import InvalidRequest
+from ...heads import length_of
 from ...keys import (
     MAX_TIMESTAMP,
     MIN_TIMESTAMP,
+    is_parts_table,
     is_system,
     split_item_key,
     split_timeline,
@@ -44,6 +46,7 @@ from .slices import PinnedTimeline, Slices, read_pinned
 
 MAX_LINKS = 256  # per answer
 MAX_ROWS_NAMED = 1_000
+PARTS_PER_ANSWER = 128  # rows of a parts table
 ROWS_PER_ANSWER = 20_000  # rows scanned; an item is never split
 _TIMESTAMP_BYTES = 8
 
@@ -116,14 +119,14 @@ class _Inspection:
         prefix = rows_prefix(message.timeline)
         low, high = prefix + message.low, prefix + message.high if message.high else prefix_end(prefix)
         items = _Items(len(prefix), pinned.version)
-        seen = 0
+        seen, most = 0, PARTS_PER_ANSWER if is_parts_table(split_timeline(pinned.key)[1]) else ROWS_PER_ANSWER
         for part in pinned.rows(low, high, whole=False):  # without interruption if `whole`, but up to the limit
             if part is None:
                 return False
             seen += len(part)
             for key, versions in items.of(part):
                 takes.take(key, versions)
-            if seen >= ROWS_PER_ANSWER or takes.is_full:
+            if seen >= most or takes.is_full:
                 facts.next = items.key  # the item whose rows are incomplete
                 return True
             if not whole:
@@ -160,7 +163,7 @@ class _Items:
             version = version_of(name)
             if version <= self._version:
                 written, kind, value = decode_row(row)
-                self._versions.append((version, written, kind, len(value), len(name) + len(row)))
+                self._versions.append((version, written, kind, length_of(value), len(name) + len(row)))
 
     def last(self) -> Iterator[tuple[bytes, list[_Version]]]:
         if self._versions:

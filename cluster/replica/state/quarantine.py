@@ -17,7 +17,7 @@ import traceback
 from itertools import islice
 
 from ...errors import Corrupt, Unavailable
-from ...keys import bucket_of, is_system, owner_text, split_timeline, system_timeline
+from ...keys import bucket_of, is_system, main_table, owner_text, split_timeline, system_timeline
 from .engine import EngineFailed
 
 logger = logging.getLogger(__name__)
@@ -91,7 +91,7 @@ class Quarantine:
         what = f"bucket {bucket_of(key)}"
         if not is_system(key):
             _, table, owner = split_timeline(key)
-            what = f"timeline of owner {owner_text(owner)} in table {owner_text(table)}"
+            what = f"timeline of owner {owner_text(owner)} in table {owner_text(main_table(table))}"
         return f"{what} is in quarantine until the node restarts, after an error: {self.keys[key]}"
 
     def _about_task(self, name: str) -> str:

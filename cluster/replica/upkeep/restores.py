@@ -24,20 +24,30 @@ import msgspec
 
 from ...erasures import Erasures, encode_erasures
 from ...errors import InvalidRequest, Unavailable
-from ...keys import bucket_of, bucket_prefix, is_internal, is_system, owner_text, split_timeline
+from ...keys import (
+    bucket_of,
+    bucket_prefix,
+    is_internal,
+    is_parts_table,
+    is_system,
+    main_table,
+    owner_text,
+    split_timeline,
+)
 from ...messages import NO_BALLOT, AskRestored, Restore, RestoredBuckets, TimelineState, pack_i64
 from ...request_stamps import LAST_STAMP
 from ..paxos.catch_up import CatchUp
 from ..queries.digests import NewestRows
-from ..queries.slices import Slices
+from ..queries.slices import SLICE_PARTS, Slices
 from ..state.core import Core
 from ..state.rows import RESTORE_KEY, decode_record, log_entry, log_key, prefix_end, rows_prefix
-from ..state.timeline import IncomingState, Timeline
+from ..state.timeline import IncomingState, RowRun, Timeline
 
 DIGEST_BYTES = 16
 BUCKETS_PER_ANSWER = 1_000
 ROWS_PER_ANSWER = 200_000
 ROWS_PER_SLICE = 2_000  # no other request is served during a slice, but peers need regular heartbeats
+_ROW_BYTES = 4_096  # a larger row counts as several
 _HEAD = struct.Struct("<qqI")
 
 Ids = Sequence[tuple[int, list[bytes]]]
@@ -57,7 +67,7 @@ class BucketDigest:
     """Digest of a bucket, timeline by timeline in key order; computed by replicas and by the holder of the backup."""
 
     def __init__(self) -> None:
-        self.timelines = self.rows = 0
+        self.timelines = self.rows = self.nbytes = 0
         self._digest = hashlib.blake2b(digest_size=DIGEST_BYTES)
 
     def begin(self, timeline: bytes, version: int, wiped: int, erasures: Erasures, request_ids: Ids) -> None:
@@ -75,6 +85,7 @@ class BucketDigest:
         for name, row in zip(names, rows, strict=True):
             update(len(name).to_bytes(4, "little") + name + len(row).to_bytes(4, "little") + row)
             self.rows += 1
+            self.nbytes += len(row)
 
     def digest(self) -> bytes:
         return self._digest.digest()
@@ -132,10 +143,29 @@ class Restores:
             if bucket_of(state.timeline) not in self._core.owned:
                 raise InvalidRequest(f"timeline {state.timeline!r} belongs to another group")
             timeline = self._core.timeline(state.timeline)
+            if _has_parts(timeline.key):
+                state = self._store_parts(timeline, state)
             if not self._came_before(timeline, state) and (whole := self._gathered(state)) is not None:
                 self._have(timeline, whole)
             after = max(after, timeline.dirty)
         return after
+
+    def _store_parts(self, timeline: Timeline, piece: TimelineState) -> TimelineState:
+        """Write the rows of a piece, or compare them, and return it with their names only.
+
+        The large values of one owner may not fit in memory. No client reads these rows before the restore has ended.
+        """
+        engine, prefix = self._core.engine, rows_prefix(timeline.key)
+        rows = zip(piece.row_keys, piece.rows, strict=True)
+        if not timeline.chosen:
+            _require_unused(timeline)
+            for name, row in rows:
+                engine.put(prefix + name, row)
+            self._core.mark(timeline)  # this replica is no longer empty
+            self._core.touch(timeline)
+        elif any(engine.get(prefix + name) != row for name, row in rows):
+            raise self._differs(timeline, piece.version)
+        return msgspec.structs.replace(piece, rows=[b""] * len(piece.rows))
 
     def _came_before(self, timeline: Timeline, piece: TimelineState) -> bool:
         """Return whether a piece is a duplicate (never the first one): a caller without a response resends it."""
@@ -177,21 +207,26 @@ class Restores:
         if timeline.chosen:
             self._compare(timeline, whole)
             return
-        if timeline.promised != NO_BALLOT or timeline.accepted != NO_BALLOT or timeline.proposal or timeline.waiting:
-            raise InvalidRequest(f"{_name(timeline.key)} is being written: restore the backup to an empty cluster")
+        _require_unused(timeline)
+        if whole.rows and _has_parts(timeline.key):
+            prefix = rows_prefix(timeline.key)
+            whole.kept, whole.rows = [RowRun(prefix + whole.rows[0][0], prefix + whole.rows[-1][0], whole.version)], []
         assert whole.version > 0, "a state has a version"
         self._catch_up.install_first(timeline, whole)
 
     def _compare(self, timeline: Timeline, whole: IncomingState) -> None:
         same = (timeline.chosen, timeline.wiped, timeline.erasures) == (whole.version, whole.wiped, whole.erasures)
-        if same:
+        if same and not _has_parts(timeline.key):  # parts were compared as they came
             held = zip(_newest(self._core, timeline), whole.rows, strict=False)
             same = all(mine == its for mine, its in held) and _count(_newest(self._core, timeline)) == len(whole.rows)
         if not same:
-            raise InvalidRequest(
-                f"{_name(timeline.key)} is at version {timeline.chosen} on storage replica {self._core.replica}, and "
-                f"not what the backup has at version {whole.version}"
-            )
+            raise self._differs(timeline, whole.version)
+
+    def _differs(self, timeline: Timeline, version: int) -> InvalidRequest:
+        return InvalidRequest(
+            f"{_name(timeline.key)} is at version {timeline.chosen} on storage replica {self._core.replica}, and "
+            f"not what the backup has at version {version}"
+        )
 
     # ---- digests of what is stored
 
@@ -214,7 +249,7 @@ class Restores:
                 continue
             digest = BucketDigest()
             after = max(after, (yield from self._add_bucket(bucket, digest)))
-            seen += digest.rows + digest.timelines
+            seen += digest.rows + digest.timelines + digest.nbytes // _ROW_BYTES
             if digest.timelines:
                 answer.buckets.append(bucket)
                 timelines.append(digest.timelines)
@@ -236,9 +271,10 @@ class Restores:
             after = max(after, timeline.dirty)
             digest.begin(key, timeline.chosen, timeline.wiped, timeline.erasures, _all_ids(core, timeline))
             rows = iter(_newest(core, timeline))
-            while part := list(islice(rows, ROWS_PER_SLICE)):
+            weight = ROWS_PER_SLICE // SLICE_PARTS if _has_parts(key) else 1
+            while part := list(islice(rows, ROWS_PER_SLICE // weight)):
                 digest.add([name for name, _ in part], [row for _, row in part])
-                since += len(part)
+                since += weight * len(part)
                 if since >= ROWS_PER_SLICE:
                     since = 0
                     yield
@@ -253,6 +289,15 @@ def _newest(core: Core, timeline: Timeline) -> Iterable[tuple[bytes, bytes]]:
     for found in core.engine.scan(prefix, prefix_end(prefix)):
         yield from newest.of([found])
     yield from newest.last()
+
+
+def _require_unused(timeline: Timeline) -> None:
+    if timeline.promised != NO_BALLOT or timeline.accepted != NO_BALLOT or timeline.proposal or timeline.waiting:
+        raise InvalidRequest(f"{_name(timeline.key)} is being written: restore the backup to an empty cluster")
+
+
+def _has_parts(key: bytes) -> bool:
+    return is_parts_table(split_timeline(key)[1])
 
 
 def _is_own(key: bytes) -> bool:
@@ -274,7 +319,7 @@ def _name(key: bytes) -> str:
     if is_system(key):
         return f"the links of bucket {bucket_of(key)}"
     _, table, owner = split_timeline(key)
-    return f"timeline {owner_text(owner)} of table {table.decode()!r}"
+    return f"timeline {owner_text(owner)} of table {main_table(table).decode()!r}"
 
 
 _encoder = msgspec.msgpack.Encoder()
