@@ -18,6 +18,6 @@ Start with `format.py`, then `take.py` or `restore.py`.
 | `check.py` | checks a backup without restoring it |
 | `link_rewriter.py` | rewrites links for a restored cluster, whose blocks may be in other files |
 | `restore.py` | restores a backup to an empty cluster |
-| `table_items.py` | the items of one table as they were visible at a backup |
+| `table_items.py` | the items of some tables as they were visible at a backup |
 | `table_restore.py` | restores one table or timeline into a running cluster |
 """

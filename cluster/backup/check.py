@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
+from contextlib import closing
 from dataclasses import dataclass, field
 
-from ..blocks.link import RECORDS_AT, Link, decode_link
 from ..errors import Corrupt, TimeTierError
-from ..keys import is_system, split_item_key
-from ..messages import PUT, TimelineState
-from ..replica.state.rows import VERSION_BYTES, decode_row
+from ..heads import MARKER, head_of
+from ..keys import is_parts_table, main_table, split_timeline
+from ..replica.state.rows import ROW_HEAD_BYTES
 from .cold_files import check_cold_file, spool_file
 from .format import REFERENCED, Manifest
-from .reader import ColdSource, read_part
+from .reader import ColdSource, links_of, read_part
+from .table_items import TableItems
 from .target import Target
 
 MAX_ERRORS = 100
@@ -23,7 +24,7 @@ class CheckReport:
     """Result of a check.
 
     `errors`: what is damaged or missing, each with its name. `files_not_checked`: cold files that the backup only
-    names, if their location was not given.
+    names, if their location was not given. `large_values`: those that were joined, which takes the cold files.
     """
 
     name: str
@@ -37,6 +38,7 @@ class CheckReport:
     bytes: int = 0
     seconds: float = 0.0
     errors: list[str] = field(default_factory=list)
+    large_values: int = 0
 
     @property
     def ok(self) -> bool:
@@ -59,16 +61,20 @@ def check_backup(
     """Read all of a backup and return what was found.
 
     `elsewhere`: location of the cold files, for a backup that only names them. `progress`: called with (bytes done,
-    total). Blocks. Memory: one part, and some 50 bytes for each cold block.
+    total). Blocks. Memory: one part, one large value, and some 50 bytes for each cold block.
     """
     report = CheckReport(manifest.name, target.uri)
     total = sum(part.timelines.size + part.items.size for part in manifest.parts) + manifest.cold_bytes
     blocks: dict[str, set[tuple[int, int]]] = {}
+    with_large_values: set[bytes] = set()  # tables
     for part in manifest.parts:
         try:
             for state in read_part(target, part, manifest.buckets):
                 report.timelines += not state.before
                 report.items += len(state.rows)
+                table = split_timeline(state.timeline)[1]
+                if is_parts_table(table) or any(row.startswith(MARKER, ROW_HEAD_BYTES) for row in state.rows):
+                    with_large_values.add(main_table(table))
                 for link in links_of(state):
                     report.links += 1
                     for block in link.blocks:
@@ -84,6 +90,8 @@ def check_backup(
         )
     try:
         _check_cold(target, manifest, elsewhere, blocks, report, lambda: progress(report.bytes, total))
+        if with_large_values and report.ok and not report.files_not_checked:
+            _check_large_values(target, manifest, elsewhere, with_large_values, report)
     except TimeTierError as error:
         report.add_error(error)
     return report
@@ -120,11 +128,17 @@ def _check_cold(
         report_progress()
 
 
-def links_of(state: TimelineState) -> Iterator[Link]:
-    """Yield the cold links in a state; only a bucket's own timeline has any."""
-    if not is_system(state.timeline):
-        return
-    for name, row in zip(state.row_keys, state.rows, strict=True):
-        _, kind, value = decode_row(row)
-        if kind == PUT and split_item_key(name[:-VERSION_BYTES])[0] != RECORDS_AT:
-            yield decode_link(value)
+def _check_large_values(
+    target: Target, manifest: Manifest, elsewhere: Target | None, tables: set[bytes], report: CheckReport
+) -> None:
+    """Join each visible large value of these tables, and compare it with the checksum in its head."""
+    source = ColdSource(target, manifest, elsewhere)
+    with closing(source), closing(TableItems(target, manifest, source, tables, None)) as items:
+        while timelines := items.next_timelines():
+            for timeline in timelines:
+                for head in filter(None, (head_of(value) for _, value in items.items(timeline))):
+                    report.large_values += 1
+                    try:
+                        items.large_value(timeline, head)
+                    except Corrupt as error:
+                        report.add_error(error)

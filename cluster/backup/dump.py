@@ -10,6 +10,14 @@ check.
 While buckets move between storage groups, replicas leave out those that they do not serve. So a page states which
 buckets the majority that was asked for names has served all the time (`bucket_ownership.py`): it is complete for these
 only.
+
+The parts of a large value (`heads.py`) are in a later timeline of the bucket, so they are read at another instant than
+its head. Two rules make sure that they are there:
+
+- *Not too early.* Parts are acknowledged before their head is written. So their timeline must have a version that was
+  asked for after the heads were read. If the page of the heads has less, it ends before the parts.
+- *Not too late.* Whoever deletes parts first writes to the bucket's system timeline, after their head has gone. So the
+  version of that timeline is asked for after the parts were read. If it has changed, the bucket is read again.
 """
 
 from __future__ import annotations
@@ -22,9 +30,11 @@ from typing import NamedTuple
 import numpy as np
 
 from ..errors import ProtocolError, Unavailable
-from ..keys import bucket_of
+from ..heads import MARKER
+from ..keys import bucket_of, is_parts_table, is_system, parts_timeline, split_timeline, system_timeline
 from ..messages import AskChosen, ChosenList, Dump, Dumped, TimelineState, unpack_i64
 from ..rebalancing import Rebalancing
+from ..replica.state.rows import ROW_HEAD_BYTES
 from ..scripting.bucket_ownership import ServedBuckets, query_rebalancing, served_between, served_versions
 from ..scripting.effects import Call, Script, Sleep, reason_of
 from ..scripting.view import View
@@ -49,7 +59,8 @@ class DumpPosition(NamedTuple):
 class DumpPage(NamedTuple):
     """One page of a dump.
 
-    `systems`: for each state, the version of its bucket's links at which it was read. `following`: None at the end.
+    `systems`: for each state, the version of its bucket's links at which it was read; for parts, afterwards.
+    `following`: None at the end.
     `whole`: False if the timeline that was to be continued starts over, so that its earlier pieces no longer count.
     `served`: buckets of which this page, and those before it since the last restart, have all timelines in their range.
     """
@@ -71,27 +82,33 @@ class GroupDump:
         self._nodes = view.routing.storage_nodes(group)
         self._majority = len(self._nodes) // 2 + 1
         self._names: dict[str, _TimelineNames] = {}
+        self._parts: set[bytes] = set()  # timelines of parts that are still to come; `_names` may be older than they
+        self._sender = 0  # the replica that sent the last page: it keeps the version of an unfinished timeline
 
     def restart(self) -> None:
         """Forget the names read ahead, because the next page is not the following one."""
         self._names.clear()
+        self._parts.clear()
 
     def page(self, position: DumpPosition) -> Script[DumpPage]:
         """Return the states from `position` on. Raises Unavailable if there is no strong snapshot, ProtocolError."""
         floors: dict[bytes, int] = {}
         links: dict[int, int] = {}
         reason = "replicas are stale"
+        first = self._sender if position.version >= 0 else 0
         for attempt in range(_ATTEMPT_FACTOR * self._settings.attempts):
             if attempt:
                 yield Sleep(min(_PAUSE_S * 2 ** (attempt - 1), _LONGEST_PAUSE_S))
             try:
-                page = yield from self._attempt(position, attempt % len(self._nodes), floors, links)
+                page = yield from self._attempt(position, (first + attempt) % len(self._nodes), floors, links)
             except Unavailable as error:
                 reason = error.message
                 continue
             if page is not None:
+                cursor = page.following.cursor if page.following is not None else _END
                 for names in self._names.values():
-                    names.forget_before(page.following.cursor if page.following is not None else _END)
+                    names.forget_before(cursor)
+                self._parts = {name for name in self._parts if name >= cursor}
                 return page
         raise Unavailable(f"no strong snapshot of the timelines from {position.cursor!r} on: {reason}")
 
@@ -106,7 +123,8 @@ class GroupDump:
         view, settings = self._view, self._settings
         message = Dump(position.cursor, settings.scan_bytes, position.version, position.row_cursor)
         nodes = self._nodes[turn:] + self._nodes[:turn]
-        _, answer = yield from ask_first(view, nodes, message, Dumped, settings)
+        sender, answer = yield from ask_first(view, nodes, message, Dumped, settings)
+        self._sender = self._nodes.index(sender)
         page = _page_of(answer, position)
         names, asked = yield from self._known(position.cursor, page.following)
         held = {state.timeline: state.version for state in page.states}
@@ -122,7 +140,28 @@ class GroupDump:
         yield from self._ask_versions(behind, floors)  # an open entry counts while no replica can settle it
         served = yield from self._served(asked)
         served[[bucket_of(name) for name in {*names, *held} if floors[name] < 0]] = False
-        return None if any(served[bucket_of(name)] for name in behind) else page._replace(served=served)
+        if any(served[bucket_of(name)] for name in behind):
+            return None
+        return (yield from self._with_parts(page._replace(served=served)))
+
+    def _with_parts(self, page: DumpPage) -> Script[DumpPage]:
+        """Apply the two rules for large values to a page that has been read."""
+        states = list(zip(page.states, page.systems, strict=True))
+        held = {state.timeline: state.version for state in page.states if _has_parts(state)}
+        wanted = {parts_timeline(state.timeline) for state, links in states if _may_have_heads(state, links)}
+        now: dict[bytes, int] = {}
+        yield from self._ask_versions(wanted | {system_timeline(bucket_of(name)) for name in held}, now)
+        page.served[[bucket_of(name) for name, version in now.items() if version < 0]] = False
+        self._parts |= {name for name in wanted if now[name] > 0}
+        systems = [
+            max(links, now[system_timeline(bucket_of(state.timeline))]) if state.timeline in held else links
+            for state, links in states
+        ]
+        early = min((name for name in wanted if held.get(name, 0) < now[name]), default=_END)
+        if early >= _end_of(page.following):
+            return page._replace(systems=systems)
+        count = bisect_left(page.states, early, key=lambda state: state.timeline)
+        return page._replace(states=page.states[:count], systems=systems[:count], following=DumpPosition(early))
 
     def _served(self, asked: Sequence[_TimelineNames]) -> Script[ServedBuckets]:
         """Return the buckets that all these replicas have served since they were first asked for names."""
@@ -144,10 +183,8 @@ class GroupDump:
 
     def _known(self, start: bytes, following: DumpPosition | None) -> Script[tuple[list[bytes], list[_TimelineNames]]]:
         """Return the timelines in the range of a page that any replica of a majority knows, and that majority."""
-        end = _END if following is None else following.cursor
-        if following is not None and following.version >= 0:
-            end += b"\x00"  # the page has a piece of that timeline
-        found: list[bytes] = []
+        end = _end_of(following)
+        found = [name for name in self._parts if start <= name < end]
         asked: list[_TimelineNames] = []
         for node in sorted(self._nodes, key=self._view.is_suspect):
             if len(asked) == self._majority:
@@ -191,6 +228,22 @@ class _TimelineNames:
     def forget_before(self, start: bytes) -> None:
         """Drop names before `start`, which no later page needs."""
         del self._names[: bisect_left(self._names, start)]
+
+
+def _end_of(following: DumpPosition | None) -> bytes:
+    """Return the bound below which a page has all timelines, the last one maybe in part."""
+    return _END if following is None else following.cursor + b"\x00" * (following.version >= 0)
+
+
+def _has_parts(state: TimelineState) -> bool:
+    return is_parts_table(split_timeline(state.timeline)[1])
+
+
+def _may_have_heads(state: TimelineState, links_version: int) -> bool:
+    """Return whether a timeline has heads among these rows, or may have some in cold blocks."""
+    if is_system(state.timeline) or _has_parts(state):
+        return False
+    return links_version > 0 or any(row.startswith(MARKER, ROW_HEAD_BYTES) for row in state.rows)
 
 
 def _page_of(answer: Dumped, position: DumpPosition) -> DumpPage:

@@ -30,7 +30,7 @@ from ..replica.state.rows import VERSION_BYTES, decode_row, encode_row, version_
 from ..topology import TablePolicy, Topology
 from .target import BackupFile
 
-FORMAT = 2  # 1 had no deleted spans
+FORMAT = 3  # 2 had no large values, whose heads its readers would take for values; 1 had no deleted spans
 MANIFEST = "manifest.json"
 COLD_FOLDER = "cold"
 COPIED, REFERENCED = "copied", "referenced"

@@ -6,8 +6,11 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
 
+from ..blocks.link import RECORDS_AT, Link, decode_link
 from ..errors import Corrupt, InvalidRequest
-from ..messages import TimelineState
+from ..keys import is_system, split_item_key
+from ..messages import PUT, TimelineState
+from ..replica.state.rows import VERSION_BYTES, decode_row
 from .format import (
     COPIED,
     MANIFEST,
@@ -158,3 +161,13 @@ class ColdSource:
         """Close the files that blocks were read from."""
         while self._opened:
             self._opened.popitem()[1].file.close()
+
+
+def links_of(state: TimelineState) -> Iterator[Link]:
+    """Yield the cold links in a state; only a bucket's own timeline has any."""
+    if not is_system(state.timeline):
+        return
+    for name, row in zip(state.row_keys, state.rows, strict=True):
+        _, kind, value = decode_row(row)
+        if kind == PUT and split_item_key(name[:-VERSION_BYTES])[0] != RECORDS_AT:
+            yield decode_link(value)

@@ -1,4 +1,4 @@
-"""The items of one table as they were visible at a backup, from its parts and its cold blocks. All methods block.
+"""The items of some tables as they were visible at a backup, from its parts and its cold blocks. All methods block.
 
 Rows are merged in a temporary SQLite database, some buckets at a time: memory holds one part and one block, however
 long a timeline is.
@@ -8,98 +8,129 @@ from __future__ import annotations
 
 import sqlite3
 import threading
-from collections.abc import Generator, Iterator
+from collections.abc import Collection, Generator, Iterator
 from contextlib import closing
 
 from ..blocks.block import checksum, decode_block
 from ..blocks.link import Link, horizon_key
 from ..erasures import decode_erasures, encode_erasures, is_erased
 from ..errors import Corrupt, Unavailable
-from ..keys import MIN_TIMESTAMP, bucket_of, is_system, split_timeline, timeline_key, timestamp_floor
+from ..heads import Head, checksum_of
+from ..keys import (
+    MAX_TIMESTAMP,
+    MIN_TIMESTAMP,
+    bucket_of,
+    is_parts_table,
+    is_system,
+    owner_text,
+    parts_table,
+    parts_timeline,
+    split_timeline,
+    timeline_key,
+    timestamp_floor,
+)
 from ..messages import PUT, TimelineState
 from ..replica.state.rows import VERSION_BYTES, decode_row, version_of
-from .check import links_of
 from .format import Manifest, buckets_in
-from .reader import ColdSource, read_part
+from .reader import ColdSource, links_of, read_part
 from .target import Target
 
 BATCH_BYTES = 32 << 20  # after which no further bucket joins a batch
 _ROW_BYTES = 100
 _SCHEMA = """
 PRAGMA journal_mode = OFF;
-CREATE TABLE timelines (owner BLOB PRIMARY KEY, wiped INTEGER, erasures BLOB, floor BLOB);
-CREATE TABLE items (owner BLOB, key BLOB, version INTEGER, value BLOB, UNIQUE (owner, key));
+CREATE TABLE timelines (timeline BLOB PRIMARY KEY, wiped INTEGER, erasures BLOB, floor BLOB, has_parts INTEGER);
+CREATE TABLE items (timeline BLOB, key BLOB, version INTEGER, value BLOB, UNIQUE (timeline, key));
 """
 _ADD = (
-    "INSERT INTO items VALUES (?, ?, ?, ?) ON CONFLICT (owner, key) DO UPDATE "
+    "INSERT INTO items VALUES (?, ?, ?, ?) ON CONFLICT (timeline, key) DO UPDATE "
     "SET version = excluded.version, value = excluded.value WHERE excluded.version > version"
 )
+_BETWEEN = (
+    "SELECT key, version, value FROM items WHERE timeline = ? AND key BETWEEN ? AND ? AND version > ? ORDER BY key DESC"
+)
+_ABOVE_ALL = timestamp_floor(MAX_TIMESTAMP + 1)
 
 
 class TableItems:
-    """Reads `table` from a backup, or only the timeline of `owner`. `parts_done`: its progress."""
+    """Reads `tables` from a backup, or only the timelines of `owner`. `parts_done`: its progress."""
 
     def __init__(
-        self, target: Target, manifest: Manifest, source: ColdSource, table: bytes, owner: bytes | None
+        self, target: Target, manifest: Manifest, source: ColdSource, tables: Collection[bytes], owner: bytes | None
     ) -> None:
         self.parts_done = 0
         self._target = target
         self._manifest = manifest
         self._source = source
-        self._table = table
+        self._tables = {*tables, *map(parts_table, tables)}
         self._owner = owner
-        self._bucket = None if owner is None else bucket_of(timeline_key(table, owner, manifest.buckets))
+        self._buckets = None if owner is None else {bucket_of(self.timeline_of(table, owner)) for table in tables}
         self._rows = sqlite3.connect("", check_same_thread=False)  # a file without a name, gone with the process
         self._rows.executescript(_SCHEMA)
         self._nbytes = 0
-        self._owners = self._batches()
+        self._timelines = self._batches()
         self._reading = threading.Lock()
         self._is_closed = False
 
+    def timeline_of(self, table: bytes, owner: bytes) -> bytes:
+        """Return the key that a timeline has in the backup."""
+        return timeline_key(table, owner, self._manifest.buckets)
+
     def close(self) -> None:
-        """Remove the temporary database. After Ctrl-C another thread may still be in `next_owners`."""
+        """Remove the temporary database. After Ctrl-C another thread may still be in `next_timelines`."""
         self._is_closed = True
         with self._reading:
-            self._owners.close()
+            self._timelines.close()
             self._rows.close()
 
-    def next_owners(self) -> list[bytes]:
-        """Return more owners, [] at the end; `items` has theirs until the next call. Raises Corrupt, Unavailable."""
+    def next_timelines(self) -> list[bytes]:
+        """Return more timelines, [] at the end, for `items` until the next call. Raises Corrupt, Unavailable."""
         with self._reading:
-            return next(self._owners, [])
+            return next(self._timelines, [])
 
     def _batches(self) -> Generator[list[bytes], None, None]:
         try:
-            bucket, horizon = -1, MIN_TIMESTAMP
+            bucket, horizons = -1, dict[bytes, int]()
             for state in self._states():
                 if bucket_of(state.timeline) != bucket:
                     if self._nbytes >= BATCH_BYTES:
                         yield from self._hand_over()
-                    bucket, horizon = bucket_of(state.timeline), MIN_TIMESTAMP
+                    bucket, horizons = bucket_of(state.timeline), {}
                 if is_system(state.timeline):  # it comes first in its bucket
-                    horizon = max(horizon, self._horizon_in(state))
+                    horizons.update(self._horizons_in(state))
                     for link in links_of(state):
                         self._add_blocks(link)
                 else:
-                    self._add_timeline(state, horizon)
+                    self._add_timeline(state, horizons)
             yield from self._hand_over()
         except sqlite3.Error as error:
             raise Unavailable(f"can't buffer items on disk: {error} (set TMPDIR to use another folder)") from None
 
-    def items(self, owner: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """Yield key and value of an owner's items, newest first, without those that were deleted or had expired."""
-        query = "SELECT wiped, erasures, floor FROM timelines WHERE owner = ?"
-        wiped, encoded, floor = self._rows.execute(query, (owner,)).fetchone()
-        erasures = decode_erasures(encoded)
-        query = "SELECT key, version, value FROM items WHERE owner = ? AND key >= ? AND version > ? ORDER BY key DESC"
-        for key, version, value in self._rows.execute(query, (owner, floor, wiped)):
-            if value is not None and not is_erased(erasures, key, version):
-                yield key, value
+    def items(self, timeline: bytes, low: bytes = b"", high: bytes = _ABOVE_ALL) -> Iterator[tuple[bytes, bytes]]:
+        """Yield key and stored value of the visible items with low <= key <= high, newest first."""
+        query = "SELECT wiped, erasures, floor FROM timelines WHERE timeline = ?"
+        for wiped, encoded, floor in self._rows.execute(query, (timeline,)).fetchall():
+            erasures = decode_erasures(encoded)
+            for key, version, value in self._rows.execute(_BETWEEN, (timeline, max(low, floor), high, wiped)):
+                if value is not None and not is_erased(erasures, key, version):
+                    yield key, value
+
+    def large_value(self, timeline: bytes, head: Head) -> bytes:
+        """Join the parts of a head that `items` has yielded. Raises Corrupt."""
+        keys = head.part_keys()
+        value = b"".join([part for _, part in self.items(parts_timeline(timeline), keys[0], keys[-1])][::-1])
+        if checksum_of(value) != head.checksum:
+            _, table, owner = split_timeline(timeline)
+            raise Corrupt(
+                f"a large value of {owner_text(owner)} in table {table.decode()!r} is damaged in the backup: its "
+                f"parts have {len(value):,} of {head.length:,} bytes, and another checksum"
+            )
+        return value
 
     def _hand_over(self) -> Iterator[list[bytes]]:
-        with closing(self._rows.execute("SELECT owner FROM timelines")) as owners:
-            while found := owners.fetchmany(10_000):
-                yield [owner for (owner,) in found]
+        with closing(self._rows.execute("SELECT timeline FROM timelines WHERE NOT has_parts")) as timelines:
+            while found := timelines.fetchmany(10_000):
+                yield [timeline for (timeline,) in found]
         self._rows.execute("DELETE FROM timelines")
         self._rows.execute("DELETE FROM items")
         self._nbytes = 0
@@ -109,21 +140,20 @@ class TableItems:
             if self._is_closed:
                 return
             timelines = part.timelines
-            if self._bucket is None or self._bucket in buckets_in(self._target.read(timelines), timelines.name):
+            if self._buckets is None or self._buckets & buckets_in(self._target.read(timelines), timelines.name):
                 for state in read_part(self._target, part, self._manifest.buckets):
-                    if self._bucket in (None, bucket_of(state.timeline)):
+                    if self._buckets is None or bucket_of(state.timeline) in self._buckets:
                         yield state
             self.parts_done += 1
 
-    def _horizon_in(self, state: TimelineState) -> int:
-        key = horizon_key(self._table)
+    def _horizons_in(self, state: TimelineState) -> Iterator[tuple[bytes, int]]:
+        tables = {horizon_key(table): table for table in self._tables}
         for name, row in zip(state.row_keys, state.rows, strict=True):
-            if name[:-VERSION_BYTES] == key and (found := decode_row(row))[1] == PUT:
-                return int.from_bytes(found[2], "little", signed=True)
-        return MIN_TIMESTAMP
+            if (table := tables.get(name[:-VERSION_BYTES])) and (found := decode_row(row))[1] == PUT:
+                yield table, int.from_bytes(found[2], "little", signed=True)
 
     def _add_blocks(self, link: Link) -> None:
-        if link.table != self._table:
+        if link.table not in self._tables:
             return
         for block in link.blocks if self._owner is None else link.blocks_of(self._owner):
             if self._is_closed:
@@ -132,22 +162,25 @@ class TableItems:
             if len(data) != block.length or checksum(data) != block.crc:
                 raise Corrupt(f"cold file {block.file} of the backup is damaged: its block at {block.offset}")
             rows = decode_block(data, link.format).all_rows()
-            columns = zip(rows.owners, rows.keys, rows.versions, rows.values, strict=True)
-            self._rows.executemany(_ADD, (row for row in columns if self._owner in (None, row[0])))
+            owners = set(rows.owners) if self._owner is None else {self._owner}
+            timelines = {owner: self.timeline_of(link.table, owner) for owner in owners}
+            columns = zip(map(timelines.get, rows.owners), rows.keys, rows.versions, rows.values, strict=True)
+            self._rows.executemany(_ADD, (row for row in columns if row[0] is not None))
             self._nbytes += rows.raw_bytes() + _ROW_BYTES * len(rows)
 
-    def _add_timeline(self, state: TimelineState, horizon: int) -> None:
+    def _add_timeline(self, state: TimelineState, horizons: dict[bytes, int]) -> None:
         _, table, owner = split_timeline(state.timeline)
-        if table != self._table or self._owner not in (None, owner):
+        if table not in self._tables or self._owner not in (None, owner):
             return
         if not state.before:
-            facts = owner, state.wiped, encode_erasures(state.erasures), timestamp_floor(horizon)
-            self._rows.execute("INSERT OR IGNORE INTO timelines VALUES (?, ?, ?, ?)", facts)
+            floor = timestamp_floor(horizons.get(table, MIN_TIMESTAMP))
+            facts = state.timeline, state.wiped, encode_erasures(state.erasures), floor, is_parts_table(table)
+            self._rows.execute("INSERT OR IGNORE INTO timelines VALUES (?, ?, ?, ?, ?)", facts)
         rows = zip(state.row_keys, map(decode_row, state.rows), strict=True)
         self._rows.executemany(
             _ADD,
             (
-                (owner, name[:-VERSION_BYTES], version_of(name), value if kind == PUT else None)
+                (state.timeline, name[:-VERSION_BYTES], version_of(name), value if kind == PUT else None)
                 for name, (_, kind, value) in rows
             ),
         )

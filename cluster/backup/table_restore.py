@@ -20,7 +20,8 @@ from ..client.current_versions import current_versions
 from ..client.transport.read_requests import PageResults, ReadQueries
 from ..client.transport.reads_and_writes import WriteRequest, read_pages, write
 from ..errors import InvalidRequest, TimeTierError, Unavailable, VersionConflict
-from ..keys import item_key, owner_bytes, owner_text, timeline_key, timestamp_floor
+from ..heads import checksum_of, head_of, length_of
+from ..keys import item_key, owner_bytes, owner_text, split_timeline, timeline_key, timestamp_floor
 from ..messages import PUT, WIPE
 from ..packed_items import Item
 from ..scripting.drive import drive
@@ -124,11 +125,11 @@ async def restore_table(
     await asyncio.to_thread(require_all, target, manifest)
     source = await asyncio.to_thread(ColdSource, target, manifest, elsewhere)
     report = TableRestoreReport(manifest.name, choice.table, into)
-    with closing(source), closing(TableItems(target, manifest, source, table, owner)) as items:
+    with closing(source), closing(TableItems(target, manifest, source, [table], owner)) as items:
         run = _TableRestore(view, carrier, choice, items, report, bytes_per_s)
         is_found = False
-        while owners := await asyncio.to_thread(items.next_owners):
-            is_found = True
+        while timelines := await asyncio.to_thread(items.next_timelines):
+            is_found, owners = True, [split_timeline(timeline)[2] for timeline in timelines]
             for start in range(0, len(owners), _GROUP_TIMELINES):
                 await run.restore(owners[start : start + _GROUP_TIMELINES])
                 progress(items.parts_done, len(manifest.parts))
@@ -210,7 +211,7 @@ class _TableRestore:
         """Yield a timeline's items in the backup from `floor` on, newest first. `counts`: note those below it."""
         chunk: _Chunk = []
         size = 0
-        for key, value in self.items.items(owner):
+        for key, value in self.items.items(self._in_backup(owner)):
             if key < floor:
                 self.report.items_expired += counts
                 continue
@@ -218,7 +219,7 @@ class _TableRestore:
                 yield chunk
                 chunk, size = [], 0
             chunk.append((key, value))
-            size += len(key) + len(value)
+            size += len(key) + length_of(value)
         if chunk:
             yield chunk
 
@@ -238,7 +239,7 @@ class _TableRestore:
                 first = one.version - len(versions) + 1
                 return not one.chunk or all(found == {first + at} for at, found in enumerate(versions))
             count = len(one.chunk)
-            if not count or [(_key_of(item), item.value) for item in held[:count]] != one.chunk:
+            if not 0 < count <= len(held) or not all(map(_is_same, held, one.chunk)):
                 return False
             versions.append({item.version for item in held[:count]})
             held = held[count:]
@@ -266,7 +267,7 @@ class _TableRestore:
         for one in timelines:
             rows = [(b"", b"")] * one.wipes + one.chunk  # the old items go in the same write as the first new ones come
             kinds = bytes([WIPE] * one.wipes + [PUT] * len(one.chunk))
-            keys, values = [key for key, _ in rows], [value for _, value in rows]
+            keys, values = [key for key, _ in rows], [self._whole(one.owner, value) for _, value in rows]
             requests.append(WriteRequest(one.key, kinds, keys, values, if_version=one.version))
         await self.limiter(sum(request.size_bytes for request in requests))
         outcomes = await drive(write(self.view, requests, _TIMEOUT_S, any_time=True), self.carrier)
@@ -284,6 +285,13 @@ class _TableRestore:
                 self.report.restored += not one.chunk
                 going_on += [one] * bool(one.chunk)
         return going_on
+
+    def _in_backup(self, owner: bytes) -> bytes:
+        return self.items.timeline_of(self.choice.table.encode(), owner)
+
+    def _whole(self, owner: bytes, stored: bytes) -> bytes:
+        head = head_of(stored)
+        return stored if head is None else self.items.large_value(self._in_backup(owner), head)
 
     def _leave_out(self, one: _Timeline) -> None:
         one.rest.close()
@@ -320,5 +328,16 @@ def _key_of(item: Item) -> bytes:
     return item_key(item.timestamp, item.id)
 
 
+def _is_same(item: Item, row: tuple[bytes, bytes]) -> bool:
+    """Compare a stored item with one of the backup. Equal values may have different heads, or only one of them any."""
+    key, value = row
+    return _key_of(item) == key and (item.value == value or _checksum(item.value) == _checksum(value))
+
+
+def _checksum(stored: bytes) -> bytes:
+    head = head_of(stored)
+    return checksum_of(stored) if head is None else head.checksum
+
+
 def _size(chunk: _Chunk) -> int:
-    return sum(len(key) + len(value) for key, value in chunk)
+    return sum(len(key) + length_of(value) for key, value in chunk)

@@ -1,8 +1,8 @@
 """Takes a backup of a running cluster.
 
 It reads bucket by bucket, group by group. Everything that the parts hold of a bucket was read at one version of its
-links. If a link is chosen in between (a sink is running), or a cold file that the links name is already gone, the
-bucket is read again. A bucket counts only when all files that its links name are in the backup. The manifest, which
+links. If a sink chooses a link or collects large values in between, or a cold file that the links name is already gone,
+the bucket is read again. A bucket counts only when all files that its links name are in the backup. The manifest, which
 makes the backup complete, is written last. Memory holds one part at most, whatever the size of a bucket or of a
 timeline.
 

@@ -371,7 +371,7 @@ def test_a_page_is_compared_with_versions_that_are_no_older_than_its_links() -> 
         if isinstance(message, AskChosen):
             return ChosenList(keys, pack_i64([0] * len(keys)), -1, b"")
         if isinstance(message, AskVersions):
-            return Versions(pack_i64([known[key] for key in message.timelines]), [])
+            return Versions(pack_i64([known.get(key, 0) for key in message.timelines]), [])
         assert isinstance(message, Dump)
         held, news = rounds.pop(0)
         known.update(news)
