@@ -374,6 +374,8 @@ class AsyncTable(Generic[V]):
             older = await self.store.read_page(timeline, decode_token(page.next), limit - len(page.items))
             if older.version != page.version:
                 break
+            if page.items and not older.items and older.next is None:
+                break  # expiry makes no new version: only an older item shows that the newer ones are still there
             page = Page(page.items + older.items, page.version, older.next)
         return page
 
