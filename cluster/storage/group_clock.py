@@ -104,6 +104,10 @@ class GroupClock:
         self._compare()
         if expected_us and abs(expected_us - uptime_us - self._earlier) <= CLOCK_TOLERANCE_US:
             self.confirm()  # the peer has seen this time pass, or an operator has confirmed it there
+        elif expected_us and self._expected is not None and self._has_agreement() and self._is_jump():
+            # A stored time is behind by the stop and more, and now no clock makes up for that.
+            self._expected = max(self._expected, expected_us - uptime_us)
+            self._compare()
 
     def resume(self, expected_us: int) -> None:
         """Go on from the expected time that an earlier process has stored."""

@@ -151,3 +151,14 @@ def test_ordinary_stops_need_no_confirmation(tmp_path: Path, stopped: int, hours
         assert not cluster.alarms()
 
     play(tmp_path, steps, retention=retention)
+
+
+def test_a_restart_while_all_clocks_are_behind_dates_no_write_back(tmp_path: Path) -> None:
+    async def steps(cluster: ClockedCluster) -> None:
+        await cluster.set_all_clocks(-26 * YEAR_US)
+        await cluster.stop_nodes(cluster.names[cluster.first_replica("alice")])
+        cluster.passed_us += 2 * DAY_US
+        await cluster.start()
+        assert abs((await cluster.table.append("alice", b"")).timestamp - cluster.now_us()) < SECOND_US
+
+    play(tmp_path, steps, idle_after=DAY_US)
