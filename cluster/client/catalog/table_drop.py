@@ -18,15 +18,18 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from ...blocks.link import FENCE_KEY, Link, encode_link
 from ...errors import InvalidRequest, TimeTierError, Unavailable, VersionConflict
+from ...fences import new_fence_id
 from ...keys import MIN_TIMESTAMP, bucket_of, bucket_prefix, split_timeline, system_timeline, timeline_hash
 from ...messages import DELETE, IS_PURGING, PUT, AskOwners, OwnersList, unpack_i64
 from ...scripting.clocks import cluster_time
 from ...scripting.effects import Script, Sleep
 from ...scripting.view import View
 from ..transport.reads_and_writes import WriteRequest, write
-from ..transport.write_requests import wipe_of
+from ..transport.write_requests import OutdatedGuard, wipe_of
 from .drop_links import BucketLinks, note_files, read_links, without_blocks
 from .horizon_reset import reset_horizon
 from .new_tables import similar_names
@@ -35,7 +38,6 @@ from .timeline_listing import ListedTimeline, is_well_formed, list_timelines, pa
 
 _BUCKETS_AT_ONCE = 64
 _TIMELINES_A_PAGE = 1_000
-_CONDITIONAL_WIPES = 3
 _ATTEMPTS = 20  # at buckets whose links change meanwhile
 _WRITE_BYTES = 4 << 20
 _WRITE_ITEMS = 1_000
@@ -178,22 +180,20 @@ class _Drop:
     def _wipe(self, found: list[ListedTimeline]) -> Script[dict[bytes, int]]:
         """Wipe timelines, and return their versions.
 
-        The writes are conditional, so that one that is delayed beyond an interruption can't delete what was written
-        since. Only a timeline that somebody keeps writing gets an unconditional one in the end.
+        No wipe is unconditional, since it may arrive long after its drop was interrupted. That of a timeline which
+        somebody writes has a guard in place of the version (`fences.py`): other writes don't hold it up. Each wipe is
+        a fence, and so stops those of all earlier drops.
         """
+        view = self._view
         versions: dict[bytes, int] = {}
-        left = {one.timeline: one.version for one in found}
-        attempt = 0
+        view.remember_all([one.timeline for one in found], [one.version for one in found])
+        left = [wipe_of(one.timeline, one.version) for one in found]
         while left:
-            attempt += 1
-            requests = [
-                wipe_of(name, version if attempt <= _CONDITIONAL_WIPES else -1) for name, version in left.items()
-            ]
-            outcomes = yield from write(self._view, requests, self._view.settings.timeout_s)
-            left = {}
+            requests, left = [replace(one, request_id=new_fence_id(view.random)) for one in left], []
+            outcomes = yield from write(view, requests, view.settings.timeout_s)
             for request, outcome in zip(requests, outcomes, strict=True):
-                if isinstance(outcome, VersionConflict):
-                    left[request.timeline] = outcome.version
+                if isinstance(outcome, VersionConflict | OutdatedGuard):
+                    left.append(replace(request, if_version=-1, guard=view.seen(request.timeline)))
                 elif isinstance(outcome, TimeTierError):
                     raise outcome
                 else:

@@ -43,6 +43,12 @@ BUGS = [
         schedule="test_only_an_operator_confirms_a_jump",
     ),
     Bug(
+        "restart during a jump sets the time back",
+        "while the clocks are not believed, a replica takes the later expected time of a peer",
+        [Edit("GroupClock.hear", "max(self._expected, expected_us - uptime_us)", "self._expected")],
+        schedule="test_a_restart_while_all_clocks_are_behind_dates_no_write_back",
+    ),
+    Bug(
         "two clocks taken the wrong way",
         "of two clocks that differ, writes go by the later and deletions by the earlier",
         [Edit("GroupClock._compare", "offsets[-needed], offsets[needed - 1]", "offsets[needed - 1], offsets[-needed]")],
@@ -71,6 +77,12 @@ BUGS = [
         "a time that the store chooses has not expired",
         [Edit("Appends.keys_for", "max(timestamp, newest, horizon)", "max(timestamp, newest)")],
         schedule="test_an_append_is_never_given_an_expired_time",
+    ),
+    Bug(
+        "page torn by expiry",
+        "a page of several parts is of one horizon",
+        [Edit("AsyncTable.timeline", "older.next is None", "False")],
+        schedule="test_a_page_does_not_end_a_timeline_whose_rest_has_expired_meanwhile",
     ),
     # ---- resetting a horizon
     Bug(
@@ -101,8 +113,14 @@ BUGS = [
     Bug(
         "drop skips a busy timeline",
         "a drop deletes a timeline that was written since it was listed",
-        [Edit("_Drop._wipe", "left[request.timeline] = outcome.version", "pass")],
+        [Edit("_Drop._wipe", "while left:", "if left:")],
         plans="drops",
+    ),
+    Bug(
+        "unconditional wipe of a busy timeline",
+        "a late wipe of an interrupted drop deletes nothing after the next drop",
+        [Edit("_Drop._wipe", "guard=view.seen(request.timeline)", "guard=-1")],
+        schedule="test_the_late_wipe_of_a_busy_timeline_deletes_nothing_after_the_next_drop",
     ),
     Bug(
         "plain id at an instant that has sunk",
