@@ -91,7 +91,7 @@ class Maintenance:
         self._evicted: set[bytes] = set()  # tasks whose eviction was already done by the task of an earlier entry
 
     def recover(self) -> None:
-        """Load the tasks that an earlier life left unfinished."""
+        """Load the tasks that an earlier life left unfinished, or that have arrived with buckets."""
         self._unread = b"C"
         self._read_more()
 
@@ -103,7 +103,8 @@ class Maintenance:
             return
         names = [name for name, _ in itertools.islice(self.core.engine.scan(self._unread, b"D"), MAX_IN_MEMORY)]
         self._unread = names[-1] + b"\x00" if len(names) == MAX_IN_MEMORY else None
-        self._ready.extend(name for name in names if self._is_served(name))
+        queued = {*self._ready, *(name for _, name in self._later)}
+        self._ready.extend(name for name in names if name not in queued and self._is_served(name))
 
     def _is_served(self, name: bytes) -> bool:
         """Return whether this replica serves the bucket of a task, or of a table prefix. Other tasks stay on disk."""

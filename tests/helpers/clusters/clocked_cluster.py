@@ -72,7 +72,7 @@ class ClockedCluster(InProcessCluster):
                 )
         if wait:
             await self.ready()
-        await asyncio.sleep(0.5)
+            await asyncio.sleep(0.5)
 
     async def set_all_clocks(self, skew_us: int) -> None:
         """Step every clock, as on a single machine."""
@@ -95,13 +95,15 @@ class ClockedCluster(InProcessCluster):
     async def run(self, script: Script[T]) -> T:
         return await drive(script, self.client)
 
-    async def sink(self, before: int | None = None) -> SinkReport:
-        """Run the sink on the machine of replica 0, and let the replicas evict."""
+    async def sink(self, before: int | None = None, **options: Any) -> SinkReport:
+        """Run the sink on the machine of replica 0, and let the replicas evict. `options`: of its script."""
         await asyncio.sleep(0.1)
         self._runs, now_us = self._runs + 1, self.now_us() + self.skew_us[0]
         cut_offs = chosen_cut_offs(self.policy, now_us, before=before, by_event_time=before is not None)
         tasks = [TableSink(b"t", self.policy, cut_offs)]
-        report = await self.run(sink(self.store.view, tasks, run=f"run{self._runs}", now_us=now_us, settings=SINK))
+        report = await self.run(
+            sink(self.store.view, tasks, run=f"run{self._runs}", now_us=now_us, settings=SINK, **options)
+        )
         await asyncio.sleep(0.5)
         return report
 

@@ -163,6 +163,18 @@ def test_the_task_of_a_link_is_not_overtaken_for_good(monkeypatch: pytest.Monkey
     group.purge_beside(write)
 
 
+def test_arriving_buckets_do_not_multiply_the_tasks_that_wait() -> None:
+    group = BusyGroup()
+    for timeline in TIMELINES:
+        group.rewrite(b"x", CLEAR, timeline=timeline)
+    group.run(0.1)
+    pending = []
+    for _ in range(3):  # as for each batch of a move
+        group.slow.maintenance.recover()
+        pending.append(group.slow.maintenance.pending)
+    assert pending[0] == pending[-1] >= len(TIMELINES)
+
+
 def verify_beside(deletion: tuple[int, bytes]) -> RejoinProgress:
     """Have the third replica compare itself with the first, while each step is followed by a deletion."""
     group, progress = BusyGroup(), RejoinProgress()
