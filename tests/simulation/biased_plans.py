@@ -271,6 +271,23 @@ def all_with_a_wrong_clock(seed: int) -> Plan:
     return replace(plan, shape=replace(plan.shape, exact_clocks=True), faults=faults)
 
 
+def time_bounds(seed: int) -> Plan:
+    """Some items are beyond the table's `max_ahead` or `max_behind`, and one machine's clock is off by as much.
+
+    No replica restarts: one that knows only two clocks may go by the wrong one.
+    """
+    random, bound_us = stream(seed, "time bounds"), 86_400_000_000
+    shape = replace(_small(seed, random), duration_s=4.0, exact_clocks=True, time_bound_us=bound_us)
+    shape = replace(shape, retention_us=0, grows=False, cold_grows=False)
+    keys = [*_KEYS, *((BASE_US + int(share * bound_us), b"") for share in (-1.1, -0.9, 0.9, 1.1))]
+    kinds = {"put": 10, "put_many": 3, "put_if": 2, "delete": 4, "page": 5}
+    faults = _faults_and_sinks(random, 6, ["isolate", "pause", "sink"], shape)
+    node, error_s = random.choice(shape.storage_nodes()), random.choice([-1, 1]) * bound_us / 1e6
+    faults.append(Fault(len(faults), 0.0, "set clock", node, amount=error_s))
+    later = [replace(one, at_s=1.0 + one.at_s * 0.75) for one in faults]  # when the replicas have heard one another
+    return Plan(seed, shape, _operations(random, shape, 60, kinds, keys), later)
+
+
 def drops(seed: int) -> Plan:
     """The table is dropped again and again while it is written and sinks, and replicas fall behind."""
     plan, random = sinks(seed), stream(seed, "drops")
@@ -717,6 +734,7 @@ TABLE_PLANS: dict[str, Planner] = {
     "all with a wrong clock": all_with_a_wrong_clock,
     "drops": drops,
     "copies": copies,
+    "time bounds": time_bounds,
 }
 
 PLANS: dict[str, Planner] = {

@@ -599,7 +599,13 @@ def _with_checks(kind: Any, checks: RunChecks) -> Any:
 def _topology(plan: Plan) -> Topology:
     shape = plan.shape
     policy = TablePolicy(
-        1_000_000, shape.cold_after_us, shape.window_us, shape.retention_us, idle_after=shape.idle_after_us
+        1_000_000,
+        shape.cold_after_us,
+        shape.window_us,
+        shape.retention_us,
+        idle_after=shape.idle_after_us,
+        max_ahead=shape.time_bound_us,
+        max_behind=shape.time_bound_us,
     )
     return Topology(
         cluster_id=CLUSTER,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from timetier.cluster.keys import is_system, split_timeline
+from timetier.cluster.keys import is_system, split_item_key, split_timeline
 from timetier.cluster.messages import CLOCK_TOLERANCE_US, DELETE, PUT, WIPE, Message, Write
 
 from ..plan import BASE_US, TABLE
@@ -45,6 +45,9 @@ class ClockChecks:
             return
         _, table, owner = split_timeline(timeline)
         entry = world.checks.truth.of(timeline).entries[number]
+        for kind, key in zip(entry.kinds, entry.keys or (), strict=False) if table == TABLE.encode() else ():
+            if kind == PUT and self.is_out_of_bounds(timestamp := split_item_key(key)[0]):
+                world.report("times are within bounds", f"{show_timeline(timeline)} has taken an item at {timestamp}")
         senders = [self._sent[one] for one in entry.request_ids if one in self._sent]
         for sender, sent_s in senders if table == TABLE.encode() else ():
             if WIPE in entry.kinds and sender.startswith("drop"):
@@ -59,6 +62,10 @@ class ClockChecks:
                 self._written_s[timeline] = max(sent_s, self._written_s.get(timeline, 0.0))
                 back_us = _true_us(sent_s) - entry.written
                 self._check(back_us <= _SLACK_US, timeline, f"has entry {number} dated back by {back_us} us")
+
+    def is_out_of_bounds(self, timestamp: int) -> bool:
+        """Return whether the table must refuse an item. Plans have none near a bound."""
+        return 0 < self._world.plan.shape.time_bound_us < abs(timestamp - _true_us(self._world.loop.now))
 
     def _check(self, holds: bool, timeline: bytes, otherwise: str) -> None:
         if self._is_on and not holds:

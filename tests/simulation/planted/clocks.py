@@ -84,7 +84,50 @@ BUGS = [
         [Edit("AsyncTable.timeline", "older.next is None", "False")],
         schedule="test_a_page_does_not_end_a_timeline_whose_rest_has_expired_meanwhile",
     ),
+    # ---- max_ahead and max_behind
+    Bug(
+        "item too far ahead",
+        "a table takes no item beyond its `max_ahead`",
+        [Edit("TimeBounds.refusals", "timestamp > now + policy.max_ahead", "False")],
+        plans="time bounds",
+    ),
+    Bug(
+        "item too far behind",
+        "a table takes no item beyond its `max_behind`",
+        [Edit("TimeBounds.refusals", "timestamp < now - policy.max_behind", "False")],
+        plans="time bounds",
+    ),
+    Bug(
+        "fast path ignores time bounds",
+        "a request with a time out of bounds is left to the proposer",
+        [Edit("Intake._propose_fast_path", "index in columns.out_of_bounds", "False")],
+        plans="time bounds",
+    ),
+    Bug(
+        "deletion held to time bounds",
+        "an item of any time can be deleted",
+        [Edit("TimeBounds.refusals", "message.kinds[item] not in (PUT, APPEND)", "False")],
+        plans="time bounds",
+    ),
+    Bug(
+        "retry held to time bounds",
+        "a retry gets the answer of its first attempt, although the bounds have moved",
+        [Edit("EntryValues.eligible", "applied is not None", "applied is not None and not waiter.out_of_bounds")],
+        schedule="test_deletions_retries_and_the_stores_own_times_are_not_refused",
+    ),
     # ---- resetting a horizon
+    Bug(
+        "late deletion of a reset",
+        "a reset that another one has overtaken deletes no new item",
+        [Edit("_Reset._delete_expired", "versions[timeline]", "-1")],
+        schedule="test_the_deletion_of_an_overtaken_reset_hits_nothing_new",
+    ),
+    Bug(
+        "drop without a reset",
+        "new items of a dropped table can be read",
+        [Edit("drop_table", "drop.horizon != MIN_TIMESTAMP and policy is not None", "False")],
+        schedule="test_a_dropped_table_has_no_horizon_in_the_future",
+    ),
     Bug(
         "held horizon swept",
         "a replica removes no rows by a horizon that is being reset",

@@ -8,6 +8,7 @@ from typing import Any
 from timetier.cluster.client.batches import Batch
 from timetier.cluster.erasures import span_key
 from timetier.cluster.errors import (
+    InvalidRequest,
     ItemExists,
     OutcomeUnknown,
     TimeTierError,
@@ -314,6 +315,10 @@ class Session:
             result = self._conflict(operation, owner, outcome.version)
         elif isinstance(outcome, OutcomeUnknown):
             result = Unknown()
+        elif isinstance(outcome, InvalidRequest) and any(
+            one.action == "put" and one.key and self._world.clocks.is_out_of_bounds(one.key[0]) for one in mutations
+        ):
+            result = Refused()
         else:
             result = self._failed(operation, outcome)
         self._returned(operation, result)

@@ -20,7 +20,7 @@ from timetier.cluster.messages import Settle, pack_i64
 
 from ..environment.loop import Life
 from ..histories.history import Expire, Recorder, Write, append, key_of, wipe
-from ..plan import BUCKETS, TABLE, PlannedOperation, stream
+from ..plan import BASE_US, BUCKETS, TABLE, PlannedOperation, stream
 from ..world import World
 from .gateways import TwoGateways
 from .indexer import SimIndexer
@@ -113,13 +113,14 @@ class Workload:
         random = stream(self._world.plan.seed, "audit")
         life = self._world.new_life("auditor", random)
         session = Session(self._world, self.history, "auditor")
+        timestamp = BASE_US if self._world.plan.shape.time_bound_us else 0
 
         async def look() -> bool:
             store = self._world.connect(life, random)
             session.open(store)
             await self._settle_links(store.carrier)
             for number, owner in enumerate(owners):
-                key, value = (0, b"audit"), f"audit.{number}".encode()
+                key, value = (timestamp, b"audit"), f"audit.{number}".encode()
                 await session.do(PlannedOperation(-1, 0, 0, "put", (owner,), (key,), (value,)))
                 await session.do(PlannedOperation(-1, 0, 0, "walk", (owner,), limit=3, pages=1_000))
                 await session.do(PlannedOperation(-1, 0, 0, "page", (owner,), limit=1_000))

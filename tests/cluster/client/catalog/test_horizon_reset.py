@@ -101,8 +101,16 @@ def test_a_dropped_table_has_no_horizon_in_the_future(tmp_path: Path) -> None:
     play(tmp_path, steps, retention=YEAR_US)
 
 
-@pytest.mark.parametrize("step", STEPS)
-def test_a_reset_that_was_overtaken_by_another_deletes_nothing_new(tmp_path: Path, step: str) -> None:
+def test_the_deletion_of_an_overtaken_reset_hits_nothing_new(tmp_path: Path) -> None:
+    overtake_a_reset(tmp_path, "deletion")
+
+
+@pytest.mark.parametrize("step", ["lowering", "release"])
+def test_the_later_steps_of_an_overtaken_reset_do_no_harm(tmp_path: Path, step: str) -> None:
+    overtake_a_reset(tmp_path, step)
+
+
+def overtake_a_reset(tmp_path: Path, step: str) -> None:
     async def steps(cluster: ClockedCluster) -> None:
         await expire_by_a_wrong_time(cluster)
         slow = PausedReset(cluster)
