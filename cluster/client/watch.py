@@ -275,6 +275,7 @@ class AsyncWatch(BaseWatch):
         self._unjoined.clear()  # they all come from one step, and so from one timeline
         with self._delivery_lock:
             self._pending = deque(one for one in self._pending if one[0] != timeline)
+            self._without_version.add(timeline)  # a reader of heads has taken changes that it could not use
         while cursor.entries:
             self._buffer.pop(cursor)
         if cursor in self._buffer.ready:

@@ -133,14 +133,18 @@ class Upload:
         self._checksum.reset()
         return head
 
-    def commit(self, request: WriteRequest, *, any_time: bool = False) -> Script[int]:
-        """Apply a request that has each head once, and return its version. Raises its error."""
+    def commit(self, request: WriteRequest, *, any_time: bool = False, keep_parts: bool = False) -> Script[int]:
+        """Apply a request that has each head once, and return its version. Raises its error.
+
+        `keep_parts`: the caller may commit again after a VersionConflict, and has to call `abandon` in the end.
+        """
         self._manifest = replace(self._manifest, stage=Stage.SEALED, values=self._values_in(request))
         try:
             version = yield from self._seal_and_write(request, any_time)
         except (Rejected, Unavailable):
             self._may_be_committed = False
-            yield from self.abandon()
+            if not keep_parts:
+                yield from self.abandon()
             raise
         settled = replace(self._manifest, stage=Stage.SETTLED, values=self._values_in(request))
         with suppress(TimeTierError):

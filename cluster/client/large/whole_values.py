@@ -6,7 +6,9 @@ Parts don't travel in the store's lanes, so small calls never queue behind them.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager
+from contextvars import ContextVar
 from typing import Any, TypeVar
 
 from ...errors import Corrupt, TimeTierError
@@ -19,8 +21,8 @@ from ..feeds import MergedItems
 from ..transport.read_requests import ItemResults, PageResults, ReadQueries
 from ..transport.write_requests import PlainPuts, WriteRequest, bytes_in
 from ..types import Item, Page
-from .reading import read_values, require_changed
-from .upload import large_in, write_large
+from .reading import read_value, read_values, require_changed
+from .upload import Upload, large_in, timestamp_for_parts, write_large
 
 T = TypeVar("T")
 
@@ -29,6 +31,27 @@ Outcomes = list[int | TimeTierError]
 PAGE_BYTES = 16 << 20  # size of values after which a page is short of its limit
 _UPLOADS_AT_ONCE = 4  # further ones wait
 _READS_AT_ONCE = 8
+
+_reserve: ContextVar[Callable[[int], Awaitable[None]] | None] = ContextVar("reserve", default=None)
+
+
+@contextmanager
+def memory_from(reserve: Callable[[int], Awaitable[None]]) -> Iterator[None]:
+    """Let the calls in this block `reserve` the bytes of large values before they read them. It may wait, or raise."""
+    token = _reserve.set(reserve)
+    try:
+        yield
+    finally:
+        _reserve.reset(token)
+
+
+def joined_bytes(items: Sequence[Item]) -> int:
+    """Return the size of the values that `WholeValues.join` returns for stored items."""
+    size = 0
+    for item in items:
+        if size < PAGE_BYTES:
+            size += length_of(item.value)
+    return size
 
 
 def needs_upload(request: WriteRequest) -> bool:
@@ -58,14 +81,40 @@ class WholeValues:
         self._run = run
         self._uploads = asyncio.Semaphore(_UPLOADS_AT_ONCE)
         self._reads = asyncio.Semaphore(_READS_AT_ONCE)
+        self._streamed: dict[int, Upload] = {}  # by the identity of a head: equal bytes from a user are just a value
 
     # ------------------------------------------------------------ writing
 
     async def write_one(self, request: WriteRequest) -> int:
         """Apply a request with large values, and return its version. Raises its error."""
+        if (upload := self._streamed.get(id(request.values[0]))) is not None:
+            script = upload.commit(request, keep_parts=True)
+        else:
+            script = write_large(self._view, request, self._view.settings.timeout_s)
         async with self._uploads:
-            version: int = await self._run(write_large(self._view, request, self._view.settings.timeout_s))
+            version: int = await self._run(script)
         return version
+
+    @asynccontextmanager
+    async def streamed(self, timeline: bytes, key: bytes, read: Callable[[], Awaitable[bytes]]) -> AsyncIterator[bytes]:
+        """Upload what `read` returns until that is nothing. Give an object to pass as the value of one put or append.
+
+        The parts are deleted if the block does not write it. `key`: see `timestamp_for_parts`.
+        """
+        view = self._view
+        upload = Upload(view, timeline, timestamp_for_parts(view, key), view.settings.timeout_s)
+        try:
+            while data := await read():
+                async with self._uploads:  # not while it waits for a slow sender
+                    await self._run(upload.add(data))
+            head = upload.end_value().encode()
+            self._streamed[id(head)] = upload
+            try:
+                yield head
+            finally:
+                del self._streamed[id(head)]
+        finally:
+            await self._run(upload.abandon())
 
     async def write_all(
         self, requests: Sequence[WriteRequest], write_small: Callable[[list[WriteRequest]], Awaitable[Outcomes]]
@@ -108,6 +157,8 @@ class WholeValues:
             items.append(item)
             size += length_of(item.value)
         view, timeout_s = self._view, self._view.settings.timeout_s
+        if (reserve := _reserve.get()) is not None:
+            await reserve(size)
         async with self._reads:
             values = await self._run(read_values(view, list(heads.values()), timeout_s))
         for (index, (timeline, head)), value in zip(heads.items(), values, strict=True):
@@ -117,6 +168,16 @@ class WholeValues:
                 return items[:index]
             items[index] = item._replace(value=value)
         return items
+
+    async def read_range(self, timeline: bytes, item: Item, span: range) -> bytes | None:
+        """Return some bytes of the large value of a stored item; None if the item has changed and they are gone."""
+        view, timeout_s, head = self._view, self._view.settings.timeout_s, head_of(item.value)
+        assert head is not None, "the caller has a small value already"
+        async with self._reads:
+            data: bytes | None = await self._run(read_value(view, timeline, head, timeout_s, span.start, span.stop))
+        if data is None:
+            await self._run(require_changed(view, timeline, item_key(item.timestamp, item.id), head, timeout_s))
+        return data
 
     async def join_page(self, timeline: bytes, page: Page) -> Page | None:
         """Return a page with whole values, which may be shorter."""
