@@ -35,9 +35,10 @@ from .errors import TimeTierError
 from .lives import PAST_LIVES
 from .support.durable_file import TEMPORARY_SUFFIX, make_folder_durably, write_durably
 
-# 2 had no deleted spans (`erasures.py`), 3 no timelines without a log (`upkeep/old_entries.py`). The first start with
-# this program makes a folder one of this format.
-FORMAT = 4
+# 2 had no deleted spans (`erasures.py`), 3 no timelines without a log (`upkeep/old_entries.py`), 4 neither receipts
+# (`state/receipts.py`) nor large values (`heads.py`). The first start with this program makes a folder one of this
+# format.
+FORMAT = 5
 OLDEST_FORMAT = 2
 TOKEN_BITS = 20
 IDENTITY_FILE = "IDENTITY"

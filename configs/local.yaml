@@ -24,6 +24,8 @@ storage:                      # the authoritative data: Paxos groups on RocksDB
   log_keep_entries: 256       # log entries kept per timeline, from which lagging replicas and caches catch up
   log_keep_mb: 8              # MiB of log entries kept per timeline with their values; older ones keep only request ids
   log_keep_for: 10m           # how long entries are kept whose items have sunk, expired, or been deleted or replaced
+  keys_for: 1d                # how long a write with the same idempotency key is applied only once
+  max_keyed_versions: 100000000 # versions of one timeline whose idempotency keys are remembered at a time
   journal_mb: 256             # MiB of journal of changed timelines, kept for replicas that are down
   request_id_entries: 128     # log entries whose request ids are kept, so that a retried write is applied once
   prepare_backoff_ms: 5       # first back-off after a conflict of two writers; random, doubles each time

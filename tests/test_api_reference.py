@@ -6,7 +6,15 @@ import timetier
 from api_reference import CLASSES, FUNCTIONS, PAGE, arguments_of, description_of, members_of, methods_of, page
 
 USED_BY_TABLES = {"view", "carrier", "ray_dataset", "read_all_items", "read_all_pages", "read_item", "read_page"}
-USED_BY_TABLES |= {"write_all", "write_one", "read_with_version", "list_changes"}
+USED_BY_TABLES |= {
+    "write_all",
+    "write_one",
+    "pop_once",
+    "put_if_absent_once",
+    "keys_every_write",
+    "read_with_version",
+    "list_changes",
+}
 USED_BY_TABLES |= {"read_span", "count_span", "read_feed", "list_owners", "open_watch", "require_direct", "cluster_id"}
 
 

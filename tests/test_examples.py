@@ -205,7 +205,7 @@ def test_a_sink_whose_task_dies_midway_writes_each_row_once(store: timetier.Stor
         if not died.exists():
             put_many = timetier.AsyncTable.put_many
 
-            async def fatal(self: timetier.AsyncTable, items: list[timetier.Put]) -> None:
+            async def fatal(self: timetier.AsyncTable, items: list[timetier.Put], idempotency_key: None) -> None:
                 await put_many(self, items)
                 died.write_text(str(await self.count("a")))
                 os.kill(os.getpid(), signal.SIGKILL)

@@ -128,6 +128,8 @@ _STORAGE = {
     "rows_evicted": "rows deleted after they had sunk",
     "rows_expired": "rows deleted after they had expired",
     "entries_trimmed": "old log entries deleted",
+    "requests_replayed": "writes that were answered from the receipt of their idempotency key",
+    "receipts_expired": "versions whose idempotency keys were forgotten after `storage.keys_for`",
     "old_entries_deleted": "log entries deleted after `storage.log_keep_for`",
     "hidden_rows_deleted": "replaced and deleted values removed after `storage.log_keep_for`, or for a purge",
     "tombstones_dropped": "tombstones deleted because nothing lies beneath them",

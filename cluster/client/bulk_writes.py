@@ -5,8 +5,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterable, Callable, Coroutine, Iterable, Iterator
 from typing import Any
+from uuid import UUID, uuid4
 
 from ..errors import OutcomeUnknown, Rejected, TimeTierError, Unavailable, WriteManyError
+from .keyed_writes import IdempotencyKey
 from .row_sources import RowReader, parts_of
 from .types import Put
 
@@ -19,13 +21,15 @@ _MAX_PAUSE_S = 2.0
 class BulkWrite:
     """One call of `write` to an `AsyncTable`, whose file imports this one.
 
-    `ordered`: never repeat a write whose outcome is unknown. It might yet be applied, on top of a later row.
+    `ordered`: never repeat a write whose outcome is unknown. It might yet be applied, on top of a later row. With an
+    idempotency `key` that can't happen: each batch has a key of its own, and is repeated as a whole.
     """
 
-    def __init__(self, table: Any, *, ordered: bool = True) -> None:
+    def __init__(self, table: Any, key: str | UUID | None = None, *, ordered: bool = True) -> None:
         self._table = getattr(table, "plain", table)
         self._reader = RowReader(None if self._table is table else table)
-        self._retried = (Unavailable,) if ordered else (Unavailable, OutcomeUnknown)
+        self._key = IdempotencyKey.of(uuid4() if key is None and self._table.store.keys_every_write else key)
+        self._retried = (Unavailable,) if ordered and self._key is None else (Unavailable, OutcomeUnknown)
         self._batch: list[Put] = []
         self._batch_bytes = self._written = 0
         self._failure: Exception | None = None  # of the data: it is raised once the rows before it are written
@@ -83,23 +87,24 @@ class BulkWrite:
     async def _flush(self) -> None:
         pending, now = self._batch, asyncio.get_running_loop().time
         pause_s, deadline = 0.05, now() + RETRY_S
+        key, failed = None if self._key is None else f"{self._key}/rows/{self._written}", len(pending)
         while pending:
             try:
-                await self._table.put_many(pending)
+                await self._table.put_many(pending, idempotency_key=key)
                 break
             except TimeTierError as error:
                 results = error.results if isinstance(error, WriteManyError) else [error] * len(pending)
             # The rows of a timeline share their outcome, so those that are left keep their order.
             left = [item for item, result in zip(pending, results, strict=True) if isinstance(result, TimeTierError)]
-            if len(left) < len(pending):
-                pause_s, deadline = 0.05, now() + RETRY_S
+            if len(left) < failed:
+                pause_s, deadline, failed = 0.05, now() + RETRY_S, len(left)
             errors = [result for result in results if isinstance(result, TimeTierError)]
             problem = next((error for error in errors if not isinstance(error, self._retried)), errors[0])
             if not isinstance(problem, self._retried) or now() >= deadline:
                 rows = f"rows {self._written} to {self._written + len(self._batch) - 1}, of which some may be written"
                 raise self._with_position(rows, problem)
             await asyncio.sleep(min(_MAX_PAUSE_S, max(pause_s, getattr(problem, "retry_after_s", None) or 0.0)))
-            pending, pause_s = left, min(_MAX_PAUSE_S, 2 * pause_s)
+            pending, pause_s = left if key is None else pending, min(_MAX_PAUSE_S, 2 * pause_s)
         self._written += len(self._batch)
         self._batch, self._batch_bytes = [], 0
 

@@ -3,20 +3,32 @@
 Only a strong read can tell that, as the item may be cold or expired. The write that follows is applied if no entry
 since the read's version has touched the item (`messages.Write.by_item`), so writes of other items never hold it up. It
 is an ordinary request, which is applied once however often it is sent.
+
+With an idempotency key, an attempt may read what an earlier one has left. So whatever it has read, it sends a request
+under the id of the call, and takes its answer from the attempt that the log has chosen (`keyed_writes.py`).
 """
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any
 
+import msgspec
 from msgspec.structs import replace
 
-from ..errors import Unavailable, VersionConflict
+from ..errors import ItemExists, OutcomeUnknown, TimeTierError, Unavailable, VersionConflict
+from ..heads import is_head
+from ..keys import split_item_key
+from .keyed_writes import IdempotencyKey, nothing_instead_of
+from .large.whole_values import WholeValues
 from .store_interface import TableStore
 from .transport.batch import describe_timeline
 from .transport.write_requests import WriteRequest
 from .types import Item
+
+ReadStored = Callable[[bytes, bytes], Awaitable[tuple[Item[Any] | None, int]]]
+"""`read_with_version`, with the head in place of a large value."""
 
 ROUNDS = 30  # without a pause: a round is lost to a write that has succeeded
 _RETRY_AFTER_S = 0.05
@@ -30,7 +42,83 @@ async def write_if(store: TableStore, request: WriteRequest, *, exists: bool) ->
             return item, version
         with suppress(VersionConflict):
             return item, await store.write_one(replace(request, if_version=version, by_item=True))
-    raise Unavailable(
+    raise _too_busy(request)
+
+
+def item_exists(request: WriteRequest, version: int) -> ItemExists:
+    """Return the error of a put that has found its item."""
+    timestamp, item_id = split_item_key(request.keys[0])
+    found = f"an item with timestamp={timestamp} and id={item_id!r}"
+    return ItemExists(f"{describe_timeline(request.timeline)} already has {found}", version=version)
+
+
+async def put_if_absent_once(store: TableStore, read: ReadStored, request: WriteRequest, key: IdempotencyKey) -> int:
+    """Apply a PUT unless its item exists, under a key. Return its version. Raises ItemExists."""
+
+    async def prepare() -> WriteRequest:
+        item, version = await read(request.timeline, request.keys[0])
+        return replace(request, if_version=version) if item is None else nothing_instead_of(request)
+
+    attempt, version = await _attempt_once(store, request, key, prepare)
+    if attempt.is_unchanged:
+        raise item_exists(request, version)
+    return version
+
+
+async def pop_once(
+    store: TableStore, read: ReadStored, values: WholeValues, request: WriteRequest, key: IdempotencyKey
+) -> Item[Any] | None:
+    """Apply a DELETE if its item exists, under a key. Return that item."""
+    stored: Item[Any] | None = None
+    whole: list[Item[Any]] = []
+
+    async def joined(item: Item[Any]) -> list[Item[Any]]:
+        return await values.join([(request.timeline, item)]) if is_head(item.value) else [item]
+
+    async def prepare() -> WriteRequest:
+        nonlocal stored, whole
+        while True:
+            stored, version = await read(request.timeline, request.keys[0])
+            if stored is None:
+                return nothing_instead_of(request)
+            if whole := await joined(stored):  # else it was replaced and collected meanwhile
+                return replace(request, if_version=version, popped=msgspec.msgpack.encode(stored), known_size_bytes=-1)
+
+    attempt, version = await _attempt_once(store, request, key, prepare)
+    if attempt.is_unchanged:
+        return None
+    popped = msgspec.msgpack.decode(attempt.popped, type=Item) if attempt.popped else None
+    try:
+        found = [] if popped is None else whole if popped == stored else await joined(popped)
+    except Unavailable as error:
+        raise OutcomeUnknown(f"the item was popped, but {error.message}: retry with the same key") from None
+    if not found:
+        message = f"the item was popped, as version {version} of the timeline, but its value has been erased since"
+        raise OutcomeUnknown(message, version=version)
+    return found[0]
+
+
+async def _attempt_once(
+    store: TableStore, request: WriteRequest, key: IdempotencyKey, prepare: Callable[[], Awaitable[WriteRequest]]
+) -> tuple[WriteRequest, int]:
+    """Give a request its id, and send attempts of it until one is answered. Return that one, and the version."""
+    request.by_item = True
+    key.applied_to([request])
+    try:
+        if key.refusal is not None:
+            attempt = nothing_instead_of(request)
+            return attempt, await store.write_one(attempt)
+        for _ in range(ROUNDS):
+            attempt = await prepare()
+            with suppress(VersionConflict):
+                return attempt, await store.write_one(attempt)
+        raise _too_busy(request)
+    except TimeTierError as error:
+        raise key.error_for(error) from None
+
+
+def _too_busy(request: WriteRequest) -> Unavailable:
+    return Unavailable(
         f"{describe_timeline(request.timeline)}: others changed the item {ROUNDS} times between a read and the write; "
         "the write was not applied",
         retry_after_s=_RETRY_AFTER_S,

@@ -38,6 +38,8 @@ from .catalog.table_listing import TableFacts, list_tables
 from .catalog.timeline_listing import ENOUGH_S, ListedTimeline, list_timelines
 from .changes import BaseWatch
 from .columns import has_head
+from .item_conditions import pop_once, put_if_absent_once
+from .keyed_writes import IdempotencyKey, write_all_once, write_one_once
 from .large.collector import Collector
 from .large.whole_values import WholeValues, are_small, needs_upload
 from .store_interface import TableStore, check_loop
@@ -244,7 +246,11 @@ class AsyncStore(TableStore):
     def require_direct(self, call: str) -> None:
         """Nothing to refuse: this store talks to the nodes."""
 
-    async def write_all(self, requests: Sequence[WriteRequest]) -> list[int | TimeTierError]:
+    async def write_all(
+        self, requests: Sequence[WriteRequest], key: IdempotencyKey | None = None
+    ) -> list[int | TimeTierError]:
+        if key is not None:
+            return await write_all_once(self.write_all, requests, key)
         if are_small(requests):
             return await self._write_small(requests)
         self._check_open()
@@ -253,7 +259,9 @@ class AsyncStore(TableStore):
     def _write_small(self, requests: Sequence[WriteRequest]) -> Awaitable[list[int | TimeTierError]]:
         return self._writes.submit(self._groups(timelines_in(requests)), requests)
 
-    async def write_one(self, request: WriteRequest) -> int:
+    async def write_one(self, request: WriteRequest, key: IdempotencyKey | None = None) -> int:
+        if key is not None:
+            return await write_one_once(self.write_one, request, key)
         if needs_upload(request):
             self._check_open()
             return await self.whole_values.write_one(request)
@@ -262,6 +270,12 @@ class AsyncStore(TableStore):
             raise outcome
         version: int = outcome
         return version
+
+    async def put_if_absent_once(self, request: WriteRequest, key: IdempotencyKey) -> int:
+        return await put_if_absent_once(self, partial(self.read_with_version, heads=True), request, key)
+
+    async def pop_once(self, request: WriteRequest, key: IdempotencyKey) -> Item[Any] | None:
+        return await pop_once(self, partial(self.read_with_version, heads=True), self.whole_values, request, key)
 
     async def read_all_pages(self, queries: ReadQueries, *, heads: bool = False) -> PageResults:
         results = await self._pages.submit(self._groups(queries.timelines), queries)

@@ -20,6 +20,7 @@ from .catalog.table_changes import ChangesPage
 from .catalog.table_drop import DroppedTable
 from .catalog.table_listing import TableFacts
 from .changes import BaseWatch
+from .keyed_writes import IdempotencyKey
 from .timestamp_units import Warned
 from .transport.read_requests import PageResults, ReadQueries, ReadResults
 from .transport.reads_and_writes import WriteRequest
@@ -36,6 +37,7 @@ class TableStore(Protocol):
 
     buckets: int  # fixed for the life of a cluster
     warned: Warned
+    keys_every_write = False  # then a write that has failed is never known to be unapplied
     is_abandoned: bool  # it is closed by the garbage collector or at exit, not by the program
 
     @abstractmethod
@@ -104,12 +106,22 @@ class TableStore(Protocol):
         """The id of the cluster."""
 
     @abstractmethod
-    async def write_all(self, requests: Sequence[WriteRequest]) -> list[int | TimeTierError]:
+    async def write_all(
+        self, requests: Sequence[WriteRequest], key: IdempotencyKey | None = None
+    ) -> list[int | TimeTierError]:
         """Send write requests. Returns the version or the error of each."""
 
     @abstractmethod
-    async def write_one(self, request: WriteRequest) -> int:
+    async def write_one(self, request: WriteRequest, key: IdempotencyKey | None = None) -> int:
         """Send one write request and return its version. Raises its error."""
+
+    @abstractmethod
+    async def put_if_absent_once(self, request: WriteRequest, key: IdempotencyKey) -> int:
+        """Apply a request that puts one item, unless that exists. Returns its version. Raises ItemExists."""
+
+    @abstractmethod
+    async def pop_once(self, request: WriteRequest, key: IdempotencyKey) -> Item[Any] | None:
+        """Apply a request that deletes one item, if that exists. Returns the item."""
 
     @abstractmethod
     async def read_all_pages(self, queries: ReadQueries) -> PageResults:

@@ -14,6 +14,7 @@ import weakref
 from collections.abc import Callable, Coroutine, Iterable, Iterator
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Generic, Literal, Self, TypeVar, overload
+from uuid import UUID
 
 from ..errors import InvalidRequest, OutcomeUnknown, TimeTierError
 from ..packed_items import V
@@ -253,17 +254,22 @@ class Table(Generic[V]):
         id: bytes | str = b"",
         if_version: int | None = None,
         if_absent: bool = False,
+        idempotency_key: str | UUID | None = None,
     ) -> int:
-        put = self._table.put(owner, timestamp, value, id=id, if_version=if_version, if_absent=if_absent)
+        put = self._table.put(
+            owner, timestamp, value, id=id, if_version=if_version, if_absent=if_absent, idempotency_key=idempotency_key
+        )
         return self.store.run(put)
 
     @documented_by(AsyncTable.put_many)
-    def put_many(self, items: Iterable[PutLike[V]], *, if_version: int | None = None) -> list[int]:
-        return self.store.run(self._table.put_many(items, if_version=if_version))
+    def put_many(
+        self, items: Iterable[PutLike[V]], *, if_version: int | None = None, idempotency_key: str | UUID | None = None
+    ) -> list[int]:
+        return self.store.run(self._table.put_many(items, if_version=if_version, idempotency_key=idempotency_key))
 
     @documented_by(AsyncTable.write)
-    def write(self, data: Any) -> int:
-        return BulkWrite(self._table).blocking(data, self.store.run)
+    def write(self, data: Any, *, idempotency_key: str | UUID | None = None) -> int:
+        return BulkWrite(self._table, idempotency_key).blocking(data, self.store.run)
 
     @documented_by(AsyncTable.append)
     def append(
@@ -274,33 +280,64 @@ class Table(Generic[V]):
         timestamp: Time | None = None,
         if_version: int | None = None,
         keep_last: int | None = None,
+        idempotency_key: str | UUID | None = None,
     ) -> Appended:
-        appended = self._table.append(owner, value, timestamp=timestamp, if_version=if_version, keep_last=keep_last)
+        appended = self._table.append(
+            owner,
+            value,
+            timestamp=timestamp,
+            if_version=if_version,
+            keep_last=keep_last,
+            idempotency_key=idempotency_key,
+        )
         return self.store.run(appended)
 
     @documented_by(AsyncTable.append_many)
     def append_many(
-        self, items: Iterable[AppendLike[V]], *, if_version: int | None = None, keep_last: int | None = None
+        self,
+        items: Iterable[AppendLike[V]],
+        *,
+        if_version: int | None = None,
+        keep_last: int | None = None,
+        idempotency_key: str | UUID | None = None,
     ) -> list[Appended]:
-        return self.store.run(self._table.append_many(items, if_version=if_version, keep_last=keep_last))
+        return self.store.run(
+            self._table.append_many(items, if_version=if_version, keep_last=keep_last, idempotency_key=idempotency_key)
+        )
 
     @documented_by(AsyncTable.delete)
     def delete(
-        self, owner: str | bytes, timestamp: Time, *, id: bytes | str = b"", if_version: int | None = None
+        self,
+        owner: str | bytes,
+        timestamp: Time,
+        *,
+        id: bytes | str = b"",
+        if_version: int | None = None,
+        idempotency_key: str | UUID | None = None,
     ) -> int:
-        return self.store.run(self._table.delete(owner, timestamp, id=id, if_version=if_version))
+        return self.store.run(
+            self._table.delete(owner, timestamp, id=id, if_version=if_version, idempotency_key=idempotency_key)
+        )
 
     @documented_by(AsyncTable.pop)
-    def pop(self, owner: str | bytes, timestamp: Time, *, id: bytes | str = b"") -> Item[V] | None:
-        return self.store.run(self._table.pop(owner, timestamp, id=id))
+    def pop(
+        self, owner: str | bytes, timestamp: Time, *, id: bytes | str = b"", idempotency_key: str | UUID | None = None
+    ) -> Item[V] | None:
+        return self.store.run(self._table.pop(owner, timestamp, id=id, idempotency_key=idempotency_key))
 
     @documented_by(AsyncTable.delete_many)
-    def delete_many(self, keys: Iterable[AddressLike], *, if_version: int | None = None) -> list[int]:
-        return self.store.run(self._table.delete_many(keys, if_version=if_version))
+    def delete_many(
+        self, keys: Iterable[AddressLike], *, if_version: int | None = None, idempotency_key: str | UUID | None = None
+    ) -> list[int]:
+        return self.store.run(self._table.delete_many(keys, if_version=if_version, idempotency_key=idempotency_key))
 
     @documented_by(AsyncTable.delete_timeline)
-    def delete_timeline(self, owner: str | bytes, *, if_version: int | None = None) -> int:
-        return self.store.run(self._table.delete_timeline(owner, if_version=if_version))
+    def delete_timeline(
+        self, owner: str | bytes, *, if_version: int | None = None, idempotency_key: str | UUID | None = None
+    ) -> int:
+        return self.store.run(
+            self._table.delete_timeline(owner, if_version=if_version, idempotency_key=idempotency_key)
+        )
 
     @documented_by(AsyncTable.delete_range)
     def delete_range(
@@ -311,14 +348,29 @@ class Table(Generic[V]):
         before: Bound | None = None,
         keep_last: int | None = None,
         if_version: int | None = None,
+        idempotency_key: str | UUID | None = None,
     ) -> int:
         return self.store.run(
-            self._table.delete_range(owner, after=after, before=before, keep_last=keep_last, if_version=if_version)
+            self._table.delete_range(
+                owner,
+                after=after,
+                before=before,
+                keep_last=keep_last,
+                if_version=if_version,
+                idempotency_key=idempotency_key,
+            )
         )
 
     @documented_by(AsyncTable.apply)
-    def apply(self, owner: str | bytes, batch: Batch[V], *, if_version: int | None = None) -> Applied:
-        return self.store.run(self._table.apply(owner, batch, if_version=if_version))
+    def apply(
+        self,
+        owner: str | bytes,
+        batch: Batch[V],
+        *,
+        if_version: int | None = None,
+        idempotency_key: str | UUID | None = None,
+    ) -> Applied:
+        return self.store.run(self._table.apply(owner, batch, if_version=if_version, idempotency_key=idempotency_key))
 
     # ------------------------------------------------------------ calls that read items
 

@@ -9,9 +9,10 @@ from dataclasses import replace
 from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Generic, cast
+from uuid import UUID
 
 from ..datasets.access import TableAccess
-from ..errors import InvalidRequest, ItemExists, TimeTierError, WriteManyError
+from ..errors import InvalidRequest, TimeTierError, WriteManyError
 from ..keys import (
     MAX_BATCH_ITEMS,
     MIN_TIMESTAMP,
@@ -34,13 +35,14 @@ from .catalog.table_changes import ChangesPage, with_text_owners
 from .catalog.timeline_listing import list_timelines
 from .changes import BaseWatch, OwnersLike, checked_timeout, watched_timelines
 from .feeds import Feed, FeedQuery, to_feed
-from .item_conditions import write_if
+from .item_conditions import item_exists, write_if
+from .keyed_writes import IdempotencyKey
 from .lookalikes import escaped_owner, lookalikes
 from .spans import TimelineSpan
 from .store_interface import TableStore
 from .times import Time, checked_timestamp
 from .timestamp_units import check_appended, check_bound, check_timestamp, check_timestamps
-from .transport.batch import describe_timeline, version_conflict
+from .transport.batch import version_conflict
 from .transport.read_requests import ReadQueries
 from .transport.write_requests import are_versions
 from .types import AddressLike, Appended, AppendLike, Item, Page, PutLike, to_pages
@@ -67,6 +69,10 @@ class AsyncTable(Generic[V]):
     majority of the replicas when it returns. All methods raise `InvalidRequest` or `TooLarge` for invalid arguments,
     before anything is sent, and `Unavailable` if the cluster did not respond in time; writes raise `OutcomeUnknown` if
     they may or may not have been applied.
+
+    Every write takes an `idempotency_key`: any text, or a UUID. Calls with the same key and the same arguments are
+    applied once and get the same answer, from any process, for `storage.keys_for` (24 hours). Such a call takes a
+    version even if it finds nothing to change. It raises `OutcomeUnknown` in place of `Unavailable`: repeat it.
     """
 
     store: TableStore
@@ -94,6 +100,7 @@ class AsyncTable(Generic[V]):
         id: bytes | str = b"",
         if_version: int | None = None,
         if_absent: bool = False,
+        idempotency_key: str | UUID | None = None,
     ) -> int:
         """Write one item, replacing any with the same timestamp and id. Returns the timeline's version.
 
@@ -109,17 +116,21 @@ class AsyncTable(Generic[V]):
             self._raw, self._buckets, (owner, timestamp, value, id), if_version, self.policy.per_second
         )
         check_timestamp(self, request.keys[0])
+        key = IdempotencyKey.of(idempotency_key)
         if not if_absent:
-            return await self.store.write_one(request)
+            return await self.store.write_one(request, key)
         if if_version is not None:
             raise InvalidRequest("if_absent with if_version: pass one of them")
+        if key is not None:
+            return await self.store.put_if_absent_once(request, key)
         item, version = await write_if(self.store, request, exists=False)
         if item is not None:
-            found = f"an item with timestamp={item.timestamp} and id={item.id!r}"
-            raise ItemExists(f"{describe_timeline(request.timeline)} already has {found}", version=version)
+            raise item_exists(request, version)
         return version
 
-    async def put_many(self, items: Iterable[PutLike[V]], *, if_version: int | None = None) -> list[int]:
+    async def put_many(
+        self, items: Iterable[PutLike[V]], *, if_version: int | None = None, idempotency_key: str | UUID | None = None
+    ) -> list[int]:
         """Write many `items` (`Put`, or equivalent tuples). Returns for each the version of its timeline.
 
         The items of one timeline are written atomically: readers see all of them, or none. Of two items with one key
@@ -130,9 +141,9 @@ class AsyncTable(Generic[V]):
         """
         writes = arguments.put_requests(self._raw, self._buckets, items, self.policy.per_second)
         check_timestamps(self, writes)
-        return await self._write_many(writes, if_version)
+        return await self._write_many(writes, if_version, IdempotencyKey.of(idempotency_key))
 
-    async def write(self, data: Any) -> int:
+    async def write(self, data: Any, *, idempotency_key: str | UUID | None = None) -> int:
         """Put any number of rows, some MB at a time, and return their number. Of two with one key the later wins.
 
         `data`: an Arrow table, dataset or stream, a frame of pandas or Polars, or an iterable of frames, dicts or items
@@ -146,8 +157,9 @@ class AsyncTable(Generic[V]):
 
         It is not atomic, and can be repeated. An error names the row, counted from 0, and has in `written` the number
         of leading rows that were written: for a bad row, all before it. `Unavailable` comes after a minute of retries.
+        With an `idempotency_key`, a call that repeats the same rows in the same order writes only what is missing.
         """
-        return await BulkWrite(self).on_loop(data)
+        return await BulkWrite(self, idempotency_key).on_loop(data)
 
     async def append(
         self,
@@ -157,6 +169,7 @@ class AsyncTable(Generic[V]):
         timestamp: Time | None = None,
         if_version: int | None = None,
         keep_last: int | None = None,
+        idempotency_key: str | UUID | None = None,
     ) -> Appended:
         """Write one item after all others of the timeline. Returns its timestamp and id, and the timeline's version.
 
@@ -173,7 +186,7 @@ class AsyncTable(Generic[V]):
         )
         request.keep_last = arguments.checked_keep_last(keep_last)
         check_timestamp(self, request.keys[0])
-        version = await self.store.write_one(request)
+        version = await self.store.write_one(request, IdempotencyKey.of(idempotency_key))
         (appended,) = arguments.appended_items(request, version)
         if isinstance(appended, TimeTierError):
             raise appended
@@ -181,7 +194,12 @@ class AsyncTable(Generic[V]):
         return appended
 
     async def append_many(
-        self, items: Iterable[AppendLike[V]], *, if_version: int | None = None, keep_last: int | None = None
+        self,
+        items: Iterable[AppendLike[V]],
+        *,
+        if_version: int | None = None,
+        keep_last: int | None = None,
+        idempotency_key: str | UUID | None = None,
     ) -> list[Appended]:
         """Append many `items`, each `(owner, value)` or `(owner, value, timestamp)`. Returns the position of each.
 
@@ -194,7 +212,7 @@ class AsyncTable(Generic[V]):
         for request in writes.requests if keep else ():
             request.keep_last = keep
         check_timestamps(self, writes)
-        outcomes = await self._outcomes(writes, if_version)
+        outcomes = await self._outcomes(writes, if_version, IdempotencyKey.of(idempotency_key))
         pairs = zip(writes.requests, outcomes, strict=True)
         each = [iter(arguments.appended_items(request, outcome)) for request, outcome in pairs]
         check_appended(self, writes.requests)
@@ -205,38 +223,51 @@ class AsyncTable(Generic[V]):
         return appended
 
     async def delete(
-        self, owner: str | bytes, timestamp: Time, *, id: bytes | str = b"", if_version: int | None = None
+        self,
+        owner: str | bytes,
+        timestamp: Time,
+        *,
+        id: bytes | str = b"",
+        if_version: int | None = None,
+        idempotency_key: str | UUID | None = None,
     ) -> int:
         """Delete one item, if it exists. Returns the timeline's version.
 
         `if_version`: see `put`.
         """
-        return await self.store.write_one(
-            arguments.delete_request(
-                self._raw, self._buckets, (owner, timestamp, id), if_version, self.policy.per_second
-            )
-        )
+        address = owner, timestamp, id
+        request = arguments.delete_request(self._raw, self._buckets, address, if_version, self.policy.per_second)
+        return await self.store.write_one(request, IdempotencyKey.of(idempotency_key))
 
-    async def pop(self, owner: str | bytes, timestamp: Time, *, id: bytes | str = b"") -> Item[V] | None:
+    async def pop(
+        self, owner: str | bytes, timestamp: Time, *, id: bytes | str = b"", idempotency_key: str | UUID | None = None
+    ) -> Item[V] | None:
         """Delete one item and return it; if there is none, return None and write nothing.
 
         Of several clients that pop one item, exactly one gets it. It costs a read more than `delete`.
         """
         address = owner, timestamp, id
         request = arguments.delete_request(self._raw, self._buckets, address, None, self.policy.per_second)
+        if (key := IdempotencyKey.of(idempotency_key)) is not None:
+            return await self.store.pop_once(request, key)
         return (await write_if(self.store, request, exists=True))[0]
 
-    async def delete_many(self, keys: Iterable[AddressLike], *, if_version: int | None = None) -> list[int]:
+    async def delete_many(
+        self, keys: Iterable[AddressLike], *, if_version: int | None = None, idempotency_key: str | UUID | None = None
+    ) -> list[int]:
         """Delete many items. Returns for each the version of its timeline.
 
         `keys`: each `(owner, timestamp)` or `(owner, timestamp, id)`. Rules, errors and `if_version`: see `put_many`.
         """
         writes = arguments.delete_requests(self._raw, self._buckets, keys, self.policy.per_second)
-        return await self._write_many(writes, if_version)
+        return await self._write_many(writes, if_version, IdempotencyKey.of(idempotency_key))
 
-    async def delete_timeline(self, owner: str | bytes, *, if_version: int | None = None) -> int:
+    async def delete_timeline(
+        self, owner: str | bytes, *, if_version: int | None = None, idempotency_key: str | UUID | None = None
+    ) -> int:
         """Delete all items of a timeline, atomically. Version numbers continue. `if_version`: see `put`."""
-        return await self.store.write_one(arguments.wipe_request(self._raw, self._buckets, owner, if_version))
+        request = arguments.wipe_request(self._raw, self._buckets, owner, if_version)
+        return await self.store.write_one(request, IdempotencyKey.of(idempotency_key))
 
     async def delete_range(
         self,
@@ -246,6 +277,7 @@ class AsyncTable(Generic[V]):
         before: Bound | None = None,
         keep_last: int | None = None,
         if_version: int | None = None,
+        idempotency_key: str | UUID | None = None,
     ) -> int:
         """Delete all items of a span, atomically and in every tier at once. Returns the timeline's version.
 
@@ -275,10 +307,18 @@ class AsyncTable(Generic[V]):
         if lies_outside(span.after, span.before):
             return await self._unchanged(span.timeline, version)
         return await self.store.write_one(
-            arguments.erase_request(span.timeline, span.after, span.before, version, keep)
+            arguments.erase_request(span.timeline, span.after, span.before, version, keep),
+            IdempotencyKey.of(idempotency_key),
         )
 
-    async def apply(self, owner: str | bytes, batch: Batch[V], *, if_version: int | None = None) -> Applied:
+    async def apply(
+        self,
+        owner: str | bytes,
+        batch: Batch[V],
+        *,
+        if_version: int | None = None,
+        idempotency_key: str | UUID | None = None,
+    ) -> Applied:
         """Apply all operations of a `batch` to one timeline, in their order and as one version, or none of them.
 
             table.apply("alice", Batch().clear().append(b"summary"), if_version=page.version)
@@ -297,7 +337,7 @@ class AsyncTable(Generic[V]):
                 check_bound(self, "before", operation.before)
         if not request.keys:
             return Applied(await self._unchanged(timeline, request.if_version), [])
-        version = await self.store.write_one(request)
+        version = await self.store.write_one(request, IdempotencyKey.of(idempotency_key))
         appends = appends_of(request)
         appended = arguments.appended_items(appends, version)
         for one in appended:
@@ -313,18 +353,20 @@ class AsyncTable(Generic[V]):
             raise version_conflict(timeline, version, if_version)
         return version
 
-    async def _write_many(self, writes: GroupedWrites, if_version: int | None) -> list[int]:
-        outcomes = await self._outcomes(writes, if_version)
+    async def _write_many(self, writes: GroupedWrites, if_version: int | None, key: IdempotencyKey | None) -> list[int]:
+        outcomes = await self._outcomes(writes, if_version, key)
         if not are_versions(outcomes):
             raise WriteManyError.of([outcomes[place] for place in writes.places])
         versions = cast("list[int]", outcomes)
         return versions if len(versions) == len(writes.places) else [versions[place] for place in writes.places]
 
-    async def _outcomes(self, writes: GroupedWrites, if_version: int | None) -> list[int | TimeTierError]:
+    async def _outcomes(
+        self, writes: GroupedWrites, if_version: int | None, key: IdempotencyKey | None
+    ) -> list[int | TimeTierError]:
         """Return the version or error of each request. With `if_version` there is only one, and its error is raised."""
         if if_version is not None:
-            return [await self.store.write_one(request) for request in writes.conditional(if_version)]
-        return await self.store.write_all(writes.requests) if writes.requests else []
+            return [await self.store.write_one(request, key) for request in writes.conditional(if_version)]
+        return await self.store.write_all(writes.requests, key) if writes.requests else []
 
     # ------------------------------------------------------------ calls that read items
 

@@ -55,7 +55,19 @@ class StorageConfig(Section):
         default=defaults.STORAGE_LOG_KEEP_FOR_S,
         ge=1,
         description="how long log entries are kept whose items have sunk, expired, or been deleted or replaced; "
-        "a write that is retried later ends with OutcomeUnknown",
+        "a write without an idempotency key that is retried later ends with OutcomeUnknown",
+    )
+    keys_for: Duration = Field(
+        default=defaults.STORAGE_KEYS_FOR_S,
+        ge=1,
+        description="how long a write with the same idempotency key is applied only once, and gets the same answer",
+    )
+    max_keyed_versions: StrictInt = Field(
+        default=defaults.STORAGE_MAX_KEYED_VERSIONS,
+        ge=1,
+        le=1 << 40,
+        description="versions of one timeline whose idempotency keys are remembered at a time; "
+        "further writes with a key are refused",
     )
     journal_mb: StrictInt = Field(
         default=defaults.STORAGE_JOURNAL_MB,

@@ -6,6 +6,7 @@ It matches the raw path itself: aiohttp's router decodes a path as text, and nam
 from __future__ import annotations
 
 import logging
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from aiohttp import web
@@ -13,9 +14,9 @@ from aiohttp import web
 from ..errors import InvalidRequest, OutcomeUnknown, TimeTierError, Unavailable, WriteManyError
 from ..keys import MAX_VALUE_BYTES
 from ..rest.errors import NoRoute, WrongMethod, code_of
+from ..rest.idempotency_header import KEY_HEADER, parse_key
 from ..rest.names import time_of
 from .events import come_again, is_event_source
-from .once import once, refusal
 from .requests import Request, Route, parsed_body, parsed_query, query_fields, unquoted, version_of
 from .responses import error_response, json_response
 from .routes import ROUTES
@@ -63,8 +64,9 @@ class Api:
             return result if isinstance(result, web.StreamResponse) else json_response(result)
         except Exception as error:
             if isinstance(error, TimeTierError) and code_of(error)[0] != "internal":
-                if request is None and route is not None and route.writes:  # an earlier attempt may have got further
-                    error = refusal(error, call.request.headers.get("Idempotency-Key"))
+                if route is not None and route.takes_key:  # another attempt may have got further
+                    with suppress(KeyError, InvalidRequest):
+                        error = parse_key(call.request.headers[KEY_HEADER], "").error_for(error)
                 if isinstance(error, Unavailable) and route and route.stream and is_event_source(call.request):
                     return come_again(error)
                 if isinstance(error, WriteManyError) and request is not None and request.warnings:
@@ -108,8 +110,8 @@ class Api:
         unknown = "If-None-Match" in headers and (route.method != "PUT" or headers.getall("If-None-Match") != ["*"])
         if route.changes_data and (unknown or "If-Unmodified-Since" in headers):
             raise InvalidRequest("the only conditions are If-Match with a version, and `If-None-Match: *` for PUT")
-        if route.writes:
-            request.table = once(request.table, rights.digest, headers.get("Idempotency-Key"))
+        # The scope is the token's name, which outlasts a renewal of its secret.
+        request.key = parse_key(headers[KEY_HEADER], rights.name) if route.takes_key and KEY_HEADER in headers else None
 
         if route.body is not None:
             is_raw = route.body is bytes

@@ -14,6 +14,7 @@ from msgspec import UNSET, UnsetType
 from ..client.arguments import checked_if_version, item_address
 from ..client.batches import Batch, Operation
 from ..client.bounds import Bound, feed_token
+from ..client.table import AsyncTable
 from ..client.transport.write_requests import WriteRequest
 from ..client.types import Item, Page
 from ..errors import Corrupt, InvalidRequest, TooLarge, WriteManyError
@@ -23,7 +24,6 @@ from ..rest import results, types
 from ..rest.errors import NoItem
 from ..rest.names import joined, split, time_of
 from . import scoped
-from .once import with_store
 from .requests import Request
 from .responses import value_response
 from .time_checks import check_appended, check_span, check_times
@@ -113,8 +113,10 @@ async def get_page(request: Request) -> types.Page:
     """Read a page of a timeline, newest first."""
     query = request.query
     before, after = _span(query)
+    store: Any = _PageStore(request)
+    table: AsyncTable = AsyncTable(store, request.table_name, request.table_name.encode(), request.table.policy)
     async with _turn(request, _PAGES if after is None and not query.oldest_first else _SCANS):
-        page = await with_store(request.table, _PageStore(request)).timeline(
+        page = await table.timeline(
             request.owner, limit=query.limit, before=before, after=after, oldest_first=query.oldest_first
         )
     return results.page(page)
@@ -125,7 +127,7 @@ class _PageStore:
 
     def __init__(self, request: Request) -> None:
         self._request, self._size = request, 0
-        self.read_span = request.store.read_span
+        self.buckets, self.warned, self.read_span = request.store.buckets, request.store.warned, request.store.read_span
 
     async def read_page(self, timeline: bytes, before: bytes, limit: int) -> Page:
         page = await self._request.store.read_page(timeline, before, limit)
@@ -145,7 +147,7 @@ async def count_items(request: Request) -> types.Count:
 async def put_item(request: Request) -> types.Written:
     """Write the body as one item, replacing any with the same timestamp and id.
 
-    `If-None-Match: *` needs the right to read, too, and takes no Idempotency-Key.
+    `If-None-Match: *` needs the right to read, too.
     """
     item, item_id, table = (request.owner, request.timestamp, request.body), request.query.id, request.table
     await check_times(request, [(request.owner, request.timestamp)])
@@ -153,10 +155,14 @@ async def put_item(request: Request) -> types.Written:
         if request.query.unchanged_since is not UNSET:
             raise InvalidRequest("If-None-Match with unchanged_since: pass one of them")
         async with _reading_turn(request):
-            return types.Written(await table.put(*item, id=item_id, if_version=request.if_version, if_absent=True))
+            return types.Written(
+                await table.put(
+                    *item, id=item_id, if_version=request.if_version, if_absent=True, idempotency_key=request.key
+                )
+            )
     if request.query.unchanged_since is not UNSET:
         return await _write_if_unchanged(request, PUT, request.body)
-    return types.Written(await table.put(*item, id=item_id, if_version=request.if_version))
+    return types.Written(await table.put(*item, id=item_id, if_version=request.if_version, idempotency_key=request.key))
 
 
 async def append_item(request: Request) -> types.Appended:
@@ -164,7 +170,9 @@ async def append_item(request: Request) -> types.Appended:
     at, keep = _time(request.query.timestamp), _keep_last(request, request.query.keep_last)
     table, if_version = request.table, request.if_version
     await check_times(request, [(request.owner, at)])
-    found = await table.append(request.owner, request.body, timestamp=at, if_version=if_version, keep_last=keep)
+    found = await table.append(
+        request.owner, request.body, timestamp=at, if_version=if_version, keep_last=keep, idempotency_key=request.key
+    )
     check_appended(request, [(request.owner, at)], [found])
     return results.appended(found)
 
@@ -174,24 +182,25 @@ async def delete_item(request: Request) -> types.Written:
     if request.query.unchanged_since is not UNSET:
         return await _write_if_unchanged(request, DELETE, b"")
     key = request.owner, request.timestamp
-    return types.Written(await request.table.delete(*key, id=request.query.id, if_version=request.if_version))
+    return types.Written(
+        await request.table.delete(
+            *key, id=request.query.id, if_version=request.if_version, idempotency_key=request.key
+        )
+    )
 
 
 async def pop_item(request: Request) -> types.Popped:
-    """Delete one item and return it. It needs the right to read, too, and takes no Idempotency-Key."""
+    """Delete one item and return it. It needs the right to read, too."""
     async with _reading_turn(request):
-        item = await request.table.pop(request.owner, request.timestamp, id=request.query.id)
+        item = await request.table.pop(
+            request.owner, request.timestamp, id=request.query.id, idempotency_key=request.key
+        )
     return types.Popped(item and results.item(item))
 
 
 def _reading_turn(request: Request) -> asyncio.Semaphore:
-    """Check a write that begins with a read of its item. A retry would read what the first attempt has written."""
+    """Check a write that begins with a read of its item."""
     request.rights.require(request.table_name, "read")
-    if "Idempotency-Key" in request.call.request.headers:
-        raise InvalidRequest(
-            "this call takes no Idempotency-Key. To retry safely, GET the item, and then PUT or DELETE it with the key "
-            "and with unchanged_since=, the version that you got"
-        )
     return _turn(request, _ITEMS)
 
 
@@ -202,7 +211,7 @@ async def _write_if_unchanged(request: Request, kind: int, value: bytes) -> type
     timeline, key = item_address(table.name.encode(), request.store.buckets, address, table.policy.per_second)
     version = checked_if_version(request.query.unchanged_since)
     write = WriteRequest(timeline, bytes((kind,)), [key], [value], version, by_item=True)
-    return types.Written(await table.store.write_one(write))
+    return types.Written(await table.store.write_one(write, request.key))
 
 
 async def delete_range(request: Request) -> types.Written:
@@ -211,14 +220,21 @@ async def delete_range(request: Request) -> types.Written:
     check_span(request, before, after)
     return types.Written(
         await request.table.delete_range(
-            request.owner, before=before, after=after, keep_last=keep, if_version=request.if_version
+            request.owner,
+            before=before,
+            after=after,
+            keep_last=keep,
+            if_version=request.if_version,
+            idempotency_key=request.key,
         )
     )
 
 
 async def delete_timeline(request: Request) -> types.Written:
     """Delete all items of a timeline, atomically."""
-    return types.Written(await request.table.delete_timeline(request.owner, if_version=request.if_version))
+    return types.Written(
+        await request.table.delete_timeline(request.owner, if_version=request.if_version, idempotency_key=request.key)
+    )
 
 
 async def apply_batch(request: Request) -> types.Applied:
@@ -228,7 +244,9 @@ async def apply_batch(request: Request) -> types.Applied:
     puts = [(request.owner, _time(one.timestamp)) for one in operations if isinstance(one, types.PutOperation)]
     appends = [(request.owner, _time(one.timestamp)) for one in operations if isinstance(one, types.AppendOperation)]
     await check_times(request, puts + appends)
-    version, appended = await request.table.apply(request.owner, batch, if_version=request.if_version)
+    version, appended = await request.table.apply(
+        request.owner, batch, if_version=request.if_version, idempotency_key=request.key
+    )
     check_appended(request, appends, appended)
     return types.Applied(version, list(map(results.appended, appended)))
 
@@ -256,7 +274,9 @@ async def put_many(request: Request) -> types.Versions:
     items = request.body.items
     puts = [(o, time_of(i.timestamp), _value(i), _id(i)) for o, i in zip(_owners(request, items), items, strict=True)]
     await check_times(request, [put[:2] for put in puts])
-    return types.Versions(await request.table.put_many(puts, if_version=request.if_version))
+    return types.Versions(
+        await request.table.put_many(puts, if_version=request.if_version, idempotency_key=request.key)
+    )
 
 
 async def append_many(request: Request) -> types.AppendedMany:
@@ -266,7 +286,9 @@ async def append_many(request: Request) -> types.AppendedMany:
     times = [(owner, at) for owner, _, at in appends]
     await check_times(request, times)
     try:
-        found = await request.table.append_many(appends, if_version=request.if_version, keep_last=keep)
+        found = await request.table.append_many(
+            appends, if_version=request.if_version, keep_last=keep, idempotency_key=request.key
+        )
     except WriteManyError as error:
         check_appended(request, times, error.results)
         raise
@@ -276,7 +298,9 @@ async def append_many(request: Request) -> types.AppendedMany:
 
 async def delete_many(request: Request) -> types.Versions:
     """Delete many items. Those of one timeline are deleted atomically."""
-    return types.Versions(await request.table.delete_many(_keys(request), if_version=request.if_version))
+    return types.Versions(
+        await request.table.delete_many(_keys(request), if_version=request.if_version, idempotency_key=request.key)
+    )
 
 
 async def get_many(request: Request) -> types.Items:

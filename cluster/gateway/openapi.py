@@ -8,9 +8,9 @@ from typing import Any
 
 import msgspec
 
-from ..client.transport.idempotency import KEY_PATTERN
 from ..rest import types
 from ..rest.errors import CODES, Problem
+from ..rest.idempotency_header import KEY_HEADER, KEY_PATTERN
 from ..version import __version__
 from .requests import ETAG_PATTERN, Route
 
@@ -28,7 +28,11 @@ _WRITE_HEADERS: dict[str, dict[str, Any]] = {
         "pattern": ETAG_PATTERN,
         "description": 'The version (ETag) that the timeline must have; "0": never written.',
     },
-    "Idempotency-Key": {**_TEXT, "pattern": KEY_PATTERN, "description": "Retries with one key are applied once."},
+    KEY_HEADER: {
+        **_TEXT,
+        "pattern": KEY_PATTERN,
+        "description": "A request with the same key is applied once and gets the same answer, by default for 24 hours.",
+    },
 }
 _RESPONSE_HEADERS = {
     "ETag": "The timeline's version.",
@@ -100,6 +104,8 @@ def _parameters(route: Route) -> list[dict[str, Any]]:
         found.append(_parameter("Last-Event-ID", "header", {**_TEXT, "description": "Resume after this event."}))
     if route.writes:
         found += [_parameter(name, "header", schema) for name, schema in _WRITE_HEADERS.items()]
+    elif route.takes_key:
+        found.append(_parameter(KEY_HEADER, "header", _WRITE_HEADERS[KEY_HEADER]))
     if route.method == "PUT":
         found.append(_parameter("If-None-Match", "header", {"enum": ["*"], "description": "Only if there is no item."}))
     return found

@@ -16,6 +16,7 @@ from ..errors import InvalidRequest
 from ..rest import types
 
 if TYPE_CHECKING:
+    from ..client.keyed_writes import IdempotencyKey
     from ..client.store import AsyncStore
     from ..client.table import AsyncTable
     from .limits import Call
@@ -32,7 +33,7 @@ class Route:
     """`path`: below /v1. `name`: the operation's id. `verb`: the right that it needs; None: any token will do.
 
     `handler` returns a `result`, or a response; its docstring describes the operation. `result`, `body`: JSON types, or
-    `bytes` for a raw value. `writes`: it takes If-Match and Idempotency-Key. `stream`: it responds with server-sent
+    `bytes` for a raw value. `writes`: it takes If-Match. `stream`: it responds with server-sent
     events, and takes the token as `access_token` if its `query` has that field.
     """
 
@@ -52,6 +53,11 @@ class Route:
     def changes_data(self) -> bool:
         return self.verb in ("write", "delete")
 
+    @property
+    def takes_key(self) -> bool:
+        """Whether it takes an Idempotency-Key."""
+        return self.writes or self.result is types.Popped
+
 
 class Request:
     """A valid request whose token has the route's verb for the table and the owner in the path.
@@ -64,6 +70,7 @@ class Request:
         "body",
         "call",
         "if_version",
+        "key",
         "owner",
         "query",
         "rights",
@@ -82,6 +89,7 @@ class Request:
     owner: bytes
     timestamp: int | str
     if_version: int | None
+    key: IdempotencyKey | None
 
     def __init__(self, call: Call, route: Route, store: AsyncStore, verdicts: Verdicts, rights: Rights) -> None:
         self.call = call

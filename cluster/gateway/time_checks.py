@@ -14,7 +14,7 @@ from ..client.current_versions import current_versions
 from ..client.times import checked_timestamp
 from ..client.timestamp_units import AHEAD_S, other_unit, unit_warning
 from ..client.types import Appended
-from ..errors import InvalidRequest
+from ..errors import Forbidden, InvalidRequest
 from ..keys import MAX_TIMESTAMP, MIN_TIMESTAMP, owner_text
 from ..rest import types
 from ..scripting.drive import drive
@@ -35,7 +35,13 @@ async def check_times(request: Request, items: Sequence[GivenTime]) -> None:
         return
     oldest = min(timestamps)
     for timestamp in (oldest, max(timestamps)):
-        request.rights.require_time(timestamp, policy.per_second, now_s)
+        try:
+            request.rights.require_time(timestamp, policy.per_second, now_s)
+        except Forbidden as error:
+            if request.key is None or timestamp > now_s * policy.per_second:
+                raise
+            request.key.refusal = error  # it may have been in time at an earlier attempt
+            return
     if not request.query.any_unit:
         await _check_units(request, items)
     if _is_beyond_retention(request, oldest, now_s):

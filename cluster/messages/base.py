@@ -22,11 +22,12 @@ MISPLACED = 6  # this group does not own the bucket: the sender's topology is st
 CORRUPT = 7
 FULL = 8  # the timeline has `MAX_ERASURES` deleted spans
 QUARANTINED = 9  # taken out of service after an error (`state/quarantine.py`): surely not applied by this attempt
-UNCHANGED = 10  # there was nothing to delete at the version in `versions`, so no entry was written
+UNCHANGED = 10  # nothing was changed at the version in `versions`; only a request with a key has an entry for that
 COUNTING = 11  # surely not applied by this attempt: the node still counts the items to keep, so ask it again
 TOO_FAR_AHEAD = 12  # a time is beyond the table's `max_ahead`; `versions` has the latest timestamp that it takes
 TOO_FAR_BEHIND = 13  # likewise for `max_behind`, with the earliest timestamp
 FENCED = 14  # an entry after the request's guard is a fence (`fences.py`): no attempt with that guard is ever applied
+TOO_MANY_KEYS = 15  # the timeline remembers all the idempotency keys that it may; `versions` has the limit
 
 IN_QUARANTINE = -2  # instead of a replica's version of such a timeline; like all below 0 it is no vote
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 from ..packed_items import Item
 from .base import Message, Part, SplitCall
 
+ONLY_REPLAY = 1 << 62  # as `if_version`: no timeline reaches it, so only a receipt can make the request succeed
+
 
 class Write(Message):
     """Atomic write requests, one per element of `timelines`; request i has `counts[i]` mutations.
@@ -19,7 +21,8 @@ class Write(Message):
     `by_item`: a byte for each request, or b"" if all are 0. A single PUT or DELETE then conflicts only if an entry
     after `if_version` has touched its item. It is STALE if the log can't tell.
 
-    A `seen` of -1: any entry may have applied the request. The replica then searches its whole log.
+    A request with an idempotency key (`request_stamps.is_keyed`) is answered from its receipt if it has one, however
+    old `seen` is. `popped`: for each request, or [] if all are b"": the item that such a DELETE by item removes.
 
     `call`: set if other replicas are sent parts of the same call; see `storage/shared_flush.py`.
 
@@ -45,18 +48,20 @@ class Write(Message):
     call: SplitCall | None = None
     any_time: bool = False
     guards: bytes = b""
+    popped: list[bytes] = []
 
 
 class Written(Message):
     """Response to `Write`. `versions`: int64, the entry that applied the request, or the current version.
 
     `appended`: of each request, the item keys that its appends got, b"" for one that is no longer known; [] if the
-    message has no appends.
+    message has no appends. `popped`: by the index of a request with a key, `Write.popped` of the applied attempt.
     """
 
     outcomes: bytes
     versions: bytes
     appended: list[list[bytes]] = []
+    popped: dict[int, bytes] = {}
 
 
 class Damage(Part):

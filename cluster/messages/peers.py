@@ -20,6 +20,7 @@ class Value(Part, gc=False):
     kinds: bytes
     keys: list[bytes]
     values: list[bytes]
+    popped: bytes = b""  # see `Write`; it is left out once it has been erased
 
 
 class _Peer(msgspec.Struct, array_like=True, tag=True):
@@ -126,6 +127,7 @@ class Fetch(_Peer):
     first: int
     cursor: bytes = b""
     state_version: int = -1
+    receipts_to: int = 0  # the sender has the receipts up to this version, and those before `first`
 
 
 class Entries(_Peer):
@@ -135,6 +137,21 @@ class Entries(_Peer):
     values: list[Value]
     ballot: Ballot
     chosen: int  # last chosen entry that the sender knows
+
+
+class CopiedReceipts(Part):
+    """The next receipts of a timeline `after` a version (`paxos/receipt_copies.py`).
+
+    `rows`: version, receipt, and popped item or b"". `more`: further ones follow, and the `State` has nothing else.
+    """
+
+    after: int
+    rows: list[tuple[int, bytes, bytes]] = []
+    more: bool = False
+
+    def nbytes(self) -> int:
+        """Return the approximate size in a message."""
+        return sum([len(receipt) + len(popped) + 16 for _, receipt, popped in self.rows])
 
 
 class State(_Peer):
@@ -156,6 +173,7 @@ class State(_Peer):
     rows: list[bytes]
     erasures: Erasures = ()
     forgotten: int = 0  # the greatest stamp of the request ids that the sender has removed (`request_stamps.py`)
+    receipts: CopiedReceipts | None = None  # in the first piece
 
 
 SingleMessage = Prepare | Promise | Accept | Accepted | Nack | Chosen | Fetch | Entries | State

@@ -1,8 +1,8 @@
 """Calls to a gateway: the token, a pool of connections, retries, and what a failure says about a write.
 
-An attempt is *lost* if it was sent and no gateway's response came back: the connection broke, or a proxy answered. The
-write may have been applied then. So it is repeated only under the same `Idempotency-Key`, and from there on the call
-can't end as "surely not applied".
+An attempt is *lost* if it was sent and no gateway's response came back: the connection broke, or a proxy answered.
+And one that a gateway has refused may have been applied by another, since proxies resend requests. So all attempts of
+a write have one `Idempotency-Key`, and once one was sent the call can't end as `Unavailable`.
 """
 
 from __future__ import annotations
@@ -12,7 +12,6 @@ import os
 import random
 import re
 import ssl
-import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from typing import Literal, NamedTuple, TypeVar, cast
@@ -20,10 +19,12 @@ from typing import Literal, NamedTuple, TypeVar, cast
 import h11
 import msgspec
 
+from ..client.keyed_writes import IdempotencyKey
 from ..config.defaults import CLIENT_TIMEOUT_S
 from ..errors import (
     Corrupt,
     InvalidRequest,
+    ItemExists,
     OutcomeUnknown,
     Rejected,
     TimeTierError,
@@ -32,8 +33,8 @@ from ..errors import (
     VersionConflict,
     WriteManyError,
 )
-from ..request_stamps import new_key
 from ..rest.errors import Problem, error_of
+from ..rest.idempotency_header import KEY_HEADER, format_key
 from ..rest.types import VERSION_HEADER, WRITTEN_HEADER
 from .connection import Address, Connection
 
@@ -60,8 +61,12 @@ class _Lost(Unavailable):
     """An attempt that was sent, and has no response of a gateway. It leaves `call` as another error."""
 
 
+class _NotSent(Unavailable):
+    """An attempt that got no connection. It leaves `call` as another error."""
+
+
 class GatewayClient:
-    """Talks to the gateways behind one address, on one event loop. `clock_ahead_s`: their clock, minus this one."""
+    """Talks to the gateways behind one address, on one event loop."""
 
     def __init__(self, address: Address, token: object) -> None:
         """Raises InvalidRequest."""
@@ -69,7 +74,6 @@ class GatewayClient:
             raise InvalidRequest(f"the gateway at {address.url} needs token=, the text from `timetier token create`")
         self.address = address
         self.closing = False
-        self.clock_ahead_s = 0.0
         self._headers = {
             "Host": address.authority,
             "Authorization": f"Bearer {token.strip()}",
@@ -88,19 +92,25 @@ class GatewayClient:
         *,
         effect: Literal["read", "write", "drop"] = "read",
         if_version: int = -1,
+        if_absent: bool = False,
+        key: IdempotencyKey | None = None,
     ) -> T:
-        """Make a call, with retries for up to `RETRY_S`. A "drop" has no key and no time limit."""
+        """Make a call, with retries for up to `RETRY_S`. A "drop" has no key and no time limit.
+
+        `key`: of a write; None for a new one.
+        """
         data = b"" if body is None else body if isinstance(body, bytes) else msgspec.json.encode(body)
         headers = {} if if_version < 0 else {"If-Match": f'"{if_version}"'}
+        if if_absent:
+            headers["If-None-Match"] = "*"
+        if effect == "write":
+            headers[KEY_HEADER] = os.urandom(16).hex() if key is None else format_key(key)
         wait_s = None if effect == "drop" else RESPONSE_S + len(data) / _SLOWEST_BYTES_PER_S
         now = asyncio.get_running_loop().time
-        deadline, pause_s, key, lost = now() + RETRY_S, _FIRST_PAUSE_S, "", 0
+        deadline, pause_s, lost, is_in_doubt = now() + RETRY_S, _FIRST_PAUSE_S, 0, False
         error: TimeTierError
         async with self._slots:
             while True:
-                if effect == "write":
-                    key = key if lost else new_key(time.time() + self.clock_ahead_s, os.urandom(10))
-                    headers["Idempotency-Key"] = f"{key};retry" if lost else f"{key};first"
                 try:
                     return await self.attempt(method, path, result, headers, data, wait_s)
                 except (Unavailable, OutcomeUnknown, Rejected, Corrupt) as failure:
@@ -114,25 +124,30 @@ class GatewayClient:
                     error = first  # overload: all items have met the same
                 is_lost = isinstance(error, _Lost)
                 lost += is_lost
+                was_refused = isinstance(error, Unavailable | OutcomeUnknown) and not isinstance(error, _NotSent)
+                is_in_doubt |= is_lost or (was_refused and effect == "write")
                 hint_s = error.fields.get("retry_after_s")
                 if hint_s is None or self.closing or (lost and effect == "drop"):
                     break
                 # However long the first lost attempt took, a new connection gets its chance.
                 if now() + max(hint_s, pause_s) > deadline and not (is_lost and lost == 1):
                     break
-                if isinstance(error, OutcomeUnknown):
-                    lost += 1
                 await asyncio.sleep(max(hint_s, pause_s) * random.uniform(1.0, 1.25))
                 pause_s = min(2 * pause_s, _LONGEST_PAUSE_S)
-        if lost and effect != "read" and not isinstance(error, VersionConflict | OutcomeUnknown):
+        if is_in_doubt and effect != "read" and not isinstance(error, VersionConflict | ItemExists | OutcomeUnknown):
             raise OutcomeUnknown(f"{error.message}. The write may or may not have been applied: read before you retry")
-        raise Unavailable(error.message, **error.fields) if is_lost else error
+        if isinstance(error, _Lost | _NotSent):
+            error = Unavailable(error.message, **error.fields)
+        raise error if key is None else key.error_for(error)
 
     async def attempt(
         self, method: str, path: str, result: type[T], headers: dict[str, str], body: bytes, wait_s: float | None
     ) -> T:
         """Send a request once. An error that is worth a retry has `retry_after_s`."""
-        connection = await self._connection()
+        try:
+            connection = await self._connection()
+        except Unavailable as error:
+            raise _NotSent(error.message, **error.fields) from None
         try:
             async with asyncio.timeout(wait_s) as limit:
                 response = await connection.request(method, self.address.prefix + path, self._headers | headers, body)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, NoReturn, TypeVar
@@ -19,6 +18,7 @@ from ..client.catalog.table_drop import DroppedTable
 from ..client.catalog.table_listing import TableFacts
 from ..client.changes import BaseWatch
 from ..client.feeds import FeedQuery, MergedItems
+from ..client.keyed_writes import IdempotencyKey
 from ..client.spans import TimelineSpan
 from ..client.store import AsyncStore
 from ..client.store_interface import TableStore, check_loop
@@ -60,9 +60,7 @@ async def connect(url: str, token: str | None, ca_file: str | None) -> RemoteSto
 
 
 async def _token_facts(gateway: GatewayClient) -> types.TokenFacts:
-    facts = await gateway.attempt("GET", "/v1/token", types.TokenFacts, {}, b"", 2 * CONNECT_S)
-    gateway.clock_ahead_s = facts.now_us / 1e6 - time.time()
-    return facts
+    return await gateway.attempt("GET", "/v1/token", types.TokenFacts, {}, b"", 2 * CONNECT_S)
 
 
 @AsyncStore.register  # applications know only that name, and may pass it to `isinstance`
@@ -70,6 +68,7 @@ class RemoteStore(TableStore):
     """A store over HTTP. It knows no nodes, and refuses the calls that need them."""
 
     buckets = 1  # timeline keys are only names here
+    keys_every_write = True
 
     def __init__(self, gateway: GatewayClient, facts: types.TokenFacts) -> None:
         self.warned = Warned()
@@ -174,18 +173,18 @@ class RemoteStore(TableStore):
 
     # ------------------------------------------------------------ writes
 
-    async def write_one(self, request: WriteRequest) -> int:
+    async def write_one(self, request: WriteRequest, key: IdempotencyKey | None = None) -> int:
         if request.by_item:
             query = {"unchanged_since": request.if_version, "any_unit": self._any_unit([request])}
             path = _path_of_item(request.timeline, request.keys[0], **query)
             method, value = ("PUT", request.values[0]) if request.kinds[0] == PUT else ("DELETE", None)
-            written = await self._call(method, path, types.Written, value, effect="write")
+            written = await self._call(method, path, types.Written, value, effect="write", key=key)
             self._pass_on(request, written.warnings)
             return written.version
         if len(request.kinds) > 1 and set(request.kinds) not in ({PUT}, {APPEND}, {DELETE}):
-            return await self._apply(request)
+            return await self._apply(request, key)
         if request.kinds[0] not in (WIPE, ERASE):
-            (outcome,) = await self.write_all([request])
+            (outcome,) = await self.write_all([request], key)
             if isinstance(outcome, TimeTierError):
                 raise outcome
             return outcome
@@ -193,17 +192,38 @@ class RemoteStore(TableStore):
         if request.kinds[0] == ERASE and (any(span := span_of(request.keys[0])) or request.keep_last):
             bounds = {"after": _after(span[0]), "before": _before(span[1]), "any_unit": "true"}  # table has warned
             path = _path_of(request.timeline, "/items", **bounds, keep_last=request.keep_last or UNSET)
-        return (await self._call("DELETE", path, types.Written, effect="write", if_version=request.if_version)).version
+        written = await self._call(
+            "DELETE", path, types.Written, effect="write", if_version=request.if_version, key=key
+        )
+        return written.version
 
-    async def _apply(self, request: WriteRequest) -> int:
+    async def put_if_absent_once(self, request: WriteRequest, key: IdempotencyKey) -> int:
+        path = _path_of_item(request.timeline, request.keys[0], any_unit=self._any_unit([request]))
+        written = await self._call(
+            "PUT", path, types.Written, request.values[0], effect="write", if_absent=True, key=key
+        )
+        self._pass_on(request, written.warnings)
+        return written.version
+
+    async def pop_once(self, request: WriteRequest, key: IdempotencyKey) -> Item[Any] | None:
+        timestamp, item_id = split_item_key(request.keys[0])
+        path = _path_of(request.timeline, f"/items/{timestamp}/pop", id=item_id)
+        popped = await self._call("POST", path, types.Popped, effect="write", key=key)
+        return None if popped.item is None else _item(popped.item)
+
+    async def _apply(self, request: WriteRequest, key: IdempotencyKey | None) -> int:
         body = types.BatchBody(list(map(_operation, request.kinds, request.keys, request.values)))
         path = _path_of(request.timeline, "/batch", any_unit="true")
-        applied = await self._call("POST", path, types.Applied, body, effect="write", if_version=request.if_version)
+        applied = await self._call(
+            "POST", path, types.Applied, body, effect="write", if_version=request.if_version, key=key
+        )
         request.appended = [item_key(int(one.timestamp), _id(one)) for one in applied.appended]
         self._pass_on(request, applied.warnings)
         return applied.version
 
-    async def write_all(self, requests: Sequence[WriteRequest]) -> list[int | TimeTierError]:
+    async def write_all(
+        self, requests: Sequence[WriteRequest], key: IdempotencyKey | None = None
+    ) -> list[int | TimeTierError]:
         """The requests are those of one call of a table, so they differ only in their timelines and items."""
         first = requests[0]
         kind, body = first.kinds[0], _body_of(requests)
@@ -211,7 +231,7 @@ class RemoteStore(TableStore):
         path = _path(split_timeline(first.timeline)[1], route, any_unit=self._any_unit(requests))
         result: Any = types.AppendedMany if kind == APPEND else types.Versions
         try:
-            written = await self._call("POST", path, result, body, effect="write", if_version=first.if_version)
+            written = await self._call("POST", path, result, body, effect="write", if_version=first.if_version, key=key)
             each = iter(written.items if kind == APPEND else written.versions)
             self._pass_on(first, written.warnings)
         except WriteManyError as error:

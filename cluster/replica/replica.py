@@ -91,6 +91,7 @@ from .state.version_cache import VersionCache
 from .upkeep.handover import Handover
 from .upkeep.maintenance import Maintenance
 from .upkeep.old_entries import OldEntries
+from .upkeep.old_receipts import OldReceipts
 from .upkeep.restores import Restores
 from .upkeep.row_purger import RowPurger
 
@@ -178,8 +179,9 @@ class Replica(Member):
         self.restores = Restores(self.core, self.catch_up)
         self.handover = Handover(self.core, self.acceptor, self.proposer, self.catch_up, self.maintenance)
         self.old_entries = OldEntries(self.core, self.links, self.catch_up, self._settle_in_background)
+        self.old_receipts = OldReceipts(self.core)
         self.purges = RowPurger(
-            self.core, self.old_entries, self.maintenance, self.handover, self._settle_in_background
+            self.core, self.old_entries, self.old_receipts, self.maintenance, self.handover, self._settle_in_background
         )
         self.inspector = TimelineInspector(self.core, self.links)
         self.ages = AgeScans(self.core, self.links)
@@ -198,6 +200,7 @@ class Replica(Member):
             "deleting what has moved to other groups": self.handover.delete_moved_rows,
             "preparing the move of buckets": self.core.prepare_moves,
             "removing old log entries": lambda: self.old_entries.run(self._now),
+            "forgetting old idempotency keys": self.old_receipts.run,
             "purging": lambda: self.purges.run(self._now),
         }
         self.maintenance.recover()
@@ -462,9 +465,12 @@ class Replica(Member):
                     raise
         return self.maintenance.run(now) or more
 
-    def begin_purge(self) -> int:
-        """Have `run_maintenance` delete all values that are hidden by now, whatever their age. Return a ticket."""
-        return self.purges.begin()
+    def begin_purge(self, *, keeps_popped: bool = False) -> int:
+        """Have `run_maintenance` delete all values that are hidden by now, whatever their age. Return a ticket.
+
+        `keeps_popped`: except for the young items in receipts.
+        """
+        return self.purges.begin(keeps_popped=keeps_popped)
 
     def has_purged(self, ticket: int) -> bool:
         """Return whether the deletions for a ticket of this life were handed to the engine."""

@@ -6,6 +6,9 @@ A round erases all that was acknowledged before it began:
    was accepted by a majority, but maybe not by this replica; and after a crash no replica may know that it is chosen.
 2. The replica settles its own open entries, and deletes all hidden rows, whatever their age.
 3. A sweep (`compactions.py`) rewrites the files that had them.
+
+Only a round that was asked for erases the young items that are kept for the retries of a `pop`. Any other one has
+erased what was deleted before the oldest of them.
 """
 
 from __future__ import annotations
@@ -29,6 +32,7 @@ from .life_cycle import LifeCycle
 from .steps import Steps
 
 ROUNDS = 8  # within `erase_within`: most of that time is left for retries, and for the cold tier
+POPPED_SHARE = 0.25  # of `erase_within`, for which a popped item may be kept
 CALL_S = 2.0
 POLL_S, LONGEST_POLL_S = 0.05, 0.5
 MAX_TICKETS = 64  # beyond that, the least recently polled one is dropped
@@ -100,7 +104,7 @@ class FilePurger:
         await self._life.remove_old_engines()
         if self._life.keeps_old_engines:
             raise Unavailable("the removal of its database from before a loss of data, which fails: see its log")
-        await self._sweep(replica, began_us)
+        await self._sweep(replica, min(began_us, replica.purges.oldest_popped_us or began_us))
         self._node.counters.add("purges")
         self._due = began + self._every_s
 
@@ -142,7 +146,7 @@ class FilePurger:
         """Have the replica settle its open entries and delete its hidden rows. `rounds`: gets the progress."""
         replica = self._replica()
         step = self._steps.of(replica)
-        ticket = step(lambda r: r.begin_purge())
+        ticket = step(lambda r: r.begin_purge(keeps_popped=not (rounds is self._files and rounds.is_asked_for)))
         while not step(lambda r: r.has_purged(ticket)):
             space = self._compactions.space
             rounds.waits_for = "free space on its disk" if self._disk.critical else "the deletion of rows"
@@ -178,6 +182,11 @@ class TicketedRounds:
         self._tickets: dict[bytes, int] = {}  # the round that each needs
         self._begun = self._done = 0
         self._wanted = asyncio.Event()
+
+    @property
+    def is_asked_for(self) -> bool:
+        """Whether a ticket is not done yet."""
+        return any(needed > self._done for needed in self._tickets.values())
 
     def ask(self, ticket: bytes) -> Purged:
         """Return whether a ticket is done. Raises InvalidRequest."""

@@ -81,7 +81,7 @@ from .context import NodeContext
 from .count_reads import CountReads
 from .data_folder import DataFolder, OpenEngine, remove_engine, rocks_opener
 from .disk_space import DiskSpace
-from .file_purger import FilePurger
+from .file_purger import POPPED_SHARE, FilePurger
 from .flusher import IN_PLACE_S
 from .folder_stamp import folder_stamp
 from .group_clock import GroupClock
@@ -180,7 +180,7 @@ class StorageService:
         self._clock_monitor = ClockMonitor(self._clock, topology)
         self._wall_us = self._clock.now_us
         self._folder_stamp = folder_stamp
-        self._settings = settings_of(config)
+        self._settings = settings_of(config, erase_within_s)
         self._reader = _new_reader(node, self._random.getrandbits(32), wall_us)
         self._quarantine = Quarantine()
         self._restore_gate = RestoreGate(name)
@@ -641,7 +641,7 @@ def _new_reader(node: NodeContext, seed: int, wall_us: Callable[[], int]) -> Cac
     )
 
 
-def settings_of(config: StorageConfig) -> ReplicaSettings:
+def settings_of(config: StorageConfig, erase_within_s: float = defaults.ERASE_WITHIN_S) -> ReplicaSettings:
     """Return the replica's settings from the configuration."""
     return ReplicaSettings(
         timelines_in_memory=config.timelines_in_memory,
@@ -650,6 +650,9 @@ def settings_of(config: StorageConfig) -> ReplicaSettings:
         log_keep_entries=config.log_keep_entries,
         log_keep_bytes=config.log_keep_mb << 20,
         log_keep_s=config.log_keep_for,
+        keys_for_s=config.keys_for,
+        max_keyed_versions=config.max_keyed_versions,
+        popped_for_s=erase_within_s * POPPED_SHARE,
         journal_bytes=config.journal_mb << 20,
         max_queued_requests=config.max_queued_requests,
         max_queued_bytes=config.max_queued_mb << 20,

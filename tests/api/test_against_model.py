@@ -91,7 +91,17 @@ def test_sequences_with_an_object_store() -> None:
 def test_every_method_has_a_check() -> None:
     kinds = (Store, AsyncStore, Table, AsyncTable)
     methods = {name for kind in kinds for name in dir(kind) if name[0] != "_" and callable(getattr(kind, name))}
-    inner = {"write_all", "write_one", "read_all_items", "read_all_pages", "read_item", "read_page"}
+    inner = {
+        "write_all",
+        "write_one",
+        "pop_once",
+        "put_if_absent_once",
+        "keys_every_write",
+        "read_all_items",
+        "read_all_pages",
+        "read_item",
+        "read_page",
+    }
     inner |= {"read_span", "count_span", "read_feed", "list_owners", "open_watch", "require_direct"}
     inner |= {"read_with_version", "list_changes"}
     assert methods - set(dir(Checked)) == {"table", "open", "sharing", "run", "begin", *inner}

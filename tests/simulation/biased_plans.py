@@ -136,7 +136,7 @@ def transfers(seed: int) -> Plan:
 
 def keys(seed: int) -> Plan:
     """Plans in which clients retry much; here they do so with idempotency keys, through another store."""
-    planners: list[Planner] = [transfers, appends, old_entries, keep_last, moves]
+    planners: list[Planner] = [transfers, batches, appends, old_entries, keep_last, moves, losses, restarts]
     plan = planners[seed % len(planners)](seed)
     shape = plan.shape
     kept = shape.log_keep_entries + stream(seed, "keys").choice([0, 4])  # more than a state brings

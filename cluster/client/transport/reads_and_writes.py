@@ -17,6 +17,7 @@ All three kinds of batch share the loop of `batch.py`. The rules for one request
 | INVALID | InvalidRequest | InvalidRequest, or OutcomeUnknown if the outcome of an earlier attempt is unknown |
 | TOO_FAR_AHEAD, TOO_FAR_BEHIND | | like INVALID |
 | FULL | | TooLarge: the timeline has too many deleted spans |
+| TOO_MANY_KEYS | | TooLarge: the timeline remembers too many idempotency keys |
 | QUARANTINED | Unavailable | next node at once; ends as at the deadline when a majority has said so |
 | UNCHANGED | | done; sent again, so that its id enters the log, if the outcome of an earlier attempt is unknown |
 | COUNTING | | the same node again, with a new time-out |
@@ -25,7 +26,7 @@ All three kinds of batch share the loop of `batch.py`. The rules for one request
 Every attempt of a write carries the same request id and the same `seen`, and a store applies an id at most once: so
 a write with an unknown outcome is simply sent again. Only STALE ends that: the store no longer remembers the ids of
 that time. At the deadline a write with an unknown outcome ends as OutcomeUnknown, everything else as Unavailable.
-`idempotency.py` has the rules for ids that other clients may have sent.
+The store remembers the ids of requests with an idempotency key for longer: see `keyed_writes.py`.
 """
 
 from __future__ import annotations
@@ -51,6 +52,7 @@ from ...messages import (
     STALE,
     TOO_FAR_AHEAD,
     TOO_FAR_BEHIND,
+    TOO_MANY_KEYS,
     UNAVAILABLE,
     UNCHANGED,
     Damage,
@@ -67,6 +69,7 @@ from ...messages import (
     pack_u32,
     unpack_i64,
 )
+from ...request_stamps import is_keyed
 from ...scripting.effects import Call, CallFailed, Script
 from ...scripting.view import View
 from ...support.formatting import instant
@@ -93,6 +96,7 @@ from .read_requests import (
 from .write_requests import (
     OutdatedGuard,
     PlainPuts,
+    UnsureConflict,
     WriteRequest,
     by_item_in,
     bytes_in,
@@ -100,12 +104,12 @@ from .write_requests import (
     keep_last_in,
     mutations_in,
     picked,
+    popped_in,
     timelines_in,
 )
 
 __all__ = ["WriteRequest", "query_status", "read_items", "read_pages", "write"]
 
-NOT_SEEN = -1  # see `messages.Write`
 SHARED_FLUSH_ITEMS = 300  # larger calls gain nothing: there one piece is flushed while the next is worked on
 SHARED_FLUSH_BYTES = 256 << 10
 _STATUS_CALLS = 64  # concurrent status requests
@@ -245,23 +249,16 @@ class _WriteBatch(Batch[WriteRequest, int]):
         self.items = len(requests)
         self.call: SplitCall | None = None  # of this round
         self.unknown: set[int] = set()
-        self.logged: set[int] = set()  # requests that need an entry even if they have nothing to delete
+        self.has_pops = False
+        if type(requests) is PlainPuts and requests.request_id:
+            self.ids = [requests.request_id] * len(requests)
         for index, request in enumerate(() if type(requests) is PlainPuts else requests):
             self.items += len(request.keys) - 1
             if request.request_id:
-                self._take_id(index, request)
+                self.ids[index] = request.request_id
+                self.has_pops |= bool(request.popped)
             if request.if_version > self.seen[index]:
                 self.seen[index] = request.if_version
-
-    def _take_id(self, index: int, request: WriteRequest) -> None:
-        """Use the id that a request has brought."""
-        self.ids[index] = request.request_id
-        if request.is_retry:
-            self.unknown.add(index)
-        if request.may_be_retry and request.keep_last and request.kinds[0] == ERASE:
-            self.logged.add(index)
-        if request.new_until_s <= self.view.wall_s():
-            self.seen[index] = NOT_SEEN
 
     def candidates(self, index: int) -> list[str]:
         return self.view.routing.storage_order(self.timelines[index])
@@ -307,11 +304,12 @@ class _WriteBatch(Batch[WriteRequest, int]):
             *mutations_in(self.requests, indices),
             timeout_ms,
             keep_last_in(self.requests, indices),
-            any(some and not some.isdisjoint(indices) for some in (self.unknown, self.logged)),
+            bool(self.unknown) and not self.unknown.isdisjoint(indices),
             by_item_in(self.requests, indices),
             self.call,
             self.any_time,
             guards_in(self.requests, indices),
+            popped_in(self.requests, indices),
         )
 
     def mark_unknown(self, indices: Sequence[int]) -> None:
@@ -365,7 +363,11 @@ class _WriteBatch(Batch[WriteRequest, int]):
         return not had_ended and all(self.results[index] is not None for index in self.pending)
 
     def _take_keys(self, indices: list[int], answer: Written) -> None:
-        """Store the keys of appended items with their requests."""
+        """Store the keys of appended items, and popped items, with their requests."""
+        if answer.popped or self.has_pops:
+            for place, index in enumerate(indices):
+                if answer.outcomes[place] == OK and self.results[index] is None:
+                    self.requests[index].popped = answer.popped.get(place, b"")
         if len(answer.appended) == len(indices):
             for index, outcome, keys in zip(indices, answer.outcomes, answer.appended, strict=True):
                 # A replica that has only copied the timeline may know fewer of them than one that answered before.
@@ -387,9 +389,9 @@ class _WriteBatch(Batch[WriteRequest, int]):
             self.results[index] = OutdatedGuard(f"{describe_timeline(request.timeline)} may have a new fence")
         elif outcome == STALE:
             self.view.remember(request.timeline, version)
-            if self.seen[index] != NOT_SEEN and request.new_until_s <= self.view.wall_s():
-                self.seen[index] = NOT_SEEN
-            elif index in self.unknown or self.seen[index] == NOT_SEEN:
+            if request.by_item and request.guard == NO_GUARD and is_keyed(request.request_id):
+                self.results[index] = UnsureConflict(f"{describe_timeline(request.timeline)} may have changed")
+            elif index in self.unknown:
                 self.results[index] = OutcomeUnknown(
                     f"{describe_timeline(request.timeline)}: the store no longer knows whether an earlier attempt "
                     "was applied: read before you retry"
@@ -403,7 +405,7 @@ class _WriteBatch(Batch[WriteRequest, int]):
                 self.retry_outcome(node, index, outcome)
         elif outcome == UNCHANGED:
             self.view.remember(request.timeline, version)
-            if index not in self.unknown and index not in self.logged:
+            if index not in self.unknown or is_keyed(request.request_id):
                 self.results[index], request.is_unchanged = version, True
         elif outcome == COUNTING:
             self.progress_at = self.view.now()
@@ -416,6 +418,12 @@ class _WriteBatch(Batch[WriteRequest, int]):
             )
         elif outcome in (TOO_FAR_AHEAD, TOO_FAR_BEHIND):
             self.reject(index, self._out_of_bounds(request.timeline, outcome, limit=version))
+        elif outcome == TOO_MANY_KEYS:
+            message = (
+                f"{describe_timeline(request.timeline)} remembers the idempotency keys of {version} versions, the most "
+                "that it may: wait until some expire (storage.keys_for), or raise storage.max_keyed_versions"
+            )
+            self.reject(index, TooLarge(message, limit=version))
         elif outcome == FULL:
             message = (
                 f"{describe_timeline(request.timeline)} has {MAX_ERASURES} deleted spans, the most that a timeline "

@@ -5,14 +5,13 @@ Most large calls put one item into each of many timelines. These stay in columns
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterator, Sequence
 from operator import countOf, itemgetter
 from typing import Any, TypeVar, overload
 
 import msgspec
 
-from ...errors import Rejected
+from ...errors import Rejected, VersionConflict
 from ...fences import NO_GUARD
 from ...messages import PUT, WIPE, pack_i64, pack_u32
 from .lanes import ListShape
@@ -32,8 +31,8 @@ class WriteRequest(msgspec.Struct, gc=False):
     `if_version`: apply only if this is the timeline's version, -1 = unconditional. `request_id`: 16 bytes; if empty,
     the client assigns one. `known_size_bytes`: cached value of `size_bytes`. `appended`: the item keys that appends
     got, once the request is applied; b"" for one that the store no longer knows. `keep_last`: see
-    `messages.Write`; `is_unchanged`: a request with `keep_last` found nothing to delete. `new_until_s`,
-    `may_be_retry`, `is_retry`: of a `request_id` that other clients may have sent, see `idempotency.py`.
+    `messages.Write`; `is_unchanged`: it found nothing to change. `popped`: see `messages.Write`; once the request is
+    applied, that of the attempt that was applied.
     `by_item`, `guard`: see `messages.Write`.
     """
 
@@ -47,9 +46,7 @@ class WriteRequest(msgspec.Struct, gc=False):
     appended: list[bytes] | None = None
     keep_last: int = 0
     is_unchanged: bool = False
-    new_until_s: float = math.inf
-    may_be_retry: bool = False
-    is_retry: bool = False
+    popped: bytes = b""
     by_item: bool = False
     guard: int = NO_GUARD
 
@@ -59,7 +56,7 @@ class WriteRequest(msgspec.Struct, gc=False):
         if self.known_size_bytes < 0:
             self.known_size_bytes = (
                 REQUEST_BYTES + len(self.timeline) + sum(map(len, self.keys)) + sum(map(len, self.values))
-            )
+            ) + len(self.popped)
         return self.known_size_bytes
 
 
@@ -67,13 +64,25 @@ class OutdatedGuard(Rejected):
     """A guarded request was not applied, since there is or may be a fence after its guard. Users never get this."""
 
 
+class UnsureConflict(VersionConflict):
+    """A replica can't tell if the item of a keyed request has changed. Another attempt may still be applied."""
+
+
 class PlainPuts(Sequence[WriteRequest]):
-    """Requests without a condition, each of which puts one item."""
+    """Requests without a condition, each of which puts one item. `request_id`: of all of them, or b""."""
 
-    __slots__ = ("keys", "size_bytes", "timelines", "values")
+    __slots__ = ("keys", "request_id", "size_bytes", "timelines", "values")
 
-    def __init__(self, timelines: list[bytes], keys: list[bytes], values: list[bytes], item_bytes: int = 0) -> None:
+    def __init__(
+        self,
+        timelines: list[bytes],
+        keys: list[bytes],
+        values: list[bytes],
+        item_bytes: int = 0,
+        request_id: bytes = b"",
+    ) -> None:
         """`item_bytes`: of all keys and values, if that is known."""
+        self.request_id = request_id
         self.timelines = timelines
         self.keys = keys
         self.values = values
@@ -84,7 +93,7 @@ class PlainPuts(Sequence[WriteRequest]):
         return len(self.keys)
 
     def __iter__(self) -> Iterator[WriteRequest]:
-        return map(_put, self.timelines, self.keys, self.values)
+        return map(self._put, self.timelines, self.keys, self.values)
 
     @overload
     def __getitem__(self, index: int) -> WriteRequest: ...
@@ -93,12 +102,11 @@ class PlainPuts(Sequence[WriteRequest]):
     def __getitem__(self, index: int | slice) -> WriteRequest | PlainPuts:
         """Return a copy."""
         if isinstance(index, slice):
-            return PlainPuts(self.timelines[index], self.keys[index], self.values[index])
-        return _put(self.timelines[index], self.keys[index], self.values[index])
+            return PlainPuts(self.timelines[index], self.keys[index], self.values[index], request_id=self.request_id)
+        return self._put(self.timelines[index], self.keys[index], self.values[index])
 
-
-def _put(timeline: bytes, key: bytes, value: bytes) -> WriteRequest:
-    return WriteRequest(timeline, _PUT, [key], [value])
+    def _put(self, timeline: bytes, key: bytes, value: bytes) -> WriteRequest:
+        return WriteRequest(timeline, _PUT, [key], [value], -1, self.request_id)
 
 
 def wipe_of(timeline: bytes, if_version: int) -> WriteRequest:
@@ -160,13 +168,19 @@ def guards_in(requests: Sequence[WriteRequest], indices: Sequence[int]) -> bytes
     return pack_i64(column) if column.count(NO_GUARD) < len(column) else b""
 
 
+def popped_in(requests: Sequence[WriteRequest], indices: Sequence[int]) -> list[bytes]:
+    """Return the column `popped` of the requests at these indices."""
+    column = [] if type(requests) is PlainPuts else [requests[index].popped for index in indices]
+    return column if any(column) else []
+
+
 class WriteShape(ListShape):
     """Merges and splits calls that write (see `lanes.BatchShape`); pieces of `PlainPuts` stay in columns."""
 
     def taken(self, requests: Sequence[WriteRequest], indices: Sequence[int]) -> Any:
         if type(requests) is PlainPuts:
             keys, values = picked(requests.keys, indices), picked(requests.values, indices)
-            return PlainPuts(picked(requests.timelines, indices), keys, values)
+            return PlainPuts(picked(requests.timelines, indices), keys, values, request_id=requests.request_id)
         return picked(requests, indices)
 
     def errors(self, results: list[Any]) -> list[Any]:

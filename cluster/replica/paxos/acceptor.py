@@ -21,11 +21,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from itertools import groupby
 from operator import attrgetter
+from typing import cast
 
 from ...erasures import MANY_ERASURES, without_expired
 from ...keys import bucket_of, first_replicas, is_system, priority, timestamp_floor
 from ...messages import (
     CLOCK_TOLERANCE_US,
+    DELETE,
     ERASE,
     NO_BALLOT,
     WIPE,
@@ -41,11 +43,12 @@ from ...messages import (
     Promise,
     Value,
 )
-from ...request_stamps import last_stamp
+from ...request_stamps import any_keyed, last_stamp
 from ..state.bucket_summaries import NO_SUMMARY, horizons_in
 from ..state.core import Core
 from ..state.loops import Applied, heads_of
 from ..state.native import loops
+from ..state.receipts import popped_key
 from ..state.replica_state import FIRST_INCARNATION, value_bytes
 from ..state.rows import (
     VERSION_BYTES,
@@ -61,7 +64,7 @@ from ..state.rows import (
     task_key,
 )
 from ..state.sink_bounds import table_prefix_of
-from ..state.timeline import Timeline
+from ..state.timeline import PlainEntry, Timeline
 
 _key_of = attrgetter("key")
 
@@ -277,6 +280,8 @@ class Acceptor:
                 open_bytes += len(content)
         if is_system(key) or WIPE in value.kinds or ERASE in value.kinds:
             engine.put(task_key(key, entry), b"")
+        if value.popped:
+            self.core.receipts.keep_popped(popped_key(key, value.request_ids[0], entry), value.written, value.popped)
         timeline.record, timeline.open_bytes = facts, open_bytes
         if items:
             _note_own_time(self.core, [timeline], value.written)
@@ -289,6 +294,8 @@ class Acceptor:
         """Apply the open entry, which is known to be chosen. For its copies see docs/internals/safety-rules.md."""
         core, key, record = self.core, timeline.key, timeline.record
         assert record is not None, "only an accepted entry can be applied"
+        if any_keyed(record.request_ids):
+            core.receipts.write(key, timeline.chosen + 1, record)
         entry = timeline.chosen = timeline.chosen + 1
         timeline.log_bytes += timeline.open_bytes
         timeline.ballot, timeline.origin = timeline.accepted, record.origin
@@ -326,8 +333,13 @@ class Acceptor:
         """
         core, settings = self.core, self.core.settings
         limits = settings.request_id_entries, 2 * settings.log_keep_entries, settings.log_keep_bytes
+        facts = [timeline and timeline.facts for timeline in timelines]
         found: Applied = loops.choose_all(timelines, entries, ballot, *limits)
         known, keys, request_ids, more, long, busy, others = found
+        if any_keyed(request_ids):
+            for index in reversed(others):
+                del facts[index]
+            core.receipts.write_all(zip(known, cast("list[PlainEntry]", facts), strict=True))
         core.ids.count(known, more)
         core.versions.changed += known
         core.unmarked.update(zip(keys, known, strict=True))
@@ -365,7 +377,10 @@ class Acceptor:
             row = next(contents) if kind not in (WIPE, ERASE) else b""
             assert row is not None, f"an item of log entry {entry} is missing (floor: {timeline.floor})"
             values.append(decode_row(row)[2] if row else b"")
-        return Value(record.origin, record.written, record.request_ids, record.kinds, record.keys, values)
+        value = Value(record.origin, record.written, record.request_ids, record.kinds, record.keys, values)
+        if record.kinds == bytes((DELETE,)) and any_keyed(record.request_ids):
+            value.popped = self.core.receipts.popped(timeline.key, record.request_ids[0], entry)
+        return value
 
     def fetch(self, timeline: Timeline, peer: int, now: float) -> None:
         """Request from a peer what was chosen after our last entry; one request at a time."""

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from ...messages import CONFLICT, OK, STALE, UNCHANGED, Settled, Written, pack_i64
+from ...messages import CONFLICT, OK, STALE, UNCHANGED, UNKNOWN, Settled, Written, pack_i64
 from ..state.core import Core
 from ..state.link_index import LinkIndex
+from ..state.receipts import CHANGED_NOTHING, DELETED_ONE
 from ..state.timeline import Timeline, Waiter, WaitingMessage
 from .appends import Appends
 
@@ -28,10 +29,27 @@ class Answers:
         """Answer a queued request and remove it from the queue."""
         if outcome == OK and waiter.times is not None:
             self.appends.report_keys(timeline, waiter, version)  # first: after an error the request must still be found
+        if outcome == OK and waiter.terms is not None:
+            outcome = self._report_effect(timeline, waiter, version)
         del timeline.waiting[waiter.request_id]
         self.queued -= 1
         self.queued_bytes -= waiter.size
         self.answer(waiter, outcome, version, timeline.dirty if outcome in (OK, CONFLICT, STALE, UNCHANGED) else 0)
+
+    def _report_effect(self, timeline: Timeline, waiter: Waiter, version: int) -> int:
+        """Return the outcome of a keyed request whose applied attempt may have had another effect."""
+        receipts = self.core.receipts
+        receipt = receipts.get(timeline.key, version)
+        if receipt is None:
+            return UNKNOWN  # it has just expired
+        if receipt.effect == DELETED_ONE:
+            # If its own condition holds right before that entry, it has brought the item, whatever was erased since.
+            own = waiter.popped if waiter.if_version == version - 1 else b""
+            if popped := own or receipts.popped(timeline.key, waiter.request_id, version):
+                for job, index in waiter.jobs:
+                    job.popped = job.popped or {}
+                    job.popped[index] = popped
+        return UNCHANGED if receipt.effect == CHANGED_NOTHING else OK
 
     def answer(self, waiter: Waiter, outcome: int, version: int, after: int) -> None:
         """Set the outcome of a request in each message that contained it."""
@@ -56,5 +74,5 @@ class Answers:
     def _reply(self, job: WaitingMessage) -> None:
         if job.token != NOBODY:
             columns = bytes(job.outcomes), pack_i64(job.versions)
-            answer = Settled(*columns) if job.settle else Written(*columns, job.appended or [])
+            answer = Settled(*columns) if job.settle else Written(*columns, job.appended or [], job.popped or {})
             self.core.reply(job.token, answer, job.after)

@@ -19,7 +19,8 @@ read blocks to find them. So where blocks may have the instant, the id begins wi
 ids, and ends with 64 random bits: `~zb42.5f0c9a1be2d47c03`.
 
 **Retries.** A request that was applied before is answered with the keys of that time. The log record of the entry has
-them. Where only request ids are left of it, their order gives the item's id, by which the row is found.
+them. Where only request ids are left of it, their order gives the item's id, by which the row is found. A request
+with an idempotency key has them in its receipt.
 """
 
 from __future__ import annotations
@@ -30,6 +31,7 @@ from itertools import chain, compress, islice
 
 from ...keys import MAX_ID_BYTES, MAX_TIMESTAMP, MIN_TIMESTAMP, bucket_of, item_key, split_item_key, timestamp_floor
 from ...messages import PUT, WIPE, Ballot
+from ...request_stamps import is_keyed
 from ..state.core import Core
 from ..state.hidden_spans import DescendingScan
 from ..state.link_index import LinkIndex
@@ -257,15 +259,14 @@ class Appends:
     def _keys_in_log(self, timeline: Timeline, waiter: Waiter, entry: int) -> list[bytes]:
         """Return the keys that an entry has given to the items of a request; b"" for those that can't be found."""
         times = waiter.times or []
-        encoded = self._core.engine.get(log_key(timeline.key, entry))
-        record = None if encoded is None else decode_record(encoded)
-        if record is None or waiter.request_id not in record.request_ids:
+        request_ids, keys = self._ids_and_keys(timeline, waiter.request_id, entry)
+        if waiter.request_id not in request_ids:
             return [b""] * len(times)
-        place = record.request_ids.index(waiter.request_id)
+        place = request_ids.index(waiter.request_id)
         wanted = {append_id(entry, place, number): number for number in range(len(times))}
         found = [b""] * len(times)
         missing = len(times)
-        for key in record.keys or self._keys_of_rows(timeline, entry, times):
+        for key in keys or self._keys_of_rows(timeline, entry, times):
             number = wanted.get(_append_id_in(key))
             if number is not None and not found[number]:
                 found[number] = key
@@ -273,6 +274,14 @@ class Appends:
                 if not missing:
                     break
         return found
+
+    def _ids_and_keys(self, timeline: Timeline, request_id: bytes, entry: int) -> tuple[list[bytes], list[bytes]]:
+        """Return what is left of the request ids and the item keys of the entry that has applied a request."""
+        if is_keyed(request_id) and (receipt := self._core.receipts.get(timeline.key, entry)):
+            return receipt.request_ids, receipt.appended
+        encoded = self._core.engine.get(log_key(timeline.key, entry))
+        record = None if encoded is None else decode_record(encoded)
+        return ([], []) if record is None else (record.request_ids, record.keys)
 
     def _keys_of_rows(self, timeline: Timeline, entry: int, times: Iterable[bytes]) -> Iterator[bytes]:
         """Return the keys of items that an entry has written, as far as they are at these times or among the newest."""

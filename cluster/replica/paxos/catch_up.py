@@ -40,6 +40,7 @@ from ..state.rows import (
 )
 from ..state.timeline import IncomingState, RowRun, Timeline
 from .acceptor import Acceptor
+from .receipt_copies import ReceiptCopies
 
 TRANSFER_TAILS = 16  # limit of a tail during a transfer, in multiples of `log_keep_entries` and `log_keep_bytes`
 MAX_SENDING = 1_000
@@ -56,6 +57,7 @@ class CatchUp:
     def __init__(self, core: Core, acceptor: Acceptor) -> None:
         self.core = core
         self.acceptor = acceptor
+        self._receipts = ReceiptCopies(core)
         self._incoming_bytes = 0
         self._too_large: set[bytes] = set()  # timelines whose state alone did not fit in memory
         self._sending: dict[bytes, int] = {}  # timelines being sent in pieces -> version that the receiver will have
@@ -121,6 +123,10 @@ class CatchUp:
         whole = max(timeline.floor, timeline.cleared + 1) <= message.state_version <= timeline.chosen
         goes_on = bool(message.cursor) and whole
         version, cursor = (message.state_version, message.cursor) if goes_on else (timeline.chosen, b"")
+        receipts = None if goes_on else self._receipts.read(timeline, message)
+        if receipts is not None and receipts.more:
+            self._receipts.send_alone(timeline, sender, receipts)
+            return
         prefix = rows_prefix(key)
         names: list[bytes] = []
         rows: list[bytes] = []
@@ -144,7 +150,7 @@ class CatchUp:
         exact = version == timeline.chosen
         if following:
             self.hold_tail(key, version)
-        if not self.core.has_room(size, timeline.dirty):
+        if not self.core.has_room(size + (receipts.nbytes() if receipts else 0), timeline.dirty):
             return
         self.core.counters.add("state_pieces_sent")
         self.core.send(
@@ -163,6 +169,7 @@ class CatchUp:
                 rows,
                 timeline.erasures,
                 max(timeline.forgotten, last_stamp(one for _, some in left_out for one in some)),
+                receipts,
             ),
             timeline.dirty,
         )
@@ -197,7 +204,7 @@ class CatchUp:
             return  # the transfer is in progress
         timeline.mending = True
         timeline.asked_until = now + self.core.settings.fetch_timeout_s
-        self.core.send(peer, Fetch(timeline.key, 0))
+        self.core.send(peer, Fetch(timeline.key, 0, receipts_to=timeline.chosen))
 
     def on_entries(self, timeline: Timeline, sender: int, message: Entries, now: float) -> None:
         """Apply the entries that come next, and fetch more if there are any."""
@@ -224,6 +231,8 @@ class CatchUp:
             self._forget(timeline)
             self._release(timeline, now)
             return
+        if message.receipts is not None and not self._receipts.take(timeline, sender, message.receipts, now):
+            return
         if not message.cursor:
             self._forget(timeline)
             incoming = timeline.incoming = IncomingState(message.version)
@@ -242,7 +251,8 @@ class CatchUp:
             incoming.expected = message.next
             incoming.due = timeline.asked_until = now + self.core.settings.fetch_timeout_s
             first = 0 if timeline.mending else timeline.chosen + 1  # a timeline being mended need not be behind
-            self.core.send(sender, Fetch(timeline.key, first, message.next, message.version))
+            receipts_to = self._receipts.complete_to(timeline)
+            self.core.send(sender, Fetch(timeline.key, first, message.next, message.version, receipts_to))
             return
         incoming.complete = True
         incoming.ballot, incoming.origin, incoming.request_ids = message.ballot, message.origin, message.request_ids

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from ...erasures import MAX_ERASURES, Erasure, span_of, with_erasure
-from ...fences import is_fence
+from ...fences import NO_ITEM_KEY, is_fence
 from ...messages import (
     CONFLICT,
     DELETE,
@@ -13,12 +13,15 @@ from ...messages import (
     INVALID,
     NO_BALLOT,
     OK,
+    ONLY_REPLAY,
     STALE,
+    TOO_MANY_KEYS,
     UNKNOWN,
     WIPE,
     Ballot,
     Value,
 )
+from ...request_stamps import any_keyed, is_keyed
 from ..state.core import Core
 from ..state.timeline import CATCH_UP, Proposal, Timeline, Waiter
 from .acceptor import Acceptor
@@ -50,11 +53,13 @@ class EntryValues:
         items = size = 0
         settings = self.core.settings
         for waiter in self.eligible(timeline, now):
-            if waiter.if_version > timeline.chosen:
-                continue  # only a majority can determine whether it conflicts
+            if waiter.is_doubtful and not ballot[0]:
+                return None  # a Prepare follows, even on a timeline that is never idle
+            if waiter.is_doubtful or waiter.if_version > timeline.chosen:
+                continue  # only a majority can determine whether it is refused
             if taken and (waiter.times is None) != (taken[0].times is None):
                 continue
-            alone = waiter.if_version >= 0 or waiter.is_mixed
+            alone = waiter.if_version >= 0 or waiter.is_mixed or waiter.keys[0] == NO_ITEM_KEY
             if taken and (
                 alone
                 or len(taken) >= MAX_IDS_PER_ENTRY
@@ -80,7 +85,7 @@ class EntryValues:
         self.core.counters.add("requests_proposed", len(taken))
         kinds, keys, values = _merge(taken) if keep is None else self.shortening.shorten(timeline, keep, _merge(taken))
         ids = [waiter.request_id for waiter in taken]
-        return Value(self.core.life, self.core.wall_us(), ids, kinds, keys, values)
+        return Value(self.core.life, self.core.wall_us(), ids, kinds, keys, values, taken[0].popped)
 
     def eligible(self, timeline: Timeline, now: float) -> list[Waiter]:
         """Return the queued requests that may enter entry chosen+1, in order; answer and drop the others.
@@ -88,11 +93,14 @@ class EntryValues:
         A request with a condition on a version that this replica lacks stays eligible until a majority lacks it too.
         """
         ids = self.core.ids.of_waiting(timeline)
-        eligible, shortens = [], False
+        receipts = self._find_receipts(timeline) if any_keyed(timeline.waiting) else {}
+        is_full = bool(receipts) and self.core.receipts.is_full(timeline)
+        eligible, doubtful, shortens = [], [], False
         for waiter in list(timeline.waiting.values()):
             applied = ids.get(waiter.request_id)
-            if applied is None and waiter.seen < 0:
-                applied = self._search_log(timeline, waiter)
+            if has_key := waiter.request_id in receipts:
+                applied = receipts[waiter.request_id] or None
+                waiter.seen, waiter.is_doubtful = max(waiter.seen, timeline.chosen), False
             if applied is not None:
                 self.answers.drop(timeline, waiter, OK, applied)
             elif waiter.seen < timeline.chosen - self.core.settings.request_id_entries:
@@ -112,18 +120,37 @@ class EntryValues:
                 self.answers.drop(timeline, waiter, UNKNOWN if waiter.sent else STALE, timeline.chosen)
             elif 0 <= waiter.if_version < timeline.chosen or (waiter.if_version > timeline.chosen and waiter.confirmed):
                 self.answers.drop(timeline, waiter, CONFLICT, timeline.chosen)
-            elif waiter.out_of_bounds is not None:
+            elif refusal := self._refusal(timeline, waiter, has_key and is_full):
                 # Not on arrival: a retry gets the answer of its first attempt, although the bounds have moved on.
-                outcome, limit = waiter.out_of_bounds
-                self.answers.drop(timeline, waiter, UNKNOWN if waiter.sent else outcome, limit)
-            elif not waiter.keys:
-                self.answers.drop(timeline, waiter, INVALID, timeline.chosen)
-            elif ERASE in waiter.kinds and waiter.keep is None and _has_no_room(timeline, waiter):
-                self.answers.drop(timeline, waiter, FULL, timeline.chosen)
+                if has_key and not waiter.confirmed:
+                    waiter.is_doubtful = True  # this replica may be behind, and lack its receipt
+                    doubtful.append(waiter)
+                else:
+                    self.answers.drop(timeline, waiter, UNKNOWN if waiter.sent else refusal[0], refusal[1])
             else:
                 eligible.append(waiter)
                 shortens = shortens or waiter.keep is not None
-        return self.shortening.admit(timeline, eligible, now) if shortens else eligible
+        return doubtful + (self.shortening.admit(timeline, eligible, now) if shortens else eligible)
+
+    def _find_receipts(self, timeline: Timeline) -> dict[bytes, int]:
+        """Return, by id, the version that has applied each queued request with an idempotency key; 0 for none."""
+        keyed = list(filter(is_keyed, timeline.waiting))
+        versions = self.core.receipts.find([(timeline.key, request_id) for request_id in keyed])
+        if any(versions):
+            self.core.counters.add("requests_replayed", len(versions) - versions.count(0))
+        return dict(zip(keyed, versions, strict=True))
+
+    def _refusal(self, timeline: Timeline, waiter: Waiter, has_too_many_keys: bool) -> tuple[int, int] | None:
+        """Return the outcome and its version or limit, if a request that was not applied yet can't be applied now."""
+        if waiter.if_version == ONLY_REPLAY:
+            return CONFLICT, timeline.chosen
+        if waiter.out_of_bounds is not None:
+            return waiter.out_of_bounds
+        if not waiter.keys:
+            return INVALID, timeline.chosen
+        if ERASE in waiter.kinds and waiter.keep is None and _has_no_room(timeline, waiter):
+            return FULL, timeline.chosen
+        return (TOO_MANY_KEYS, self.core.settings.max_keyed_versions) if has_too_many_keys else None
 
     def _move_guard(self, timeline: Timeline, waiter: Waiter) -> int:
         """Move a guard to the last entry if there is no fence on the way. Return OK, or why the request is refused."""
@@ -144,15 +171,6 @@ class EntryValues:
         if records is not None and not any(map(item.is_touched_by, records)):
             waiter.if_version = timeline.chosen
         return records is not None
-
-    def _search_log(self, timeline: Timeline, waiter: Waiter) -> int | None:
-        """Return the older entry that has applied a request without `seen`, if the log has one.
-
-        The request gets as `seen` the version up to which it is now sure that no other entry has applied it.
-        """
-        waiter.seen = 0 if timeline.may_have_forgotten(waiter.request_id, 0) else timeline.chosen
-        older = self.core.ids.older(timeline, timeline.chosen)
-        return next((entry for entry, ids in older if waiter.request_id in ids), None)
 
     def _catch_up_first(self, timeline: Timeline, now: float) -> None:
         self._postpone(timeline, now + self.core.settings.accept_timeout_s)

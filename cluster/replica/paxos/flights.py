@@ -21,7 +21,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
-from itertools import accumulate, groupby
+from itertools import accumulate, filterfalse, groupby
 from typing import NamedTuple, cast
 
 import msgspec
@@ -187,10 +187,14 @@ class AcceptSender:
         self.core.counters.add("fast_accepts", len(step))
         if len(step) == 1 < self.core.settings.flight_entries and step[0][1].entry > 1:
             return self._send_single(*step[0], 0, now)
-        alike: dict[tuple[bool, Ballot], list[PendingAccept]] = {}
-        for like, members in groupby(step, lambda one: (one[1].entry == 1, one[2])):
-            alike.setdefault(like, []).extend(members)
         votes: list[OwnVote] = []
+        for one in filter(_pops, step):  # a flight has no column for popped items
+            votes += self._send_single(*one, one[3] if one[1].entry == 1 else 0, now)
+        alike: dict[tuple[bool, Ballot], list[PendingAccept]] = {}
+        for like, members in groupby(
+            filterfalse(_pops, step) if votes else step, lambda one: (one[1].entry == 1, one[2])
+        ):
+            alike.setdefault(like, []).extend(members)
         for (first_of_all, before), together in alike.items():
             for part in self._parts(together):
                 # Nothing in memory shows what an earlier life may have sent for a first entry, so it must be durable
@@ -340,6 +344,11 @@ class AcceptSender:
             keys, entries = self._decided.get(message.number, ([], b""))
             for key, entry in zip(keys, unpack_i64(entries), strict=True):
                 self.core.send(sender, Chosen(key, entry, (0, self.core.life)))
+
+
+def _pops(pending: PendingAccept) -> bool:
+    made = pending[1].made
+    return made is not None and bool(made.popped)
 
 
 class AcceptReceiver:

@@ -17,7 +17,7 @@ import msgspec
 
 from ...erasures import MAX_BATCH_SPANS, is_span_key, span_of
 from ...errors import InvalidRequest
-from ...fences import NO_GUARD
+from ...fences import NO_GUARD, NO_ITEM_KEY
 from ...keys import MAX_ID_BYTES, MIN_ITEM_KEY_BYTES, bucket_of, has_right_bucket, is_system
 from ...messages import (
     APPEND,
@@ -26,6 +26,7 @@ from ...messages import (
     INVALID,
     MAX_FRAME_BYTES,
     MISPLACED,
+    ONLY_REPLAY,
     PUT,
     QUARANTINED,
     WIPE,
@@ -35,6 +36,7 @@ from ...messages import (
     unpack_i64,
     unpack_u32,
 )
+from ...request_stamps import LAST_STAMP, any_keyed, is_keyed, stamp_at
 from ..state.core import Core
 from ..state.link_index import is_record
 from ..state.native import loops
@@ -50,6 +52,7 @@ MAX_TIMEOUT_MS = 300_000
 MAX_REQUEST_BYTES = MAX_FRAME_BYTES // 2  # an Accept or a Promise with it fits in a frame, even next to a State's piece
 MAX_ITEM_KEY_BYTES = 8 + 2 * MAX_ID_BYTES + 2
 _ALONE = [bytes((kind,)) for kind in (PUT, DELETE)]  # the kinds of a request with one item
+_UNUSED_ID = stamp_at(LAST_STAMP).ljust(REQUEST_ID_BYTES, b"\0")  # later than all ids in a log
 
 _Rows = tuple[list[bytes], bytes, list[bytes], list[bytes]]
 """Columns: request ids, kinds, item keys and values."""
@@ -76,6 +79,7 @@ class _Columns(msgspec.Struct):
         message, low = self.message, self.lows[index]
         high = low + self.counts[index]
         keys, values = message.keys[low:high], message.values[low:high]
+        popped = message.popped[index] if message.popped else b""
         return Waiter(
             message.request_ids[index],
             self.seen[index],
@@ -83,12 +87,13 @@ class _Columns(msgspec.Struct):
             message.kinds[low:high],
             keys,
             values,
-            sum(map(len, values)) + sum(map(len, keys)),
+            sum(map(len, values)) + sum(map(len, keys)) + len(popped),
             self.deadline,
             [(job, index)],
             by_item=bool(message.by_item and message.by_item[index]),
             out_of_bounds=self.out_of_bounds.get(index),
             guard=self.guards[index] if self.guards else NO_GUARD,
+            popped=popped,
         )
 
     def rows(self, indices: list[int], kinds: bytes, keys: list[bytes]) -> _Rows:
@@ -125,6 +130,7 @@ class Intake:
             and sum(counts) == len(message.kinds) == len(message.keys) == len(message.values)
             and len(keep_last) in (0, count)
             and len(guards) in (0, count)
+            and len(message.popped) in (0, count)
             and len(message.by_item) in (0, count)
         ):
             core.reply(token, Written(bytes((INVALID,)) * count, pack_i64([0] * count)))
@@ -159,6 +165,10 @@ class Intake:
         if refusal:
             self.proposer.answers.refuse(waiter, refusal)
             return
+        if is_keyed(waiter.request_id):
+            waiter.is_retry = True  # another attempt may come at any time
+            waiter.terms = _terms_of(waiter)
+            waiter.asked_peers = waiter.if_version == ONLY_REPLAY  # none has that version
         kinds = waiter.kinds
         waiter.is_mixed = len(kinds) > 1 and (ERASE in kinds or 0 < kinds.count(APPEND) < len(kinds))
         if APPEND in kinds:
@@ -178,9 +188,12 @@ class Intake:
             found = [one if guard == NO_GUARD else None for one, guard in zip(found, columns.guards, strict=True)]
         if columns.keep_last:
             found = [None if items else timeline for timeline, items in zip(found, columns.keep_last, strict=True)]
+        ids, all_seen = message.request_ids, columns.seen
+        if any_keyed(ids):
+            ids, all_seen = self._check_receipts(columns, found)
         found = [
             None if one is None or (one.log_low > seen + 1 and one.may_have_forgotten(request_id, seen)) else one
-            for one, request_id, seen in zip(found, message.request_ids, columns.seen, strict=True)
+            for one, request_id, seen in zip(found, ids, all_seen, strict=True)
         ]
         size = sum(map(len, message.values)) + sum(map(len, message.keys))
         pause_s = core.adaptive_timeout.patience_s(now, core.settings.accept_timeout_s, LONGEST_PAUSE_S)
@@ -190,7 +203,7 @@ class Intake:
         kinds, keys = message.kinds, message.keys
         appends: dict[int, ItemPosition] = {}
         try:
-            core.ids.load(found, message.request_ids)
+            core.ids.load(found, ids)
             if APPEND in kinds:
                 kinds, keys, appends = self._place_appends(columns, found)
         except Exception as error:
@@ -201,7 +214,7 @@ class Intake:
             return range(len(columns.seen))  # retry one by one, to find the timeline that fails
         is_any_new = 0 in loops.chosen_of(found)
         rights = first_entry_rights(core, core.life, message.timelines) if is_any_new else [False] * len(found)
-        requests = message.request_ids, columns.seen, columns.conditions, core.settings.request_id_entries
+        requests = ids, all_seen, columns.conditions, core.settings.request_id_entries
         items = columns.counts, kinds, keys
         claimed: tuple[list[int], list[int]] = loops.claim_all(found, *items, rights, core.first_ballot, *requests)
         usual, others = claimed
@@ -211,6 +224,28 @@ class Intake:
             if appends:
                 self._note_appends(timelines, usual, proposals, columns, appends)
         return others
+
+    def _check_receipts(self, columns: _Columns, found: list[Timeline | None]) -> tuple[list[bytes], list[int]]:
+        """Take the keyed requests that are not simply new out of `found`.
+
+        Return ids and `seen` of all requests, in which the new ones look like first attempts without a key.
+        """
+        core, message = self.core, columns.message
+        ids, seen = list(message.request_ids), list(columns.seen)
+        keyed = [(index, timeline) for index, timeline in enumerate(found) if timeline and is_keyed(ids[index])]
+        try:
+            applied = core.receipts.find([(timeline.key, ids[index]) for index, timeline in keyed])
+        except Exception as error:
+            if not core.can_contain(error):
+                raise
+            applied = [1] * len(keyed)  # retry one by one, to find the timeline that fails
+        limit, by_item = core.settings.max_keyed_versions, message.by_item
+        for (index, timeline), version in zip(keyed, applied, strict=True):
+            if version or timeline.chosen >= limit or (by_item and by_item[index]):
+                found[index] = None
+            elif len(ids[index]) == REQUEST_ID_BYTES:
+                ids[index], seen[index] = _UNUSED_ID, max(seen[index], timeline.chosen)
+        return ids, seen
 
     def _propose(
         self,
@@ -245,6 +280,9 @@ class Intake:
             )
             timeline.proposal = proposal = Proposal(timeline.chosen + 1, ballot, ACCEPT, due, waiter, written)
             proposals.append(proposal)
+        if by_item := columns.message.by_item:  # it matters if another value is chosen for the entry
+            for index, proposal in zip(indices, proposals, strict=True):
+                cast(Waiter, proposal.made).by_item = bool(by_item[index])
         names, before = [timeline.key for timeline in timelines], [timeline.ballot for timeline in timelines]
         together = [written] * len(timelines), *rows
         batch = accept_all(core, ballot, timelines, *together)
@@ -313,6 +351,8 @@ class Intake:
         system = is_system(key)
         if waiter.kinds.count(ERASE) > MAX_BATCH_SPANS or (waiter.by_item and waiter.kinds not in _ALONE):
             return INVALID
+        if waiter.popped and not (waiter.kinds == _ALONE[DELETE] and waiter.if_version >= 0):
+            return INVALID
         for kind, item, value in zip(waiter.kinds, waiter.keys, waiter.values, strict=True):
             if kind == WIPE:
                 if item or value or system:
@@ -333,6 +373,14 @@ class Intake:
         if len(waiter.keys) > self.core.settings.entry_items or waiter.size > MAX_REQUEST_BYTES:
             return INVALID
         return 0 if waiter.keys and len(waiter.request_id) == REQUEST_ID_BYTES else INVALID
+
+
+def _terms_of(waiter: Waiter) -> tuple[int, int, bool] | None:
+    """Return what other attempts of a keyed request may have otherwise; None for a request that has nothing of it."""
+    changes_nothing = waiter.keys[0] == NO_ITEM_KEY
+    if waiter.by_item or changes_nothing or waiter.guard != NO_GUARD or waiter.if_version == ONLY_REPLAY:
+        return waiter.if_version, waiter.guard, changes_nothing
+    return None
 
 
 def _keep_of(waiter: Waiter, items: int) -> KeepLast | None:

@@ -17,6 +17,7 @@ from ...messages import (
     Prepare,
     Promise,
     State,
+    Value,
 )
 from ..state.replica_state import MAX_ENTRY
 from .flights import is_sound as flights_fit
@@ -76,12 +77,16 @@ def weight(message: PeerMessage) -> int:
         return 64
     match message:
         case Accept(value=value) | Promise(value=value) if value is not None:
-            return 64 + sum(map(len, value.values)) + sum(map(len, value.keys))
+            return 64 + _value_weight(value)
         case Accepts(timelines=timelines, keys=keys, values=column):
             return 64 + 64 * len(timelines) + sum(map(len, keys)) + sum(map(len, column))
         case Entries(values=values):
-            return 64 + sum(sum(map(len, value.values)) + sum(map(len, value.keys)) for value in values)
-        case State(rows=rows, row_keys=row_keys):
-            return 64 + sum(map(len, rows)) + sum(map(len, row_keys))
+            return 64 + sum(map(_value_weight, values))
+        case State(rows=rows, row_keys=row_keys, receipts=receipts):
+            return 64 + sum(map(len, rows)) + sum(map(len, row_keys)) + (receipts.nbytes() if receipts else 0)
         case _:
             return 64
+
+
+def _value_weight(value: Value) -> int:
+    return sum(map(len, value.values)) + sum(map(len, value.keys)) + len(value.popped)

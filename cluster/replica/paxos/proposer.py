@@ -156,6 +156,9 @@ class Proposer:
     def enqueue(self, timeline: Timeline, waiter: Waiter, now: float) -> None:
         """Queue a write request. If its request id is already queued, only add the caller to those to be answered."""
         present = timeline.waiting.get(waiter.request_id)
+        if present is not None and present.terms != waiter.terms:
+            self.answers.answer(waiter, UNAVAILABLE, timeline.chosen, 0)  # the other's refusal would not hold for it
+            return
         if present is not None:
             present.jobs.extend(waiter.jobs)
             present.deadline = max(present.deadline, waiter.deadline)

@@ -22,12 +22,13 @@ from ...bucket_set import BucketSet
 from ...errors import InvalidRequest
 from ...keys import has_right_bucket, have_right_buckets, is_system
 from ...messages import ERASE, NO_BALLOT, NO_LIFE, WIPE, Accept, Ballot, Life, Message, PeerMessage, Prepare, Value
-from ...request_stamps import last_stamp
+from ...request_stamps import any_keyed, last_stamp
 from ...support.adaptive_timeout import AdaptiveTimeout
 from ...support.counters import Counters
 from .engine import Engine
 from .native import loops
 from .quarantine import Quarantine, is_node_failure
+from .receipts import Receipts
 from .request_ids import RequestIds
 from .rows import TimelineMark, decode_record, log_entry, log_key, mark_key
 from .settings import ReplicaSettings
@@ -179,6 +180,7 @@ class ReplicaState:
         self._held: OrderedDict[bytes, tuple[Timeline, int]] = OrderedDict()  # timelines with `held`, and its bytes
         self._held_bytes = 0
         self.ids = RequestIds(engine, settings)
+        self.receipts = Receipts(engine, settings, wall_us, self.deletion_time_us)
         self.on_touched: Callable[[bytes], None] = lambda _timeline: None
         self.on_marked: Callable[[], None] = lambda: None
         self.quarantine = Quarantine() if quarantine is None else quarantine
@@ -570,6 +572,8 @@ class ReplicaState:
                 timeline.origin, timeline.ballot = record.origin, record.ballot
         if timeline.record is not None and self.versions.proves(timeline):
             # The previous life had learnt that this entry is chosen, but the mark that recorded it was lost.
+            if any_keyed(timeline.record.request_ids):  # and maybe the receipt
+                self.receipts.write(key, timeline.chosen + 1, timeline.record)
             self._apply_loaded(timeline)
             if is_kept:
                 self.unmarked[key] = timeline
@@ -662,4 +666,4 @@ class ReplicaState:
 
 def value_bytes(value: Value) -> int:
     """Return the approximate size in bytes of a value in a message."""
-    return sum(map(len, value.values)) + 32 * len(value.keys) + 64
+    return sum(map(len, value.values)) + len(value.popped) + 32 * len(value.keys) + 64

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator
 
-from ...request_stamps import LAST_STAMP, last_stamp, stamp_of
+from ...request_stamps import LAST_STAMP, is_keyed, last_stamp, stamp_of
 from .engine import Engine
 from .rows import decode_record, log_entry, log_key
 from .settings import ReplicaSettings
@@ -46,7 +46,8 @@ class RequestIds:
 
     def of_waiting(self, timeline: Timeline) -> dict[bytes, int]:
         """Return the same as `of`, or nothing if no waiting request can be among them."""
-        if timeline.ids is None and timeline.chosen and all(stamp_of(one) > timeline.stamp for one in timeline.waiting):
+        are_new = (stamp_of(one) > timeline.stamp or is_keyed(one) for one in timeline.waiting)
+        if timeline.ids is None and timeline.chosen and all(are_new):
             return {}
         return self.of(timeline)
 

@@ -10,6 +10,7 @@
 | `B bucket` | horizons, first windows | summary of the bucket's links, see `bucket_summaries.py` |
 | `V timeline`, `W timeline` | version | wiped once; wiped, and blocks still hold it: see `wipes.py` |
 | `X bucket table` | b"" | may have expired rows, see `expiry.py` |
+| `K`, `I`, `P timeline ...` | | what is remembered of requests with idempotency keys, see `receipts.py` |
 | `J boot number` | timeline keys | which timelines an engine batch changed, see `journal.py` |
 | `T boot number` | time, timeline keys | timelines to visit when their changes are old, see `trim_queue.py` |
 | `N name` | | facts of the replica itself: identity, the greatest life seen of each peer |

@@ -20,6 +20,8 @@ class ReplicaSettings:
     * `log_keep_bytes`: the same in bytes of keys and values, but the ids of W entries stay.
     * `log_keep_s`: how long entries are kept whose items have sunk, expired, or been deleted or replaced; see
       `upkeep/old_entries.py`.
+    * `keys_for_s`, `max_keyed_versions`: how long receipts are kept (`receipts.py`), and how many for each timeline.
+    * `popped_for_s`: how long a receipt keeps its popped item at most.
     * `journal_bytes`: size of the journal of changes (`journal.py`); a replica that was away for longer compares all
       timelines.
     * `accept_timeout_s`: after this time without a majority the message is sent again. Well above a round trip plus an
@@ -43,6 +45,9 @@ class ReplicaSettings:
     log_keep_entries: int = defaults.STORAGE_LOG_KEEP_ENTRIES
     log_keep_bytes: int = defaults.STORAGE_LOG_KEEP_MB << 20
     log_keep_s: float = defaults.STORAGE_LOG_KEEP_FOR_S
+    keys_for_s: float = defaults.STORAGE_KEYS_FOR_S
+    max_keyed_versions: int = defaults.STORAGE_MAX_KEYED_VERSIONS
+    popped_for_s: float = defaults.STORAGE_KEYS_FOR_S
     max_queued_requests: int = defaults.STORAGE_MAX_QUEUED_REQUESTS
     max_queued_bytes: int = defaults.STORAGE_MAX_QUEUED_MB << 20
     accept_timeout_s: float = defaults.STORAGE_ACCEPT_TIMEOUT_MS / 1000

@@ -48,6 +48,8 @@ class Waiter(msgspec.Struct, gc=False, eq=False):
       several spans; it gets an entry of its own.
     * `out_of_bounds`: the outcome and the limit, if its table does not take one of its times (`time_bounds.py`).
     * `guard`: the version after which a fence refuses it (`fences.py`).
+    * `popped`: see `messages.Write`. `terms`: what may differ between the attempts of a call with an idempotency key.
+    * `is_doubtful`: it has such a key, and is refused unless a majority knows of a later entry.
     """
 
     request_id: bytes
@@ -71,13 +73,16 @@ class Waiter(msgspec.Struct, gc=False, eq=False):
     is_mixed: bool = False
     out_of_bounds: tuple[int, int] | None = None
     guard: int = NO_GUARD
+    popped: bytes = b""
+    terms: tuple[int, int, bool] | None = None
+    is_doubtful: bool = False
 
 
 @dataclass(slots=True)
 class WaitingMessage:
     """A `Write` or `Settle` message in progress: answered when every request in it has an outcome.
 
-    `appended`: keys of the items that each request appends, None if none does.
+    `appended`: keys of the items that each request appends, None if none does. `popped`: see `messages.Written`.
     """
 
     token: int
@@ -87,6 +92,7 @@ class WaitingMessage:
     after: int = 0
     settle: bool = False
     appended: list[list[bytes]] | None = None
+    popped: dict[int, bytes] | None = None
 
 
 @dataclass(slots=True)

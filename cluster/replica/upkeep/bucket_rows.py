@@ -17,6 +17,7 @@ from ...bucket_set import BucketSet
 from ...keys import bucket_of, bucket_prefix, is_system
 from ...messages import NO_BALLOT, EngineRows
 from ..state.engine import Engine
+from ..state.receipts import POPPED, RECEIPT
 from ..state.rows import VERSION_BYTES, TimelineMark, prefix_end
 
 MARKS_PER_SLICE = 250
@@ -76,7 +77,7 @@ def all_marks(engine: Engine, buckets: Sequence[int], most: int = MARKS_PER_SLIC
             return
 
 
-def whole_timelines(engine: Engine, buckets: Sequence[int], cursor: bytes) -> EngineRows:
+def whole_timelines(engine: Engine, buckets: Sequence[int], cursor: bytes, *, has_receipts: bool) -> EngineRows:
     """Return all rows of some timelines, up to their marks. Large and system ones, and wiped ones, are left out."""
     marks, following = marks_from(engine, buckets, cursor, WHOLE_PER_ANSWER)
     metas = {key: TimelineMark.decode(row) for key, row in marks.items()}
@@ -87,7 +88,7 @@ def whole_timelines(engine: Engine, buckets: Sequence[int], cursor: bytes) -> En
     }
     found = {key: _Found() for key in whole}
     # Items first: there are usually more of them, so they decide where the answer ends.
-    for kind in (b"R", b"L"):
+    for kind in (b"R", b"L", RECEIPT, POPPED) if has_receipts else (b"R", b"L"):
         following = _gather(engine, kind, whole, found, following)
     answer = EngineRows([], [], following)
     for key, its in found.items():

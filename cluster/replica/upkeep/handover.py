@@ -346,7 +346,8 @@ class Handover:
         buckets: list[int] = np.frombuffer(message.buckets, dtype="<u4").tolist()
         self._require_whole(buckets)
         self._core.mark_all()
-        return whole_timelines(self._core.engine, buckets, message.cursor), 0
+        has_receipts = self._core.receipts.may_have_any
+        return whole_timelines(self._core.engine, buckets, message.cursor, has_receipts=has_receipts), 0
 
     def copy(self, message: CopyEntries) -> tuple[CopiedEntries, int]:
         """Answer the requests of another group for chosen entries, up to the size limit of a message."""
@@ -408,6 +409,7 @@ class Handover:
         if message.names and self._takes(message.names[0][1:]):
             self.drop_copied()
             self._core.engine.put_all(message.names, message.rows)
+            self._core.receipts.note_moved(message.names, message.rows)
             self._core.counters.add("moved_bytes", sum(map(len, message.rows)))
             for name in message.names:
                 if name.startswith(b"M"):

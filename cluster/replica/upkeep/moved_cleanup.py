@@ -14,11 +14,13 @@ import numpy as np
 from ...bucket_set import BucketSet
 from ...keys import bucket_of
 from ..state.core import Core
+from ..state.rows import VERSION_BYTES
 from .bucket_rows import prefixes_of, walk
 
 REMAINS_KEY = b"Nremains"
 ROWS_PER_SLICE = 200  # about a millisecond of work, which hot reads wait for
-KINDS = (b"L", b"R", b"C", b"Q", b"B", b"V", b"W", b"X", b"M")  # marks last: they show that there is more to delete
+# Marks come last: they show that there is more to delete.
+KINDS = (b"L", b"R", b"C", b"Q", b"B", b"V", b"W", b"X", b"I", b"K", b"P", b"M")
 
 
 class MovedCleanup:
@@ -80,5 +82,7 @@ class MovedCleanup:
                 core.summaries.forget(bucket_of(name[1:]))
             elif kind == b"W":
                 core.wipes.forget(name[1:])
+            elif kind == b"K":
+                core.receipts.forget(name[1:-VERSION_BYTES])
             elif kind == b"X":
                 core.expiry.put_off(name[1:])

@@ -16,34 +16,44 @@ from ..state.timeline import Timeline
 from .handover import Handover
 from .maintenance import Maintenance
 from .old_entries import OldEntries
+from .old_receipts import OldReceipts
 
 SETTLE_AFTER_S = 1.0  # an entry that has been open for less time is probably still being decided
 
 
 class RowPurger:
-    """The purges of one life of a replica. Tickets up to `done` are served."""
+    """The purges of one life of a replica. Tickets up to `done` are served.
+
+    `oldest_popped_us`: the time of the oldest popped item that the last purge has kept, None for none.
+    """
 
     def __init__(
         self,
         core: Core,
         old_entries: OldEntries,
+        old_receipts: OldReceipts,
         maintenance: Maintenance,
         handover: Handover,
         settle: Callable[[Timeline, float], None],
     ) -> None:
         self.done = 0
+        self.oldest_popped_us: int | None = None
         self._core = core
         self._old_entries = old_entries
+        self._old_receipts = old_receipts
         self._maintenance = maintenance
         self._handover = handover
         self._settle = settle
         self._asked = 0
+        self._asked_for_popped = 0  # the last ticket that includes popped items of any age
         self._running: Iterator[bool] | None = None
         self._now = 0.0
 
-    def begin(self) -> int:
+    def begin(self, *, keeps_popped: bool) -> int:
         """Ask for a purge; return its ticket."""
         self._asked += 1
+        if not keeps_popped:
+            self._asked_for_popped = self._asked
         return self._asked
 
     def run(self, now: float) -> bool:
@@ -72,6 +82,7 @@ class RowPurger:
             self._old_entries.visit_again(opened)
             yield from self._wait_for_visits()
         yield from self._finish_tasks()
+        self.oldest_popped_us = yield from self._old_receipts.erase_popped(any_age=self._asked_for_popped > self.done)
         self._core.expiry.hurry()
         while self._core.expiry.is_hurried or handover.has_moved_rows:
             yield False

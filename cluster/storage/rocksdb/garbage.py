@@ -39,8 +39,10 @@ class KeyRange(NamedTuple):
 
 _OF_ITEMS = (
     KeyRange(b"L", b"M"),
+    KeyRange(b"K", b"L"),
+    KeyRange(b"P", b"Q"),
     KeyRange(b"R", b"S"),
-)  # log records have their keys, rows their values: `state/rows.py`
+)  # log records and receipts have their keys, the others their values: `state/rows.py`
 
 
 class GarbageLedger(msgspec.Struct):

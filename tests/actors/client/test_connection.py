@@ -77,7 +77,17 @@ def test_no_public_coroutine_holds_up_the_event_loop_of_its_caller(store: Store,
         for name, method in inspect.getmembers(kind)
         if not name.startswith("_") and (inspect.iscoroutinefunction(method) or inspect.isasyncgenfunction(method))
     }
-    inner = {"write_all", "write_one", "read_all_pages", "read_all_items", "read_item", "read_page"}
+    inner = {
+        "write_all",
+        "write_one",
+        "pop_once",
+        "put_if_absent_once",
+        "keys_every_write",
+        "read_all_pages",
+        "read_all_items",
+        "read_item",
+        "read_page",
+    }
     inner |= {"read_span", "count_span", "read_feed", "list_owners", "open_watch", "require_direct", "cluster_id"}
     inner |= {"read_with_version", "list_changes"}
     program = Path(__file__).parents[2] / "helpers" / "programs" / "loop_blocking.py"

@@ -88,7 +88,17 @@ def test_every_method_answers_as_its_asynchronous_twin(world: World) -> None:
 @pytest.mark.parametrize(("face", "twin"), [(Table, AsyncTable), (Store, AsyncStore)])
 def test_both_faces_have_the_same_methods_arguments_and_docstrings(face: type, twin: type) -> None:
     inner = {"carrier", "view", "ray_dataset"}
-    inner |= {"write_all", "write_one", "read_all_pages", "read_all_items", "read_item", "read_page"}
+    inner |= {
+        "write_all",
+        "write_one",
+        "pop_once",
+        "put_if_absent_once",
+        "keys_every_write",
+        "read_all_pages",
+        "read_all_items",
+        "read_item",
+        "read_page",
+    }
     inner |= {"read_span", "count_span", "read_feed", "list_owners", "open_watch", "require_direct", "cluster_id"}
     inner |= {"read_with_version", "list_changes"}
     names = {name for name in dir(twin) if not name.startswith("_")} - inner

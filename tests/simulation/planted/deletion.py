@@ -181,13 +181,6 @@ BUGS = [
         schedule="test_a_state_has_the_stamps_of_the_ids_that_it_leaves_out",
     ),
     Bug(
-        "retry with a key taken though its id may be gone",
-        "a request without `seen` is applied only if its stamp is later than all removed ones",
-        [Edit("EntryValues._search_log", "timeline.may_have_forgotten(waiter.request_id, 0)", "False")],
-        plans="keys",
-        schedule="test_a_retry_without_seen_is_found_in_the_whole_log_and_refused_beyond",
-    ),
-    Bug(
         "state without ids passes for a log",
         "a replica knows the ids only of the entries that a state has brought",
         [Edit("CatchUp._install", "default=incoming.version + 1", "default=incoming.version")],

@@ -1,33 +1,32 @@
-"""A client whose writes have idempotency keys, and are retried through another store, as through two gateways."""
+"""A client whose writes have idempotency keys, and are repeated through another store, as through two gateways."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from random import Random
-from types import SimpleNamespace
 from typing import Any
-from unittest import mock
 
-from msgspec.structs import replace
-from timetier.cluster.client.transport.idempotency import IdempotencyKey
-from timetier.cluster.errors import OutcomeUnknown, WriteManyError
-from timetier.cluster.gateway.once import once, with_store
-from timetier.cluster.request_stamps import new_key
+from timetier.cluster.errors import ItemExists, OutcomeUnknown, VersionConflict, WriteManyError
 
 WRITES = {"put", "put_many", "append", "append_many", "delete", "delete_timeline", "delete_range", "apply", "pop"}
 
 
 class TwoGateways:
-    """Stands for a store and for its table. The answer to the first attempt of each write is lost."""
+    """Stands for a store and for its table. Each write has two more attempts: one beside it, and one long after it.
 
-    def __init__(self, stores: Sequence[Any], random: Random) -> None:
+    `report`: takes a violated rule and its description.
+    """
+
+    def __init__(self, stores: Sequence[Any], random: Random, report: Callable[[str, str], None]) -> None:
         self._stores = stores
         self._random = random
+        self._report = report
         self._tables: list[Any] = []
         self._has_failed = False
-        self._attempts: list[asyncio.Task[Any]] = []
+        self._attempts: list[asyncio.Task[None]] = []
 
     def table(self, name: str) -> TwoGateways:
         self._tables = [store.table(name) for store in self._stores]
@@ -36,40 +35,50 @@ class TwoGateways:
     def __getattr__(self, name: str) -> Any:
         return partial(self._write, name) if name in WRITES else getattr(self._tables[0], name)
 
-    async def _write(self, name: str, *arguments: Any, **options: Any) -> Any:
-        if name != "pop" and not options.get("if_absent"):
-            return await self._twice(lambda table: getattr(table, name)(*arguments, **options))
-        # As in the light client: the call reads, and only its write has a key.
-        store = SimpleNamespace(
-            read_with_version=self._tables[0].store.read_with_version,
-            write_one=lambda request: self._twice(lambda table: table.store.write_one(replace(request))),
-        )
-        return await getattr(with_store(self._tables[0], store), name)(*arguments, **options)
+    @property
+    def uses_keys(self) -> bool:
+        """Whether the next write has a key. Many unknown outcomes would make a history too hard to check."""
+        return not self._has_failed
 
-    async def _twice(self, write: Callable[[Any], Awaitable[Any]]) -> Any:
+    async def _write(self, name: str, *arguments: Any, **options: Any) -> Any:
         random = self._random
         first, second = random.sample(self._tables, 2)
-        if self._has_failed:  # many unknown outcomes make a history too hard to check
-            return await write(first)
-        # A clock that runs fast gives stamps that differ; no clock may matter for safety.
-        made_s = first.store.view.wall_s() + 100 * first.store.view.now()
-        key = new_key(made_s, random.randbytes(10))
+        if not self.uses_keys:
+            return await getattr(first, name)(*arguments, **options)
+        key, answers = random.randbytes(8).hex(), set[str]()
 
-        async def attempt(table: Any, mark: str) -> Any:
-            with mock.patch.object(IdempotencyKey, "check_time"):  # as if the gateway's clock ran as fast
-                keyed = once(table, b"token", key + mark)
-            return await write(keyed)
+        async def attempt(table: Any) -> Any:
+            try:
+                answer = await getattr(table, name)(*arguments, **options, idempotency_key=key)
+            except (ItemExists, VersionConflict) as error:
+                self._compare(name, answers, type(error).__name__)
+                raise
+            self._compare(name, answers, repr(answer))
+            return answer
 
-        # An attempt that is taken as new may not outlive its retry by many entries: see `idempotency.py`.
-        is_killed = random.random() < 0.6
-        task = asyncio.ensure_future(attempt(first, ";first" if is_killed else ";retry"))
-        task.add_done_callback(lambda done: done.cancelled() or done.exception())
-        self._attempts.append(task)
+        beside = self._start(0.0, partial(attempt, first))
         await asyncio.sleep(random.choice([0.0, 0.001, 0.005, 0.03, 0.2]))
-        if is_killed:
-            task.cancel()
+        if random.random() < 0.3:
+            beside.cancel()
         try:
-            return await attempt(second, ";retry")
+            return await attempt(second)
         except (OutcomeUnknown, WriteManyError):
             self._has_failed = True
             raise
+        finally:
+            if answers:
+                self._start(random.choice([0.1, 0.5, 1.0, 2.0, 4.0]), partial(attempt, first))
+
+    def _start(self, delay_s: float, attempt: Callable[[], Awaitable[Any]]) -> asyncio.Task[None]:
+        async def run() -> None:
+            await asyncio.sleep(delay_s)
+            with suppress(ItemExists, VersionConflict, OutcomeUnknown, WriteManyError):
+                await attempt()
+
+        self._attempts.append(asyncio.ensure_future(run()))
+        return self._attempts[-1]
+
+    def _compare(self, name: str, answers: set[str], answer: str) -> None:
+        answers.add(answer)
+        if len(answers) > 1:
+            self._report("one key, one answer", f"attempts of one {name} got {' and '.join(sorted(answers))}")

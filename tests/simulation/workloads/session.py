@@ -16,6 +16,7 @@ from timetier.cluster.errors import (
     VersionConflict,
     WriteManyError,
 )
+from timetier.cluster.fences import NO_ITEM_KEY
 from timetier.cluster.keys import (
     MIN_TIMESTAMP,
     decode_token,
@@ -171,7 +172,7 @@ class Session:
         mutations, key = (put(timestamp, value, item_id),), key_of(timestamp, item_id)
         operation = self._called(owner, planned.kind, Write(mutations, if_exists=False))
         try:
-            outcome = await self._table.put(owner, timestamp, value, id=item_id, if_absent=True)
+            outcome = await self._by_item(owner, self._table.put(owner, timestamp, value, id=item_id, if_absent=True))
         except ItemExists:
             operation.arguments = Count(key, key_after(key))
             self._returned(operation, Counted(1))
@@ -185,7 +186,7 @@ class Session:
         mutations = (delete(timestamp, item_id),)
         operation = self._called(owner, planned.kind, Write(mutations, if_exists=True))
         try:
-            item = await self._table.pop(owner, timestamp, id=item_id)
+            item = await self._by_item(owner, self._table.pop(owner, timestamp, id=item_id))
         except TimeTierError as error:
             self._wrote(operation, owner, (), error)
             return
@@ -194,6 +195,19 @@ class Session:
         else:
             operation.arguments = Write(mutations, if_exists=True, replaced=text_of(item.value))
         self._returned(operation, Item(None) if item is None else Done())
+
+    async def _by_item(self, owner: str, call: Coroutine[Any, Any, Any]) -> Any:
+        """Await a pop or a put of a new item. With a key, one that finds nothing to do takes a version besides."""
+        if not (self._world.plan.shape.has_keys and self._table.uses_keys):
+            return await call
+        nothing = self._called(owner, "delete", Write((delete(*split_item_key(NO_ITEM_KEY)),)))
+        try:
+            answer = await call
+        except TimeTierError as error:
+            self._returned(nothing, Done() if isinstance(error, ItemExists) else Unknown())
+            raise
+        self._returned(nothing, Done() if answer is None else Refused())
+        return answer
 
     async def _write(
         self,

@@ -100,7 +100,7 @@ class Workload:
     async def _live(self, client: Client, life: Life, session: Session, random: Any) -> None:
         store = self._world.connect(life, random)
         if self._world.plan.shape.has_keys:
-            store = TwoGateways([store, self._world.connect(life, random)], random)
+            store = TwoGateways([store, self._world.connect(life, random)], random, self._world.report)
         session.open(store)
         while client.left:
             planned = client.left.pop(0)

@@ -1,6 +1,8 @@
-"""Requests whose sender knows no version from before their first attempt: retries through another gateway."""
+"""A replica that starts with more `request_id_entries` refuses the retries whose ids it never got."""
 
 from __future__ import annotations
+
+from dataclasses import replace
 
 from groups.scripted_group import ALICE, FIRST, THIRD, ScriptedGroup
 from timetier.cluster.messages import OK, STALE, BeginRestore, Restore, TimelineState
@@ -10,7 +12,7 @@ from timetier.cluster.request_stamps import stamp_at
 SETTINGS = ReplicaSettings(request_id_entries=3, log_keep_entries=6)
 
 
-def put(group: ScriptedGroup, replica: int, second: int, seen: int = -1) -> tuple[int, int]:
+def put(group: ScriptedGroup, replica: int, second: int, seen: int = 0) -> tuple[int, int]:
     return group.put(replica, ALICE, stamp_at(second) + bytes(10), [(second, b"", b"x")], seen=seen)
 
 
@@ -24,13 +26,13 @@ def with_twenty_entries() -> ScriptedGroup:
     return group
 
 
-def test_a_retry_without_seen_is_found_in_the_whole_log_and_refused_beyond() -> None:
-    group = with_twenty_entries()
-    low = group.replica(FIRST).core.timeline(ALICE).log_low
-    assert 1 < low < 20 - SETTINGS.request_id_entries
-    for number in range(1, 21):
-        assert put(group, FIRST, number) == ((OK, number) if number >= low else (STALE, 20))
-    assert put(group, FIRST, 21) == (OK, 21)
+def restart_with_a_wider_window(group: ScriptedGroup, number: int) -> None:
+    group.members[number].engine.commit()
+    group.members[number].engine.sync()
+    group.crash(number)
+    group.settings = replace(group.settings, request_id_entries=64, log_keep_entries=64)
+    group.start(number)
+    group.run_until(lambda: group.votes(number))
 
 
 def test_a_state_has_the_stamps_of_the_ids_that_it_leaves_out() -> None:
@@ -38,6 +40,7 @@ def test_a_state_has_the_stamps_of_the_ids_that_it_leaves_out() -> None:
     assert group.replica(THIRD).note_behind(group.now, FIRST, ALICE, 20)
     group.pump(THIRD)
     group.run(2.0)
+    restart_with_a_wider_window(group, THIRD)
     assert [put(group, THIRD, number) for number in (17, 18, 21)] == [(STALE, 20), (OK, 18), (OK, 21)]
 
 
@@ -48,4 +51,5 @@ def test_a_restored_timeline_refuses_what_its_backup_may_have_left_out() -> None
     for number in range(3):
         group.replica(number).begin_restore(group.now, 0, BeginRestore("r"), 1, True)
         group.replica(number).restore(group.now, 0, Restore("r", [state]))
+    restart_with_a_wider_window(group, FIRST)
     assert [put(group, FIRST, number) for number in (17, 18)] == [(STALE, 20), (OK, 18)]

@@ -1,0 +1,129 @@
+"""Writes with an idempotency key, which any client may repeat. Replicas remember them: `replica/state/receipts.py`.
+
+The request id is a hash of the key, its scope and all that the call writes. So all attempts have the same id, and the
+log of each timeline decides which of them is applied. Another call with that key is simply another write.
+
+An attempt that finds nothing to do still gets an entry, which changes no item. Otherwise a delayed attempt could take
+effect after the caller was told that none did.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from hashlib import sha256
+from typing import Self
+from uuid import UUID
+
+import msgspec
+
+from ..errors import InvalidRequest, OutcomeUnknown, TimeTierError, Unavailable, VersionConflict
+from ..fences import NO_ITEM_KEY
+from ..heads import HEAD_BYTES, Head, checksum_of, fingerprint
+from ..keys import MAX_VALUE_BYTES
+from ..messages import DELETE, ONLY_REPLAY
+from ..request_stamps import KEYED
+from .transport.batch import version_conflict
+from .transport.write_requests import PlainPuts, UnsureConflict, WriteRequest, mutations_in, timelines_in
+
+Outcomes = list[int | TimeTierError]
+WriteOne = Callable[[WriteRequest], Awaitable[int]]
+
+_HASH_BYTES = 16 - len(KEYED)
+_encode = msgspec.msgpack.Encoder().encode
+
+
+class IdempotencyKey(str):
+    """A checked key. Equal keys of another `scope` have nothing to do with it.
+
+    `is_first`: the caller says that there is no other attempt. `refusal`: if set, the call is not allowed any more; it
+    gets the answer of an earlier attempt, or else this error.
+    """
+
+    scope = ""
+    is_first = False
+    refusal: TimeTierError | None = None
+
+    @classmethod
+    def of(cls, key: str | UUID | None) -> Self | None:
+        """Check the argument `idempotency_key`. Raises InvalidRequest."""
+        if key is None or isinstance(key, cls):
+            return key
+        if not isinstance(key, str | UUID) or not key:
+            raise InvalidRequest(f"idempotency_key={key!r}: pass a str that is not empty, or a UUID")
+        return cls(key)
+
+    def to_bytes(self) -> bytes:
+        """Return the key as UTF-8."""
+        return self.encode(errors="surrogatepass")
+
+    def applied_to(self, requests: Sequence[WriteRequest]) -> Sequence[WriteRequest]:
+        """Give the requests of a call, at most one for each timeline, their id. Large values may be heads already."""
+        *columns, values = mutations_in(requests, range(len(requests)))
+        values = [_shortened(one) if len(one) == HEAD_BYTES or len(one) > MAX_VALUE_BYTES else one for one in values]
+        first = requests[0]
+        call = self.scope, self.to_bytes(), timelines_in(requests), columns, values, first.keep_last, first.by_item
+        request_id = KEYED + sha256(_encode(call)).digest()[:_HASH_BYTES]
+        if type(requests) is PlainPuts and self.refusal is None:
+            requests.request_id = request_id
+            return requests
+        each = list(requests)
+        for request in each:
+            request.request_id = request_id
+            if self.refusal is not None:
+                request.if_version = ONLY_REPLAY
+        return each
+
+    def error_for(self, error: TimeTierError) -> TimeTierError:
+        """Return the error of the call, given that of this attempt: "surely not applied" speaks for all attempts."""
+        if self.refusal is not None and isinstance(error, VersionConflict):
+            return self.refusal
+        if not isinstance(error, Unavailable) or self.is_first:
+            return error
+        return OutcomeUnknown(
+            f"this attempt failed ({error.message}), but another one with its idempotency key may have been applied: "
+            "retry with the same key",
+            retry_after_s=error.retry_after_s,
+        )
+
+
+def _shortened(value: bytes) -> bytes:
+    """Return the same bytes for a large value and for the head of any upload of it."""
+    is_large = len(value) > MAX_VALUE_BYTES
+    return fingerprint(Head(b"", 0, 0, len(value), checksum_of(value)).encode() if is_large else value)
+
+
+def nothing_instead_of(request: WriteRequest) -> WriteRequest:
+    """Return an attempt of a keyed request that changes nothing. It ends with `is_unchanged` unless another has won."""
+    if_version = ONLY_REPLAY if request.if_version == ONLY_REPLAY else -1
+    return WriteRequest(request.timeline, bytes((DELETE,)), [NO_ITEM_KEY], [b""], if_version, request.request_id)
+
+
+async def write_one_once(write: WriteOne, request: WriteRequest, key: IdempotencyKey) -> int:
+    """Apply a request under a key, by a function that sends requests. Return its version, or raise its error."""
+    (attempt,) = key.applied_to([request])
+    try:
+        try:
+            version = await write(attempt)
+        except UnsureConflict:
+            version = await write(attempt := nothing_instead_of(request))
+    except TimeTierError as error:
+        raise key.error_for(error) from None
+    if attempt.is_unchanged:
+        raise version_conflict(request.timeline, version, request.if_version)
+    return version
+
+
+async def write_all_once(
+    write: Callable[[Sequence[WriteRequest]], Awaitable[Outcomes]],
+    requests: Sequence[WriteRequest],
+    key: IdempotencyKey,
+) -> Outcomes:
+    """Do the same as `write_one_once` for the requests of one call. Return the version or the error of each."""
+    try:
+        outcomes = await write(key.applied_to(requests))
+    except TimeTierError as error:
+        raise key.error_for(error) from None
+    outcomes = [one if isinstance(one, int) else key.error_for(one) for one in outcomes]
+    if key.refusal is not None and all(one is key.refusal for one in outcomes):
+        raise key.refusal
+    return outcomes

@@ -1,0 +1,81 @@
+"""Brings a timeline's receipts (`state/receipts.py`) to a replica that is about to get its state (*pure*).
+
+A busy timeline has far more receipts than memory holds, or than could be sent while its log tail is kept. So they come
+before the state, by version, from the first that the receiver lacks; the last of them come with the state's first
+piece. They are facts about chosen entries, so the receiver writes them at once, whether or not the state follows.
+"""
+
+from __future__ import annotations
+
+from ...messages import NO_BALLOT, NO_LIFE, CopiedReceipts, Fetch, State
+from ..state.core import Core
+from ..state.receipts import DELETED_ONE, decode_receipt, popped_key, receipt_key
+from ..state.rows import version_of
+from ..state.timeline import Timeline
+
+MAX_COPYING = 1_000  # timelines whose progress is remembered; others begin again
+_ROW_OVERHEAD = 400  # keeps a piece of small receipts to some milliseconds of work
+
+
+class ReceiptCopies:
+    """Both sides of copying receipts, for all timelines of one replica."""
+
+    def __init__(self, core: Core) -> None:
+        self._core = core
+        self._due: dict[bytes, float] = {}  # when the next piece of a timeline should have arrived
+
+    def read(self, timeline: Timeline, message: Fetch) -> CopiedReceipts:
+        """Return the next receipts that the sender of a `Fetch` lacks."""
+        engine, key = self._core.engine, timeline.key
+        found = CopiedReceipts(min(max(message.first - 1, message.receipts_to, 0), timeline.chosen))
+        if not self._core.receipts.may_have_any:
+            return found
+        size = 0
+        for name, row in engine.scan(receipt_key(key, found.after + 1), receipt_key(key, timeline.chosen + 1)):
+            if size >= self._core.settings.transfer_bytes:
+                found.more = True
+                break
+            receipt, version = decode_receipt(row), version_of(name)
+            may_have_popped = receipt.effect == DELETED_ONE
+            popped = (may_have_popped and engine.get(popped_key(key, receipt.request_ids[0], version))) or b""
+            found.rows.append((version, row, popped))
+            size += len(row) + len(popped) + _ROW_OVERHEAD
+        return found
+
+    def send_alone(self, timeline: Timeline, peer: int, receipts: CopiedReceipts) -> None:
+        """Send receipts that are not the last ones."""
+        if self._core.has_room(receipts.nbytes(), timeline.dirty):
+            piece = State(timeline.key, timeline.chosen, NO_BALLOT, NO_LIFE, 0, 0, [], b"", b"", [], [])
+            piece.receipts = receipts
+            self._core.send(peer, piece, timeline.dirty)
+
+    def complete_to(self, timeline: Timeline) -> int:
+        """Return the version up to which this replica has the receipts of a timeline."""
+        return max(timeline.chosen, self._core.receipts.copied.get(timeline.key, 0))
+
+    def take(self, timeline: Timeline, sender: int, receipts: CopiedReceipts, now: float) -> bool:
+        """Write receipts. Return whether their state can be taken; if not, the next ones are requested."""
+        core, key, known = self._core, timeline.key, self.complete_to(timeline)
+        has_gap = receipts.after > known  # it answers an earlier life, which had more
+        new = [] if has_gap else [one for one in receipts.rows if one[0] > known]
+        for version, row, popped in new:
+            core.receipts.put_copy(receipt_key(key, version), row)
+            if popped:
+                core.engine.put(popped_key(key, decode_receipt(row).request_ids[0], version), popped)
+        if new:
+            core.receipts.copied[key] = new[-1][0]
+            core.counters.add("catch_up_bytes", receipts.nbytes())
+        is_last = not (has_gap or receipts.more)
+        # Only one request is kept under way: the answer to a repeated one brings nothing new.
+        if not is_last and (new or now >= self._due.get(key, now)):
+            self._due[key] = now + core.settings.fetch_timeout_s
+            first = 0 if timeline.mending else timeline.chosen + 1
+            core.send(sender, Fetch(key, first, receipts_to=self.complete_to(timeline)))
+        if is_last:
+            self._due.pop(key, None)
+        else:
+            timeline.asked_until = self._due[key]
+        for remembered in (self._due, core.receipts.copied):
+            if len(remembered) > MAX_COPYING:
+                del remembered[next(iter(remembered))]
+        return is_last

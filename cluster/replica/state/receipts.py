@@ -1,0 +1,215 @@
+"""Receipts: what a timeline remembers of the requests that had an idempotency key (*pure*).
+
+| row | value |
+|---|---|
+| `K timeline version` | the `Receipt` of an entry with such requests |
+| `I timeline request-id` | that version |
+| `P timeline request-id version` | a time, and the item that a `pop` has removed |
+
+A replica that has applied a version has the receipts of all entries up to it, until they expire. They are written when
+the entry is applied, so they precede any mark or later record that shows it as chosen, and are never taken back. A
+state is installed only after its receipts (`paxos/receipt_copies.py`). Trimming, sinking and deleting items leave
+them alone: `upkeep/old_receipts.py` removes them by age.
+
+A popped item is a user's value, and no part of the log record. So it is written when its entry is accepted, and may be
+erased before its receipt.
+"""
+
+from __future__ import annotations
+
+import re
+import struct
+from collections.abc import Callable, Iterable, Sequence
+from itertools import islice
+
+import msgspec
+
+from ...fences import NO_ITEM_KEY
+from ...messages import DELETE
+from ...request_stamps import is_keyed
+from .engine import Engine
+from .rows import TIMESTAMP_BYTES, VERSION_BYTES, Record, version_of
+from .settings import ReplicaSettings
+from .timeline import PlainEntry, Timeline
+
+RECEIPT, INDEX, POPPED = b"K", b"I", b"P"
+
+# What an entry did, as far as its answer depends on it.
+WROTE, DELETED_ONE, CHANGED_NOTHING = 0, 1, 2
+
+_TIME = struct.Struct("<q")
+_APPENDED = re.compile(rb"~z?[a-s][0-9][0-9a-s.]*\x00\x01\Z")  # the end of a key that `paxos/appends.py` has made
+
+
+class Receipt(msgspec.Struct, array_like=True, gc=False):
+    """What is needed to answer the requests of an entry again.
+
+    `time_us`: when it was applied. `request_ids`: in their order, b"" for those without a key. `appended`: the keys of
+    its appended items.
+    """
+
+    time_us: int
+    effect: int
+    request_ids: list[bytes]
+    appended: list[bytes]
+
+
+encode_receipt = msgspec.msgpack.Encoder().encode
+decode_receipt = msgspec.msgpack.Decoder(Receipt).decode
+
+
+def receipt_key(timeline: bytes, version: int) -> bytes:
+    return RECEIPT + timeline + version.to_bytes(VERSION_BYTES)
+
+
+def popped_key(timeline: bytes, request_id: bytes, version: int) -> bytes:
+    return POPPED + timeline + request_id + version.to_bytes(VERSION_BYTES)
+
+
+def popped_at_us(row: bytes) -> int:
+    """Return the time in the row of a popped item."""
+    return int(_TIME.unpack_from(row)[0])
+
+
+class Receipts:
+    """The receipts of one replica.
+
+    `may_have_any`: False spares all work for them. `copied`: for timelines that wait for a state, the version up to
+    which their receipts have arrived.
+    """
+
+    def __init__(
+        self, engine: Engine, settings: ReplicaSettings, wall_us: Callable[[], int], deletion_time_us: Callable[[], int]
+    ) -> None:
+        self.may_have_any = any(next(engine.scan(kind, kind + b"\xff"), None) for kind in (RECEIPT, POPPED))
+        self.copied: dict[bytes, int] = {}
+        self._engine = engine
+        self._settings = settings
+        self._wall_us = wall_us
+        self._deletion_time_us = deletion_time_us
+        self._counts: dict[bytes, tuple[int, int]] = {}  # timeline -> a version, and the number of receipts up to it
+
+    # ---- writing
+
+    def write(self, timeline: bytes, version: int, record: Record) -> None:
+        """Write the receipt of a chosen entry with keyed requests."""
+        if version <= self.copied.get(timeline, 0):
+            return
+        effect = WROTE
+        if record.kinds == bytes((DELETE,)):
+            effect = CHANGED_NOTHING if record.keys[0] == NO_ITEM_KEY else DELETED_ONE
+        ids = [one if is_keyed(one) else b"" for one in record.request_ids]
+        appended = [key for key in record.keys if _APPENDED.search(key, TIMESTAMP_BYTES)]
+        name = receipt_key(timeline, version)
+        # The later of two times, so that a proposer whose clock is behind shortens nothing.
+        self._engine.put(name, encode_receipt((max(record.written, self._wall_us()), effect, ids, appended)))
+        self._index(name, ids)
+
+    def write_all(self, entries: Iterable[tuple[Timeline, PlainEntry]]) -> None:
+        """Do the same as `write` for the last entries of many timelines, each of one item and without a popped one."""
+        now_us, copied, is_appended = self._wall_us(), self.copied, _APPENDED.search
+        indexes, versions, names, rows = [], [], [], []
+        for timeline, (written, request_id, _, item) in entries:
+            key = timeline.key
+            if is_keyed(request_id) and not (copied and timeline.chosen <= copied.get(key, 0)):
+                version = timeline.chosen.to_bytes(VERSION_BYTES)
+                appended = (item,) if is_appended(item, TIMESTAMP_BYTES) else ()
+                indexes.append(INDEX + key + request_id)
+                versions.append(version)
+                names.append(RECEIPT + key + version)
+                rows.append(encode_receipt((max(written, now_us), WROTE, (request_id,), appended)))
+        self._engine.put_all(indexes + names, versions + rows)
+        self.may_have_any = True
+
+    def put_copy(self, name: bytes, row: bytes) -> None:
+        """Write a receipt that another replica has sent."""
+        self._index(name, decode_receipt(row).request_ids)
+        self._engine.put(name, row)
+
+    def note_moved(self, names: list[bytes], rows: list[bytes]) -> None:
+        """Index the receipts among the rows of a bucket that were copied from another group."""
+        for name, row in zip(names, rows, strict=True):
+            if name.startswith(RECEIPT):
+                self._index(name, decode_receipt(row).request_ids)
+            elif name.startswith(POPPED):
+                self.may_have_any = True
+
+    def _index(self, name: bytes, request_ids: list[bytes]) -> None:
+        prefix, version = INDEX + name[1:-VERSION_BYTES], name[-VERSION_BYTES:]
+        for request_id in filter(None, request_ids):
+            self._engine.put(prefix + request_id, version)
+        self.may_have_any = True
+
+    def keep_popped(self, name: bytes, written_us: int, item: bytes) -> None:
+        """Write the item that an accepted entry pops. If another entry is chosen, nothing refers to the row."""
+        self._engine.put(name, _TIME.pack(written_us) + item)
+        self.may_have_any = True
+
+    # ---- reading
+
+    def find(self, requests: Sequence[tuple[bytes, bytes]]) -> list[int]:
+        """Return the version that has applied each (timeline, request id); 0 for none, or if its key has expired."""
+        rows = self._engine.get_many([INDEX + timeline + request_id for timeline, request_id in requests])
+        found = [0] * len(rows)
+        for index, row in enumerate(rows if any(rows) else ()):
+            receipt = self.get(requests[index][0], int.from_bytes(row)) if row else None
+            if row and receipt and receipt.time_us > self.expired_until_us():
+                found[index] = int.from_bytes(row)
+        return found
+
+    def get(self, timeline: bytes, version: int) -> Receipt | None:
+        """Return the receipt of an entry, if it has one."""
+        row = self._engine.get(receipt_key(timeline, version))
+        return None if row is None else decode_receipt(row)
+
+    def popped(self, timeline: bytes, request_id: bytes, version: int) -> bytes:
+        """Return the item that an entry has popped; b"" if there was none, or it was erased."""
+        return (self._engine.get(popped_key(timeline, request_id, version)) or b"")[_TIME.size :]
+
+    def expired_until_us(self) -> int:
+        """Return the time up to which receipts have expired."""
+        return self._deletion_time_us() - int(self._settings.keys_for_s * 1e6)
+
+    # ---- the bound
+
+    def is_full(self, timeline: Timeline) -> bool:
+        """Return whether a timeline has as many receipts as it may have.
+
+        They are counted only near the limit, and a slice in each call. So after a start a full timeline takes one more
+        entry for each slice of its receipts.
+        """
+        key, settings = timeline.key, self._settings
+        counted_to, count = self._counts.get(key, (0, 0))
+        if count + timeline.chosen - counted_to < settings.max_keyed_versions:
+            return False
+        rows = self._engine.scan(receipt_key(key, counted_to + 1), receipt_key(key, timeline.chosen + 1))
+        names = [name for name, _ in islice(rows, settings.slice_rows)]
+        counted_to = version_of(names[-1]) if len(names) == settings.slice_rows else timeline.chosen
+        self._counts.pop(key, None)
+        self._counts[key] = counted_to, count + len(names)
+        if len(self._counts) > settings.timelines_in_memory:
+            del self._counts[next(iter(self._counts))]
+        return count + len(names) >= settings.max_keyed_versions
+
+    # ---- removing
+
+    def delete(self, receipts: Sequence[tuple[bytes, Receipt]]) -> None:
+        """Delete receipts, given with the names of their rows."""
+        indexes = [
+            (INDEX + name[1:-VERSION_BYTES] + request_id, name[-VERSION_BYTES:])
+            for name, receipt in receipts
+            for request_id in filter(None, receipt.request_ids)
+        ]
+        for (name, version), row in zip(indexes, self._engine.get_many([name for name, _ in indexes]), strict=True):
+            if row == version:  # else the key was used again after it had expired
+                self._engine.delete(name)
+        for name, _ in receipts:
+            self._engine.delete(name)
+            counted_to, count = self._counts.get(name[1:-VERSION_BYTES], (0, 0))
+            if version_of(name) <= counted_to:
+                self._counts[name[1:-VERSION_BYTES]] = counted_to, count - 1
+
+    def forget(self, timeline: bytes) -> None:
+        """Drop what memory has of a timeline whose rows are deleted, since it has moved to another group."""
+        self._counts.pop(timeline, None)
+        self.copied.pop(timeline, None)

@@ -1,0 +1,84 @@
+"""Removes the receipts and the popped items that have expired (`state/receipts.py`), in sweeps (*pure*).
+
+The receipts of a timeline lie in the order of their age, so a sweep passes over at most a slice of young ones in each.
+It needs no record on disk: each life begins with one. Every replica goes by its own view of the group's time.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Iterator
+
+from ..state.core import Core
+from ..state.receipts import POPPED, RECEIPT, decode_receipt, encode_receipt, popped_at_us
+from ..state.rows import VERSION_BYTES, prefix_end
+
+SWEEPS = 24  # within `keys_for`
+_SLICE_BYTES = 32 << 10
+_FAR_AHEAD_US = 3_600_000_000
+
+
+class OldReceipts:
+    """The sweeps of one replica."""
+
+    def __init__(self, core: Core) -> None:
+        self._core = core
+        self._running: Iterator[bool] | None = None
+        self._began_us: int | None = None
+
+    def run(self) -> bool:
+        """Run one slice. True if there is more to do at once."""
+        core = self._core
+        if self._running is None:
+            if not core.receipts.may_have_any:
+                return False
+            now_us = core.deletion_time_us()
+            every_us = min(core.settings.keys_for_s / SWEEPS, core.settings.popped_for_s) * 1e6
+            if self._began_us is not None and abs(now_us - self._began_us) < every_us:
+                return False
+            self._running, self._began_us = self._sweep(), now_us
+        if next(self._running, None) is None:
+            self._running = None
+        return self._running is not None
+
+    def _sweep(self) -> Iterator[bool]:
+        yield from self.erase_popped(any_age=False)
+        core, at = self._core, RECEIPT
+        while rows := self._slice(at, RECEIPT):
+            until_us, now_us = core.receipts.expired_until_us(), core.wall_us()
+            receipts = [(name, decode_receipt(row)) for name, row in rows]
+            name, last = receipts[-1]
+            is_young = until_us < last.time_us <= now_us + _FAR_AHEAD_US
+            at = prefix_end(name[:-VERSION_BYTES]) if is_young else name + b"\x00"
+            if expired := [(name, receipt) for name, receipt in receipts if receipt.time_us <= until_us]:
+                core.receipts.delete(expired)
+                core.counters.add("receipts_expired", len(expired))
+            for name, receipt in receipts:
+                if receipt.time_us > now_us + _FAR_AHEAD_US:  # a wrong clock must not keep it for good
+                    receipt.time_us = now_us
+                    core.engine.put(name, encode_receipt(receipt))
+            yield True
+
+    def erase_popped(self, *, any_age: bool) -> Generator[bool, None, int | None]:
+        """Delete popped items: all, or the expired ones. Return the time of the oldest that stays, None for none."""
+        core, at, oldest_us = self._core, POPPED, None
+        keep_us = min(core.settings.keys_for_s, core.settings.popped_for_s) * 1e6
+        while core.receipts.may_have_any and (rows := self._slice(at, POPPED)):
+            earliest_us, latest_us = core.deletion_time_us() - keep_us, core.wall_us() + keep_us
+            for name, row in rows:
+                time_us = popped_at_us(row)
+                if any_age or not earliest_us < time_us < latest_us:
+                    core.engine.delete(name)
+                elif oldest_us is None or time_us < oldest_us:
+                    oldest_us = time_us
+            at = rows[-1][0] + b"\x00"
+            yield True
+        return oldest_us
+
+    def _slice(self, low: bytes, kind: bytes) -> list[tuple[bytes, bytes]]:
+        rows, size = [], 0
+        for row in self._core.engine.scan_once(low, prefix_end(kind)):
+            rows.append(row)
+            size += len(row[1])
+            if len(rows) >= self._core.settings.slice_rows or size >= _SLICE_BYTES:
+                break
+        return rows
