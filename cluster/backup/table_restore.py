@@ -17,6 +17,7 @@ from dataclasses import dataclass, field
 from ..carriers.base import Carrier
 from ..client.arguments import table_bytes
 from ..client.current_versions import current_versions
+from ..client.large.upload import large_in, write_large
 from ..client.transport.read_requests import PageResults, ReadQueries
 from ..client.transport.reads_and_writes import WriteRequest, read_pages, write
 from ..errors import InvalidRequest, TimeTierError, Unavailable, VersionConflict
@@ -270,7 +271,7 @@ class _TableRestore:
             keys, values = [key for key, _ in rows], [self._whole(one.owner, value) for _, value in rows]
             requests.append(WriteRequest(one.key, kinds, keys, values, if_version=one.version))
         await self.limiter(sum(request.size_bytes for request in requests))
-        outcomes = await drive(write(self.view, requests, _TIMEOUT_S, any_time=True), self.carrier)
+        outcomes = await self._apply(requests)
         going_on = []
         for one, outcome in zip(timelines, outcomes, strict=True):
             if isinstance(outcome, VersionConflict):
@@ -285,6 +286,19 @@ class _TableRestore:
                 self.report.restored += not one.chunk
                 going_on += [one] * bool(one.chunk)
         return going_on
+
+    async def _apply(self, requests: list[WriteRequest]) -> list[int | TimeTierError]:
+        """Return the outcome of each request. Those without large values go in one batch."""
+        small = {at: request for at, request in enumerate(requests) if not large_in(request)}
+        found = await drive(write(self.view, list(small.values()), _TIMEOUT_S, any_time=True), self.carrier)
+        outcomes = dict(zip(small, found, strict=True))
+        for at, request in enumerate(requests):
+            if at not in small:
+                try:
+                    outcomes[at] = await drive(write_large(self.view, request, _TIMEOUT_S, any_time=True), self.carrier)
+                except VersionConflict as conflict:
+                    outcomes[at] = conflict
+        return [outcomes[at] for at in range(len(requests))]
 
     def _in_backup(self, owner: bytes) -> bytes:
         return self.items.timeline_of(self.choice.table.encode(), owner)

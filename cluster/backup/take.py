@@ -15,6 +15,7 @@ from __future__ import annotations
 import asyncio
 import secrets
 import time
+from collections import Counter
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -54,7 +55,8 @@ from .leases import BACKUP, Lease, is_being_pruned, is_lease
 from .reader import complete_backups, read_cold_files
 from .target import BackupFile, Target
 
-_BUCKET_ATTEMPTS = 8
+_BUCKET_ATTEMPTS = 8  # at one version of its links
+_SINK_PATIENCE_S = 3_600.0  # for a bucket whose links keep changing: the collector changes them for each owner
 _OBJECT_BYTES = 100  # memory for a row, or an entry's request ids, in addition to its bytes
 _REREAD_PAUSE_S = 0.2
 _IDLE_ROUNDS = 40  # rounds in a row without progress, until the backup fails
@@ -134,6 +136,22 @@ class _RereadBucket(Exception):
     def __init__(self, why: str, bucket: _Bucket) -> None:
         super().__init__(why)
         self.bucket = bucket
+
+
+@dataclass(slots=True)
+class _Rereads:
+    """The failed reads of one bucket, by the version of its links."""
+
+    bucket: int
+    began_s: float
+    by_version: Counter[int] = field(default_factory=Counter)
+
+    def add(self, again: _RereadBucket, now_s: float) -> None:
+        """Count one more. Raises Unavailable if another attempt would be of no use."""
+        self.by_version[again.bucket.system_version] += 1
+        is_overdue = self.by_version.total() >= _BUCKET_ATTEMPTS and now_s - self.began_s > _SINK_PATIENCE_S
+        if is_overdue or max(self.by_version.values()) == _BUCKET_ATTEMPTS:
+            raise Unavailable(f"bucket {self.bucket} can't be read: {again}") from None
 
 
 async def take_backup(
@@ -321,7 +339,7 @@ class _BackupRun:
         if scattered:
             calls = replace(calls, scan_bytes=min(calls.scan_bytes, _SCATTERED_BYTES))
         dump = GroupDump(self.view, group, calls)
-        failing, attempts = -1, 0
+        rereads = _Rereads(-1, 0.0)
         bucket: _Bucket | None = None
         while place is not None:
             try:
@@ -338,13 +356,13 @@ class _BackupRun:
                     await self._finish(bucket)
                     bucket = None
             except _RereadBucket as again:
-                attempts = attempts + 1 if failing == again.bucket.number else 1
                 failing = again.bucket.number
-                if attempts == _BUCKET_ATTEMPTS:
-                    raise Unavailable(f"bucket {failing} can't be read: {again}") from None
+                if rereads.bucket != failing:
+                    rereads = _Rereads(failing, self.view.now())
+                rereads.add(again, self.view.now())
                 self.report.buckets_again += 1
                 await self._drop(again.bucket)
-                await asyncio.sleep(_REREAD_PAUSE_S * attempts)
+                await asyncio.sleep(_REREAD_PAUSE_S * min(rereads.by_version.total(), _BUCKET_ATTEMPTS))
                 self._note_empty(start, failing, page)
                 dump.restart()
                 place, bucket = DumpPosition(bucket_prefix(failing)), None

@@ -448,10 +448,11 @@ def _check_text(report: CheckReport) -> str:
     cold = f"{report.files:,} cold files"
     if report.files_not_checked:
         cold = f"{report.files_not_checked:,} cold files that it only references (check them, too, with --cold-from)"
+    large = f"{count(report.large_values, 'large value')}, " if report.large_values else ""
     verdict = "is intact" if report.ok else "is DAMAGED"
     lines = [
         f"backup {report.name} in {report.uri} {verdict}: {report.timelines:,} timelines, {report.items:,} items, "
-        f"{report.links:,} links, {cold}; {_size(report.bytes)} in {report.seconds:.1f} s",
+        f"{report.links:,} links, {large}{cold}; {_size(report.bytes)} in {report.seconds:.1f} s",
         *report.errors,
     ]
     return "\n".join(lines)

@@ -1,0 +1,260 @@
+"""Every head in a backup has its parts there, whatever happens between the two reads; and both come back."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import closing
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+from clusters.clocked_cluster import ClockedCluster, play
+from clusters.in_process import small_config
+from clusters.large_values import MIB, collect, large, timeline_of
+from clusters.scripted_cluster import QUICK, ScriptedCluster
+from fakes.client_model import PATIENT, FixedSource
+from fakes.memory_network import MemoryCarrier
+from support import fast_forward
+from timetier.cluster.backup import format as backup_format
+from timetier.cluster.backup.check import check_backup
+from timetier.cluster.backup.reader import ColdSource, find_backup
+from timetier.cluster.backup.restore import restore_backup
+from timetier.cluster.backup.table_items import TableItems
+from timetier.cluster.backup.table_restore import TableChoice, TableRestoreReport, restore_table
+from timetier.cluster.backup.take import BackupReport, BackupSettings, take_backup
+from timetier.cluster.backup.target import Target
+from timetier.cluster.client.large.calls import write_one
+from timetier.cluster.client.store import AsyncStore
+from timetier.cluster.client.transport.write_requests import wipe_of
+from timetier.cluster.errors import Corrupt, InvalidRequest, Unavailable
+from timetier.cluster.heads import HEAD_BYTES, MARKER, head_of
+from timetier.cluster.keys import parts_timeline, split_item_key
+from timetier.cluster.messages import Dump, Dumped, Message
+from timetier.cluster.sink.settings import SinkSettings
+
+pytestmark = pytest.mark.long
+
+ROW_BY_ROW = BackupSettings(calls=SinkSettings(scan_bytes=1))
+
+BeforeDump = Callable[[Dump], Awaitable[None]]
+
+
+def in_parts(text: object) -> bytes:
+    """Return a value that is stored in parts, though it is small."""
+    return (MARKER + str(text).encode()).ljust(HEAD_BYTES)
+
+
+class Interrupted(MemoryCarrier):
+    """Lets something happen before each `Dump`."""
+
+    def __init__(self, cluster: ClockedCluster, before: BeforeDump) -> None:
+        super().__init__(cluster.network, "backup")
+        self._before = before
+
+    async def call(self, node: str, message: Message, timeout_s: float) -> Message:
+        if isinstance(message, Dump):
+            await self._before(message)
+        return await super().call(node, message, timeout_s)
+
+
+async def backed_up(
+    cluster: ClockedCluster, carrier: MemoryCarrier, settings: BackupSettings = ROW_BY_ROW
+) -> tuple[dict[int, bytes], BackupReport]:
+    """Take a backup, check it, and return its large values by timestamp."""
+    await asyncio.sleep(0.1)
+    target = Target.of(str(cluster.folder / "backups"))
+    report = await take_backup(cluster.store.view, carrier, target, "one", settings=settings)
+    manifest = find_backup(target, "one")
+    checked, source = check_backup(target, manifest), ColdSource(target, manifest, None)
+    assert checked.errors == []
+    with closing(source), closing(TableItems(target, manifest, source, [b"t"], None)) as items:
+        found = {
+            split_item_key(key)[0]: items.large_value(timeline, head)
+            for timeline in items.next_timelines()
+            for key, value in items.items(timeline)
+            if (head := head_of(value))
+        }
+    assert checked.large_values == len(found)
+    return found, report
+
+
+@pytest.mark.parametrize("is_cold", [False, True])
+@pytest.mark.parametrize("lags", [False, True])
+def test_a_value_that_is_collected_between_its_head_and_its_parts(tmp_path: Path, is_cold: bool, lags: bool) -> None:
+    async def steps(cluster: ClockedCluster) -> None:
+        await cluster.table.put("a", 1, in_parts("old"))
+        if is_cold:
+            await cluster.sink(before=100)
+        left = [in_parts("new")]
+
+        async def before(dump: Dump) -> None:
+            if left and dump.cursor == parts_timeline(timeline_of(cluster, "a")):
+                await cluster.table.put("a", 1, left.pop())
+                assert await collect(cluster) == 1
+
+        class Unwarned(Interrupted):
+            """Replicas have the deletion of the parts, but not the collector's warning, until asked for it."""
+
+            links = b""
+
+            async def call(self, node: str, message: Message, timeout_s: float) -> Message:
+                answer = await super().call(node, message, timeout_s)
+                if isinstance(answer, Dumped) and answer.states:
+                    if answer.states[0].timeline == parts_timeline(timeline_of(cluster, "a")):
+                        answer.systems = self.links + answer.systems[8:]
+                    self.links = answer.systems[:8]
+                return answer
+
+        found, report = await backed_up(cluster, (Unwarned if lags else Interrupted)(cluster, before))
+        assert found == {1: in_parts("new")} and report.buckets_again
+
+    play(tmp_path, steps)
+
+
+def test_a_backup_outlasts_a_long_run_of_the_collector(tmp_path: Path) -> None:
+    async def steps(cluster: ClockedCluster) -> None:
+        left = [in_parts(number) for number in range(20)]
+        await cluster.table.put("a", 1, left.pop())
+
+        async def before(dump: Dump) -> None:
+            if left and dump.cursor == parts_timeline(timeline_of(cluster, "a")):
+                await cluster.table.put("a", 1, left.pop())
+                await collect(cluster)
+
+        found, report = await backed_up(cluster, Interrupted(cluster, before))
+        assert found == {1: in_parts(0)} and report.buckets_again > 8
+
+    play(tmp_path, steps)
+
+
+@pytest.mark.parametrize("is_first", [False, True])
+def test_a_replica_that_has_a_head_but_not_its_parts(tmp_path: Path, is_first: bool) -> None:
+    """Its page meets the names and versions that an earlier attempt has asked for."""
+
+    async def steps(cluster: ClockedCluster) -> None:
+        await cluster.table.put("a", 1, b"small" if is_first else in_parts(1))
+        await asyncio.sleep(0.1)
+        main, everything = timeline_of(cluster, "a"), Dump(bytes(4), MIB)
+        old: Any = await cluster.client.call("storage-0-0", everything, 5)
+        await cluster.table.put("a", 2, b"so the first page is stale")
+        dumps = 0
+
+        class Lagging(MemoryCarrier):
+            async def call(self, node: str, message: Message, timeout_s: float) -> Message:
+                nonlocal dumps
+                dumps += isinstance(message, Dump)
+                if not isinstance(message, Dump) or dumps > 3:
+                    return await super().call(node, message, timeout_s)
+                if dumps == 2:
+                    await cluster.table.put("a", 3, in_parts(3))
+                    await asyncio.sleep(0.1)
+                    new: Any = await super().call(node, everything, timeout_s)
+                    old.states[0] = next(state for state in new.states if state.timeline == main)
+                states = [state for state in old.states if state.timeline >= message.cursor]
+                return Dumped(states, bytes(8 * len(states)), b"")
+
+        found, _ = await backed_up(cluster, Lagging(cluster.network, "backup"), BackupSettings())
+        assert found[3] == in_parts(3)
+
+    play(tmp_path, steps)
+
+
+def test_it_ends_although_uploads_outrun_the_log_between_any_two_pieces(tmp_path: Path) -> None:
+    async def steps(cluster: ClockedCluster) -> None:
+        for node in cluster.storage.values():
+            core = node._life.replica.core
+            core.settings = replace(core.settings, log_keep_bytes=10)
+        await cluster.table.put_many([("a", at, in_parts(at)) for at in range(5)])
+
+        async def before(dump: Dump) -> None:
+            for _ in range(3 * (dump.at >= 0 and dump.cursor == parts_timeline(timeline_of(cluster, "a")))):
+                await cluster.table.put("a", 0, in_parts("new"))
+                await asyncio.sleep(0.5)
+
+        found, report = await backed_up(cluster, Interrupted(cluster, before))
+        assert (found, report.buckets_again) == ({at: in_parts(at) for at in range(5)}, 0)
+
+    play(tmp_path, steps)
+
+
+def test_a_head_without_parts_is_damage_and_earlier_releases_refuse_the_format(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def steps(cluster: ClockedCluster) -> None:
+        view, target = cluster.store.view, Target.of(str(tmp_path / "backups"))
+        await cluster.table.put("a", 1, in_parts(1))
+        await cluster.sink(before=100)
+        await cluster.run(write_one(view, wipe_of(parts_timeline(timeline_of(cluster, "a")), -1), 5))
+        await take_backup(view, cluster.client, target, "one")
+        manifest = find_backup(target, "one")
+        (error,) = check_backup(target, manifest).errors
+        assert "large value of 'a' in table 't' is damaged" in error
+        await cluster.table.put("a", 1, b"stays")
+        with pytest.raises(Corrupt, match="large value"):
+            await restore_table(view, cluster.client, target, manifest, TableChoice("t", overwrite=True))
+        assert await cluster.values("a") == [b"stays"]
+        monkeypatch.setattr(backup_format, "FORMAT", 2)
+        with pytest.raises(InvalidRequest, match="use a later version"):
+            find_backup(target, "one")
+
+    play(tmp_path, steps)
+
+
+class LittleMemory(ScriptedCluster):
+    """Its nodes can't hold the parts of one owner at once, and its first restore is interrupted at the very end."""
+
+    is_interrupted = False
+
+    async def start_storage(self, group: int, replica: int, *, lost: bool = False) -> None:
+        config = small_config().model_copy(update={"max_queued_mb": 8})
+        await self.start_storage_node(f"storage-{group}-{replica}", config=config)
+
+    async def set_restoring(self, restore: str, phase: str) -> None:
+        if not (phase or self.is_interrupted):
+            self.is_interrupted = True
+            raise Unavailable("interrupted")
+        await super().set_restoring(restore, phase)
+
+
+def test_a_cluster_a_table_and_an_owner_are_restored(tmp_path: Path) -> None:
+    target = Target.of(str(tmp_path / "backups"))
+    values = {("a", 1): large(1), ("a", 2): b"small", ("a", 500): large(2, 14 * MIB), ("b", 3): in_parts(3)}
+
+    def client_of(cluster: ScriptedCluster) -> AsyncStore:
+        return AsyncStore(cluster.network.carrier("user"), cluster.topology, FixedSource(), settings=PATIENT)
+
+    async def content(store: AsyncStore, table: str) -> dict[tuple[str, int], bytes]:
+        return {(who, item.timestamp): item.value for who in "ab" async for item in store.table(table).iterate(who)}
+
+    async def body() -> None:
+        async with ScriptedCluster(tmp_path / "old") as old, client_of(old) as store:
+
+            async def restore(**choice: Any) -> TableRestoreReport:
+                return await restore_table(old.view, old.client, target, manifest, TableChoice("t", **choice))
+
+            for (owner, timestamp), value in values.items():
+                await store.table("t").put(owner, timestamp, value)
+            await store.table("t").put("b", 501, in_parts("garbage"))
+            await old.sink("t", 100, "run")
+            await store.table("t").delete("b", 501)
+            assert (await take_backup(old.view, old.client, target, "one")).files
+            manifest = find_backup(target, "one")
+            assert (await restore(owner="b", into="u")).items == 1
+            report = await restore(into="u")
+            assert (report.restored, report.unchanged, report.items) == (1, 1, 3)
+            assert (await restore(into="u")).unchanged == 2
+            await store.table("t").put("b", 3, in_parts("other"))
+            assert (await restore(owner="b")).changed == (await restore(owner="b", overwrite=True)).restored == 1
+            await old.sink("t", 0, "collects")
+            assert await content(store, "t") == await content(store, "u") == values
+        async with LittleMemory(tmp_path / "new", name="new", cold_groups=2) as new:
+            with pytest.raises(Unavailable, match="interrupted"):
+                await restore_backup(new.view, new.client, new, target, manifest, settings=QUICK)
+            await restore_backup(new.view, new.client, new, target, manifest, settings=QUICK)
+            assert (await new.sink("t", 0, "collects")).deleted_parts == 1
+            async with client_of(new) as store:
+                assert await content(store, "t") == values
+
+    fast_forward.run(body())
