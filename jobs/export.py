@@ -48,6 +48,7 @@ class Tally:
 
     def __init__(self) -> None:
         self.items = 0
+        self.longest_value = 0
         self._open: dict[tuple[bytes, chunks.Chunks], tuple[int, bool]] = {}  # items so far; is the reference one?
 
     @property
@@ -59,6 +60,7 @@ class Tally:
         """Pass the batches on."""
         for batch in batches:
             self.items += batch.num_rows
+            self.longest_value = max(self.longest_value, pc.max(pc.binary_length(batch["value"])).as_py() or 0)
             long_id = pc.greater(pc.binary_length(batch["id"]), chunks.MAX_ID_BYTES)
             for row in batch.filter(pc.or_(long_id, pc.starts_with(batch["value"], chunks.REFERENCE))).to_pylist():
                 item = Item(row["timestamp"], row["value"], row["id"], 0, 0)

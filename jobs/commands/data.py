@@ -64,9 +64,9 @@ def put(
     """
     if (value is None) == (source is None):
         raise click.UsageError("pass the value either as VALUE or by --file")
-    from ...cluster.keys import MAX_VALUE_BYTES
+    from ...cluster.keys import MAX_LARGE_VALUE_BYTES
 
-    data = os.fsencode(value) if value is not None else source.read(MAX_VALUE_BYTES + 1) if source else b""
+    data = os.fsencode(value) if value is not None else source.read(MAX_LARGE_VALUE_BYTES + 1) if source else b""
     with cluster.open() as store:
         version = store.table(table).put(
             os.fsencode(owner), timestamp, data, id=os.fsencode(item_id), if_version=if_version

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import shlex
 from collections.abc import Iterable
@@ -88,7 +89,9 @@ def export(
             size = file.write(pieces) if file else _print(pieces)
         per_second = source.policy.per_second
     name = file.uri if file else "-"
-    load = _load_command(name, table, file_format, per_second, cluster, name_format=file_format != by_name)
+    load = _load_command(
+        name, table, file_format, per_second, tally.longest_value, cluster, name_format=file_format != by_name
+    )
     text = f"exported {formatting.count(tally.items, 'item')}, {formatting.size(size)}; to load them again:\n{load}"
     if file:
         result = {"uri": name, "format": file_format, "items": tally.items, "bytes": size, "load": load}
@@ -137,11 +140,20 @@ def _print(pieces: Iterable[bytes]) -> int:
 
 
 def _load_command(
-    name: str, table: str, file_format: str, per_second: int, cluster: ClusterOptions, *, name_format: bool
+    name: str,
+    table: str,
+    file_format: str,
+    per_second: int,
+    longest_value: int,
+    cluster: ClusterOptions,
+    *,
+    name_format: bool,
 ) -> str:
     """Return the command that loads the file; it leaves nothing to be detected."""
+    from ..loading.options import MAX_RECORD_MB
     from ..loading.time_numbers import EPOCH_UNITS
 
+    record_mb = 4 * math.ceil(longest_value / (1 << 20))  # CSV may have a value with doubled quotes, and in base64
     options = {
         "--table": table,
         "--owner": "owner",
@@ -151,6 +163,7 @@ def _load_command(
         "--time-unit": next(unit for unit, count in EPOCH_UNITS.items() if count == per_second),
         "--format": file_format if name_format else None,
         "--encoding": None if file_format == "parquet" else "utf-8",
+        "--max-record-mb": record_mb if file_format != "parquet" and record_mb > MAX_RECORD_MB else None,
         "--data-dir": cluster.data_dir,
         "--address": cluster.address,
         "--namespace": cluster.given_namespace,

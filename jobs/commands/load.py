@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from ...cluster.support import formatting
+from ..loading.options import MAX_RECORD_MB
 from .common import ClusterOptions, cluster_options, note, one_line, progress, show, table_option
 
 if TYPE_CHECKING:
@@ -55,6 +56,13 @@ _CLEAR_LINE = "\r\x1b[K"
 @click.option("--separator", help="Character between the fields of CSV files, or tab.  [default: detected]")
 @click.option("--records", help="Name of the list of records in a JSON document, such as messages or data.items.")
 @click.option(
+    "--max-record-mb",
+    type=click.IntRange(1, 512),
+    default=MAX_RECORD_MB,
+    show_default=True,
+    help="Reject records of CSV or JSON with more MiB. Raise it for large values.",
+)
+@click.option(
     "--time-unit",
     type=click.Choice(_TIME_UNITS),
     help="Unit of numeric times: s, ms, us or ns since 1970, or digits such as 2024 (year), 20240115 (date) and "
@@ -82,6 +90,7 @@ def load(
     encoding: str | None,
     separator: str | None,
     records: str | None,
+    max_record_mb: int,
     time_unit: str | None,
     time_format: str | None,
     time_zone: str | None,
@@ -117,7 +126,9 @@ def load(
             target,
             places,
             Columns(owner, time, tuple(name for name in id_columns if name), value),
-            files=FileOptions(file_format, encoding, _SEPARATORS.get(separator or "", separator), records),
+            files=FileOptions(
+                file_format, encoding, _SEPARATORS.get(separator or "", separator), records, max_record_mb
+            ),
             times=TimeOptions(time_unit, time_format, time_zone),
             rejects=rejects,
             progress=advance,

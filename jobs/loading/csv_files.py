@@ -20,6 +20,7 @@ from typing import Literal, TextIO
 
 from ...cluster.errors import InvalidRequest
 from .column_names import loose
+from .options import MAX_RECORD_MB
 from .rejects import Rejects
 
 #
@@ -37,7 +38,7 @@ _PANDAS_UNNAMED = re.compile(r"Unnamed: [0-9]+")
 
 Record = tuple[int, list[str]]  # the number of lines above it, and its fields
 
-MAX_RECORD_CHARS = 4 << 20
+MAX_RECORD_CHARS = MAX_RECORD_MB << 20
 CHUNK_RECORDS = 8_192
 CHUNK_CHARS = 8 << 20
 
@@ -83,7 +84,7 @@ def find_layout(lines: list[str], usual: str, given: str | None, wanted: Sequenc
         given = _NAMED_SEPARATORS.get(given, given)
         if len(given) != 1 or given in '"\r\n':
             raise InvalidRequest(f"--separator {given!r}: pass one character, or 'tab'")
-    csv.field_size_limit(max(csv.field_size_limit(), MAX_RECORD_CHARS))  # also for `read_csv`
+    csv.field_size_limit(max(csv.field_size_limit(), MAX_RECORD_CHARS))
     first = 0
     if lines and (hint := _SEPARATOR_LINE.fullmatch(lines[0])):
         given, first = given or hint[1], 1
@@ -242,7 +243,7 @@ def _has_quoted_fields(lines: list[str], width: int) -> bool:
 
 
 def read_csv(
-    open_text: Callable[[], TextIO], layout: CsvLayout, rejects: Rejects
+    open_text: Callable[[], TextIO], layout: CsvLayout, rejects: Rejects, max_chars: int = MAX_RECORD_CHARS
 ) -> Iterator[tuple[list[Sequence[str]], list[int]]]:
     """Yield the records of a CSV file in chunks: the columns of `layout.names`, and the line numbers.
 
@@ -250,13 +251,14 @@ def read_csv(
     is rejected and reading continues with the next line, so that an unclosed quote does not swallow the rest; in a file
     separated by tabs such a quote is text. Blank lines are skipped.
     """
+    csv.field_size_limit(max(csv.field_size_limit(), max_chars))
     quoting: Literal[0, 3] = csv.QUOTE_MINIMAL if layout.quoted else csv.QUOTE_NONE
     by_tabs = layout.separator == "\t"
     records: list[list[str]] = []
     numbers: list[int] = []
     chars = 0
     with open_text() as file:
-        lines = _Lines(file, layout)
+        lines = _Lines(file, layout, max_chars)
         lines.skip(layout.above)
         next(csv.reader(lines, delimiter=layout.separator, quoting=quoting), None)
         lines.finish()
@@ -273,7 +275,7 @@ def read_csv(
             except csv.Error as error:  # the quotes are wrong, so the end of the record is unknown
                 number, text = lines.drop_first()
                 fields = text.rstrip("\r\n").split("\t")
-                if not by_tabs or len(fields) != layout.width or len(text) > MAX_RECORD_CHARS:
+                if not by_tabs or len(fields) != layout.width or len(text) > max_chars:
                     rejects.add(number, "malformed CSV", text.rstrip("\r\n"), str(error))
                     continue
             else:
@@ -300,8 +302,9 @@ def read_csv(
 class _Lines:
     """Lines for a `csv.reader`. It tracks the lines of the current record, and can return them to be read again."""
 
-    def __init__(self, file: TextIO, layout: CsvLayout) -> None:
+    def __init__(self, file: TextIO, layout: CsvLayout, max_chars: int) -> None:
         self._file = file
+        self._max_chars = max_chars
         self._escaped = layout.escaped
         self._returned: deque[str] = deque()
         self._taken: list[str] = []
@@ -312,15 +315,15 @@ class _Lines:
         return self
 
     def __next__(self) -> str:
-        line = self._returned.popleft() if self._returned else self._file.readline(MAX_RECORD_CHARS + 1)
+        line = self._returned.popleft() if self._returned else self._file.readline(self._max_chars + 1)
         if not line:
             raise StopIteration
-        if len(line) > MAX_RECORD_CHARS:
+        if len(line) > self._max_chars:
             self._skip_rest_of_line(line)
         self._taken.append(line)
         self._taken_chars += len(line)
-        if self._taken_chars > MAX_RECORD_CHARS:
-            raise csv.Error(f"longer than {MAX_RECORD_CHARS >> 20} MiB; is a quote not closed?")
+        if self._taken_chars > self._max_chars:
+            raise csv.Error(f"longer than {self._max_chars >> 20} MiB (--max-record-mb); is a quote not closed?")
         return unescaped(line) if self._escaped else line
 
     def skip(self, count: int) -> None:

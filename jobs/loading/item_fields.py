@@ -23,7 +23,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from ...cluster.errors import InvalidRequest
-from ...cluster.keys import MAX_ID_BYTES, MAX_OWNER_BYTES, MAX_VALUE_BYTES
+from ...cluster.keys import MAX_ID_BYTES, MAX_LARGE_VALUE_BYTES, MAX_OWNER_BYTES
 from ...cluster.support.arrow_cells import Unreadable, cells_of, decoded
 from ...cluster.support.identifiers import identifier_bytes
 
@@ -189,8 +189,8 @@ def _json(cell: object) -> bytes:
 
 
 def _limited(value: bytes) -> bytes:
-    if len(value) > MAX_VALUE_BYTES:
-        raise InvalidRow(f"value is longer than {MAX_VALUE_BYTES} bytes", f"{len(value)} bytes")
+    if len(value) > MAX_LARGE_VALUE_BYTES:
+        raise InvalidRow(f"value is longer than {MAX_LARGE_VALUE_BYTES} bytes", f"{len(value)} bytes")
     return value
 
 
@@ -223,7 +223,7 @@ def values_of(batch: pa.RecordBatch, names: Sequence[str]) -> tuple[list[bytes],
     if not values:
         values = [_value_or_none(dict(zip(names, row, strict=True))) for row in zip(*columns, strict=True)]
         bad |= np.fromiter((not value for value in values), dtype=bool, count=len(values))
-    bad |= np.fromiter(map(len, values), dtype=np.int64, count=len(values)) > MAX_VALUE_BYTES
+    bad |= np.fromiter(map(len, values), dtype=np.int64, count=len(values)) > MAX_LARGE_VALUE_BYTES
     return values, bad
 
 

@@ -198,21 +198,27 @@ def _shown(path: Path) -> str:
 # ---------------------------------------------------------------- reading
 
 
-def read_json(open_file: Callable[[], BinaryIO], where: Where, rejects: Rejects, notes: list[str]) -> Records:
+def read_json(
+    open_file: Callable[[], BinaryIO],
+    where: Where,
+    rejects: Rejects,
+    notes: list[str],
+    max_chars: int = MAX_RECORD_CHARS,
+) -> Records:
     """Yield the objects of a file in chunks, with the line number of each; in a document, its number in the list."""
     records: list[dict[str, Any]] = []
     numbers: list[int] = []
     size = 0
     with open_file() as file:
-        scanner = JsonScanner(iter(lambda: file.read(SAMPLE_BYTES), b""), MAX_RECORD_CHARS)
-        texts = _lines(file) if where is None else scanner.records(where)
+        scanner = JsonScanner(iter(lambda: file.read(SAMPLE_BYTES), b""), max_chars)
+        texts = _lines(file, max_chars) if where is None else scanner.records(where)
         for number, text in enumerate(texts, 1):
             if text.isspace():
                 continue
             problem = detail = ""
             record: Any = None
-            if len(text) > MAX_RECORD_CHARS:
-                problem, detail = "malformed JSON", f"the record is {_TOO_LONG}"
+            if len(text) > max_chars:
+                problem, detail = "malformed JSON", f"the record is longer than {max_chars >> 20} MiB (--max-record-mb)"
             else:
                 try:
                     record = decode_json(text)
@@ -235,10 +241,10 @@ def read_json(open_file: Callable[[], BinaryIO], where: Where, rejects: Rejects,
         notes.append("the JSON document ends before its list does: check that it is complete")
 
 
-def _lines(file: BinaryIO) -> Iterator[bytes]:
+def _lines(file: BinaryIO, max_chars: int = MAX_RECORD_CHARS) -> Iterator[bytes]:
     """Yield the lines of a file; of a line that is too long, only enough to detect this."""
-    while line := file.readline(MAX_RECORD_CHARS + 1):
+    while line := file.readline(max_chars + 1):
         rest = line
-        while rest and len(line) > MAX_RECORD_CHARS and not rest.endswith(b"\n"):
+        while rest and len(line) > max_chars and not rest.endswith(b"\n"):
             rest = file.readline(MAX_RECORD_CHARS)
         yield line

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+MAX_RECORD_MB = 4
+
 
 @dataclass(frozen=True)
 class FileOptions:
@@ -13,12 +15,14 @@ class FileOptions:
     * `encoding`: of text files, a name that Python's codecs know.
     * `separator`: one character between the fields of CSV files.
     * `records`: where the list of records lies in a JSON document, such as "messages" or "data.items".
+    * `max_record_mb`: the longest record of CSV or JSON. It bounds the memory that an unclosed quote takes.
     """
 
     format: str | None = None
     encoding: str | None = None
     separator: str | None = None
     records: str | None = None
+    max_record_mb: int = MAX_RECORD_MB
 
 
 @dataclass(frozen=True)

@@ -11,6 +11,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field, replace
 from io import BufferedReader, StringIO, TextIOWrapper
+from itertools import groupby
 from pathlib import Path, PurePath
 from typing import Any, Literal, get_args
 
@@ -242,15 +243,17 @@ def _open_parquet(place: InputPlace, wanted: Sequence[str], notes: list[str]) ->
         _random_access(place), buffer_size=_READ_BUFFER_BYTES, pre_buffer=False, coerce_int96_timestamp_unit="us"
     )
     groups = [file.metadata.row_group(group) for group in range(file.metadata.num_row_groups)]
-    row_bytes = max((group.total_byte_size // max(1, group.num_rows) for group in groups), default=1)
-    rows = max(16, min(CHUNK_ROWS, CHUNK_BYTES // max(1, row_bytes)))
+    row_bytes = [max(1, group.total_byte_size // max(1, group.num_rows)) for group in groups]
+    # For each row group, so that one with a large value doesn't have all others read row by row.
+    batch_rows = [max(1, min(CHUNK_ROWS, CHUNK_BYTES >> size.bit_length())) for size in row_bytes]
     columns = [file.schema.column(at) for at in range(len(file.schema))]
     int96 = {column.path for column in columns if column.physical_type == "INT96"}
 
     def batches() -> Iterator[pa.RecordBatch]:
         with closing(file):
-            for batch in file.iter_batches(batch_size=rows, use_threads=False):
-                yield _with_nanoseconds(batch, int96, wanted) if int96 else batch
+            for rows, alike in groupby(range(len(groups)), batch_rows.__getitem__):
+                for batch in file.iter_batches(batch_size=rows, row_groups=list(alike), use_threads=False):
+                    yield _with_nanoseconds(batch, int96, wanted) if int96 else batch
 
     names, chunks = _tidy(file.schema_arrow, _numbered(batches()), wanted, place.name, notes)
     return Source(names, file.metadata.num_rows, chunks, notes)
@@ -343,7 +346,7 @@ def _numbered(batches: Iterator[pa.RecordBatch]) -> Iterator[ColumnChunk]:
     for batch in batches:
         if not batch.num_rows:
             continue
-        rows = max(16, min(CHUNK_ROWS, CHUNK_BYTES * batch.num_rows // max(1, _bytes_of(batch))))
+        rows = max(1, min(CHUNK_ROWS, CHUNK_BYTES * batch.num_rows // max(1, _bytes_of(batch))))
         for start in range(0, batch.num_rows, rows):
             piece = batch.slice(start, rows)
             yield ColumnChunk(piece, np.arange(row, row + piece.num_rows, dtype=np.int64))
@@ -372,7 +375,8 @@ def _open_json(
         return _open_utf8(place, options, notes)
 
     where = find_records(open_file, options.records, wanted, place.name, notes)
-    return Source(None, None, (RecordChunk(*chunk) for chunk in read_json(open_file, where, rejects, notes)), notes)
+    chunks = read_json(open_file, where, rejects, notes, options.max_record_mb << 20)
+    return Source(None, None, (RecordChunk(*chunk) for chunk in chunks), notes)
 
 
 def _open_csv(
@@ -391,7 +395,7 @@ def _open_csv(
     notes += layout.notes
 
     def chunks() -> Iterator[ColumnChunk]:
-        for columns, rows in read_csv(open_text, layout, rejects):
+        for columns, rows in read_csv(open_text, layout, rejects, options.max_record_mb << 20):
             arrays = [pa.array(column, pa.string()) for column in columns]
             yield ColumnChunk(pa.RecordBatch.from_arrays(arrays, layout.names), np.array(rows, dtype=np.int64))
 

@@ -147,13 +147,13 @@ def item_bytes(batch: ItemBatch) -> Iterator[int]:
 
 
 def rebatched(batches: Iterator[ItemBatch], batch_items: int) -> Iterator[ItemBatch]:
-    """Regroup items into batches of `batch_items`, or fewer if they would exceed the size limit of a call."""
+    """Regroup items into batches of `batch_items`, or fewer if they are large."""
     parts: list[ItemBatch] = []
     items = piece_bytes = 0
     for batch in batches:
         start = 0
         for at, size in enumerate(item_bytes(batch)):
-            if items + at - start >= batch_items or piece_bytes + size > _BATCH_BYTES:
+            if items + at - start >= batch_items or (piece_bytes and piece_bytes + size > _BATCH_BYTES):
                 yield _joined([*parts, selected(batch, np.arange(start, at))])
                 parts, items, piece_bytes, start = [], 0, 0, at
             piece_bytes += size + 64

@@ -16,11 +16,14 @@ import google_crc32c
 import msgspec
 import pyarrow as pa
 import pytest
+from clusters.clocked_cluster import ClockedCluster, play
+from clusters.large_values import large
 from clusters.storage_cluster import POLICY
 from clusters.sync_tiers import SMALL_BLOCKS, tiers_in_thread
 from timetier.cluster.blocks.block import FileBuilder, decode_block, read_index
 from timetier.cluster.blocks.link import Link, encode_link
 from timetier.cluster.blocks.rows import Rows as BlockRows
+from timetier.cluster.heads import HEAD_BYTES, MARKER
 from timetier.cluster.keys import item_key
 
 PAGE = Path(__file__).parents[3] / "docs" / "internals" / "cold-format.md"
@@ -88,8 +91,8 @@ def run_program(folder: Path, source: list[Path], *options: str) -> tuple[int, s
     return done.returncode, done.stderr, found
 
 
-def test_the_reader_in_the_page_has_fifty_lines_at_the_most() -> None:
-    assert len(program().splitlines()) <= 50
+def test_the_reader_in_the_page_has_eighty_lines_at_the_most() -> None:
+    assert len(program().splitlines()) <= 80
 
 
 @pytest.mark.long
@@ -100,6 +103,21 @@ def test_the_reader_in_the_page_recovers_all_items_of_a_cold_folder(sunk: tuple[
     status, words, found = run_program(tmp_path, [folder / "cold-0-0"])
     assert (status, words) == (0, "")
     assert found == rows
+
+
+def test_the_reader_in_the_page_joins_large_values_and_names_those_without_parts(tmp_path: Path) -> None:
+    rows = {(b"a", -1, b""): large(1), (b"a", 2, b"x"): MARKER.ljust(HEAD_BYTES), (b"a", 3, b""): b"small"}
+
+    async def steps(cluster: ClockedCluster) -> None:
+        await cluster.table.put_many([(owner, at, value, item_id) for (owner, at, item_id), value in rows.items()])
+        await cluster.sink(before=100)
+        assert run_program(tmp_path, [tmp_path / "cold-0-0"]) == (0, "", rows)
+        await cluster.table.put_many([("b", 4, large(4)), ("b", 500, large(5))])  # all parts have the later time
+        await cluster.sink(before=100)
+        status, words, found = run_program(tmp_path, [tmp_path / "cold-0-0"])
+        assert (status, found) == (1, rows) and "parts of t (b'b', 4, b'')" in words
+
+    play(tmp_path, steps)
 
 
 def test_duckdb_reads_the_files_as_the_page_says(sunk: tuple[Path, Rows]) -> None:

@@ -307,7 +307,7 @@ def test_overlong_first_lines_are_rejected_and_the_rest_is_read(tmp_path: Path, 
     read = Read(write(tmp_path / "rows.jsonl", "\n".join([first.replace("#", "z" * (6 << 20)), *OBJECTS])))
     assert read.rows == ROWS
     assert read.rejects == [
-        (number, "malformed JSON: the record is longer than 4 MiB")
+        (number, "malformed JSON: the record is longer than 4 MiB (--max-record-mb)")
         for number, line in enumerate(first.split("\n"), 1)
         if line
     ]

@@ -15,6 +15,7 @@ import pyarrow.parquet
 import pytest
 from fakes.memory_table import load_path, load_rows, write_table
 from timetier.cluster.errors import InvalidRequest
+from timetier.jobs.loading import item_fields
 from timetier.jobs.loading.rows import Columns
 
 
@@ -129,7 +130,8 @@ def test_a_lone_id_may_hold_the_separator(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["rows.parquet", "rows.jsonl"])
-def test_values_that_are_too_large_are_rejected(tmp_path: Path, name: str) -> None:
+def test_values_that_are_too_large_are_rejected(tmp_path: Path, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(item_fields, "MAX_LARGE_VALUE_BYTES", 1 << 20)
     fits = (1 << 20) - len('{"v":""}')
     rows = {"who": ["a"] * 2, "at": [1, 2], "id": ["", ""], "v": ["x" * fits, "x" * (fits + 1)]}
     loaded = load_path(write_table(tmp_path, pa.table(rows), name))

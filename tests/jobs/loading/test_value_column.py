@@ -11,6 +11,7 @@ import pytest
 from fakes.memory_table import load_path, load_rows, write_table
 from timetier.cluster.errors import InvalidRequest
 from timetier.cluster.keys import MAX_VALUE_BYTES
+from timetier.jobs.loading import item_fields
 from timetier.jobs.loading.rows import Columns
 
 COLUMNS = Columns("who", "at", value="body")
@@ -48,7 +49,10 @@ def test_other_cells_become_json_and_dots_name_a_field(tmp_path: Path, name: str
 
 
 @each_kind
-def test_a_missing_or_long_value_rejects_its_row_and_a_wrong_name_the_file(tmp_path: Path, name: str) -> None:
+def test_a_missing_or_long_value_rejects_its_row_and_a_wrong_name_the_file(
+    tmp_path: Path, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(item_fields, "MAX_LARGE_VALUE_BYTES", MAX_VALUE_BYTES)
     path = write_table(tmp_path, table_of([None, "x" * (MAX_VALUE_BYTES + 1), "good"]), name)
     loaded = load_path(path, COLUMNS)
     assert [reason.split(":")[0] for _, reason in loaded.reasons] == [
