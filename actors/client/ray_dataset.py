@@ -18,16 +18,20 @@ import pyarrow.dataset as ds
 
 from ...cluster.client.sync_store import Store
 from ...cluster.client.table import access_to
-from ...cluster.datasets.dataset import fragment_file
+from ...cluster.datasets.cold_scan import ColdScan
+from ...cluster.datasets.dataset import DatasetColumns
 from ...cluster.datasets.repeatable_reads import RepeatableRead
-from ...cluster.datasets.table_data import LiveData, WholeTable, source_of
-from ...cluster.datasets.table_dataset import selection_of
+from ...cluster.datasets.table_data import LiveData, WholeTable
+from ...cluster.datasets.table_dataset import candidates, selection_of
 from ...cluster.datasets.whole_table import Selection, TableScan
 from ...cluster.errors import ConfigError, InvalidRequest
 from .journal_actor import JournalActor
 
 StoreFactory = Callable[[], Store]
 """Returns a store that uses the connection of the current process. It is pickled and sent to the tasks."""
+
+Projection = dict[str, str] | None
+"""The columns that Ray asks for, each with the name that it is to have; None for all."""
 
 _DECODED = 4  # approximate ratio of decoded to encoded size, from which Ray plans its memory
 
@@ -64,6 +68,9 @@ def _table_source(data: WholeTable, place: StoreFactory) -> Any:
         def estimate_inmemory_data_size(self) -> None:
             return None
 
+        def supports_projection_pushdown(self) -> bool:
+            return True
+
         def supports_predicate_pushdown(self) -> bool:
             return True
 
@@ -73,14 +80,20 @@ def _table_source(data: WholeTable, place: StoreFactory) -> Any:
             count = max(1, min(parallelism, data.buckets))
             parts = [range(at * data.buckets // count, (at + 1) * data.buckets // count) for at in range(count)]
             unknown = BlockMetadata(num_rows=None, size_bytes=None, exec_stats=None, input_files=None)
-            read = partial(_read_buckets, data, place, self._predicate_expr, journal)
-            return [ReadTask(partial(read, part), unknown, schema=data.shape.schema) for part in parts]
+            read = partial(_read_buckets, data, place, self._predicate_expr, self._projection_map, journal)
+            schema = _projected(data.shape.schema.empty_table(), self._projection_map).schema
+            return [ReadTask(partial(read, part), unknown, schema=schema) for part in parts]
 
     return TableData()  # type: ignore[no-untyped-call]
 
 
 def _read_buckets(
-    data: WholeTable, place: StoreFactory, predicate: Any, journal: JournalActor | None, buckets: range
+    data: WholeTable,
+    place: StoreFactory,
+    predicate: Any,
+    projection: Projection,
+    journal: JournalActor | None,
+    buckets: range,
 ) -> Iterator[pa.Table]:
     """Yield the rows of one task. `predicate`: the expression of Ray Data that they must meet, or None."""
     from ray.data.block import BlockAccessor
@@ -88,23 +101,32 @@ def _read_buckets(
     if journal is None:
         raise ConfigError("this version of Ray Data runs read tasks in a way that is not supported: use dataset()")
     schema = data.shape.schema
-    yield schema.empty_table()  # Ray learns the columns from blocks
+    empty = _projected(schema.empty_table(), projection)
+    yield empty  # Ray learns the columns from blocks
     store = place()
     scan = TableScan(access_to(store.table(data.table).asynchronous), store.run, data.shape)
     condition, others = _split_predicate(predicate)
     selection = Selection() if condition is None else selection_of(condition, schema)
+    columns = None if projection is None or others else list(projection)
 
     def read(part: range) -> Iterator[pa.RecordBatch]:
-        for batch in scan.batches(selection._replace(buckets=part)):
+        for batch in candidates(scan, selection._replace(buckets=part), columns, condition):
             rows = pa.Table.from_batches([batch])
             if condition is not None:
                 rows = ds.dataset(rows).to_table(filter=condition)
             for other in others:
                 rows = BlockAccessor.for_block(rows).filter(other)  # type: ignore[attr-defined]
-            yield from rows.to_batches()
+            yield from _projected(rows, projection).to_batches()
 
-    for batch in RepeatableRead(data.table, schema, read, journal).batches(buckets):
+    for batch in RepeatableRead(data.table, empty.schema, read, journal).batches(buckets):
         yield pa.Table.from_batches([batch])
+
+
+def _projected(rows: pa.Table, projection: Projection) -> pa.Table:
+    if projection is None:
+        return rows
+    names = projection or {"timestamp": "timestamp"}  # `count` asks for none, but a block without columns has no rows
+    return rows.select(list(names)).rename_columns(list(names.values()))
 
 
 def _split_predicate(predicate: Any) -> tuple[ds.Expression | None, list[Any]]:
@@ -137,6 +159,11 @@ def _datasource(data: LiveData, place: StoreFactory) -> Any:
     class ColdData(Datasource):
         """The live rows of a table."""
 
+        _projection_map = None
+
+        def supports_projection_pushdown(self) -> bool:
+            return True
+
         def get_name(self) -> str:
             return f"TimeTier {data.table}"
 
@@ -144,31 +171,30 @@ def _datasource(data: LiveData, place: StoreFactory) -> Any:
             return _DECODED * sum(fragment.nbytes for fragment in data.fragments)
 
         def get_read_tasks(self, parallelism: int, *_: Any, **__: Any) -> list[Any]:
-            tasks = []
+            tasks, projection = [], self._projection_map
+            schema = _projected(data.shape.schema.empty_table(), projection).schema
             for part in np.array_split(np.arange(len(data.fragments)), max(1, min(parallelism, len(data.fragments)))):
                 mine = data._replace(fragments=[data.fragments[at] for at in part])
                 size = _DECODED * sum(fragment.nbytes for fragment in mine.fragments)
                 rows = None if any(not f.is_whole for f in mine.fragments) else sum(f.rows for f in mine.fragments)
                 metadata = BlockMetadata(num_rows=rows, size_bytes=size, exec_stats=None, input_files=None)
-                tasks.append(ReadTask(partial(_read, mine, place), metadata, schema=data.shape.schema))
+                tasks.append(ReadTask(partial(_read, mine, place, projection), metadata, schema=schema))
             return tasks
 
     return ColdData()  # type: ignore[no-untyped-call]
 
 
-def _read(data: LiveData, place: StoreFactory) -> Iterator[pa.Table]:
-    """Yield the rows of one task, one fragment at a time."""
-    if not data.fragments:
-        yield data.shape.schema.empty_table()
-        return
-    read = _source(place, data.table)
-    for fragment in data.fragments:
-        with pa.ipc.open_file(fragment_file(fragment, data.shape, read)) as reader:
-            yield reader.read_all()
+def _read(data: LiveData, place: StoreFactory, projection: Projection) -> Iterator[pa.Table]:
+    """Yield the rows of one task, one fragment or a few large values at a time."""
+    yield _projected(data.shape.schema.empty_table(), projection)
+    if data.fragments:
+        scan = ColdScan(_scan(place, data.table, data.shape), data.fragments)
+        for batch in candidates(scan, Selection(), None if projection is None else list(projection), None):
+            yield _projected(pa.Table.from_batches([batch]), projection)
 
 
 @lru_cache(maxsize=8)
-def _source(place: StoreFactory, table: str) -> Callable[..., list[bytes]]:
-    """Return a function that reads blocks of a table over the connection of this process."""
+def _scan(place: StoreFactory, table: str, shape: DatasetColumns) -> TableScan:
+    """Return a reader over the connection of this process. It remembers where files are, and how to reach them."""
     store = place()
-    return source_of(access_to(store.table(table).asynchronous), store.run).read
+    return TableScan(access_to(store.table(table).asynchronous), store.run, shape)

@@ -23,8 +23,8 @@ import ray
 from aiohttp import web
 
 from ...cluster.admin.disk_use import ask_space
-from ...cluster.admin.explain import explain
 from ...cluster.admin.tiers import Survey, survey
+from ...cluster.client.large.explanation import explain_with_parts
 from ...cluster.client.transport.read_requests import ReadQueries
 from ...cluster.client.transport.reads_and_writes import read_pages
 from ...cluster.config.model import Config
@@ -390,7 +390,7 @@ class Dashboard:
         now_us = time.time_ns() // 1_000
         try:
             async with asyncio.timeout(_LOOK_UP_S), self._looking_up:
-                script = explain(self._store.view, table, owner.encode(), None, None, now_us=now_us)
+                script = explain_with_parts(self._store.view, table, owner.encode(), None, None, now_us=now_us)
                 found = await drive(script, self._store.carrier)
         except TimeoutError:
             raise Unavailable(f"no answer within {_LOOK_UP_S:.0f} s") from None

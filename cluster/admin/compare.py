@@ -13,7 +13,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 
 from ..digest_parts import comparable
-from ..keys import split_timeline
+from ..keys import is_parts_table, main_table, split_timeline
 
 EQUAL, DIFFERS, BEHIND, UNDECIDED = "equal", "differs", "behind", "undecided"
 UNKNOWN_VERSION = -1
@@ -61,7 +61,12 @@ class Difference:
     @property
     def table(self) -> bytes:
         """Empty for the bucket's own timeline of cold links."""
-        return split_timeline(self.timeline)[1]
+        return main_table(split_timeline(self.timeline)[1])
+
+    @property
+    def in_large_values(self) -> bool:
+        """Whether it is about the parts of the owner's large values, which have versions of their own."""
+        return is_parts_table(split_timeline(self.timeline)[1])
 
     @property
     def owner(self) -> bytes:

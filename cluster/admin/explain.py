@@ -17,6 +17,7 @@ import google_crc32c
 from ..blocks.block import DecodedBlock, decode_block
 from ..erasures import Erasure
 from ..errors import Corrupt, InvalidRequest, Unavailable
+from ..heads import length_of
 from ..keys import MIN_TIMESTAMP, bucket_of, item_key, owner_text, timeline_key, timestamp_floor
 from ..messages import (
     COUNTS,
@@ -393,7 +394,7 @@ def _read_blocks(
             continue
         keys, values, versions, written = decoded.rows_of(owner, low, high)
         cold.rows += [
-            ColdRow(key, version, written_us, len(value), f"{block.file} at {block.offset}")
+            ColdRow(key, version, written_us, length_of(value), f"{block.file} at {block.offset}")
             for key, value, version, written_us in zip(keys, values, versions, written, strict=True)
         ]
     cold.unread += [block for _, block in wanted[MAX_ITEM_BLOCKS:]]

@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
-from ..support.formatting import count, duration, instant, text_fields
+from ..support.formatting import count, duration, instant, size, text_fields
 
 # Where an item is stored.
 STORAGE = "storage"
@@ -185,6 +185,9 @@ class ErasureView:
     `cold_files`. `unread_blocks`: blocks that may have more. Dead blocks and the files of RocksDB are not searched:
     they keep a value for `within_s` at most (`erase_within`), and no cold file has one that was deleted before
     `erased_before_us`. Both are None until the sink has recorded them.
+
+    The rows include deleted parts of large values. `unneeded_parts`: those that no item has, and that the sink has yet
+    to delete, with those of uploads under way; None if they were not counted.
     """
 
     storage_rows: int = 0
@@ -193,12 +196,16 @@ class ErasureView:
     unread_blocks: int = 0
     erased_before_us: int | None = None
     within_s: float | None = None
+    unneeded_parts: int | None = 0
 
     def in_words(self) -> list[str]:
         """Return the same as sentences without a full stop."""
         places = [f"{count(self.storage_rows, 'row')} in the storage tier"] if self.storage_rows else []
         if self.cold_rows:
             places.append(f"{count(self.cold_rows, 'row')} in {count(len(self.cold_files), 'cold file')}")
+        if self.unneeded_parts != 0:
+            parts = "maybe parts" if self.unneeded_parts is None else count(self.unneeded_parts, "part")
+            places.append(f"{parts} of large values that no item has")
         if self.unread_blocks:
             places.append(f"maybe rows in {count(self.unread_blocks, 'unread block')}")
         since = "" if self.erased_before_us is None else f" since {instant(self.erased_before_us)}"
@@ -208,6 +215,21 @@ class ErasureView:
             f"old blocks may keep what was deleted, replaced or has expired{since}",
             f"with scheduled sinks no file keeps it longer than {within}; `timetier sink --purge` erases it now",
         ]
+
+
+@dataclass(frozen=True, slots=True)
+class LargeValuesView:
+    """Where the parts of a timeline's large values are: `storage_bytes` in one replica, and in cold `blocks`."""
+
+    storage_bytes: int
+    blocks: list[BlockView]
+
+    def in_words(self) -> str:
+        """Return the same as a sentence without a full stop."""
+        cold = f"{size(sum(block.length for block in self.blocks))} in {count(len(self.blocks), 'cold block')}"
+        lacking = sorted({copy.node for block in self.blocks for copy in block.copies if copy.state == MISSING})
+        problem = f"; files are missing on {', '.join(lacking)}" if lacking else ""
+        return f"large values take another {size(self.storage_bytes)} in the storage tier, and {cold}{problem}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -221,7 +243,7 @@ class Explanation:
     `cold_after`, `window`, `retention`: the table's policy; `to_erase`: what files still have of deleted items;
     `per_second`: units of its timestamps per second. `windows`: oldest first; `links`: newest first; `links_left_out`:
     number of links omitted. `items`: empty if no instant was given. `lookalikes`: other owners with items that look the
-    same but are other bytes, in quotes and with escapes.
+    same but are other bytes, in quotes and with escapes. `large_values`: None if it never had any.
     """
 
     table: str
@@ -250,6 +272,7 @@ class Explanation:
     lookalikes: list[str] = field(default_factory=list)
     deleted_spans: list[SpanView] = field(default_factory=list)
     to_erase: ErasureView = field(default_factory=ErasureView)
+    large_values: LargeValuesView | None = None
 
     def to_json(self) -> dict[str, Any]:
         """Return the fields as an object for JSON; bytes that are not UTF-8 become `owner_base64` and `id_base64`."""

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 
 from ..blocks.link import Link
 from ..errors import Corrupt, TimeTierError, Unavailable
+from ..keys import main_table
 from ..messages import Failure, FileList, FilePiece, FileRead, Files, Message, unpack_i64
 from ..objects.store import file_key
 from ..scripting.effects import Call, Script, reason_of
@@ -76,7 +77,7 @@ def _linked(view: View, read_links: ReadLinks, table: bytes | None) -> Script[di
     buckets = range(view.routing.topology.buckets)
     for start in buckets[::_BUCKETS_AT_ONCE]:
         links = yield from read_links(buckets[start : start + _BUCKETS_AT_ONCE])
-        for link in (link for its in links.values() for link in its if table in (None, link.table)):
+        for link in (link for its in links.values() for link in its if table in (None, main_table(link.table))):
             group = view.routing.cold_group_with(link.bucket, link.cold_group)
             if view.routing.topology.prefix_of(group) is not None:
                 files = ends.setdefault(group, {})

@@ -20,6 +20,7 @@ import xxhash
 
 from ..ages import BINS, add_to, buckets_at_once, edges_of, youngest_first
 from ..errors import InvalidRequest, Unavailable
+from ..keys import is_parts_table, main_table, parts_table
 from ..messages import (
     Ages,
     AskAges,
@@ -165,6 +166,8 @@ def survey(
     `freeing_s`: how long to wait for storage nodes while a quarter or more of their disks' use is to be freed.
     Raises InvalidRequest for an unknown table, Unavailable if a storage group does not respond.
     """
+    if table is not None and is_parts_table(table):
+        raise InvalidRequest(f"there is no table {table!r}")
     if not 0 < error <= 1:
         raise InvalidRequest(f"error={error!r}: pass a number above 0 and up to 1, such as 0.05")
     return (yield from _Surveyor(view, now_us, exact, error, progress).run(table, freeing_s))
@@ -185,13 +188,17 @@ class _Surveyor:
 
     def run(self, only: str | None, freeing_s: float) -> Script[Survey]:
         self.found.only = only
-        names = [only] if only is not None else (yield from self._names())
-        for name in names:
+        stored = yield from self._names()
+        for name in sorted(set(map(main_table, stored))) if only is None else [only]:
             policy = self.view.routing.policy(name)
             tiers = TableTiers(name, policy.per_second, self.topology.buckets)
             edges = edges_of(self.found.asked_at_us, policy.per_second)
             yield from self._sample(tiers, edges)
             yield from self._memory(tiers, edges)
+            if parts_table(name) in stored:
+                parts = TableTiers(parts_table(name), policy.per_second, self.topology.buckets)
+                yield from self._sample(parts, edges)
+                _add_parts(tiers, parts)
             self.found.tables.append(tiers)
         yield from self._reads()
         yield from self._disks(freeing_s)
@@ -227,7 +234,7 @@ class _Surveyor:
         found.requests = yield from ask_requests(topology, found.silent)
 
     def _names(self) -> Script[list[str]]:
-        """Return the tables that have a policy, and rows or cold links anywhere."""
+        """Return the tables that have a policy, and rows or cold links anywhere; parts tables too."""
         names: set[bytes] = set()
         for group in groups_to_list(self.view):
             bucket = 0
@@ -239,7 +246,7 @@ class _Surveyor:
                 if 0 <= answer.next_bucket <= bucket:
                     raise Unavailable(f"storage group {group} makes no progress in listing its tables")
                 bucket = answer.next_bucket
-        return sorted(name for name in map(bytes.decode, names) if self.topology.policy(name) is not None)
+        return sorted(name for name in map(bytes.decode, names) if self.topology.policy(main_table(name)) is not None)
 
     # ------------------------------------------------------------ storage and cold
 
@@ -366,6 +373,26 @@ class _Surveyor:
     def _cache_nodes(self) -> list[str]:
         topology = self.topology
         return [topology.cache_node(g, n) for g in range(topology.storage_groups) for n in range(topology.cache_nodes)]
+
+
+def _add_parts(tiers: TableTiers, parts: TableTiers) -> None:
+    """Add the bytes of a table's large values, which have a sample of their own. Their heads were counted as items."""
+    both = tiers, parts
+    tiers.storage_error = _error_of_sum([(sum(one.storage_bytes), one.storage_error) for one in both])
+    tiers.cold_error = _error_of_sum([(sum(one.cold_raw_bytes), one.cold_error) for one in both])
+    tiers.buckets_asked, tiers.factor = min((one.buckets_asked, one.factor) for one in both)
+    for name in ("storage_bytes", "cold_raw_bytes", "cold_bytes"):
+        add_to(getattr(tiers, name), getattr(parts, name))
+    for name in ("disk_items", "disk_log", "disk_timelines", "disk_cold"):
+        setattr(tiers, name, getattr(tiers, name) + getattr(parts, name))
+
+
+def _error_of_sum(estimates: Sequence[tuple[int, float]]) -> float:
+    """Return a bound for the relative error of a sum, given each figure with its own."""
+    total = sum(figure for figure, _ in estimates)
+    if not total:
+        return max(error for _, error in estimates)
+    return sum(figure * error for figure, error in estimates if figure) / total
 
 
 class _Sums:

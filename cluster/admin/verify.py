@@ -23,7 +23,7 @@ from dataclasses import dataclass, field
 import numpy as np
 
 from ..errors import InvalidRequest
-from ..keys import bucket_of, bucket_prefix, split_timeline
+from ..keys import bucket_of, bucket_prefix, main_table, split_timeline
 from ..messages import AskDigests, AskLives, Digests, Lives, Message, Pong, RepairTimelines, pack_i64, unpack_i64
 from ..rebalancing import Rebalancing
 from ..routing import Routing
@@ -311,7 +311,7 @@ class _Comparison:
                 bucket = bucket_of(name)
                 if not (self.left[bucket] and self.served[bucket]):
                     continue
-                if self.at <= name < end and (self.table is None or split_timeline(name)[1] == self.table):
+                if self.at <= name < end and (self.table is None or main_table(split_timeline(name)[1]) == self.table):
                     found.setdefault(name, {})[replica] = reported
         return found
 

@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping, Sequence
 from random import Random
 
 from ..ages import BINS, edges_of
-from ..keys import is_internal, timestamp_floor
+from ..keys import is_internal, is_parts_table, timestamp_floor
 from ..messages import ReadAges, pack_i64
 from ..topology import TablePolicy
 from .lookups import Lookup
@@ -184,10 +184,11 @@ class ReadAgeCounter:
         return counts
 
     def _edges_of(self, table: bytes) -> list[int] | None:
-        """Return the timestamps between the bins, None for an unknown or internal table."""
+        """Return the timestamps between the bins, None for an unknown, internal or parts table."""
         per_second = self._per_second.get(table)
         if per_second is None:
-            policy = self._policy(table.decode(errors="replace")) if table and not is_internal(table) else None
+            has_items = table and not (is_internal(table) or is_parts_table(table))
+            policy = self._policy(table.decode(errors="replace")) if has_items else None
             if len(self._per_second) >= 16 * MAX_TABLES:
                 self._per_second.clear()
             per_second = self._per_second[table] = policy.per_second if policy is not None else 0

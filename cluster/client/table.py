@@ -669,7 +669,7 @@ class AsyncTable(Generic[V]):
         """
         self.store.require_direct("explain")
         await asyncio.to_thread(_import_explain)
-        from ..admin.explain import explain
+        from .large.explanation import explain_with_parts
 
         owner = owner_bytes(owner)
         if timestamp is None and id is not None:
@@ -677,7 +677,7 @@ class AsyncTable(Generic[V]):
         at = None if timestamp is None else checked_timestamp(timestamp, self.policy.per_second)
         item_id = None if id is None else check_id(id)
         now_us = time.time_ns() // 1_000
-        script = explain(self.store.view, self.name, owner, at, item_id, now_us=now_us)
+        script = explain_with_parts(self.store.view, self.name, owner, at, item_id, now_us=now_us)
         try:
             found = await drive(script, self.store.carrier)
         except InvalidRequest as error:
@@ -707,7 +707,7 @@ class AsyncTable(Generic[V]):
 def access_to(table: AsyncTable[Any]) -> TableAccess:
     """Return what datasets need of a table."""
     view = table.store.view
-    listing = partial(list_timelines, view, table.name.encode())
+    listing = partial(list_timelines, view)
     return TableAccess(table.name, table.policy, view, table.store.carrier, listing)
 
 
@@ -725,8 +725,8 @@ def dataset_of_table(table: AsyncTable[Any], run: Callable[..., Any], *, text: b
 
 
 def _import_datasets() -> None:
-    from ..datasets import table_dataset  # noqa: F401
+    from ..datasets import table_data  # noqa: F401
 
 
 def _import_explain() -> None:
-    from ..admin import explain  # noqa: F401
+    from .large import explanation  # noqa: F401

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from ..admin.explanation import AGREES, Explanation
+from ..heads import is_head, length_of
 from ..packed_items import Item
 from ..support import formatting
 
@@ -80,8 +81,8 @@ def newest(items: Sequence[Item], per_second: int) -> list[dict[str, Any]]:
             "time_us": item.timestamp * 1_000_000 // per_second,
             "timestamp": item.timestamp,
             "id": _text(item.id),
-            "value": _text(item.value),
-            "size": formatting.size(len(item.value)),
+            "value": "(a large value)" if is_head(item.value) else _text(item.value),
+            "size": formatting.size(length_of(item.value)),
         }
         for item in sorted(items, key=lambda item: (item.timestamp, item.id), reverse=True)
     ]

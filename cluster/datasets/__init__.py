@@ -7,4 +7,6 @@ Cold data: start with `table_data.py`. `overlays.py` asks the storage tier for t
 rows of their blocks, `live_blocks.py` turns that into a list of fragments, `block_source.py` reads their blocks (from
 object stores with `direct_reads.py`), and `dataset.py` presents them to Arrow. `listing.py` tells other programs where
 the blocks are.
+
+Large values: `large_values.py` joins them for both kinds, and `cold_scan.py` reads cold data that may have some.
 """

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from typing import Any, NamedTuple
 
 from ..carriers.base import Carrier
@@ -10,9 +10,12 @@ from ..scripting.effects import Script
 from ..scripting.view import View
 from ..topology import TablePolicy
 
+RunOnLoop = Callable[[Coroutine[Any, Any, Any]], Any]
+"""Runs a coroutine on the event loop of a store, and waits for its result. Called from other threads."""
+
 
 class TableAccess(NamedTuple):
-    """A table, and the connection to its cluster. `list_timelines`: that of the client, for this table."""
+    """A table, and the connection to its cluster. `list_timelines`: that of the client, bound to `view`."""
 
     name: str
     policy: TablePolicy

@@ -57,6 +57,12 @@ class DatasetColumns:
         self.schema = pa.schema([(field.name, types.get(field.name, field.type)) for field in SCHEMA])
         self._text = text
 
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, DatasetColumns) and bool(self.schema == other.schema)
+
+    def __hash__(self) -> int:
+        return hash(tuple(self.schema.types))
+
     def between(self, oldest: int, newest: int) -> ds.Expression:
         """Return the condition that the timestamp is within these bounds, inclusive."""
         kind = self.schema.field("timestamp").type

@@ -2,20 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import pyarrow.dataset as ds
 
+from ..keys import bucket_prefix, parts_table
 from ..scripting.drive import drive
-from .access import TableAccess
-from .block_source import BlockSource
+from ..scripting.effects import Script
+from .access import RunOnLoop, TableAccess
+from .cold_scan import ColdScan
 from .dataset import DatasetColumns, open_dataset
 from .live_blocks import Fragment, live_blocks
 from .overlays import OverlaySettings
-
-RunOnLoop = Callable[[Coroutine[Any, Any, Any]], Any]
-"""Runs a coroutine on the event loop of a store, and waits for its result. Called from other threads."""
+from .table_dataset import TableDataset
+from .whole_table import TableScan
 
 
 class LiveData(NamedTuple):
@@ -43,9 +43,11 @@ async def live_data_of(
     return LiveData(table.name, fragments, shape)
 
 
-def source_of(table: TableAccess, run: RunOnLoop) -> BlockSource:
-    """Create a reader of a table's live blocks, for any thread except that of its event loop."""
-    return BlockSource(table.view, table.carrier, run, table.name.encode())
+def _ever_had_large_values(table: TableAccess) -> Script[bool]:
+    found, cursor = [], bucket_prefix(0)
+    while cursor and not found:
+        found, cursor = yield from table.list_timelines(parts_table(table.name.encode()), b"", cursor, 1, brief=True)
+    return bool(found)
 
 
 async def dataset_of(
@@ -53,4 +55,7 @@ async def dataset_of(
 ) -> ds.Dataset:
     """Create a dataset of the live rows of a table. Raises InvalidRequest, Unavailable."""
     data = await live_data_of(table, text=text, times=times, settings=settings)
-    return open_dataset(data.table, data.fragments, data.shape, source_of(table, run).read)
+    scan = TableScan(table, run, data.shape)
+    if data.fragments and await drive(_ever_had_large_values(table), table.carrier):
+        return TableDataset(ColdScan(scan, data.fragments))
+    return open_dataset(data.table, data.fragments, data.shape, scan.source.read)

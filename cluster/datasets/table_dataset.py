@@ -1,7 +1,8 @@
 """A whole table as a `pyarrow.dataset`. Each scan reads the table anew (`whole_table.py`), as its filter selects.
 
 pyarrow, DuckDB and Polars call `scanner` or `to_batches`, and get a stream. What Arrow does without them (`join`,
-`sort_by`) sees a dataset of one file, which is written to a temporary file when it is opened.
+`sort_by`) sees a dataset of one file, which is written to a temporary file when it is opened. Cold data with large
+values (`cold_scan.py`) is presented in the same way.
 """
 
 from __future__ import annotations
@@ -9,7 +10,7 @@ from __future__ import annotations
 import mmap
 import tempfile
 from collections.abc import Iterable, Iterator
-from typing import Any
+from typing import Any, Protocol
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -18,15 +19,26 @@ import pyarrow.fs as fs
 
 from ..keys import MAX_OWNER_BYTES, MAX_TIMESTAMP, MIN_TIMESTAMP
 from .dataset import VirtualFiles
-from .whole_table import Selection, TableScan
+from .large_values import has_heads
+from .whole_table import Selection
 
 MAX_FILTERED_OWNERS = 1_000  # the analysis of a filter takes quadratic time
+
+
+class Scan(Protocol):
+    """Reads rows with the heads of large values (`stored`), and then the values of those that are wanted (`joined`)."""
+
+    name: str
+    schema: pa.Schema
+
+    def stored(self, selection: Selection) -> Iterator[pa.RecordBatch]: ...
+    def joined(self, batch: pa.RecordBatch) -> Iterator[pa.RecordBatch]: ...
 
 
 class TableDataset(ds.FileSystemDataset):  # type: ignore[misc]  # pyarrow is untyped
     """The items of a table that meet `condition`."""
 
-    def __init__(self, scan: TableScan, condition: ds.Expression | None = None) -> None:
+    def __init__(self, scan: Scan, condition: ds.Expression | None = None) -> None:
         self._rows = rows = _Rows(scan, condition)
         files = VirtualFiles(scan.name, 1, lambda _: rows.as_file(), kept=0)
         filesystem, kind = fs.PyFileSystem(files), ds.IpcFileFormat()
@@ -37,8 +49,11 @@ class TableDataset(ds.FileSystemDataset):  # type: ignore[misc]  # pyarrow is un
 
     def scanner(self, columns: Any = None, filter: ds.Expression | None = None, **options: Any) -> ds.Scanner:
         rows, condition = self._rows, self._rows.meeting(filter)
-        batches = rows.candidates(condition)
+        batches = rows.candidates(columns, condition)
         return ds.Scanner.from_batches(batches, schema=self.schema, columns=columns, filter=condition, **options)
+
+    def count_rows(self, filter: ds.Expression | None = None, **options: Any) -> int:
+        return int(self.scanner([], filter, **options).count_rows())
 
     def to_batches(
         self, columns: Any = None, filter: ds.Expression | None = None, **options: Any
@@ -49,21 +64,21 @@ class TableDataset(ds.FileSystemDataset):  # type: ignore[misc]  # pyarrow is un
 class _Rows:
     """Reads for a dataset. Its file system refers to this: a cycle through Arrow would never be collected."""
 
-    def __init__(self, scan: TableScan, condition: ds.Expression | None) -> None:
+    def __init__(self, scan: Scan, condition: ds.Expression | None) -> None:
         self.scan = scan
         self._condition = condition
 
     def meeting(self, other: ds.Expression | None) -> ds.Expression | None:
         return self._condition if other is None else other if self._condition is None else self._condition & other
 
-    def candidates(self, condition: ds.Expression | None) -> Iterator[pa.RecordBatch]:
+    def candidates(self, columns: Any, condition: ds.Expression | None) -> Iterator[pa.RecordBatch]:
         selection = Selection() if condition is None else selection_of(condition, self.scan.schema)
-        return self.scan.batches(selection)
+        return candidates(self.scan, selection, columns, condition)
 
     def batches(self, columns: Any, filter: ds.Expression | None, **options: Any) -> Iterator[pa.RecordBatch]:
         # With a scanner for each batch: one for all would read up to 1 GiB ahead of a slow caller.
         condition = self.meeting(filter)
-        for batch in self.candidates(condition):
+        for batch in self.candidates(columns, condition):
             yield from ds.dataset(batch).to_table(columns=columns, filter=condition, **options).to_batches()
 
     def as_file(self) -> pa.Buffer:
@@ -73,6 +88,32 @@ class _Rows:
                     writer.write_batch(batch)
             file.flush()
             return pa.py_buffer(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ))
+
+
+def candidates(
+    scan: Scan, selection: Selection, columns: Any, condition: ds.Expression | None
+) -> Iterator[pa.RecordBatch]:
+    """Yield rows to which the caller must apply `condition` and `columns`: a head stays where neither would show it."""
+    filters_values = _uses_values(scan.schema, [], condition)
+    needs_values = filters_values or _uses_values(scan.schema, columns, None)
+    for batch in scan.stored(selection):
+        if not (needs_values and has_heads(batch)):
+            yield batch
+        elif condition is None or filters_values:
+            yield from scan.joined(batch)
+        else:
+            for wanted in ds.dataset(batch).to_table(filter=condition).to_batches():
+                yield from scan.joined(wanted)
+
+
+def _uses_values(schema: pa.Schema, columns: Any, condition: ds.Expression | None) -> bool:
+    """Return whether a scan depends on the column `value`: then Arrow can't plan the same with another in its place."""
+    without = schema.set(schema.get_field_index("value"), pa.field("", pa.list_(pa.int8())))
+    try:
+        real, other = (ds.dataset(one.empty_table()).scanner(columns, condition) for one in (schema, without))
+    except pa.ArrowException:
+        return True
+    return not real.projected_schema.equals(other.projected_schema)
 
 
 def selection_of(condition: ds.Expression, schema: pa.Schema) -> Selection:

@@ -5,13 +5,15 @@ that version then returns the timeline's rows and names its blocks, both as of o
 (`replica/queries/table_items.py`). A row hides its item in the blocks. Each piece of work is a span of keys of some
 timelines, and no two overlap: so no item comes twice or is missed, whatever moves it between two requests.
 
-No cache node is asked, and the storage nodes answer as background work.
+No cache node is asked, and the storage nodes answer as background work. The parts of large values are read in the same
+way, when their heads have come.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
+from functools import cached_property
 from itertools import takewhile
 from typing import NamedTuple
 
@@ -29,6 +31,9 @@ from ..keys import (
     bucket_of,
     bucket_prefix,
     item_key,
+    main_table,
+    parts_table,
+    split_item_key,
     split_timeline,
     system_timeline,
     timeline_key,
@@ -38,11 +43,12 @@ from ..messages import AskItems, BucketItems, Items, Settle, pack_i64
 from ..scripting.bucket_ownership import MOVE_ATTEMPTS, await_move, served_versions
 from ..scripting.drive import drive
 from ..scripting.effects import Call, CallFailed, Script, reason_of
-from .access import TableAccess
+from .access import RunOnLoop, TableAccess
+from .block_source import BlockSource
 from .dataset import DatasetColumns
+from .large_values import with_large_values
 from .live_blocks import LiveBlock, blocks_of, visible_rows
 from .overlays import HiddenRows
-from .table_data import RunOnLoop, source_of
 
 LISTED = 10_000  # timelines that are listed at a time
 ASKED = 1_000  # timelines in a request
@@ -80,8 +86,8 @@ class TableScan:
         self.schema = shape.schema
         self._table = table
         self._run = run
-        self._shape = shape
-        self._source = source_of(table, run)
+        self.shape = shape
+        self.source = BlockSource(table.view, table.carrier, run, table.name.encode())
         self._turn = 0  # the replica of a group that is asked first
 
     def batches(
@@ -91,6 +97,17 @@ class TableScan:
 
         Raises Unavailable, Corrupt, and InvalidRequest for an owner that should be text.
         """
+        for batch in self.stored(selection, progress):
+            yield from self.joined(batch)
+
+    def joined(self, batch: pa.RecordBatch) -> Iterator[pa.RecordBatch]:
+        """Yield rows of `stored` with whole values."""
+        return with_large_values(batch, self.read_parts, self.read_item)
+
+    def stored(
+        self, selection: Selection, progress: Callable[[int, int], None] = lambda _done, _total: None
+    ) -> Iterator[pa.RecordBatch]:
+        """Like `batches`, with heads in the place of large values."""
         small: list[pa.RecordBatch] = []
         size = 0
         for batch in self._pieces(selection, progress):
@@ -98,10 +115,30 @@ class TableScan:
                 small.append(batch)
                 size += batch.get_total_buffer_size()
             if size >= STEP_BYTES:
-                yield self._shape.cast(pa.concat_batches(small))
+                yield self.shape.cast(pa.concat_batches(small))
                 small, size = [], 0
         if small:
-            yield self._shape.cast(pa.concat_batches(small))
+            yield self.shape.cast(pa.concat_batches(small))
+
+    def read_parts(self, owner: bytes, low: bytes, high: bytes) -> Iterator[pa.RecordBatch]:
+        """Yield the parts of an owner's large values with low <= key < high."""
+        return self._parts._between(owner, low, high)
+
+    def read_item(self, owner: bytes, key: bytes) -> pa.RecordBatch | None:
+        """Return the row of one item as `stored` would yield it now."""
+        timestamp, item_id = split_item_key(key)
+        rows = self._between(owner, key, item_key(timestamp, item_id + b"\x00"))
+        return next((self.shape.cast(row) for row in rows if row.num_rows), None)
+
+    @cached_property
+    def _parts(self) -> TableScan:
+        return TableScan(self._table._replace(name=parts_table(self.name)), self._run, self.shape)
+
+    def _between(self, owner: bytes, low: bytes, high: bytes) -> Iterator[pa.RecordBatch]:
+        left = [_Work([timeline_key(self.name.encode(), owner, self._table.view.routing.topology.buckets)], low, high)]
+        floors: dict[bytes, int] = {}
+        while left:
+            yield from self._step(left, floors)
 
     def _pieces(self, selection: Selection, progress: Callable[[int, int], None]) -> Iterator[pa.RecordBatch]:
         table = self._table
@@ -113,7 +150,9 @@ class TableScan:
             first = bucket_of(cursor)
             floors: dict[bytes, int] = {}
             if selection.owners is None:
-                listing = table.list_timelines(b"", cursor, LISTED, brief=True, end_bucket=buckets.stop)
+                listing = table.list_timelines(
+                    table.name.encode(), b"", cursor, LISTED, brief=True, end_bucket=buckets.stop
+                )
                 found, cursor = self._run(drive(listing, table.carrier))
                 floors = {one.timeline: one.version for one in found}
                 timelines = list(floors)
@@ -134,7 +173,8 @@ class TableScan:
         """Yield the items of one answer about the last piece of work, and put what remains in its place."""
         work = left.pop()
         if work.failures > MOVE_ATTEMPTS:
-            raise Unavailable(f"can't read bucket {bucket_of(work.timelines[0])} of table {self.name!r}: {work.reason}")
+            bucket = bucket_of(work.timelines[0])
+            raise Unavailable(f"can't read bucket {bucket} of table {main_table(self.name)!r}: {work.reason}")
         try:
             answer = self._run(drive(self._ask(work, floors), self._table.carrier))
         except Unavailable as error:
@@ -164,7 +204,7 @@ class TableScan:
         for end, block in enumerate(blocks, 1):
             size += block.length
             if size >= STEP_BYTES or end == len(blocks):
-                yield from self._source.read(blocks[start:end])
+                yield from self.source.read(blocks[start:end])
                 start, size = end, 0
 
     def _ask(self, work: _Work, floors: dict[bytes, int]) -> Script[Items]:

@@ -9,7 +9,7 @@ from random import Random
 from typing import Any
 
 from ..errors import InvalidRequest
-from ..keys import MAX_OWNER_BYTES, MAX_TABLE_BYTES, is_internal, is_system, split_timeline
+from ..keys import MAX_OWNER_BYTES, MAX_TABLE_BYTES, is_internal, is_parts_table, is_system, split_timeline
 from ..messages import ReadFeed, ReadItems, ReadPages, ReadSpan, Write
 
 CALLS = frozenset({ReadFeed, ReadItems, ReadPages, ReadSpan, Write})
@@ -122,6 +122,7 @@ def _largest(counts: Iterable[tuple[bytes, list[int]]], most: int) -> list[tuple
 
 def _is_of_application(key: bytes) -> bool:
     try:
-        return not is_system(key) and not is_internal(split_timeline(key)[1])
+        table = split_timeline(key)[1]
+        return not (is_system(key) or is_internal(table) or is_parts_table(table))  # a large value counts by its head
     except InvalidRequest:  # a node counts before it checks
         return False

@@ -9,7 +9,7 @@ from operator import itemgetter
 from typing import Any
 
 from ..errors import InvalidRequest
-from ..keys import split_timeline
+from ..keys import main_table, split_timeline
 from ..support.formatting import count, seconds
 from ..support.latencies import Latencies
 
@@ -49,6 +49,7 @@ class SlowCalls:
         timelines = getattr(message, "timelines", None) or [getattr(message, "timeline", b"")]
         try:
             table, owner = (name.decode(errors="backslashreplace") for name in split_timeline(timelines[0])[1:])
+            table = main_table(table)
         except InvalidRequest:
             table = owner = ""
         what = kind.removesuffix("s")

@@ -63,6 +63,7 @@ def explanation_text(found: Explanation) -> str:
         _replicas(found),
         _windows(found),
         _links(found),
+        found.large_values.in_words() if found.large_values else "",
         "\n  ".join(found.to_erase.in_words()),
         _sink(found.next_sink),
     ]

@@ -189,6 +189,7 @@ def _difference_json(difference: Difference) -> dict[str, Any]:
         "bucket": difference.bucket,
         "table": difference.table.decode(errors="replace"),
         **text_fields("owner", difference.owner),
+        "in_large_values": difference.in_large_values,
         "replicas": [
             {
                 "replica": replica,
@@ -254,7 +255,7 @@ def _differences(report: VerifyReport) -> str:
             one_line(bytes_text(difference.owner)) if difference.owner else f"bucket {difference.bucket}",
             str(difference.group),
             *(_report_text(difference, number) for number in numbers),
-            _verdict(difference),
+            _verdict(difference) + " (in large values)" * difference.in_large_values,
         ]
         for difference in report.differences
     ]

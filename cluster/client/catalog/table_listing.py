@@ -17,7 +17,7 @@ import msgspec
 
 from ...ages import add_to, buckets_at_once
 from ...errors import Unavailable
-from ...keys import bucket_of, bucket_prefix, is_internal
+from ...keys import bucket_of, bucket_prefix, is_internal, main_table, parts_table
 from ...messages import Ages, AskAges, AskTables, Message, Tables, pack_i64, pack_u32, unpack_i64
 from ...scripting.bucket_ownership import await_move, groups_in_use, groups_to_list
 from ...scripting.effects import CallFailed, Script, Sleep, reason_of
@@ -57,10 +57,13 @@ class TableFacts(NamedTuple):
 
 def list_tables(view: View) -> Script[list[TableFacts]]:
     """Return all tables by name. Raises Unavailable."""
-    written = yield from written_tables(view)
+    stored = yield from _stored_tables(view, with_emptied=False)
+    written = set(map(main_table, stored))
     found = []
     for name in sorted({*written, *view.routing.topology.tables}):
-        size = (yield from table_size(view, name)) if name in written else TableSize(0, [0], [0], True)
+        size = (yield from _stored_size(view, name, ())) if name in stored else TableSize(0, [0], [0], True)
+        if parts_table(name) in stored:
+            size = _with_parts(size, (yield from _stored_size(view, parts_table(name), ())))
         topology = view.routing.topology
         figures = size.owners, sum(size.items), sum(size.nbytes), size.exact
         found.append(TableFacts(name, topology.policy(name), name in topology.tables, *figures))
@@ -69,6 +72,11 @@ def list_tables(view: View) -> Script[list[TableFacts]]:
 
 def written_tables(view: View, *, with_emptied: bool = False) -> Script[set[str]]:
     """Return the tables that have data. `with_emptied`: see `Tables.emptied`. Raises Unavailable."""
+    return set(map(main_table, (yield from _stored_tables(view, with_emptied=with_emptied))))
+
+
+def _stored_tables(view: View, *, with_emptied: bool) -> Script[set[str]]:
+    """Like `written_tables`, with parts tables under their own names."""
     names: set[bytes] = set()
     for group in groups_to_list(view):
         bucket = failures = 0
@@ -104,6 +112,17 @@ class TableSize(NamedTuple):
 
 def table_size(view: View, table: str, edges: Sequence[int] = ()) -> Script[TableSize]:
     """Return how much a table has, estimated from its first owners if there are many. Raises Unavailable."""
+    size = yield from _stored_size(view, table, edges)
+    return _with_parts(size, (yield from _stored_size(view, parts_table(table), edges)))
+
+
+def _with_parts(size: TableSize, parts: TableSize) -> TableSize:
+    """Add the bytes of a table's large values. Their heads were counted as items."""
+    nbytes = [own + more for own, more in zip(size.nbytes, parts.nbytes, strict=True)]
+    return size._replace(nbytes=nbytes, exact=size.exact and parts.exact)
+
+
+def _stored_size(view: View, table: str, edges: Sequence[int]) -> Script[TableSize]:
     raw, buckets = table.encode(), view.routing.topology.buckets
     owner_buckets: list[int] = []  # bucket of each owner
     listed: list[ListedTimeline] = []

@@ -104,6 +104,18 @@ class Collector:
                 yield Sleep(_POLL_S)
             yield from self._collect_stopped(timeline, (yield from self._stop(timeline, item)))
 
+    def count_unneeded(self, timeline: bytes) -> Script[int | None]:
+        """Return how many parts of a timeline no item has, and change nothing. None: it has too many uploads."""
+        page = yield from read_span(self._view, TimelineSpan(timeline, b"", _FIRST_PART), _PAGE_ITEMS, self._timeout_s)
+        if page.next is not None:
+            return None
+        main, manifests = main_timeline(timeline), []
+        for item in page.items:
+            manifests.append((yield from self._locate(main, decode_manifest(item.value))))
+        in_use = yield from self._in_use(main, manifests)
+        dead = [value.parts for one in manifests for value in one.values if (one.upload, value.first) not in in_use]
+        return sum(dead) + sum(one.parts for one in manifests if not one.values)
+
     def _collect_timeline(self, timeline: bytes, now_us: int) -> Script[None]:
         span = TimelineSpan(timeline, b"", _FIRST_PART)
         while True:

@@ -29,10 +29,14 @@ from timetier.actors.control.launch import start_cluster, stop_cluster
 from timetier.actors.router.sink_jobs import SUCCEEDED, SinkOptions
 from timetier.benchmarks import whole_table
 from timetier.benchmarks.open_formats import compare, in_order, readers, rows_of_file, sample_of
+from timetier.cluster.client.large.calls import write_one
 from timetier.cluster.client.table import access_to
+from timetier.cluster.client.transport.write_requests import wipe_of
 from timetier.cluster.config.model import load_config
 from timetier.cluster.datasets.table_data import live_data_of
 from timetier.cluster.errors import InvalidRequest, Unavailable
+from timetier.cluster.keys import timeline_key
+from timetier.cluster.scripting.drive import drive
 from timetier.jobs.commands.sink import follow_sink
 from timetier.jobs.loading.load import load_file
 from timetier.jobs.sample import SAMPLE_COLUMNS, SAMPLE_TABLE
@@ -110,6 +114,23 @@ def test_filters_skip_items_and_may_call_functions(store: Store) -> None:
     assert found(is_bob | even) == [("alice", b"2"), ("bob", b"1"), ("bob", b"2")]
     table.put(b"\xff", now, b"a task that read this owner as text would fail")
     assert found(is_bob & even) == [("bob", b"2")]
+
+
+def test_large_values_are_whole_and_only_read_if_asked_for(store: Store) -> None:
+    table, values = store.table("large"), [b"x" * (2 << 20) + b"end", b"small"]
+    table.write(Put("a", datetime.now(UTC), value, value[:1]) for value in values)
+    sink_all("large", 2)
+    datasets = table.ray_dataset(parallelism=1), table.cold_ray_dataset(parallelism=1)
+    for items in datasets:
+        renamed = items.select_columns(["value"]).rename_columns({"value": "body"})
+        assert {row["body"] for row in renamed.take_all()} == set(values)
+        assert items.filter(expr=col("value") == values[0]).select_columns(["owner"]).take_all() == [{"owner": b"a"}]
+    access = access_to(table.asynchronous)
+    without_parts = wipe_of(timeline_key(b"large+", b"a", access.view.routing.topology.buckets), -1)
+    store.run(drive(write_one(access.view, without_parts, 60), access.carrier))
+    for items in datasets:
+        assert items.select_columns(["owner"]).take_all() == [{"owner": b"a"}] * 2
+        assert items.count() == 2
 
 
 @pytest.mark.parametrize("accident", ["error", "death"])

@@ -197,7 +197,7 @@ def test_a_scan_of_the_whole_table_goes_on_when_its_blocks_have_moved(
         scan = whole_table.TableScan(
             access_to(tiers.table().asynchronous), tiers.store.run, DatasetColumns(POLICY, text=False, times=False)
         )
-        scan._source._opener = lambda *_: objects
+        scan.source._opener = lambda *_: objects
         batches = scan.batches(whole_table.Selection())
         read = [next(batches)]
         publish(tiers, cluster.topology.admitting_cold(1, PREFIX))

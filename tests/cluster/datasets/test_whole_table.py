@@ -199,7 +199,7 @@ def test_buckets_move_between_any_two_requests(tmp_path: Path, monkeypatch: pyte
                     if isinstance(message, AskItems) and asked % 3 == 1:
                         await cluster.move(to, batches=1)
 
-                listing = partial(list_timelines, cluster.view, b"t")
+                listing = partial(list_timelines, cluster.view)
                 access = TableAccess("t", policy, cluster.view, HookedCarrier(cluster, before), listing)
                 scan = TableScan(access, run, DatasetColumns(policy, text=False, times=False))
                 assert await asyncio.to_thread(rows_of, scan.batches(Selection(only))) == rows
