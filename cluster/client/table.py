@@ -61,7 +61,7 @@ class AsyncTable(Generic[V]):
 
     An `owner` names a timeline. An item is identified by its `timestamp` and an optional `id`, and holds a `value`.
     Owners (1 to 255 bytes) and ids (up to 255 bytes) are `str`, stored as UTF-8, or `bytes`. Values are `bytes`
-    unless the table was opened with other `values`, and have at most 1 MiB (see `LargeValues`). A timestamp is an int
+    unless the table was opened with other `values`, and have at most 64 MiB. A timestamp is an int
     in the table's unit (`policy.per_second` of them make a second), a `datetime` with a time zone, a `date`, or text in
     ISO 8601. Dates, and text without a zone, mean UTC. Precision beyond the table's unit is cut off.
 
@@ -134,7 +134,7 @@ class AsyncTable(Generic[V]):
         """Write many `items` (`Put`, or equivalent tuples). Returns for each the version of its timeline.
 
         The items of one timeline are written atomically: readers see all of them, or none. Of two items with one key
-        the later wins. A call takes at most 10,000 items and 16 MiB (`TooLarge` beyond). Timelines succeed or fail
+        the later wins. A call takes at most 10,000 items and 256 MiB (`TooLarge` beyond). Timelines succeed or fail
         independently: `WriteManyError` lists the outcomes in `results`.
 
         `if_version`: see `put`; all items must be of one timeline, and its error is raised directly.
@@ -323,7 +323,7 @@ class AsyncTable(Generic[V]):
 
             table.apply("alice", Batch().clear().append(b"summary"), if_version=page.version)
 
-        A batch has at most 10,000 operations, 16 MiB and 32 spans (`TooLarge` beyond). An empty one writes nothing.
+        A batch has at most 10,000 operations, 256 MiB and 32 spans (`TooLarge` beyond). An empty one writes nothing.
         `if_version`: see `put`.
         """
         timeline = arguments.timeline_of(self._raw, owner, self._buckets)

@@ -34,9 +34,12 @@ from typing import Any
 import msgspec
 
 from ..blocks.block import decode_block
+from ..blocks.link import Link
+from ..client.large.manifests import MANIFEST_TIMESTAMP
 from ..datasets.overlays import HiddenRows, OverlaySettings, read_overlays
 from ..erasure_rounds import BLOCKS, ENDED, FILES, REMOVAL, ErasureRound, ErasureRounds
 from ..errors import Corrupt, TimeTierError, TooLarge, Unavailable
+from ..keys import is_parts_table
 from ..messages import DELETE, Purge, Purged
 from ..scripting.effects import Call, Script, Sleep, reason_of
 from ..topology import TablePolicy
@@ -229,6 +232,7 @@ class ColdErasure:
     def _rewrite_bucket(self, task: TableSink, facts: HiddenRows) -> Script[None]:
         run = self._run
         expired, suspects = expired_links(facts.links, facts.horizon), suspect_links(facts)
+        expired += [link for link in facts.links if _is_of_dead_parts(link) and link.run != run.run]
         if not expired and not suspects:
             return
         group = self._cold_group(facts.bucket)
@@ -329,6 +333,15 @@ class ColdErasure:
             self._advance(step=ENDED)
             if not last.skipped:
                 self._state = msgspec.structs.replace(self._state, erased_us=last.began_us)
+
+
+def _is_of_dead_parts(link: Link) -> bool:
+    """Return whether a link is all that is left of large values. Each has its own window, so these would pile up.
+
+    Other empty links stay, to show a replica that is behind that it lacks items. Here that does not matter: parts are
+    read one by one, and one that was deleted is never written again.
+    """
+    return is_parts_table(link.table) and not link.blocks and link.window_start > MANIFEST_TIMESTAMP
 
 
 def _parts(buckets: Sequence[int]) -> Iterator[Sequence[int]]:

@@ -239,11 +239,11 @@ def test_owners_and_ids_at_the_limit_pass_and_beyond_it_the_limit_is_named() -> 
     assert keys.owner_bytes(b"\x00" * 255) == b"\x00" * 255
     assert keys.check_id("") == b""
     assert keys.check_id(b"\xff" * 255) == b"\xff" * 255
-    assert keys.check_value(bytes(1 << 20)) == bytes(1 << 20)
+    assert len(keys.check_value(bytes(64 << 20))) == 64 << 20
     for check, size, limit in (
         (keys.owner_bytes, 256, 255),
         (keys.check_id, 256, 255),
-        (keys.check_value, (1 << 20) + 1, 1 << 20),
+        (keys.check_value, (64 << 20) + 1, 64 << 20),
     ):
         with pytest.raises(TooLarge, match=f"{size} bytes, the limit is {limit} bytes") as caught:
             check(bytes(size))

@@ -151,6 +151,14 @@ def indexer(seed: int) -> Plan:
     return replace(plan, shape=replace(plan.shape, has_indexer=True, log_keep_s=keep_s))
 
 
+def large_values(seed: int) -> Plan:
+    """Large values and their collectors, among the faults of other plans and a few of their operations."""
+    planners: list[Planner] = [sinks, duels, transfers, restarts, old_entries, moves, drops]
+    plan = planners[seed % len(planners)](seed)
+    shape = replace(plan.shape, has_large_values=True, retention_us=0)
+    return replace(plan, shape=shape, operations=plan.operations[::8])
+
+
 def batches(seed: int) -> Plan:
     """Mixed batches, and writes that depend on one of a few items, among the faults of other plans."""
     planners: list[Planner] = [appends, erasures, transfers, keys, watchers, old_entries, duels]
@@ -734,6 +742,7 @@ TABLE_PLANS: dict[str, Planner] = {
     "all with a wrong clock": all_with_a_wrong_clock,
     "drops": drops,
     "copies": copies,
+    "large values": large_values,
     "time bounds": time_bounds,
 }
 

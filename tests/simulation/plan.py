@@ -58,6 +58,7 @@ class Shape:
     cold_grows: bool = False  # blocks move between one and two cold groups
     follows: bool = False  # clients watch all timelines
     has_keys: bool = False  # writes have idempotency keys, and are retried through another store
+    has_large_values: bool = False  # see `workloads/large_values.py`
     has_indexer: bool = False  # a client follows the changes of the table
     count_items: int = 10_000  # of one read for `keep_last`
     log_keep_s: float = LONG_KEEP_S

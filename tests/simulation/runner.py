@@ -28,6 +28,7 @@ from .faults import Faults
 from .histories.linearizability import check_history
 from .plan import LONG_KEEP_S, Plan, stream
 from .trace import TraceLog
+from .workloads.large_values import LargeValueUsers, shrink_parts
 from .workloads.twin import contest
 from .workloads.watchers import tighten
 from .workloads.workload import Workload
@@ -112,6 +113,8 @@ def run_plan(
         _own_registries(patches)
         if plan.shape.follows:
             tighten(patches)
+        if plan.shape.has_large_values:
+            shrink_parts(patches)
         if plan.shape.has_indexer:
             patches.setattr(table_changes, "PAGE_TIMELINES", 2)
         else:  # nobody needs the journal's rows to get old, so they are trimmed within a run
@@ -129,6 +132,7 @@ class _Run:
         self.plan = plan
         self.world = World(plan, self.report, verbose=verbose)
         self.workload = Workload(self.world)
+        self.large_values = LargeValueUsers(self.world, self.workload.jobs)
         self.faults = Faults(self.world, self.workload)
 
     def report(self, guarantee: str, how: str) -> None:
@@ -165,6 +169,8 @@ class _Run:
             world.loop.run(lambda: not workload.jobs.running, START_S)
         began = world.loop.now
         workload.begin()
+        if self.plan.shape.has_large_values:
+            self.large_values.begin()
         self.faults.begin()
         if not world.loop.run(lambda: self._given_up() or workload.done, WORK_S):
             self.report("everything completes", f"clients or sinks did not end within {WORK_S:g} s")
@@ -208,6 +214,10 @@ class _Run:
             return
         if self.plan.seed % 2:  # while nobody has read or written since the faults
             self._check_flat()
+        if self.plan.shape.has_large_values:
+            self.large_values.audit()
+            if not world.loop.run(lambda: self.workload.done, AUDIT_S):
+                self.report("everything completes", "the last collection of parts does not end")
         audit = self.workload.audit(self.plan.shape.owners)
         if not world.loop.run(audit.done, AUDIT_S) or audit.exception() or not audit.result():
             why = audit.exception() if audit.done() else f"no end within {AUDIT_S:g} s"

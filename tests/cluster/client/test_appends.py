@@ -137,7 +137,7 @@ def test_calls_for_many_items_take_a_condition_for_one_timeline() -> None:
         ([("alice", "text")], InvalidRequest, "item 0: value is a str"),
         ([("", b"x")], InvalidRequest, "item 0: owner is empty"),
         ([("alice", b"x", 1.5)], InvalidRequest, "item 0: timestamp=1.5"),
-        ([("alice", bytes((1 << 20) + 1))], TooLarge, "item 0: value has"),
+        ([("alice", bytes((64 << 20) + 1))], TooLarge, "item 0: value has"),
         ([("alice", b"x")] * 10_001, TooLarge, "more than 10000 items"),
         (5, InvalidRequest, "items=5"),
     ],

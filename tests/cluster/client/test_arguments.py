@@ -178,9 +178,9 @@ BIG = bytes(1 << 20)
 MANY: list[tuple[str, Callable[[Any], Any], Callable[[int], Any], int]] = [
     ("put_many", lambda each: arguments.put_requests(TABLE, BUCKETS, each), lambda n: ("a", n, b""), 10_000),
     ("put_many by id", lambda each: arguments.put_requests(TABLE, BUCKETS, each), lambda n: ("a", n, b"", "i"), 10_000),
-    ("large values", lambda each: arguments.put_requests(TABLE, BUCKETS, each), lambda n: ("a", n, BIG), 16),
-    ("large, as lists", lambda each: arguments.put_requests(TABLE, BUCKETS, each), lambda n: ["a", n, BIG], 16),
-    ("large, iterated", lambda each: arguments.put_requests(TABLE, BUCKETS, each), lambda n: iter(("a", n, BIG)), 16),
+    ("large values", lambda each: arguments.put_requests(TABLE, BUCKETS, each), lambda n: ("a", n, BIG), 256),
+    ("large, as lists", lambda each: arguments.put_requests(TABLE, BUCKETS, each), lambda n: ["a", n, BIG], 256),
+    ("large, iterated", lambda each: arguments.put_requests(TABLE, BUCKETS, each), lambda n: iter(("a", n, BIG)), 256),
     ("get_many", lambda each: arguments.item_queries(TABLE, BUCKETS, each), lambda n: ("a", n), 10_000),
     ("get_many by id", lambda each: arguments.item_queries(TABLE, BUCKETS, each), lambda n: ("a", n, "i"), 10_000),
     ("delete_many", lambda each: arguments.delete_requests(TABLE, BUCKETS, each), lambda n: ("a", n), 10_000),

@@ -408,7 +408,7 @@ BAD_CALLS: list[tuple[Callable[[AsyncTable], Awaitable[Any]], type[TimeTierError
     (lambda t: t.put("a", np.datetime64("NaT", "s"), b""), InvalidRequest, "is NaT"),
     (lambda t: t.put("a", 1 << 63, b""), InvalidRequest, "64 bits"),
     (lambda t: t.put("a", 1, "text"), InvalidRequest, "value is a str"),  # type: ignore[arg-type]
-    (lambda t: t.put("a", 1, BIG + b"x"), TooLarge, "limit is 1048576"),
+    (lambda t: t.put("a", 1, bytes((64 << 20) + 1)), TooLarge, "limit is 67108864"),
     (lambda t: t.put("a", 1, b"", id="i" * 256), TooLarge, "limit is 255"),
     (lambda t: t.put("a", 1, b"", id=3), InvalidRequest, "id=3"),  # type: ignore[arg-type]
     (lambda t: t.put("a", 1, b"", if_version=-1), InvalidRequest, "if_version=-1"),
@@ -420,7 +420,7 @@ BAD_CALLS: list[tuple[Callable[[AsyncTable], Awaitable[Any]], type[TimeTierError
     (lambda t: t.put_many([(["a"], 1, b"")]), InvalidRequest, "item 0: owner="),  # type: ignore[list-item]
     (lambda t: t.put_many([7]), InvalidRequest, "item 0: 7: pass Put"),  # type: ignore[list-item]
     (lambda t: t.put_many(("a", n, b"") for n in range(10_001)), TooLarge, "10000"),
-    (lambda t: t.put_many(("a", n, BIG) for n in range(17)), TooLarge, "16777216"),
+    (lambda t: t.put_many(("a", n, BIG) for n in range(257)), TooLarge, "268435456"),
     (lambda t: t.get("a", None), InvalidRequest, "timestamp=None"),  # type: ignore[arg-type]
     (lambda t: t.get_many([("a", 1), ("a",)]), InvalidRequest, "item 1: .*pass .owner"),  # type: ignore[list-item]
     (lambda t: t.get_many([("a", 1), ("a", "x")]), InvalidRequest, "item 1: timestamp="),

@@ -87,7 +87,7 @@ class DatasetChecks:
     def _alive(self, began: Instant, taken: Instant) -> Iterator[tuple[bytes, bytes, int]]:
         """Yield (timeline, item key, version) of items that had sunk at `began` and were live until `taken`."""
         for system in [timeline for timeline in sorted(began) if is_system(timeline)]:
-            for link in self._links(system, began[system]):
+            for link in [one for one in self._links(system, began[system]) if one.table == TABLE.encode()]:
                 for decoded in [self._read(link, block) for block in link.blocks]:
                     rows = decoded.all_rows() if decoded is not None else Rows()
                     for owner, key, version in zip(rows.owners, rows.keys, rows.versions, strict=True):

@@ -61,6 +61,7 @@ from ..plan import BUCKETS
 from ..trace import show_key, show_timeline
 from .datasets import DatasetChecks
 from .expiry import ExpiryChecks
+from .large_values import PARTS, TIMELINE, check_heads
 from .moved_buckets import left_over
 from .objects import ObjectChecks
 from .sink import SinkChecks
@@ -124,6 +125,8 @@ class RunChecks:
     def _on_version(self, timeline: bytes, number: int) -> None:
         """Run the checks for a version that the first replica has reached."""
         self._world.clocks.chosen(timeline, number)
+        if timeline == TIMELINE:
+            check_heads(self.truth, number, self._report)
         if is_system(timeline):
             self._check_links(timeline)
             self.sinks.links_chosen(
@@ -307,6 +310,8 @@ class RunChecks:
         history, system = self.truth.of(timeline), system_timeline(bucket_of(timeline))
         if key < timestamp_floor(self.expiry.horizon_of(timeline, self.truth.of(system).version)):
             return True
+        if timeline == PARTS and key not in history.items(history.version):
+            return True  # the empty link of a deleted part may be gone
         timestamp = split_item_key(key)[0]
         for link in self.links(system, self.truth.of(system).version):
             if link.table == table and link.window_start <= timestamp < link.window_end:

@@ -18,6 +18,7 @@ from ..environment.disk import SimDisk, SimEngine
 from ..environment.version_memory import clean_entries
 from ..plan import BUCKETS, TABLE, Plan
 from ..trace import show_timeline
+from .large_values import PARTS, TIMELINE
 from .truth import Truth
 
 
@@ -31,7 +32,7 @@ class VersionCacheChecks:
         owners = [timeline_key(TABLE.encode(), owner.encode(), BUCKETS) for owner in plan.shape.owners]
         own = [run_timeline(BUCKETS), restore_record_timeline(BUCKETS), log_timeline(load_map(BUCKETS))]
         own += [notes_timeline(BUCKETS), timeline_key(b"_timetier", b"prefixes", BUCKETS)]
-        self._timelines = [*owners, *map(system_timeline, range(BUCKETS)), *own]
+        self._timelines = [*owners, TIMELINE, PARTS, *map(system_timeline, range(BUCKETS)), *own]
         self._by_digest: dict[bytes, bytes] = {}
 
     def replica(self, name: str, versions: VersionTracker, engine: SimEngine, disk: SimDisk) -> None:

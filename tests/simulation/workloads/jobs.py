@@ -39,6 +39,7 @@ from timetier.cluster.sink.plan import CutOffs, chosen_cut_offs
 from timetier.cluster.sink.settings import SinkSettings
 
 from ..checks.datasets import Shown
+from ..checks.large_values import OWNER
 from ..plan import BASE_US, BUCKETS, TABLE, stream
 from ..world import World
 
@@ -60,7 +61,7 @@ class Jobs:
         self.sink_reports: list[sink_script.SinkReport] = []
         self._world = world
 
-    def _start(self, name: str, work: Work, killed_after_s: float = 0.0, *, counts: bool = True) -> None:
+    def start(self, name: str, work: Work, killed_after_s: float = 0.0, *, counts: bool = True) -> None:
         """Start a process, and kill it after some time, unless that is 0. `counts`: it is expected to end by itself."""
         random = stream(self._world.plan.seed, name)
         life = self._world.new_life(name, random)
@@ -91,7 +92,7 @@ class Jobs:
 
         `days_on`: as if it were that much later, but without erasure, which would find leaked files by itself.
         """
-        self._start(name, lambda store, random, _: self._sink(store, name, random, purge, days_on), killed_after_s)
+        self.start(name, lambda store, random, _: self._sink(store, name, random, purge, days_on), killed_after_s)
 
     async def _sink(self, store: Any, name: str, random: Any, purge: bool, days_on: int) -> None:
         world = self._world
@@ -114,6 +115,7 @@ class Jobs:
 
     def _sink_settings(self, random: Any) -> SinkSettings:
         shape = self._world.plan.shape
+        owners = [*shape.owners, OWNER] if shape.has_large_values else shape.owners
         return SinkSettings(
             block_rows=shape.block_rows,
             file_bytes=2_000,
@@ -127,7 +129,7 @@ class Jobs:
             merge_files=random.choice([2, 5]),
             min_block_bytes=random.choice([0, 0, 60, 300]),
             # A step of the horizon in all buckets would take most of a run's time.
-            used_buckets=frozenset(timeline_hash(TABLE.encode(), owner.encode()) % BUCKETS for owner in shape.owners),
+            used_buckets=frozenset(timeline_hash(TABLE.encode(), owner.encode()) % BUCKETS for owner in owners),
         )
 
     # ------------------------------------------------------------ drops
@@ -151,7 +153,7 @@ class Jobs:
                 if left := [row for item, row in items.items() if row.version <= version and item >= floor]:
                     world.report("a drop leaves no item", f"{name} has left {left}")
 
-        self._start(name, work, killed_after_s)
+        self.start(name, work, killed_after_s)
 
     # ------------------------------------------------------------ moves between groups
 
@@ -180,7 +182,7 @@ class Jobs:
             except (Unavailable, InvalidRequest) as error:
                 self._world.trace.note(name, f"gives up: {error}")
 
-        self._start(name, work, killed_after_s)
+        self.start(name, work, killed_after_s)
 
     def stand_in(self, name: str, killed_after_s: float = 0.0) -> None:
         """Finish the steps that dead movers leave unfinished, like the Router; die after some time."""
@@ -198,12 +200,12 @@ class Jobs:
                         self._world.trace.note(name, f"gives up: {error}")
                 await asyncio.sleep(random.uniform(0.0, 0.2))
 
-        self._start(name, work, killed_after_s, counts=False)
+        self.start(name, work, killed_after_s, counts=False)
 
     def move_blocks(self, name: str, killed_after_s: float = 0.0) -> None:
         """Move blocks between cold groups once; kill that after some time, unless that is 0."""
 
-        self._start(name, lambda store, random, _: self._move_blocks(store, name, random), killed_after_s)
+        self.start(name, lambda store, random, _: self._move_blocks(store, name, random), killed_after_s)
 
     async def _move_blocks(self, store: Any, name: str, random: Any) -> None:
         growth = store.view.routing.topology.cold_growth
@@ -243,7 +245,7 @@ class Jobs:
                 await self._move_blocks(store, f"{name}-{number}", random)
                 await asyncio.sleep(world.checks.sinks.grace_s / 2)
 
-        self._start(name, work, killed_after_s)
+        self.start(name, work, killed_after_s)
 
     def claim(self, name: str, *, adopt: bool = False, then: Callable[[], None] = lambda: None) -> None:
         """Claim the cluster's prefix as `timetier up` does, or as `timetier adopt`. `then`: called on success."""
@@ -259,7 +261,7 @@ class Jobs:
             except TimeTierError as error:
                 self._world.trace.note(name, f"gives up: {error}")
 
-        self._start(name, work)
+        self.start(name, work)
 
     def follow_folders(self, name: str) -> None:
         """Record the stamp of a new folder, like the Router."""
@@ -272,7 +274,7 @@ class Jobs:
                         self._world.has_new_folder = False
 
         self._world.has_new_folder = True
-        self._start(name, work, counts=False)
+        self.start(name, work, counts=False)
 
     def write_old_items(self, name: str) -> None:
         """Write items that no history has, enough for some files."""
@@ -283,11 +285,11 @@ class Jobs:
             with contextlib.suppress(TimeTierError):
                 await store.table(TABLE).put_many(items)
 
-        self._start(name, work)
+        self.start(name, work)
 
     def supervise(self, name: str, steps: Coroutine[Any, Any, None]) -> None:
         """Run a process that starts others and waits for them."""
-        self._start(name, lambda *_: steps)
+        self.start(name, lambda *_: steps)
 
     async def idle(self) -> None:
         """Wait until all jobs have ended."""
@@ -303,7 +305,7 @@ class Jobs:
                 if await self._read_dataset(name, store):
                     break
 
-        self._start(name, work)
+        self.start(name, work)
 
     async def _read_dataset(self, name: str, store: Any) -> bool:
         """Open, read and check a cold dataset. Return whether it could be read."""

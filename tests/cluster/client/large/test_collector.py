@@ -12,6 +12,7 @@ from clusters.three_tiers import SINK
 from support.markers import files_with
 from timetier import Batch, Unavailable
 from timetier.cluster.client.arguments import append_request, put_request
+from timetier.cluster.client.catalog.drop_links import read_links
 from timetier.cluster.client.large.upload import Upload, write_large
 from timetier.cluster.keys import parts_timeline
 from timetier.cluster.replica.state.rows import prefix_end, rows_prefix
@@ -163,6 +164,28 @@ def test_a_purge_erases_a_large_value_however_it_was_removed(tmp_path, is_sunk):
     play(tmp_path, steps, retention=20 * DAY_US, idle_after=5 * DAY_US, keep_last=3, window=DAY_US)
 
 
+def test_replaced_values_leave_neither_rows_nor_links(tmp_path):
+    async def steps(cluster):
+        await cluster.table.put("x", 0, VALUE)
+        for timestamp in (1, 2, 1):
+            await cluster.table.put("x", timestamp, VALUE)
+            await cluster.sink(before=10)
+            assert await cluster.values("x") == [VALUE, VALUE]
+            await cluster.table.delete("x", timestamp)
+            assert (await cluster.sink(before=10)).deleted_parts == 2
+            await purge(cluster)
+        found = await cluster.run(read_links(cluster.store.view, b"t+", range(2)))
+        assert sorted(link.rows for bucket in found.values() for link in bucket.links) == [1, 2]  # manifest, parts
+        assert rows_of_parts(cluster, "x") == []
+
+    play(tmp_path, steps)
+
+
+def rows_of_parts(cluster, owner):
+    prefix = rows_prefix(parts_timeline(timeline_of(cluster, owner)))
+    return [key for node in cluster.storage.values() for key, _ in node._life.engine.scan(prefix, prefix_end(prefix))]
+
+
 async def pass_days(cluster, days):
     cluster.passed_us += days * DAY_US
     await asyncio.sleep(7)
@@ -177,10 +200,7 @@ def test_a_purge_erases_what_dead_writers_have_left_and_no_row_stays(tmp_path):
         assert stored(tmp_path, values) == set(values)
         await purge(cluster)
         assert stored(tmp_path, values) == set()
-        await cluster.sink(before=cluster.now_us())
-        for node in cluster.storage.values():
-            for name in values:
-                prefix = rows_prefix(parts_timeline(timeline_of(cluster, name)))
-                assert [key for key, _ in node.replica.core.engine.scan(prefix, prefix_end(prefix))] == []
+        await cluster.sink(before=1 << 62)
+        assert [rows_of_parts(cluster, name) for name in values] == [[], []]
 
     play(tmp_path, steps)
