@@ -37,7 +37,7 @@ _RETRY_AFTER_S = 0.05
 async def write_if(store: TableStore, request: WriteRequest, *, exists: bool) -> tuple[Item[Any] | None, int]:
     """Apply a request of one item if that `exists`, or if it does not. Return the item before, and the version now."""
     for _ in range(ROUNDS):
-        item, version = await store.read_with_version(request.timeline, request.keys[0])
+        item, version = await store.read_with_version(request.timeline, request.keys[0], heads=not exists)
         if (item is not None) != exists:
             return item, version
         with suppress(VersionConflict):

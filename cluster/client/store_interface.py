@@ -136,8 +136,8 @@ class TableStore(Protocol):
         """Read one item. Raises its error."""
 
     @abstractmethod
-    async def read_with_version(self, timeline: bytes, key: bytes) -> tuple[Item | None, int]:
-        """Return an item or None, and the version of its timeline at that instant."""
+    async def read_with_version(self, timeline: bytes, key: bytes, *, heads: bool = False) -> tuple[Item | None, int]:
+        """Return an item or None, and the version of its timeline at that instant. `heads`: no value is needed."""
 
     @abstractmethod
     async def read_page(self, timeline: bytes, bound: bytes, limit: int) -> Page[Any]:

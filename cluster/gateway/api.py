@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING
 from aiohttp import web
 
 from ..errors import InvalidRequest, OutcomeUnknown, TimeTierError, Unavailable, WriteManyError
-from ..keys import MAX_VALUE_BYTES
 from ..rest.errors import NoRoute, WrongMethod, code_of
 from ..rest.idempotency_header import KEY_HEADER, parse_key
 from ..rest.names import time_of
+from .bodies import read_body
 from .events import come_again, is_event_source
-from .requests import Request, Route, parsed_body, parsed_query, query_fields, unquoted, version_of
+from .requests import Request, Route, parsed_query, query_fields, unquoted, version_of
 from .responses import error_response, json_response
 from .routes import ROUTES
 from .scoped import open_table
@@ -114,10 +114,7 @@ class Api:
         request.key = parse_key(headers[KEY_HEADER], rights.name) if route.takes_key and KEY_HEADER in headers else None
 
         if route.body is not None:
-            is_raw = route.body is bytes
-            request.body = (
-                await call.body(MAX_VALUE_BYTES) if is_raw else parsed_body(await call.json_body(), route.body)
-            )
+            request.body = await read_body(call, route.body)
             await self.verdicts.confirm(rights)  # the sender may have taken its time
         elif route.changes_data and http.body_exists:  # as from `curl -X DELETE -d before=...`
             raise InvalidRequest("this route takes no body: pass its parameters in the query")

@@ -167,7 +167,7 @@ class Connection(web.RequestHandler):
         """Respond to a request that aiohttp has not seen whole, and close."""
         if self.transport is not None and self.call is None:
             response = error_response(error)
-            assert isinstance(response.body, bytes)
+            assert isinstance(response, web.Response) and isinstance(response.body, bytes)
             headers = {**response.headers, "Content-Length": len(response.body), "Connection": "close"}
             lines = "".join(f"{name}: {value}\r\n" for name, value in headers.items())
             self.transport.write(

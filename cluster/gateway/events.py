@@ -1,7 +1,8 @@
 """The handlers of `watch`: they send an `AsyncWatch` as server-sent events (see `rest/events.py`).
 
 A stream keeps nothing that its client could not bring to another gateway. It takes changes only as fast as they are
-read, so a slow reader holds no more than the buffer of its watch, which counts as its token's bytes.
+read, so a slow reader holds no more than the buffer of its watch, which counts as its token's bytes, and one
+large value.
 """
 
 from __future__ import annotations
@@ -16,14 +17,21 @@ import msgspec
 from aiohttp import web
 from msgspec import UNSET
 
-from ..client.changes import Change
+from ..client.arguments import timeline_of
+from ..client.changes import Change, watched_timelines
+from ..client.large.whole_values import PAGE_BYTES
+from ..client.types import Item
 from ..client.watch import OUTAGE_PAUSE_S, AsyncWatch
-from ..errors import InvalidRequest, TimeTierError, TooLarge, Unauthorized, Unavailable
+from ..client.watch_marks import NO_CLUSTER, starts_of
+from ..errors import Corrupt, InvalidRequest, TimeTierError, TooLarge, Unauthorized, Unavailable
+from ..heads import is_head, length_of
 from ..keys import owner_bytes
-from ..rest import events
+from ..rest import events, results
 from ..rest.errors import problem_of
+from ..rest.large_json import Document
 from ..rest.names import joined, split
 from .requests import Request
+from .responses import one_by_one
 
 _HEADERS = {
     "Content-Type": "text/event-stream",
@@ -33,6 +41,7 @@ _HEADERS = {
 }
 _PIECE_BYTES = 64 << 10
 _CHANGE_BYTES = 300  # memory of a change, apart from its value
+_DROPPED = b"]\nevent: %b\n\n" % events.DROPPED.encode()
 _encode = msgspec.json.Encoder().encode  # JSON has no line breaks, so no value can end its event
 
 
@@ -40,6 +49,7 @@ async def get_watch(request: Request) -> web.StreamResponse:
     """Follow the changes of timelines, as server-sent events that `EventSource` resumes.
 
     First comes a `start` event. Each unnamed event is a list of changes. A `problem` event, an error, is the last.
+    Ignore events with other names, which may stand behind their data.
     """
     owners = list(dict.fromkeys(request.allowed(request.query.owner)))
     if len(owners) > (limit := events.MAX_OWNERS_WITH_IDS):
@@ -84,7 +94,10 @@ class _Stream:
 
     def __init__(self, request: Request, marks: dict[str | bytes, int | str | None], checksum: str | None) -> None:
         self._request = request
-        self._watch = cast(AsyncWatch, request.table.watch(marks, after=marks, timeout_s=events.HEARTBEAT_S))
+        store, table = request.store, request.table_name
+        timelines = watched_timelines(table.encode(), store.buckets, marks)
+        starts = starts_of(table.encode(), store.buckets, timelines, marks)
+        self._watch = cast(AsyncWatch, store.open_watch(table, timelines, starts, events.HEARTBEAT_S, heads=True))
         self._sending = 0  # bytes of the changes of the current event
         self._owners = len(marks)
         self._checksum = checksum
@@ -143,20 +156,73 @@ class _Stream:
             await self._write(_named(events.PROBLEM, problem_of(error)) + b"\n\n")
             return False
         else:
-            await self._send_changes(list(iter(self._watch.take, None)))  # a watch has whole versions ready
+            return await self._send_changes(self._take_event())
         return True
 
-    async def _send_changes(self, changes: Sequence[Change]) -> None:
-        """Send one event, in pieces: the JSON of a version can have 100 MB."""
-        piece = bytearray(b"data: [")
+    def _take_event(self) -> list[Change]:
+        """Take the changes that are ready: whole versions, or a part of a restart, whose pages can stand for 64 GiB."""
+        changes, large_bytes = [], 0
+        for change in iter(self._watch.take, None):
+            changes.append(change)
+            if is_head(change.value) and (large_bytes := large_bytes + length_of(change.value)) >= PAGE_BYTES:
+                if self._watch.marks[change.owner].endswith(f"@{NO_CLUSTER}"):
+                    break
+                large_bytes = 0
+        return changes
+
+    async def _send_changes(self, changes: Sequence[Change]) -> bool:
+        """Send one event, in pieces: the JSON of a version can have over 1 GB. Return whether the stream goes on."""
+        piece, comma = bytearray(b"data: ["), b""
         self._sending = sum([len(change.value) + _CHANGE_BYTES for change in changes])
-        for index, change in enumerate(changes):
-            if len(piece) > _PIECE_BYTES:
-                await self._write(bytes(piece))
-                piece.clear()
-            piece += b"," * bool(index) + _encode(_change(change))
-        await self._write(bytes(piece) + b"]" + self._event_end())
-        self._sending = 0
+        try:
+            for change in changes:
+                is_large = is_head(change.value)
+                if piece and (is_large or len(piece) > _PIECE_BYTES):
+                    await self._write(bytes(piece))
+                    piece.clear()
+                if not is_large:
+                    piece += comma + _encode(_change(change))
+                elif not await self._send_large(comma, change):
+                    await self._write(_DROPPED)
+                    return True
+                comma = b","
+            await self._write(bytes(piece) + b"]" + self._event_end())
+        except Corrupt as error:
+            await self._write(_DROPPED + _named(events.PROBLEM, problem_of(error)) + b"\n\n")
+            return False
+        finally:
+            self._sending = 0
+        return True
+
+    async def _send_large(self, comma: bytes, change: Change) -> bool:
+        """Send a change with its whole value. If the parts of that are gone, begin a restart and return False."""
+        request = self._request
+        timeline = timeline_of(request.table_name.encode(), change.owner, request.store.buckets)
+        try:
+            value = await self._whole_value(timeline, change)
+            if value is None:
+                self._watch.restart(timeline)
+                return False
+            async for piece in one_by_one(Document(_change(change._replace(value=value))).pieces()):
+                if piece:
+                    await self._write(comma + piece)
+                    comma = b""
+            return True
+        finally:
+            request.call.release_large()
+
+    async def _whole_value(self, timeline: bytes, change: Change) -> bytes | None:
+        """Read a large value. An outage or a lack of room only means waiting."""
+        call, stored = self._request.call, Item(change.timestamp, change.value, change.id, 0, 0)
+        while True:
+            try:
+                await call.hold_large(length_of(change.value), events.HEARTBEAT_S)
+                found = await self._request.store.whole_values.join([(timeline, stored)])
+                return found[0].value if found else None
+            except Unavailable:
+                call.release_large()
+                await self._write(b" ")  # the heartbeat within an event
+                await asyncio.sleep(OUTAGE_PAUSE_S)
 
     async def _write(self, data: bytes) -> None:
         await self._request.verdicts.confirm(self._request.rights)  # the previous write may have waited for long
@@ -168,7 +234,7 @@ def _named(name: str, data: object) -> bytes:
 
 
 def _change(one: Change) -> events.Change:
-    names = *split(owner_bytes(one.owner)), *split(one.id), *split(one.value)
+    names = *split(owner_bytes(one.owner)), *split(one.id), *results.value_fields(one.value)
     found = events.Change(one.kind, one.version, one.is_last, str(one.timestamp), one.written_us, *names)
     if one.end is not None:
         found.end_timestamp = str(one.end[0])

@@ -5,30 +5,36 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from typing import Any
 from weakref import WeakValueDictionary
 
 from aiohttp import web
 from msgspec import UNSET, UnsetType
 
-from ..client.arguments import checked_if_version, item_address
+from ..client.arguments import checked_if_version, checked_limit, item_address, item_queries, page_queries
 from ..client.batches import Batch, Operation
-from ..client.bounds import Bound, feed_token
+from ..client.bounds import Bound, before_key, feed_token
+from ..client.columns import has_head
+from ..client.large.whole_values import joined_bytes, memory_from
 from ..client.table import AsyncTable
+from ..client.transport.read_requests import ReadQueries
 from ..client.transport.write_requests import WriteRequest
-from ..client.types import Item, Page
+from ..client.types import Item, Page, to_pages
 from ..errors import Corrupt, InvalidRequest, TooLarge, WriteManyError
-from ..keys import MAX_BATCH_BYTES, MAX_BATCH_ITEMS, item_key, owner_bytes
+from ..heads import length_of
+from ..keys import MAX_BATCH_BYTES, MAX_BATCH_ITEMS, MAX_VALUE_BYTES, item_key, owner_bytes
 from ..messages import DELETE, PUT
 from ..rest import results, types
 from ..rest.errors import NoItem
 from ..rest.names import joined, split, time_of
 from . import scoped
+from .bodies import write_value
+from .downloads import value_response
 from .requests import Request
-from .responses import value_response
 from .time_checks import check_appended, check_span, check_times
 
-# Sizes are known only after a read, so batches are read in pieces that can't exceed 32 MiB: an item has at most 1 MiB,
+# Sizes are known only after a read, so batches are read in pieces that can't exceed 32 MiB: a row has at most 1 MiB,
 # and a node's page 4 MiB. A response ends before the part that would take it beyond MAX_BATCH_BYTES.
 _PIECE_ITEMS, _PAGE_ITEMS = 32, 4
 _ITEM_BYTES = 300  # memory and JSON of an item, apart from its id and value
@@ -95,18 +101,20 @@ async def list_changes(request: Request) -> types.ChangesPage:
 # ------------------------------------------------------------ one timeline
 
 
-async def get_item(request: Request) -> web.Response:
-    """Read the value of one item."""
+async def get_item(request: Request) -> web.StreamResponse:
+    """Read the value of one item, or a `Range` of its bytes."""
     # Not `table.get`, which drops the timeline's version: a client needs that for If-Match.
-    store, key = request.store, (request.owner, request.timestamp, request.query.id)
+    store, address = request.store, (request.owner, request.timestamp, request.query.id)
     table, buckets = request.table_name.encode(), store.view.routing.topology.buckets
-    async with _turn(request, _ITEMS):
-        found = await store.read_item(*item_address(table, buckets, key, request.table.policy.per_second))
-    item, version = found.items[0], found.versions[0]
-    if item is None:
-        raise NoItem("there is no item with this timestamp and id", version=version)
-    facts = {types.VERSION_HEADER: str(item.version), types.WRITTEN_HEADER: str(item.written_us)}
-    return value_response(item.value, {"ETag": f'"{version}"', **facts})
+    timeline, key = item_address(table, buckets, address, request.table.policy.per_second)
+    while True:
+        async with _turn(request, _ITEMS):
+            item, version = await store.read_with_version(timeline, key, heads=True)
+        if item is None:
+            raise NoItem("there is no item with this timestamp and id", version=version)
+        if (response := await value_response(request, timeline, item, version)) is not None:
+            return response
+        request.call.release_large()
 
 
 async def get_page(request: Request) -> types.Page:
@@ -116,9 +124,10 @@ async def get_page(request: Request) -> types.Page:
     store: Any = _PageStore(request)
     table: AsyncTable = AsyncTable(store, request.table_name, request.table_name.encode(), request.table.policy)
     async with _turn(request, _PAGES if after is None and not query.oldest_first else _SCANS):
-        page = await table.timeline(
-            request.owner, limit=query.limit, before=before, after=after, oldest_first=query.oldest_first
-        )
+        with memory_from(request.call.hold_large):
+            page = await table.timeline(
+                request.owner, limit=query.limit, before=before, after=after, oldest_first=query.oldest_first
+            )
     return results.page(page)
 
 
@@ -132,7 +141,7 @@ class _PageStore:
     async def read_page(self, timeline: bytes, before: bytes, limit: int) -> Page:
         page = await self._request.store.read_page(timeline, before, limit)
         if page.next is not None and len(page.items) < limit:
-            self._size += sum([len(item.value) + _ITEM_BYTES for item in page.items])
+            self._size += sum([len(one.value) + _ITEM_BYTES for one in page.items if len(one.value) <= MAX_VALUE_BYTES])
             self._request.call.keep(self._size)
         return page
 
@@ -149,8 +158,12 @@ async def put_item(request: Request) -> types.Written:
 
     `If-None-Match: *` needs the right to read, too.
     """
-    item, item_id, table = (request.owner, request.timestamp, request.body), request.query.id, request.table
     await check_times(request, [(request.owner, request.timestamp)])
+    return await write_value(request, request.timestamp, partial(_put, request))
+
+
+async def _put(request: Request, value: bytes) -> types.Written:
+    item, item_id, table = (request.owner, request.timestamp, value), request.query.id, request.table
     if "If-None-Match" in request.call.request.headers:
         if request.query.unchanged_since is not UNSET:
             raise InvalidRequest("If-None-Match with unchanged_since: pass one of them")
@@ -161,7 +174,7 @@ async def put_item(request: Request) -> types.Written:
                 )
             )
     if request.query.unchanged_since is not UNSET:
-        return await _write_if_unchanged(request, PUT, request.body)
+        return await _write_if_unchanged(request, PUT, value)
     return types.Written(await table.put(*item, id=item_id, if_version=request.if_version, idempotency_key=request.key))
 
 
@@ -170,9 +183,10 @@ async def append_item(request: Request) -> types.Appended:
     at, keep = _time(request.query.timestamp), _keep_last(request, request.query.keep_last)
     table, if_version = request.table, request.if_version
     await check_times(request, [(request.owner, at)])
-    found = await table.append(
-        request.owner, request.body, timestamp=at, if_version=if_version, keep_last=keep, idempotency_key=request.key
+    append = partial(
+        table.append, request.owner, timestamp=at, if_version=if_version, keep_last=keep, idempotency_key=request.key
     )
+    found = await write_value(request, at, append)
     check_appended(request, [(request.owner, at)], [found])
     return results.appended(found)
 
@@ -192,9 +206,10 @@ async def delete_item(request: Request) -> types.Written:
 async def pop_item(request: Request) -> types.Popped:
     """Delete one item and return it. It needs the right to read, too."""
     async with _reading_turn(request):
-        item = await request.table.pop(
-            request.owner, request.timestamp, id=request.query.id, idempotency_key=request.key
-        )
+        with memory_from(request.call.hold_large):
+            item = await request.table.pop(
+                request.owner, request.timestamp, id=request.query.id, idempotency_key=request.key
+            )
     return types.Popped(item and results.item(item))
 
 
@@ -305,19 +320,27 @@ async def delete_many(request: Request) -> types.Versions:
 
 async def get_many(request: Request) -> types.Items:
     """Read many items."""
-    keys = _keys(request)
-    found = await _read_in_pieces(request, len(keys), _PIECE_ITEMS, lambda piece: request.table.get_many(keys[piece]))
+    store, table = request.store, request.table
+    keys = item_queries(table.name.encode(), store.buckets, _keys(request), table.policy.per_second)
+
+    async def read(queries: ReadQueries) -> list[Item | None]:
+        return (await store.read_all_items(queries, heads=True)).items
+
+    found = await _read_many(request, keys, _PIECE_ITEMS, read)
     return types.Items([item and results.item(item) for item in found], len(found) < len(keys))
 
 
 async def get_pages(request: Request) -> types.Pages:
     """Read the newest page of each of many timelines."""
-    table, limit = request.table, request.body.limit
-    owners, bounds = _owners(request, request.body.owners), [_time(one.before) for one in request.body.owners]
-    size = _PIECE_ITEMS // max(1, min(limit, _PAGE_ITEMS))
-    found = await _read_in_pieces(
-        request, len(owners), size, lambda p: table.timelines(owners[p], limit=limit, before=bounds[p])
-    )
+    store, table, owners = request.store, request.table, _owners(request, request.body.owners)
+    limit = checked_limit(request.body.limit)
+    pages = page_queries(table.name.encode(), store.buckets, owners, limit)
+    pages.keys = [before_key(_time(one.before), table.policy.per_second) for one in request.body.owners]
+
+    async def read(queries: ReadQueries) -> list[Page]:
+        return to_pages(await store.read_all_pages(queries, heads=True))
+
+    found = await _read_many(request, pages, _PIECE_ITEMS // min(limit, _PAGE_ITEMS), read)
     return types.Pages(list(map(results.page, found)), len(found) < len(owners))
 
 
@@ -333,41 +356,78 @@ async def post_feed(request: Request) -> types.Feed:
 
 async def _feed(request: Request, owners: Sequence[bytes], asked: types.FeedQuery | types.FeedBody) -> types.Feed:
     async with _turn(request, _SCANS):
-        feed: Any = await request.table.feed(
-            owners, limit=asked.limit, before=_time(asked.before), after=_time(asked.after)
-        )
+        with memory_from(request.call.hold_large):
+            feed: Any = await request.table.feed(
+                owners, limit=asked.limit, before=_time(asked.before), after=_time(asked.after)
+            )
     items = [
-        types.FeedItem(str(timestamp), version, written_us, *split(item_id), *split(value), *split(owner))
+        types.FeedItem(
+            str(timestamp), version, written_us, *split(item_id), *results.value_fields(value), *split(owner)
+        )
         for owner, timestamp, value, item_id, version, written_us in feed.items
     ]
     first = feed.items[0] if items else None
     return types.Feed(items, feed.next, first and feed_token(item_key(first.timestamp, first.id), first.owner))
 
 
-async def _read_in_pieces(
-    request: Request, count: int, size: int, read: Callable[[slice], Awaitable[Sequence[Any]]]
-) -> list[Any]:
-    """Return the first of `count` items or pages, as many as a response takes. Raises Corrupt with these `results`."""
+_ReadStored = Callable[[ReadQueries], Awaitable[Sequence[Any]]]
+
+
+async def _read_many(request: Request, queries: ReadQueries, size: int, read: _ReadStored) -> list[Any]:
+    """Return the first items or pages, as many as a response takes. Raises Corrupt with these `results`."""
+    found: list[Any] = []
+    while queries and not found:
+        request.call.release_large()
+        found = await _with_whole_values(request, queries, await _read_in_pieces(request, queries, size, read))
+    for one in found:
+        if isinstance(one, Corrupt):
+            raise one if len(queries) == 1 else Corrupt(one.message, **one.fields, results=found)
+    return found
+
+
+async def _read_in_pieces(request: Request, queries: ReadQueries, size: int, read: _ReadStored) -> list[Any]:
+    """Return results as they are stored, `size` at a time, as long as their whole values fit into a response."""
     found: list[Any] = []
     room = MAX_BATCH_BYTES
-    async with _turn(request, _SCANS if count > 1 else _PAGES):
-        while room > 0:
+    async with _turn(request, _SCANS if len(queries) > 1 else _PAGES):
+        while room > 0 and len(found) < len(queries):
             request.call.keep(MAX_BATCH_BYTES - room)
             try:
-                piece = await read(slice(len(found), len(found) + size))
+                piece = await read(queries[len(found) : len(found) + size])
             except Corrupt as error:
                 piece = error.results or [error]
             for one in piece:
-                items = one.items if isinstance(one, Page) else [one] if isinstance(one, Item) else []
-                room -= sum([len(item.value) + len(item.id) + _ITEM_BYTES for item in items])
+                items = _items_in(one)
+                length = length_of if has_head(items) else len
+                room -= sum([length(item.value) + len(item.id) + _ITEM_BYTES for item in items])
                 if room >= 0 or not found:
                     found.append(one)
-            if len(found) == count:
-                break
-    for one in found:
-        if isinstance(one, Corrupt):
-            raise one if count == 1 else Corrupt(one.message, **one.fields, results=found)
     return found
+
+
+async def _with_whole_values(request: Request, queries: ReadQueries, found: list[Any]) -> list[Any]:
+    """Join stored results. The list ends before one that has changed since, and whose parts are gone."""
+    large = {index: items for index, items in enumerate(map(_items_in, found)) if has_head(items)}
+    if large:
+        request.call.keep(sum([len(item.value) + _ITEM_BYTES for one in found for item in _items_in(one)]))
+        await request.call.hold_large(sum(map(joined_bytes, large.values())))
+    values = request.store.whole_values
+    for index in large:
+        timeline, stored = queries.timelines[index], found[index]
+        try:
+            if isinstance(stored, Page):
+                found[index] = await values.join_page(timeline, stored)
+            else:
+                found[index] = next(iter(await values.join([(timeline, stored)])), None)
+        except Corrupt as error:
+            found[index] = error
+        if found[index] is None:
+            return found[:index]
+    return found
+
+
+def _items_in(result: object) -> list[Item]:
+    return result.items if isinstance(result, Page) else [result] if isinstance(result, Item) else []
 
 
 # ------------------------------------------------------------ arguments

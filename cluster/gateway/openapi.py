@@ -15,7 +15,8 @@ from ..version import __version__
 from .requests import ETAG_PATTERN, Route
 
 _ABOUT = """In URLs, owners and ids are percent-encoded bytes. In JSON, a field `X_base64` stands in for `X` if the
-bytes are not UTF-8. After 4xx or 503 nothing was applied, except by dropTable; else a write may have been."""
+bytes are not UTF-8. After 4xx or 503 nothing was applied, except by dropTable; else a write may have been.
+A value has at most 64 MiB, and those of one call 256 MiB."""
 _TEXT = {"type": "string"}
 _PATH: dict[str, dict[str, Any]] = {
     "table": {**_TEXT, "pattern": "^[A-Za-z0-9.-][A-Za-z0-9_.-]{0,63}$"},
@@ -34,7 +35,12 @@ _WRITE_HEADERS: dict[str, dict[str, Any]] = {
         "description": "A request with the same key is applied once and gets the same answer, by default for 24 hours.",
     },
 }
+_RANGE_HEADERS = {
+    "Range": "One range of bytes, such as `bytes=0-999`, `bytes=1000-` or `bytes=-500`. Others are ignored.",
+    "If-Range": "The ETag of an earlier response. If the item was written since, Range is ignored.",
+}
 _RESPONSE_HEADERS = {
+    "Content-Range": "The bytes that are sent, and the length of the value.",
     "ETag": "The timeline's version.",
     "Retry-After": "Seconds.",
     types.VERSION_HEADER: "The timeline's version when the item was written.",
@@ -76,11 +82,19 @@ def _operation(route: Route, contents: dict[Any, Any]) -> dict[str, Any]:
     elif "version" in getattr(route.result, "__struct_fields__", ()):
         success["headers"] = _headers("ETag")
     responses = {"200": success}
-    for status in sorted({status for _, status in CODES.values()} - (set() if route.changes_data else {412, 504})):
+    impossible = set() if route.changes_data else {412, 504}
+    if route.result is bytes:
+        headers = success["headers"] | _headers("Content-Range")
+        responses["206"] = {**success, "description": "The bytes in Range.", "headers": headers}
+    else:
+        impossible.add(416)
+    for status in sorted({status for _, status in CODES.values()} - impossible):
         codes = " or ".join(f"`{code}`" for code, its in CODES.values() if its == status)
         responses[str(status)] = {"description": codes, "content": contents[Problem]}
         if status in (429, 503):
             responses[str(status)]["headers"] = _headers("Retry-After")
+        elif status == 416:
+            responses[str(status)]["headers"] = _headers("Content-Range")
     operation = {
         "operationId": route.name,
         "summary": inspect.cleandoc(route.handler.__doc__ or ""),
@@ -106,6 +120,8 @@ def _parameters(route: Route) -> list[dict[str, Any]]:
         found += [_parameter(name, "header", schema) for name, schema in _WRITE_HEADERS.items()]
     elif route.takes_key:
         found.append(_parameter(KEY_HEADER, "header", _WRITE_HEADERS[KEY_HEADER]))
+    if route.result is bytes:
+        found += [_parameter(name, "header", {**_TEXT, "description": about}) for name, about in _RANGE_HEADERS.items()]
     if route.method == "PUT":
         found.append(_parameter("If-None-Match", "header", {"enum": ["*"], "description": "Only if there is no item."}))
     return found

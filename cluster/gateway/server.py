@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import socket
 import time
 from collections import Counter, defaultdict
@@ -11,12 +12,13 @@ from typing import TYPE_CHECKING, Any
 
 from aiohttp import web
 
-from ..errors import Unavailable
+from ..errors import Corrupt, TimeTierError, Unavailable
+from ..rest.large_json import slices
 from . import connections
 from .api import Api
 from .connections import PATIENCE, Listener, allowed_connections
 from .limits import Call, Limits
-from .responses import error_response
+from .responses import PiecewiseResponse, error_response, one_by_one
 from .routes import ROUTES
 from .tls import Certificate
 
@@ -34,6 +36,8 @@ _PREFLIGHT = {
     "Access-Control-Allow-Headers": "Authorization, *",  # the wildcard stands for all others
     "Access-Control-Max-Age": "3600",
 }
+
+_log = logging.getLogger(__name__)
 
 
 class Gateway:
@@ -91,7 +95,7 @@ class Gateway:
             "refused_connections": self._listener.displaced,
             "streams": self._limits.streams.used,
             "in_flight": self._limits.calls.used,
-            "queued_bytes": self._limits.bytes.used,
+            "queued_bytes": self._limits.bytes.used + self._limits.large.used,
             "requests": {route: {str(s): n for s, n in counts.items()} for route, counts in self._requests.items()},
             "seconds": dict(self._seconds),
         }
@@ -102,13 +106,16 @@ class Gateway:
         try:
             response = await self._respond(call, cors)
             body: bytes = getattr(response, "body", None) or b""
-            if len(body) > _PIECE_BYTES:
+            if (size := len(body)) > _PIECE_BYTES:
+                pieces = one_by_one([body])
+                response = PiecewiseResponse(pieces, response.status, response.headers, length=size, held_bytes=size)
+            if type(response) is PiecewiseResponse and response.held_bytes > _PIECE_BYTES:
                 try:
                     call.release(self._limits.bytes)
-                    call.hold(self._limits.bytes, len(body))
+                    call.hold(self._limits.bytes, response.held_bytes)
                 except Unavailable as error:
                     if call.route in _READS:  # a write has happened, and its outcome is small
-                        response, body = error_response(error), b""
+                        response = error_response(error)
             self._requests[call.route][response.status] += 1
             if call.stream is None:
                 self._seconds[call.route] += time.monotonic() - began
@@ -116,8 +123,8 @@ class Gateway:
                     response.headers.update(cors)
             if self._limits.is_draining or not request.content.is_eof():  # the rest of the body may never be sent
                 response.force_close()
-            if len(body) > _PIECE_BYTES and request.method != "HEAD":
-                return await _send_in_pieces(request, response, memoryview(body))
+            if type(response) is PiecewiseResponse:
+                await _send_in_pieces(call, response)
             return response
         finally:
             call.release()
@@ -163,13 +170,16 @@ class Gateway:
         self._listener.certificate.refresh()
 
 
-async def _send_in_pieces(request: web.BaseRequest, whole: web.StreamResponse, body: memoryview) -> web.StreamResponse:
-    response = web.StreamResponse(status=whole.status, headers=whole.headers)
-    response.content_length = len(body)
-    if whole.keep_alive is False:
-        response.force_close()
-    with contextlib.suppress(ConnectionError):
-        await response.prepare(request)
-        for at in range(0, len(body), _PIECE_BYTES):
-            await response.write(body[at : at + _PIECE_BYTES])
-    return response
+async def _send_in_pieces(call: Call, response: PiecewiseResponse) -> None:
+    async with contextlib.aclosing(response.pieces):
+        try:
+            await response.prepare(call.request)
+            if call.request.method != "HEAD":
+                async for piece in response.pieces:
+                    for data in slices(piece, _PIECE_BYTES):
+                        await response.write(data)
+        except (ConnectionError, TimeTierError) as error:  # the status is sent: only a short body can tell the client
+            if isinstance(error, Corrupt):
+                _log.error("a download was cut off: %s", error.message)
+            response.force_close()
+            call.connection.cut()

@@ -8,15 +8,22 @@ from __future__ import annotations
 import asyncio
 import re
 import ssl
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterable
+from contextlib import suppress
 from typing import NamedTuple
 from urllib.parse import urlsplit
 
 import h11
 
 from ..errors import InvalidRequest
+from ..rest.large_json import PIECE_BYTES, Document, slices
 
 _READ_BYTES = 256 << 10
+
+
+def length_of_body(body: bytes | Document) -> int:
+    """Return how many bytes a request sends."""
+    return len(body) if isinstance(body, bytes) else body.base64_length
 
 
 class Address(NamedTuple):
@@ -59,11 +66,34 @@ class Connection:
     async def open(cls, address: Address) -> Connection:
         return cls(*await asyncio.open_connection(address.host, address.port, ssl=address.tls, limit=_READ_BYTES))
 
-    async def request(self, method: str, target: str, headers: dict[str, str], body: bytes) -> h11.Response:
+    async def request(self, method: str, target: str, headers: dict[str, str], body: bytes | Document) -> h11.Response:
         """Send a request, and return the head of its response, which may come before all is sent."""
-        head = h11.Request(method=method, target=target, headers=[*headers.items(), ("Content-Length", str(len(body)))])
-        events = head, h11.Data(body), h11.EndOfMessage()
+        length = length_of_body(body)
+        head = h11.Request(method=method, target=target, headers=[*headers.items(), ("Content-Length", str(length))])
+        pieces = [body] if isinstance(body, bytes) else body.pieces(as_text=False)
+        if length <= PIECE_BYTES:
+            self._send(head, h11.Data(b"".join(pieces)), h11.EndOfMessage())
+            return await self._response()
+        self._send(head)
+        sending = asyncio.create_task(self._send_body(pieces))
+        try:
+            return await self._response()
+        finally:
+            sending.cancel()
+
+    def _send(self, *events: h11.Event) -> None:
         self._writer.write(b"".join([self._http.send(event) or b"" for event in events]))
+
+    async def _send_body(self, pieces: Iterable[bytes]) -> None:
+        with suppress(OSError):  # the wait for the response ends, too
+            for piece in pieces:
+                for data in slices(piece, _READ_BYTES):
+                    await asyncio.sleep(0)  # `drain` lets no other task run while the gateway keeps up
+                    await self._writer.drain()
+                    self._send(h11.Data(data))
+            self._send(h11.EndOfMessage())
+
+    async def _response(self) -> h11.Response:
         while not isinstance(event := await self._next_event(), h11.Response):
             pass  # a status of 1xx
         return event

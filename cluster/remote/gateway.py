@@ -14,6 +14,7 @@ import re
 import ssl
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
+from io import BytesIO
 from typing import Literal, NamedTuple, TypeVar, cast
 
 import h11
@@ -35,8 +36,9 @@ from ..errors import (
 )
 from ..rest.errors import Problem, error_of
 from ..rest.idempotency_header import KEY_HEADER, format_key
+from ..rest.large_json import Document
 from ..rest.types import VERSION_HEADER, WRITTEN_HEADER
-from .connection import Address, Connection
+from .connection import Address, Connection, length_of_body
 
 T = TypeVar("T")
 
@@ -55,6 +57,10 @@ class RawItem(NamedTuple):
     timeline_version: int
     version: int
     written_us: int
+
+
+class CutOff(Unavailable):
+    """A raw value has ended early, which is how a gateway reports any error after the status. It is not retried."""
 
 
 class _Lost(Unavailable):
@@ -99,13 +105,13 @@ class GatewayClient:
 
         `key`: of a write; None for a new one.
         """
-        data = b"" if body is None else body if isinstance(body, bytes) else msgspec.json.encode(body)
+        data = b"" if body is None else body if isinstance(body, bytes) else Document(body)
         headers = {} if if_version < 0 else {"If-Match": f'"{if_version}"'}
         if if_absent:
             headers["If-None-Match"] = "*"
         if effect == "write":
             headers[KEY_HEADER] = os.urandom(16).hex() if key is None else format_key(key)
-        wait_s = None if effect == "drop" else RESPONSE_S + len(data) / _SLOWEST_BYTES_PER_S
+        wait_s = None if effect == "drop" else RESPONSE_S + length_of_body(data) / _SLOWEST_BYTES_PER_S
         now = asyncio.get_running_loop().time
         deadline, pause_s, lost, is_in_doubt = now() + RETRY_S, _FIRST_PAUSE_S, 0, False
         error: TimeTierError
@@ -141,23 +147,31 @@ class GatewayClient:
         raise error if key is None else key.error_for(error)
 
     async def attempt(
-        self, method: str, path: str, result: type[T], headers: dict[str, str], body: bytes, wait_s: float | None
+        self,
+        method: str,
+        path: str,
+        result: type[T],
+        headers: dict[str, str],
+        body: bytes | Document,
+        wait_s: float | None,
     ) -> T:
         """Send a request once. An error that is worth a retry has `retry_after_s`."""
         try:
             connection = await self._connection()
         except Unavailable as error:
             raise _NotSent(error.message, **error.fields) from None
+        received = BytesIO()  # gives its bytes without a copy
         try:
             async with asyncio.timeout(wait_s) as limit:
                 response = await connection.request(method, self.address.prefix + path, self._headers | headers, body)
-                chunks = []
                 async for chunk in connection.chunks():
-                    chunks.append(chunk)
+                    received.write(chunk)
                     limit.reschedule(wait_s and asyncio.get_running_loop().time() + wait_s)  # slow is not dead
         except BaseException as error:
             self._close(connection)
             if isinstance(error, OSError):
+                if result is RawItem and received.tell() and not self.closing:
+                    raise CutOff(self._trouble("has not sent the whole value", error)) from None
                 raise _Lost(self._trouble("has not responded", error), retry_after_s=0.0) from None
             raise
         self._idle.append(connection)
@@ -166,9 +180,9 @@ class GatewayClient:
                 if result is RawItem:
                     found = dict(response.headers)
                     facts = [found[name.lower().encode()] for name in ("ETag", VERSION_HEADER, WRITTEN_HEADER)]
-                    return cast(T, RawItem(b"".join(chunks), *[int(fact.strip(b'W/"')) for fact in facts]))
-                return msgspec.json.decode(b"".join(chunks), type=result)
-        raise self._error(response, b"".join(chunks))
+                    return cast(T, RawItem(received.getvalue(), *[int(fact.strip(b'W/"')) for fact in facts]))
+                return msgspec.json.decode(received.getvalue(), type=result)
+        raise self._error(response, received.getvalue())
 
     @asynccontextmanager
     async def stream(self, path: str, body: bytes) -> AsyncIterator[AsyncIterator[bytes]]:

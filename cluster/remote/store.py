@@ -31,20 +31,30 @@ from ..client.values.typed_table import with_values
 from ..client.watch_marks import WatchMark
 from ..erasures import span_of
 from ..errors import Corrupt, Forbidden, InvalidRequest, OutcomeUnknown, TimeTierError, Unavailable, WriteManyError
-from ..keys import MAX_TIMESTAMP, encode_token, item_key, split_item_key, split_timeline, timestamp_floor
+from ..keys import (
+    MAX_TIMESTAMP,
+    MAX_VALUE_BYTES,
+    encode_token,
+    item_key,
+    split_item_key,
+    split_timeline,
+    timestamp_floor,
+)
 from ..messages import APPEND, DELETE, ERASE, PUT, WIPE
 from ..rest import types
 from ..rest.errors import NoItem
+from ..rest.large_json import Deferred
 from ..rest.names import joined, split
 from ..topology import TablePolicy
 from .connection import Address
-from .gateway import CONNECT_S, GatewayClient, RawItem
+from .gateway import CONNECT_S, CutOff, GatewayClient, RawItem
 from .watch import RemoteWatch
 
 T = TypeVar("T")
 
 REFRESH_S = 5.0  # how often the policies of the tables are read again
 _TIMESTAMP_BYTES = 8
+_AT_ONCE_BYTES = 16 << 10  # larger values of a batch are encoded while they are sent
 
 
 async def connect(url: str, token: str | None, ca_file: str | None) -> RemoteStore:
@@ -181,6 +191,8 @@ class RemoteStore(TableStore):
             written = await self._call(method, path, types.Written, value, effect="write", key=key)
             self._pass_on(request, written.warnings)
             return written.version
+        if len(request.values) == 1 and len(request.values[0]) > MAX_VALUE_BYTES:
+            return await self._write_raw(request, key)
         if len(request.kinds) > 1 and set(request.kinds) not in ({PUT}, {APPEND}, {DELETE}):
             return await self._apply(request, key)
         if request.kinds[0] not in (WIPE, ERASE):
@@ -210,6 +222,22 @@ class RemoteStore(TableStore):
         path = _path_of(request.timeline, f"/items/{timestamp}/pop", id=item_id)
         popped = await self._call("POST", path, types.Popped, effect="write", key=key)
         return None if popped.item is None else _item(popped.item)
+
+    async def _write_raw(self, request: WriteRequest, key: IdempotencyKey | None) -> int:
+        """Put or append one value as a raw body, which the gateway passes on while it arrives."""
+        timeline, (place,), (value,) = request.timeline, request.keys, request.values
+        any_unit = self._any_unit([request])
+        result: Any
+        if request.kinds[0] == PUT:
+            method, path, result = "PUT", _path_of_item(timeline, place, any_unit=any_unit), types.Written
+        else:
+            query = {"timestamp": _append_time(place), "keep_last": request.keep_last or UNSET, "any_unit": any_unit}
+            method, path, result = "POST", _path_of(timeline, "/items", **query), types.Appended
+        written = await self._call(method, path, result, value, effect="write", if_version=request.if_version, key=key)
+        if isinstance(written, types.Appended):
+            request.appended = [item_key(int(written.timestamp), _id(written))]
+        self._pass_on(request, written.warnings)
+        return int(written.version)
 
     async def _apply(self, request: WriteRequest, key: IdempotencyKey | None) -> int:
         body = types.BatchBody(list(map(_operation, request.kinds, request.keys, request.values)))
@@ -262,9 +290,13 @@ class RemoteStore(TableStore):
     # ------------------------------------------------------------ reads
 
     async def read_item(self, timeline: bytes, key: bytes) -> ItemResults:
-        return await self.read_all_items(ReadQueries([timeline], [key]))
+        try:
+            item, version = await self.read_with_version(timeline, key)
+        except CutOff:  # for JSON the gateway reads the whole value first, so it either succeeds or names the error
+            return await self.read_all_items(ReadQueries([timeline], [key]))
+        return ReadResults([version], [item])
 
-    async def read_with_version(self, timeline: bytes, key: bytes) -> tuple[Item | None, int]:
+    async def read_with_version(self, timeline: bytes, key: bytes, *, heads: bool = False) -> tuple[Item | None, int]:
         try:
             raw = await self._call("GET", _path_of_item(timeline, key), RawItem)
         except NoItem as error:
@@ -360,22 +392,31 @@ async def _read_all(count: int, read: Callable[[int], Awaitable[Sequence[Any]]],
 
 
 def _body_of(requests: Sequence[WriteRequest]) -> object:
-    """Return the body of a batch. Values go as base64: escapes could make text six times as long."""
+    """Return the body of a batch."""
     rows = [(one.timeline, *item) for one in requests for item in zip(one.keys, one.values, strict=True)]
     if requests[0].kinds[0] == DELETE:
         return types.KeysBody([_key(timeline, key) for timeline, key, _ in rows])
     if requests[0].kinds[0] == PUT:
-        return types.PutBody([_key(timeline, key, types.PutItem, value_base64=value) for timeline, key, value in rows])
+        return types.PutBody([_key(timeline, key, types.PutItem, **_value(value)) for timeline, key, value in rows])
     items = [
-        types.AppendItem(*_owner(timeline), UNSET, value, _before(key) if len(key) == _TIMESTAMP_BYTES else UNSET)
+        types.AppendItem(*_owner(timeline), timestamp=_append_time(key), **_value(value))
         for timeline, key, value in rows
     ]
     return types.AppendBody(items, requests[0].keep_last or UNSET)
 
 
+def _value(value: bytes) -> dict[str, Any]:
+    """Return the field of a value. It goes as base64: escapes could make text six times as long."""
+    return {"value_base64": value} if len(value) <= _AT_ONCE_BYTES else {"value": Deferred(value)}
+
+
+def _append_time(key: bytes) -> str | UnsetType:
+    return _before(key) if len(key) == _TIMESTAMP_BYTES else UNSET
+
+
 def _operation(kind: int, key: bytes, value: bytes) -> types.Operation:
     if kind == APPEND:
-        return types.AppendOperation(_before(key) if len(key) == _TIMESTAMP_BYTES else UNSET, value_base64=value)
+        return types.AppendOperation(_append_time(key), **_value(value))
     if kind == ERASE:
         low, high = span_of(key)
         return types.DeleteRangeOperation(_after(low), _before(high))
@@ -383,7 +424,7 @@ def _operation(kind: int, key: bytes, value: bytes) -> types.Operation:
         return types.ClearOperation()
     timestamp, item_id = split_item_key(key)
     if kind == PUT:
-        return types.PutOperation(str(timestamp), id_base64=item_id, value_base64=value)
+        return types.PutOperation(str(timestamp), id_base64=item_id, **_value(value))
     return types.DeleteOperation(str(timestamp), id_base64=item_id)
 
 

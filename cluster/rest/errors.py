@@ -43,6 +43,10 @@ class WrongMethod(InvalidRequest):
     allow: str = ""
 
 
+class BadRange(InvalidRequest):
+    """The value has no byte in the `Range`. `limit`: its length."""
+
+
 class RateLimited(Unavailable):
     """The token is over one of its limits. Surely not applied: retry later."""
 
@@ -63,6 +67,7 @@ CODES: dict[type[TimeTierError], tuple[str, int]] = {
     VersionConflict: ("version_conflict", 412),
     ItemExists: ("item_exists", 412),
     TooLarge: ("too_large", 413),
+    BadRange: ("bad_range", 416),
     RateLimited: ("rate_limited", 429),
     WriteManyError: ("write_many", 500),
     Corrupt: ("corrupt", 500),

@@ -2,7 +2,8 @@
 
 A stream begins with a `start` event. Each unnamed event is a list of changes, and never a part of a version: a client
 drops an event that is cut off, so it can't get half a version and later the whole. Only a restart takes several events,
-and after a break it begins anew. A `problem` event has an error, and is the last one.
+and after a break it begins anew. A `problem` event has an error, and is the last one. An event that can't be
+finished, since a large value is gone or damaged, gets the name `dropped` behind its data, so that clients ignore it.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 from ..errors import InvalidRequest
 from .types import MANY, Base64, Owner, Strict, Text, Timestamp
 
-START, PROBLEM = "start", "problem"
+START, PROBLEM, DROPPED = "start", "problem", "dropped"
 HEARTBEAT_S = 15.0  # the longest silence of a stream: proxies close idle connections
 MAX_OWNERS_WITH_IDS = 250  # an id has a version of each, and must fit into a header
 

@@ -7,19 +7,29 @@ from typing import Any
 
 from msgspec import UNSET
 
+from ..keys import MAX_VALUE_BYTES
 from . import types
+from .large_json import Deferred
 from .names import split
+
+
+def value_fields(value: bytes) -> tuple[Any, types.Base64]:
+    """Return `value` and `value_base64`, for a `large_json.Document`."""
+    return split(value) if len(value) <= MAX_VALUE_BYTES else (Deferred(value), UNSET)
 
 
 def item(found: Any) -> types.Item:
     timestamp, value, item_id, version, written_us = found
-    return types.Item(str(timestamp), version, written_us, *split(item_id), *split(value))
+    return types.Item(str(timestamp), version, written_us, *split(item_id), *value_fields(value))
 
 
 def items(found: Iterable[Any]) -> list[types.Item]:
-    new = types.Item
+    new: Any = types.Item
     try:  # pages are the hot path, and most are text throughout
-        return [new(str(t), version, at, i.decode(), UNSET, v.decode()) for t, v, i, version, at in found]
+        return [
+            new(str(t), version, at, i.decode(), UNSET, v.decode() if len(v) <= MAX_VALUE_BYTES else Deferred(v))
+            for t, v, i, version, at in found
+        ]
     except UnicodeDecodeError:
         return list(map(item, found))
 

@@ -89,7 +89,7 @@ def test_batches_of_one_kind_and_of_nothing(table: Table, owner: str) -> None:
         (lambda batch: batch.delete_range(after=2, before=2), InvalidRequest, "nothing between"),
         (lambda batch: [batch.delete_range(before=9) for _ in range(33)], TooLarge, "32 spans"),
         (lambda batch: [batch.delete(at) for at in range(10_000)], TooLarge, "10000 operations"),
-        (lambda batch: [batch.append(bytes(1 << 20)) for _ in range(16)], TooLarge, "bytes"),
+        (lambda batch: [batch.append(value) for value in [bytes(1 << 20)] * 257], TooLarge, "bytes"),
     ],
 )
 def test_a_bad_batch_writes_nothing(

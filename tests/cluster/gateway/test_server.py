@@ -168,8 +168,9 @@ def test_a_body_is_asked_for_only_after_token_and_size_are_checked(serve: Serve)
     for token, path, size, error in (
         ("tt_wrong", items("big"), 5, (401, "unauthorized")),
         (site.gateway.new_token(verbs=("read",)), items("big"), 5, (403, "forbidden")),
-        (None, items("big"), MIB + 1, (413, "too_large")),
-        (None, "/v1/tables/t/put", 32 * MIB + 1, (413, "too_large")),
+        (None, items("big"), 64 * MIB + 1, (413, "too_large")),
+        (None, "/v1/tables/t/get", 32 * MIB + 1, (413, "too_large")),
+        (None, "/v1/tables/t/put", (6 * 256 + 32) * MIB + 1, (413, "too_large")),
     ):
         reply = site.wire(token).head("POST", path, f"Content-Length: {size}", expect).reply()
         assert (reply.error, reply.headers["Connection"]) == (error, "close")
@@ -180,8 +181,8 @@ def test_a_body_is_asked_for_only_after_token_and_size_are_checked(serve: Serve)
 
 
 def test_a_client_that_sends_all_before_it_reads_gets_the_refusal(serve: Serve) -> None:
-    reply = serve().request("POST", items("refused"), b"x" * 8 * MIB)
-    assert (reply.error, reply.json["limit"]) == ((413, "too_large"), MIB)
+    reply = serve().request("POST", items("refused"), b"x" * 65 * MIB)
+    assert (reply.error, reply.json["limit"]) == ((413, "too_large"), 64 * MIB)
 
 
 def test_chunks_are_joined_and_limited(serve: Serve) -> None:
@@ -189,7 +190,7 @@ def test_chunks_are_joined_and_limited(serve: Serve) -> None:
     wire = site.wire().head("PUT", items("chunks") + "/1", CHUNKED)
     wire.send(b"2\r\nab\r\n1\r\nc\r\n0\r\n\r\n")
     assert wire.reply().status == 200
-    wire.head("PUT", items("chunks") + "/1", CHUNKED).send((b"10000\r\n" + b"x" * 0x10000 + b"\r\n") * 17)
+    wire.head("PUT", items("chunks") + "/1", CHUNKED).send((b"10000\r\n" + b"x" * 0x10000 + b"\r\n") * 1_025)
     assert wire.reply().error == (413, "too_large")
     assert site.request("GET", items("chunks") + "/1").body == b"abc"
     site.reach(queued_bytes=0, in_flight=0)
@@ -303,9 +304,9 @@ def test_a_result_is_counted_while_it_is_gathered(serve: Serve, monkeypatch: pyt
     site.gateway.tiers.table().put_many([(read, at, b"x" * (128 << 10)) for at in range(40)])
     real = getattr(site.gateway.store, read)
 
-    async def noted(*arguments: Any) -> Any:
+    async def noted(*arguments: Any, **named: Any) -> Any:
         queued.append(site.gateway.server.figures()["queued_bytes"])
-        return await real(*arguments)
+        return await real(*arguments, **named)
 
     assert site.request("GET", TOKEN).status == 200  # the token's own read
     monkeypatch.setattr(site.gateway.store, read, noted)

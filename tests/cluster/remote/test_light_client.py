@@ -152,7 +152,7 @@ def test_threads_share_a_store_and_watch(table: timetier.Table) -> None:
 def test_calls_at_the_limits(table: timetier.Table) -> None:
     items = [(b"\xff%d" % (number % 4), number, bytes(1_660)) for number in range(10_000)]
     with pytest.raises(TooLarge):
-        table.put_many([(owner, timestamp, bytes(1_670)) for owner, timestamp, _ in items])
+        table.put_many([(*item[:2], value) for value in [bytes(26_844)] for item in items])
     assert table.put_many(items) == [1] * 10_000
     found = table.get_many([item[:2] for item in items])  # more than one response takes
     assert [item and item[:2] for item in found] == [item[1:] for item in items]

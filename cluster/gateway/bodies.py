@@ -1,0 +1,95 @@
+"""The bodies of requests. Most are read at once; those with large values, piece by piece.
+
+A raw value goes to the store while it arrives. The values of a batch are held whole, though never their JSON: its last
+item may be invalid or forbidden, and the owner of a value may come after it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Awaitable, Callable
+from typing import Any, NamedTuple, TypeVar
+
+from msgspec import UNSET
+
+from ..client.arguments import append_time, timeline_of
+from ..heads import PART_BYTES
+from ..keys import MAX_CALL_BYTES, MAX_LARGE_VALUE_BYTES, MAX_VALUE_BYTES
+from ..rest import types
+from ..rest.large_json import MAX_DOCUMENT_BYTES, MAX_FRAME_BYTES, PIECE_BYTES, DocumentReader
+from ..rest.names import joined
+from .limits import TRANSFER_BYTES, Call, check_json
+from .requests import Request, parsed_body
+
+T = TypeVar("T")
+
+_WITH_VALUES = (types.PutBody, types.AppendBody, types.BatchBody)
+
+
+class _LongBody(NamedTuple):
+    """A body that is too long to be read at once. `begun`: what had to be read to know that."""
+
+    call: Call
+    begun: bytearray
+
+    async def read(self, size: int) -> bytes:
+        """Return the next `size` bytes; fewer only at the end."""
+        buffer = self.begun
+        while len(buffer) < size and (piece := await self.call.receive()):
+            buffer.extend(piece)
+        data = bytes(memoryview(buffer)[:size])
+        del buffer[:size]
+        return data
+
+
+async def read_body(call: Call, kind: Any) -> Any:
+    """Return the body of a route as a `kind`. A raw one is for `write_value`. Raises InvalidRequest or TooLarge."""
+    if kind is bytes:
+        call.expect_body(MAX_LARGE_VALUE_BYTES)
+        return await _read_short(call, MAX_VALUE_BYTES)
+    call.expect_body(MAX_DOCUMENT_BYTES if kind in _WITH_VALUES else MAX_FRAME_BYTES)
+    body = await _read_short(call, MAX_FRAME_BYTES)
+    return _parsed(body, kind) if isinstance(body, bytes) else await _read_batch(body, kind)
+
+
+async def write_value(request: Request, at: int | str | None, write: Callable[[bytes], Awaitable[T]]) -> T:
+    """Call `write` with the raw body, which it must put or append for the request's owner at the time `at`."""
+    body, store = request.body, request.store
+    if isinstance(body, bytes):
+        return await write(body)
+    timeline = timeline_of(request.table_name.encode(), request.owner, store.buckets)
+    key = append_time(at, request.table.policy.per_second)
+    await request.call.hold_large(TRANSFER_BYTES)
+    async with store.whole_values.streamed(timeline, key, lambda: body.read(PART_BYTES)) as value:
+        await request.verdicts.confirm(request.rights)  # the sender may have taken its time
+        return await write(value)
+
+
+async def _read_short(call: Call, most: int) -> bytes | _LongBody:
+    body, length = bytearray(), call.request.content_length or 0
+    while (size := max(length, len(body))) <= most:
+        call.keep(size)
+        if not (piece := await call.receive()):
+            return bytes(body)
+        body += piece
+    return _LongBody(call, body)
+
+
+async def _read_batch(body: _LongBody, kind: Any) -> Any:
+    most = MAX_CALL_BYTES + MAX_FRAME_BYTES
+    await body.call.hold_large(min(body.call.request.content_length or most, most))
+    reader = DocumentReader(os.urandom(16))
+    while piece := await body.read(PIECE_BYTES):
+        reader.feed(piece)
+        await asyncio.sleep(0)  # the piece may have been there already
+    batch = _parsed(reader.frame(), kind)
+    for one in batch.operations if kind is types.BatchBody else batch.items:
+        if hasattr(one, "value"):
+            one.value, one.value_base64 = UNSET, reader.value_for(joined("value", one.value, one.value_base64))
+    return batch
+
+
+def _parsed(data: bytes, kind: Any) -> Any:
+    check_json(data)
+    return parsed_body(data, kind)
