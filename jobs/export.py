@@ -24,10 +24,10 @@ import pyarrow.compute as pc
 import pyarrow.fs
 import pyarrow.parquet
 
+from ..cluster import chunks
 from ..cluster.backup.redacted_uri import RedactedUri
 from ..cluster.backup.target import Target
 from ..cluster.client.types import Item
-from ..cluster.client.values import chunks
 from ..cluster.errors import InvalidRequest, Unavailable
 from ..cluster.support.durable_file import sync_folder
 from .loading.item_fields import BASE64_SUFFIX

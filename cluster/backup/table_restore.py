@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 
 from ..carriers.base import Carrier
 from ..client.arguments import table_bytes
+from ..client.chunk_notes import ANNOUNCED, to_announce, write_notes
 from ..client.current_versions import current_versions
 from ..client.large.upload import large_in, write_large
 from ..client.transport.read_requests import PageResults, ReadQueries
@@ -271,6 +272,7 @@ class _TableRestore:
             keys, values = [key for key, _ in rows], [self._whole(one.owner, value) for _, value in rows]
             requests.append(WriteRequest(one.key, kinds, keys, values, if_version=one.version))
         await self.limiter(sum(request.size_bytes for request in requests))
+        await drive(write_notes(self.view, ANNOUNCED, to_announce(requests), _TIMEOUT_S), self.carrier)
         outcomes = await self._apply(requests)
         going_on = []
         for one, outcome in zip(timelines, outcomes, strict=True):

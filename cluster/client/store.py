@@ -37,6 +37,7 @@ from .catalog.table_drop import DroppedTable, drop_table
 from .catalog.table_listing import TableFacts, list_tables
 from .catalog.timeline_listing import ENOUGH_S, ListedTimeline, list_timelines
 from .changes import BaseWatch
+from .chunk_notes import ANNOUNCED, brings_chunks, to_announce, write_notes
 from .columns import has_head
 from .item_conditions import pop_once, put_if_absent_once
 from .keyed_writes import IdempotencyKey, write_all_once, write_one_once
@@ -251,10 +252,17 @@ class AsyncStore(TableStore):
     ) -> list[int | TimeTierError]:
         if key is not None:
             return await write_all_once(self.write_all, requests, key)
+        if with_chunks := to_announce(requests):
+            await self._announce_chunks(with_chunks)
         if are_small(requests):
             return await self._write_small(requests)
         self._check_open()
         return await self.whole_values.write_all(requests, self._write_small)
+
+    async def _announce_chunks(self, timelines: set[bytes]) -> None:
+        self._check_open()
+        script = write_notes(self.view, ANNOUNCED, timelines, self.view.settings.timeout_s)
+        await drive(script, self.carrier, self._note_ping)
 
     def _write_small(self, requests: Sequence[WriteRequest]) -> Awaitable[list[int | TimeTierError]]:
         return self._writes.submit(self._groups(timelines_in(requests)), requests)
@@ -262,6 +270,8 @@ class AsyncStore(TableStore):
     async def write_one(self, request: WriteRequest, key: IdempotencyKey | None = None) -> int:
         if key is not None:
             return await write_one_once(self.write_one, request, key)
+        if brings_chunks(request):
+            await self._announce_chunks({request.timeline})
         if needs_upload(request):
             self._check_open()
             return await self.whole_values.write_one(request)

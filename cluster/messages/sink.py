@@ -65,6 +65,24 @@ class Scanned(Message):
     links_left_out: bool = False
 
 
+class AskChunks(Message):
+    """Request for the timelines with a row that is a chunk or a reserved place (`chunks.py`), from `cursor` on."""
+
+    cursor: bytes
+
+
+class FoundChunks(Message):
+    """Response to `AskChunks`. `next`: where to continue, on any replica; b"" at the end.
+
+    `placed`: the version of the rebalancing that the replica has applied. `incarnations`: as in `Versions`.
+    """
+
+    timelines: list[bytes]
+    next: bytes
+    placed: int
+    incarnations: list[int]
+
+
 class AskOverlay(Message):
     """Request for the data that hides rows of cold blocks: of `table` in `buckets` (uint32, increasing).
 

@@ -31,6 +31,7 @@ from ..messages import (
     AskArrived,
     AskChanged,
     AskChosen,
+    AskChunks,
     AskDigests,
     AskItems,
     AskMoving,
@@ -55,6 +56,7 @@ from ..messages import (
     pack_i64,
     unpack_i64,
 )
+from .queries.chunk_search import search_rows
 from .queries.owners import OwnerLists
 from .queries.slices import Slices, in_one_slice
 from .queries.table_changes import changes_of_table
@@ -225,6 +227,12 @@ def _table_changes(replica: Replica, message: AskTableChanges) -> Slices[Answer]
     return changes_of_table(replica.core, replica.links, message, replica.handover.version)
 
 
+def _chunks(replica: Replica, message: AskChunks) -> Slices[Answer]:
+    if replica.handover.missing:
+        raise Unavailable(f"replica {replica.core.replica} is still copying buckets that have moved to it")
+    return search_rows(replica.core, message, replica.handover.version)
+
+
 def _arrived(replica: Replica, _: AskArrived, now: float) -> Answer:
     handover = replica.handover
     placement = handover.placement
@@ -250,6 +258,7 @@ QUERIES: dict[type[Message], QueryHandler] = {
     Scan: QueryHandler(slices=_scan),
     AskOverlay: QueryHandler(slices=lambda replica, message: replica.overlays.slices(message)),
     AskItems: QueryHandler(slices=_items),
+    AskChunks: QueryHandler(slices=_chunks),
     # other groups, while buckets move
     AskMoving: QueryHandler(lambda replica, message, _: replica.handover.moving_list(message)),
     AskRows: QueryHandler(lambda replica, message, _: replica.handover.rows(message)),

@@ -37,7 +37,7 @@ def collect_parts(run: SinkRun, erase_within_s: float, *, purge: bool) -> Script
         run.report.add_error(run.uncollected)
     run.report.deleted_parts = collector.deleted_parts
     if tables:
-        run.collected_us = min(began_us, collector.complete_before_us)
+        run.collected_before(min(began_us, collector.complete_before_us))
     return [_for_parts(task) for task in run.tables if task.table in tables]
 
 

@@ -22,6 +22,8 @@ class SinkReport:
     without a strong snapshot. `shortened_timelines`: those that had more items than the table's `keep_last`.
     `idle_timelines`: those that were deleted by its `idle_after`. `deleted_parts`: of large values that no item
     has any more, or that were never finished.
+    `converted_values`, `removed_chunked_values`: large values in the chunks of earlier releases that are now one item,
+    or that had been replaced, deleted or abandoned.
     `waiting_windows`, `waiting_rows`: too few to sink yet. `orphans_removed`: files of crashed runs that no link ever
     named. `removed_files`, `removed_bytes`: those, and files whose last block was
     replaced or expired. `waiting_files`: files of the latter kind that are not yet old enough to be removed.
@@ -50,6 +52,8 @@ class SinkReport:
     shortened_timelines: int = 0
     idle_timelines: int = 0
     deleted_parts: int = 0
+    converted_values: int = 0
+    removed_chunked_values: int = 0
     waiting_windows: int = 0
     waiting_rows: int = 0
     orphans_removed: int = 0

@@ -95,6 +95,10 @@ class SinkRun:
         """Return microseconds since 1970."""
         return self.now_us + int((self.view.now() - self.began_s) * 1e6)
 
+    def collected_before(self, time_us: int) -> None:
+        """Record that a large value which was deleted at this time or later may still have its bytes."""
+        self.collected_us = time_us if self.collected_us is None else min(self.collected_us, time_us)
+
     def cold_nodes(self, group: int) -> list[str]:
         """Return the names of the nodes of a cold group."""
         return self.view.routing.topology.cold_nodes(group)

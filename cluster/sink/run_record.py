@@ -18,6 +18,7 @@ The record also lists what the next run has to check, so that it need not compar
   `overflowed`: files may have been lost without a note.
 - `horizons`: by table, the retention horizon that every bucket has reached (`horizons.py`).
 - `erasure`: how far deleted values are erased from cold files (`erasure.py`).
+- `chunk_search`: the last step done in the search for chunks of earlier releases (`chunk_search.py`), 0 for none.
 - `leaks`: when files may have leaked into an object store, and when they were looked for. Absent on disks.
 """
 
@@ -112,6 +113,7 @@ class RunRecord(msgspec.Struct, frozen=True):
     small: list[SmallFile] = []
     horizons: dict[str, int] = {}
     erasure: ErasureRounds = ErasureRounds()
+    chunk_search: int = 0
     leaks: Leaks | msgspec.UnsetType = msgspec.UNSET
 
     def following(self, run: str, prefix: str, now_us: int) -> RunRecord:
@@ -133,6 +135,7 @@ class RunRecord(msgspec.Struct, frozen=True):
             small=self.small,
             horizons=self.horizons,
             erasure=self.erasure,
+            chunk_search=self.chunk_search,
             leaks=self.leaks,
         )
         return successor.bounded()
@@ -260,12 +263,14 @@ class Epoch:
 def compare_all_next(view: View, settings: SinkSettings, now_us: int) -> Script[None]:
     """Have the next run compare all files with all links, because files will arrive that no run has written.
 
-    They may have deleted values, so a round of erasure is due, too, and the names of files that were dead. A run that
-    is still active is fenced. `now_us`: microseconds since 1970. Raises Unavailable, ProtocolError.
+    They may have deleted values, so a round of erasure is due, too, and the names of files that were dead. A search for
+    chunks is due as well. A run that is still active is fenced. `now_us`: microseconds since 1970.
+    Raises Unavailable, ProtocolError.
     """
     record, _ = yield from read_record(view, settings)
     # Unless the next run does so anyway:
-    if (record.state, record.full, record.lost, record.erasure) != (CLEAN, True, [], ErasureRounds()):
+    is_new = (record.state, record.full, record.lost, record.erasure) == (CLEAN, True, [], ErasureRounds())
+    if record.chunk_search or not is_new:
         epoch = Epoch(view, settings, "restore", now_us)
         yield from epoch.take()
-        yield from epoch.write(state=CLEAN, full=True, lost=[], erasure=ErasureRounds())
+        yield from epoch.write(state=CLEAN, full=True, lost=[], erasure=ErasureRounds(), chunk_search=0)

@@ -7,7 +7,8 @@
    (`plan.py`), merge with the blocks that get a next generation, and add blocks to the file of the bucket's cold group;
    `file_writer.py` copies and links files.
 4. For each table with retention: give its horizon to the buckets that had no work (`horizons.py`).
-5. Delete the parts of large values that no item needs, and sink the others as in step 3 (`large_values.py`).
+5. Convert the large values of earlier releases (`chunk_migration.py`). Delete the parts of large values that no item
+   needs, and sink the others as in step 3 (`large_values.py`).
 6. Erase deleted values from cold files, if that is due or a purge was requested (`erasure.py`).
 7. Judge the files that lost blocks, and record how the run ended.
 
@@ -36,6 +37,7 @@ from ..scripting.rate_limits import Traffic, rate_limited
 from ..scripting.view import View
 from .auto_delete import delete_idle, keep_newest
 from .bucket_scan import BucketMoved, ScannedBucket, ScanPosition, scan_bucket
+from .chunk_migration import find_chunks, migrate_chunks
 from .cold_calls import STORE_BLOCKS_AT_ONCE, fetch_blocks
 from .erasure import GRACE_SHARE, PURGE_GRACE_S, ColdErasure, purge_all
 from .file_writer import FileWriter, PendingLinks
@@ -125,12 +127,14 @@ class _Sinker:
             yield from run.timed("garbage", take_dropped_files(run, self.garbage))
             yield from run.timed("garbage", self.garbage.begin(check_files=check_files))
             self.writer.skip_unclaimed()
+            yield from run.timed("chunks", find_chunks(run, purge=purge, has_no_blocks=self.garbage.was_empty))
             for task in run.tables:
                 yield from run.timed("idle", delete_idle(run, task))
                 yield from run.timed("keep last", self._apply_keep_last(task))
                 yield from self._sink_table(task)
                 if task.policy.retention and self.now_us is not None:
                     yield from run.timed("expire", spread_horizon(run, task, self.now_us))
+            yield from run.timed("chunks", migrate_chunks(run, purge=purge))
             for task in (yield from run.timed("parts", collect_parts(run, erase_within_s, purge=purge))):
                 yield from self._sink_table(task)
             if erase_within_s:

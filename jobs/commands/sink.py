@@ -25,6 +25,8 @@ _COUNT_LABELS = {
     "fenced_buckets": "buckets skipped because another run changed them",
     "shortened_timelines": "timelines shortened to the table's keep_last",
     "idle_timelines": "timelines deleted by the table's idle_after",
+    "converted_values": "large values of an earlier release converted",
+    "removed_chunked_values": "replaced or abandoned large values of an earlier release removed",
     "rewritten_files": "cold files rewritten",
     "removed_files": "cold files removed",
     "orphans_removed": "of these, left behind by crashed runs",

@@ -8,10 +8,10 @@ from contextlib import contextmanager
 from typing import Any, TypeVar
 
 import pytest
+from support.old_chunks import put_in_chunks
 from timetier import AsyncLargeValues, AsyncTable
 from timetier.cluster.cache import spans as cache_spans
 from timetier.cluster.client.spans import TimelineSpan, read_span
-from timetier.cluster.client.values import chunks, large
 from timetier.cluster.keys import timeline_key
 
 from .checked import Checked
@@ -82,12 +82,10 @@ def test_a_search_that_runs_out_of_time_ends_in_an_empty_page_with_a_token(monke
         assert table.timeline("q", after=page.next, oldest_first=True).items[0].value == b"next"
 
 
-def test_a_large_value_is_read_beside_writers_that_never_pause(monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in (chunks, large):
-        monkeypatch.setattr(module, "MAX_VALUE_BYTES", 10)
+def test_a_value_in_chunks_is_read_beside_writers_that_never_pause() -> None:
     with running() as api:
         table = api.store.table(TABLE).asynchronous
         values = AsyncLargeValues(table)
-        api.loop.run(values.put("q", 500, bytes(100)))
+        put_in_chunks(api.store.table(TABLE), "q", 500, bytes(100))
         page = api.loop.run(beside_writers(table, values.timeline("q", limit=1)))
         assert [item.value for item in page.items] == [bytes(100)]

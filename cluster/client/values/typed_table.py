@@ -7,13 +7,13 @@ from itertools import islice
 from operator import attrgetter
 from typing import Any
 
+from ...chunks import REFERENCE, chunks_around
 from ...errors import BadValue, Corrupt
 from ...keys import MAX_BATCH_ITEMS
 from ..batches import Batch
 from ..changes import BaseWatch, Change
 from ..table import AsyncTable
 from ..types import Item, Page, in_put_order
-from .chunks import REFERENCE, chunks_around
 from .encodings import Encoding, encoding_of
 
 

@@ -19,6 +19,7 @@ import pytest
 import timetier
 from clusters.storage_cluster import POLICY
 from servers.gateway import ServedGateway, serve_gateway
+from support.old_chunks import put_in_chunks
 from support.waiting import TIMEOUT_S
 from timetier import InvalidRequest, OutcomeUnknown, Put, Table, TooLarge, Unavailable, WriteManyError
 from timetier.cluster.client import bulk_writes, frames
@@ -228,7 +229,7 @@ def test_a_typed_table_refuses_what_no_read_could_decode(table: Table, gateway: 
 
 def test_a_typed_table_takes_the_chunks_of_a_large_value(table: Table, gateway: ServedGateway) -> None:
     value, copy = ["x" * (1 << 20)], gateway.tiers.store.table("copy", values="json")
-    timetier.LargeValues(gateway.tiers.store.table("t", values="json")).put("b", AT, value)
+    put_in_chunks(gateway.tiers.table(), "b", AT, f'["{value[0]}"]'.encode(), chunk_bytes=1 << 20)
     copy.write(table.dataset().filter(pc.field("owner") == b"b"))
     assert [item.value for item in timetier.LargeValues(copy).timeline("b").items] == [value]
 

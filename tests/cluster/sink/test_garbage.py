@@ -201,7 +201,8 @@ def test_a_run_with_nothing_to_do_makes_few_calls_whatever_has_sunk(tmp_path: Pa
             assert (idle.rows, idle.files, idle.removed_files) == (0, 0, 0)
             before = world.storage.scans
             calls.append((await run_at(world, 3)).calls - (world.storage.scans - before))
-        assert calls[0] == calls[1] <= 5, "beside the scans: the record is read, and written twice; drops are asked for"
+        # Beside the scans: the record is read, and written twice; drops, tables and notes of chunks are asked for.
+        assert calls[0] == calls[1] <= 8
 
     with_world(tmp_path, body)
 

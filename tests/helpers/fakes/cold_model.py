@@ -38,10 +38,12 @@ from timetier.cluster.messages import (
     PUT,
     RANGE,
     WIPE,
+    AskChunks,
     AskTables,
     AskVersions,
     Check,
     Checked,
+    FoundChunks,
     FoundItems,
     Message,
     Open,
@@ -183,6 +185,8 @@ class StorageModel:
             return Tables(
                 sorted({split_timeline(key)[1] for key, one in self.timelines.items() if one.rows} - {b""}), -1
             )
+        if isinstance(message, AskChunks):
+            return FoundChunks([], b"", 0, [])
         if isinstance(message, Settle):
             for key in message.timelines:
                 self.stored(key).open = False

@@ -17,6 +17,7 @@ import pyarrow.parquet
 import pytest
 from clusters.storage_cluster import POLICY
 from clusters.sync_tiers import TiersInThread, tiers_in_thread
+from support.old_chunks import put_in_chunks
 from timetier import LargeValues
 from timetier.cluster.client.sync_store import Store, Table
 from timetier.cluster.keys import MAX_TIMESTAMP, MAX_VALUE_BYTES, MIN_TIMESTAMP
@@ -132,9 +133,9 @@ def test_a_part_of_the_sample_comes_back_with_an_equal_hash_when_half_has_sunk(s
         assert digest(shell.load(shell.run("export", "t", f"sample.{name}").decode(), name), owners) == expected
 
 
-def test_a_large_value_comes_back_and_a_torn_one_is_reported(shell: Shell) -> None:
+def test_a_value_in_chunks_comes_back_and_a_torn_one_is_reported(shell: Shell) -> None:
     table, value = shell.tiers.table(), b"x" * (MAX_VALUE_BYTES + 1)
-    LargeValues(table).put("a", 1, value)
+    put_in_chunks(table, "a", 1, value, chunk_bytes=MAX_VALUE_BYTES)
     item = LargeValues(shell.load(shell.run("export", "t", "t.parquet").decode(), "parquet")).get("a", 1)
     assert item is not None and item.value == value
     table.delete("a", 1, id=table.timeline("a", limit=1).items[0].id)  # as an export beside a deletion may see it

@@ -1,0 +1,100 @@
+"""Finds the chunks that nobody has announced, and writes notes (`client/chunk_notes.py`). *Pure* (scripts).
+
+They were stored by an earlier release, or came with a restore of the cluster. So each step is taken once, and once more
+after a restore; the record of the runs has the last one that was done.
+
+1. *Rows.* A majority of each storage group searches its rows, and sends only names of timelines.
+2. *Links.* After the rows, since a row is evicted only when a link covers it. A full chunk is too large to share a
+   block, and a link has the least key of each block: no block is read.
+3. *Blocks.* A short chunk or a reserved place with no full chunk in its timeline shows only in the block itself. That
+   takes a read of the cold tier, so it is left to the first purge. A new cluster has no blocks, and is done at once.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import msgspec
+
+from ..blocks.block import decode_block
+from ..blocks.link import Link
+from ..chunks import REFERENCE, is_chunk_key
+from ..client.chunk_notes import FOUND, write_notes
+from ..errors import Unavailable
+from ..incarnations import current
+from ..keys import MAX_VALUE_BYTES, is_parts_table, timeline_key
+from ..messages import AskChunks, FoundChunks
+from ..scripting.effects import Script
+from .cold_calls import STORE_BLOCKS_AT_ONCE, fetch_blocks
+from .run import SinkRun
+from .storage_calls import ask_first, strong_links
+
+ROWS, LINKS, BLOCKS = 1, 2, 3
+_BUCKETS_AT_ONCE = 1_024
+_MOVING = "buckets are moving between storage groups"
+
+
+class BucketsMoving(Unavailable):
+    """Rows may move to a group that was searched already, so the search has to wait."""
+
+
+def search_chunks(run: SinkRun, *, purge: bool, has_no_blocks: bool) -> Script[None]:
+    """Take the steps that are due. Raises Fenced, TimeTierError."""
+    if run.epoch.record.chunk_search < ROWS:
+        growth = run.view.routing.topology.growth
+        if growth is not None and not growth.done:
+            raise BucketsMoving(_MOVING)
+        for group in range(run.view.routing.topology.storage_groups):
+            yield from _search_rows(run, group, 0 if growth is None else growth.version)
+        yield from run.epoch.write(chunk_search=BLOCKS if has_no_blocks else ROWS)
+    step = BLOCKS if purge or run.settings.block_bytes > MAX_VALUE_BYTES else LINKS
+    if run.epoch.record.chunk_search < step:
+        total = run.view.routing.topology.buckets
+        for start in range(0, total, _BUCKETS_AT_ONCE):
+            buckets = range(start, min(start + _BUCKETS_AT_ONCE, total))
+            linked = yield from strong_links(run.view, buckets, run.settings, owners=False)
+            links = [link for its in linked.values() for link in its if not is_parts_table(link.table)]
+            found = (yield from _in_blocks(run, links)) if step == BLOCKS else _in_links(links)
+            timelines = [timeline_key(table, owner, total) for table, owner in found]
+            yield from write_notes(run.view, FOUND, timelines, run.settings.write_timeout_s)
+        yield from run.epoch.write(chunk_search=step)
+
+
+def _search_rows(run: SinkRun, group: int, placed: int) -> Script[None]:
+    """Search a storage group. `placed`: the version of the rebalancing during which no bucket may leave it."""
+    view, cursor = run.view, b""
+    nodes = view.routing.storage_nodes(group)
+    while True:
+        answers: dict[str, FoundChunks] = {}
+        while len(current(answers)) <= len(nodes) // 2:
+            others = [node for node in nodes if node not in answers]
+            node, answer = yield from ask_first(view, others, AskChunks(cursor), FoundChunks, run.settings)
+            if answer.placed != placed:
+                raise BucketsMoving(_MOVING)
+            answers[node] = answer
+        timelines = {timeline for answer in answers.values() for timeline in answer.timelines}
+        yield from write_notes(view, FOUND, timelines, run.settings.write_timeout_s)
+        cursor = min([answer.next for answer in answers.values() if answer.next], default=b"")
+        if not cursor:
+            return
+
+
+def _in_links(links: Sequence[Link]) -> set[tuple[bytes, bytes]]:
+    """Return the table and the owner of each chunk that has a block to itself."""
+    return {(link.table, block.first_owner) for link in links for block in link.blocks if is_chunk_key(block.low)}
+
+
+def _in_blocks(run: SinkRun, links: Sequence[Link]) -> Script[set[tuple[bytes, bytes]]]:
+    """Return the table and the owner of each chunk and reserved place."""
+    found: set[tuple[bytes, bytes]] = set()
+    pieces = [
+        msgspec.structs.replace(link, blocks=link.blocks[start : start + STORE_BLOCKS_AT_ONCE])
+        for link in links
+        for start in range(0, len(link.blocks), STORE_BLOCKS_AT_ONCE)
+    ]
+    for at, link in enumerate(pieces):
+        for data in (yield from fetch_blocks(run, link, pieces[at + 1 : at + STORE_BLOCKS_AT_ONCE])):
+            rows = decode_block(data, link.format).all_rows()
+            columns = zip(rows.owners, rows.keys, rows.values, strict=True)
+            found |= {(link.table, owner) for owner, key, value in columns if value == REFERENCE or is_chunk_key(key)}
+    return found

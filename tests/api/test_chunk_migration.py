@@ -1,0 +1,247 @@
+"""The sink converts the large values that earlier releases stored in chunks, and deletes all other chunks."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from itertools import count
+
+import pytest
+from support.markers import files_with, marker
+from support.old_chunks import MARKER, OldUpload, put_in_chunks, reserve
+from timetier import LargeValues, Table
+from timetier.cluster.backup.reader import find_backup
+from timetier.cluster.backup.table_restore import TableChoice, restore_table
+from timetier.cluster.client import chunk_notes
+from timetier.cluster.keys import timeline_key
+from timetier.cluster.messages import AskChunks, BlockRead, ReadItems, ReadSpan, Write
+from timetier.cluster.replica.queries import chunk_search
+from timetier.cluster.scripting.effects import Call, Script
+from timetier.cluster.sink import script
+from timetier.cluster.sink.plan import CutOffs
+from timetier.cluster.sink.script import SinkReport, TableSink
+from timetier.cluster.sink.settings import SinkSettings
+
+from .cluster import Shape
+from .interleaving import run_with
+from .model import DAY_S, GREATEST, policy_of
+from .session import SWEPT_S, Session
+
+pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")  # of times in other units
+
+MIB = 1 << 20
+LARGE, SHORT = marker(0, MIB + 100), b"two chunks of text"
+
+
+class Upgraded(Session):
+    """A cluster whose table is written past the model. `sent`: the messages of the last run of the sink, by kind."""
+
+    @property
+    def table(self) -> Table:
+        return self.store.table("plain")
+
+    def stored(self, owner: str) -> list[bytes]:
+        return [item.value for item in self.table.iterate(owner, oldest_first=True)]
+
+    def viewed(self, owner: str) -> list[bytes]:
+        return [item.value for item in LargeValues(self.table).iterate(owner, oldest_first=True)]
+
+    def run(self, *, purge: bool = False, owner: str = "", before: Callable[[], object] = object) -> SinkReport:
+        """Run the sink without moving rows. `before`: called ahead of each read or write of the timeline of `owner`."""
+        self.sent = Counter[type]()
+        timeline = timeline_key(b"plain", owner.encode(), self.cluster.shape.buckets)
+
+        def watch(calls: list[Call]) -> None:
+            self.sent.update(type(call.message) for call in calls)
+            if any(isinstance(c.message, Write | ReadItems) and timeline in c.message.timelines for c in calls):
+                before()
+
+        tasks = [TableSink(b"plain", policy_of("plain"), CutOffs(0, 0))]
+        run = script.sink(
+            self.client.view,
+            tasks,
+            run="run",
+            now_us=self._now_us(),
+            settings=SinkSettings(orphan_grace_s=0),
+            erase_within_s=DAY_S * purge,
+            purge=purge,
+        )
+        report = run_with(self, run, watch)
+        assert (report.errors, report.purged) == ([], purge)
+        return report
+
+
+@pytest.fixture
+def api(request: pytest.FixtureRequest) -> Iterator[Upgraded]:
+    session = Upgraded(getattr(request, "param", Shape(buckets=2)))
+    try:
+        yield session
+        session._check_logs()
+    finally:
+        session._end()
+
+
+@contextmanager
+def earlier_release() -> Iterator[None]:
+    """Have clients announce no chunks, and the sink search for none."""
+
+    def nothing(*_: object, **__: object) -> Script[list[int]]:
+        yield from ()
+        return [0]
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(chunk_notes, "write", nothing)
+        patch.setattr(script, "find_chunks", nothing)
+        yield
+
+
+@pytest.mark.parametrize("api", [Shape(groups=2), Shape(buckets=2, object_store=True)], indirect=True)
+def test_the_first_run_finds_chunks_in_every_tier(api: Upgraded, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(chunk_search, "SLICES_PER_ANSWER", 1)
+    table = api.table
+    with earlier_release():
+        put_in_chunks(table, "cold", 1, LARGE, b"a\x00", MIB)
+        api.sink("plain", GREATEST)
+        api.wait(SWEPT_S)
+        api.loop.run(api.cluster.stop_nodes("storage-0-0"))
+        table.put_many([("hot", at, b"small") for at in range(600)])
+        put_in_chunks(table, "hot", 600, LARGE, reserve(table, "hot", 600), MIB)
+        put_in_chunks(table, "lookalike", 1, MARKER)
+        OldUpload(table, "abandoned", 1, SHORT).send(stop=2)
+        reserve(table, "reserved", 1)
+    report = api.run()
+    assert (report.converted_values, report.removed_chunked_values, api.sent[BlockRead]) == (3, 1, 0)
+    assert [(item.id, item.value == LARGE) for item in table.iterate("cold")] == [(b"a\x00", True)]
+    assert (api.stored("hot") == [b"small"] * 600 + [LARGE]) is True
+    assert (api.viewed("lookalike"), api.stored("abandoned"), api.stored("reserved")) == ([MARKER], [], [])
+    api.run()
+    assert (api.sent[AskChunks], api.sent[ReadSpan]) == (0, 1 + 2), "of the notes, and by the collector"
+
+
+def test_a_cluster_without_chunks_is_searched_once(api: Upgraded) -> None:
+    api.table.put("o", 1, MARKER + b" is only its beginning", id=bytes(255))
+    api.run()
+    assert api.sent[AskChunks] == 2
+    api.sink("plain", GREATEST)
+    api.run(purge=True)
+    assert (api.sent[AskChunks], api.sent[ReadSpan], api.sent[BlockRead], api.table.count("o")) == (0, 0, 0, 1)
+
+
+def test_a_purge_erases_the_chunks_of_replaced_values(api: Upgraded) -> None:
+    table, values = api.table, [marker(seed) for seed in range(1, 5)]
+    with earlier_release():
+        for owner in ("replaced", "reserved"):  # so that no link shows what its blocks have
+            table.put(owner, 0, b"first")
+        put_in_chunks(table, "replaced", 1, values[0], chunk_bytes=MIB)
+        reserve(table, "reserved", 1)
+        api.sink("plain", GREATEST)
+        table.put("replaced", 1, b"small")
+        put_in_chunks(table, "deleted", 1, values[1], chunk_bytes=MIB)
+        table.delete("deleted", 1)
+    put_in_chunks(table, "recent", 1, values[2], chunk_bytes=MIB)
+    put_in_chunks(table, "recent", 1, values[3], chunk_bytes=MIB)
+    under_way = OldUpload(table, "slow", 1, SHORT).send(stop=2)
+    api.wait(SWEPT_S)
+    assert all(files_with(api.cluster.folder, value) for value in values)
+    api.run(purge=True)
+    assert [bool(files_with(api.cluster.folder, value)) for value in values] == [False, False, False, True]
+    assert (api.stored("replaced"), api.stored("reserved")) == ([b"first", b"small"], [b"first"])
+    assert under_way.send(start=2).commit() and api.viewed("slow") == [SHORT]
+
+
+@pytest.mark.parametrize("api", [Shape(buckets=2, over_http=True)], indirect=True)
+def test_an_old_client_may_pause_for_an_hour(api: Upgraded) -> None:
+    api.run()
+    slow, dead = (OldUpload(api.table, "o", 1, SHORT, reserve(api.table, "o", 1)).send() for _ in range(2))
+    reserve(api.table, "reserved", 1)
+    api.run()
+    assert slow.commit() and api.stored("reserved") == [MARKER]
+    api.model.day += 1
+    api.run()
+    assert not dead.commit() and (api.stored("o"), api.stored("reserved")) == ([SHORT], [])
+    api.run()
+    assert api.sent[ReadSpan] == 1, "no note is left"
+
+
+def test_chunks_that_are_loaded_or_restored_later_are_converted(api: Upgraded) -> None:
+    with earlier_release():
+        put_in_chunks(api.table, "o", 1, SHORT)
+        *rows, last = [("loaded", 1, item.value, item.id) for item in api.table.iterate("o", oldest_first=True)]
+        api.backup()
+    api.run()
+    api.table.put_many(rows)
+    api.model.day += 1
+    assert api.run().converted_values == 0 and api.table.count("loaded") == len(rows)
+    api.table.put_many([last])
+    target, choice = api._target(), TableChoice("plain", overwrite=True)
+    api.loop.run(restore_table(api.client.view, api.client.carrier, target, find_backup(target, None), choice))
+    assert api.run().converted_values == 2 and api.stored("o") == api.stored("loaded") == [SHORT]
+
+
+def test_a_restored_cluster_is_searched_again(api: Upgraded, monkeypatch: pytest.MonkeyPatch) -> None:
+    put_in_chunks(api.table, "o", 1, SHORT)
+    api.backup()
+    begin = api._begin
+
+    def begin_with_a_run(shape: Shape) -> None:
+        begin(shape)
+        api.run()
+
+    monkeypatch.setattr(api, "_begin", begin_with_a_run)
+    api.restore()
+    assert api.run().converted_values == 1 and api.stored("o") == [SHORT]
+
+
+def test_a_value_is_converted_beside_a_writer_that_never_pauses(api: Upgraded) -> None:
+    put_in_chunks(api.table, "o", 1, LARGE, chunk_bytes=MIB)
+
+    def write_and_read() -> None:
+        api.table.put("o", 0, b"busy")
+        assert (api.viewed("o") == [b"busy", LARGE]) is True
+
+    api.run(owner="o", before=write_and_read)
+    assert (api.stored("o") == [b"busy", LARGE]) is True
+
+
+class Crash(Exception):
+    pass
+
+
+@pytest.mark.parametrize("event", ["put", "delete", "commit", "load", "crash"])
+def test_whatever_happens_between_two_steps_is_kept(api: Upgraded, event: str) -> None:
+    table, value = api.table, LARGE if event == "put" else SHORT
+
+    def play(at: int) -> bool:
+        """Let the event happen before step `at`. Return whether there is such a step."""
+        owner, steps, expected = f"o{at}", count(), [] if event == "commit" else [value]
+        upload = OldUpload(table, owner, 1, value, chunk_bytes=MIB).send()
+        assert event == "commit" or upload.commit()
+        rows = [(owner, 1, item.value, item.id) for item in table.iterate(owner)]
+
+        def happen() -> None:
+            if next(steps) != at:
+                return
+            if event == "put":
+                table.put(owner, 1, b"newer")
+                expected[:] = [b"newer"]
+            elif event == "delete":
+                table.delete(owner, 1)
+                expected.clear()
+            elif event == "commit":
+                expected[:] = [value] * upload.commit()
+            elif event == "load":
+                table.put_many(rows)
+            else:
+                raise Crash
+
+        api.model.day += 1
+        with suppress(Crash):
+            api.run(owner=owner, before=happen)
+        assert (api.viewed(owner) == expected) is True, at
+        api.model.day += 1
+        api.run()
+        assert (api.stored(owner) == expected) is True, at
+        return next(steps) > at
+
+    assert next(at for at in count() if not play(at)) >= 4
