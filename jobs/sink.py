@@ -14,6 +14,7 @@ import re
 import sys
 import time
 import uuid
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -123,7 +124,7 @@ async def run_sink(
     purge: bool = False,
 ) -> SinkReport:
     """Run the sink with a connected store, and report its progress to the Router if that responds."""
-    settings = settings_of(store.config.sink)
+    settings = replace(settings_of(store.config.sink), keys_for_s=store.config.storage.keys_for)
     last: list[SinkProgress] = []
     script = sink(
         store.view,

@@ -31,6 +31,7 @@ class SinkSettings:
     `min_live_share`: a file with a smaller live share is rewritten, at most `rewrite_bytes` of live blocks per run.
     `merge_files`: number of files of one table and group, similar in size and below `file_bytes` / 4, that are merged
     into one. `used_buckets`: the only buckets that will ever have items, if that is known, as in a simulation.
+    `keys_for_s`: the setting `storage.keys_for`, for the parts of large values that were popped.
     """
 
     block_rows: int = defaults.SINK_BLOCK_ROWS
@@ -50,6 +51,7 @@ class SinkSettings:
     rewrite_bytes: int = defaults.SINK_REWRITE_MB << 20
     merge_files: int = defaults.SINK_MERGE_FILES
     used_buckets: frozenset[int] | None = None
+    keys_for_s: float = defaults.STORAGE_KEYS_FOR_S
 
 
 def settings_of(config: SinkConfig) -> SinkSettings:

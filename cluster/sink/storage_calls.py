@@ -33,6 +33,7 @@ M = TypeVar("M", bound=Message)
 _RECORDS_PREFIX = item_key(RECORDS_AT)[:8]
 _LINKS_PER_PAGE = 64
 _BUCKETS_AT_ONCE = 16
+_ALL = slice(None)
 _OWNERS_AT_ONCE = 1_000
 _NO_ITEM = item_key(MIN_TIMESTAMP)
 
@@ -62,26 +63,30 @@ def ask_first(
     raise Unavailable(f"no answer to {type(message).__name__} ({reason})")
 
 
-def ask_listed_group(view: View, group: int, query: Message, want: type[M], settings: SinkSettings) -> Script[M | None]:
+def ask_listed_group(
+    view: View, group: int, query: Message, want: type[M], settings: SinkSettings, replicas: slice = _ALL
+) -> Script[M | None]:
     """Return the response of a replica of one of the `groups_to_list`, or None: see `ask_group`."""
     found = yield from ask_group(
-        view, group, lambda: ask_first(view, view.routing.storage_nodes(group), query, want, settings)
+        view, group, lambda: ask_first(view, view.routing.storage_nodes(group)[replicas], query, want, settings)
     )
     return None if found is None else found[1]
 
 
-def tables_in_use(view: View, settings: SinkSettings, *, any_will_do: bool = False) -> Script[list[bytes]]:
+def tables_in_use(
+    view: View, settings: SinkSettings, *, any_will_do: bool = False, replicas: slice = _ALL
+) -> Script[list[bytes]]:
     """Return the applications' tables that have rows or cold links anywhere, sorted. Raises Unavailable.
 
     A table with a retention counts even if it has only a horizon, which must keep advancing. `any_will_do`: return as
-    soon as one is found.
+    soon as one is found. `replicas`: those of each group of which one is asked.
     """
     names: set[bytes] = set()
     routing = view.routing
     for group in groups_to_list(view):
         bucket = 0
         while bucket >= 0:
-            answer = yield from ask_listed_group(view, group, AskTables(bucket), Tables, settings)
+            answer = yield from ask_listed_group(view, group, AskTables(bucket), Tables, settings, replicas)
             if answer is None:
                 break
             names.update(name for name in answer.names if not is_internal(name))

@@ -38,13 +38,15 @@ from ..spans import TimelineSpan, read_span
 from ..transport.write_requests import WriteRequest, wipe_of
 from ..types import Item
 from .calls import read_stored, write_one
-from .manifests import MANIFEST_TIMESTAMP, UNKNOWN_PLACE, Manifest, Stage, UploadedValue, decode_manifest
+from .manifests import MANIFEST_TIMESTAMP, UNKNOWN_PLACE, Manifest, Stage, UploadedValue, decode_manifest, note_of_pop
 
 ABANDONED_S = 3_600.0
 _PAGE_ITEMS = 1_000
 _HEADS_AT_ONCE = 32  # each item may have a small value of a MiB by now
 _POLL_S = 0.1
 _FIRST_PART = timestamp_floor(MANIFEST_TIMESTAMP + 1)
+
+_ValueName = tuple[bytes, int]  # the upload, and the first part
 
 
 class _Unfinished(NamedTuple):
@@ -57,21 +59,24 @@ class _Unfinished(NamedTuple):
 class Collector:
     """One pass over some tables. `abandoned_s`: for how long an upload may pause.
 
+    `popped_s`: for how long the answer of a `pop` with an idempotency key is kept.
     `deleted_parts`: their number. `damage`: the first error of a timeline that was skipped, as it can't be read.
     """
 
-    def __init__(self, view: View, timeout_s: float, abandoned_s: float = ABANDONED_S) -> None:
+    def __init__(self, view: View, timeout_s: float, abandoned_s: float = ABANDONED_S, popped_s: float = 0.0) -> None:
         self.deleted_parts = 0
         self.damage: Corrupt | None = None
         self._view = view
         self._timeout_s = timeout_s
         self._abandoned_s = abandoned_s
+        self._popped_s = popped_s
+        self._first_pop_us = MAX_TIMESTAMP  # of those whose values are kept
         self._unfinished: list[_Unfinished] = []
 
     @property
     def complete_before_us(self) -> int:
-        """No upload that was left alone has a value that was deleted before this time."""
-        return min([one.item.written_us for one in self._unfinished], default=MAX_TIMESTAMP)
+        """Nothing that was left alone belongs to a value that was deleted before this time."""
+        return min([self._first_pop_us, *(one.item.written_us for one in self._unfinished)])
 
     def collect(self, table: bytes, *, is_dropped: bool = False) -> Script[None]:
         """Delete the parts that a table no longer needs. Raises the first error; what was deleted stays deleted.
@@ -123,7 +128,10 @@ class Collector:
             stopped = []
             for item in page.items:
                 manifest = decode_manifest(item.value)
-                if not manifest.is_under_way:
+                if manifest.stage == Stage.POPPED:  # it comes before the manifest of its upload
+                    if abs(now_us - item.written_us) >= self._popped_s * 1e6:
+                        yield from self._delete(timeline, manifest, ())
+                elif not manifest.is_under_way:
                     stopped.append(manifest)
                 elif abs(now_us - item.written_us) > self._abandoned_s * 1e6:  # or written by clocks that were ahead
                     stopped += yield from self._stop(timeline, item)
@@ -200,6 +208,7 @@ class Collector:
             else:
                 settled.append(manifest)
         in_use = yield from self._in_use(main_timeline(timeline), settled)
+        in_use |= yield from self._popped(timeline, sorted(_values_of(settled) - in_use))
         garbage = []
         for manifest in settled:
             kept, dead = list[UploadedValue](), list[int]()
@@ -220,8 +229,8 @@ class Collector:
         request = WriteRequest(system_timeline(bucket_of(timeline)), bytes((PUT,)), [FENCE_KEY], [b""])
         yield from write_one(self._view, request, self._timeout_s)
 
-    def _in_use(self, main: bytes, manifests: list[Manifest]) -> Script[set[tuple[bytes, int]]]:
-        """Return the upload and the first part of each head that the items of these manifests have now."""
+    def _in_use(self, main: bytes, manifests: list[Manifest]) -> Script[set[_ValueName]]:
+        """Return the values of these manifests whose heads are in their items now."""
         keys = sorted({value.key for manifest in manifests for value in manifest.values} - {NO_ITEM_KEY})
         in_use = set()
         for start in range(0, len(keys), _HEADS_AT_ONCE):
@@ -229,7 +238,20 @@ class Collector:
             for item in (yield from read_stored(self._view, [main] * len(some), some, self._timeout_s)).items:
                 if item is not None and (head := head_of(item.value)) is not None:
                     in_use.add((head.upload, head.first))
-        return in_use
+        return in_use & _values_of(manifests)  # an item may have the head of a later upload
+
+    def _popped(self, timeline: bytes, values: list[_ValueName]) -> Script[set[_ValueName]]:
+        """Return the values that have the note of a pop. Call it after reading the items: a pop writes it first."""
+        popped = set()
+        for start in range(0, len(values) if self._popped_s else 0, _PAGE_ITEMS):
+            some = values[start : start + _PAGE_ITEMS]
+            keys = [note_of_pop(*value).key for value in some]
+            found = yield from read_stored(self._view, [timeline] * len(some), keys, self._timeout_s)
+            for value, note in zip(some, found.items, strict=True):
+                if note is not None:
+                    popped.add(value)
+                    self._first_pop_us = min(self._first_pop_us, note.written_us)
+        return popped
 
     def _delete(self, timeline: bytes, rest: Manifest, numbers: Sequence[int]) -> Script[None]:
         for request in rest.deletions(timeline, numbers):
@@ -243,3 +265,7 @@ class Collector:
                 yield from write_one(self._view, wipe_of(timeline, page.version), self._timeout_s)
             except VersionConflict:
                 return  # an upload has begun
+
+
+def _values_of(manifests: list[Manifest]) -> set[_ValueName]:
+    return {(manifest.upload, value.first) for manifest in manifests for value in manifest.values}

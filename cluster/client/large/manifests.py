@@ -31,6 +31,7 @@ class Stage(IntEnum):
     SETTLED = 2  # the heads were written, or never will be
     ABANDONED = 3  # the collector has stopped it while it was open
     CLOSED = 4  # the collector has stopped it while it was sealed: the heads may still be on their way
+    POPPED = 5  # no upload, but a note: see `note_of_pop`
 
 
 class UploadedValue(NamedTuple):
@@ -79,6 +80,11 @@ class Manifest(msgspec.Struct, frozen=True, array_like=True):
             yield WriteRequest(timeline, bytes((DELETE,)) * len(some), some, [b""] * len(some))
         if self.values:
             yield self.put(timeline)
+
+
+def note_of_pop(upload: bytes, first: int) -> Manifest:
+    """Return the note that keeps the parts of a value for a while, since a `pop` with a key may have to repeat it."""
+    return Manifest(upload + first.to_bytes(4, "big"), 0, Stage.POPPED, parts=0)
 
 
 decode_manifest = msgspec.msgpack.Decoder(Manifest).decode

@@ -35,7 +35,7 @@ from ...messages import APPEND, PUT
 from ...scripting.effects import Script
 from ...scripting.view import View
 from ..transport.batch import MAX_TIMEOUT_FACTOR, describe_timeline
-from ..transport.write_requests import OutdatedGuard, WriteRequest
+from ..transport.write_requests import OutdatedGuard, UnsureConflict, WriteRequest
 from .calls import read_stored, read_version, write_one
 from .manifests import MANIFEST_TIMESTAMP, UNKNOWN_PLACE, Manifest, Stage, UploadedValue, decode_manifest
 
@@ -169,12 +169,25 @@ class Upload:
         deadline = self._deadline()
         while True:
             request.guard = yield from read_version(self._view, self._timeline, self._timeout_s)
+            is_current = not request.by_item or (yield from self._renew_condition(request))
             yield from self._send()
             self._may_be_committed = True
             try:
                 return (yield from write_one(self._view, request, self._timeout_s, any_time=any_time))
             except OutdatedGuard:
+                if not is_current:  # the log may be too short for the condition, and would stay so
+                    message = f"{describe_timeline(self._timeline)}: the item may have changed"
+                    raise UnsureConflict(message, version=request.guard) from None
                 self._check_time(deadline)
+
+    def _renew_condition(self, request: WriteRequest) -> Script[bool]:
+        """Move a condition on an item to the present, if it still holds: the log may not reach back over an upload."""
+        found = yield from read_stored(self._view, [self._timeline], request.keys, self._timeout_s)
+        (item,), (version,) = found.items, found.versions
+        holds = request.if_absent if item is None else item.version <= request.if_version
+        if holds:
+            request.if_version = max(request.if_version, version)
+        return holds
 
     def _send(self) -> Script[None]:
         """Write the manifest and the complete parts, unless the upload was stopped. Raises Unavailable."""

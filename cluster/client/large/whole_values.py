@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 
 from ...errors import Corrupt, TimeTierError
 from ...heads import head_of, length_of
-from ...keys import MAX_BATCH_BYTES, MAX_VALUE_BYTES, encode_token, item_key
+from ...keys import MAX_BATCH_BYTES, MAX_VALUE_BYTES, encode_token, item_key, parts_timeline
 from ...scripting.effects import Script
 from ...scripting.view import View
 from ..columns import has_head
@@ -21,6 +21,8 @@ from ..feeds import MergedItems
 from ..transport.read_requests import ItemResults, PageResults, ReadQueries
 from ..transport.write_requests import PlainPuts, WriteRequest, bytes_in
 from ..types import Item, Page
+from .calls import write_one
+from .manifests import note_of_pop
 from .reading import read_value, read_values, require_changed
 from .upload import Upload, large_in, timestamp_for_parts, write_large
 
@@ -139,6 +141,12 @@ class WholeValues:
         uploaded = await asyncio.gather(*[_or_error(self.write_one(each[index])) for index in large])
         outcomes.update(zip(large, uploaded, strict=True))
         return [outcomes[index] for index in range(len(each))]
+
+    async def keep_for_pop(self, timeline: bytes, stored: Item) -> None:
+        """Keep the parts of a large value that is about to be popped under an idempotency key."""
+        if (head := head_of(stored.value)) is not None:
+            note = note_of_pop(head.upload, head.first).put(parts_timeline(timeline))
+            await self._run(write_one(self._view, note, self._view.settings.timeout_s))
 
     # ------------------------------------------------------------ reading
 

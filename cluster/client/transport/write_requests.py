@@ -33,7 +33,7 @@ class WriteRequest(msgspec.Struct, gc=False):
     got, once the request is applied; b"" for one that the store no longer knows. `keep_last`: see
     `messages.Write`; `is_unchanged`: it found nothing to change. `popped`: see `messages.Write`; once the request is
     applied, that of the attempt that was applied.
-    `by_item`, `guard`: see `messages.Write`.
+    `by_item`, `guard`: see `messages.Write`. `if_absent`: the condition `by_item` stands for an item that is not there.
     """
 
     timeline: bytes
@@ -49,6 +49,7 @@ class WriteRequest(msgspec.Struct, gc=False):
     popped: bytes = b""
     by_item: bool = False
     guard: int = NO_GUARD
+    if_absent: bool = False
 
     @property
     def size_bytes(self) -> int:
