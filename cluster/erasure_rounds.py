@@ -7,6 +7,7 @@ import msgspec
 from .keys import item_key, timeline_key
 
 RECORD_KEY = item_key(0, b"run")
+POPPED_SHARE = 0.25  # of `erase_within`, for which a popped item may be kept
 
 # Steps of a round, see `sink/erasure.py`.
 BLOCKS, FILES, REMOVAL, ENDED = "blocks", "files", "removal", "ended"

@@ -41,7 +41,7 @@ async def write_if(store: TableStore, request: WriteRequest, *, exists: bool) ->
         if (item is not None) != exists:
             return item, version
         with suppress(VersionConflict):
-            return item, await store.write_one(replace(request, if_version=version, by_item=True))
+            return item, await store.write_one(replace(request, if_version=version, by_item=True, if_absent=not exists))
     raise _too_busy(request)
 
 
@@ -57,7 +57,7 @@ async def put_if_absent_once(store: TableStore, read: ReadStored, request: Write
 
     async def prepare() -> WriteRequest:
         item, version = await read(request.timeline, request.keys[0])
-        return replace(request, if_version=version) if item is None else nothing_instead_of(request)
+        return replace(request, if_version=version, if_absent=True) if item is None else nothing_instead_of(request)
 
     attempt, version = await _attempt_once(store, request, key, prepare)
     if attempt.is_unchanged:
@@ -82,6 +82,7 @@ async def pop_once(
             if stored is None:
                 return nothing_instead_of(request)
             if whole := await joined(stored):  # else it was replaced and collected meanwhile
+                await values.keep_for_pop(request.timeline, stored)
                 return replace(request, if_version=version, popped=msgspec.msgpack.encode(stored), known_size_bytes=-1)
 
     attempt, version = await _attempt_once(store, request, key, prepare)

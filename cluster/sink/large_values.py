@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import math
+
 from ..client.large.collector import ABANDONED_S, Collector
-from ..errors import TimeTierError
+from ..erasure_rounds import POPPED_SHARE
+from ..errors import TimeTierError, Unavailable
 from ..keys import is_parts_table, main_table, parts_table
 from ..scripting.effects import Script
 from .run import SinkRun, TableSink
@@ -19,13 +22,14 @@ def collect_parts(run: SinkRun, erase_within_s: float, *, purge: bool) -> Script
     Like erasure, which relies on it, the collection covers all tables. A failure goes to the report.
     """
     began_us, tables = run.time_us(), set[bytes]()
-    patience_s = min(PURGE_PATIENCE_S if purge else ABANDONED_S, erase_within_s * _PATIENCE_SHARE or ABANDONED_S)
-    collector = Collector(run.view, run.settings.write_timeout_s, patience_s)
+    within_s = erase_within_s or math.inf
+    patience_s = min(PURGE_PATIENCE_S if purge else ABANDONED_S, within_s * _PATIENCE_SHARE)
+    popped_s = 0.0 if purge else min(run.settings.keys_for_s, within_s * POPPED_SHARE)
+    collector = Collector(run.view, run.settings.write_timeout_s, patience_s, popped_s)
     try:
         # A replica that is behind may not know of a table's first large value. Other runs leave that to the next one.
-        for _ in range(run.view.routing.topology.storage_replicas // 2 + 1 if purge else 1):
-            names = yield from tables_in_use(run.view, run.settings)
-            tables.update(map(main_table, filter(is_parts_table, names)))
+        names = yield from (_tables_of_majority(run) if purge else tables_in_use(run.view, run.settings))
+        tables.update(map(main_table, filter(is_parts_table, names)))
         for table in sorted(tables):
             yield from collector.collect(table)
         if purge:
@@ -39,6 +43,23 @@ def collect_parts(run: SinkRun, erase_within_s: float, *, purge: bool) -> Script
     if tables:
         run.collected_before(min(began_us, collector.complete_before_us))
     return [_for_parts(task) for task in run.tables if task.table in tables]
+
+
+def _tables_of_majority(run: SinkRun) -> Script[list[bytes]]:
+    """Return the tables that a majority of the replicas name, some of them twice. Raises Unavailable."""
+    names: list[bytes] = []
+    spare = run.view.routing.topology.storage_replicas // 2
+    answered = failed = 0
+    while answered <= spare:
+        replica = answered + failed
+        try:
+            names += yield from tables_in_use(run.view, run.settings, replicas=slice(replica, replica + 1))
+            answered += 1
+        except Unavailable:
+            failed += 1
+            if failed > spare:
+                raise
+    return names
 
 
 def _for_parts(task: TableSink) -> TableSink:

@@ -31,7 +31,10 @@ class VersionCacheChecks:
         self._report = report
         owners = [timeline_key(TABLE.encode(), owner.encode(), BUCKETS) for owner in plan.shape.owners]
         own = [run_timeline(BUCKETS), restore_record_timeline(BUCKETS), log_timeline(load_map(BUCKETS))]
-        own += [notes_timeline(BUCKETS), timeline_key(b"_timetier", b"prefixes", BUCKETS)]
+        own += [
+            notes_timeline(BUCKETS),
+            *(timeline_key(b"_timetier", name, BUCKETS) for name in (b"prefixes", b"chunks")),
+        ]
         self._timelines = [*owners, TIMELINE, PARTS, *map(system_timeline, range(BUCKETS)), *own]
         self._by_digest: dict[bytes, bytes] = {}
 

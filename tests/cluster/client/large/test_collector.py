@@ -15,6 +15,7 @@ from timetier.cluster.client.arguments import append_request, put_request
 from timetier.cluster.client.catalog.drop_links import read_links
 from timetier.cluster.client.large.upload import Upload, write_large
 from timetier.cluster.keys import parts_timeline
+from timetier.cluster.messages import AskTables
 from timetier.cluster.replica.state.rows import prefix_end, rows_prefix
 from timetier.cluster.sink.plan import CutOffs
 from timetier.cluster.sink.script import TableSink, sink
@@ -111,6 +112,69 @@ def test_a_fence_for_another_upload_disturbs_neither_writers_nor_watches(tmp_pat
     play(tmp_path, steps)
 
 
+def test_the_head_of_a_later_upload_does_not_show_that_a_commit_is_over(tmp_path):
+    async def steps(cluster):
+        writer = PausedWriter(cluster, "x", value=large("slow"))
+        await writer.go(3)  # sealed
+        await cluster.table.put("x", 1, VALUE)
+        await collect(cluster, impatient=True)
+        with pytest.raises(Unavailable):
+            await writer.go()
+        assert await cluster.values("x") == [VALUE]
+
+    play(tmp_path, steps)
+
+
+def test_a_put_if_absent_ends_although_the_log_is_shorter_than_its_upload(tmp_path, monkeypatch):
+    async def steps(cluster):
+        add, uploads = Upload.add, []
+
+        def add_slowly(upload, data):
+            uploads.append(upload)
+            yield from add(upload, data)
+            for _ in range(600):
+                other = put_request(b"t", cluster.topology.buckets, ("x", 2, b"", b""), None)
+                yield from write_large(cluster.store.view, other, TIMEOUT_S)
+
+        monkeypatch.setattr(Upload, "add", add_slowly)
+        assert (await cluster.table.put("x", 1, VALUE, if_absent=True), len(uploads)) == (601, 1)
+
+    play(tmp_path, steps)
+
+
+def test_large_writes_and_pops_with_a_key_are_repeated_across_sinks(tmp_path):
+    async def steps(cluster):
+        table = cluster.table
+        place = await table.append("x", VALUE, idempotency_key="a")
+        assert await table.append("x", VALUE, idempotency_key="a") == place
+        assert (await cluster.sink()).deleted_parts == 2  # of the second upload
+        for _ in range(2):
+            assert (await table.pop("x", place.timestamp, id=place.id, idempotency_key="p")).value == VALUE
+            assert (await cluster.sink()).deleted_parts == 0
+        await pass_days(cluster, 1)
+        await cluster.sink()
+        assert await parts_and_manifests(cluster, "x") == 0
+
+    play(tmp_path, steps)
+
+
+def test_a_purge_finds_parts_that_the_first_replica_has_not_heard_of(tmp_path):
+    async def steps(cluster):
+        await cluster.table.put("x", 1, VALUE)
+        await cluster.table.delete("x", 1)
+
+        def intercept(node, message):
+            if node == cluster.names[0] and isinstance(message, AskTables):
+                message.bucket = cluster.topology.buckets
+
+        cluster.intercept = intercept
+        assert (await cluster.sink()).deleted_parts == 0
+        await purge(cluster)
+        assert await parts_and_manifests(cluster, "x") == 0
+
+    play(tmp_path, steps)
+
+
 def test_an_upload_takes_pieces_of_any_size(tmp_path):
     async def steps(cluster):
         value, upload = large("pieces", 3 * MIB), Upload(cluster.store.view, timeline_of(cluster, "x"), 1, TIMEOUT_S)
@@ -134,6 +198,7 @@ def test_a_purge_erases_a_large_value_however_it_was_removed(tmp_path, is_sunk):
             "large put": lambda owner: table.put(owner, at, VALUE),
             "delete": lambda owner: table.delete(owner, at),
             "pop": lambda owner: table.pop(owner, at),
+            "pop with a key": lambda owner: table.pop(owner, at, idempotency_key="k"),
             "span": lambda owner: table.delete_range(owner, before=at + 1),
             "keep_last": lambda owner: table.append(owner, b"new", keep_last=1),
             "the table's keep_last": lambda owner: table.append_many([(owner, b"new")] * 3),
