@@ -73,6 +73,19 @@ def count_span(view: View, span: TimelineSpan, timeout_s: float) -> Script[int]:
     return count
 
 
+def version_if_short(view: View, span: TimelineSpan, most: int, timeout_s: float) -> Script[int | None]:
+    """Return a current version at which a span has at most `most` items; None if it has more, or changes meanwhile."""
+    version = None
+    while True:
+        part = yield from _read_part(view, span, min(most + 1, _COUNTED), timeout_s, counted=True)
+        most -= part.count
+        if most < 0 or version not in (None, part.version):
+            return None
+        version, span = part.version, span.beyond(part.end)
+        if not part.end or span.after >= span.before:
+            return version
+
+
 def _token(items: list[Item], rest: TimelineSpan) -> str:
     """Return the token for the next page."""
     if items:

@@ -12,22 +12,24 @@ from weakref import WeakValueDictionary
 from aiohttp import web
 from msgspec import UNSET, UnsetType
 
-from ..client.arguments import checked_if_version, checked_limit, item_address, item_queries, page_queries
+from ..client.arguments import checked_if_version, checked_limit, item_address, item_queries, page_queries, timeline_of
 from ..client.batches import Batch, Operation
-from ..client.bounds import Bound, before_key, feed_token
+from ..client.bounds import Bound, after_key, before_key, feed_token
 from ..client.columns import has_head
 from ..client.large.whole_values import joined_bytes, memory_from
+from ..client.spans import TimelineSpan, version_if_short
 from ..client.table import AsyncTable
 from ..client.transport.read_requests import ReadQueries
 from ..client.transport.write_requests import WriteRequest
 from ..client.types import Item, Page, to_pages
-from ..errors import Corrupt, InvalidRequest, TooLarge, WriteManyError
+from ..errors import Corrupt, InvalidRequest, TooLarge, VersionConflict, WriteManyError
 from ..heads import length_of
 from ..keys import MAX_BATCH_BYTES, MAX_BATCH_ITEMS, MAX_VALUE_BYTES, item_key, owner_bytes
 from ..messages import DELETE, PUT
 from ..rest import results, types
 from ..rest.errors import NoItem
 from ..rest.names import joined, split, time_of
+from ..scripting.drive import drive
 from . import scoped
 from .bodies import write_value
 from .downloads import value_response
@@ -233,6 +235,8 @@ async def delete_range(request: Request) -> types.Written:
     """Delete all items of a span, atomically. It needs `before`, `after` or `keep_last`."""
     (before, after), keep = _span(request.query), request.query.keep_last or None
     check_span(request, before, after)
+    if request.query.dry_run:
+        return await _dry_run(request, before, after, keep or 0)
     return types.Written(
         await request.table.delete_range(
             request.owner,
@@ -243,6 +247,21 @@ async def delete_range(request: Request) -> types.Written:
             idempotency_key=request.key,
         )
     )
+
+
+async def _dry_run(request: Request, before: Bound | None, after: Bound | None, keep: int) -> types.Written:
+    """Answer for a deletion that has nothing to delete. It reads, so the token needs that right."""
+    request.rights.require(request.table_name, "read")
+    store, per_second = request.store, request.table.policy.per_second
+    timeline = timeline_of(request.table_name.encode(), request.owner, store.buckets)
+    span = TimelineSpan(timeline, after_key(after, per_second), before_key(before, per_second))
+    if span.before and span.after >= span.before:
+        raise InvalidRequest("there is nothing between `after` and `before`")
+    async with _turn(request, _SCANS):
+        version = await drive(version_if_short(store.view, span, keep, store.view.settings.timeout_s), store.carrier)
+    if version is None or request.if_version not in (None, version):
+        raise VersionConflict("without dry_run this request may delete items, or find another version")
+    return types.Written(version)
 
 
 async def delete_timeline(request: Request) -> types.Written:

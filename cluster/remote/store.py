@@ -30,7 +30,16 @@ from ..client.types import Item, Page
 from ..client.values.typed_table import with_values
 from ..client.watch_marks import WatchMark
 from ..erasures import span_of
-from ..errors import Corrupt, Forbidden, InvalidRequest, OutcomeUnknown, TimeTierError, Unavailable, WriteManyError
+from ..errors import (
+    Corrupt,
+    Forbidden,
+    InvalidRequest,
+    OutcomeUnknown,
+    Rejected,
+    TimeTierError,
+    Unavailable,
+    WriteManyError,
+)
 from ..keys import (
     MAX_TIMESTAMP,
     MAX_VALUE_BYTES,
@@ -204,6 +213,11 @@ class RemoteStore(TableStore):
         if request.kinds[0] == ERASE and (any(span := span_of(request.keys[0])) or request.keep_last):
             bounds = {"after": _after(span[0]), "before": _before(span[1]), "any_unit": "true"}  # table has warned
             path = _path_of(request.timeline, "/items", **bounds, keep_last=request.keep_last or UNSET)
+            if request.keep_last and key is None:
+                # Under a key, even a request that finds nothing to delete would take a version.
+                with suppress(Rejected):
+                    dry_run = self._call("DELETE", f"{path}&dry_run=true", types.Written, if_version=request.if_version)
+                    return (await dry_run).version
         written = await self._call(
             "DELETE", path, types.Written, effect="write", if_version=request.if_version, key=key
         )

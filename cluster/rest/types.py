@@ -80,7 +80,11 @@ class BatchQuery(OwnerQuery):
     any_unit: AnyUnit = False
 
 
+DryRun = Annotated[bool, Meta(description="Write nothing; respond with 412 unless there is surely nothing to delete.")]
+
+
 class DeleteRangeQuery(SpanQuery):
+    dry_run: DryRun = False
     any_unit: AnyUnit = False
     keep_last: KeepLast | UnsetType = UNSET
 

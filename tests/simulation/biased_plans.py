@@ -136,8 +136,10 @@ def transfers(seed: int) -> Plan:
 
 def keys(seed: int) -> Plan:
     """Plans in which clients retry much; here they do so with idempotency keys, through another store."""
-    planners: list[Planner] = [transfers, batches, appends, old_entries, keep_last, moves, losses, restarts]
+    planners: list[Planner] = [transfers, appends, old_entries, keep_last, moves, losses, restarts, sinks]
     plan = planners[seed % len(planners)](seed)
+    if seed % 3 == 1:
+        plan = _with_batches(plan, seed)
     shape = plan.shape
     kept = shape.log_keep_entries + stream(seed, "keys").choice([0, 4])  # more than a state brings
     return replace(plan, shape=replace(shape, has_keys=True, log_keep_entries=kept))
@@ -162,7 +164,11 @@ def large_values(seed: int) -> Plan:
 def batches(seed: int) -> Plan:
     """Mixed batches, and writes that depend on one of a few items, among the faults of other plans."""
     planners: list[Planner] = [appends, erasures, transfers, keys, watchers, old_entries, duels]
-    plan, random = planners[seed % len(planners)](seed), stream(seed, "batches")
+    return _with_batches(planners[seed % len(planners)](seed), seed)
+
+
+def _with_batches(plan: Plan, seed: int) -> Plan:
+    random = stream(seed, "batches")
     kinds = {"apply": 8, "put_new": 6, "pop": 6, "put": 3, "append": 2, "erase": 1, "page": 5, "get": 1}
     return replace(plan, operations=_operations(random, plan.shape, 70, kinds, random.sample(_KEYS, 4)))
 

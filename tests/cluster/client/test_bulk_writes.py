@@ -194,7 +194,7 @@ def test_only_what_was_surely_not_applied_is_sent_again(table: Table, monkeypatc
     put_many = table.asynchronous.put_many
     faults: list[Any] = [Unavailable("busy"), None, OutcomeUnknown("no answer")]
 
-    async def faulty(items: list[Put]) -> list[int]:
+    async def faulty(items: list[Put], idempotency_key: None) -> list[int]:
         if (fault := faults.pop(0)) is None:
             return await put_many(items)
         await put_many([item for item in items if item.owner == b"a"])

@@ -289,7 +289,7 @@ def test_failures_say_whether_a_write_may_be_applied(
 
 
 def test_a_batch_that_fails_in_part_has_each_outcome(gateway: ServedGateway, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def write_all(requests: Any) -> list[Any]:
+    async def write_all(requests: Any, key: Any) -> list[Any]:
         return [*await AsyncStore.write_all(gateway.store, requests[:1]), Unavailable("down"), OutcomeUnknown("late")]
 
     monkeypatch.setattr(gateway.store, "write_all", write_all)

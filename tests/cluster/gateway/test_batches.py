@@ -135,9 +135,8 @@ def test_conditions_on_an_item_over_http(gateway: ServedGateway, owner: str) -> 
     item = f"/v1/tables/{table.name}/owners/{owner}/items/1"
     writer = gateway.new_token(verbs=("write",))
     assert gateway.request("PUT", item, b"a", headers=absent, token=writer).status == 403
-    for more in (key, {"If-Match": "0"}):
-        assert gateway.request("PUT", item, b"a", headers=absent | more).status == 400
-        assert gateway.request("POST", item + "/pop", headers=more).status == 400
+    assert gateway.request("PUT", item, b"a", headers=absent | {"If-Match": "0"}).status == 400
+    assert gateway.request("POST", item + "/pop", headers={"If-Match": "0"}).status == 400
     assert gateway.request("DELETE", item, headers=absent).status == 400
     assert gateway.request("PUT", item, b"a", headers=absent).json == {"version": 1}
     reply = gateway.request("PUT", item, b"b", headers=absent)

@@ -119,3 +119,17 @@ def test_a_job_that_is_run_again_by_the_light_client_writes_once(a: ServedGatewa
     answers = job()
     assert (answers[0], answers[2].value, answers[-1].version) == (None, "a", 13)
     assert job() == answers
+
+
+def test_without_a_key_the_light_client_takes_no_version_for_nothing(a: ServedGateway) -> None:
+    with timetier.connect(a.url, token=a.token) as store:
+        table = store.table("t")
+        assert table.delete_range("short", keep_last=2) == 0
+        table.put_many([("short", 1, b"a"), ("short", 2, b"b")])
+        assert table.pop("short", 3) is None and table.delete_range("short", keep_last=2, if_version=1) == 1
+        with pytest.raises(timetier.VersionConflict):
+            table.delete_range("short", keep_last=2, if_version=0)
+        assert a.request("DELETE", "/v1/tables/t/owners/short/items?keep_last=1&dry_run=true").status == 412
+        assert table.count("short") == 2
+    with timetier.connect(a.url, token=a.new_token(verbs=("delete",))) as store:
+        assert store.table("t").delete_range("short", keep_last=1) == 2

@@ -180,12 +180,12 @@ def test_batches_that_fail_in_part(
 ) -> None:
     write_all, read_all_items = gateway.store.write_all, gateway.store.read_all_items
 
-    async def write_some(requests: Any) -> Any:
+    async def write_some(requests: Any, key: Any) -> Any:
         outcomes = await write_all(requests[:1])
         requests[0].appended[0] = b""
         return [*outcomes, Unavailable("no majority", retry_after_s=2.0)]
 
-    async def read_some(queries: Any) -> None:
+    async def read_some(queries: Any, heads: bool) -> None:
         damage: dict[str, Any] = {"file": "f", "offset": 7}
         raise Corrupt("bad", **damage, results=[Corrupt("bad", **damage), *(await read_all_items(queries)).items[1:]])
 
@@ -255,7 +255,7 @@ def test_certificates_are_verified(gateway: ServedGateway, tmp_path: Path, pem: 
                 assert store.table("t").put("tls", 1, bytes(1 << 20)) == store.table("t").count("tls") == 1
 
 
-@pytest.mark.parametrize("status", [0, 502, 504])
+@pytest.mark.parametrize("status", [0, 408, 502, 504])
 @pytest.mark.parametrize("passes", [False, True])
 def test_a_lost_write_is_repeated_and_applied_once(
     proxy: Proxy, proxied: timetier.Table, passes: bool, status: int
@@ -263,8 +263,7 @@ def test_a_lost_write_is_repeated_and_applied_once(
     owner = f"lost-{passes}-{status}"
     proxy.faults = [(passes, status)] * 2
     appended = proxied.append(owner, b"once", if_version=0)
-    key = proxy.keys[0].removesuffix(";first")
-    assert proxy.keys == [f"{key};first", f"{key};retry", f"{key};retry"]
+    assert proxy.keys[0] and proxy.keys == proxy.keys[:1] * 3
     proxy.faults = [(passes, status)]
     assert [(item.timestamp, item.id, item.version) for item in proxied.timeline(owner).items] == [appended]
 
@@ -272,8 +271,9 @@ def test_a_lost_write_is_repeated_and_applied_once(
 @pytest.mark.parametrize(
     ("statuses", "of_write", "of_read"),
     [
-        ([429], Unavailable, Unavailable),
-        ([408, 413], TooLarge, TooLarge),
+        ([413], TooLarge, TooLarge),
+        ([429], OutcomeUnknown, Unavailable),  # a proxy before this one may have sent it elsewhere, too
+        ([408, 413], OutcomeUnknown, TooLarge),
         ([502, 429], OutcomeUnknown, Unavailable),
         ([0, 401], OutcomeUnknown, InvalidRequest),
         ([200], OutcomeUnknown, Unavailable),
@@ -345,7 +345,7 @@ def test_a_write_waits_out_an_overload_of_the_store(
 ) -> None:
     write_all, refusals = gateway.store.write_all, [Unavailable("overload", retry_after_s=0.01)]
 
-    async def overloaded(requests: Any) -> Any:
+    async def overloaded(requests: Any, key: Any) -> Any:
         return [refusals.pop()] if refusals else await write_all(requests)
 
     monkeypatch.setattr(remote_gateway, "RETRY_S", TIMEOUT_S)

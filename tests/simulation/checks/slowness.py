@@ -28,6 +28,7 @@ class SlownessChecks:
         is_finished = any(fault.kind == "stand-in" and not fault.lasts_s for fault in plan.faults)
         are_moves = kinds == {"late start", "scale"} or (is_finished and kinds <= {"stand-in", "dying mover"})
         self.only_moves = calm and are_moves
+        self._attempts = 3 if shape.has_keys else 1  # of each call, see `TwoGateways`
         self._report = report
         self._sent: Counter[Hashable] = Counter()
 
@@ -38,12 +39,14 @@ class SlownessChecks:
         for name in _names(message):
             place = "storage nodes" if isinstance(message, Write) else target
             self._sent[place, name] += 1
-            if self._sent[place, name] == MOST_SENT + 1:
-                self._report("slow is not dead", f"{source} sends {name} to {place} more than {MOST_SENT} times")
+            most = MOST_SENT * (self._attempts if isinstance(message, Write) else 1)
+            if self._sent[place, name] == most + 1:
+                self._report("slow is not dead", f"{source} sends {name} to {place} more than {most} times")
 
     def ended(self, operations: Iterable[Operation]) -> None:
         """Check the operations after all clients are done."""
         failed = [one for one in operations if one.is_unknown or isinstance(one.result, Refused)]
+        failed = [one for one in failed if one.kind != "no change"]  # these are no calls
         if (self.watches or self.only_moves) and failed:
             guarantee = "slow is not dead" if self.watches else NONE_FAILS_IN_MOVES
             self._report(guarantee, f"{len(failed)} calls fail, the first: {failed[0]}")
@@ -52,7 +55,7 @@ class SlownessChecks:
 def _names(message: Message) -> Iterable[Hashable]:
     """Return what a message contains that costs its receiver a disk write, by names that do not change in retries."""
     if isinstance(message, Write):
-        return [("request", request_id.hex()) for request_id in message.request_ids]
+        return [("request", key, one.hex()) for key, one in zip(message.timelines, message.request_ids, strict=True)]
     if isinstance(message, PeerBatch):
         flights = [("flight", one.life, one.number) for one in message.messages if isinstance(one, Accepts)]
         singles = [("entry", one.timeline, one.entry, one.ballot) for one in message.messages if type(one) is Accept]

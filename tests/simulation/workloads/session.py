@@ -200,7 +200,7 @@ class Session:
         """Await a pop or a put of a new item. With a key, one that finds nothing to do takes a version besides."""
         if not (self._world.plan.shape.has_keys and self._table.uses_keys):
             return await call
-        nothing = self._called(owner, "delete", Write((delete(*split_item_key(NO_ITEM_KEY)),)))
+        nothing = self._called(owner, "no change", Write((delete(*split_item_key(NO_ITEM_KEY)),)))
         try:
             answer = await call
         except TimeTierError as error:

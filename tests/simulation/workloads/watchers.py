@@ -16,6 +16,7 @@ import pytest
 from timetier.cluster.client import subscriptions, watch
 from timetier.cluster.erasures import bound_position, span_of
 from timetier.cluster.errors import TimeTierError
+from timetier.cluster.fences import NO_ITEM_KEY
 from timetier.cluster.keys import MIN_TIMESTAMP, item_key, split_item_key, timeline_key
 from timetier.cluster.messages import DELETE, ERASE, PUT, WIPE
 from timetier.cluster.replica.queries import watchers
@@ -210,6 +211,8 @@ def _told_of(entry: Entry) -> list[_Told]:
     """Return what a watcher must receive for an entry."""
     told: list[_Told] = []
     for kind, key, value in zip(entry.kinds, entry.keys or (), entry.values, strict=True):
+        if key == NO_ITEM_KEY:
+            continue
         if kind == ERASE:
             low, high = map(bound_position, span_of(key))
             told.append((kind, low or (MIN_TIMESTAMP, b""), high, value))

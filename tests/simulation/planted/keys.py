@@ -1,0 +1,86 @@
+"""Planted bugs in idempotency keys."""
+
+from __future__ import annotations
+
+from .planting import Bug, Edit
+
+BUGS = [
+    Bug(
+        "receipt not looked up",
+        "a keyed request is proposed only if it has no receipt",
+        [Edit("EntryValues.eligible", "applied = receipts[waiter.request_id] or None", "pass")],
+        plans="keys",
+    ),
+    Bug(
+        "receipt not looked up on the fast path",
+        "a keyed request is proposed only if it has no receipt",
+        [Edit("Intake._check_receipts", "if version or timeline.chosen >= limit", "if timeline.chosen >= limit")],
+        plans="keys",
+    ),
+    Bug(
+        "receipts missing in a state",
+        "a replica has the receipts of all entries up to its version",
+        [Edit("ReceiptCopies.read", "if not self._core.receipts.may_have_any:", "if True:")],
+        plans="keys",
+    ),
+    Bug(
+        "receipts left behind by a move",
+        "a replica has the receipts of all entries up to its version",
+        [Edit("Handover.rows", "self._core.receipts.may_have_any", "False")],
+        plans="keys",
+    ),
+    Bug(
+        "receipts missing for a flight",
+        "applying an entry writes its receipt",
+        [Edit("Acceptor.choose_all", "if any_keyed(request_ids):", "if False:")],
+        plans="keys",
+        schedule="test_receipts_are_written_for_whole_flights_and_for_shared_entries",
+    ),
+    Bug(
+        "receipt lost in a crash",
+        "applying an entry writes its receipt",
+        [Edit("ReplicaState._from_rows", "if any_keyed(timeline.record.request_ids):", "if False:")],
+        plans="keys",
+        schedule="test_a_receipt_that_a_crash_has_lost_is_written_again",
+    ),
+    Bug(
+        "receipts copied with a gap",
+        "a state is taken only if its receipts follow those of the receiver",
+        [Edit("ReceiptCopies.take", "receipts.after > known", "False")],
+        plans="keys",
+        schedule="test_only_the_receipts_that_a_replica_lacks_are_sent_and_none_are_skipped",
+    ),
+    Bug(
+        "receipt of a key's second use removed with the first",
+        "a receipt lasts for `keys_for`",
+        [Edit("Receipts.delete", "if row == version:", "if True:")],
+        plans="keys",
+        schedule="test_keys_last_for_their_time_and_then_leave_no_row",
+    ),
+    Bug(
+        "no receipt for an attempt that finds nothing",
+        "an attempt that changes nothing stops the other attempts",
+        [Edit("nothing_instead_of", "request.request_id", "request.request_id[:2] + request.request_id[:1:-1]")],
+        plans="keys",
+    ),
+    Bug(
+        "no receipt if there is nothing to shorten",
+        "an attempt that changes nothing stops the other attempts",
+        [Edit("Intake._take_one", "waiter.is_retry = True", "pass")],
+        plans="keys",
+    ),
+    Bug(
+        "refused by a replica that lacks the receipt",
+        "a keyed request is refused only when a majority has no later entry",
+        [Edit("EntryValues.eligible", "if has_key and not waiter.confirmed:", "if False:")],
+        plans="keys",
+        schedule="test_a_replica_that_is_behind_does_not_refuse_a_key_that_was_applied",
+    ),
+    Bug(
+        "condition on an item lost on the fast path",
+        "a request by item conflicts only if its item was touched",
+        [Edit("Intake._propose", "bool(by_item[index])", "False")],
+        plans="batches",
+        schedule="test_a_condition_on_an_item_survives_the_loss_of_its_entry",
+    ),
+]
