@@ -55,8 +55,10 @@ class PausedWriter:
 
 async def purge(cluster):
     await asyncio.sleep(0.1)
-    tasks, options = [TableSink(b"t", cluster.policy, CutOffs(0, 0))], {"erase_within_s": 86_400, "purge": True}
-    run = sink(cluster.store.view, tasks, run=f"p{next(_runs)}", now_us=cluster.now_us(), settings=SINK, **options)
+    tasks, name = [TableSink(b"t", cluster.policy, CutOffs(0, 0))], f"p{next(_runs)}"
+    run = sink(
+        cluster.store.view, tasks, run=name, now_us=cluster.now_us(), settings=SINK, erase_within_s=86_400, purge=True
+    )
     report = await cluster.run(run)
     assert report.purged, report.errors
 
