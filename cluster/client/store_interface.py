@@ -37,7 +37,7 @@ class TableStore(Protocol):
 
     buckets: int  # fixed for the life of a cluster
     warned: Warned
-    keys_every_write = False  # then a write that has failed is never known to be unapplied
+    keys_every_write: bool = False  # then a write that has failed is never known to be unapplied
     is_abandoned: bool  # it is closed by the garbage collector or at exit, not by the program
 
     @abstractmethod

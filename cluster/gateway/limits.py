@@ -76,6 +76,10 @@ class WaitingQuota(Quota):
         super().__init__(what, total, share)
         self._waiting: dict[asyncio.Future[None], tuple[Hashable, int]] = {}
 
+    @property
+    def is_awaited(self) -> bool:
+        return bool(self._waiting)
+
     async def wait_and_take(self, token: Hashable, amount: int, timeout_s: float) -> None:
         """Take an amount when its turn has come. Raises the error of `take` if there is no room after `timeout_s`."""
         granted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -245,7 +249,7 @@ class Call:
 
     def count_backlog(self) -> None:
         """Hold what a stream keeps for a slow reader, or else end the stream, which can resume."""
-        if self.connection.patience < 0 and self._limits.large in self._held:  # others may wait for that room
+        if self.connection.patience < 0 and self._limits.large in self._held and self._limits.large.is_awaited:
             self.connection.cut()
         self.release(self._limits.bytes)
         try:

@@ -59,8 +59,8 @@ class RawItem(NamedTuple):
     written_us: int
 
 
-class CutOff(Unavailable):
-    """A raw value has ended early, which is how a gateway reports any error after the status. It is not retried."""
+class IncompleteItem(Unavailable):
+    """A raw value lacks its headers, or its end: so a gateway reports errors after the status. It is not retried."""
 
 
 class _Lost(Unavailable):
@@ -171,7 +171,7 @@ class GatewayClient:
             self._close(connection)
             if isinstance(error, OSError):
                 if result is RawItem and received.tell() and not self.closing:
-                    raise CutOff(self._trouble("has not sent the whole value", error)) from None
+                    raise IncompleteItem(self._trouble("has not sent the whole value", error)) from None
                 raise _Lost(self._trouble("has not responded", error), retry_after_s=0.0) from None
             raise
         self._idle.append(connection)
@@ -182,6 +182,10 @@ class GatewayClient:
                     facts = [found[name.lower().encode()] for name in ("ETag", VERSION_HEADER, WRITTEN_HEADER)]
                     return cast(T, RawItem(received.getvalue(), *[int(fact.strip(b'W/"')) for fact in facts]))
                 return msgspec.json.decode(received.getvalue(), type=result)
+            if result is RawItem:
+                raise IncompleteItem(
+                    f"{self.address.url} responds without the headers of an item: a proxy may remove them"
+                )
         raise self._error(response, received.getvalue())
 
     @asynccontextmanager

@@ -56,7 +56,7 @@ from ..rest.large_json import Deferred
 from ..rest.names import joined, split
 from ..topology import TablePolicy
 from .connection import Address
-from .gateway import CONNECT_S, CutOff, GatewayClient, RawItem
+from .gateway import CONNECT_S, GatewayClient, IncompleteItem, RawItem
 from .watch import RemoteWatch
 
 T = TypeVar("T")
@@ -306,7 +306,7 @@ class RemoteStore(TableStore):
     async def read_item(self, timeline: bytes, key: bytes) -> ItemResults:
         try:
             item, version = await self.read_with_version(timeline, key)
-        except CutOff:  # for JSON the gateway reads the whole value first, so it either succeeds or names the error
+        except IncompleteItem:  # for JSON the gateway reads the whole value first, so it can name the error
             return await self.read_all_items(ReadQueries([timeline], [key]))
         return ReadResults([version], [item])
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Callable
+from typing import cast
 
 import pytest
 from timetier.cluster.client.store import AsyncStore
@@ -47,4 +48,4 @@ async def through_gateway(loop: Loop, store: AsyncStore) -> tuple[Gateway, Async
         await gateway._listener._open(connection, sock)
 
     loop.serve(accept)
-    return gateway, await connect(gateway.url, "any", None)
+    return gateway, cast(AsyncStore, await connect(gateway.url, "any", None))

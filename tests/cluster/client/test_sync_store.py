@@ -16,6 +16,7 @@ import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from typing import cast
 
 import pytest
 import timetier
@@ -177,7 +178,7 @@ def test_closing_ends_calls_of_other_threads() -> None:
         write = pool.submit(world.moments.put, "alice", 1, b"v")
         read = pool.submit(world.moments.get, "alice", 1)
         assert world.met.wait(10)
-        while world.store._store._items.figures()["batches_in_flight"] == 0:
+        while cast(AsyncStore, world.store._store)._items.figures()["batches_in_flight"] == 0:
             assert not read.done()
         world.store.close()
         assert isinstance(write.exception(10), OutcomeUnknown)

@@ -91,7 +91,7 @@ def begun(gateway: ServedGateway, method: str, path: str, body: Any = None, **he
         yield connection
 
 
-@pytest.mark.parametrize("at_once", [bodies.MAX_FRAME_BYTES, 1_000])
+@pytest.mark.parametrize("at_once", [32 * MIB, 1_000])
 def test_every_call_of_the_light_client(
     table: Table, owner: str, monkeypatch: pytest.MonkeyPatch, at_once: int
 ) -> None:
@@ -187,11 +187,14 @@ def test_an_upload_outlasts_a_lost_round_of_its_condition(
 
     async def overtaken(request: WriteRequest) -> int:
         monkeypatch.undo()
-        await gateway.store.table("t").delete(owner, 1)
-        return await write(request)
+        await gateway.store.table("t").put(owner, 1, b"for a moment")
+        try:
+            return await write(request)
+        finally:
+            await gateway.store.table("t").delete(owner, 1)
 
     monkeypatch.setattr(gateway.store.whole_values, "write_one", overtaken)
-    assert table.put(owner, 1, LONG, if_absent=True) == 2
+    assert table.put(owner, 1, LONG, if_absent=True) == 3
     assert values([table.get(owner, 1)]) == [LONG]
 
 
@@ -240,6 +243,14 @@ def test_a_reader_that_loses_its_parts_gets_the_new_value(
     assert values(table.get_many([(owner, 1)]) if step == "join" else [table.get(owner, 1)]) == [B]
 
 
+def test_get_works_behind_a_proxy_that_removes_headers(
+    table: Table, owner: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("timetier.cluster.remote.gateway.VERSION_HEADER", "Removed")
+    table.put(owner, 1, b"small")
+    assert values([table.get(owner, 1)]) == [b"small"]
+
+
 def test_a_damaged_value_is_never_sent_as_a_whole(gateway: ServedGateway, table: Table, owner: str) -> None:
     table.put_many([(owner, 1, A), (owner, 2, B)])
     head = head_of(stored(gateway, owner))
@@ -279,16 +290,26 @@ def test_only_a_restart_is_split_into_events(
         assert list(map(len, islice(data, len(sizes)))) == sizes
 
 
-def test_a_stream_that_is_not_read_loses_its_large_value(gateway: ServedGateway, table: Table, owner: str) -> None:
-    async def streams_after_ticks() -> int:
-        for _ in range(PATIENCE + 1):
+def test_a_stream_that_is_not_read_loses_its_room_only_if_others_wait(
+    gateway: ServedGateway, table: Table, owner: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def is_stalled_after_ticks() -> bool:
+        connections = [one for one in gateway.server._listener.connections if one.writing_paused]
+        for _ in range(PATIENCE + 1 if connections else 0):
             gateway.server._tick()
-        return int(gateway.server.figures()["streams"])
+        return any(one.patience < 0 for one in connections)
 
     table.put(owner, 1, bytes(3 * MIB))  # six times as much in JSON
-    with begun(gateway, "GET", f"{T}/watch?owner={owner}&after=0"):
-        until(lambda: gateway.server._limits.large.used == 3 * MIB)
-        until(lambda: not gateway.run(streams_after_ticks()))
+    room = limits.WaitingQuota("bytes", 4 * MIB, 4 * MIB)
+    monkeypatch.setattr(gateway.server._limits, "large", room)
+    monkeypatch.setattr(limits, "LARGE_WAIT_S", TIMEOUT_S)
+    with ThreadPoolExecutor() as threads, begun(gateway, "GET", f"{T}/watch?owner={owner}&after=0"):
+        until(lambda: gateway.run(is_stalled_after_ticks()))
+        assert gateway.request("GET", "/v1/token").status == 200 and room.used == 3 * MIB
+        waiting = threads.submit(gateway.request, "GET", path_of(owner), headers={"Range": "bytes=0-0"})
+        until(lambda: room.is_awaited or waiting.done())
+        gateway.run(is_stalled_after_ticks())
+        assert waiting.result().status == 206
 
 
 # ------------------------------------------------------------ room
@@ -320,7 +341,7 @@ def test_large_values_wait_for_room_and_small_ones_go_on(
         assert values([table.get(owner, 1)]) == [A], "another token"
         monkeypatch.setattr(limits, "LARGE_WAIT_S", TIMEOUT_S)
         waiting = threads.submit(gateway.request, "GET", path_of(owner))
-        until(lambda: bool(room._waiting))
+        until(lambda: room.is_awaited)
         hog.close()
         assert waiting.result().body == A
     until(lambda: not room.used)
