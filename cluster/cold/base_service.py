@@ -146,7 +146,7 @@ class BaseColdService(ABC):
         except Exception as error:
             decoding.fail(error)
         else:
-            self._decoded.put(message.file, message.offset, block)
+            self._decoded.put(message.file, message.offset, block, has_parts=message.has_parts)
             for request, reply in decoding.waiting:
                 reply(_part_of(block, request))
 

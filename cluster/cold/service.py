@@ -309,7 +309,7 @@ class ColdService(BaseColdService):
         except Corrupt:
             return None
         self.counters.add("block_read_bytes", message.length)
-        self._decoded.put(message.file, message.offset, block)
+        self._decoded.put(message.file, message.offset, block, has_parts=message.has_parts)
         return block
 
     def _next_turn(self) -> None:

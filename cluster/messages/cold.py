@@ -29,6 +29,7 @@ class BlockRead(Message):
     owner: bytes = b""
     format: int = 0
     timeout_ms: int = 0
+    has_parts: bool = False  # as in `LinkRef`
 
 
 class BlockBytes(Message):

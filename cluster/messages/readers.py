@@ -35,6 +35,7 @@ class LinkRef(Part):
     high: bytes
     cold_group: int = BY_THE_MAP  # as in the link
     version: int = 0  # no row of the timeline in the block has a greater one; 0: unknown
+    has_parts: bool = False  # of large values, see `BlockCache`
 
 
 FORWARD = 4

@@ -61,7 +61,7 @@ class _Attempt:
     def query(self, left_s: float) -> BlockRead:
         ref = self.ref
         left_ms = max(1, int(left_s * 1_000))
-        return BlockRead(ref.file, ref.offset, ref.length, ref.crc, self.owner, ref.format, left_ms)
+        return BlockRead(ref.file, ref.offset, ref.length, ref.crc, self.owner, ref.format, left_ms, ref.has_parts)
 
 
 class BlockReader:
@@ -108,7 +108,7 @@ class BlockReader:
             return False
         self._counters.add("cold_reads")
         owner = query.owner if answer.part else b""
-        self._blocks.put(query.file, query.offset, block, owner)
+        self._blocks.put(query.file, query.offset, block, owner, has_parts=query.has_parts)
         return self._blocks.get(query.file, query.offset, owner) is not None
 
     def read(
@@ -200,7 +200,8 @@ class BlockReader:
             block = kept if kept is not None else self._decode(ref, attempt.owner, reply)
             if block is not None:
                 attempt.block = block
-                self._blocks.put(ref.file, ref.offset, block, attempt.owner if reply.part else b"")
+                owner = attempt.owner if reply.part else b""
+                self._blocks.put(ref.file, ref.offset, block, owner, has_parts=ref.has_parts)
             else:
                 attempt.damaged += 1
         elif isinstance(reply, Failure) and reply.kind == Corrupt.__name__:

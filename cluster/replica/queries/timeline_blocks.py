@@ -10,7 +10,7 @@ from operator import attrgetter
 
 from ...blocks.link import Link
 from ...blocks.visible import visible_blocks
-from ...keys import MAX_TIMESTAMP, MIN_TIMESTAMP, split_item_key, split_timeline, timestamp_floor
+from ...keys import MAX_TIMESTAMP, MIN_TIMESTAMP, is_parts_table, split_item_key, split_timeline, timestamp_floor
 from ...messages import LinkRef
 from ..state.link_index import TableLinks
 from ..state.timeline import Timeline
@@ -87,6 +87,7 @@ class TimelineBlocks:
                 block.high,
                 link.cold_group,
                 version,
+                is_parts_table(link.table),
             )
             for block in blocks
         ]
