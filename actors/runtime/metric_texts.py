@@ -110,7 +110,7 @@ _STORAGE = {
     "entries_fetched": "entries copied from peers",
     "state_pieces_sent": "parts of timelines sent to replicas that are behind",
     "states_installed": "whole timelines copied from peers",
-    "transfers_postponed": "copies of timelines put off for lack of memory",
+    "states_staged": "copies of large timelines that were collected on disk and then installed",
     "catch_up_bytes": "bytes copied from peers after an absence or loss",
     "catch_up_compared": "timelines compared with a peer after an absence",
     "catch_up_told": "changed timelines named to peers that were away",

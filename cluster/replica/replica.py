@@ -178,7 +178,7 @@ class Replica(Member):
         self.dumps = Dumps(self.core, self.catch_up)
         self.restores = Restores(self.core, self.catch_up)
         self.handover = Handover(self.core, self.acceptor, self.proposer, self.catch_up, self.maintenance)
-        self.old_entries = OldEntries(self.core, self.links, self.catch_up, self._settle_in_background)
+        self.old_entries = OldEntries(self.core, self.links, self._settle_in_background)
         self.old_receipts = OldReceipts(self.core)
         self.purges = RowPurger(
             self.core, self.old_entries, self.old_receipts, self.maintenance, self.handover, self._settle_in_background
@@ -198,6 +198,7 @@ class Replica(Member):
         self._node_tasks: dict[str, Callable[[], bool]] = {
             "trimming the journal": self.core.journal.trim,
             "deleting what has moved to other groups": self.handover.delete_moved_rows,
+            "moving staged rows": self.core.staging.run,
             "preparing the move of buckets": self.core.prepare_moves,
             "removing old log entries": lambda: self.old_entries.run(self._now),
             "forgetting old idempotency keys": self.old_receipts.run,
@@ -454,6 +455,7 @@ class Replica(Member):
         self._now = now
         if self.state not in (VOTING, LEARNING):
             return False
+        self.catch_up.incoming.check(now)
         core, more = self.core, False
         for name, run in self._node_tasks.items():
             try:

@@ -6,12 +6,15 @@ a majority of them is sealed, a last round asks that majority.
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
 
 from ..errors import ProtocolError, Unavailable
+from ..keys import is_system
 from ..messages import (
     AskMoving,
     AskRows,
@@ -19,6 +22,7 @@ from ..messages import (
     CopiedEntries,
     CopyEntries,
     EngineRows,
+    Entries,
     Fetch,
     Message,
     MovingList,
@@ -40,6 +44,7 @@ FETCHES_AT_ONCE = 200
 COMPARED_AT_ONCE = 200  # timelines, in a step of a millisecond
 COPIED_IN_MEMORY = 20_000
 POLL_S = 0.005
+FAR_BEHIND = 64  # entries
 
 
 class _Listing(NamedTuple):
@@ -50,6 +55,26 @@ class _Listing(NamedTuple):
 
     chosen: dict[bytes, int]
     opens: dict[bytes, tuple[Ballot, Value]]
+
+
+class _Race:
+    """Finds the timelines that are written faster than they are copied. Only the seal can end their copy.
+
+    A *lap* ends at the version that the old group had when it began; the first ones at `versions`.
+    """
+
+    def __init__(self, versions: Mapping[bytes, int]) -> None:
+        self._versions = versions
+        self._laps: dict[bytes, tuple[int, float]] = {}  # where the lap ends, and its length
+
+    def is_lost(self, answer: Entries) -> bool:
+        """Return whether an answer ends a lap, and the next one would be no shorter."""
+        reached = answer.first + len(answer.values) - 1
+        end, length = self._laps.get(answer.timeline, (self._versions.get(answer.timeline, math.inf), math.inf))
+        if reached < end:
+            return False
+        self._laps[answer.timeline] = answer.chosen, answer.chosen - reached
+        return answer.chosen - reached >= length and not is_system(answer.timeline)  # states may wait for its links
 
 
 def _next_turn(nbytes: int) -> Script[None]:
@@ -99,7 +124,7 @@ class BucketCopy:
                 node: {key: left.pop(key) for key, at in found.chosen.items() if at == left.get(key)}
                 for node, found in lists.items()
             }
-            yield from self._catch_up(ahead)
+            yield from self._catch_up(ahead, usual=self._nodes[group][self._step(_number) % len(self._nodes[group])])
             last: dict[bytes, tuple[Ballot, Value]] = {}
             for found in lists.values():
                 for key, (ballot, value) in found.opens.items():
@@ -185,17 +210,25 @@ class BucketCopy:
 
     # ---- entries
 
-    def _catch_up(self, ahead: Mapping[str, Mapping[bytes, int]]) -> Script[int]:
-        """Fetch what is missing here, given which versions each node has. Return how many timelines were behind."""
+    def _catch_up(self, ahead: Mapping[str, Mapping[bytes, int]], usual: str = "") -> Script[int]:
+        """Fetch what is missing here, given which versions each node has. Return how many timelines were behind.
+
+        `usual`: the node that earlier rounds have copied from. It alone keeps its log for what is far behind.
+        """
         total = 0
         for node, versions in ahead.items():
             keys = list(versions)
             for start in range(0, len(keys), COMPARED_AT_ONCE):
                 part = keys[start : start + COMPARED_AT_ONCE]
-                behind = partial(_behind, part, [versions[key] for key in part])
+                behind = partial(_behind, part, [versions[key] for key in part], node)
                 fetches = self._step(behind)
                 total += len(fetches)
-                yield from self._fetch(node, fetches)
+                far = [one.timeline for one in fetches if 1 < one.first < versions[one.timeline] - FAR_BEHIND]
+                if far and usual not in ("", node):
+                    with suppress(Unavailable):
+                        yield from self._catch_up({usual: {key: versions[key] for key in far}})
+                    fetches = self._step(behind)
+                yield from self._fetch(node, fetches, versions)
                 if fetches and self._step(behind):
                     raise Unavailable(f"{node} has not sent all entries that it has")
                 if (start + COMPARED_AT_ONCE) % COPIED_IN_MEMORY == 0:
@@ -204,8 +237,9 @@ class BucketCopy:
                     yield from self._pause(0)
         return total
 
-    def _fetch(self, node: str, fetches: Sequence[Fetch]) -> Script[None]:
-        queue = deque(fetches)
+    def _fetch(self, node: str, fetches: Sequence[Fetch], versions: Mapping[bytes, int]) -> Script[None]:
+        """Fetch timelines up to `versions`, and further for as long as the copy gains on their writers."""
+        queue, race = deque(fetches), _Race(versions)
         while queue:
             part = [queue.popleft() for _ in range(min(len(queue), FETCHES_AT_ONCE))]
             answer = yield from self._ask(node, CopyEntries(part))
@@ -213,7 +247,9 @@ class BucketCopy:
                 raise Unavailable(f"{node}: {reason_of(answer)}")
             answered = {message.timeline for message in answer.messages}
             queue.extendleft(fetch for fetch in reversed(part) if fetch.timeline not in answered)
-            queue.extend(self._step(lambda replica, a=answer: replica.handover.take(a, self._clock())))  # type: ignore[misc]
+            following = self._step(lambda replica, a=answer: replica.handover.take(a, self._clock(), node))  # type: ignore[misc]
+            lost = {one.timeline for one in answer.messages if isinstance(one, Entries) and race.is_lost(one)}
+            queue.extend(fetch for fetch in following if fetch.timeline not in lost)
             yield from self._pause(sum(map(weight, answer.messages)))
             if not answered:
                 yield Sleep(POLL_S)
@@ -228,5 +264,5 @@ def _number(replica: Replica) -> int:
     return replica.core.replica
 
 
-def _behind(timelines: list[bytes], chosen: list[int], replica: Replica) -> list[Fetch]:
-    return replica.handover.behind(timelines, chosen)
+def _behind(timelines: list[bytes], chosen: list[int], node: str, replica: Replica) -> list[Fetch]:
+    return replica.handover.behind(timelines, chosen, node)

@@ -32,6 +32,7 @@ from ..messages import (
 from ..rebalancing import Rebalancing
 from ..replica.paxos.learning import DONE, CopyPosition
 from ..replica.queries.digests import DIGEST_BYTES
+from ..replica.queries.slices import Slices
 from ..replica.replica import Replica
 from ..scripting.effects import Call, CallFailed, Script, Sleep
 
@@ -122,6 +123,7 @@ class Rejoin:
         self._clock = clock
         self._nodes = nodes
         self._bytes_per_s = bytes_per_s
+        self._digest_s = CALL_S
         self.progress = progress
 
     def script(self) -> Script[None]:
@@ -254,7 +256,7 @@ class Rejoin:
             asked_before = False
             rounds = 0
             reported = dict.fromkeys(answer.timelines, 0)
-            while again := self._compare(peer, answer):
+            while again := (yield from self._compare(peer, answer)):
                 yield Sleep(POLL_S)
                 # Request digests as of the version that this replica has reached: the current version of a timeline
                 # that is written constantly is always ahead. Every other time, request them as of the current version,
@@ -285,12 +287,15 @@ class Rejoin:
         def is_fetching(replica: Replica) -> bool:
             return any(replica.core.read_only(key).asked_until > self._clock() for key in keys)
 
+        def is_transferring(replica: Replica) -> bool:
+            return any(replica.core.read_only(key).incoming is not None for key in keys)
+
         deadline = self._clock() + STUCK_S
-        while self._step(is_fetching) and self._clock() < deadline:
+        while self._step(is_fetching) and (self._clock() < deadline or self._step(is_transferring)):
             yield Sleep(POLL_S)
         return self._step(lambda replica: [max(replica.core.read_only(key).chosen, reported[key]) for key in keys])
 
-    def _compare(self, peer: int, answer: Digests) -> list[bytes]:
+    def _compare(self, peer: int, answer: Digests) -> Script[list[bytes]]:
         """Return the timelines that are not proven equal yet.
 
         Entries that are missing here are fetched, and timelines that differ are copied again.
@@ -299,12 +304,12 @@ class Rejoin:
         left = []
         for index, key in enumerate(answer.timelines):
             theirs = answer.digests[DIGEST_BYTES * index : DIGEST_BYTES * (index + 1)]
-            if not self._is_equal(peer, key, versions[index], systems[index], theirs):
+            if not (yield from self._is_equal(peer, key, versions[index], systems[index], theirs)):
                 left.append(key)
         return left
 
-    def _is_equal(self, peer: int, key: bytes, version: int, system_version: int, theirs: bytes) -> bool:
-        def compare(replica: Replica) -> bool:
+    def _is_equal(self, peer: int, key: bytes, version: int, system_version: int, theirs: bytes) -> Script[bool]:
+        def compare(replica: Replica) -> Slices[bool]:
             if bucket_of(key) not in replica.owned_set:
                 return True  # it moves between groups
             now = self._clock()
@@ -313,21 +318,40 @@ class Rejoin:
             system = replica.core.timeline(system_timeline(bucket_of(key)))
             if version < 0 or behind or system.chosen != system_version:
                 return False
-            timeline = replica.core.timeline(key)
-            mine, _ = replica.digests.of(timeline, version)
-            is_equal = mine is not None and len(set(comparable([mine, theirs]))) == 1
-            if mine is not None and not is_equal and now >= timeline.asked_until:
+            mine = yield from replica.digests.in_slices(key, version, system_version)
+            if mine is None or bucket_of(key) not in replica.owned_set:
+                return False
+            is_equal = len(set(comparable([mine, theirs]))) == 1
+            timeline, now = replica.core.timeline(key), self._clock()
+            if not is_equal and now >= timeline.asked_until:
                 replica.catch_up.mend(timeline, peer, now)
                 self.progress.mended += 1
             return is_equal
 
-        return self._step(compare)
+        slices: Slices[bool] | None = None
+
+        def next_slice(replica: Replica) -> bool | None:
+            nonlocal slices
+            slices = slices or compare(replica)
+            try:
+                return next(slices)
+            except StopIteration as stop:
+                return bool(stop.value)
+
+        while (is_equal := self._step(next_slice)) is None:
+            yield Sleep(0)
+        return is_equal
 
     # ---- asking
 
     def _ask(self, peer: int, message: Message) -> Script[Message | None]:
-        (answer,) = yield [Call(self._nodes[peer], message, CALL_S)]
+        call = Call(self._nodes[peer], message, CALL_S)
+        if isinstance(message, AskDigests):
+            call = Call(self._nodes[peer], message, self._digest_s, CALL_S / 2, CALL_S / 2)
+        (answer,) = yield [call]
         if isinstance(answer, CallFailed):
+            if answer.alive:  # the digest of a timeline takes as long as reading all of it
+                self._digest_s *= 2
             self.progress.reason = f"{answer.node}: {answer.reason}"
             return None
         if isinstance(answer, Failure):

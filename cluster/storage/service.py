@@ -407,7 +407,7 @@ class StorageService:
             "boot": self._node.identity.boot,
             "catch_up": dict(self._anti_entropy.figures),
             "takes_writes": not (self._disk.full or self._restore_gate.closed),
-            "alarms": [] if replica is None else [*replica.catch_up.alarms(), *self._clock_monitor.alarms(replica)],
+            "alarms": [] if replica is None else self._clock_monitor.alarms(replica),
             "quarantine": self._quarantine.alarms(),
             "space": self._purger.status(),
         }
@@ -656,7 +656,6 @@ def settings_of(config: StorageConfig, erase_within_s: float = defaults.ERASE_WI
         journal_bytes=config.journal_mb << 20,
         max_queued_requests=config.max_queued_requests,
         max_queued_bytes=config.max_queued_mb << 20,
-        incoming_bytes=config.max_queued_mb << 20,
         link_cache_bytes=config.link_cache_mb << 20,
         accept_timeout_s=config.accept_timeout_ms / 1000,
         backoff_s=config.prepare_backoff_ms / 1000,

@@ -41,6 +41,7 @@ COVERAGE = (
     "storage settles",
     "storage entries_fetched",
     "storage states_installed",
+    "storage states_staged",
     "storage entries_trimmed",
     "storage old_entries_deleted",
     "storage hidden_rows_deleted",

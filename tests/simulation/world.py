@@ -238,7 +238,7 @@ class World:
         service._settings = replace(
             service._settings,
             transfer_bytes=shape.transfer_bytes,
-            whole_share=0.0 if shape.transfer_bytes == 300 else 0.5,
+            slice_bytes=shape.transfer_bytes,
             slice_rows=shape.slice_rows,
             count_items=shape.count_items,
             mark_delay_s=0.1,

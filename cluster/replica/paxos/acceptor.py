@@ -24,7 +24,7 @@ from operator import attrgetter
 from typing import cast
 
 from ...erasures import MANY_ERASURES, without_expired
-from ...keys import bucket_of, first_replicas, is_system, priority, timestamp_floor
+from ...keys import bucket_of, first_replicas, is_system, priority, system_timeline, timestamp_floor
 from ...messages import (
     CLOCK_TOLERANCE_US,
     DELETE,
@@ -64,7 +64,9 @@ from ..state.rows import (
     task_key,
 )
 from ..state.sink_bounds import table_prefix_of
-from ..state.timeline import PlainEntry, Timeline
+from ..state.timeline import IncomingState, PlainEntry, Timeline
+
+_LEAST_SENT = 4  # large entries in one answer: writers add one in each round trip, and a peer has to gain on them
 
 _key_of = attrgetter("key")
 
@@ -129,6 +131,12 @@ def first_entry_rights(core: Core, life: Life, timelines: Sequence[bytes]) -> li
     if life[1] != FIRST_INCARNATION:
         return [False] * len(timelines)
     return [first == life[0] for first in first_replicas(timelines, core.replicas)]
+
+
+def next_piece(timeline: Timeline, incoming: IncomingState) -> Fetch:
+    """Return the request that continues a state transfer."""
+    first = 0 if timeline.mending else timeline.chosen + 1  # a timeline being mended need not be behind
+    return Fetch(timeline.key, first, incoming.expected, incoming.version, incoming.receipts_to)
 
 
 class Acceptor:
@@ -383,28 +391,46 @@ class Acceptor:
         return value
 
     def fetch(self, timeline: Timeline, peer: int, now: float) -> None:
-        """Request from a peer what was chosen after our last entry; one request at a time."""
+        """Request from a peer what was chosen after our last entry; one request at a time.
+
+        A state transfer in progress is continued instead; see `incoming.py`.
+        """
         if now < timeline.asked_until:
             return
+        request, incoming = Fetch(timeline.key, timeline.chosen + 1), timeline.incoming
+        if incoming is not None and incoming.version > timeline.chosen:
+            is_patient = now < incoming.patient_until
+            if incoming.complete and is_patient:  # it waits for links
+                self.fetch(self.core.timeline(system_timeline(bucket_of(timeline.key))), peer, now)
+                return
+            if not incoming.complete and (is_patient or peer == incoming.sender):
+                peer, request = incoming.sender, next_piece(timeline, incoming)
         timeline.asked_until = now + self.core.settings.fetch_timeout_s
         self.core.counters.add("fetches")
-        self.core.send(peer, Fetch(timeline.key, timeline.chosen + 1))
+        self.core.send(peer, request)
 
-    def send_entries(self, timeline: Timeline, peer: int, first: int) -> None:
-        """Send chosen entries from `first` on, as many as fit in one message; below the floor there are none."""
+    def send_entries(self, timeline: Timeline, peer: int, first: int) -> int:
+        """Send chosen entries from `first` on, as many as fit in one message; below the floor there are none.
+
+        Return the last entry that the peer has then.
+        """
         if first <= timeline.floor:
             # An empty list informs the peer that it is behind; its Fetch then leads to a state transfer.
             self.core.send(peer, Entries(timeline.key, first, [], NO_BALLOT, timeline.chosen), timeline.dirty)
-            return
+            return first - 1
+        settings = self.core.settings
         values: list[Value] = []
         size = 0
         last = first - 1
-        while last < timeline.chosen and len(values) < 256 and size < self.core.settings.transfer_bytes:
+        while last < timeline.chosen and len(values) < 256:
+            if size >= (2 * settings.entry_bytes if len(values) < _LEAST_SENT else settings.transfer_bytes):
+                break
             last += 1
             value = self.read_value(timeline, last)
             size += value_bytes(value)
             values.append(value)
         if not self.core.has_room(size, timeline.dirty):
-            return
+            return first - 1
         ballot = timeline.ballot if last == timeline.chosen else NO_BALLOT
         self.core.send(peer, Entries(timeline.key, first, values, ballot, timeline.chosen), timeline.dirty)
+        return last

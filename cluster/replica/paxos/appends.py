@@ -33,7 +33,7 @@ from ...keys import MAX_ID_BYTES, MAX_TIMESTAMP, MIN_TIMESTAMP, bucket_of, item_
 from ...messages import PUT, WIPE, Ballot
 from ...request_stamps import is_keyed
 from ..state.core import Core
-from ..state.hidden_spans import DescendingScan
+from ..state.hidden_spans import LARGE_ROW_BYTES, DescendingScan
 from ..state.link_index import LinkIndex
 from ..state.rows import VERSION_BYTES, decode_record, log_key, row_head_of, rows_prefix
 from ..state.sink_bounds import table_prefix_of
@@ -238,7 +238,7 @@ class Appends:
                         raise StillSearching
                     return key
                 hidden = key
-            seen += 1
+            seen += 1 + len(row) // LARGE_ROW_BYTES
         walk.end(is_whole=True)
         return b""
 

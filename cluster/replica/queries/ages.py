@@ -23,9 +23,10 @@ from ..state.core import Core
 from ..state.link_index import LinkIndex, TableLinks
 from ..state.rows import VERSION_BYTES, TimelineMark, mark_key, prefix_end, row_head_of, version_of
 from ..state.sink_bounds import table_prefix
+from ..state.slice_budget import take_slice
 from ..state.timeline import Timeline
 from .exact_counts import ExactCounts
-from .slices import Slices, rows_per_slice
+from .slices import Slices
 
 _BLOCK_BYTES = 8 << 10
 _FIRST_BLOCKS = 16  # this many blocks are all packed
@@ -278,10 +279,10 @@ class _Rows:
         An item is not split, so slightly more than `at_most` rows may be scanned.
         """
         low, high = max(b"R" + cursor, self._prefix), prefix_end(self._prefix)
-        rows_a_slice, has_parts = rows_per_slice(self._core, self._table), is_parts_table(self._table)
+        has_parts = is_parts_table(self._table)
         seen = 0
         while True:
-            part = list(islice(self._core.engine.scan(low, high), rows_a_slice))
+            part, is_full = take_slice(self._core.engine.scan(low, high), self._core.settings)
             for name, row in part:
                 item = name[:-VERSION_BYTES]
                 if item != self._item:
@@ -293,7 +294,7 @@ class _Rows:
                 if self._census is None or version_of(name) <= self._state.chosen:
                     self._newest = name, row
                 self._nbytes += len(name) + len(row)
-            if len(part) < rows_a_slice:
+            if not is_full:
                 self._count()
                 return seen, b""
             low = part[-1][0] + b"\x00"

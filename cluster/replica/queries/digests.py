@@ -30,6 +30,7 @@ from ...keys import (
 )
 from ...messages import DELETE, AskDigests, Digests, pack_i64, unpack_i64
 from ..state.core import Core
+from ..state.held_tails import QUERY
 from ..state.link_index import NO_LINKS, LinkIndex
 from ..state.rows import (
     VERSION_BYTES,
@@ -73,7 +74,7 @@ class DigestIndex:
                 rest = key
                 break
             self.core.set_subject(key)
-            found = yield from read_pinned(_Digest(self, key, at).read)
+            found = yield from self._read(key, at)
             self._update_hold(key, at, is_found=found.digest is not None)
             self.core.subject = b""
             answer.timelines.append(key)
@@ -82,7 +83,7 @@ class DigestIndex:
             digests += found.digest or _NONE
             size += found.nbytes
             after = max(after, found.dirty)
-            if len(versions) % TIMELINES_PER_SLICE == 0:
+            if len(versions) % TIMELINES_PER_SLICE == 0 or found.nbytes * TIMELINES_PER_SLICE > BYTES_PER_ANSWER:
                 yield
         if rest:
             answer.next_bucket, answer.next_cursor = bucket_of(rest), rest
@@ -142,6 +143,16 @@ class DigestIndex:
         elif key in held or (not is_found and at < self.core.read_only(key).chosen):
             held.hold(self.core.read_only(key))
 
+    def _read(self, key: bytes, at: int) -> Slices[_Found]:
+        found = yield from read_pinned(_Digest(self, key, at).read)
+        self.core.tails.release(key, QUERY, found.version)
+        return found
+
+    def in_slices(self, key: bytes, at: int, system_version: int) -> Slices[bytes | None]:
+        """Return the digest as of these versions, None if this replica cannot compute it."""
+        found = yield from self._read(key, at)
+        return found.digest if found.system_version == system_version else None
+
     def of(self, timeline: Timeline, at: int) -> tuple[bytes | None, int]:
         """Return the digest as of version `at`, None if this replica cannot compute it, and the bytes read for it."""
         found = in_one_slice(_Digest(self, timeline.key, at).read(True))
@@ -197,7 +208,8 @@ class _Digest:
                 if not is_linked(name, row):
                     digest.update(len(name).to_bytes(4, "big") + name + len(row).to_bytes(4, "big") + row)
                     nbytes += len(name) + len(row)
-            if len(part) == pinned.slice_rows and not whole:
+            if pinned.has_more and not whole:
+                self._core.tails.hold(self._core.read_only(self._key), QUERY, at)
                 yield
         for name, row in newest.last():
             if not is_linked(name, row):

@@ -16,6 +16,7 @@ from ...keys import bucket_of, system_timeline
 from ...messages import Dump, Dumped, TimelineState, pack_i64
 from ..paxos.catch_up import CatchUp
 from ..state.core import Core
+from ..state.held_tails import BACKUP
 from ..state.rows import VERSION_BYTES, prefix_end, rows_prefix
 from .digests import NewestRows
 from .slices import MAX_RESTARTS, PinnedTimeline, Slices
@@ -66,10 +67,10 @@ class Dumps:
             after = max(after, piece.dirty)
             if piece.state.more:
                 answer.cursor, answer.row_cursor = key, piece.next_row
-                self._catch_up.hold_tail(key, piece.state.version)
+                core.tails.hold(core.read_only(key), BACKUP, piece.state.version)
                 break
             if goes_on:
-                self._catch_up.release_tail(key, piece.state.version)
+                core.tails.release(key, BACKUP, piece.state.version)
             if len(systems) % _TIMELINES_PER_SLICE == 0:
                 yield
         answer.systems = pack_i64(systems)
@@ -136,7 +137,7 @@ class _Piece:
             for name, row in newest.of(part):
                 if self._is_full(state, name, row):
                     return True
-            if not whole and len(part) == pinned.slice_rows:
+            if not whole and pinned.has_more:
                 yield
         for name, row in newest.last():
             self._is_full(state, name, row)

@@ -294,7 +294,7 @@ class _Timeline:
                 return None
             for item, rows in grouped.of(part):
                 self._take(item, rows, pinned)
-            if not whole and len(part) == pinned.slice_rows:
+            if not whole and pinned.has_more:
                 yield
         for item, rows in grouped.last():
             self._take(item, rows, pinned)

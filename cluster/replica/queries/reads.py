@@ -51,7 +51,7 @@ from ...messages import (
 from ..paxos.acceptor import Acceptor
 from ..state.bucket_summaries import NO_SUMMARY
 from ..state.core import Core
-from ..state.hidden_spans import AscendingScan, DescendingScan, note_deleted
+from ..state.hidden_spans import LARGE_ROW_BYTES, AscendingScan, DescendingScan, note_deleted
 from ..state.link_index import NO_LINKS, BucketLinks, LinkIndex, TableLinks
 from ..state.loops import ANSWER_ROW_BYTES
 from ..state.native import loops
@@ -201,6 +201,7 @@ def _other_rows(
     most = limit + MAX_HIDDEN_ROWS
     walk = DescendingScan(core.engine, core.sink_bounds.hidden, timeline, last or before, is_linked, stop)
     for seen, (key, version, row) in enumerate(walk.rows(), live):
+        most -= len(row) // LARGE_ROW_BYTES
         if version > timeline.chosen or key == last:
             continue  # not chosen yet, or superseded: a key's versions come newest first
         if live >= limit or (live and answer.size >= RANGE_BYTES) or (last and seen >= most):
@@ -223,6 +224,7 @@ def _other_rows(
 TIMESTAMP_BYTES = 8  # minimum length of an item key, and of a bound between two
 MAX_ANSWER_BYTES = 16 << 20  # for one timeline; twice as much for a whole message
 ROWS_AT_ONCE = 128
+_FIRST_ROWS = 16
 RECORDS_BY_KEY = 4
 MAX_DELTA_ITEMS = 2_000
 CHOSEN_PER_ANSWER = 5_000
@@ -490,8 +492,9 @@ class Reads:
     def _rows_within(self, names: list[bytes], limit_bytes: int) -> list[bytes | None] | None:
         """Return the rows with these names, None if their total size exceeds `limit_bytes`."""
         rows: list[bytes | None] = []
-        for start in range(0, len(names), ROWS_AT_ONCE):
-            part = self.core.engine.get_many(names[start : start + ROWS_AT_ONCE])
+        while len(rows) < len(names):
+            count = min(max(len(rows), _FIRST_ROWS), ROWS_AT_ONCE)  # few at first, since they may be large
+            part = self.core.engine.get_many(names[len(rows) : len(rows) + count])
             limit_bytes -= sum(len(row) for row in part if row is not None)
             if limit_bytes < 0:
                 return None

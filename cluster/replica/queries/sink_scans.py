@@ -13,10 +13,19 @@ from collections.abc import Callable, Sequence
 from itertools import chain, islice
 from operator import itemgetter
 
-from ...keys import MAX_TIMESTAMP, MIN_TIMESTAMP, bucket_prefix, split_item_key, system_timeline, timestamp_floor
+from ...keys import (
+    MAX_TIMESTAMP,
+    MIN_TIMESTAMP,
+    bucket_prefix,
+    is_parts_table,
+    split_item_key,
+    system_timeline,
+    timestamp_floor,
+)
 from ...messages import AskTables, Erased, Scan, Scanned, Tables, pack_i64, pack_u32
 from ..state.bucket_summaries import NO_SUMMARY, TableSummary
 from ..state.core import Core
+from ..state.held_tails import QUERY
 from ..state.link_index import NO_LINKS, LinkIndex, TableLinks
 from ..state.rows import ROW_HEAD_BYTES, VERSION_BYTES, prefix_end, row_head_of, rows_prefix
 from ..state.sink_bounds import table_prefix
@@ -30,7 +39,9 @@ _ANSWER_US = 2_000_000  # on a slow disk time ends an answer instead, well befor
 _TABLES_US = 100_000  # the same for `AskTables`, during which readers wait
 _LOOK_ROWS = 8  # cost of examining a bucket, in rows scanned
 MAX_ANSWER_BYTES = 16 << 20  # regardless of the requested limit
+_PARTS_BYTES = 2 << 20  # the same for the parts of a large value, which all have one timestamp
 _SEEK_ROWS = 8  # cost of a seek, in rows scanned
+_ROW_BYTES = 4_096  # a larger row counts as several
 _INSTANT_BYTES = 8  # length of the timestamp that an item key begins with
 
 _Row = tuple[bytes, int, int, int, bytes]  # item key, version, written, kind, value
@@ -225,6 +236,7 @@ class SinkScans:
             timeline = _Timeline(self, key, message, answer.summary.horizon, work)
             timeline.in_parts = bool(cursor or answer.timelines)  # otherwise all is scanned, which gives a bound
             pinned, rows = yield from read_pinned(timeline.read)
+            self.core.tails.release(key, QUERY, pinned.version)
             self.core.subject = b""
             if pinned.system_version != answer.system_version:  # a link was chosen since the answer began
                 if answer.timelines:
@@ -304,6 +316,7 @@ class _Walk:
             row = next(iter(self._core.engine.scan(self._at, self._end)), None)
             if row is None:
                 return None
+            work.add_row(row[1])
             key = row[0][1 : prefix + 1 + row[0][prefix]]
             first = timestamp_in(row[0], key)
             if first < self._message.event_before:
@@ -351,6 +364,10 @@ class _Work:
     def is_enough(self) -> bool:
         """Whether the answer should end; never before anything was scanned."""
         return self._seen >= ROWS_PER_ANSWER or (self._seen > 0 and self._wall_us() > self._ends_us)
+
+    def add_row(self, row: bytes) -> None:
+        """Count the bytes of a row that a seek has read."""
+        self._since += len(row) // _ROW_BYTES
 
     def done(self, rows: int) -> bool:
         """Count scanned rows. Return whether the slice should end."""
@@ -403,6 +420,7 @@ class _Timeline:
         size = seen = 0
         last = b""
         most = min(message.limit_bytes, MAX_ANSWER_BYTES)
+        of_instant = max(most, _PARTS_BYTES) if is_parts_table(message.table) else MAX_ANSWER_BYTES
         low, high = prefix + self._low, prefix + timestamp_floor(message.event_before)
         # In parts even if `whole`: without interruption, the version always holds.
         for part in chain(pinned.rows(low, max(low, high), whole=False), [[]]):
@@ -419,7 +437,7 @@ class _Timeline:
                 if is_enough and last and row[0][:_INSTANT_BYTES] != last[:_INSTANT_BYTES]:
                     self.rest = row[0][:_INSTANT_BYTES]
                     return pinned, found
-                if size >= MAX_ANSWER_BYTES:  # one instant may have more than a message holds
+                if size >= of_instant:  # one instant may have more than a message holds
                     self.rest = row[0]
                     return pinned, found
                 last = row[0]
@@ -428,8 +446,10 @@ class _Timeline:
                     size += len(row[0]) + len(row[4])
                 else:
                     self.written = min(self.written, row[2])
-            seen += len(part)
-            if self._work.done(len(part)) and not whole:
+            cost = core.settings.slice_rows if pinned.has_more else len(part) + more // _ROW_BYTES
+            seen += cost
+            if self._work.done(cost) and not whole:
+                core.tails.hold(core.read_only(self._key), QUERY, pinned.version)
                 yield
         self.written = min(self.written, newest.open_written)
         return pinned, found

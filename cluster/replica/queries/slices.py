@@ -10,32 +10,25 @@ however long.
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterator
-from itertools import islice
 from typing import TypeVar
 
 from ...erasures import is_erased
-from ...keys import is_parts_table, split_timeline
 from ..state.core import Core
+from ..state.slice_budget import take_slice
 from ..state.timeline import Timeline
 
 MAX_RESTARTS = 3
-SLICE_PARTS = 4  # rows in a slice of a parts table, of up to 1 MiB each
 
 T = TypeVar("T")
 Slices = Generator[None, None, T]
 """Generator that yields after each slice, and returns the result."""
 
 
-def rows_per_slice(core: Core, table: bytes) -> int:
-    """Return how many rows of a table one slice reads."""
-    return SLICE_PARTS if is_parts_table(table) else core.settings.slice_rows
-
-
 class PinnedTimeline:
     """A timeline's rows as of one version, read in slices.
 
     `version`, `wiped`, `erasures`, `dirty`: of the timeline when it was pinned; `system_version`: version of its
-    bucket's links then.
+    bucket's links then. `has_more`: the last slice of `rows` was full.
     """
 
     def __init__(self, core: Core, timeline: Timeline, system: Timeline, version: int) -> None:
@@ -45,14 +38,10 @@ class PinnedTimeline:
         self.erasures = timeline.erasures
         self.dirty = timeline.dirty
         self.system_version = system.chosen
+        self.has_more = False
         self._core = core
         self._system_key = system.key
         self._links_dropped = core.links_dropped
-
-    @property
-    def slice_rows(self) -> int:
-        """The number of rows in a full slice."""
-        return rows_per_slice(self._core, split_timeline(self.key)[1])
 
     def holds(self) -> bool:
         """Return whether all rows of the version still exist, except those covered by links known at pinning.
@@ -79,11 +68,10 @@ class PinnedTimeline:
 
         `whole`: the caller does not pause between them, so the version holds.
         """
-        at_most = self.slice_rows
         while True:
-            part = list(islice(self._core.engine.scan(low, high), at_most))
+            part, self.has_more = take_slice(self._core.engine.scan(low, high), self._core.settings)
             yield part
-            if len(part) < at_most:
+            if not self.has_more:
                 return
             low = part[-1][0] + b"\x00"
             if not whole and not self.holds():

@@ -6,10 +6,12 @@ from typing import Any
 
 from .bucket_summaries import BucketSummaries
 from .expiry import Expiry
+from .held_tails import HeldTails
 from .held_versions import HeldVersions
 from .journal import Journal
 from .replica_state import ReplicaState
 from .sink_bounds import SinkBounds
+from .staging import Staging
 from .trim_queue import TrimQueue
 from .wipes import Wipes
 
@@ -20,6 +22,8 @@ class Core(ReplicaState):
     def __init__(self, **arguments: Any) -> None:
         """Take the same arguments as `ReplicaState`."""
         super().__init__(**arguments)
+        self.staging = Staging(self)  # first: the others may read rows
+        self.tails = HeldTails(self)
         self.journal = Journal(self)
         self.trim_queue = TrimQueue(self, self.journal)
         self.held_versions = HeldVersions(self)

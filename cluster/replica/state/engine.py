@@ -19,11 +19,12 @@ class EngineFailed(Unavailable):
 class Engine(Protocol):
     """Ordered key-value rows. One thread calls all methods but `sync`."""
 
-    sequence: int
-    """Number of the batch that pending writes belong to; grows by one with each `commit` of a non-empty batch."""
-
     before_commit: Callable[[], None]
     """Called at the start of each `commit`; it may add to the batch."""
+
+    @property
+    def sequence(self) -> int:
+        """Number of the batch that pending writes belong to; grows by one with each `commit` of a non-empty batch."""
 
     def put(self, key: bytes, value: bytes) -> None:
         """Add a write to the pending batch."""

@@ -24,6 +24,7 @@ from ...messages import PUT
 from .replica_state import ReplicaState
 from .rows import decode_row, prefix_end, rows_prefix, version_of
 from .sink_bounds import SinkBounds, table_prefix_of
+from .slice_budget import SliceBudget
 from .timeline import Timeline
 
 _PREFIX = b"X"
@@ -194,12 +195,13 @@ class Expiry:
         """Delete the rows of one timeline below `high`. Return False if some had to stay."""
         doomed: list[bytes] = []
         kept = False
-        for seen, (name, _) in enumerate(self._core.engine.scan(rows_prefix(timeline.key), high), 1):
+        budget = SliceBudget(self._core.settings)
+        for name, row in self._core.engine.scan(rows_prefix(timeline.key), high):
             if version_of(name) <= timeline.chosen:
                 doomed.append(name)
             else:
                 kept = True
-            if seen % self._core.settings.slice_rows == 0:
+            if budget.ends_with(row):
                 self._delete(timeline.key, doomed, delete)
                 doomed = []
                 yield True

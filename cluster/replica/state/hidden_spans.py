@@ -92,6 +92,7 @@ class HiddenSpans:
 
 
 LEAST_ROWS = 200  # minimum length of a recorded run: scanning past fewer is cheaper than a new seek
+LARGE_ROW_BYTES = 4_096  # a larger row counts as several
 _MOST_LATER = 10_000  # entries and items since a deletion that may be looked up in the log
 
 
@@ -155,7 +156,7 @@ class DescendingScan:
         while high is not None and high > low:
             rows, high = self._engine.scan(low, high, reverse=True), None
             for name, row in rows:
-                self._rows += 1
+                self._rows += 1 + len(row) // LARGE_ROW_BYTES
                 if name[start:-VERSION_BYTES] != key:
                     key = name[start:-VERSION_BYTES]
                     self._comes_to(key)
@@ -220,7 +221,7 @@ class AscendingScan:
         for key, versions in groupby(rows, key=lambda row: row[0][start:-VERSION_BYTES]):
             last = 0
             for name, row in versions:  # oldest first
-                self.seen += 1
+                self.seen += 1 + len(row) // LARGE_ROW_BYTES
                 if (version := version_of(name)) <= chosen:
                     last, found = version, row
                 else:

@@ -11,6 +11,7 @@
 | `V timeline`, `W timeline` | version | wiped once; wiped, and blocks still hold it: see `wipes.py` |
 | `X bucket table` | b"" | may have expired rows, see `expiry.py` |
 | `K`, `I`, `P timeline ...` | | what is remembered of requests with idempotency keys, see `receipts.py` |
+| `S area name`, `U prefix` | | rows of a state that is arriving, or not yet in its place, see `staging.py` |
 | `J boot number` | timeline keys | which timelines an engine batch changed, see `journal.py` |
 | `T boot number` | time, timeline keys | timelines to visit when their changes are old, see `trim_queue.py` |
 | `N name` | | facts of the replica itself: identity, the greatest life seen of each peer |

@@ -17,7 +17,7 @@ class ReplicaSettings:
     * `request_ids_in_memory`: number of ids held in memory, over all timelines; the others are read from the log.
     * `log_keep_entries`: a replica or cache that is further behind gets the timeline's state instead of its log; at
       least W.
-    * `log_keep_bytes`: the same in bytes of keys and values, but the ids of W entries stay.
+    * `log_keep_bytes`: the same in bytes of keys and values, but the ids of W entries stay. Not for parts tables.
     * `log_keep_s`: how long entries are kept whose items have sunk, expired, or been deleted or replaced; see
       `upkeep/old_entries.py`.
     * `keys_for_s`, `max_keyed_versions`: how long receipts are kept (`receipts.py`), and how many for each timeline.
@@ -33,8 +33,7 @@ class ReplicaSettings:
       cost little, and more would take a long step.
     * `flight_entries`: minimum number of entries of one step that are sent as one message.
     * `link_cache_bytes`: memory for parsed cold links (`link_index.py`).
-    * `whole_share`: of `incoming_bytes`, beyond which only the lacking rows of states are held (`paxos/catch_up.py`).
-    * `slice_rows`: rows that one slice of background work, or of a long answer, scans.
+    * `slice_rows`, `slice_bytes`: how much one slice of background work, or of a long answer, scans.
     * `count_items`: items that one read counts, for a request that keeps only the newest.
     * `expire_rest_s`: how long rows that are written below a retention horizon wait for others, to be freed together.
     """
@@ -62,12 +61,11 @@ class ReplicaSettings:
     entry_items: int = 10_000
     entry_bytes: int = 8 << 20
     transfer_bytes: int = 1 << 20
-    incoming_bytes: int = defaults.STORAGE_MAX_QUEUED_MB << 20
-    whole_share: float = 0.5
     message_bytes: int = 8 << 20
     flight_entries: int = 2
     journal_bytes: int = defaults.STORAGE_JOURNAL_MB << 20
     link_cache_bytes: int = defaults.STORAGE_LINK_CACHE_MB << 20
     slice_rows: int = 250
+    slice_bytes: int = 1 << 20
     count_items: int = 10_000
     expire_rest_s: float = 60.0

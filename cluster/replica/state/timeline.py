@@ -146,28 +146,32 @@ class Proposal(msgspec.Struct, eq=False):
         self.made = value
 
 
-class RowRun(NamedTuple):
-    """The rows with names from `first` to `last`, and versions up to `chosen`. Later ones were not compared."""
-
-    first: bytes
-    last: bytes
-    chosen: int
-
-
 @dataclass(slots=True)
 class IncomingState:
     """A state transfer in progress: pieces of a timeline's state, installed together when complete.
 
     `expected`: the cursor of the next piece; any other would leave a gap. `due`: when that piece should have arrived.
-    `kept`: rows of the state that the receiver has already, and that are not in `rows`; see `paxos/catch_up.py`.
+    `source`: the sender's name, if it is of another group. `patient_until`: when another sender may take over.
+
+    `rows`: those that are not yet in its `area` (`staging.py`), or, with `is_in_place`, among the timeline's rows.
+    `staged_to`: the area also has the timeline's own later entries up to this one. `first_row`, `link_versions`: the
+    name of the first row, and for a system timeline the versions of all. `receipts_to`: see `Fetch`.
     """
 
     version: int
+    sender: int = -1
+    source: str = ""
     expected: bytes = b""
+    began: float = 0.0
     due: float = 0.0
+    patient_until: float = 0.0
     rows: list[tuple[bytes, bytes]] = field(default_factory=list)
-    kept: list[RowRun] = field(default_factory=list)
-    size: int = 0
+    area: bytes = b""
+    is_in_place: bool = False
+    staged_to: int = 0
+    first_row: bytes = b""
+    link_versions: set[int] = field(default_factory=set)
+    receipts_to: int = 0
     needs_system: int = 0
     complete: bool = False
     ballot: Ballot = NO_BALLOT

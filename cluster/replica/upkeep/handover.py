@@ -59,13 +59,15 @@ from ...messages import (
     pack_u32,
 )
 from ...rebalancing import GroupShare, Rebalancing
-from ..paxos.acceptor import Acceptor
+from ..paxos.acceptor import Acceptor, next_piece
 from ..paxos.catch_up import CatchUp
 from ..paxos.peer_messages import weight
 from ..paxos.proposer import Proposer
 from ..state.core import Core
+from ..state.held_tails import OTHER_GROUP
 from ..state.native import fast_bucket_set
 from ..state.rows import LEARNING_KEY, TimelineMark, log_key
+from ..state.timeline import Timeline
 from .bucket_rows import all_marks, marks_from, prefixes_of, whole_timelines
 from .maintenance import Maintenance
 from .moved_cleanup import MovedCleanup
@@ -78,7 +80,7 @@ FRESH_S = 1.0  # how long the result of a comparison with the old group stays va
 OLD_BALLOT: Ballot = (-1, (0, 0, 0))
 """Ballot of values that the bucket's previous group had accepted: below round 0, and above `NO_BALLOT`."""
 
-_OUTSIDE = -1  # peer number under which messages for another group are queued
+_OUTSIDE = OTHER_GROUP  # peer number under which messages for another group are queued
 _PREFIX = struct.Struct("4s")
 
 
@@ -439,16 +441,25 @@ class Handover:
             if timeline.incoming is None:
                 self._core.forget_guest(timeline)
 
-    def behind(self, timelines: Sequence[bytes], chosen: Sequence[int]) -> list[Fetch]:
-        """Return the requests for what this replica lacks, given the versions of a replica that has it."""
+    def behind(self, timelines: Sequence[bytes], chosen: Sequence[int], source: str = "") -> list[Fetch]:
+        """Return the requests for what this replica lacks, given the versions that the node `source` has."""
         core = self._core
         rows = zip(timelines, core.chosen_of(timelines), chosen, strict=True)
         seem_behind = [(key, at) for key, has, at in rows if has < at and self._takes(key)]
         found = [(core.timeline(key), at) for key, at in seem_behind]  # marks may lag after a crash
-        return [Fetch(timeline.key, timeline.chosen + 1) for timeline, at in found if timeline.chosen < at]
+        return [self._request(timeline, source) for timeline, at in found if timeline.chosen < at]
 
-    def take(self, message: CopiedEntries, now: float) -> list[Fetch]:
-        """Apply copied entries, and return the requests for what follows them."""
+    def _request(self, timeline: Timeline, source: str) -> Fetch:
+        """Return the next request for a timeline. A state transfer goes on where an earlier round has failed."""
+        incoming = timeline.incoming
+        if incoming is not None and incoming.source == source and not incoming.complete:
+            return next_piece(timeline, incoming)
+        if incoming is not None:
+            incoming.patient_until = 0.0  # the first piece of another state replaces it
+        return Fetch(timeline.key, timeline.chosen + 1)
+
+    def take(self, message: CopiedEntries, now: float, source: str = "") -> list[Fetch]:
+        """Apply entries from the node `source`, and return the requests for what follows them."""
         core = self._core
         for answer in message.messages:
             if not self._takes(answer.timeline):
@@ -457,10 +468,15 @@ class Handover:
             # The ballots of another group mean nothing here.
             answer.ballot = NO_BALLOT
             try:
+                timeline = core.timeline(answer.timeline)
+                if timeline.incoming is not None and timeline.incoming.source != source:
+                    self._catch_up.abandon(timeline)
                 if isinstance(answer, Entries):
-                    self._catch_up.on_entries(core.timeline(answer.timeline), _OUTSIDE, answer, now)
+                    self._catch_up.on_entries(timeline, _OUTSIDE, answer, now)
                 else:
-                    self._catch_up.on_state(core.timeline(answer.timeline), _OUTSIDE, answer, now)
+                    self._catch_up.on_state(timeline, _OUTSIDE, answer, now)
+                if timeline.incoming is not None:
+                    timeline.incoming.source = source
             except Exception as error:
                 core.contain(answer.timeline, error)
                 core.quarantine.require_free(answer.timeline)  # without it, its bucket must not count as copied

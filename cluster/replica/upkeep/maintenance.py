@@ -28,6 +28,7 @@ from ...keys import (
     MIN_ITEM_KEY_BYTES,
     bucket_of,
     bucket_prefix,
+    is_parts_table,
     is_system,
     split_item_key,
     split_timeline,
@@ -39,8 +40,10 @@ from ...messages import NO_BALLOT
 from ...request_stamps import last_stamp
 from ..paxos.acceptor import Acceptor
 from ..state.core import Core
+from ..state.engine import Engine
 from ..state.link_index import LinkIndex
 from ..state.rows import (
+    ROW_HEAD_BYTES,
     VERSION_BYTES,
     Record,
     decode_record,
@@ -57,6 +60,7 @@ from ..state.rows import (
     written_of,
 )
 from ..state.sink_bounds import table_prefix
+from ..state.slice_budget import SliceBudget
 from ..state.timeline import Timeline
 
 logger = logging.getLogger(__name__)
@@ -64,6 +68,7 @@ logger = logging.getLogger(__name__)
 RETRY_S = 0.5
 MAX_IN_MEMORY = 10_000  # number of tasks; the others stay on disk until there is room
 TRIM_ITEMS = 1_000  # items in the entries that one call trims: about 6 ms
+TRIM_SLICES = 4  # one call reads this many times `slice_bytes`, or the bytes of the last entry
 _FEW_LINKS = 2
 _LEAST_ITEM_BYTES = MIN_ITEM_KEY_BYTES + 3  # in a log record
 
@@ -87,6 +92,7 @@ class Maintenance:
         self._missed = False  # some tasks before `_unread` are not in memory either
         self._running: Iterator[bool] | None = None
         self._current = b""
+        self._half_trimmed: dict[bytes, int] = {}  # name of a log record -> how many of its items are done
         self._sweeps = b""  # the table prefix that is being swept for expired rows
         self._evicted: set[bytes] = set()  # tasks whose eviction was already done by the task of an earlier entry
 
@@ -136,7 +142,7 @@ class Maintenance:
         """Number of unfinished tasks in memory, plus one if there are others that are only on disk."""
         on_disk = self._unread is not None or self._missed
         known = len(self.core.tasks_due) + len(self._ready) + len(self._later) + self.core.expiry.pending
-        return known + (self._running is not None) + on_disk
+        return known + (self._running is not None) + on_disk + self.core.staging.pending
 
     def run(self, now: float) -> bool:
         """Run one slice. True if there is more to do at once."""
@@ -260,11 +266,11 @@ class Maintenance:
     def _purge_span(self, key: bytes, low: bytes, high: bytes) -> Iterator[bool]:
         """Delete the hidden rows with low <= name < high."""
         doomed: list[bytes] = []
-        start = len(rows_prefix(key))
-        for seen, (name, _) in enumerate(self.core.engine.scan(low, high), 1):
+        start, budget = len(rows_prefix(key)), SliceBudget(self.core.settings)
+        for name, row in self.core.engine.scan(low, high):
             if self.core.timeline(key).hides(name[start:-VERSION_BYTES], version_of(name)):
                 doomed.append(name)
-            if seen % self.core.settings.slice_rows == 0:
+            if budget.ends_with(row):
                 self._delete(self.core.timeline(key), doomed)
                 doomed = []
                 yield True
@@ -340,7 +346,7 @@ class Maintenance:
         if held:
             low, high = min(one.low for one in held), max(one.high for one in held)
             rows = itertools.chain([first], rows) if first[0] >= low else self.core.engine.scan(low, high)
-            for part in _whole_items(rows, high, self.core.settings.slice_rows):
+            for part in _whole_items(rows, high, SliceBudget(self.core.settings)):
                 self._evict(key, list({name: None for one in held for name in one.names(part)}))
                 yield True
         return True
@@ -380,10 +386,15 @@ class Maintenance:
         are removed by number.
 
         A tail may have half a million items, each of which costs a seek. So one call takes only some entries, but at
-        least twice as many items as the last entry has added, and later calls continue.
+        least twice as many items as the last entry has added, and later calls continue. The same holds for bytes.
+
+        The tail of a timeline of parts is bounded by number alone. Its rows stay anyway, until the collector comes; and
+        a replica that has missed a moment of an upload would have to copy all large values of the owner again.
         """
         settings = self.core.settings
         self.core.quarantine.require_free(timeline.key)
+        if is_parts_table(split_timeline(timeline.key)[1]):
+            timeline.log_bytes = 0
         if timeline.log_bytes >= settings.log_keep_bytes:
             if self._empty(timeline, timeline.log_mark, keep_ids=True) == timeline.log_mark:
                 timeline.log_mark, timeline.log_bytes = timeline.chosen + 1, 0
@@ -401,21 +412,10 @@ class Maintenance:
         Return the first entry that was left as it is. The caller marks the timeline in the same write.
         """
         engine, key = self.core.engine, timeline.key
-        brought = min(timeline.open_bytes // _LEAST_ITEM_BYTES, self.core.settings.entry_items)
-        room = max(TRIM_ITEMS, 2 * brought)
-        records: dict[bytes, Record] = {}
-        for name, encoded in engine.scan(log_key(key, timeline.log_low), log_key(key, first_kept)):
-            if room <= 0:
-                first_kept = log_entry(name)
-                break
-            record = records[name] = decode_record(encoded)
-            room -= len(record.keys)
         # All reads come first: each one would commit what is pending, and a crash between two commits would leave a log
         # with a gap, which looks like a shorter log.
-        superseded: dict[bytes, None] = {}
-        for record in records.values():
-            for item in keys_with_rows(record.kinds, record.keys):
-                superseded.update(dict.fromkeys(self._superseded(timeline, item, first_kept)))
+        superseded = _SupersededRows(engine, key)
+        records, first_kept = self._next_to_trim(timeline, first_kept, superseded)
         self.core.is_half_written = True
         for name, record in records.items():
             if record.keys and log_entry(name) == timeline.checked + 1:
@@ -428,24 +428,59 @@ class Maintenance:
             elif record.keys:
                 engine.put(name, ids_record(record.ballot, record.origin, record.request_ids, record.written))
                 self.core.counters.add("entries_emptied")
-        for name in superseded:
+        for name in superseded.names:
             engine.delete(name)
-        timeline.floor = max(timeline.floor, first_kept - 1)
+        timeline.floor = max(timeline.floor, first_kept - 1, superseded.floor)
         return first_kept
 
-    def _superseded(self, timeline: Timeline, item: bytes, first_kept: int) -> list[bytes]:
-        """Return the rows of one item that another row hides at every version from `first_kept` - 1 on.
+    def _next_to_trim(
+        self, timeline: Timeline, first_kept: int, superseded: _SupersededRows
+    ) -> tuple[dict[bytes, Record], int]:
+        """Return the records that one call takes, and the entry after them. Find the rows that they supersede."""
+        key, settings = timeline.key, self.core.settings
+        brought = min(timeline.open_bytes // _LEAST_ITEM_BYTES, settings.entry_items)
+        room, most_bytes = max(TRIM_ITEMS, 2 * brought), TRIM_SLICES * max(settings.slice_bytes, timeline.open_bytes)
+        records: dict[bytes, Record] = {}
+        for name, encoded in self.core.engine.scan(log_key(key, timeline.log_low), log_key(key, first_kept)):
+            entry, record = log_entry(name), decode_record(encoded)
+            if room <= 0:
+                return records, entry
+            items = keys_with_rows(record.kinds, record.keys)
+            for at in range(self._half_trimmed.pop(name, 0), len(items)):
+                if superseded.read_bytes >= most_bytes:  # one small entry may delete a thousand large rows
+                    self._half_trimmed[name] = at
+                    if len(self._half_trimmed) > MAX_IN_MEMORY:
+                        del self._half_trimmed[next(iter(self._half_trimmed))]
+                    return records, entry
+                superseded.add(items[at], entry)
+            records[name] = record
+            room -= len(record.keys)
+        return records, first_kept
 
-        So the rows are complete as of each version from the floor on, which a state transfer in several pieces relies
-        on.
-        """
-        prefix = rows_prefix(timeline.key) + item
-        versions = [
-            name
-            for name, _ in self.core.engine.scan(prefix, prefix + first_kept.to_bytes(VERSION_BYTES, "big"))
-            if len(name) == len(prefix) + VERSION_BYTES
-        ]
-        return versions[:-1]
+
+class _SupersededRows:
+    """The `names` of the rows of a timeline that other rows hide at every version from `floor` on.
+
+    So the rows are complete as of each version from the floor on, which a state transfer in several pieces relies on.
+    """
+
+    def __init__(self, engine: Engine, key: bytes) -> None:
+        self.names: list[bytes] = []
+        self.floor = self.read_bytes = 0
+        self._engine = engine
+        self._prefix = rows_prefix(key)
+        self._newest: dict[bytes, bytes] = {}  # by item
+
+    def add(self, item: bytes, entry: int) -> None:
+        """Add the rows that an item of an entry supersedes. Entries come in order."""
+        prefix, self.floor = self._prefix + item, entry
+        low = self._newest[item] + b"\x00" if item in self._newest else prefix
+        for name, row in self._engine.scan(low, prefix + (entry + 1).to_bytes(VERSION_BYTES, "big")):
+            self.read_bytes += len(row)
+            if len(name) == len(prefix) + VERSION_BYTES:
+                if item in self._newest:
+                    self.names.append(self._newest[item])
+                self._newest[item] = name
 
 
 class _EvictableRows:
@@ -479,15 +514,17 @@ class _EvictableRows:
         return found
 
 
-def _whole_items(rows: Iterable[_Row], high: bytes, at_least: int) -> Iterator[list[_Row]]:
-    """Split the rows with a name below `high` into parts of at least `at_least` rows that never end within an item."""
+def _whole_items(rows: Iterable[_Row], high: bytes, budget: SliceBudget) -> Iterator[list[_Row]]:
+    """Split the rows with a name below `high` into slices that never end within an item. Values are left out."""
     part: list[_Row] = []
+    is_full = False
     for row in rows:
         if row[0] >= high:
             break
-        if len(part) >= at_least and row[0][:-VERSION_BYTES] != part[-1][0][:-VERSION_BYTES]:
+        if is_full and row[0][:-VERSION_BYTES] != part[-1][0][:-VERSION_BYTES]:
             yield part
-            part = []
-        part.append(row)
+            part, is_full = [], False
+        part.append((row[0], row[1][:ROW_HEAD_BYTES]))
+        is_full = is_full or budget.ends_with(row[1])
     if part:
         yield part

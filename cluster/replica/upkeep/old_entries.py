@@ -29,7 +29,6 @@ from ...errors import ProtocolError
 from ...keys import bucket_of, is_system, split_timeline, timeline_hash
 from ...messages import DELETE, PUT
 from ...request_stamps import last_stamp
-from ..paxos.catch_up import CatchUp
 from ..state.core import Core
 from ..state.link_index import LinkIndex
 from ..state.request_ids import FEW_ENTRIES
@@ -53,7 +52,6 @@ from ..state.trim_queue import MAX_NOTED
 logger = logging.getLogger(__name__)
 
 _ROWS_PER_ITEM = 4  # rows that a shared scan may pass per item; a separate scan costs as much
-_SLICE_BYTES = 1 << 20  # a link or a value may have megabytes
 _LIVE_ROWS = 1_000  # live rows that a search for tombstones may pass, plus a few per tombstone found
 
 _Row = tuple[bytes, bytes]
@@ -72,14 +70,11 @@ class _Old:
 class OldEntries:
     """Visits the timelines of one replica. `opens`: the open entries that visits have met since `hurry`."""
 
-    def __init__(
-        self, core: Core, links: LinkIndex, catch_up: CatchUp, settle: Callable[[Timeline, float], None]
-    ) -> None:
+    def __init__(self, core: Core, links: LinkIndex, settle: Callable[[Timeline, float], None]) -> None:
         self.opens: dict[bytes, int] = {}
         self._core = core
         self._queue = core.trim_queue
         self._links = links
-        self._catch_up = catch_up
         self._settle = settle
         self._running: Iterator[None] | None = None
         self._now = 0.0
@@ -201,7 +196,7 @@ class OldEntries:
             part: list[_Row] = []
             scan, low, size = self._core.engine.scan(low, high), b"", 0
             for row in scan:
-                is_full = len(part) >= self._core.settings.slice_rows or size >= _SLICE_BYTES
+                is_full = len(part) >= self._core.settings.slice_rows or size >= self._core.settings.slice_bytes
                 if is_full and _item_of(row) != _item_of(part[-1]):
                     low = row[0][:-VERSION_BYTES]
                     break
@@ -223,7 +218,7 @@ class OldEntries:
     def _delete_hidden(self, timeline: Timeline) -> Generator[None, None, Timeline]:
         """Check the old entries after `checked`. Return the timeline as of the present slice."""
         core, key, is_hurried = self._core, timeline.key, self.is_hurried
-        end = timeline.chosen if is_hurried else self._catch_up.sent_version(timeline)
+        end = timeline.chosen if is_hurried else core.tails.oldest_version(timeline)
         while timeline.checked < end:
             records = self._records(key, timeline.checked + 1, end, any_age=is_hurried)
             if timeline.checked + 1 < timeline.log_low or not all(record.keys for _, record in records):
@@ -265,7 +260,7 @@ class OldEntries:
         rows: list[_Row] = []
         size = 0
         for row in scan(prefix + items[0], prefix + items[-1] + b"\xff"):  # they are usually adjacent
-            if size >= _SLICE_BYTES and _item_of(row) != _item_of(rows[-1]):
+            if size >= self._core.settings.slice_bytes and _item_of(row) != _item_of(rows[-1]):
                 return rows, max(1, bisect_left(items, _item_of(row)[len(prefix) :]))
             if len(rows) >= most:
                 break
@@ -275,7 +270,7 @@ class OldEntries:
             return rows, len(items)
         rows, size = [], 0
         for count, item in enumerate(items):
-            if size >= _SLICE_BYTES:
+            if size >= self._core.settings.slice_bytes:
                 return rows, count
             for row in scan(prefix + item, prefix + item + b"\xff"):
                 rows.append(row)

@@ -19,6 +19,7 @@ import hashlib
 import struct
 from collections.abc import Iterable, Sequence, Set
 from itertools import islice
+from typing import NamedTuple
 
 import msgspec
 
@@ -28,7 +29,6 @@ from ...keys import (
     bucket_of,
     bucket_prefix,
     is_internal,
-    is_parts_table,
     is_system,
     main_table,
     owner_text,
@@ -37,11 +37,12 @@ from ...keys import (
 from ...messages import NO_BALLOT, AskRestored, Restore, RestoredBuckets, TimelineState, pack_i64
 from ...request_stamps import LAST_STAMP
 from ..paxos.catch_up import CatchUp
+from ..paxos.incoming import add_rows
 from ..queries.digests import NewestRows
-from ..queries.slices import SLICE_PARTS, Slices
+from ..queries.slices import Slices
 from ..state.core import Core
-from ..state.rows import RESTORE_KEY, decode_record, log_entry, log_key, prefix_end, rows_prefix
-from ..state.timeline import IncomingState, RowRun, Timeline
+from ..state.rows import RESTORE_KEY, VERSION_BYTES, decode_record, log_entry, log_key, prefix_end, rows_prefix
+from ..state.timeline import IncomingState, Timeline
 
 DIGEST_BYTES = 16
 BUCKETS_PER_ANSWER = 1_000
@@ -51,6 +52,15 @@ _ROW_BYTES = 4_096  # a larger row counts as several
 _HEAD = struct.Struct("<qqI")
 
 Ids = Sequence[tuple[int, list[bytes]]]
+_Row = tuple[bytes, bytes]
+
+
+class _Pieces(NamedTuple):
+    """What has arrived of a state: the number of its `rows`, and the `cursor` after them."""
+
+    state: IncomingState
+    rows: int = 0
+    cursor: bytes = b""
 
 
 class RestoreMarker(msgspec.Struct, array_like=True):
@@ -97,8 +107,7 @@ class Restores:
     def __init__(self, core: Core, catch_up: CatchUp) -> None:
         self._core = core
         self._catch_up = catch_up
-        self._pieces: dict[bytes, IncomingState] = {}  # timelines that are received in pieces
-        self._pieces_bytes = 0
+        self._pieces: dict[bytes, _Pieces] = {}  # timelines that are received in pieces
         row = core.engine.get(RESTORE_KEY)
         self.mark = _marks.decode(row) if row is not None else RestoreMarker()
         self._mark_dirty = 0  # engine batch that holds the marker
@@ -143,84 +152,57 @@ class Restores:
             if bucket_of(state.timeline) not in self._core.owned:
                 raise InvalidRequest(f"timeline {state.timeline!r} belongs to another group")
             timeline = self._core.timeline(state.timeline)
-            if _has_parts(timeline.key):
-                state = self._store_parts(timeline, state)
-            if not self._came_before(timeline, state) and (whole := self._gathered(state)) is not None:
-                self._have(timeline, whole)
+            if not self._came_before(timeline, state):
+                self._take_piece(timeline, state)
             after = max(after, timeline.dirty)
         return after
-
-    def _store_parts(self, timeline: Timeline, piece: TimelineState) -> TimelineState:
-        """Write the rows of a piece, or compare them, and return it with their names only.
-
-        The large values of one owner may not fit in memory. No client reads these rows before the restore has ended.
-        """
-        engine, prefix = self._core.engine, rows_prefix(timeline.key)
-        rows = zip(piece.row_keys, piece.rows, strict=True)
-        if not timeline.chosen:
-            _require_unused(timeline)
-            for name, row in rows:
-                engine.put(prefix + name, row)
-            self._core.mark(timeline)  # this replica is no longer empty
-            self._core.touch(timeline)
-        elif any(engine.get(prefix + name) != row for name, row in rows):
-            raise self._differs(timeline, piece.version)
-        return msgspec.structs.replace(piece, rows=[b""] * len(piece.rows))
 
     def _came_before(self, timeline: Timeline, piece: TimelineState) -> bool:
         """Return whether a piece is a duplicate (never the first one): a caller without a response resends it."""
         if not piece.before:
             return False
-        incoming = self._pieces.get(timeline.key)
-        if incoming is None:
+        known = self._pieces.get(timeline.key)
+        if known is None:
             return timeline.chosen == piece.version
-        return piece.more and (incoming.version, len(incoming.rows)) == (piece.version, piece.before + len(piece.rows))
+        return piece.more and (known.state.version, known.rows) == (piece.version, piece.before + len(piece.rows))
 
-    def _gathered(self, state: TimelineState) -> IncomingState | None:
-        """Add a piece; return the whole state if it was the last one, else None."""
-        incoming = self._pieces.pop(state.timeline, None)
-        self._pieces_bytes -= incoming.size if incoming is not None else 0
-        if not state.before:
-            incoming = IncomingState(
-                state.version, wiped=state.wiped, erasures=state.erasures, request_ids=state.request_ids
-            )
-            if len(state.request_ids) < state.version:
-                incoming.forgotten = LAST_STAMP  # a backup lacks the stamps of the other requests
-        elif incoming is None or (incoming.version, len(incoming.rows)) != (state.version, state.before):
+    def _take_piece(self, timeline: Timeline, piece: TimelineState) -> None:
+        """Write the rows of a piece, or compare them: a timeline may not fit in memory."""
+        known = self._pieces.pop(timeline.key, None)
+        if not piece.before:
+            known = _Pieces(_first_state(piece))
+        elif known is None or (known.state.version, known.rows) != (piece.version, piece.before):
             raise Unavailable(
                 f"storage replica {self._core.replica} has lost the first pieces of a timeline: send them again"
             )
-        incoming.rows.extend(zip(state.row_keys, state.rows, strict=True))
-        incoming.size += sum(map(len, state.row_keys)) + sum(map(len, state.rows)) + 100 * len(state.rows)
-        if not state.more:
-            return incoming
-        if self._pieces_bytes + incoming.size > self._core.settings.incoming_bytes:
-            raise InvalidRequest(
-                f"a timeline of more than {self._core.settings.incoming_bytes:,} bytes in the storage tier does not "
-                "fit in the memory for state transfers: raise storage.max_queued_mb"
-            )
-        self._pieces[state.timeline] = incoming
-        self._pieces_bytes += incoming.size
-        return None
-
-    def _have(self, timeline: Timeline, whole: IncomingState) -> None:
+        rows = list(zip(piece.row_keys, piece.rows, strict=True))
         if timeline.chosen:
-            self._compare(timeline, whole)
-            return
-        _require_unused(timeline)
-        if whole.rows and _has_parts(timeline.key):
-            prefix = rows_prefix(timeline.key)
-            whole.kept, whole.rows = [RowRun(prefix + whole.rows[0][0], prefix + whole.rows[-1][0], whole.version)], []
-        assert whole.version > 0, "a state has a version"
-        self._catch_up.install_first(timeline, whole)
+            self._compare(timeline, known, rows, is_last=not piece.more)
+        else:
+            self._write(timeline, known.state, rows, is_last=not piece.more)
+        if piece.more:
+            cursor = prefix_end(rows[-1][0][:-VERSION_BYTES]) if rows else known.cursor
+            self._pieces[timeline.key] = _Pieces(known.state, known.rows + len(rows), cursor)
 
-    def _compare(self, timeline: Timeline, whole: IncomingState) -> None:
-        same = (timeline.chosen, timeline.wiped, timeline.erasures) == (whole.version, whole.wiped, whole.erasures)
-        if same and not _has_parts(timeline.key):  # parts were compared as they came
-            held = zip(_newest(self._core, timeline), whole.rows, strict=False)
-            same = all(mine == its for mine, its in held) and _count(_newest(self._core, timeline)) == len(whole.rows)
-        if not same:
-            raise self._differs(timeline, whole.version)
+    def _write(self, timeline: Timeline, state: IncomingState, rows: list[_Row], *, is_last: bool) -> None:
+        """Put rows straight in their places: they are invisible until the last piece gives the timeline its version."""
+        _require_unused(timeline)
+        add_rows(timeline.key, state, rows)
+        if is_last:
+            assert state.version > 0, "a state has a version"
+            self._catch_up.install_first(timeline, state)
+            return
+        for name, row in state.rows:
+            self._core.engine.put(rows_prefix(timeline.key) + name, row)
+        state.rows, state.is_in_place = [], True
+        self._core.mark(timeline)  # this replica is no longer empty
+        self._core.touch(timeline)
+
+    def _compare(self, timeline: Timeline, known: _Pieces, rows: list[_Row], *, is_last: bool) -> None:
+        state = known.state
+        same = (timeline.chosen, timeline.wiped, timeline.erasures) == (state.version, state.wiped, state.erasures)
+        if not same or list(islice(_newest(self._core, timeline, known.cursor), len(rows) + is_last)) != rows:
+            raise self._differs(timeline, state.version)
 
     def _differs(self, timeline: Timeline, version: int) -> InvalidRequest:
         return InvalidRequest(
@@ -270,11 +252,9 @@ class Restores:
                 continue
             after = max(after, timeline.dirty)
             digest.begin(key, timeline.chosen, timeline.wiped, timeline.erasures, _all_ids(core, timeline))
-            rows = iter(_newest(core, timeline))
-            weight = ROWS_PER_SLICE // SLICE_PARTS if _has_parts(key) else 1
-            while part := list(islice(rows, ROWS_PER_SLICE // weight)):
-                digest.add([name for name, _ in part], [row for _, row in part])
-                since += weight * len(part)
+            for name, row in _newest(core, timeline):
+                digest.add([name], [row])
+                since += 1 + len(row) // _ROW_BYTES
                 if since >= ROWS_PER_SLICE:
                     since = 0
                     yield
@@ -282,11 +262,11 @@ class Restores:
         return after
 
 
-def _newest(core: Core, timeline: Timeline) -> Iterable[tuple[bytes, bytes]]:
-    """Yield item key and version, and row, of each item's newest row."""
+def _newest(core: Core, timeline: Timeline, cursor: bytes = b"") -> Iterable[tuple[bytes, bytes]]:
+    """Yield item key and version, and row, of each item's newest row, from `cursor` on."""
     prefix = rows_prefix(timeline.key)
     newest = NewestRows(prefix, timeline, timeline.chosen)
-    for found in core.engine.scan(prefix, prefix_end(prefix)):
+    for found in core.engine.scan(prefix + cursor, prefix_end(prefix)):
         yield from newest.of([found])
     yield from newest.last()
 
@@ -296,17 +276,16 @@ def _require_unused(timeline: Timeline) -> None:
         raise InvalidRequest(f"{_name(timeline.key)} is being written: restore the backup to an empty cluster")
 
 
-def _has_parts(key: bytes) -> bool:
-    return is_parts_table(split_timeline(key)[1])
+def _first_state(piece: TimelineState) -> IncomingState:
+    state = IncomingState(piece.version, wiped=piece.wiped, erasures=piece.erasures, request_ids=piece.request_ids)
+    if len(piece.request_ids) < piece.version:
+        state.forgotten = LAST_STAMP  # a backup lacks the stamps of the other requests
+    return state
 
 
 def _is_own(key: bytes) -> bool:
     """Return whether a timeline belongs to the store's own tables."""
     return is_internal(split_timeline(key)[1])
-
-
-def _count(rows: Iterable[tuple[bytes, bytes]]) -> int:
-    return sum(1 for _ in rows)
 
 
 def _all_ids(core: Core, timeline: Timeline) -> list[tuple[int, list[bytes]]]:

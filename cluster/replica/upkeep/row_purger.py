@@ -86,6 +86,9 @@ class RowPurger:
         self._core.expiry.hurry()
         while self._core.expiry.is_hurried or handover.has_moved_rows:
             yield False
+        staging, last = self._core.staging, self._core.staging.last
+        while staging.has_any_up_to(last):  # later states are ahead of what was purged, or make it start over
+            yield False
         if handover.version == version and queue.unclean_states == states and not self._core.quarantine.keys:
             self.done = ticket
 

@@ -41,8 +41,9 @@ _OF_ITEMS = (
     KeyRange(b"L", b"M"),
     KeyRange(b"K", b"L"),
     KeyRange(b"P", b"Q"),
-    KeyRange(b"R", b"S"),
-)  # log records and receipts have their keys, the others their values: `state/rows.py`
+    KeyRange(b"R", b"T"),
+    KeyRange(b"U", b"V"),
+)  # log records, receipts and cursors have their keys, the others their values: `state/rows.py`
 
 
 class GarbageLedger(msgspec.Struct):

@@ -398,7 +398,7 @@ async def measure(
         "load": {phase: found.figures() for phase, found in load.phases.items()},
         "figures": {
             name: status["figures"].get(name, 0)
-            for name in ("fetches", "entries_fetched", "states_installed", "catch_up_bytes", "transfers_postponed")
+            for name in ("fetches", "entries_fetched", "states_installed", "catch_up_bytes", "states_staged")
         },
     }
 

@@ -17,6 +17,8 @@ from typing import Any, NamedTuple
 
 from timetier.cluster.errors import Corrupt
 from timetier.cluster.identity import _FIELDS, Identity, Refused, first_fields
+from timetier.cluster.replica.state.rows import prefix_end
+from timetier.cluster.replica.state.staging import AREA_BYTES, REDIRECT
 from timetier.cluster.storage.rocksdb.engine import EngineDamaged, EngineFailed, indicates_damage
 from timetier.cluster.storage.rocksdb.wal_recovery import find_gap
 
@@ -299,13 +301,28 @@ class SimEngine(BatchingEngine):
 
     def peek(self, key: bytes) -> bytes | None:
         """Return the value of one row, including pending writes; unlike `get` it has no side effects."""
+        if key.startswith(b"R"):
+            return self.peek_range(key, key + b"\x00").get(key)
         for name, value in reversed(self._pending):
             if name == key:
                 return value
         return self._rows.get(key)
 
     def peek_range(self, low: bytes, high: bytes) -> dict[bytes, bytes]:
-        """Return rows with low <= key < high, including pending writes; unlike `scan` it has no side effects."""
+        """Return rows with low <= key < high, including pending writes; unlike `scan` it has no side effects.
+
+        Staged rows that were swapped in are shown in their places (`state/staging.py`).
+        """
+        rows = self._stored(low, high)
+        for redirect, row in self._stored(REDIRECT, prefix_end(REDIRECT)).items() if low.startswith(b"R") else ():
+            prefix, area, cursor = redirect[1:], row[:AREA_BYTES], row[AREA_BYTES:]
+            rows = {name: value for name, value in rows.items() if not prefix + cursor <= name < prefix_end(prefix)}
+            for staged, value in self._stored(area + cursor, prefix_end(area)).items():
+                if low <= (name := prefix + staged[AREA_BYTES:]) < high:
+                    rows[name] = value
+        return rows
+
+    def _stored(self, low: bytes, high: bytes) -> dict[bytes, bytes]:
         names = self._names[bisect_left(self._names, low) : bisect_left(self._names, high)]
         rows = {name: self._rows[name] for name in names}
         for name, value in self._pending:

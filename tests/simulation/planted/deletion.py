@@ -239,7 +239,7 @@ BUGS = [
     Bug(
         "state brings replaced values",
         "a state is installed without the rows that its newer rows replace",
-        [Edit("CatchUp._install", "_without_replaced(incoming.rows)", "incoming.rows")],
+        [Edit("add_rows", "_without_replaced(rows)", "rows")],
         plans="old entries",
         schedule="test_a_purge_ends_while_states_arrive_and_they_bring_no_replaced_value",
     ),

@@ -14,6 +14,24 @@ BUGS = [
         schedule="test_a_state_leaves_nothing_of_an_entry_that_was_not_chosen",
     ),
     Bug(
+        "swap of staged rows only in memory",
+        "staged rows replace the old ones in the write that installs their state",
+        [Edit("Staging.swap", "self._engine.put(REDIRECT + prefix, area)", "pass")],
+        plans="transfers",
+    ),
+    Bug(
+        "cursor of staged rows only in memory",
+        "the write that moves staged rows records how far they are moved",
+        [Edit("Staging._move_slice", "area + following)", "area)")],
+        plans="transfers",
+    ),
+    Bug(
+        "staged rows outlive a crash",
+        "a start deletes the rows of the transfers that it has ended",
+        [Edit("Staging.__init__", "if area not in swapped:", "if False:")],
+        plans="transfers",
+    ),
+    Bug(
         "state before its links",
         "a state is installed after the links that its missing rows are behind",
         [Edit("CatchUp._install_when_possible", "if system.chosen < incoming.needs_system:", "if False:")],

@@ -6,7 +6,7 @@ import pytest
 from groups.replica_group import ReplicaGroup, key_of, write_message
 from timetier.cluster.keys import priority
 from timetier.cluster.messages import Check, Checked, pack_i64, pack_u32
-from timetier.cluster.replica.paxos.catch_up import TRANSFER_TAILS
+from timetier.cluster.replica.state.held_tails import TRANSFER_TAILS
 from timetier.cluster.replica.state.rows import log_key, prefix_end, rows_prefix
 from timetier.cluster.replica.state.settings import ReplicaSettings
 

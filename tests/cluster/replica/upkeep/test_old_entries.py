@@ -579,14 +579,14 @@ def test_a_folder_of_an_earlier_format_is_swept_once_over_restarts() -> None:
     assert not group.replica(FIRST).run_maintenance(group.now)
 
 
-# ---- states that are larger than the memory for them
+# ---- states of many pieces
 
-LITTLE_MEMORY = replace(SETTINGS, incoming_bytes=6_000, transfer_bytes=1_000)
+SMALL_PIECES = replace(SETTINGS, transfer_bytes=1_000)
 
 
 def with_a_large_timeline() -> ScriptedGroup:
     """Return a group whose third replica is cut off at version 1."""
-    group = ScriptedGroup(1, LITTLE_MEMORY)
+    group = ScriptedGroup(1, SMALL_PIECES)
     assert group.put(FIRST, ALICE, rid(1), [(at, b"", bytes(50)) for at in range(0, 400, 2)]) == (OK, 1)
     group.run(0.2)
     group.cut_off(THIRD)
@@ -609,7 +609,7 @@ def test_a_large_timeline_catches_up_without_the_log(seed: int) -> None:
 
 
 def test_many_links_catch_up_without_the_log() -> None:
-    group = ScriptedGroup(1, LITTLE_MEMORY)
+    group = ScriptedGroup(1, SMALL_PIECES)
     links = [link_of(0, window=(100 * at, 100 * at + 100)) for at in range(40)]
     for version, link in enumerate(links):
         commit(group, FIRST, link, 100 + version, version)
@@ -633,16 +633,3 @@ def test_a_value_that_is_accepted_during_a_large_transfer_is_not_kept() -> None:
     group.release()
     group.run(0.2)
     assert rows(group, THIRD, b"R" + ALICE) == rows(group, FIRST, b"R" + ALICE)
-
-
-def test_a_replica_that_lacks_more_than_fits_raises_an_alarm() -> None:
-    group = with_a_large_timeline()
-    assert group.put(FIRST, ALICE, rid(2), [(at, b"", bytes(50)) for at in range(100)]) == (OK, 2)
-    work(group)
-    catch_up(group)
-    (alarm,) = group.replica(THIRD).catch_up.alarms()
-    assert group.chosen(THIRD) == 1 and "owner 'alice'" in alarm and "storage.max_queued_mb" in alarm
-    group.cut_off(THIRD)
-    change(group, WIPE, b"")
-    catch_up(group)
-    assert group.chosen(THIRD) == 3 and not group.replica(THIRD).catch_up.alarms()

@@ -55,7 +55,7 @@ class BusyGroup(ScriptedGroup):
         assert isinstance(answer, Written) and answer.outcomes[0] == OK
 
     def has_secret(self, number: int) -> bool:
-        return any(b"secret" in row for _, row in self.members[number].engine.scan(b"R", b"S"))
+        return any(b"secret" in row for _, row in self.members[number].engine.scan(b"R", b"T"))
 
     def purge_beside(self, write: Callable[[], None]) -> None:
         """Purge the third replica, with writes before each slice of its work."""
@@ -109,8 +109,8 @@ def test_a_purge_ends_while_a_timeline_is_cleared_again_and_again() -> None:
 
 
 def test_a_purge_ends_while_states_arrive_and_they_bring_no_replaced_value() -> None:
-    for whole_share in (0.5, 0.0):  # with none, rows that the receiver has stay on its disk
-        group = BusyGroup(replace(SETTINGS, whole_share=whole_share))
+    for transfer_bytes in (1 << 20, 1):  # in one piece, and with a piece for each row
+        group = BusyGroup(replace(SETTINGS, transfer_bytes=transfer_bytes))
         group.rewrite(b"secret")
         group.rewrite(b"new")
         group.run(0.1)
