@@ -67,7 +67,6 @@ def test_a_learner_proposes_nothing_not_even_for_a_chore() -> None:
         rejoin r2
         answer r1
         sync r2
-        answer r0
         answer r1
         sync r2
         state alice
@@ -103,7 +102,6 @@ def test_a_timeline_whose_only_entry_was_fetched_just_before_a_crash_is_found_by
         sync r2
         rejoin r2
         answer r1
-        answer r0
         answer r1
         crash r2 keep=all
         start r2
@@ -117,7 +115,6 @@ def test_a_timeline_whose_only_entry_was_fetched_just_before_a_crash_is_found_by
         rejoin r0
         answer r1
         answer r2
-        answer r1
         answer r2
         state alice
         read alice r0 r1
@@ -207,14 +204,14 @@ def test_a_learner_that_can_be_compared_with_no_peer_has_the_last_entry_settled(
     assert "r2: learning, chosen 21 at 0.r0.i1.b1, floor 21" in said
     play(interpreter, "sync r2\nrejoin r2\nanswer r1")
     for _ in range(SETTLE_ROUNDS - 1):
-        assert "r2 asks r0: digests of alice" in play(interpreter, "answer r0\nrejoin r2"), "it may still be told"
-    assert "r2 asks r0: settle alice/21" in play(interpreter, "answer r0\nrejoin r2")
-    assert "r0 answers r2" in play(interpreter, "answer r0\nstabilize r0 r1")
-    assert "r2 is voting" in play(interpreter, "answer r0\nanswer r1")
+        assert "r2 asks r1: digests of alice" in play(interpreter, "answer r1\nrejoin r2"), "it may still be told"
+    assert "r2 asks r1: settle alice/21" in play(interpreter, "answer r1\nrejoin r2")
+    assert "r1 answers r2" in play(interpreter, "answer r1\nstabilize r0 r1")
+    assert "r2 is voting" in play(interpreter, "answer r1")
 
 
-@pytest.mark.parametrize("phase", ["copying", "verifying"])
-def test_a_learner_takes_no_answer_of_another_life_than_the_one_that_was_fenced(phase: str) -> None:
+@pytest.mark.parametrize(("phase", "peer"), [("copying", 0), ("verifying", 1)])
+def test_a_learner_takes_no_answer_of_another_life_than_the_one_that_was_fenced(phase: str, peer: int) -> None:
     """A process of a peer that was replaced meanwhile may still run, and its folder may be an old one."""
     interpreter = Interpreter()
     play(
@@ -232,17 +229,17 @@ def test_a_learner_takes_no_answer_of_another_life_than_the_one_that_was_fenced(
     )
     if phase == "verifying":
         play(interpreter, "answer r0\nstabilize\nrejoin r2\nanswer r1")
-    asker, at, question = interpreter.questions("r0")[0]
-    old: Life = (0, 1, 0)
+    asker, at, question = interpreter.questions(f"r{peer}")[0]
+    old: Life = (peer, 1, 0)
     empty: dict[str, Message] = {
         "copying": AcceptedList([], b"", [], [], [], -1, b"", old),
         "verifying": Digests([], b"", b"", b"", -1, b"", old),
     }
     said = answer_by_hand(interpreter, asker, at, empty[phase])
-    assert f"r2 is {phase}: r0: responded as life {old}" in said
+    assert f"r2 is {phase}: r{peer}: responded as life {old}" in said
     said = play(interpreter, "rejoin r2")
-    assert "r2 asks r0: " in said
-    assert interpreter.questions("r0")[0][2] == question, "and so it goes on where it was"
+    assert f"r2 asks r{peer}: " in said
+    assert interpreter.questions(f"r{peer}")[0][2] == question, "and so it goes on where it was"
 
 
 def answer_by_hand(interpreter: Interpreter, asker: ManualScriptRunner, at: int, message: Message) -> str:
