@@ -82,7 +82,7 @@ def _table_source(data: WholeTable, place: StoreFactory) -> Any:
             unknown = BlockMetadata(num_rows=None, size_bytes=None, exec_stats=None, input_files=None)
             read = partial(_read_buckets, data, place, self._predicate_expr, self._projection_map, journal)
             schema = _projected(data.shape.schema.empty_table(), self._projection_map).schema
-            return [ReadTask(partial(read, part), unknown, schema=schema) for part in parts]
+            return [ReadTask(_bound(read, part), unknown, schema=schema) for part in parts]
 
     return TableData()  # type: ignore[no-untyped-call]
 
@@ -120,6 +120,11 @@ def _read_buckets(
 
     for batch in RepeatableRead(data.table, empty.schema, read, journal).batches(buckets):
         yield pa.Table.from_batches([batch])
+
+
+def _bound(read: Callable[..., Iterator[pa.Table]], *arguments: Any) -> Callable[[], Iterator[pa.Table]]:
+    """Like `partial`, but with a `__name__`: Ray needs one for a task of over 1 MiB."""
+    return lambda: read(*arguments)
 
 
 def _projected(rows: pa.Table, projection: Projection) -> pa.Table:
@@ -178,7 +183,7 @@ def _datasource(data: LiveData, place: StoreFactory) -> Any:
                 size = _DECODED * sum(fragment.nbytes for fragment in mine.fragments)
                 rows = None if any(not f.is_whole for f in mine.fragments) else sum(f.rows for f in mine.fragments)
                 metadata = BlockMetadata(num_rows=rows, size_bytes=size, exec_stats=None, input_files=None)
-                tasks.append(ReadTask(partial(_read, mine, place, projection), metadata, schema=schema))
+                tasks.append(ReadTask(_bound(_read, mine, place, projection), metadata, schema=schema))
             return tasks
 
     return ColdData()  # type: ignore[no-untyped-call]

@@ -14,7 +14,7 @@ from typing import Any, Generic, Protocol, TypeVar, cast
 
 from ... import errors
 from ...errors import Rejected, TimeTierError, TooLarge, Unavailable, VersionConflict
-from ...keys import MAX_BATCH_ITEMS, is_system, owner_text, split_timeline
+from ...keys import MAX_BATCH_ITEMS, is_system, main_table, owner_text, split_timeline
 from ...messages import MISPLACED, QUARANTINED, STALE, UNAVAILABLE, UNKNOWN, Failure, Message
 from ...scripting.effects import Call, CallFailed, Script, Sleep
 from ...scripting.suspicion import hint_s
@@ -367,7 +367,7 @@ def describe_timeline(timeline: bytes) -> str:
     bucket, table, owner = split_timeline(timeline)
     if is_system(timeline):
         return f"system timeline of bucket {bucket}"
-    return f"timeline of owner {owner_text(owner)} in table {table.decode()!r}"
+    return f"timeline of owner {owner_text(owner)} in table {main_table(table).decode()!r}"
 
 
 def version_conflict(timeline: bytes, version: int, if_version: int) -> VersionConflict:

@@ -13,7 +13,9 @@ import pytest
 from clusters.clocked_cluster import ClockedCluster, play
 from clusters.in_process import small_config
 from clusters.large_values import MIB, collect, large, timeline_of
+from clusters.rebalancing_cluster import HookedCarrier, RebalancingCluster
 from clusters.scripted_cluster import QUICK, ScriptedCluster
+from clusters.three_tiers import SINK
 from fakes.client_model import PATIENT, FixedSource
 from fakes.memory_network import MemoryCarrier
 from support import fast_forward
@@ -26,12 +28,16 @@ from timetier.cluster.backup.table_restore import TableChoice, TableRestoreRepor
 from timetier.cluster.backup.take import BackupReport, BackupSettings, take_backup
 from timetier.cluster.backup.target import Target
 from timetier.cluster.client.large.calls import write_one
+from timetier.cluster.client.large.collector import Collector
+from timetier.cluster.client.large.upload import write_large
 from timetier.cluster.client.store import AsyncStore
-from timetier.cluster.client.transport.write_requests import wipe_of
+from timetier.cluster.client.transport.write_requests import WriteRequest, wipe_of
 from timetier.cluster.errors import Corrupt, InvalidRequest, Unavailable
 from timetier.cluster.heads import HEAD_BYTES, MARKER, head_of
-from timetier.cluster.keys import parts_timeline, split_item_key
-from timetier.cluster.messages import Dump, Dumped, Message
+from timetier.cluster.keys import bucket_of, item_key, parts_timeline, split_item_key
+from timetier.cluster.messages import PUT, Dump, Dumped, Message
+from timetier.cluster.scripting.drive import drive
+from timetier.cluster.sink.script import sink
 from timetier.cluster.sink.settings import SinkSettings
 
 pytestmark = pytest.mark.long
@@ -111,6 +117,49 @@ def test_a_value_that_is_collected_between_its_head_and_its_parts(tmp_path: Path
         assert found == {1: in_parts("new")} and report.buckets_again
 
     play(tmp_path, steps)
+
+
+@pytest.mark.parametrize("way", ["purge", "drop"])
+def test_a_value_that_is_erased_between_its_head_and_its_parts(tmp_path: Path, way: str) -> None:
+    async def steps(cluster: ClockedCluster) -> None:
+        await cluster.table.put("a", 1, in_parts(1))
+
+        async def before(dump: Dump) -> None:
+            if dump.cursor == parts_timeline(timeline_of(cluster, "a")) and await cluster.table.count("a"):
+                await (cluster.store.drop_table("t") if way == "drop" else cluster.table.delete("a", 1))
+                view, now_us = cluster.store.view, cluster.now_us()
+                purge = sink(view, [], run="purge", now_us=now_us, settings=SINK, erase_within_s=600, purge=True)
+                assert (await cluster.run(purge)).errors == []
+
+        found, report = await backed_up(cluster, Interrupted(cluster, before))
+        assert found == {} and report.buckets_again
+
+    play(tmp_path, steps)
+
+
+def test_a_bucket_that_moves_between_a_head_and_its_parts(tmp_path: Path) -> None:
+    async def body() -> None:
+        target, left = Target.of(str(tmp_path / "backups")), [in_parts("new"), in_parts("old")]
+        async with RebalancingCluster(tmp_path / "a", batch=64) as cluster:
+            timelines = (cluster.key("t", b"%d" % number) for number in range(100))
+            timeline = next(one for one in timelines if bucket_of(one) in cluster.moving())
+
+            async def put_and_collect() -> None:
+                request = WriteRequest(timeline, bytes([PUT]), [item_key(1)], [left.pop()])
+                await drive(write_large(cluster.view, request, 60), cluster.client)
+                await drive(Collector(cluster.view, 60).collect(b"t"), cluster.client)
+
+            async def before(_node: str, message: Message) -> None:
+                if left and isinstance(message, Dump) and message.cursor == parts_timeline(timeline):
+                    await cluster.move(2)
+                    await put_and_collect()
+
+            await put_and_collect()
+            await take_backup(cluster.view, HookedCarrier(cluster, before), target, "one", settings=ROW_BY_ROW)
+        checked = check_backup(target, find_backup(target, "one"))
+        assert (left, checked.errors, checked.large_values) == ([], [], 1)
+
+    fast_forward.run(body())
 
 
 def test_a_backup_outlasts_a_long_run_of_the_collector(tmp_path: Path) -> None:

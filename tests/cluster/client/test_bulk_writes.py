@@ -148,7 +148,7 @@ def test_bad_data_gets_one_clear_error(table: Table) -> None:
             table.write(data)
     assert stored(table) == []
     with pytest.raises(TooLarge, match=r"^row 1: value has"):
-        table.write([("a", AT, b""), ("a", AT, bytes(2 << 20))])
+        table.write([("a", AT, b""), ("a", AT, bytes(65 << 20))])
 
 
 def test_data_is_read_in_the_callers_thread_and_no_further_than_a_batch_ahead(

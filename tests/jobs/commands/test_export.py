@@ -143,6 +143,24 @@ def test_a_value_in_chunks_comes_back_and_a_torn_one_is_reported(shell: Shell) -
     assert "large values of 1 owner, such as b'a', changed" in shell.errors
 
 
+def test_large_values_are_put_exported_loaded_and_printed_as_one_item(shell: Shell) -> None:
+    values = [b"\xff" * (9 << 20), b'="' * (1 << 20), b"small"]
+    for timestamp, value in enumerate(values):
+        (shell.folder / "value").write_bytes(value)
+        shell.run("put", "a", str(timestamp), "--file", "value", "--table", "t")
+    while not (parts := shell.run("files", "t", "--parts")) or not (own := shell.run("files", "t")):
+        shell.tiers.sink(before=1)
+    assert json.loads(own)["rows"] == 1 and sum(json.loads(line)["rows"] for line in parts.splitlines()) >= 9
+    for name in FORMATS:
+        report = shell.run("export", "t", f"large.{name}").decode()
+        assert report.startswith("exported 3 items, ") and ("--max-record-mb 36" in report) == (name != "parquet")
+        assert shell.load(report, name).count("a") == 3
+        assert [shell.run("get", "a", str(at), "--raw", "--table", name) for at in range(3)] == values
+    os.truncate(shell.folder / "value", 65 << 20)
+    shell.run("put", "a", "0", "--file", "value", "--table", "t", status=1)
+    assert "the limit is 67108864 bytes" in shell.errors
+
+
 def test_owners_and_a_span_select_items(shell: Shell) -> None:
     shell.tiers.table().put_many([(owner, at, b"") for owner in "abc" for at in (-1, 0, 1, 2)])
     shell.tiers.sink_all(6, before=1)
