@@ -58,10 +58,7 @@ class IdempotencyKey(str):
 
     def applied_to(self, requests: Sequence[WriteRequest]) -> Sequence[WriteRequest]:
         """Give the requests of a call, at most one for each timeline, their id. Large values may be heads already."""
-        *columns, values = mutations_in(requests, range(len(requests)))
-        values = [_shortened(one) if len(one) == HEAD_BYTES or len(one) > MAX_VALUE_BYTES else one for one in values]
-        first = requests[0]
-        call = self.scope, self.to_bytes(), timelines_in(requests), columns, values, first.keep_last, first.by_item
+        call = self.scope, self.to_bytes(), _content_of(requests)
         request_id = KEYED + sha256(_encode(call)).digest()[:_HASH_BYTES]
         if type(requests) is PlainPuts and self.refusal is None:
             requests.request_id = request_id
@@ -84,6 +81,19 @@ class IdempotencyKey(str):
             "retry with the same key",
             retry_after_s=error.retry_after_s,
         )
+
+
+def _content_of(requests: Sequence[WriteRequest]) -> object:
+    """Return all that a call writes. Ids made from it are on disk, so it must stay the same in later releases."""
+    first = requests[0]
+    columns: Sequence[object]
+    if len(requests) == 1:
+        columns, values = (first.timeline, first.if_version, first.kinds, first.keys), first.values
+    else:
+        conditions, counts, kinds, keys, values = mutations_in(requests, range(len(requests)))
+        columns = timelines_in(requests), conditions, counts, kinds, keys
+    values = [_shortened(one) if len(one) == HEAD_BYTES or len(one) > MAX_VALUE_BYTES else one for one in values]
+    return columns, values, first.keep_last, first.by_item
 
 
 def _shortened(value: bytes) -> bytes:

@@ -238,3 +238,11 @@ def test_a_bad_key_is_refused(tmp_path: Path, key: Any) -> None:
                     await write(store.table("t"))(idempotency_key=key)
 
     asyncio.run(body())
+
+
+@pytest.mark.parametrize(
+    ("owners", "expected"), [("a", "f703126f9182cbe74cf423d02475e6b3"), ("ab", "f70312ac1469f4eaba8495fcb17d627c")]
+)
+def test_the_id_of_a_call_stays_what_receipts_on_disk_have(owners: str, expected: str) -> None:
+    requests = arguments.put_requests(b"t", 64, [(owner, 1, b"x") for owner in owners]).requests
+    assert {one.request_id.hex() for one in IdempotencyKey("k").applied_to(requests)} == {expected}
