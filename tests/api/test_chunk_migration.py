@@ -37,6 +37,8 @@ LARGE, SHORT = marker(0, MIB + 100), b"two chunks of text"
 class Upgraded(Session):
     """A cluster whose table is written past the model. `sent`: the messages of the last run of the sink, by kind."""
 
+    settings = SinkSettings(orphan_grace_s=0)
+
     @property
     def table(self) -> Table:
         return self.store.table("plain")
@@ -63,7 +65,7 @@ class Upgraded(Session):
             tasks,
             run="run",
             now_us=self._now_us(),
-            settings=SinkSettings(orphan_grace_s=0),
+            settings=self.settings,
             erase_within_s=DAY_S * purge,
             purge=purge,
         )
@@ -126,6 +128,17 @@ def test_a_cluster_without_chunks_is_searched_once(api: Upgraded) -> None:
     api.sink("plain", GREATEST)
     api.run(purge=True)
     assert (api.sent[AskChunks], api.sent[ReadSpan], api.sent[BlockRead], api.table.count("o")) == (0, 0, 0, 1)
+
+
+def test_blocks_that_a_full_chunk_may_share_are_read_once(api: Upgraded) -> None:
+    with earlier_release():
+        put_in_chunks(api.table, "o", 1, SHORT)
+        api.sink("plain", GREATEST)
+        api.wait(SWEPT_S)
+    api.settings = SinkSettings(block_bytes=2 * MIB)
+    assert api.run().converted_values == 1 and api.sent[BlockRead] == 1
+    api.run()
+    assert (api.sent[BlockRead], api.stored("o")) == (0, [SHORT])
 
 
 def test_a_purge_erases_the_chunks_of_replaced_values(api: Upgraded) -> None:
