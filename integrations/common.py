@@ -4,14 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import os
+import threading
 from collections.abc import Coroutine
 from concurrent.futures import Future
+from functools import cache, cached_property
 from typing import Any, TypeVar
 
 from .. import AsyncLargeValues, AsyncTable, InvalidRequest, OutcomeUnknown, Table
 
 T = TypeVar("T")
 
+VALUE_BYTES = 64 << 20  # the limit of a table
 _OWNER_BYTES = 255
 
 
@@ -30,15 +34,30 @@ def owner_of(name: object) -> str:
 
 
 class Bridge:
-    """Runs coroutines on the event loop of a table's store. `values`: that table, for such coroutines."""
+    """Runs coroutines on the event loop of a table's store. It can be pickled if the table can."""
 
     def __init__(self, table: Table[Any] | AsyncTable[Any]) -> None:
         """An `AsyncTable` has to be passed on its event loop."""
         if not isinstance(table, Table | AsyncTable):
             raise InvalidRequest(f"pass a table, as in store.table('name'), not a {type(table).__name__}")
         self._place = table.store if isinstance(table, Table) else _running_loop()
-        inner = table.asynchronous if isinstance(table, Table) else table
-        self.values = AsyncLargeValues[bytes](getattr(inner, "plain", inner))  # of bytes, whatever its `values`
+        self._table = table
+
+    def __getstate__(self) -> tuple[Table[Any] | AsyncTable[Any]]:
+        return (self._table,)
+
+    def __setstate__(self, state: tuple[Table[Any] | AsyncTable[Any]]) -> None:
+        (self._table,) = state
+        self._place = self._table.store if isinstance(self._table, Table) else _spare_loop(os.getpid())
+
+    @cached_property
+    def values(self) -> AsyncLargeValues[bytes]:
+        """The table, for such coroutines: of bytes, and through the view that also reads values stored in chunks.
+
+        It is opened on first use, since unpickling must not connect.
+        """
+        inner = self._table.asynchronous if isinstance(self._table, Table) else self._table
+        return AsyncLargeValues[bytes](getattr(inner, "plain", inner))
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
         """Wait for the result in a thread."""
@@ -79,6 +98,15 @@ class Bridge:
             return asyncio.get_running_loop() is self._place
         except RuntimeError:
             return False
+
+
+@cache
+def _spare_loop(pid: int) -> asyncio.AbstractEventLoop:
+    """Return a process's event loop for unpickled tables of asyncio, which work on any and arrive without one."""
+    loop = asyncio.new_event_loop()
+    threading.Thread(target=loop.run_forever, name=f"timetier-adapters-{pid}", daemon=True).start()
+    asyncio.run_coroutine_threadsafe(asyncio.sleep(0), loop).result()
+    return loop
 
 
 def _running_loop() -> asyncio.AbstractEventLoop:

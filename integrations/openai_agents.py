@@ -9,19 +9,22 @@ from typing import Any
 
 from agents import TResponseInputItem
 from agents.memory import SessionSettings, await_session_mutation, coerce_session_settings, resolve_session_limit
+from agents.memory import session as sdk_session
 
-from .. import AsyncTable, Batch, Item, Table, Unavailable, VersionConflict
-from .common import Bridge, owner_of
+from .. import AsyncLargeValues, AsyncTable, Batch, Item, Table, TooLarge, Unavailable, VersionConflict
+from .common import VALUE_BYTES, Bridge, owner_of
 
 _PAGE = 1_000
+_BATCH_ITEMS, _BATCH_BYTES = 10_000, 256 << 20  # the limits of a table
 _ATTEMPTS = 100
 _PAUSE_S = 0.002  # times the number of attempts that were lost
+_CALL_FIELDS = {"mcp_approval_request": "id", "mcp_approval_response": "approval_request_id"}  # in place of call_id
 
 
 class TimeTierSession:
     """The history of one conversation: a timeline of `table`, with an item of JSON for each of its items.
 
-    It costs nothing to create, and expires by the table's `idle_after`.
+    It costs nothing to create, and expires by the table's `idle_after`. It can be pickled if its table can.
     """
 
     def __init__(
@@ -34,21 +37,26 @@ class TimeTierSession:
         self.session_id = session_id
         self.session_settings = None if session_settings is None else coerce_session_settings(session_settings)
         self._bridge = Bridge(table)
-        self._values = self._bridge.values
         self._owner = owner_of(session_id)
 
     async def get_items(self, limit: int | None = None) -> list[TResponseInputItem]:
-        """Return the newest `limit` items, oldest first. None: as many as the settings say, or all."""
-        items, _ = await self._bridge.wait(self._newest(resolve_session_limit(limit, self.session_settings)))
-        return [json.loads(item.value) for item in reversed(items)]
+        """Return the newest `limit` items, oldest first. None: as many as the settings say, or all.
+
+        The output of a tool whose call was cut off is left out, as models refuse it. Only a caller whose own `limit`
+        makes the cut gets all it has asked for: the SDK takes fewer for the whole history, and mends that cut itself.
+        """
+        stored, _ = await self._bridge.wait(self._newest(resolve_session_limit(limit, self.session_settings)))
+        items = [json.loads(item.value) for item in reversed(stored)]
+        if len(items) != limit:
+            items = _without_lone_outputs(items)
+        if limit is None:
+            _announce_window(len(items))
+        return items
 
     async def add_items(self, items: list[TResponseInputItem]) -> None:
-        """Append items, all or none."""
-        batch = Batch()
-        for item in items:
-            batch.append(json.dumps(item, separators=(",", ":")).encode())
-        if items:
-            await await_session_mutation(self._bridge.wait(self._values.apply(self._owner, batch)))
+        """Append items: all or none, up to 10,000 items and 256 MiB. More are written in such batches, in order."""
+        if batches := _batches(items):
+            await await_session_mutation(self._bridge.wait(self._apply(batches)))
 
     async def pop_item(self) -> TResponseInputItem | None:
         """Remove and return the newest item, atomically."""
@@ -58,6 +66,29 @@ class TimeTierSession:
     async def clear_session(self) -> None:
         """Delete all items."""
         await await_session_mutation(self._bridge.wait(self._values.delete_timeline(self._owner)))
+
+    async def _atomic_replace_items(self, items: list[TResponseInputItem]) -> bool:
+        """The SDK's compaction calls this. On False it clears and then adds, so a failure between them loses all."""
+        if any(getattr(type(self), name) != getattr(TimeTierSession, name) for name in ("add_items", "clear_session")):
+            return False  # a subclass may encrypt or index what it stores
+        await await_session_mutation(self._bridge.wait(self._replace(_batches(items) or [Batch()])))
+        return True
+
+    @property
+    def _values(self) -> AsyncLargeValues[bytes]:
+        return self._bridge.values
+
+    async def _apply(self, batches: list[Batch]) -> None:
+        for batch in batches:
+            await self._values.apply(self._owner, batch)
+
+    async def _replace(self, batches: list[Batch]) -> None:
+        first, *others = batches
+        if not others and len(first) < _BATCH_ITEMS:
+            await self._values.apply(self._owner, Batch(Batch().clear().operations + first.operations))
+        else:  # the old items go only once all new ones are there
+            start = (await self._values.apply(self._owner, first)).appended[0]
+            await self._apply([*others, Batch().delete_range(before=start)])
 
     async def _newest(self, limit: int | None) -> tuple[list[Item], int | None]:
         """Return the newest items, newest first, and the version that they are of."""
@@ -72,7 +103,7 @@ class TimeTierSession:
                     raise Unavailable(f"others deleted from session {self.session_id!r} during {_ATTEMPTS} reads")
                 items, before = [], None
                 continue
-            version = version if items else page.version
+            version = page.version if before is None else version
             items += page.items
             if (before := page.next) is None:
                 break
@@ -94,3 +125,41 @@ class TimeTierSession:
             except VersionConflict:
                 await asyncio.sleep(random.uniform(0, _PAUSE_S * attempt))
         raise Unavailable(f"others wrote session {self.session_id!r} during {_ATTEMPTS} attempts: nothing was popped")
+
+
+def _batches(items: list[TResponseInputItem]) -> list[Batch]:
+    """Return the batches that append items. A bad item raises its error here, before any is written."""
+    batches: list[Batch] = []
+    size = 0
+    for number, item in enumerate(items):
+        value = json.dumps(item, separators=(",", ":")).encode()
+        if len(value) > VALUE_BYTES:
+            raise TooLarge(f"item {number} has {len(value)} bytes, the limit is {VALUE_BYTES}", limit=VALUE_BYTES)
+        if not batches or len(batches[-1]) == _BATCH_ITEMS or size + len(value) > _BATCH_BYTES:
+            batches.append(Batch())
+            size = 0
+        batches[-1].append(value)
+        size += len(value)
+    return batches
+
+
+def _without_lone_outputs(items: list[Any]) -> list[Any]:
+    """Leave out the outputs of tools, and the answers to requests for approval, that follow no call or request."""
+    calls: set[str] = set()
+    kept = []
+    for item in items:
+        kind = str(item.get("type")) if isinstance(item, dict) else ""
+        call = item.get("call_id") or item.get(_CALL_FIELDS.get(kind)) if kind else None
+        if isinstance(call, str) and call not in calls:
+            if kind.endswith("_output") or kind == "mcp_approval_response":
+                continue
+            calls.add(call)
+        kept.append(item)
+    return kept
+
+
+def _announce_window(length: int) -> None:
+    """Tell the SDK's runner that a history may have been cut: only it can mend items that a wrapper has encrypted."""
+    variable = getattr(sdk_session, "_current_history_window", None)  # not public, so a release may drop it
+    if variable is not None and (window := variable.get()) is not None:
+        window.limit = length

@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import threading
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 import timetier
-from agents.memory import Session
+from agents import Agent, Runner
+from agents.extensions.memory.encrypt_session import EncryptedSession
+from agents.memory import OpenAIResponsesCompactionSession, Session
+from agents.testing import ScriptedModel, assistant_message
 from servers.gateway import ServedGateway
 from support.waiting import TIMEOUT_S, until
 from timetier.actors.client.pickled_tables import UnpickledTable
@@ -170,3 +174,101 @@ def test_a_store_that_is_closed_during_a_write_does_not_cancel_the_caller(
     monkeypatch.setattr(timetier.AsyncLargeValues, "apply", slow)
     with timetier.connect(gateway.url, token=gateway.token) as store:
         asyncio.run(body(store))
+
+
+def compacting(session: Any, output: list[Any]) -> OpenAIResponsesCompactionSession:
+    async def compact(**_: Any) -> Any:
+        return SimpleNamespace(output=output, usage=None)
+
+    client: Any = SimpleNamespace(responses=SimpleNamespace(compact=compact))
+    return OpenAIResponsesCompactionSession(
+        "a", session, client=client, compaction_mode="input", should_trigger_compaction=lambda _: False
+    )
+
+
+def test_a_compaction_of_many_pictures_is_one_write(store: timetier.Store) -> None:
+    async def body() -> None:
+        session, pictures = TimeTierSession("a", store.table("t")), said(*(f"{at:900000}" for at in range(20)))
+        await session.add_items(said("old"))
+        await compacting(session, pictures).run_compaction({"force": True})
+        assert await session.get_items() == pictures
+        assert store.table("t").timeline("a", limit=1).version == 2
+
+    asyncio.run(body())
+
+
+@pytest.mark.parametrize(("count", "writes"), [(2, 1), (3, 2), (5, 3)])
+def test_a_compaction_that_fails_at_any_write_loses_no_item(
+    gateway: ServedGateway, monkeypatch: pytest.MonkeyPatch, count: int, writes: int
+) -> None:
+    apply, left = timetier.AsyncTable.apply, 0
+
+    async def failing(*given: Any, **named: Any) -> Any:
+        nonlocal left
+        if (left := left - 1) < 0:
+            raise timetier.Unavailable("away")
+        return await apply(*given, **named)
+
+    session, summary = TimeTierSession("a", gateway.tiers.table()), said(*range(count))
+    asyncio.run(session.add_items(said("old")))
+    monkeypatch.setattr(timetier.AsyncTable, "apply", failing)
+    monkeypatch.setattr(openai_agents, "_BATCH_ITEMS", 3)
+    for allowed in range(writes):
+        left = allowed
+        with pytest.raises(timetier.Unavailable):
+            asyncio.run(compacting(session, summary).run_compaction({"force": True}))
+        assert asyncio.run(session.get_items())[:1] == said("old")
+    left = writes
+    asyncio.run(compacting(session, summary).run_compaction({"force": True}))
+    assert asyncio.run(session.get_items()) == summary
+
+
+def test_a_compaction_does_not_bypass_a_subclass(gateway: ServedGateway) -> None:
+    class Redacting(TimeTierSession):
+        async def add_items(self, items: list[Any]) -> None:
+            await super().add_items(said(*"*" * len(items)))
+
+    session = Redacting("a", gateway.tiers.table())
+    asyncio.run(session.add_items(said("old", "older")))
+    asyncio.run(compacting(session, said("secret")).run_compaction({"force": True}))
+    assert asyncio.run(session.get_items()) == said("*")
+
+
+def test_a_call_takes_more_than_a_batch_and_writes_nothing_before_a_bad_item(gateway: ServedGateway) -> None:
+    session, items = TimeTierSession("a", gateway.tiers.table()), said(*range(10_001))
+    with pytest.raises(timetier.TooLarge, match="item 10001"):
+        asyncio.run(session.add_items([*items, *said("x" * (64 << 20))]))
+    asyncio.run(session.add_items(items))
+    assert asyncio.run(session.get_items()) == items
+
+
+CALLS: list[Any] = [{"type": "function_call", "call_id": id, "name": "f", "arguments": "{}"} for id in "12"]
+OUTPUTS: list[Any] = [{"type": "function_call_output", "call_id": id, "output": "rain"} for id in "12"]
+
+
+@pytest.mark.parametrize("cut", ["limit", "keep_last", "time"])
+def test_a_model_gets_no_output_whose_call_was_cut_off(gateway: ServedGateway, cut: str) -> None:
+    async def model_input(name: str) -> Any:
+        table, model = gateway.tiers.table(), ScriptedModel([[assistant_message("ok")]])
+        session: Any = TimeTierSession(name, table, session_settings={"limit": 3} if cut == "limit" else None)
+        session = EncryptedSession(name, session, "key") if "encrypted" in name else session
+        session = compacting(session, []) if "compacting" in name else session
+        await session.add_items([*said("weather?"), *CALLS, *OUTPUTS])
+        if cut == "keep_last":
+            table.delete_range(name, keep_last=3)
+        elif cut == "time":
+            table.delete_range(name, before=table.timeline(name).items[2])
+        await Runner.run(Agent(name="a", model=model), "thanks", session=session)
+        return model.calls[-1].input
+
+    for name in ("plain", "compacting", "encrypted"):
+        assert asyncio.run(model_input(name)) == [CALLS[1], OUTPUTS[1], *said("thanks")], name
+
+
+def test_only_a_limit_of_the_caller_shows_an_output_without_its_call(gateway: ServedGateway) -> None:
+    session = TimeTierSession("a", gateway.tiers.table())
+    answers: list[Any] = [{"type": "mcp_approval_response", "approval_request_id": id} for id in "34"]
+    whole: list[Any] = [CALLS[1], OUTPUTS[1], {"type": "mcp_approval_request", "id": "4"}, answers[1], "odd", {}]
+    asyncio.run(session.add_items([OUTPUTS[0], answers[0], *whole]))
+    assert asyncio.run(session.get_items()) == asyncio.run(session.get_items(99)) == whole
+    assert asyncio.run(session.get_items(5)) == whole[1:]
