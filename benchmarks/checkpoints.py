@@ -1,10 +1,11 @@
 """Times a turn of a LangGraph agent on TimeTier's checkpointer and on LangGraph's own for PostgreSQL.
 
-    python -m benchmarks.checkpoints [--json] [--quick]
+    python -m benchmarks.checkpoints [--json] [--quick] [--turns 10]
 
-A turn is one `invoke`: a question, a call of a tool, its result and an answer, without a model. A thread has ten turns,
-and the savers take turns after each. The saver in memory shows what LangGraph itself takes. TimeTier is the default
-cluster, which has each write on two of three disks; PostgreSQL is one server without replicas.
+A turn is one `invoke`: a question, a call of a tool, its result and an answer, without a model. The
+savers take turns after each. The saver in memory shows what LangGraph itself takes. TimeTier is the default
+cluster, which has each write on two of three disks; PostgreSQL is one server without replicas. The bytes are those of
+the serialized values of one thread, before any compression or replication.
 """
 
 from __future__ import annotations
@@ -68,8 +69,18 @@ def _postgres_saver(server: Postgres, folder: Path, stack: contextlib.ExitStack)
     return saver  # type: ignore[no-any-return]
 
 
+def _bytes_in_postgres(saver: Any, thread: str) -> int:
+    values = {
+        "checkpoints": "checkpoint::text || metadata::text",
+        "checkpoint_blobs": "blob",
+        "checkpoint_writes": "blob",
+    }
+    query = "SELECT sum(octet_length({1})) FROM {0} WHERE thread_id = %s"
+    return sum(saver.conn.execute(query.format(*pair), [thread]).fetchone()["sum"] for pair in values.items())
+
+
 def measure(threads: int, turns: int) -> Report:
-    """Return milliseconds for a turn, by saver. One more thread warms up."""
+    """Return milliseconds for a turn, and bytes of a thread, by saver. One more thread warms up."""
     with temporary_folder("checkpoints") as folder, contextlib.ExitStack() as stack:
         stack.enter_context(langsmith.tracing_context(enabled=False))
         savers: dict[str, BaseCheckpointSaver[Any]] = {"memory": InMemorySaver()}
@@ -87,7 +98,7 @@ def measure(threads: int, turns: int) -> Report:
         graphs = {name: _graph(saver) for name, saver in savers.items()}
         times: dict[str, list[float]] = {name: [] for name in graphs}
         for thread in range(threads + 1):
-            for turn in range(turns):
+            for turn in range(turns if thread else min(turns, 10)):
                 for name in random.sample(list(graphs), len(graphs)):
                     began = time.perf_counter()
                     state = graphs[name].invoke({"messages": [_TEXT]}, {"configurable": {"thread_id": str(thread)}})
@@ -97,13 +108,23 @@ def measure(threads: int, turns: int) -> Report:
             name: {"median": statistics.median(found), "p90": statistics.quantiles(found, n=10, method="inclusive")[-1]}
             for name, found in times.items()
         }
-        return {"ms": ms, "turns": threads * turns, "missing": missing, "machine": describe_machine(folder)}
+        size = {"TimeTier": sum(len(item.value) for item in direct.table("direct").iterate("1"))}
+        if not missing:
+            size["PostgreSQL"] = _bytes_in_postgres(savers["PostgreSQL"], "1")
+        return {
+            "ms": ms,
+            "bytes": size,
+            "turns": threads * turns,
+            "missing": missing,
+            "machine": describe_machine(folder),
+        }
 
 
 def text(report: Report) -> str:
-    """Return a table of the times."""
+    """Return the sizes, and a table of the times."""
     postgres = report["ms"].get("PostgreSQL")
-    lines = [f"{str(report['turns']) + ' turns, ms':18}{'median':>8}{'p90':>8}{'  of PostgreSQL' if postgres else ''}"]
+    lines = [f"a thread in {name}: {size / 1_000:,.0f} KB" for name, size in report.get("bytes", {}).items()]
+    lines += [f"{str(report['turns']) + ' turns, ms':18}{'median':>8}{'p90':>8}{'  of PostgreSQL' if postgres else ''}"]
     for name, ms in report["ms"].items():
         ratio = f"{ms['median'] / postgres['median']:14.2f}x" if postgres else ""
         lines.append(f"{name:18}{ms['median']:8.1f}{ms['p90']:8.1f}{ratio}")
@@ -112,9 +133,10 @@ def text(report: Report) -> str:
 
 @click.command(help=__doc__)
 @click.option("--quick", is_flag=True, help="Only check that it works.")
+@click.option("--turns", type=click.IntRange(2), default=10, show_default=True, help="Turns of each thread.")
 @output_options()
-def main(quick: bool, output: Output) -> None:
-    output.run("checkpoints", lambda: measure(1, 2) if quick else measure(12, 10), text)
+def main(quick: bool, turns: int, output: Output) -> None:
+    output.run("checkpoints", lambda: measure(1, 2) if quick else measure(max(120 // turns, 1), turns), text)
 
 
 if __name__ == "__main__":

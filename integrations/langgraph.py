@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Collection, Iterator, Mapping, Sequence
-from typing import Any
+from typing import Any, Self
 
 from langchain_core.runnables import RunnableConfig
 from langgraph.checkpoint.base import (
@@ -22,22 +22,49 @@ from langgraph.checkpoint.base import (
 from langgraph.checkpoint.serde.base import SerializerProtocol
 
 from .. import AsyncTable, InvalidRequest, Table
-from .checkpoint_items import Entry, Key, Saved, Threads, Typed, Writes
+from .channel_versions import next_version, with_plain_versions
+from .checkpoint_items import Entry, Saved, Threads, Typed, Writes
 from .common import Bridge, owner_of
+from .graph_pickling import pickle_markers_by_name
+from .pieces import Key
+
+pickle_markers_by_name()
 
 
-class TimeTierSaver(BaseCheckpointSaver[int]):
+class TimeTierSaver(BaseCheckpointSaver[Any]):
     """Keeps each thread in a timeline of `table`, which must hold nothing else.
 
     With a table of `connect()` all calls work anywhere. With one of `connect_async()` create the saver on its event
-    loop; synchronous calls then work from other threads. `BaseCheckpointSaver` describes the calls.
+    loop; synchronous calls then work from other threads. It can be pickled if its table can, and then works anywhere.
+    `BaseCheckpointSaver` describes the calls.
     """
 
     def __init__(self, table: Table[Any] | AsyncTable[Any], *, serde: SerializerProtocol | None = None) -> None:
         super().__init__(serde=serde)
-        bridge = Bridge(table)
-        self._run, self._wait, self._values = bridge.run, bridge.wait, bridge.values
-        self._threads = Threads(bridge.values)
+        self._bridge = Bridge(table)
+        self._run, self._wait = self._bridge.run, self._bridge.wait
+        self._opened: Threads | None = Threads(self._bridge.values)
+
+    def __getstate__(self) -> dict[str, Any]:
+        state = vars(self) | {"_opened": None}
+        if self.serde is type(self).serde:  # it has a closure, which only cloudpickle takes
+            state.pop("serde", None)
+        return state
+
+    def __copy__(self) -> Self:
+        """LangGraph makes copies with another serializer. They share the queues, or would overtake each other."""
+        clone = type(self).__new__(type(self))
+        vars(clone).update(vars(self))
+        return clone
+
+    @property
+    def _threads(self) -> Threads:
+        if self._opened is None:
+            self._opened = Threads(self._bridge.values)
+        return self._opened
+
+    def get_next_version(self, current: Any, channel: None) -> Any:
+        return next_version(current)
 
     def get_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
         entry = self._run(self._find(config))
@@ -90,10 +117,10 @@ class TimeTierSaver(BaseCheckpointSaver[int]):
         return await self._wait(self._history(config, channels))
 
     def delete_thread(self, thread_id: str) -> None:
-        self._run(self._values.delete_timeline(owner_of(thread_id)))
+        self._run(self._threads.delete_thread(owner_of(thread_id)))
 
     async def adelete_thread(self, thread_id: str) -> None:
-        await self._wait(self._values.delete_timeline(owner_of(thread_id)))
+        await self._wait(self._threads.delete_thread(owner_of(thread_id)))
 
     def delete_for_runs(self, run_ids: Sequence[str]) -> None:
         self._run(self._delete_runs(_names(run_ids)))
@@ -118,7 +145,9 @@ class TimeTierSaver(BaseCheckpointSaver[int]):
         return await self._threads.one(owner_of(thread), namespace, get_checkpoint_id(config))
 
     def _saved(self, config: RunnableConfig, checkpoint: Checkpoint, metadata: CheckpointMetadata) -> Saved:
-        values = map(self.serde.dumps_typed, (get_checkpoint_metadata(config, metadata), checkpoint))
+        values = map(
+            self.serde.dumps_typed, (get_checkpoint_metadata(config, metadata), with_plain_versions(checkpoint))
+        )
         return Saved(*_place(config), checkpoint["id"], get_checkpoint_id(config), *values)
 
     def _writes(
@@ -171,21 +200,40 @@ class TimeTierSaver(BaseCheckpointSaver[int]):
             raise InvalidRequest(f"strategy={strategy!r}: pass 'keep_latest' or 'delete'")
         for owner in map(owner_of, threads):
             if strategy == "delete":
-                await self._values.delete_timeline(owner)
+                await self._threads.delete_thread(owner)
+            else:
+                await self._keep_latest(owner)
+
+    async def _keep_latest(self, owner: str) -> None:
+        newest: dict[str, Saved] = {}
+        ended: set[str] = set()
+        unwanted: dict[tuple[str, str], list[Key]] = {}
+        deltas: set[str] = set()
+        async for saved, _, keys in self._threads.entries(owner):
+            deltas.update(self.serde.loads_typed(saved.metadata).get("counters_since_delta_snapshot") or ())
+            newest.setdefault(saved.namespace, saved)
+            unwanted[saved.namespace, saved.id] = keys
+        for namespace, saved in sorted(newest.items()):  # a graph before its subgraphs
+            caller, step = self._caller(saved)
+            if step and (caller in ended or (caller in newest and step < newest[caller].id)):
+                ended.add(namespace)
                 continue
-            newest: dict[str, Saved] = {}
-            unwanted: dict[Key, list[Key]] = {}
-            deltas: set[str] = set()
-            async for saved, _, keys in self._threads.entries(owner):
-                deltas.update(self.serde.loads_typed(saved.metadata).get("counters_since_delta_snapshot") or ())
-                if newest.setdefault(saved.namespace, saved) is not saved:
-                    unwanted[keys[0]] = keys
-            for saved in newest.values():
-                checkpoint = self.serde.loads_typed(saved.checkpoint)
-                rebuilt = deltas.intersection(checkpoint["channel_versions"]).difference(checkpoint["channel_values"])
-                async for entry, _, _ in self._lineage(saved, rebuilt):
-                    unwanted.pop(entry.keys[0], None)
-            await self._threads.delete(owner, [*unwanted.values()])
+            del unwanted[namespace, saved.id]
+            checkpoint = self.serde.loads_typed(saved.checkpoint)
+            rebuilt = deltas.intersection(checkpoint["channel_versions"]).difference(checkpoint["channel_values"])
+            async for entry, _, _ in self._lineage(saved, rebuilt):
+                unwanted.pop((namespace, entry.saved.id), None)
+        strays = [[key] for key in await self._threads.stray_writes(owner, newest.values())]
+        await self._threads.delete(owner, [*unwanted.values(), *strays], ended)
+
+    def _caller(self, saved: Saved) -> tuple[str, str | None]:
+        """Return the namespace and checkpoint from which alone a call of a subgraph can be resumed, if there are such.
+
+        The namespace of one call has the id of a task, after a colon. A subgraph with a memory of its own has none.
+        """
+        parents = self.serde.loads_typed(saved.metadata).get("parents") or {}
+        caller = max((one for one in parents if saved.namespace.startswith(f"{one}|")), key=len, default="")
+        return caller, parents.get(caller) if ":" in saved.namespace else None
 
     async def _delete_runs(self, runs: Collection[str]) -> None:
         if not runs:

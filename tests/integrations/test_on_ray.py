@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import pickle
 import re
 import signal
 import time
@@ -12,11 +13,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import ray
 import timetier
 from agents import Agent, RunConfig, Runner, function_tool
 from agents.testing import ScriptedModel, assistant_message, function_call
 from langgraph.checkpoint.conformance import checkpointer_test, validate
 from langgraph.checkpoint.conformance.capabilities import ALL_CAPABILITIES
+from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.types import Command
 from on_ray.gateway_calls import new_token
 from support.graphs import Log, review, thread
@@ -93,6 +96,36 @@ def test_the_examples_of_the_page_run(ways: Ways, monkeypatch: pytest.MonkeyPatc
             exec(code, {"builder": builder, "agent": agent, "question": Log(log=[])})
         assert store.table("threads").count("alice") > 2
         assert store.table("sessions").count("alice") == 2
+
+
+def test_a_compiled_graph_and_a_session_go_on_in_a_ray_task(ways: Ways) -> None:
+    builder = StateGraph(MessagesState).add_node("reply", lambda state: {"messages": ["x" * 5_000]})
+    builder.add_edge(START, "reply")
+    config = thread("a")
+
+    def turn(graph: Any, session: Any) -> tuple[int, int]:
+        asyncio.run(session.add_items([{"role": "user", "content": "hello"}]))
+        asyncio.run(graph.ainvoke({"messages": []}, config))
+        return len(graph.invoke({"messages": []}, config)["messages"]), len(asyncio.run(session.get_items()))
+
+    def adapters(store: Any) -> tuple[Any, Any]:
+        saver = TimeTierSaver(store.table("passed", values="json"))
+        return builder.compile(checkpointer=saver), TimeTierSession("a", store.table("passed-chats"))
+
+    async def from_asyncio() -> Any:
+        async with await timetier.connect_async(**ways["ray"]) as store:
+            return await task.remote(*adapters(store))
+
+    task: Any = ray.remote(num_cpus=0)(turn)
+    with timetier.connect(**ways["ray"]) as store:
+        graph, session = adapters(store)
+        assert turn(graph, session) == (2, 1)
+        assert ray.get(task.remote(graph, session)) == (4, 2)
+        assert asyncio.run(from_asyncio()) == (6, 3)
+        assert turn(graph, session) == (8, 4)
+        assert isinstance(pickle.loads(pickle.dumps(graph.checkpointer)), TimeTierSaver)
+    with timetier.connect(**ways["http"]) as store, pytest.raises(timetier.InvalidRequest, match="copy the token"):
+        pickle.dumps(adapters(store)[1])
 
 
 async def sink_all(table: str) -> None:
