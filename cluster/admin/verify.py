@@ -248,8 +248,11 @@ class _Comparison:
         """
         found: dict[int, Digests] = {}
         waited_s, pause_s = 0.0, 0.1
+        timeout_s, ping_s = self.settings.call_timeout_s, self.settings.call_timeout_s / 2
         while waiting := [replica for replica in self.live if replica not in found]:
-            answers = yield [Call(self._node(r), message, self.settings.call_timeout_s) for r in waiting]
+            answers = yield [Call(self._node(r), message, timeout_s, ping_s, ping_s) for r in waiting]
+            if any(isinstance(answer, CallFailed) and answer.alive for answer in answers):
+                timeout_s *= 2  # the digest of a timeline takes as long as reading all of it
             reasons: dict[int, str] = {}
             for replica, answer in zip(waiting, answers, strict=True):
                 reason = self._unusable_reason(message, answer)

@@ -6,8 +6,8 @@ need 192 MiB for the process itself (interpreter, libraries, buffers of the allo
 - a storage node: `engine_cache_mb`; four times `engine_write_buffer_mb`; `version_cache_mb`; `link_cache_mb`;
   `timelines_in_memory` with eight request ids each; the records of each table in each bucket; the send queue of each
   peer; and six times `max_queued_mb`, once each for writes in progress, for responses that wait for the disk, for pages
-  that it reads while no cache node serves, for responses that callers don't read, for states and for early messages of
-  its peers;
+  that it reads while no cache node serves, for responses that callers don't read, for what it has fetched from its
+  peers, and for their early messages;
 - a cache node: `budget_mb`; `block_cache_mb`; its queue of reads; `max_fetched_mb`; twice `max_queued_mb`,
   for responses in progress and for those that callers don't read;
 - a cold node: `block_cache_mb`; for each of its disks 64 MiB for each of its `read_threads`, for a block and its

@@ -41,6 +41,7 @@ from .manifests import MANIFEST_TIMESTAMP, UNKNOWN_PLACE, Manifest, Stage, Uploa
 
 ENTRY_BYTES = 1 << 20  # parts are sent once they have this size: other timelines wait while a node writes them
 _ENTRY_PARTS = 1_000
+_INSTANTS = 4_096  # up to that of its items, of which an upload takes one for its parts
 _TIDY_TIMEOUT_S = 1.0  # for what the collector would do otherwise
 _UNIT_BYTES = 4  # of the key of an append at the store's time, see `messages.Write`
 
@@ -95,8 +96,10 @@ class Upload:
         self._timeline = timeline
         self._parts_timeline = parts_timeline(timeline)
         self._timeout_s = timeout_s
-        above_manifests = max(timestamp, MANIFEST_TIMESTAMP + 1)
-        self._manifest = Manifest(view.random.randbytes(UPLOAD_ID_BYTES), above_manifests, Stage.OPEN, parts=0)
+        upload = view.random.randbytes(UPLOAD_ID_BYTES)
+        # The sink holds the parts of one instant in memory together, and many items may have the same timestamp.
+        above_manifests = max(timestamp, MANIFEST_TIMESTAMP + _INSTANTS) - int.from_bytes(upload) % _INSTANTS
+        self._manifest = Manifest(upload, above_manifests, Stage.OPEN, parts=0)
         self._guard = NO_GUARD  # a version of the parts' timeline at which the upload was not stopped
         self._heads: list[Head] = []
         self._unsent: list[bytes] = []  # complete parts
