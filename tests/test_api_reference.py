@@ -11,7 +11,6 @@ USED_BY_TABLES |= {
     "write_one",
     "pop_once",
     "put_if_absent_once",
-    "keys_every_write",
     "read_with_version",
     "list_changes",
 }

@@ -407,7 +407,7 @@ class StorageService:
             "boot": self._node.identity.boot,
             "catch_up": dict(self._anti_entropy.figures),
             "takes_writes": not (self._disk.full or self._restore_gate.closed),
-            "alarms": [] if replica is None else self._clock_monitor.alarms(replica),
+            "alarms": [] if replica is None else list(self._clock_monitor.alarms(replica)),
             "quarantine": self._quarantine.alarms(),
             "space": self._purger.status(),
         }

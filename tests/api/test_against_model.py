@@ -96,7 +96,6 @@ def test_every_method_has_a_check() -> None:
         "write_one",
         "pop_once",
         "put_if_absent_once",
-        "keys_every_write",
         "read_all_items",
         "read_all_pages",
         "read_item",
