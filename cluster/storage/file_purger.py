@@ -32,7 +32,6 @@ from .life_cycle import LifeCycle
 from .steps import Steps
 
 ROUNDS = 8  # within `erase_within`: most of that time is left for retries, and for the cold tier
-POPPED_SHARE = 0.25  # of `erase_within`, for which a popped item may be kept
 CALL_S = 2.0
 POLL_S, LONGEST_POLL_S = 0.05, 0.5
 MAX_TICKETS = 64  # beyond that, the least recently polled one is dropped

@@ -21,6 +21,7 @@ from ..cache.service import CacheService
 from ..carriers.base import Carrier, Reply, call_fast_path, resolve
 from ..config import defaults
 from ..config.budget import IDS_PER_TIMELINE
+from ..erasure_rounds import POPPED_SHARE
 from ..errors import InvalidRequest, TimeTierError, Unavailable
 from ..identity import Identity
 from ..keys import MIN_TIMESTAMP, item_key
@@ -81,7 +82,7 @@ from .context import NodeContext
 from .count_reads import CountReads
 from .data_folder import DataFolder, OpenEngine, remove_engine, rocks_opener
 from .disk_space import DiskSpace
-from .file_purger import POPPED_SHARE, FilePurger
+from .file_purger import FilePurger
 from .flusher import IN_PLACE_S
 from .folder_stamp import folder_stamp
 from .group_clock import GroupClock

@@ -254,7 +254,7 @@ def test_arguments_give_the_same_requests_in_columns_and_one_by_one(items: list[
         ("owner", True, b"v"),
         ("owner", 1, "v"),
         ("", 1, b"v"),
-        ("owner", 1, bytes(2 << 20)),
+        ("owner", 1, bytes(65 << 20)),
         7,
     ],
 )
