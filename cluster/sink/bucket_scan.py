@@ -32,7 +32,7 @@ from .run import SinkRun, TableSink
 from .storage_calls import ask_first, read_links
 
 _COLUMNS = "kinds", "keys", "values", "versions", "written"  # of a `ScannedTimeline`
-_MAX_SCANS = 3  # scans of one page until its snapshot is strong
+_MAX_SCANS = 3  # scans of one page until its snapshot is strong, and of a bucket whose links change
 _MAX_CLOCK_SKEW_US = 600_000_000  # a larger clock difference is reported
 
 
@@ -81,6 +81,16 @@ def scan_bucket(
 
     `all_links`: also accept a bucket that only has links. Raises TimeTierError, BucketMoved about `run.scanning`.
     """
+    for _ in range(_MAX_SCANS):
+        if (found := (yield from _scan_once(run, task, group, position, all_links=all_links))) is not None:
+            return found
+    raise Unavailable("its links keep changing during the scan: another run is active")
+
+
+def _scan_once(
+    run: SinkRun, task: TableSink, group: int, position: ScanPosition, *, all_links: bool
+) -> Script[ScannedBucket | None]:
+    """Return None if the bucket's system timeline changes between two pages, as by the drop of any table."""
     found: ScannedBucket | None = None
     size = 0
     begun_at = position.cursor
@@ -106,7 +116,7 @@ def scan_bucket(
         elif page.scanned_bucket != found.bucket:
             raise ProtocolError(f"a scan of bucket {found.bucket} continued in bucket {page.scanned_bucket}")
         elif page.system_version != found.system_version:
-            raise Unavailable("its links changed during the scan: another run is active")
+            return None
         usable, stale = split_stale(_continued(timelines, position), found.links)
         run.report.skipped_timelines += len(stale)
         held = _whole_instants(usable, held, page.next_cursor)
