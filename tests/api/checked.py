@@ -10,12 +10,12 @@ import pytest
 from timetier.cluster.errors import InvalidRequest, TooLarge
 
 from .cluster import Shape
+from .keys import Keys
 from .reads import Reads
 from .watches import Watches
-from .writes import Writes
 
 
-class Checked(Writes, Reads, Watches):
+class Checked(Keys, Reads, Watches):
     """All steps."""
 
     def refused(self, table: str, method: str, **arguments: Any) -> None:
@@ -52,6 +52,8 @@ class Checked(Writes, Reads, Watches):
 
     def finish(self) -> None:
         """Check everything once more, when the nodes have finished their maintenance."""
+        for number in range(len(self.keyed)):
+            self.repeat(number)
         self.compare_replicas()
         self.follow()
         self.read_all()

@@ -10,6 +10,7 @@ from datetime import UTC, datetime, timedelta
 from fractions import Fraction
 from typing import Any, NamedTuple
 
+from timetier.cluster.heads import PART_BYTES, is_head
 from timetier.cluster.keys import decode_token, split_item_key
 from timetier.cluster.topology import TablePolicy
 
@@ -64,6 +65,7 @@ class Timeline:
     unswept: int = 0
     spans: int = 0
     unread: int = 0
+    popped: tuple[tuple[int, int], ...] = ()  # day and parts of each value that a `pop` with a key may have to repeat
 
     @property
     def version(self) -> int:
@@ -98,6 +100,10 @@ class Model:
         """Return the keys of a span, oldest first."""
         return sorted(filter(between(table, after, before), self.items(table, owner)))
 
+    def parts(self, table: str, owner: Owner) -> int:
+        """Return the number of parts that the items of a timeline need."""
+        return parts_of(row.value for row in self.items(table, owner).values())
+
     def owners(self, table: str) -> list[bytes]:
         """Return the owners that have items."""
         return [owner for name, owner in list(self.timelines) if name == table and self.items(table, owner)]
@@ -131,6 +137,11 @@ class Model:
         timeline.maybe_cold = timeline.maybe_cold.difference(gone, puts)
         return timeline.version
 
+    def write_nothing(self, table: str, owner: Owner) -> int:
+        """Make the version of a call with an idempotency key that finds nothing to change, and return it."""
+        self.timeline(table, owner).dead += 2
+        return self.write(table, owner)
+
     def sink(self, table: str, before: int | None, *, is_sure: bool) -> None:
         """Run the sink at the last midnight: by event time, or with None by the table's standing rule."""
         policy = policy_of(table)
@@ -151,6 +162,11 @@ class Model:
             timeline.maybe_cold |= old
             if is_sure:
                 timeline.cold |= old
+
+
+def parts_of(values: Iterable[bytes]) -> int:
+    """Return the number of parts that the large ones of some values take."""
+    return sum(-(-len(value) // PART_BYTES) for value in values if len(value) > PART_BYTES or is_head(value))
 
 
 def policy_of(table: str) -> TablePolicy:

@@ -17,9 +17,12 @@ from timetier.cluster.backup.reader import find_backup
 from timetier.cluster.backup.restore import restore_backup
 from timetier.cluster.backup.take import take_backup
 from timetier.cluster.backup.target import Target
+from timetier.cluster.client.large.manifests import MANIFEST_TIMESTAMP
 from timetier.cluster.client.loop_thread import LoopThread
+from timetier.cluster.client.spans import TimelineSpan
 from timetier.cluster.client.store import AsyncStore
 from timetier.cluster.client.sync_store import Store
+from timetier.cluster.keys import parts_timeline, timeline_key, timestamp_floor
 from timetier.cluster.scripting.drive import drive
 from timetier.cluster.sink.plan import chosen_cut_offs
 from timetier.cluster.sink.script import TableSink, sink
@@ -127,12 +130,15 @@ class Session:
         assert not self._errors.found, "an error was logged: " + self._errors.found[0]
 
     @contextmanager
-    def _costs(self, table: str, owners: list[Owner], items: int, *, pages: int = 1, limit: int = 0) -> Iterator[None]:
+    def _costs(
+        self, table: str, owners: list[Owner], items: int, *, pages: int = 1, limit: int = 0, parts: int = 0
+    ) -> Iterator[None]:
         """Check that the steps of a call are bounded by the `items` that it returns or is given.
 
         What `Timeline` lists as left behind by deletions may be passed, too; a span in the cold tier costs two blocks.
         A read, which has a `limit`, may fill an outdated page in the cache anew with that many rows. A write may cut
-        the log, and read each item that was in it.
+        the log, and read each item that was in it. Each part of a large value, whether read or among the `parts` that
+        are written, counts as a few more calls.
         """
         if table not in self._opened:  # a client checks once whether a table that is not configured is a misspelling
             self._opened.add(table)
@@ -143,6 +149,8 @@ class Session:
         yield
         timelines = [self.model.timeline(table, owner) for owner in owners]
         reads = pages * max(1, len(timelines))
+        parts += min(2 * items, sum(self.model.parts(table, owner) for owner in owners)) if limit else 0
+        reads += 3 * parts
         passed = items + reads * PAGE_ITEMS + pages * sum(one.dead + 2 * one.spans for one in timelines)
         rows = 100 * reads + 12 * (passed + pages * sum(one.unswept for one in timelines))
         rows += 3 * sum(one.unread + min(limit, len(one.states[-1])) for one in timelines if one.unread)
@@ -231,6 +239,17 @@ class Session:
         report = self.loop.run(drive(script, self.client.carrier))
         assert not report.errors, report.errors
         self.model.sink(table, before, is_sure=not self._may_lag)
+        self._check_parts(table)
+
+    def _check_parts(self, table: str) -> None:
+        """Check that a table has no parts but those of its items, and of items that were popped today under a key."""
+        for owner in [owner for name, owner in self.model.timelines if name == table]:
+            timeline = parts_timeline(timeline_key(table.encode(), owner, self.cluster.shape.buckets))
+            found = self.loop.run(
+                self.client.count_span(TimelineSpan(timeline, timestamp_floor(MANIFEST_TIMESTAMP + 1), b""))
+            )
+            popped = sum(parts for day, parts in self.model.timeline(table, owner).popped if day == self.model.day)
+            assert 0 <= found - self.model.parts(table, owner) <= popped, f"{owner!r} has {found} parts"
 
     def backup(self) -> None:
         """Take a backup."""

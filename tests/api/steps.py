@@ -9,7 +9,8 @@ from typing import Any, NamedTuple
 
 from timetier.cluster.client.batches import Batch, Operation
 from timetier.cluster.client.types import Appended, Item
-from timetier.cluster.keys import encode_token, item_key
+from timetier.cluster.heads import HEAD_BYTES, MARKER
+from timetier.cluster.keys import MAX_LARGE_VALUE_BYTES, encode_token, item_key
 
 from .checked import Checked
 from .cluster import Shape
@@ -23,13 +24,19 @@ LIMITS = [1, 1, 2, 7, 20, 100, 10_000]
 KEPT = [1, 2, 10, 30, 150, GREATEST]
 MOST_ITEMS = 1_500  # of a timeline, beyond which it gets no more runs
 MIB = 1 << 20
+TOO_LARGE = bytes(MAX_LARGE_VALUE_BYTES + 1)
+TOO_LARGE_BATCH = Batch().clear().put(0, TOO_LARGE)
 
+_TAKE_KEYS = {
+    *("put", "put_many", "put_run", "put_if_absent", "append", "append_many", "append_run", "apply", "pop"),
+    *("delete", "delete_many", "delete_each", "delete_range", "delete_timeline"),
+}
 _ITEM = {"owner": "a", "timestamp": 0}
 _VALID: dict[str, dict[str, Any]] = {
     "put": {**_ITEM, "value": b"", "id": b"", "if_version": None},
     "append": {**_ITEM, "value": b"", "if_version": None, "keep_last": None},
     "delete": {**_ITEM, "id": b"", "if_version": None},
-    "pop": {**_ITEM, "id": b""},
+    "pop": {**_ITEM, "id": b"", "idempotency_key": None},
     "apply": {"owner": "a", "batch": Batch().clear(), "if_version": None},
     "get": {**_ITEM, "id": b""},
     "explain": {**_ITEM, "id": b""},
@@ -52,12 +59,13 @@ _BAD_TIMES = [LEAST - 1, GREATEST + 1, 1.5, True, "not a time", datetime(2024, 1
 _BAD: dict[str, list[Any]] = {
     "owner": ["", b"", b"x" * 256, "é" * 128, "\ud800", None, 1],
     "owners": [[""], ["a", b"x" * 256], ["a"] * 10_001, None],
+    "idempotency_key": ["", 1, b"bytes"],
     "prefix": [b"x" * 256, None],
     "id": [b"x" * 256, 1],
-    "value": [bytes(MIB + 1), "text", None],
+    "value": [TOO_LARGE, "text", None],
     "items": [[("a",)], [("", 0, b"")], [None], None],
     "keys": [[("a",)], [("a", 0, b"x" * 256)], [("a", 0)] * 10_001, None],
-    "batch": [None, [], Batch().clear().put(0, bytes(MIB + 1)), Batch().delete_range()],
+    "batch": [None, [], TOO_LARGE_BATCH, Batch().delete_range()],
     "if_version": [-1, GREATEST + 1, "1", True],
     "keep_last": [0, -1, GREATEST + 1, 1.0],
     **dict.fromkeys(["limit", "limit_per_page"], _BAD_LIMITS),
@@ -73,11 +81,16 @@ class Step(NamedTuple):
     options: dict[str, Any]
 
     def __str__(self) -> str:
-        parts = [*map(repr, self.arguments), *[f"{name}={value!r}" for name, value in self.options.items()]]
+        parts = [*map(repr, self.arguments), *[f"{name}={_shown(value)}" for name, value in self.options.items()]]
         text = ", ".join(parts).replace(repr(b"m" * MIB), f'b"m" * {MIB}')
+        text = text.replace("b'" + "m" * MIB, f"b'm' * {MIB} + b'")
         for name in LONG_IDS:
             text = text.replace(repr(name), f"{name[:1]!r} * 255")
         return f"api.{self.method}({text[:2_000]})"
+
+
+def _shown(value: object) -> str:
+    return "TOO_LARGE" if value is TOO_LARGE else "TOO_LARGE_BATCH" if value is TOO_LARGE_BATCH else repr(value)
 
 
 def step(method: str, /, *arguments: Any, **options: Any) -> Step:
@@ -126,11 +139,16 @@ class Steps:
             (2, self._inspect),
             (2, self._operate),
             (1, self._refused),
+            (2 * bool(self._api.keyed), self._repeat),
         ]
         if self._last in self._likely:
             kinds.append((20, self._likely[self._last]))
         self._last = random.choice([kind for weight, kind in kinds for _ in range(weight)])
-        return self._last()
+        chosen = self._last()
+        if chosen.method in _TAKE_KEYS and self._once_in(3):
+            key = random.choice(["", "é;retry "]) + random.randbytes(8).hex()
+            return Step("with_key", (key, chosen.method, *chosen.arguments), chosen.options)
+        return chosen
 
     # ------------------------------------------------------------ kinds of steps
 
@@ -151,6 +169,9 @@ class Steps:
                 return step("append_many", table, items, **self._shortening())
             case _:
                 return step("append_at_once", table, owner, self._random.choice([2, 30]))
+
+    def _repeat(self) -> Step:
+        return step("repeat", self._random.randrange(len(self._api.keyed)))
 
     def _mixed(self) -> Step:
         table, owner, (timestamp, item_id) = self._table, self._owner, self._address()
@@ -311,6 +332,10 @@ class Steps:
 
     def _value(self) -> bytes:
         self._values += 1
+        if self._once_in(8):  # it looks like a head, so it takes the way of a large value at the cost of a small one
+            return (MARKER + b"%d" % self._values).ljust(HEAD_BYTES)
+        if self._once_in(60):
+            return b"m" * MIB + b"%d" % self._values
         return b"m" * MIB if self._once_in(60) else b"" if self._once_in(8) else b"v%d" % self._values
 
     def _condition(self) -> dict[str, int]:

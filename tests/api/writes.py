@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Iterator, Sequence
+from functools import partial
 from typing import Any
 
 import pytest
@@ -14,32 +15,40 @@ from timetier.cluster.client.types import Appended
 from timetier.cluster.errors import InvalidRequest, ItemExists, VersionConflict
 from timetier.cluster.keys import encode_token, item_key
 
-from .model import GREATEST, LEAST, POLICIES, Key, Owner, between, instant, place, policy_of, raw
+from .model import GREATEST, LEAST, POLICIES, Key, Owner, between, instant, parts_of, place, policy_of, raw
 from .session import Session
 
 
 class Writes(Session):
+    _key: str | None = None  # the idempotency key of the present step: see `keys.py`
+
     def put(self, table: str, owner: Owner, timestamp: Any, value: bytes, **options: Any) -> None:
         version = self._write(table, [owner], 1, "put", owner, timestamp, value, **options)
         if version is not None:
             assert version == self.model.write(table, owner, {key_of(table, timestamp, options.get("id", b"")): value})
 
     def put_if_absent(self, table: str, owner: Owner, timestamp: Any, value: bytes, id: str | bytes = b"") -> None:
-        key, handle = key_of(table, timestamp, id), self.store.table(table)
+        key = key_of(table, timestamp, id)
         if key not in self.model.items(table, owner):
-            version = handle.put(owner, timestamp, value, id=id, if_absent=True)
+            version = self._call(table, "put", owner, timestamp, value, id=id, if_absent=True)
             assert version == self.model.write(table, owner, {key: value})
             return
         with pytest.raises(ItemExists) as exists:
-            handle.put(owner, timestamp, value, id=id, if_absent=True)
+            self._call(table, "put", owner, timestamp, value, id=id, if_absent=True)
+        if self._key:
+            self.model.write_nothing(table, owner)
         assert exists.value.version == self.model.timeline(table, owner).version
 
     def pop(self, table: str, owner: Owner, timestamp: Any, id: str | bytes = b"") -> None:
         key = key_of(table, timestamp, id)
-        row, item = self.model.items(table, owner).get(key), self.store.table(table).pop(owner, timestamp, id=id)
+        row, item = self.model.items(table, owner).get(key), self._call(table, "pop", owner, timestamp, id=id)
         assert (item and item[:4]) == (row and (key[0], row.value, key[1], row.version))
         if row is not None:
             self.model.write(table, owner, deleted=[key])
+            if self._key:
+                self.model.timeline(table, owner).popped += ((self.model.day, parts_of([row.value])),)
+        elif self._key:
+            self.model.write_nothing(table, owner)
 
     def apply(self, table: str, owner: Owner, operations: list[Operation], **options: Any) -> None:
         began_us, timeline = self._now_us(), self.model.timeline(table, owner)
@@ -137,6 +146,7 @@ class Writes(Session):
         horizon = self.model.horizons[table] if timelines else LEAST
         assert dropped == (wiped, None if horizon == LEAST else horizon)
         assert not self.store.table(table).owners().owners
+        self._check_parts(table)
         if not self._may_lag:
             listed = [facts[3:] for facts in self.store.tables() if facts.name == table]
             assert listed == ([(0, 0, 0, True)] if table in POLICIES else [])
@@ -152,7 +162,9 @@ class Writes(Session):
         if version is None:
             return
         doomed = keys[:-kept] if kept else keys
-        if not doomed and (kept or (version == present and not _has_room(table, after, before))):
+        if not doomed and kept and self._key and _has_room(table, after, before):
+            assert version == self.model.write_nothing(table, owner)
+        elif not doomed and (kept or (version == present and not _has_room(table, after, before))):
             assert version == present, "nothing is written if there is nothing to delete"
         else:
             assert version == self.model.write(table, owner, span=doomed)
@@ -200,7 +212,7 @@ class Writes(Session):
 
     def _write(self, table: str, owners: list[Owner], size: int, method: str, *arguments: Any, **options: Any) -> Any:
         """Make a call. Return its result, or None if its condition does not hold."""
-        call: Callable[..., Any] = getattr(self.store.table(table), method)
+        call = partial(self._call, table, method)
         owners, wanted = list(dict.fromkeys(map(raw, owners))), options.get("if_version")
         if wanted is not None and len(owners) > 1:
             with pytest.raises(InvalidRequest, match="if_version"):
@@ -211,8 +223,11 @@ class Writes(Session):
                 call(*arguments, **options)
             assert conflict.value.version <= present
             return None
-        with self._costs(table, owners, size):
+        with self._costs(table, owners, size, parts=parts_of(_bytes_in(arguments))):
             return call(*arguments, **options)
+
+    def _call(self, table: str, method: str, /, *arguments: Any, **options: Any) -> Any:
+        return getattr(self.store.table(table), method)(*arguments, **options)
 
     def _looked_at(self, table: str, owners: list[Owner], kept: int | None) -> int:
         """Return how many items may be counted to shorten timelines."""
@@ -261,6 +276,14 @@ class Writes(Session):
 
 def key_of(table: str, time: Any, item_id: str | bytes = b"") -> Key:
     return instant(table, time) // 1, raw(item_id)
+
+
+def _bytes_in(argument: Any) -> Iterator[bytes]:
+    if isinstance(argument, bytes):
+        yield argument
+    elif isinstance(argument, Batch | list | tuple):
+        for part in argument.operations if isinstance(argument, Batch) else argument:
+            yield from _bytes_in(part)
 
 
 def _is_last_id(item_id: bytes) -> bool:

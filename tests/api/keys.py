@@ -1,0 +1,69 @@
+"""Idempotency keys: any write can be made under one, and be repeated after any other steps."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any, NamedTuple
+
+from timetier.cluster.errors import ItemExists
+
+from .cluster import Shape
+from .writes import Writes
+
+
+class _Keyed(NamedTuple):
+    """A call that was applied. `make`: makes it again, by the present client."""
+
+    make: Callable[[], Any]
+    answer: Any
+
+
+class Keys(Writes):
+    """`keyed`: the calls whose keys the cluster must still know."""
+
+    def __init__(self, shape: Shape) -> None:
+        self.keyed: list[_Keyed] = []
+        super().__init__(shape)
+
+    def with_key(self, key: str, method: str, /, *arguments: Any, **options: Any) -> None:
+        """Take a step of `Writes` that makes one call, under a new key."""
+        self._key, known, versions = key, len(self.keyed), self._versions()
+        try:
+            getattr(self, method)(*arguments, **options)
+        finally:
+            self._key = None
+        if self._versions() == versions:  # an empty batch or span is no write: it tells the present version
+            del self.keyed[known:]
+
+    def repeat(self, number: int) -> None:
+        """Repeat one of the `keyed` calls. It gets its first answer, and the model stays as it is."""
+        call = self.keyed[number]
+        try:
+            again = call.make()
+        except ItemExists as exists:
+            again = ItemExists, exists.version
+        assert again == call.answer
+
+    def pass_days(self, days: int) -> None:
+        super().pass_days(days)
+        self.keyed.clear()
+
+    def restore(self, **changes: Any) -> None:
+        super().restore(**changes)
+        self.keyed.clear()
+
+    def _versions(self) -> int:
+        return sum(timeline.version for timeline in self.model.timelines.values())
+
+    def _call(self, table: str, method: str, /, *arguments: Any, **options: Any) -> Any:
+        if self._key is None:
+            return super()._call(table, method, *arguments, **options)
+        make = partial(super()._call, table, method, *arguments, **options, idempotency_key=self._key)
+        try:
+            answer = make()
+        except ItemExists as exists:
+            self.keyed.append(_Keyed(make, (ItemExists, exists.version)))
+            raise
+        self.keyed.append(_Keyed(make, answer))
+        return answer
