@@ -182,7 +182,7 @@ class CacheConfig(Section):
         description="number of cache nodes per storage group; or bounds such as {min: 1, max: 4}, between which it "
         "follows the load",
     )
-    budget_mb: StrictInt = Field(default=256, ge=16, le=1_048_576, description="MiB of pages per cache node")
+    budget_mb: StrictInt = Field(default=256, ge=1, le=1_048_576, description="MiB of pages per cache node")
     page_items: StrictInt = Field(
         default=defaults.CACHE_PAGE_ITEMS,
         ge=1,

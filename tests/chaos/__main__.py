@@ -30,7 +30,7 @@ from .run import Options, run
 @click.option("--folder", type=click.Path(path_type=Path), help="Keep histories, logs and data in this folder.")
 @click.option("--shared-only", is_flag=True, help="No scenarios, jobs or moves: for the latencies of faults alone.")
 @click.option("--grow", is_flag=True, help="Go from one to three, two and one storage groups all the time.")
-@click.option("--ballast", default=20, type=click.IntRange(20), show_default=True, help="Timelines of 48 kB to read.")
+@click.option("--ballast", default=80, type=click.IntRange(20), show_default=True, help="Timelines of 48 kB to read.")
 @click.option("--list", "as_list", is_flag=True, help="List the kinds of faults.")
 def main(
     seconds: float,

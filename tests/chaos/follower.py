@@ -8,9 +8,13 @@ from timetier import Change
 
 
 class Follower:
-    """`items`: values by timestamp and id, as of `version`. A version shows only once its last change has come."""
+    """`items`: values by timestamp and id, as of `version`. A version shows only once its last change has come.
 
-    def __init__(self) -> None:
+    `gaps`: the timeline may have versions that change no item, which a watch leaves out.
+    """
+
+    def __init__(self, *, gaps: bool = False) -> None:
+        self._gaps = gaps
         self.items: dict[tuple[int, bytes], Any] = {}
         self.version = 0
         self._unfinished: list[Change[Any]] = []
@@ -29,7 +33,8 @@ class Follower:
         if any(one.kind == "restart" for one in changes):
             assert change.version >= self.version, f"a watch goes back from version {self.version} to {change}"
         else:
-            assert {one.version for one in changes} == {self.version + 1}, f"after {self.version} come {changes}"
+            wanted = max(self.version + 1, change.version) if self._gaps else self.version + 1
+            assert {one.version for one in changes} == {wanted}, f"after {self.version} come {changes}"
         for one in changes:
             self._apply(one)
         self.version = change.version

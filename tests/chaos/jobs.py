@@ -9,7 +9,7 @@ import itertools
 import threading
 import time
 import traceback
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing
 from pathlib import Path
 from typing import Any, Protocol
@@ -18,7 +18,8 @@ from timetier import Store, Unavailable
 from timetier.cluster.backup.reader import ColdSource, find_backup
 from timetier.cluster.backup.table_items import TableItems
 from timetier.cluster.backup.target import Target
-from timetier.cluster.keys import split_item_key
+from timetier.cluster.heads import head_of
+from timetier.cluster.keys import MAX_VALUE_BYTES, split_item_key, split_timeline
 
 from ..helpers.support.markers import files_with, marker
 from ..simulation.histories.history import Operation, Page, ReadPage, Seen, key_of, text_of
@@ -104,7 +105,9 @@ class Jobs:
 
     def _store_secret(self, timestamp: int) -> None:
         number = next(self._numbers)
+        large = marker(number).rjust(MAX_VALUE_BYTES + 100, b"\x00")
         self._table.put("secrets", timestamp, marker(number), id=str(number))
+        self._table.put("secrets", timestamp, large, id=f"large {number}")
         self._secrets.append(number)
 
     def _run_sink(self, purge: bool) -> str:
@@ -123,14 +126,18 @@ class Jobs:
         ended = time.monotonic()
         target = Target.of(str(folder))
         manifest = find_backup(target, name)
-        found = {}
+        found: dict[str, tuple[Seen, ...]] = {}
         with (
             closing(ColdSource(target, manifest, None)) as source,
-            closing(TableItems(target, manifest, source, TABLE.encode(), None)) as table,
+            closing(TableItems(target, manifest, source, [TABLE.encode()], None)) as table,
         ):
-            while owners := table.next_owners():
-                for owner in owners:
-                    items = (Seen(key_of(*split_item_key(key)), text_of(value)) for key, value in table.items(owner))
-                    found[owner.decode()] = tuple(items)
+            while timelines := table.next_timelines():
+                found |= {split_timeline(one)[2].decode(): tuple(_items_of(table, one)) for one in timelines}
         self._backups.append((began, ended, found))
         return f"{len(found)} shared timelines"
+
+
+def _items_of(table: TableItems, timeline: bytes) -> Iterator[Seen]:
+    for key, stored in table.items(timeline):
+        head = head_of(stored)
+        yield Seen(key_of(*split_item_key(key)), text_of(stored if head is None else table.large_value(timeline, head)))

@@ -31,7 +31,7 @@ from .plan import Fault, plan
 from .report import figures, load_timings, missing_writes
 from .scenarios.runner import scenario_names
 from .system import System
-from .workload import Timing
+from .workload import Timing, has_gaps
 from .zoned import ZonedSystem
 
 HEALTHY_SHARE = 0.08  # of a run, before the first fault: what the faults are compared with
@@ -68,7 +68,7 @@ class Options:
     least_faults: int = 0
     between_moves_s: float = 90.0
     turns_back: float = 0.05
-    ballast: int = 20
+    ballast: int = 80
 
 
 def tell(text: str) -> None:
@@ -111,7 +111,7 @@ def judge(options: Options, observed: Observed) -> dict[str, Any]:
     history, final = observed.history, observed.final
     tell(f"checking {len(history) + len(final)} operations")
     began = time.monotonic()
-    checked = check_history([*history, *final])
+    checked = check_history([*history, *final], has_gaps=has_gaps)
     for violation in checked.violations:
         tell(f"VIOLATION in {violation.timeline}:\n{violation.witness}")
     missing = missing_writes(history, final)
@@ -151,6 +151,7 @@ class _Run:
         self._ended = threading.Event()
         self._given_up = threading.Event()
         self._loads = [_load()]
+        self._evictions: Counter[str] = Counter()  # the greatest count that each cache node has shown
 
     def carry_out(self, faults: list[Fault]) -> Observed:
         options, system = self._options, self._system
@@ -205,6 +206,7 @@ class _Run:
             "scenarios": {way: summary.scenarios for way, summary in ways.items()},
             "jobs": self._jobs.outcomes,
             "moves": self._moves,
+            "evicted_pages": self._evictions.total(),
             "left_out": {} if not system.no_network else {"cut-zone, flap-cut": system.no_network},
             "verify": system.verify(),
             "load_1min": [min(self._loads), max(self._loads)],
@@ -335,6 +337,9 @@ class _Run:
                     nodes = {name: state.get("figures") or state.get("reason") for name, state in states.items()}
                 except Exception as error:  # of Ray, in the middle of a fault; the next sample may do better
                     nodes = {"": repr(error)}
+                for name, its in nodes.items():
+                    if isinstance(its, dict):
+                        self._evictions[name] = max(self._evictions[name], its.get("evictions", 0))
                 file.write(json.dumps({"at": time.monotonic(), "nodes": nodes}) + "\n")
 
     # ------------------------------------------------------------ afterwards

@@ -8,18 +8,19 @@ TABLE = "chaos"  # all clients write the same timelines here
 PRIVATE = "private"  # each timeline belongs to one scenario
 IDLE = "idle"
 SHORT = "short"
+EXPIRING = "expiring"
 
 TIMESTAMPS = 40
 SINK_BEFORE = 20  # the older half of the timestamps is what sinks
 IDLE_AFTER_S = 2
 KEEP_LAST = 3
+RETENTION_S = 60
 
 _POLICY = {"timestamp_unit": "s", "cold_after": 10, "window": 10}  # what sinks fills two windows
 
 SECTIONS: dict[str, dict[str, Any]] = {
-    # A gateway takes an idempotency key for new during 5 s, so the log has to remember a write for longer than that.
-    "storage": {"log_keep_for": 8, "timelines_in_memory": 1_000, "engine_cache_mb": 8, "engine_write_buffer_mb": 4},
-    "cache": {"budget_mb": 16, "block_cache_mb": 1, "page_items": 4},
+    "storage": {"log_keep_for": 4, "timelines_in_memory": 1_000, "engine_cache_mb": 8, "engine_write_buffer_mb": 4},
+    "cache": {"budget_mb": 1, "block_cache_mb": 1, "page_items": 4},
     "sink": {"every": None, "orphan_grace": 1.0, "block_rows": 16},
     "default_table": _POLICY,
     "tables": {
@@ -27,5 +28,6 @@ SECTIONS: dict[str, dict[str, Any]] = {
         PRIVATE: _POLICY,
         IDLE: {"idle_after": IDLE_AFTER_S},
         SHORT: {**_POLICY, "keep_last": KEEP_LAST},
+        EXPIRING: {**_POLICY, "retention": RETENTION_S},
     },
 }

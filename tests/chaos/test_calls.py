@@ -27,19 +27,21 @@ from .follower import Follower
 from .in_process import InProcessSystem
 from .jobs import Jobs
 from .notices import Notices
-from .scenarios import datasets, items, stores, tables
+from .scenarios import datasets, items, keys, stores, tables
 from .scenarios.context import Context
 from .scenarios.runner import Scenario, scenario_names
+from .workload import has_gaps
 
 NEED_RAY = {"Table.ray_dataset", "Table.cold_ray_dataset", "TableSink"}  # a real run fails without these, too
 
 
+@pytest.mark.filterwarnings("ignore:.*expire")  # a slow write of an item that has only seconds left
 def test_chaos_makes_every_public_call_directly_and_over_http(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     # All threads share one interpreter, so the nodes would take themselves for overloaded, and slow the jobs down.
     monkeypatch.setattr("timetier.cluster.support.throttle.LEAST_SHARE", 1.0)
     with closing(InProcessSystem(tmp_path)) as system, Store.open(system.connect) as store:
         monkeypatch.setattr("timetier.actors.client.connection.connect_async", system.connect)
-        task = partial(client.Task, str(tmp_path), seed=1, namespace="n", started_at=time.monotonic(), per_second=25)
+        task = partial(client.Task, str(tmp_path), seed=1, namespace="n", started_at=time.monotonic(), per_second=10)
         tasks = [
             task("direct", scenarios=[name for name in scenario_names(False) if name != "ray_datasets"], ballast=20),
             task("http", scenarios=scenario_names(True), gateways=[system.url], token=system.token),
@@ -52,7 +54,8 @@ def test_chaos_makes_every_public_call_directly_and_over_http(tmp_path: Path, mo
     assert public_calls() - set(direct.calls) == NEED_RAY, "add the others to a scenario, with a check"
     assert public_calls() - set(http.calls) == set(), "add them to a scenario, with a check"
     history = load_history([one.history for one in tasks])
-    checked = check_history(history + jobs.backups_as_reads({operation.timeline for operation in history}))
+    history += jobs.backups_as_reads({operation.timeline for operation in history})
+    checked = check_history(history, has_gaps=has_gaps)
     assert checked.ok, checked
 
 
@@ -105,11 +108,13 @@ PLANTED: list[tuple[Scenario, type, str, Callable[[Any], object], str]] = [
     (items.plain_values, Table, "pop", lambda item: None, "pop of"),
     (items.typed_values, Table, "feed", lambda feed: feed._replace(items=feed.items[1:]), "feed of"),
     (items.large_values, LargeValues, "get", lambda item: item._replace(value=item.value[:-1]), "get of"),
+    (items.whole_values, Table, "get_many", lambda found: [None] * len(found), "get_many in"),
     (tables.changes, Table, "changes", lambda page: page._replace(changed=[]), "told by changes"),
     (tables.list_and_drop, Table, "owners", lambda page: page._replace(next=None), "owners of"),
     (tables.list_and_drop, Store, "tables", lambda found: [one._replace(policy=None) for one in found], "policy of"),
     (tables.copy_and_append, Table, "append", lambda place: place._replace(id=b"same"), "has replaced"),
     (tables.idle_timelines, Table, "count", lambda count: count + 1, "which is in use"),
+    (tables.expiring_items, Table, "timeline", lambda page: page._replace(items=page.items[:1]), "expired early"),
     (datasets.arrow_datasets, Table, "dataset", lambda found: ds.dataset(found.to_table()[1:]), "dataset of"),
     (stores.inspection, Store, "status", lambda status: {**status, "tables": []}, "lists the tables"),
 ]
@@ -131,6 +136,13 @@ def test_a_scenario_notices_a_wrong_result(
     calls = Calls()
     with Store.open(system.connect) as store, pytest.raises(AssertionError, match=told):
         scenario(Context(calls.counted(store), calls, {}, Notices(system.folder), call, Random(1), ballast=0))
+
+
+def test_a_scenario_notices_that_a_key_is_ignored(system: InProcessSystem, monkeypatch: pytest.MonkeyPatch) -> None:
+    append = Table.append
+    monkeypatch.setattr(Table, "append", lambda *arguments, idempotency_key: append(*arguments))
+    with Store.open(system.connect) as store, pytest.raises(AssertionError, match="answer to append"):
+        keys.repeated_job(Context(store, Calls(), {}, Notices(system.folder), "keys", Random(1), ballast=0))
 
 
 def test_a_purge_that_erases_nothing_is_noticed(system: InProcessSystem, monkeypatch: pytest.MonkeyPatch) -> None:

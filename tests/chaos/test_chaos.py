@@ -102,8 +102,10 @@ def test_every_call_is_right_while_replicas_and_gateways_fail_and_jobs_run_and_b
         assert way["reads"] > 100
         assert way["writes"] > 50
         assert sum(way["errors"].values()) < way["operations"] / 2, "a history of failures proves nothing"
+    assert report["evicted_pages"] > 0, "the caches were never full"
     requests = report["over_http"]["requests"]
     assert {"lost", "broken", "silent", "retried_elsewhere"} <= set(requests), requests
+    assert {"repeated", "repeated_late", "held_back"} <= set(requests), requests
     assert any("buckets are there" in move for move in report["moves"]), report["moves"]
 
 

@@ -1,8 +1,11 @@
 """What all clients of a chaos run do on shared timelines: a mix of writes and reads, each recorded in the history.
 
-Timelines come in generations: while one is young it is written and read a lot (a few *hot* timelines take half of it,
+Timelines come in generations: while one is young it is written and read a lot (a few *hot* timelines take much of it,
 so that writers of different processes meet), later it is read now and then, also where the sink has been. So each
 timeline's history stays small enough to be checked, however long the run.
+
+In the *large* timelines half of the values look like heads. So they are stored in parts, and meet readers, other
+writers and the collector as large values do, while the history stays small.
 """
 
 from __future__ import annotations
@@ -14,7 +17,7 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from random import Random
-from typing import Any
+from typing import Any, cast
 
 from msgspec.structs import replace
 from timetier import (
@@ -30,6 +33,7 @@ from timetier import (
 )
 from timetier import Item as StoredItem
 from timetier import Page as StoredPage
+from timetier.cluster.heads import HEAD_BYTES, MARKER
 
 from ..simulation.histories.history import (
     Arguments,
@@ -61,9 +65,11 @@ from ..simulation.histories.history import (
 from .follower import Follower
 from .outcomes import describe, is_transient
 from .settings import SINK_BEFORE, TIMESTAMPS
+from .twice import SometimesTwice
 
 GENERATION_S = 12.0
-HOT, MILD = 2, 16  # timelines of a generation
+_TIMELINES = {"hot": 2, "mild": 16, "large": 2}  # of a generation
+_SHARES = (0.45, 0.35, 0.2)  # of the operations
 IDS = (b"", b"x")
 PAGE = 15
 ALL = 10_000  # items of a page that is a whole timeline
@@ -123,7 +129,8 @@ class Workload:
             del self._mix["dataset"]
         self.unfinished = set(self._mix)
         self.wrong: dict[str, str] = {}
-        self._table = table
+        self._table = cast(AsyncTable, SometimesTwice(table, random, has_gaps))
+        self._over_http = over_http
         self._recorder = recorder
         self._client = client
         self._random = random
@@ -162,18 +169,18 @@ class Workload:
     # ------------------------------------------------------------ writes
 
     async def _put(self) -> None:
-        owner, (timestamp, item_id), value = self._owner(), self._key(), self._value()
+        owner, (timestamp, item_id), value = self._item()
         with self._recorded("put", (owner, Write((put(timestamp, value, item_id),)))) as (operation,):
             self._wrote(operation, await self._table.put(owner, timestamp, value, id=item_id))
 
     async def _put_if(self) -> None:
-        owner, (timestamp, item_id), value = self._owner(), self._key(), self._value()
+        owner, (timestamp, item_id), value = self._item()
         version = self._versions.get(owner, 0)
         with self._recorded("put_if", (owner, Write((put(timestamp, value, item_id),), version))) as (operation,):
             self._wrote(operation, await self._table.put(owner, timestamp, value, id=item_id, if_version=version))
 
     async def _put_new(self) -> None:
-        owner, (timestamp, item_id), value = self._owner(), self._key(), self._value()
+        owner, (timestamp, item_id), value = self._item(gaps=self._over_http)
         write = Write((put(timestamp, value, item_id),), if_exists=False)
         with self._recorded("put_new", (owner, write)) as (operation,):
             try:
@@ -185,14 +192,15 @@ class Workload:
 
     async def _write(self) -> None:
         """Write one row only: several would not be atomic."""
-        owner, (timestamp, item_id), value = self._owner(), self._key(), self._value()
+        owner, (timestamp, item_id), value = self._item()
         with self._recorded("write", (owner, Write((put(timestamp, value, item_id),)))) as (operation,):
             rows = await self._table.write([{"owner": owner, "timestamp": timestamp, "id": item_id, "value": value}])
             assert rows == 1, f"write of one row returns {rows}"
             self._recorder.returned(operation, Done())
 
     async def _append(self) -> None:
-        owner, value = self._owner(appends=True), self._value()
+        owner = self._owner(appends=True)
+        value = self._value(owner)
         # An append is ordered only among the items that have not sunk.
         timestamp = self._random.choice((None, self._random.randrange(SINK_BEFORE, TIMESTAMPS)))
         with self._recorded("append", (owner, Write((append(value),)))) as (operation,):
@@ -200,7 +208,8 @@ class Workload:
             self._wrote(operation, place.version, [place])
 
     async def _apply(self) -> None:
-        owner, (low, high), first, second = self._owner(appends=True), self._span(), self._value(), self._value()
+        owner, (low, high) = self._owner(appends=True), self._span()
+        first, second = self._value(owner), self._value(owner)
         batch = Batch().delete_range(after=low - 1, before=high).put(low, first).delete(high).append(second)
         write = Write((erase(key_of(low), key_of(high)), put(low, first), delete(high), append(second)))
         with self._recorded("apply", (owner, write)) as (operation,):
@@ -208,7 +217,7 @@ class Workload:
             self._wrote(operation, applied.version, applied.appended)
 
     async def _pop(self) -> None:
-        owner, (timestamp, item_id) = self._owner(), self._key()
+        owner, (timestamp, item_id) = self._owner(gaps=self._over_http), self._key()
         write = Write((delete(timestamp, item_id),), if_exists=True)
         with self._recorded("pop", (owner, write)) as (operation,):
             item = await self._table.pop(owner, timestamp, id=item_id)
@@ -239,11 +248,12 @@ class Workload:
             self._wrote(operation, await self._table.delete_timeline(owner))
 
     async def _put_many(self) -> None:
-        rows = [(owner, timestamp, self._value(), item_id) for owner, timestamp, item_id in self._addresses()]
+        rows = [(owner, timestamp, self._value(owner), item_id) for owner, timestamp, item_id in self._addresses()]
         await self._write_many("put_many", [(row[0], put(*row[1:])) for row in rows], self._table.put_many(rows))
 
     async def _append_many(self) -> None:
-        rows = [(self._owner(appends=True), self._value()) for _ in range(3)]
+        owners = [self._owner(appends=True) for _ in range(3)]
+        rows = [(owner, self._value(owner)) for owner in owners]
         mutations = [(owner, append(value)) for owner, value in rows]
         await self._write_many("append_many", mutations, self._table.append_many(rows))
 
@@ -365,7 +375,7 @@ class Workload:
         Once the copy has reached a version that was read during the call, it is a read of the whole timeline.
         """
         owner = self._owner()
-        follower = self._followers.pop(owner, None) or Follower()
+        follower = self._followers.pop(owner, None) or Follower(gaps=True)
         with self._recorded("watch", (owner, ReadPage(None, ALL))) as (operation,):
             version = (await self._table.timeline(owner, limit=1)).version
             async with self._table.watch(owner, after=self._table.mark(follower.resume()), timeout_s=_WATCH_S) as watch:
@@ -422,21 +432,25 @@ class Workload:
 
     # ------------------------------------------------------------ chances
 
-    def _owner(self, appends: bool | None = None) -> str:
+    def _owner(self, appends: bool | None = None, *, gaps: bool = False) -> str:
         """Return an owner, mostly of this generation; one of ten of an earlier one.
 
         `appends`: whether it is one of those that get appends. They get no `keep_last`: the checker can't tell what
-        that leaves after an append whose key nobody has seen.
+        that leaves after an append whose key nobody has seen. `gaps`: one that `has_gaps`.
         """
         generation = int((time.monotonic() - self._started_at) / GENERATION_S)
         if generation and self._random.random() < 0.1:
             generation = self._random.randrange(generation)
-        heat, count = ("hot", HOT) if self._random.random() < 0.5 else ("mild", MILD)
+        ((heat, count),) = self._random.choices(list(_TIMELINES.items()), (0, 0, 1) if gaps else _SHARES)
         number = self._random.randrange(count) if appends is None else self._random.randrange(int(appends), count, 2)
         return f"{heat}-{generation}-{number}"
 
     def _key(self) -> tuple[int, bytes]:
         return self._random.randrange(TIMESTAMPS), self._random.choice(IDS)
+
+    def _item(self, *, gaps: bool = False) -> tuple[str, tuple[int, bytes], bytes]:
+        owner = self._owner(gaps=gaps)
+        return owner, self._key(), self._value(owner)
 
     def _addresses(self) -> list[tuple[str, int, bytes]]:
         """Return a few different keys in one or two timelines."""
@@ -448,10 +462,20 @@ class Workload:
         low = self._random.randrange(TIMESTAMPS)
         return low, low + self._random.randint(1, 5)
 
-    def _value(self) -> bytes:
+    def _value(self, owner: str) -> bytes:
         """Return a unique value."""
         self._written += 1
-        return f"{self._client}:{self._written}".encode()
+        value = f"{self._client}:{self._written}".encode()
+        return (MARKER + value).ljust(HEAD_BYTES) if has_gaps(owner) and self._random.random() < 0.5 else value
+
+
+def has_gaps(owner: str) -> bool:
+    """Return whether a timeline may have versions that change nothing, and that no caller is told of.
+
+    The collector takes one to stop an upload. So does the late copy of a keyed `pop` or `put(if_absent=True)` whose
+    condition the log can no longer judge.
+    """
+    return owner.startswith("large-")
 
 
 def _seen(item: StoredItem | FeedItem) -> Seen:

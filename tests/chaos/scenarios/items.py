@@ -16,7 +16,7 @@ from timetier.cluster.keys import MAX_VALUE_BYTES
 from ..follower import Follower
 from ..settings import PRIVATE, SINK_BEFORE, TIMESTAMPS
 from .context import Context, expect, expect_error
-from .timeline import TableTimeline, Timeline, pairs
+from .timeline import LargeTimeline, TableTimeline, Timeline, pairs
 
 _WATCH_S = 120.0  # longer than any fault
 _BALLAST_BYTES = 48_000
@@ -61,6 +61,7 @@ def _all_steps(context: Context, table: Table[Any], value: Callable[[str], Any])
                 step()
                 timeline.check()
                 _catch_up(context, watch, follower, timeline)
+                expect(follower.version, timeline.version, f"version of the watch of {owner}")
             marks = watch.marks
             expect(watch.versions, {owner: timeline.version}, "versions of a watch")
             expect(marks, {owner: table.mark(timeline.version)}, "marks of a watch")
@@ -74,7 +75,23 @@ def _catch_up(context: Context, watch: Watch[Any], follower: Follower, timeline:
         context.pause(0)
         with suppress(TimeoutError, Unavailable):
             follower.take(next(watch))
-    expect((follower.version, follower.items), (timeline.version, timeline.items), f"watch of {timeline.owner}")
+    expect(follower.items, timeline.items, f"watch of {timeline.owner}")
+
+
+def whole_values(context: Context) -> None:
+    """Give a plain table values of two parts. Each is one item for every call and a watch, in both tiers."""
+    table, follower = context.store.table(PRIVATE), Follower(gaps=True)
+    timeline = LargeTimeline(context, table, lambda text: text.encode() * (MAX_VALUE_BYTES // len(text) + 10))
+    timeline.put(2)
+    timeline.append(SINK_BEFORE - 1)
+    with closing(context.retry(table.watch, timeline.owner, after=table.mark(0), timeout_s=1.0)) as watch:
+        _catch_up(context, watch, follower, timeline)
+    timeline.get_many()
+    context.wait_for_sink()
+    for step in (timeline.check, timeline.count, timeline.pop, timeline.feed, timeline.write, timeline.delete_range):
+        step()
+    timeline.check()
+    timeline.delete_timeline()
 
 
 def large_values(context: Context) -> None:

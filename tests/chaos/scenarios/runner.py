@@ -12,7 +12,7 @@ from dataclasses import replace
 from random import Random
 
 from ..outcomes import describe, is_transient
-from . import datasets, items, stores, tables
+from . import datasets, items, keys, stores, tables
 from .context import Context, Stopped
 
 Scenario = Callable[[Context], None]
@@ -21,13 +21,16 @@ Scenario = Callable[[Context], None]
 _BOTH_WAYS: dict[Scenario, float] = {
     items.plain_values: 12,
     items.typed_values: 12,
-    items.large_values: 60,
+    items.large_values: 120,
+    items.whole_values: 60,
+    keys.repeated_job: 30,
     items.busy_queue: 40,
     tables.list_and_drop: 10,
     tables.copy_and_append: 10,
     tables.changes: 10,
     tables.idle_timelines: 3,
     tables.shortened_timelines: 10,
+    tables.expiring_items: 10,
     stores.connections: 10,
 }
 _DIRECT: dict[Scenario, float] = {

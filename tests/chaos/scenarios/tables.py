@@ -6,7 +6,7 @@ import time
 
 from timetier import OutcomeUnknown, OwnerFacts, Put, Table, Unavailable
 
-from ..settings import IDLE, IDLE_AFTER_S, KEEP_LAST, PRIVATE, SHORT, SINK_BEFORE
+from ..settings import EXPIRING, IDLE, IDLE_AFTER_S, KEEP_LAST, PRIVATE, RETENTION_S, SHORT, SINK_BEFORE
 from .context import Context, expect
 from .timeline import TableTimeline, pairs
 
@@ -144,3 +144,18 @@ def shortened_timelines(context: Context) -> None:
     while (found := pairs(context.retry(table.timeline, timeline.owner).items)) != written[:KEEP_LAST]:
         expect(found, written, f"items of {timeline.owner}")
         context.wait_for_sink()
+
+
+def expiring_items(context: Context) -> None:
+    """Read a timeline until an item has expired. Items go oldest first, none before its time, and none comes back."""
+    table, owner = context.store.table(EXPIRING), context.name()
+    written = [int(time.time()) - RETENTION_S + left_s for left_s in (7_200, 3_600, 30, 10, 2)]
+    context.retry(table.put_many, [(owner, timestamp, b"") for timestamp in written], if_version=0)
+    left, reads_since_expiry = written, 0
+    while reads_since_expiry < 3:
+        found = [item.timestamp for item in context.retry(table.timeline, owner).items]
+        expect(found, left[: len(found)], f"items of {owner}, which expire")
+        assert all(at + RETENTION_S < time.time() for at in left[len(found) :]), f"items of {owner} have expired early"
+        left = found
+        reads_since_expiry += left != written
+        context.pause(0.5)

@@ -194,3 +194,10 @@ class TableTimeline(Timeline):
     def _wrote(self, version: int) -> None:
         expect(version, self.version + 1, f"version of {self.owner}")
         self.version = version
+
+
+class LargeTimeline(TableTimeline):
+    """Its versions may have gaps: the collector takes one to stop the upload of a gateway that has died."""
+
+    def _wrote(self, version: int) -> None:
+        Timeline._wrote(self, version)

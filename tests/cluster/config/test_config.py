@@ -138,7 +138,7 @@ def test_what_is_no_duration_is_refused(text: object) -> None:
         ("buckets: 32", "buckets = 32: write a whole number from 64 to 131072 ("),
         ("buckets: '1024'", "buckets = '1024': write a whole number from 64 to 131072"),
         ("buckets: yes", "buckets = true: write a whole number"),
-        ("cache: {budget_mb: lots}", "cache.budget_mb = 'lots': write a whole number from 16 to"),
+        ("cache: {budget_mb: lots}", "cache.budget_mb = 'lots': write a whole number from 1 to"),
         ("cache: 5", "cache = 5: write a section of indented"),
         ("cache: {nodes: 0}", "cache.nodes = 0: write a whole number from 1 to 64 (number of cache nodes per storage"),
         ("cache: {nodes: many}", "cache.nodes = 'many': write a whole number from 1 to 64 ("),

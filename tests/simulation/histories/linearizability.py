@@ -14,7 +14,7 @@ other result: a wrong one makes the history wrong.
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple
@@ -53,10 +53,12 @@ class _Step(NamedTuple):
     state: State
 
 
-def check_history(operations: Iterable[Operation], *, effort: int = DEFAULT_EFFORT) -> Report:
+def check_history(
+    operations: Iterable[Operation], *, effort: int = DEFAULT_EFFORT, has_gaps: Callable[[str], bool] = lambda _: False
+) -> Report:
     """Check every timeline of a history. `effort`: configurations to examine per timeline before giving up.
 
-    Raises ValueError if an operation returns before it is called.
+    `has_gaps`: whether a timeline may skip versions. Raises ValueError if an operation returns before it is called.
     """
     from .witness import find_witness  # it uses this module
 
@@ -66,11 +68,11 @@ def check_history(operations: Iterable[Operation], *, effort: int = DEFAULT_EFFO
     timelines = {timeline: _with_keys(its) for timeline, its in timelines.items()}
     report = Report(ok=True)
     for timeline, its in timelines.items():
-        fits = linearizable(its, effort=effort)
+        fits = linearizable(its, gaps=has_gaps(timeline), effort=effort)
         if fits is None:
             report.undecided.append(timeline)
         elif not fits:
-            report.violations.append(Violation(timeline, find_witness(its, effort=effort)))
+            report.violations.append(Violation(timeline, find_witness(its, gaps=has_gaps(timeline), effort=effort)))
     report.ok = not (report.undecided or report.violations)
     return report
 

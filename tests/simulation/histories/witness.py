@@ -41,9 +41,9 @@ TRIES = 300  # maximum number of pairs of items that are tried
 SHOWN = 40  # maximum number of operations in a drawing
 
 
-def find_witness(operations: Sequence[Operation], *, effort: int = EFFORT) -> str:
+def find_witness(operations: Sequence[Operation], *, gaps: bool = False, effort: int = EFFORT) -> str:
     """Return a drawing of a small part of one timeline's history that is not linearizable by itself."""
-    operations = _first_bad_prefix(operations, effort)
+    operations = _first_bad_prefix(operations, gaps, effort)
     shortens = any(isinstance(op.arguments, Write) and op.arguments.keep_last for op in operations)
     for keys in () if shortens else _choices_of_keys(operations):  # what `keep_last` deletes depends on all items
         projected = [part for operation in operations if (part := _project(operation, keys)) is not None]
@@ -52,8 +52,8 @@ def find_witness(operations: Sequence[Operation], *, effort: int = EFFORT) -> st
             names = " and ".join(_show_key(key) for key in keys)
             note = f"of item {names}" if keys else "by versions alone"
             return f"no order of these explains their results ({note}; other writes may lie between):\n" + draw(shrunk)
-    start, operations = _cut_start(operations)
-    shrunk = _shrink(operations, start=start)
+    start, operations = (EMPTY, operations) if gaps else _cut_start(operations)
+    shrunk = _shrink(operations, gaps=gaps, start=start)
     return f"no order of these explains their results; before them: {show_state(start)}\n" + draw(shrunk)
 
 
@@ -61,13 +61,13 @@ def _is_bad(operations: Sequence[Operation], *, gaps: bool = False, start: State
     return linearizable(operations, gaps=gaps, start=start, effort=effort) is False
 
 
-def _first_bad_prefix(operations: Sequence[Operation], effort: int) -> list[Operation]:
+def _first_bad_prefix(operations: Sequence[Operation], gaps: bool, effort: int) -> list[Operation]:
     """Return the operations called before the first return at which the history was no longer linearizable."""
     returns = sorted({op.returned_at for op in operations if op.returned_at is not None})
     low, high = 0, len(returns) - 1
     while low < high:
         middle = (low + high) // 2
-        if _is_bad(_until(operations, returns[middle]), effort=effort):
+        if _is_bad(_until(operations, returns[middle]), gaps=gaps, effort=effort):
             high = middle
         else:
             low = middle + 1
