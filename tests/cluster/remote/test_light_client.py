@@ -283,10 +283,10 @@ def test_a_lost_write_is_repeated_and_applied_once(
 def test_only_a_write_that_cannot_have_arrived_is_refused(
     proxy: Proxy, proxied: timetier.Table, statuses: list[int], of_write: type[Exception], of_read: type[Exception]
 ) -> None:
-    for kind, call in ((of_write, proxied.delete), (of_read, proxied.get)):
+    for kind, call in ((of_write, proxied.delete_timeline), (of_read, proxied.timeline)):
         proxy.faults = [(False, status) for status in statuses]
         with raises_without(proxy.gateway.token, kind, f"status {statuses[-1]}"):
-            call("refused", 1)
+            call("refused")
     assert len(proxy.keys) == 2 * len(statuses), "a Retry-After of an hour ends the call"
 
 
