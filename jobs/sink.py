@@ -25,7 +25,7 @@ from ..cluster.client.store import AsyncStore
 from ..cluster.client.times import timestamp_of
 from ..cluster.client.timestamp_units import unit_warning
 from ..cluster.errors import InvalidRequest, TimeTierError, Unavailable
-from ..cluster.keys import MAX_TIMESTAMP, MIN_TIMESTAMP, main_table
+from ..cluster.keys import MAX_TIMESTAMP, MIN_TIMESTAMP, is_parts_table, main_table
 from ..cluster.logs.writer import start_log, stop_log
 from ..cluster.messages import CLOCK_TOLERANCE_US
 from ..cluster.scripting.clocks import cluster_time
@@ -78,7 +78,7 @@ def tables_to_sink(
     tasks = []
     for name in names:
         policy = topology.policy(name)
-        if policy is None:
+        if policy is None or is_parts_table(name):
             raise InvalidRequest(f"table {name!r} is not configured; known: {', '.join(sorted(topology.tables))}")
         instant = None if before is None else _instant(before, policy.per_second)
         cut_offs: CutOffs = chosen_cut_offs(policy, now_us, before=instant, by_event_time=by_event_time)

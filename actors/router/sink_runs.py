@@ -21,7 +21,7 @@ from typing import Any
 from ...cluster.config.model import SinkConfig
 from ...cluster.config.schedule import Schedule
 from ...cluster.errors import InvalidRequest, TimeTierError, Unavailable
-from ...cluster.keys import check_timestamp
+from ...cluster.keys import check_timestamp, is_parts_table
 from ...cluster.support import formatting
 from ...cluster.support.counters import Counters
 from ...cluster.support.iso_times import iso_ns
@@ -201,7 +201,7 @@ class SinkRuns:
     def _check(self, options: SinkOptions) -> None:
         """Check the options before a run starts: a typo must not count as a failed run, which raises an alarm."""
         topology = self._state.topology()
-        if options.table is not None and topology.policy(options.table) is None:
+        if options.table is not None and (is_parts_table(options.table) or topology.policy(options.table) is None):
             known = ", ".join(sorted(topology.tables)) or "none"
             raise InvalidRequest(f"table={options.table!r} is not configured; known tables: {known}")
         if isinstance(options.before, str):

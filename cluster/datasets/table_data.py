@@ -44,10 +44,12 @@ async def live_data_of(
 
 
 def _ever_had_large_values(table: TableAccess) -> Script[bool]:
-    found, cursor = [], bucket_prefix(0)
-    while cursor and not found:
+    cursor = bucket_prefix(0)
+    while cursor:
         found, cursor = yield from table.list_timelines(parts_table(table.name.encode()), b"", cursor, 1, brief=True)
-    return bool(found)
+        if found:
+            return True
+    return False
 
 
 async def dataset_of(
@@ -56,6 +58,6 @@ async def dataset_of(
     """Create a dataset of the live rows of a table. Raises InvalidRequest, Unavailable."""
     data = await live_data_of(table, text=text, times=times, settings=settings)
     scan = TableScan(table, run, data.shape)
-    if data.fragments and await drive(_ever_had_large_values(table), table.carrier):
+    if bool(data.fragments) and await drive(_ever_had_large_values(table), table.carrier):
         return TableDataset(ColdScan(scan, data.fragments))
     return open_dataset(data.table, data.fragments, data.shape, scan.source.read)

@@ -5,6 +5,7 @@ It scans like the sink, so storage nodes skip the buckets that they know to have
 
 from __future__ import annotations
 
+from ..keys import main_table
 from ..messages import Scan, Scanned
 from ..scripting.bucket_ownership import groups_to_list
 from ..scripting.effects import Script
@@ -22,15 +23,15 @@ def overdue_tables(view: View, now_us: int, waited_s: float = 0.0) -> Script[lis
     `waited_s`: additional time for which items may legitimately have waited. Raises Unavailable.
     """
     settings = SinkSettings()
-    found = []
+    found = set()
     for table in (yield from tables_in_use(view, settings)):
         policy = view.routing.topology.policy(table.decode())
         if policy is None:
             continue
         grace_s = min(policy.cold_after / policy.per_second, LONGEST_GRACE_S)
         if (yield from _has_rows(view, table, wait_limit_of(policy, now_us, grace_s + waited_s), settings)):
-            found.append(table.decode())
-    return found
+            found.add(main_table(table).decode())
+    return sorted(found)
 
 
 def _has_rows(view: View, table: bytes, cut_offs: CutOffs, settings: SinkSettings) -> Script[bool]:

@@ -90,7 +90,8 @@ def load_file(
     policy = table.policy
     if policy.retention:
         report.expired_before = int(wall_s() * policy.per_second) - policy.retention
-    options = replace(files or FileOptions(), **({"format": file_format} if file_format else {}))
+    options = files or FileOptions()
+    options = replace(options, format=file_format or options.format)
     with Rejects(rejects) as rejected:
         time_reader = TimeReader(times or TimeOptions(), policy.per_second)
         first_pass = _FirstPass(places, columns, options, time_reader)

@@ -21,7 +21,7 @@ from typing import NamedTuple
 
 from ...blocks.link import hold_key, horizon_key
 from ...errors import InvalidRequest, TimeTierError, Unavailable, VersionConflict
-from ...keys import bucket_of, bucket_prefix, system_timeline, timestamp_floor
+from ...keys import bucket_of, bucket_prefix, is_parts_table, system_timeline, timestamp_floor
 from ...messages import DELETE, PUT, AskVersions, Versions, unpack_i64
 from ...scripting.clocks import cluster_time
 from ...scripting.effects import Script, Sleep, reason_of
@@ -58,7 +58,7 @@ def reset_horizon(view: View, name: str) -> Script[HorizonReset]:
     """
     topology = view.routing.topology
     policy = topology.policy(name)
-    if policy is None:
+    if policy is None or is_parts_table(name):
         raise InvalidRequest(f"table {name!r} is not configured; known: {', '.join(sorted(topology.tables))}")
     reading = yield from cluster_time(view)
     now, passed = (time_us * policy.per_second // 1_000_000 for time_us in (reading.now_us, reading.deletion_time_us))

@@ -25,7 +25,7 @@ from timetier.jobs.commands.explain import explanation_text
 async def fill(cluster: ClockedCluster) -> None:
     """Write 2 MiB that sink, and 5 MiB that don't."""
     await cluster.table.put("a", 1, large(1, 2 * MIB))
-    await cluster.table.put("a", 500, large(2, 5 * MIB))
+    await cluster.table.put("a", 50_000, large(2, 5 * MIB))
     await cluster.sink(before=100)
 
 
@@ -38,7 +38,7 @@ def test_tables_tiers_and_verify(tmp_path: Path) -> None:
         assert await cluster.run(written_tables(view, with_emptied=True)) == {"t"}
         size = await cluster.run(table_size(view, "t", [100]))
         assert (size.items, [nbytes // MIB for nbytes in size.nbytes]) == ([1, 1], [2, 5])
-        await cluster.table.get("a", 500)
+        await cluster.table.get("a", 50_000)
         for only in None, "t":
             (tiers,) = (await cluster.run(survey(view, now_us=cluster.now_us(), table=only))).tables
             assert [sum(one) for one in (tiers.storage_items, tiers.cold_items, tiers.reads_day)] == [1, 1, 1]
@@ -48,7 +48,9 @@ def test_tables_tiers_and_verify(tmp_path: Path) -> None:
             with pytest.raises(InvalidRequest, match="no table"):
                 next(script)
 
-        engine = cluster.storage["storage-0-1"]._life.replica.core.engine
+        replica = cluster.storage["storage-0-1"]._life.replica
+        assert replica is not None
+        engine = replica.core.engine
         prefix = rows_prefix(parts_timeline(timeline_of(cluster, "a")))
         engine.delete(next(engine.scan(prefix, prefix_end(prefix), reverse=True))[0])
         (found,) = (await cluster.run(verify_replicas(view.routing, table=b"t", mend=True))).differences
@@ -61,13 +63,13 @@ def test_explain_has_the_true_length_and_the_parts_that_are_still_to_be_erased(t
     async def steps(cluster: ClockedCluster) -> None:
         table = cluster.table
         await fill(cluster)
-        await table.put("a", 600, large(3))
+        await table.put("a", 60_000, large(3))
         await asyncio.sleep(0.1)
-        assert [(await table.explain("a", at)).items[0].size_bytes for at in (1, 500)] == [2 * MIB, 5 * MIB]
+        assert [(await table.explain("a", at)).items[0].size_bytes for at in (1, 50_000)] == [2 * MIB, 5 * MIB]
         text = explanation_text(await table.explain("a"))
         assert "still to be erased: no row" in text and "large values take another 6." in text
         await table.delete("a", 1)
-        await table.put("a", 500, b"small")
+        await table.put("a", 50_000, b"small")
         await asyncio.sleep(0.1)
         before = await table.explain("a")
         assert "7 parts of large values that no item has" in explanation_text(before)

@@ -213,6 +213,7 @@ def test_a_replica_that_has_a_head_but_not_its_parts(tmp_path: Path, is_first: b
 def test_it_ends_although_uploads_outrun_the_log_between_any_two_pieces(tmp_path: Path) -> None:
     async def steps(cluster: ClockedCluster) -> None:
         for node in cluster.storage.values():
+            assert node._life.replica is not None
             core = node._life.replica.core
             core.settings = replace(core.settings, log_keep_bytes=10)
         await cluster.table.put_many([("a", at, in_parts(at)) for at in range(5)])
@@ -269,7 +270,7 @@ class LittleMemory(ScriptedCluster):
 
 def test_a_cluster_a_table_and_an_owner_are_restored(tmp_path: Path) -> None:
     target = Target.of(str(tmp_path / "backups"))
-    values = {("a", 1): large(1), ("a", 2): b"small", ("a", 500): large(2, 14 * MIB), ("b", 3): in_parts(3)}
+    values = {("a", 1): large(1), ("a", 2): b"small", ("a", 50_000): large(2, 14 * MIB), ("b", 3): in_parts(3)}
 
     def client_of(cluster: ScriptedCluster) -> AsyncStore:
         return AsyncStore(cluster.network.carrier("user"), cluster.topology, FixedSource(), settings=PATIENT)
@@ -285,9 +286,9 @@ def test_a_cluster_a_table_and_an_owner_are_restored(tmp_path: Path) -> None:
 
             for (owner, timestamp), value in values.items():
                 await store.table("t").put(owner, timestamp, value)
-            await store.table("t").put("b", 501, in_parts("garbage"))
+            await store.table("t").put("b", 50_001, in_parts("garbage"))
             await old.sink("t", 100, "run")
-            await store.table("t").delete("b", 501)
+            await store.table("t").delete("b", 50_001)
             assert (await take_backup(old.view, old.client, target, "one")).files
             manifest = find_backup(target, "one")
             assert (await restore(owner="b", into="u")).items == 1

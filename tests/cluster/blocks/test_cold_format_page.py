@@ -112,7 +112,7 @@ def test_the_reader_in_the_page_joins_large_values_and_names_those_without_parts
         await cluster.table.put_many([(owner, at, value, item_id) for (owner, at, item_id), value in rows.items()])
         await cluster.sink(before=100)
         assert run_program(tmp_path, [tmp_path / "cold-0-0"]) == (0, "", rows)
-        await cluster.table.put_many([("b", 4, large(4)), ("b", 500, large(5))])  # all parts have the later time
+        await cluster.table.put_many([("b", 4, large(4)), ("b", 50_000, large(5))])  # all parts have the later time
         await cluster.sink(before=100)
         status, words, found = run_program(tmp_path, [tmp_path / "cold-0-0"])
         assert (status, found) == (1, rows) and "parts of t (b'b', 4, b'')" in words

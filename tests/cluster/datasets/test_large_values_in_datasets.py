@@ -32,7 +32,7 @@ pytestmark = pytest.mark.long
 
 POLICY = TablePolicy(per_second=1, cold_after=1_000, window=100)
 COLD = {1: large(1, 3 * MIB), 2: b"small", 3: large(3), 4: MARKER.ljust(HEAD_BYTES), 5: large(5, 5 * MIB + 1)}
-ALL = COLD | {500: large(500)}
+ALL = COLD | {50_000: large(50_000)}
 
 each_kind = pytest.mark.parametrize(("kind", "expected"), [("dataset", ALL), ("cold_dataset", COLD)])
 

@@ -21,6 +21,7 @@ def test_items_are_overdue_some_time_after_cold_after_until_they_have_sunk(tmp_p
 
             assert await found(30) == []
             await tiers.table.put_many([(f"owner-{number}", now_us, b"x") for number in range(20)])
+            await tiers.table.put("large", now_us, bytes(2 << 20))  # its parts are no table of their own
             await tiers.agree()
             assert await found(-30) == []
             assert await found(30) == ["t"]

@@ -29,7 +29,7 @@ WANTED = ("u", "at")
 class Read:
     """What a file gives: its rows, what was noted, and what was rejected."""
 
-    def __init__(self, place: InputPlace | Path, wanted: tuple[str, ...] = WANTED, **options: str) -> None:
+    def __init__(self, place: InputPlace | Path, wanted: tuple[str, ...] = WANTED, **options: Any) -> None:
         path = place if isinstance(place, Path) else place.path
         rejects = path.parent / f"{path.name}.rejects" if path else None
         with Rejects(rejects) as rejected:
