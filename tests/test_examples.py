@@ -66,7 +66,7 @@ def example(name: str) -> ModuleType:
     assert spec.loader is not None
     module = sys.modules[spec.name] = importlib.util.module_from_spec(spec)
     spec.loader.exec_module(module)
-    ray.cloudpickle.register_pickle_by_value(module)  # type: ignore[no-untyped-call]
+    ray.cloudpickle.register_pickle_by_value(module)
     return module
 
 

@@ -23,6 +23,7 @@ from ..config import defaults
 from ..config.budget import IDS_PER_TIMELINE
 from ..erasure_rounds import POPPED_SHARE
 from ..errors import InvalidRequest, TimeTierError, Unavailable
+from ..heads import PART_BYTES
 from ..identity import Identity
 from ..keys import MIN_TIMESTAMP, item_key
 from ..messages import (
@@ -285,7 +286,9 @@ class StorageService:
         return True
 
     def _write(self, message: Write, reply: Reply) -> bool:
-        if _is_client_request(message.timelines):
+        if _is_upload(message):
+            reply = self._node.background.pace_upload(reply)
+        elif _is_client_request(message.timelines):
             self._note_request(self._node.now())
         self._disk.require_for_write(self._node.topology.storage_replicas, self._node.now())
         self._submit(Replica.write, message, reply)
@@ -688,6 +691,11 @@ def _is_background(message: Message, *, is_sealed: bool) -> bool:
 def _is_fetching(batch: PeerBatch) -> bool:
     """Return whether a peer only fetches entries that it lacks."""
     return bool(batch.messages) and type(batch.messages[0]) is Fetch and type(batch.messages[-1]) is Fetch
+
+
+def _is_upload(message: Write) -> bool:
+    """Return whether a write has further parts of an upload. Those of its first write are never held up."""
+    return bool(message.guards) and sum(map(len, message.values)) >= PART_BYTES
 
 
 def _is_client_request(timelines: list[bytes]) -> bool:

@@ -6,11 +6,16 @@ import asyncio
 import math
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
+from typing import TypeVar
 
 from .counters import Counters
 from .throttle import Throttle
 
+T = TypeVar("T")
+
 LONGEST_DELAY_S = 1.0  # most that pauses add to a response, so that its caller does not consider the node dead
+_UPLOAD_PAUSE = 4  # times the time that a part has taken
+_LONGEST_UPLOAD_PAUSE_S = 0.1  # a client waits for the upload, so a slow node does not make it slower still
 _RECHECK_S = 0.1  # a long pause ends this soon after the clients have left
 _SHORTEST_S = 0.0002  # resolution of timers
 
@@ -67,6 +72,22 @@ class BackgroundWork:
             ended = self._clock()
             self.throttle.end_job(ended)
         await self._pause(ended - began, ended, ended + longest_pause_s)
+
+    def pace_upload(self, reply: Callable[[T], None]) -> Callable[[T], None]:
+        """Return a `reply` to a part of a large value that holds the response back while other clients are served.
+
+        The writer sends its next part only then, so the pause is one for all replicas and their disks.
+        """
+        began = self._clock()
+
+        def reply_later(response: T) -> None:
+            pause_s = min(_UPLOAD_PAUSE * (self._clock() - began), _LONGEST_UPLOAD_PAUSE_S)
+            if self.throttle.has_request_since(began - pause_s):
+                asyncio.get_running_loop().call_later(pause_s, reply, response)
+            else:
+                reply(response)
+
+        return reply_later
 
     async def _pause(self, worked_s: float, ended: float, by: float) -> bool:
         """Wait until the pause after some work is over. Return False if it is too short for a timer, and still owed."""

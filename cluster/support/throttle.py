@@ -69,6 +69,10 @@ class Throttle:
         self._jobs -= 1
         self._job_ended = now
 
+    def has_request_since(self, since: float) -> bool:
+        """Return whether the node has taken a client's request since then."""
+        return self._request_at >= since
+
     def share(self, now: float) -> float:
         """Return the share of the time that background work may take, from `LEAST_SHARE` to 1."""
         if now - self._request_at >= IDLE_S:

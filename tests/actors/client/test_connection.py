@@ -34,7 +34,7 @@ HELD_S = 1.0  # of seconds that Ray takes to be connected; less may be the machi
 PROGRAM_S = 400
 
 # Ray's workers need not have this folder on their path.
-ray.cloudpickle.register_pickle_by_value(sys.modules[__name__])  # type: ignore[no-untyped-call]
+ray.cloudpickle.register_pickle_by_value(sys.modules[__name__])
 
 
 @pytest.fixture(scope="module")

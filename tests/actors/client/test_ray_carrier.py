@@ -30,7 +30,7 @@ from timetier.cluster.messages import (
 )
 
 # Ray's workers need not have this folder on their path.
-ray.cloudpickle.register_pickle_by_value(sys.modules[__name__])  # type: ignore[no-untyped-call]
+ray.cloudpickle.register_pickle_by_value(sys.modules[__name__])
 
 
 class Node:

@@ -4,10 +4,11 @@ from clusters.clocked_cluster import play
 from clusters.large_values import MIB, large
 from timetier.cluster.messages import BlockRead
 from timetier.cluster.sink import script
+from timetier.cluster.sink.merge import merge_window
 
 
 def test_values_with_one_timestamp_sink_one_by_one(tmp_path, monkeypatch):
-    sizes, merge_window = [], script.merge_window
+    sizes = []
 
     def measured(*arguments):
         rows = merge_window(*arguments)

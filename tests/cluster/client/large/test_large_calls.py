@@ -5,6 +5,7 @@ import asyncio
 import pytest
 from clusters.clocked_cluster import play
 from clusters.large_values import MIB, TIMEOUT_S, collect, large, parts_and_manifests, timeline_of
+from support import virtual_time
 from timetier import Batch, Corrupt, ItemExists, TooLarge, VersionConflict
 from timetier.cluster.client import columns
 from timetier.cluster.client.large.reading import read_value
@@ -13,6 +14,8 @@ from timetier.cluster.heads import Head, head_of
 from timetier.cluster.keys import MAX_TIMESTAMP, MIN_TIMESTAMP, item_key, parts_timeline
 from timetier.cluster.messages import PUT
 from timetier.cluster.packed_items import Item
+from timetier.cluster.support.background_work import BackgroundWork
+from timetier.cluster.support.counters import Counters
 
 A, B, C = large("a"), large("b", 2 * MIB), large("c")
 LOOKALIKE = Head(bytes(12), 0, 0, 5, bytes(16)).encode()
@@ -142,6 +145,23 @@ def test_uploads_end_beside_writers_that_never_pause(tmp_path):
         assert await cluster.values("x") == [B] * 3 + [b"small"] * 40
 
     play(tmp_path, steps)
+
+
+def test_an_upload_pauses_only_while_other_clients_are_served():
+    async def answered_after_s(has_other_clients):
+        loop = asyncio.get_running_loop()
+        work, answer = BackgroundWork(loop.time, Counters()), loop.create_future()
+        began, reply = loop.time(), work.pace_upload(answer.set_result)
+        await asyncio.sleep(0.01)
+        if has_other_clients:
+            work.throttle.note_request(loop.time())
+        reply("written")
+        assert await answer == "written"
+        return loop.time() - began
+
+    assert [virtual_time.run(answered_after_s(busy)) for busy in (False, True)] == pytest.approx(
+        [0.01, 0.05], abs=0.002
+    )
 
 
 def test_a_reader_whose_parts_are_collected_gets_the_new_value_or_a_shorter_page(tmp_path):

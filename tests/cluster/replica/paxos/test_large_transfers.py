@@ -1,6 +1,7 @@
 """A timeline of parts is copied, compared and removed in short steps. All sizes are a hundredth of the real ones."""
 
 from dataclasses import replace
+from typing import Any
 
 import pytest
 from fakes.memory_engine import MemoryEngine
@@ -49,6 +50,8 @@ def metered(monkeypatch):
 class UploadingGroup(ScriptedGroup):
     """Each of its steps has to be short. While `is_uploading`, one part follows the other."""
 
+    members: list[Any]  # with metered engines
+
     def __init__(self, settings=SETTINGS, seed=1):
         self.is_uploading, self._upload = False, 0
         super().__init__(seed, settings)
@@ -69,7 +72,8 @@ class UploadingGroup(ScriptedGroup):
         return message
 
     def change(self, timestamps, kind=None):
-        assert self.call(FIRST, self._request(timestamps, kind)).outcomes[0] == OK
+        answer: Any = self.call(FIRST, self._request(timestamps, kind))
+        assert answer.outcomes[0] == OK
 
     def upload(self, count):
         for _ in range(count):

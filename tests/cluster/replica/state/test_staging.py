@@ -2,6 +2,7 @@
 
 from random import Random
 from types import SimpleNamespace
+from typing import Any
 
 import pytest
 from fakes.memory_engine import MemoryEngine
@@ -15,13 +16,13 @@ KEYS = [prefix + name for prefix in PREFIXES for name in NAMES]
 
 
 def start(engine):
-    core = SimpleNamespace(engine=engine, settings=ReplicaSettings(slice_rows=2), counters=Counters())
+    core: Any = SimpleNamespace(engine=engine, settings=ReplicaSettings(slice_rows=2), counters=Counters())
     return core, Staging(core)
 
 
 @pytest.mark.parametrize("seed", range(10))
 def test_the_engine_behaves_like_a_dictionary(seed):
-    random, engine, model, filled = Random(seed), MemoryEngine(), {}, []
+    random, engine, model, filled = Random(seed), MemoryEngine(), dict[bytes, bytes](), []
     core, staging = start(engine)
     for _ in range(600):
         key, prefix = random.choice(KEYS), random.choice(PREFIXES)
