@@ -2,20 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple
 
-from timetier.cluster.errors import ItemExists
+import pytest
+from timetier.cluster.errors import ItemExists, OutcomeUnknown
 
 from .cluster import Shape
+from .model import parts_of
 from .writes import Writes
 
 
 class _Keyed(NamedTuple):
     """A call that was applied. `make`: makes it again, by the present client."""
 
-    make: Callable[[], Any]
+    make: partial[Any]
     answer: Any
 
 
@@ -44,6 +45,15 @@ class Keys(Writes):
         except ItemExists as exists:
             again = ItemExists, exists.version
         assert again == call.answer
+
+    def drop_table(self, table: str) -> None:
+        """A drop also takes the parts that were kept for the answers of `pop`."""
+        super().drop_table(table)
+        pops = [one for one in self.keyed if one.make.args[:2] == (table, "pop") and one.answer]
+        for call in [one for one in pops if parts_of([one.answer.value])]:
+            with pytest.raises(OutcomeUnknown, match="erased"):
+                call.make()
+            self.keyed.remove(call)
 
     def pass_days(self, days: int) -> None:
         super().pass_days(days)

@@ -259,3 +259,14 @@ def test_a_timeline_that_is_written_all_the_time_is_dropped_too() -> None:
         drop_with(api, write)
         follow_wipes(api)
         assert not api.model.owners(TABLE)
+
+
+@pytest.mark.parametrize("table", ["plain", TABLE])
+def test_the_parts_of_a_dropped_table_neither_list_it_nor_answer_a_pop(table: str) -> None:
+    with checked(SMALL) as api:
+        api.put_many(table, [("a", DAY_NS + at, bytes(2 << 20)) for at in range(2)])
+        api.sink(table, GREATEST)
+        api.with_key("key", "pop", table, "a", DAY_NS)
+        api.sink(table, GREATEST)
+        api.repeat(0)
+        api.drop_table(table)

@@ -58,11 +58,12 @@ class TableFacts(NamedTuple):
 def list_tables(view: View) -> Script[list[TableFacts]]:
     """Return all tables by name. Raises Unavailable."""
     stored = yield from _stored_tables(view, with_emptied=False)
-    written = set(map(main_table, stored))
+    # The blocks of a dropped table's parts stay until the next run of the sink. They make no table.
+    written = {name for name in stored if name == main_table(name)}
     found = []
     for name in sorted({*written, *view.routing.topology.tables}):
         size = (yield from _stored_size(view, name, ())) if name in stored else TableSize(0, [0], [0], True)
-        if parts_table(name) in stored:
+        if name in stored and parts_table(name) in stored:
             size = _with_parts(size, (yield from _stored_size(view, parts_table(name), ())))
         topology = view.routing.topology
         figures = size.owners, sum(size.items), sum(size.nbytes), size.exact
