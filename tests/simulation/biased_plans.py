@@ -134,6 +134,19 @@ def transfers(seed: int) -> Plan:
     return Plan(seed, shape, operations, faults)
 
 
+def staging(seed: int) -> Plan:
+    """States come in many pieces, and their receivers crash while they collect the rows, or move them."""
+    planners: list[Planner] = [transfers, transfers, old_entries, transfers, moves]
+    plan, random = planners[seed % len(planners)](seed), stream(seed, "staging")
+    shape = replace(plan.shape, transfer_bytes=random.choice([1, 100]), slice_rows=random.choice([1, 3]))
+    first = max(fault.number for fault in plan.faults) + 1
+    crashes = [
+        replace(_fault(random, number, "crash while staging", shape, ["client-0"]), amount=random.randint(1, 20))
+        for number in range(first, first + 8)
+    ]
+    return replace(plan, shape=shape, faults=[*plan.faults, *crashes])
+
+
 def keys(seed: int) -> Plan:
     """Plans in which clients retry much; here they do so with idempotency keys, through another store."""
     planners: list[Planner] = [transfers, appends, old_entries, keep_last, moves, losses, restarts, sinks]
@@ -762,6 +775,7 @@ PLANS: dict[str, Planner] = {
     "watchers": watchers,
     "crowds": crowds,
     "transfers": transfers,
+    "staging": staging,
     "keys": keys,
     "indexer": indexer,
     "batches": batches,

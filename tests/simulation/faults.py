@@ -72,7 +72,7 @@ class Faults:
         world.machine_skew_us = [0] * MACHINES
         world.network.heal()  # after them: the end of a storm brings back the plan's usual weather
         for node in world.nodes.values():
-            node.disk.crash_after = node.disk.crash_behind = None
+            node.disk.crash_after = node.disk.crash_behind = node.disk.crash_staging = None
             node.disk.full = node.disk.failing = False
             node.slow = 1.0
             if node.life is None:
@@ -110,6 +110,11 @@ class Faults:
         """Crash as soon as this number of batches is not flushed yet."""
         node = self._world.nodes[fault.node]
         node.restart_s, node.disk.crash_behind = fault.lasts_s, int(fault.amount)
+
+    def _crash_staging(self, fault: Fault) -> None:
+        """Crash after this number of batches that write, move or delete staged rows."""
+        node = self._world.nodes[fault.node]
+        node.restart_s, node.disk.crash_staging = fault.lasts_s, int(fault.amount)
 
     def _crash_all(self, fault: Fault) -> None:
         for name, node in self._world.nodes.items():
@@ -424,6 +429,7 @@ _HAPPENS: dict[str, Callable[[Faults, Fault], None]] = {
     "late start": Faults._crash,  # of a node whose group has no buckets yet
     "crash at disk": Faults._crash_at_disk,
     "crash unflushed": Faults._crash_unflushed,
+    "crash while staging": Faults._crash_staging,
     "crash all": Faults._crash_all,
     "pause": Faults._pause,
     "slow node": Faults._slow_node,

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 from timetier.cluster.errors import Corrupt
 from timetier.cluster.identity import _FIELDS, Identity, Refused, first_fields
 from timetier.cluster.replica.state.rows import prefix_end
-from timetier.cluster.replica.state.staging import AREA_BYTES, REDIRECT
+from timetier.cluster.replica.state.staging import AREA_BYTES, REDIRECT, STAGED
 from timetier.cluster.storage.rocksdb.engine import EngineDamaged, EngineFailed, indicates_damage
 from timetier.cluster.storage.rocksdb.wal_recovery import find_gap
 
@@ -52,6 +52,7 @@ class SimDisk:
         self.on_give_up: Callable[[], None] = lambda: None  # the node discards its data
         self.crash_after: int | None = None  # number of points until the planned crash
         self.crash_behind: int | None = None  # number of unflushed batches that triggers a crash
+        self.crash_staging: int | None = None  # number of batches with staged rows until the planned crash
         self.full = False
         self.failing = False
         self.complaint = ""  # error of RocksDB on opening a database whose data is intact
@@ -265,6 +266,10 @@ class SimEngine(BatchingEngine):
             self._folder.add(self._pending)
             if self._disk.crash_behind is not None and len(self._folder.unsynced) >= self._disk.crash_behind:
                 self._disk.crash_after = 1
+            if self._disk.crash_staging and any(name.startswith(STAGED) for name, _ in self._pending):
+                self._disk.crash_staging -= 1
+                if not self._disk.crash_staging:
+                    self._disk.crash_after = 1
             self._pending = []
             self.sequence += 1
             self._disk.point(self._life, "written")

@@ -23,13 +23,13 @@ BUGS = [
         "cursor of staged rows only in memory",
         "the write that moves staged rows records how far they are moved",
         [Edit("Staging._move_slice", "area + following)", "area)")],
-        plans="transfers",
+        plans="staging",
     ),
     Bug(
         "staged rows outlive a crash",
         "a start deletes the rows of the transfers that it has ended",
         [Edit("Staging.__init__", "if area not in swapped:", "if False:")],
-        plans="transfers",
+        plans="staging",
     ),
     Bug(
         "state before its links",

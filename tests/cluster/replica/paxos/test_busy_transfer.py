@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 from groups.replica_group import ReplicaGroup, key_of, write_message
 from timetier.cluster.keys import priority
@@ -23,8 +25,8 @@ def rid(number: int) -> bytes:
 class BusyGroup:
     """A group in which one timeline gets an entry every few milliseconds, whatever else happens."""
 
-    def __init__(self, seed: int) -> None:
-        self.group = ReplicaGroup(seed, settings=SETTINGS)
+    def __init__(self, seed: int, settings: ReplicaSettings = SETTINGS) -> None:
+        self.group = ReplicaGroup(seed, settings=settings)
         self.requests = 0
         self.next_at = 0.0
 
@@ -163,7 +165,11 @@ def test_a_large_timeline_is_mended_also_while_it_is_written(writing: bool) -> N
 
 
 def test_a_state_leaves_nothing_of_an_entry_that_was_not_chosen() -> None:
-    busy = BusyGroup(1)
+    for transfer_bytes in (200, 1 << 20):  # staged, and in one piece
+        replace_an_open_entry(BusyGroup(1, replace(SETTINGS, transfer_bytes=transfer_bytes)))
+
+
+def replace_an_open_entry(busy: BusyGroup) -> None:
     group = busy.group
     busy.fill(1)
     group.crash(SECOND)

@@ -240,6 +240,7 @@ def test_pieces_of_a_state_that_come_twice_or_out_of_order_leave_no_gap() -> Non
         if piece.next:
             group.inject(source, THIRD, piece)
     assert len(pieces) >= 3
+    group.run(2.0)  # before that, a first piece does not end the transfer in progress
     group.inject(FIRST, THIRD, pieces[0])  # a second question was asked when the answer was late
     group.inject(FIRST, THIRD, pieces[-1])
     group.inject(FIRST, THIRD, pieces[-2])
@@ -309,18 +310,18 @@ def test_an_entry_fetched_without_its_ballot_stays_chosen_after_a_crash() -> Non
     group.put_many(FIRST, 1, 1)
     group.run(0.1)
     group.crash(THIRD)
-    group.put_many(FIRST, 2, 6, value=b"x" * 200)
+    group.put_many(FIRST, 2, 6, value=b"x" * 200)  # one more than an answer has
     group.start(THIRD)
     group.run_until(lambda: group.votes(THIRD))
     group.replica(THIRD).note_behind(group.now, FIRST, ALICE, 6)
     group.pump(THIRD)
-    group.run_until(lambda: group.chosen(THIRD) == 3)
+    group.run_until(lambda: group.chosen(THIRD) == 5)
     assert group.replica(THIRD).core.timeline(ALICE).ballot == NO_BALLOT
     engine = group.members[THIRD].engine
     engine.sync()
     group.crash(THIRD)
     group.start(THIRD)
-    assert group.chosen(THIRD) == 3
+    assert group.chosen(THIRD) == 5
 
 
 # ---------------------------------------------------------------- outcomes
