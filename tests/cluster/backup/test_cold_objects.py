@@ -33,7 +33,8 @@ async def fill(cluster: PrefixCluster) -> Pages:
     timelines = [cluster.key("t", owner) for owner in OWNERS]
     for timeline in timelines:
         await cluster.put(timeline, {item_key(10 * at): b"value %d" % at for at in range(40)})
-    await cluster.sink("t", 200, "first")
+    await cluster.verify()  # a replica that is still behind would give the first run nothing, and leave a single file
+    assert (await cluster.sink("t", 200, "first")).files
     await cluster.sink("t", 300, "second")
     return await cluster.pages(timelines, limit=50)
 
