@@ -1,4 +1,4 @@
-"""Versions of LangGraph's channels (*pure*). Ours are numbers; a thread from another saver goes on with its text."""
+"""Versions of LangGraph's channels. Ours are numbers; a thread from another saver goes on with its text."""
 
 from __future__ import annotations
 
