@@ -373,7 +373,7 @@ class _Run:
         outcome.steps = world.loop.steps
         outcome.events = world.trace.events
         outcome.frames = world.network.frames
-        outcome.operations = len(operations)
+        outcome.operations = len(operations) + self.large_values.calls
         outcome.refused = sum(type(one.result).__name__ == "Refused" for one in operations)
         outcome.unknown = sum(one.is_unknown for one in operations)
         outcome.faults = len(self.plan.faults)

@@ -45,11 +45,12 @@ def shrink_parts(patches: pytest.MonkeyPatch) -> None:
 
 
 class LargeValueUsers:
-    """The processes of one run."""
+    """The processes of one run. `calls`: their reads and writes."""
 
     def __init__(self, world: World, jobs: Jobs) -> None:
         self._world = world
         self._jobs = jobs
+        self.calls = 0
         self._values: dict[bytes, bytes] = {}  # by checksum
         self._refused: list[bytes] = []
         self._pages: list[tuple[int, Page]] = []  # each with the version that was chosen before its call
@@ -76,6 +77,7 @@ class LargeValueUsers:
         while await self._has_time(random):
             values = [random.randbytes(random.randint(_SMALL_BYTES + 1, 1_900)) for _ in range(2)]
             self._values.update((heads.checksum_of(value), value) for value in values)
+            self.calls += 1
             try:
                 await _any_write(table, random, *values)
             except (Unavailable, VersionConflict, ItemExists):
@@ -92,6 +94,7 @@ class LargeValueUsers:
                 await self._read_page(store)
 
     async def _read_page(self, store: Any) -> None:
+        self.calls += 1
         before = self._world.checks.truth.of(TIMELINE).version
         try:
             self._pages.append((before, await store.table(TABLE).timeline(OWNER, limit=100)))
