@@ -88,7 +88,7 @@ def test_an_edit_that_does_not_fit_is_an_error_that_names_its_bug(edit: Edit, re
 @pytest.mark.long
 @pytest.mark.parametrize("name", [name for name in PLANS if name != "everything"])
 def test_leaning_plans_violate_nothing(name: str) -> None:
-    seeds = 4 if name == "owners" else 3  # its plans have few operations
+    seeds = {"owners": 4, "large values": 5}.get(name, 3)  # these have few operations
     outcomes = [run_plan(PLANS[name](seed)) for seed in range(seeds)]
     assert not [violation for outcome in outcomes for violation in outcome.violations]
     assert sum(outcome.operations for outcome in outcomes) > 100
