@@ -28,7 +28,8 @@ class BulkWrite:
     def __init__(self, table: Any, key: str | UUID | None = None, *, ordered: bool = True) -> None:
         self._table = getattr(table, "plain", table)
         self._reader = RowReader(None if self._table is table else table)
-        self._key = IdempotencyKey.of(uuid4() if key is None and self._table.store.keys_every_write else key)
+        store = getattr(self._table, "store", None)  # an unpickled table has none, and connects through Ray
+        self._key = IdempotencyKey.of(uuid4() if key is None and store is not None and store.keys_every_write else key)
         self._retried = (Unavailable,) if ordered and self._key is None else (Unavailable, OutcomeUnknown)
         self._batch: list[Put] = []
         self._batch_bytes = self._written = 0
