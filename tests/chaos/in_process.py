@@ -23,6 +23,7 @@ from timetier.cluster.config.tables import TableConfig
 from timetier.cluster.gateway.rights import VERBS, Rights
 from timetier.cluster.gateway.server import Gateway
 from timetier.cluster.gateway.tokens import create_token
+from timetier.cluster.keys import main_table
 from timetier.cluster.messages import Message
 from timetier.cluster.scripting.drive import drive
 from timetier.cluster.sink.script import sink
@@ -38,7 +39,7 @@ _SINK = SinkSettings(block_rows=SECTIONS["sink"]["block_rows"], orphan_grace_s=S
 async def sink_all_tables(store: AsyncStore, purge: bool) -> dict[str, Any]:
     """Do what `System.sink` does, in this process."""
     view, carrier, now_us = store.view, store.carrier, time.time_ns() // 1_000
-    names = tuple(name.decode() for name in await drive(tables_in_use(view, _SINK), carrier))
+    names = tuple(sorted({main_table(name).decode() for name in await drive(tables_in_use(view, _SINK), carrier)}))
     tasks = tables_to_sink(view.routing.topology, names, SINK_BEFORE, True, now_us)
     run = f"run-{now_us}"
     script = sink(view, tasks, run=run, now_us=now_us, settings=_SINK, erase_within_s=ERASE_WITHIN_S, purge=purge)
