@@ -113,20 +113,25 @@ def _after(seconds: float) -> Callable[[], bool]:
     return lambda: time.monotonic() > end
 
 
+def small_items_alone(way: Way, rounds: int) -> list[dict[str, float]]:
+    """Return the figures of small items. Call it before any upload: the nodes stay busy for a while after one."""
+    table, at = _table(way), time.time_ns() // 1_000
+    table.put_many([(f"small{number}", at, b"") for number in range(_SMALL_OWNERS)])
+    return [small_items(table, _after(_ALONE_S)) for _ in range(rounds)]
+
+
 def measure_way(name: str, way: Way, servers: Mapping[str, list[int]], rounds: int, *, batch: bool) -> Report:
     """Return the figures of each round, by call."""
     at, table = time.time_ns() // 1_000, _table(way)
     with table.store, ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as client:
-        calls, small = {}, {"alone": list[Any](), "beside": []}
+        calls, small = {}, {"beside": list[Any]()}
         for call in ("put", "get", "timeline"):  # the streamed ones first: later they would fit into freed memory
             progress(f"{name}: {call}")
             calls[call] = [
                 client.submit(large_call, way, call, f"{name}{n}", at, servers).result() for n in range(rounds)
             ]
         progress(f"{name}: small items")
-        table.put_many([(f"small{number}", at, b"") for number in range(_SMALL_OWNERS)])
         for number in range(rounds):
-            small["alone"].append(small_items(table, _after(_ALONE_S)))
             upload = client.submit(large_call, way, "put", f"{name}-beside{number}", at, {})
             small["beside"].append(small_items(table, upload.done))
             upload.result()
@@ -159,9 +164,12 @@ def measure(folder: Path, *, quick: bool) -> Report:
 
         (gateway,) = start_gateways(NAMESPACE)
         (token, nodes), rounds = asyncio.run(_token_and_nodes()), 1 if quick else ROUNDS
+        alone = {"ray": small_items_alone(None, rounds), "http": small_items_alone((gateway["url"], token), rounds)}
         report["ray"] = measure_way("ray", None, {"node": nodes}, rounds, batch=not quick)
         servers = {"gateway": [gateway["pid"]], "node": nodes}
         report["http"] = measure_way("http", (gateway["url"], token), servers, rounds, batch=True)
+        for name, figures in alone.items():
+            report[name]["small"]["alone"] = figures
     return report
 
 
