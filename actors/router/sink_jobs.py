@@ -23,7 +23,7 @@ from ..runtime.ray_errors import root_cause
 from .sink_failures import job_server_problem, lacks_agent, with_reason
 
 PENDING, RUNNING, SUCCEEDED, FAILED = "pending", "running", "succeeded", "failed"
-INTERRUPTED = "interrupted"  # by a stop of the cluster, or of its job
+INTERRUPTED = "interrupted"  # by a stop of the cluster or of its job; a task also by the end of the Router
 ENDED = frozenset({SUCCEEDED, FAILED, INTERRUPTED})
 JOB, TASK = "job", "task"
 

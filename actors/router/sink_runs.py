@@ -42,6 +42,7 @@ from .sink_jobs import (
 from .state import RouterState
 
 SILENT_S = 900.0  # a run counts as ended after this long without a report, if Ray can't give its state
+ORPHAN_SILENT_S = 30.0  # the same for a task of an earlier Router: Ray ends a task with its owner
 _OVERDUE_POLLS = 10, 600  # bounds of the interval between checks for overdue items, in polls
 _POLL_S = 1.0
 _LONGEST_SLEEP_POLLS = 30  # limits a sleep, because the clock may be changed
@@ -350,6 +351,7 @@ class SinkRuns:
 
     async def _poll(self, run: str, found: RunningSink | None) -> tuple[str, str] | None:
         """Return state and reason of a run that has ended; None if it has not, or if this can't be determined."""
+        reason = ""
         if found is not None:
             try:
                 state, reason = await asyncio.to_thread(found.state)
@@ -357,12 +359,13 @@ class SinkRuns:
                 reason = root_cause(error)
             else:  # also a job that takes long to start: Ray has a limit for that
                 return (state, reason) if state in ENDED else None
-        else:
-            reason = "the Router was restarted"
         entry = self._entry(run)
         if entry is None or (found is None and entry["state"] in ENDED):
             return ("", "") if entry is None else (entry["state"], "")
-        if self._wall_s() - max(entry.get("reported_at", 0.0), entry.get("started_at", 0.0)) > SILENT_S:
+        heard_at = max(entry.get("reported_at", 0.0), entry.get("started_at", 0.0))
+        if found is None:  # its program may have outlived the task, and then goes on reporting
+            return (INTERRUPTED, "") if self._wall_s() - max(heard_at, self._began) > ORPHAN_SILENT_S else None
+        if self._wall_s() - heard_at > SILENT_S:
             return FAILED, f"it has sent no report for {SILENT_S:.0f} s" + (f" ({reason})" if reason else "")
         return None
 

@@ -14,7 +14,7 @@ from ray.exceptions import RayError
 from support.waiting import wait_for
 from timetier.actors.control.alarms import alarms_of
 from timetier.actors.router.sink_jobs import FAILED, INTERRUPTED, RUNNING, SUCCEEDED, SinkOptions
-from timetier.actors.router.sink_runs import SILENT_S, SinkRuns, alarm_of, run_name
+from timetier.actors.router.sink_runs import ORPHAN_SILENT_S, SILENT_S, SinkRuns, alarm_of, run_name
 from timetier.actors.router.state import RouterState
 from timetier.actors.runtime.ray_errors import root_cause
 from timetier.cluster.config.model import Config, SinkConfig, TableConfig, load_config
@@ -274,21 +274,21 @@ def test_a_restarted_router_follows_the_runs_that_it_finds(tmp_path: Path) -> No
     in_loop(body)
 
 
-def test_a_task_whose_router_is_gone_is_given_up_when_it_has_been_silent_for_long(tmp_path: Path) -> None:
+def test_a_task_whose_router_is_gone_soon_counts_as_interrupted_unless_it_reports(tmp_path: Path) -> None:
     async def body() -> None:
         first = Book(tmp_path)
         first.runs.stop()
         first.state.report_run({"run": "r", "state": RUNNING, "kind": "task", "started_at": first.now})
         second = Book(tmp_path)
         second.state.runs[-1]["reported_at"] = second.now
-        second.now = time.time() + SILENT_S - 10
+        second.now = time.time() + ORPHAN_SILENT_S - 10
         second.runs.report({"run": "r", "state": RUNNING})
         await asyncio.sleep(0.02)
         assert second.runs.under_way() is not None, "it is heard of"
-        second.now = time.time() + SILENT_S + 10
-        assert "it has sent no report" in (await second.ended("r"))["errors"][0]
+        second.now = time.time() + ORPHAN_SILENT_S + 10
+        assert (await second.ended("r"))["state"] == INTERRUPTED
         second.runs.report({"run": "r", "state": RUNNING})
-        assert second.entry("r")["state"] == FAILED, "a late word does not revive it"
+        assert second.entry("r")["state"] == INTERRUPTED, "a late word does not revive it"
         second.runs.stop()
 
     in_loop(body)
