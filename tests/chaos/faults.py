@@ -22,6 +22,7 @@ ZONES = ("a", "b", "c")
 HEAL_S = 120.0
 _WAIT = threading.Event()  # never set: its `wait` lets a fault last
 _UP_POLL_S = 0.1
+_TURN_TO_RESTART_S = 600.0  # a restart waits for moves and for sink runs, which take minutes on a busy machine
 _SINK_LEAD_S = 2.0
 
 
@@ -112,7 +113,7 @@ class Faults:
 
     def _rolling_restart(self, fault: Fault, window: Window) -> None:
         window.began = time.monotonic()
-        window.note = f"{self._system.change_all(HEAL_S, self._tell)} nodes"
+        window.note = f"{self._system.change_all(_TURN_TO_RESTART_S, self._tell)} nodes"
 
     def _pause(self, fault: Fault, window: Window) -> None:
         process = self._system.process(window.target)

@@ -40,6 +40,7 @@ _WATCHER_S = 10.0
 _TURN_S = 1.0
 _FINISH_S = 300.0  # after the last fault, for whatever has not succeeded once
 _MB_PER_S = 50.0
+_EFFORT = 4_000_000  # of the checker: after a stall one entry may have a dozen writes, in any order
 _SHOWN = 20  # violations in the report
 _WAIT = threading.Event()  # never set: its `wait` lets time pass
 
@@ -111,7 +112,7 @@ def judge(options: Options, observed: Observed) -> dict[str, Any]:
     history, final = observed.history, observed.final
     tell(f"checking {len(history) + len(final)} operations")
     began = time.monotonic()
-    checked = check_history([*history, *final], has_gaps=has_gaps)
+    checked = check_history([*history, *final], effort=_EFFORT, has_gaps=has_gaps)
     for violation in checked.violations:
         tell(f"VIOLATION in {violation.timeline}:\n{violation.witness}")
     missing = missing_writes(history, final)

@@ -523,3 +523,10 @@ def _is_of_a_map(operation: Operation) -> bool:
         return False
     actions = [mutation.action for mutation in operation.arguments.mutations]
     return actions in (["put"], ["delete"]) and operation.result in (Done(), Unknown())
+
+
+def test_a_version_that_the_history_lacks_explains_a_conflict_only_if_no_later_read_is_before_it() -> None:
+    lines = [("a", x("1"), Done(1), 0, 1), ("a", Write((put(1, "2"),), 1), Conflict(None), 2, 3)]
+    assert linearizable(history(*lines, ("a", *get("1", 2), 4, 5)), gaps=True)
+    assert linearizable(history(*lines, ("a", *get("1", 1), 4, 5)), gaps=True) is False
+    assert linearizable(history(*lines)) is False

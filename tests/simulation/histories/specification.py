@@ -91,6 +91,8 @@ def after(state: State, operation: Operation, gaps: bool = False) -> list[State]
     if looked is None:
         return []
     if isinstance(arguments, Write):
+        if gaps and reported_version(operation) is None and arguments.if_version == looked.version:
+            looked = looked._replace(version=looked.version + 1)  # the conflict shows a version that the history lacks
         fits = arguments.if_version is not None and arguments.if_version != looked.version
     elif isinstance(arguments, Get):
         fits = isinstance(result, Item) and _has_item(looked.rows, arguments.key, result)
