@@ -56,10 +56,14 @@ class IdempotencyKey(str):
         """Return the key as UTF-8."""
         return self.encode(errors="surrogatepass")
 
+    def request_id_for(self, content: object) -> bytes:
+        """Return the id that all attempts of a call with this content share."""
+        call = self.scope, self.to_bytes(), content
+        return KEYED + sha256(_encode(call)).digest()[:_HASH_BYTES]
+
     def applied_to(self, requests: Sequence[WriteRequest]) -> Sequence[WriteRequest]:
         """Give the requests of a call, at most one for each timeline, their id. Large values may be heads already."""
-        call = self.scope, self.to_bytes(), _content_of(requests)
-        request_id = KEYED + sha256(_encode(call)).digest()[:_HASH_BYTES]
+        request_id = self.request_id_for(_content_of(requests))
         if type(requests) is PlainPuts and self.refusal is None:
             requests.request_id = request_id
             return requests

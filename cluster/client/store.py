@@ -19,6 +19,7 @@ from dataclasses import replace
 from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, overload
+from uuid import UUID
 
 from ..carriers.base import Carrier
 from ..errors import Corrupt, InvalidRequest, TimeTierError
@@ -30,10 +31,11 @@ from ..scripting.view import ClientSettings, View
 from ..support.shared_timer import SharedTimer
 from ..topology import Topology
 from . import arguments, feeds, spans
+from .catalog.drop_record import AlreadyAnswered, DropAnswer, DropRecord
 from .catalog.new_tables import similar_to_new_table
 from .catalog.owner_pages import OwnersPage, cursor_of, facts_of, token_of
 from .catalog.table_changes import ChangesPage, changes_page
-from .catalog.table_drop import DroppedTable, drop_table
+from .catalog.table_drop import DroppedTable, OnProgress, drop_table, require_table
 from .catalog.table_listing import TableFacts, list_tables
 from .catalog.timeline_listing import ENOUGH_S, ListedTimeline, list_timelines
 from .changes import BaseWatch
@@ -171,15 +173,46 @@ class AsyncStore(TableStore):
         self._check_open()
         return await drive(list_tables(self.view), self.carrier, self._note_ping)
 
-    async def drop_table(self, name: str, *, progress: Callable[[int, int], None] | None = None) -> DroppedTable:
+    async def drop_table(
+        self,
+        name: str,
+        *,
+        progress: Callable[[int, int], None] | None = None,
+        idempotency_key: str | UUID | None = None,
+    ) -> DroppedTable:
         self._check_open()
-        raw = arguments.table_bytes(name)
-        script = drop_table(self.view, name, progress or (lambda _done, _total: None))
+        raw, key = arguments.table_bytes(name), IdempotencyKey.of(idempotency_key)
+        if key is None:
+            return await self._drop(name, progress, None)
+        try:
+            answer = await self._drop_once(name, progress, DropRecord(self.view, raw, key))
+        except AlreadyAnswered as first:
+            answer = first.answer
+        except TimeTierError as error:
+            raise key.error_for(error) from None
+        if answer.refusal:
+            raise InvalidRequest(answer.refusal)
+        return DroppedTable(answer.timelines, answer.expired_before)
+
+    async def _drop_once(self, name: str, progress: OnProgress | None, record: DropRecord) -> DropAnswer:
+        await drive(record.require_unanswered(), self.carrier, self._note_ping)
+        try:
+            await drive(require_table(self.view, name), self.carrier, self._note_ping)
+        except InvalidRequest as error:  # recorded too: the caller may go on to create the table
+            answer = DropAnswer(refusal=error.message)
+        else:
+            answer = DropAnswer(*await self._drop(name, progress, record))
+        return await drive(record.finish(answer), self.carrier, self._note_ping)
+
+    async def _drop(self, name: str, progress: OnProgress | None, record: DropRecord | None) -> DroppedTable:
+        script = drop_table(self.view, name, progress or (lambda _done, _total: None), record)
         dropped = await drive(script, self.carrier, self._note_ping)
         # Not a drop of the parts table: a write during this call may have survived, and needs its parts.
-        collection = Collector(self.view, self.view.settings.timeout_s).collect(raw, is_dropped=True)
+        collection = Collector(self.view, self.view.settings.timeout_s).collect(name.encode(), is_dropped=True)
         await drive(collection, self.carrier, self._note_ping)
         if name in self.view.routing.topology.tables:
+            if record is not None:
+                await drive(record.require_unanswered(), self.carrier, self._note_ping)
             await self._unset_policy(name, keep_unit=dropped.expired_before is not None)
         return dropped
 

@@ -10,6 +10,7 @@ from abc import abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Protocol, Self
+from uuid import UUID
 
 from ..carriers.base import Carrier
 from ..errors import InvalidRequest, TimeTierError
@@ -62,7 +63,13 @@ class TableStore(Protocol):
         """
 
     @abstractmethod
-    async def drop_table(self, name: str, *, progress: Callable[[int, int], None] | None = None) -> DroppedTable:
+    async def drop_table(
+        self,
+        name: str,
+        *,
+        progress: Callable[[int, int], None] | None = None,
+        idempotency_key: str | UUID | None = None,
+    ) -> DroppedTable:
         """Delete all items of the table `name` in all tiers, and any policy that `timetier tables set` gave it.
 
         It is like `delete_timeline` for one owner after the other, and takes that long. Everything that was
@@ -72,6 +79,9 @@ class TableStore(Protocol):
         The name can be used again. Version numbers continue, and what had expired by a retention stays expired. A table
         that is in the configuration remains, empty. `progress` is called on the store's event loop with the number of
         finished buckets and the total. Raises InvalidRequest if there never was such a table.
+
+        Once a call with an `idempotency_key` has ended, repetitions get its answer and delete nothing. Until then they
+        continue its work; the answer counts the timelines of the attempt that finishes.
         """
 
     @abstractmethod

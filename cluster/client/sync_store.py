@@ -146,8 +146,14 @@ class Store:
         return self.run(self._store.tables())
 
     @documented_by(TableStore.drop_table)
-    def drop_table(self, name: str, *, progress: Callable[[int, int], None] | None = None) -> DroppedTable:
-        return self.run(self._store.drop_table(name, progress=progress))
+    def drop_table(
+        self,
+        name: str,
+        *,
+        progress: Callable[[int, int], None] | None = None,
+        idempotency_key: str | UUID | None = None,
+    ) -> DroppedTable:
+        return self.run(self._store.drop_table(name, progress=progress, idempotency_key=idempotency_key))
 
     @documented_by(TableStore.status)
     def status(self, *, timeout_s: float = 2.0) -> dict[str, Any]:

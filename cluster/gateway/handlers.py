@@ -74,7 +74,7 @@ async def list_tables(request: Request) -> types.Tables:
 
 async def drop_table(request: Request) -> types.DroppedTable:
     """Delete all items of a table. After an error it is partly deleted: repeat the call."""
-    timelines, expired_before = await scoped.drop_table(request.store, request.rights, request.table_name)
+    timelines, expired_before = await scoped.drop_table(request.store, request.rights, request.table_name, request.key)
     return types.DroppedTable(timelines, None if expired_before is None else str(expired_before))
 
 

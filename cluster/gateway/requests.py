@@ -56,7 +56,7 @@ class Route:
     @property
     def takes_key(self) -> bool:
         """Whether it takes an Idempotency-Key."""
-        return self.writes or self.result is types.Popped
+        return self.changes_data
 
 
 class Request:

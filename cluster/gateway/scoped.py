@@ -35,13 +35,13 @@ async def list_tables(store: AsyncStore, rights: Rights) -> list[TableFacts]:
     return [one for one in facts if one.policy is not None]
 
 
-async def drop_table(store: AsyncStore, rights: Rights, name: str) -> DroppedTable:
+async def drop_table(store: AsyncStore, rights: Rights, name: str, key: str | None = None) -> DroppedTable:
     """Drop a table, which takes the right to delete for all its owners."""
     rights.require(name, "delete")
     if not rights.has_all_owners:
         raise rights.refusal("a whole table")
     try:
-        return await store.drop_table(name)
+        return await store.drop_table(name, idempotency_key=key)
     except InvalidRequest as error:
         missing = f"there is no table {name!r}"
         if ALL_TABLES not in rights.tables and error.message.startswith(missing):  # it goes on with similar names

@@ -101,7 +101,7 @@ class GatewayClient:
         if_absent: bool = False,
         key: IdempotencyKey | None = None,
     ) -> T:
-        """Make a call, with retries for up to `RETRY_S`. A "drop" has no key and no time limit.
+        """Make a call, with retries for up to `RETRY_S`. A "drop" is a write without a time limit.
 
         `key`: of a write; None for a new one.
         """
@@ -109,7 +109,7 @@ class GatewayClient:
         headers = {} if if_version < 0 else {"If-Match": f'"{if_version}"'}
         if if_absent:
             headers["If-None-Match"] = "*"
-        if effect == "write":
+        if effect != "read":
             headers[KEY_HEADER] = os.urandom(16).hex() if key is None else format_key(key)
         wait_s = None if effect == "drop" else RESPONSE_S + length_of_body(data) / _SLOWEST_BYTES_PER_S
         now = asyncio.get_running_loop().time
@@ -131,9 +131,9 @@ class GatewayClient:
                 is_lost = isinstance(error, _Lost)
                 lost += is_lost
                 was_refused = isinstance(error, Unavailable | OutcomeUnknown) and not isinstance(error, _NotSent)
-                is_in_doubt |= is_lost or (was_refused and effect == "write")
+                is_in_doubt |= is_lost or (was_refused and effect != "read")
                 hint_s = error.fields.get("retry_after_s")
-                if hint_s is None or self.closing or (lost and effect == "drop"):
+                if hint_s is None or self.closing:
                     break
                 # However long the first lost attempt took, a new connection gets its chance.
                 if now() + max(hint_s, pause_s) > deadline and not (is_lost and lost == 1):

@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, NoReturn, TypeVar
 from urllib.parse import quote, urlencode
+from uuid import UUID
 
 from msgspec import UNSET, UnsetType
 
@@ -146,8 +147,15 @@ class RemoteStore(TableStore):
             for policy in [None if t.policy is None else _policy(t.policy)]
         ]
 
-    async def drop_table(self, name: str, *, progress: Callable[[int, int], None] | None = None) -> DroppedTable:
-        dropped = await self._call("DELETE", _path(arguments.table_bytes(name)), types.DroppedTable, effect="drop")
+    async def drop_table(
+        self,
+        name: str,
+        *,
+        progress: Callable[[int, int], None] | None = None,
+        idempotency_key: str | UUID | None = None,
+    ) -> DroppedTable:
+        path, key = _path(arguments.table_bytes(name)), IdempotencyKey.of(idempotency_key)
+        dropped = await self._call("DELETE", path, types.DroppedTable, effect="drop", key=key)
         if progress is not None:
             progress(1, 1)  # a gateway reports only the end
         with suppress(TimeTierError):

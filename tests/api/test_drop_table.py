@@ -270,3 +270,17 @@ def test_the_parts_of_a_dropped_table_neither_list_it_nor_answer_a_pop(table: st
         api.sink(table, GREATEST)
         api.repeat(0)
         api.drop_table(table)
+
+
+@both_ways
+def test_a_repeated_drop_gets_its_first_answer_and_deletes_nothing(over_http: bool) -> None:
+    with checked(SMALL, over_http=over_http) as api:
+        table = api.store.table("again")
+        for _ in range(2):
+            with pytest.raises(InvalidRequest, match="there is no table"):
+                api.store.drop_table("again", idempotency_key="too early")
+            table.put("a", 0, b"old")
+        for owner in "bc":
+            assert api.store.drop_table("again", idempotency_key="key") == (1, None)
+            table.put(owner, 0, b"new")
+        assert api.store.drop_table("again", idempotency_key="another").timelines == 2

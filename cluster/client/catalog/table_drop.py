@@ -31,6 +31,7 @@ from ...scripting.view import View
 from ..transport.reads_and_writes import WriteRequest, write
 from ..transport.write_requests import OutdatedGuard, wipe_of
 from .drop_links import BucketLinks, note_files, read_links, without_blocks
+from .drop_record import DropRecord
 from .horizon_reset import reset_horizon
 from .new_tables import similar_names
 from .table_listing import written_tables
@@ -79,10 +80,13 @@ def require_table(view: View, name: str) -> Script[None]:
     raise InvalidRequest(f"there is no table {name!r}: {hint}")
 
 
-def drop_table(view: View, name: str, progress: OnProgress) -> Script[DroppedTable]:
-    """Delete all that a table holds. Raises the first error; what was deleted until then stays deleted."""
+def drop_table(view: View, name: str, progress: OnProgress, record: DropRecord | None = None) -> Script[DroppedTable]:
+    """Delete all that a table holds. Raises the first error; what was deleted until then stays deleted.
+
+    `record`: of a drop with an idempotency key. Then it raises AlreadyAnswered when another attempt has finished.
+    """
     yield from require_table(view, name)
-    drop = _Drop(view, name.encode())
+    drop = _Drop(view, name.encode(), record)
     done, total = 0, view.routing.topology.buckets
     while done < total:
         progress(done, total)
@@ -134,11 +138,12 @@ class _Buckets:
 class _Drop:
     """One drop. `wiped`: number of timelines. `horizon`: the greatest one that was seen."""
 
-    def __init__(self, view: View, table: bytes) -> None:
+    def __init__(self, view: View, table: bytes, record: DropRecord | None) -> None:
         self.wiped = 0
         self.horizon = MIN_TIMESTAMP
         self._view = view
         self._table = table
+        self._record = record
         self._waits = _ReplicaWaiter(view)
 
     def clear(self, wanted: range, progress: OnProgress) -> Script[int]:
@@ -188,6 +193,8 @@ class _Drop:
         versions: dict[bytes, int] = {}
         view.remember_all([one.timeline for one in found], [one.version for one in found])
         left = [wipe_of(one.timeline, one.version) for one in found]
+        if left and self._record is not None:
+            yield from self._record.require_unanswered()
         while left:
             requests, left = [replace(one, request_id=new_fence_id(view.random)) for one in left], []
             outcomes = yield from write(view, requests, view.settings.timeout_s)
@@ -198,6 +205,8 @@ class _Drop:
                     raise outcome
                 else:
                     versions[request.timeline] = outcome
+            if left and self._record is not None:
+                yield from self._record.announce([one.timeline for one in left])
         self.wiped += len(versions)
         return versions
 

@@ -21,11 +21,11 @@ def filled_table(context: Context) -> tuple[Table, list[TableTimeline]]:
 
 
 def drop(context: Context, table: Table) -> int | None:
-    """Drop a table, and return the number of its timelines; None if that took several calls."""
-    is_first = True
+    """Drop a table, and return the number of its timelines; None if that took several attempts."""
+    is_first, key = not context.over_http, context.name()  # the balancer repeats requests
     while True:
         try:
-            dropped = context.store.drop_table(table.name)
+            dropped = context.store.drop_table(table.name, idempotency_key=key)
         except (Unavailable, OutcomeUnknown):
             is_first = False
             context.pause()
@@ -51,12 +51,12 @@ def list_and_drop(context: Context) -> None:
     for timeline in timelines:
         timeline.items.clear()
         timeline.check()
-    if dropped is None:
-        return  # a call that has failed may still be at work, and delete new items
-    expect(dropped, len(timelines), f"timelines dropped of {table.name}")
-    timelines[0].version += 1
-    timelines[0].put(0)
-    timelines[0].check()
+    if dropped is not None:
+        expect(dropped, len(timelines), f"timelines dropped of {table.name}")
+        timelines[0].version += 1
+    later = TableTimeline(context, table) if dropped is None else timelines[0]  # each attempt may take a version
+    later.put(0)
+    later.check()
     drop(context, table)
 
 

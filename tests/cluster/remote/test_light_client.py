@@ -290,17 +290,16 @@ def test_only_a_write_that_cannot_have_arrived_is_refused(
     assert len(proxy.keys) == 2 * len(statuses), "a Retry-After of an hour ends the call"
 
 
-def test_retries_end_and_a_drop_has_none(
-    proxy: Proxy, proxied: timetier.Table, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_retries_end(proxy: Proxy, proxied: timetier.Table, monkeypatch: pytest.MonkeyPatch) -> None:
     proxy.faults = [(False, 502)] * 100
+    monkeypatch.setattr(remote_gateway, "RETRY_S", 0.0)
     with pytest.raises(OutcomeUnknown):
         proxied.store.drop_table("t")
-    assert len(proxy.keys) == 1
-    monkeypatch.setattr(remote_gateway, "RETRY_S", 0.0)
+    assert proxy.keys[0]
+    assert proxy.keys == [proxy.keys[0]] * 2
     with pytest.raises(WriteManyError) as caught:
         proxied.put_many([("a", 1, b""), ("b", 1, b"")])
-    assert (caught.value.unknown, len(proxy.keys)) == (2, 3)
+    assert (caught.value.unknown, len(proxy.keys)) == (2, 4)
 
 
 def test_a_client_waits_as_told_and_outlives_its_gateway(

@@ -166,6 +166,18 @@ BUGS = [
         schedule="test_the_late_wipe_of_a_busy_timeline_deletes_nothing_after_the_next_drop",
     ),
     Bug(
+        "drop goes on after its answer",
+        "no attempt of a drop with a key deletes a write that follows the answer",
+        [Edit("_Drop._wipe", "self._record.require_unanswered()", "()")],
+        schedule="test_an_attempt_of_a_drop_that_is_overtaken_at_any_step_spares_later_writes",
+    ),
+    Bug(
+        "announced wipes are not stopped",
+        "no attempt of a drop with a key deletes a write that follows the answer",
+        [Edit("DropRecord._replacement", "self._stop_wipes(stored)", "()")],
+        schedule="test_an_attempt_of_a_drop_that_is_overtaken_at_any_step_spares_later_writes",
+    ),
+    Bug(
         "plain id at an instant that has sunk",
         "an append replaces no copied item in a block",
         [Edit("Appends.keys_for", "timestamp <= sunk or own <= last", "own <= last")],
