@@ -57,11 +57,12 @@ class Jobs:
         self._secrets: list[int] = []  # the numbers of markers that are stored, for the next purge to erase
         self._backups: list[tuple[float, float, dict[str, tuple[Seen, ...]]]] = []
 
-    def repeat(self, ended: threading.Event, pause_s: float) -> None:
+    def repeat(self, ended: threading.Event, pause_s: float, may_begin: threading.Event) -> None:
         """Run one job after the other until the run has `ended`."""
         for kind in itertools.cycle(KINDS):
             if ended.wait(pause_s):
                 return
+            may_begin.wait()
             self.run(kind)
 
     def run(self, kind: str) -> None:
