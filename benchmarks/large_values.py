@@ -1,6 +1,6 @@
 """Speed and memory for values of 64 MiB, through Ray and over HTTP; and what an upload does to small items.
 
-    python -m benchmarks.large_values     # two minutes, and some 10 GB of disk
+    python -m benchmarks.large_values     # three minutes, and some 10 GB of disk
 
 The default cluster with one gateway, on loopback; values are random bytes. Each client is a new process. Memory is the
 most by which a resident set grew during a call: for a read that includes the result, for a write not the value. Small
@@ -39,7 +39,7 @@ NAMESPACE = "timetier-large-values"
 TABLE = "bench"
 ROUNDS = 3
 _SMALL_OWNERS = 100
-_ALONE_S = 1.0
+_ALONE_S = 3.0
 _IN_BATCH = MAX_CALL_BYTES // MAX_LARGE_VALUE_BYTES
 
 Way = tuple[str, str] | None
@@ -133,8 +133,7 @@ def measure_way(name: str, way: Way, servers: Mapping[str, list[int]], rounds: i
         progress(f"{name}: small items")
         for number in range(rounds):
             upload = client.submit(large_call, way, "put", f"{name}-beside{number}", at, {})
-            small["beside"].append(small_items(table, upload.done))
-            upload.result()
+            small["beside"].append(small_items(table, upload.done) | upload.result())
         if batch:
             progress(f"{name}: put_many")
             calls["put_many"] = [client.submit(large_call, way, "put_many", f"{name}-batch", at, servers).result()]
@@ -188,6 +187,7 @@ def text(report: Report) -> str:
             rounds = report[way]["small"][case]
             usual = {figure: statistics.median(one[figure] for one in rounds) for figure in rounds[0]}
             took = [f"{c} p50 {usual[f'{c}_p50_ms']:.1f} ms, p99 {usual[f'{c}_p99_ms']:.1f} ms" for c in ("put", "get")]
+            took += [f"the upload {usual['mb_per_s']:.0f} MB/s"] if case == "beside" else []
             lines.append(f"  small items {words}: {usual['per_s']:.0f} pairs/s; {'; '.join(took)}")
     return "\n".join(lines)
 

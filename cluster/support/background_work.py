@@ -9,13 +9,13 @@ from contextlib import asynccontextmanager
 from typing import TypeVar
 
 from .counters import Counters
-from .throttle import Throttle
+from .throttle import LEAST_SHARE, Throttle
 
 T = TypeVar("T")
 
 LONGEST_DELAY_S = 1.0  # most that pauses add to a response, so that its caller does not consider the node dead
-_UPLOAD_PAUSE = 4  # times the time that a part has taken
-_LONGEST_UPLOAD_PAUSE_S = 0.1  # a client waits for the upload, so a slow node does not make it slower still
+_UPLOAD_PAUSE = 1 / LEAST_SHARE - 1  # times the time that a part has taken
+_LONGEST_UPLOAD_PAUSE_S = 0.2  # a client waits for the upload, so a slow node does not make it slower still
 _RECHECK_S = 0.1  # a long pause ends this soon after the clients have left
 _SHORTEST_S = 0.0002  # resolution of timers
 

@@ -140,6 +140,8 @@ class RocksEngine:
         options.set_max_manifest_file_size(_RECORD_FILE_BYTES)
         options.set_manifest_preallocation_size(_RECORD_FILE_BYTES // 16)
         options.set_max_open_files(512)
+        # Else a new file goes to the disk all at once, and flushes of the log wait behind it for a tenth of a second.
+        options.set_bytes_per_sync(1 << 20)
         options.add_compact_on_deletion_collector_factory(*_COMPACT_WHERE_DELETED)
         table = BlockBasedOptions()
         # The usual cache has up to 64 shards, and keeps no block that is larger than one. A seek reads the block of the

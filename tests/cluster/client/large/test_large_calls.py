@@ -159,9 +159,7 @@ def test_an_upload_pauses_only_while_other_clients_are_served():
         assert await answer == "written"
         return loop.time() - began
 
-    assert [virtual_time.run(answered_after_s(busy)) for busy in (False, True)] == pytest.approx(
-        [0.01, 0.05], abs=0.002
-    )
+    assert [virtual_time.run(answered_after_s(busy)) for busy in (False, True)] == pytest.approx([0.01, 0.1], abs=0.002)
 
 
 def test_a_reader_whose_parts_are_collected_gets_the_new_value_or_a_shorter_page(tmp_path):
