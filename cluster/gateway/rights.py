@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Hashable, Iterable
 from typing import Literal
 
 import msgspec
@@ -34,6 +34,16 @@ class Rights(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     digest: bytes = b""
     max_ahead_s: float | None = None
     max_behind_s: float | None = None
+
+    @property
+    def account(self) -> Hashable:
+        """What rates and shares are counted by. All tokens that one parent has issued to one subject have the same."""
+        return self.digest
+
+    @property
+    def family(self) -> bytes:
+        """What a stored token has in common with all that it has issued."""
+        return self.digest
 
     @property
     def has_all_owners(self) -> bool:
