@@ -74,9 +74,16 @@ class UnpickledTable(AsyncTable):
             self._connected = await in_thread(self._place)
         return self._connected
 
-    def watch(self, owners: OwnersLike, *, after: After = None, timeout_s: float | None = None) -> AsyncWatch:
+    def watch(
+        self,
+        owners: OwnersLike,
+        *,
+        after: After = None,
+        timeout_s: float | None = None,
+        restart_limit: int | None = None,
+    ) -> AsyncWatch:
         """See `AsyncTable.watch`."""
-        return UnpickledWatch(self, owners, after, timeout_s)
+        return UnpickledWatch(self, owners, after=after, timeout_s=timeout_s, restart_limit=restart_limit)
 
     def mark(self, version: int) -> str:
         """See `AsyncTable.mark`."""
@@ -88,9 +95,9 @@ class UnpickledTable(AsyncTable):
 class UnpickledWatch(AsyncWatch):
     """An `AsyncWatch` for any event loop, whose steps run on that of the process's shared connection."""
 
-    def __init__(self, table: UnpickledTable, owners: OwnersLike, after: After, timeout_s: float | None) -> None:
+    def __init__(self, table: UnpickledTable, owners: OwnersLike, **options: Any) -> None:
         self._table = table
-        self._arguments = owners, after, timeout_s
+        self._arguments = owners, options
         self._watch: BaseWatch | None = None
         self._closed = False
         self._subscriptions = self._loop = None  # used by another event loop
@@ -130,8 +137,8 @@ class UnpickledWatch(AsyncWatch):
     def _inner_watch(self, store: Store) -> BaseWatch | None:
         """Return the watch on the shared connection, None if this one was closed before there was any."""
         if self._watch is None and not self._closed:
-            owners, after, timeout_s = self._arguments
-            self._watch = store.table(self._table.name).asynchronous.watch(owners, after=after, timeout_s=timeout_s)
+            owners, options = self._arguments
+            self._watch = store.table(self._table.name).asynchronous.watch(owners, **options)
         return self._watch
 
     async def aclose(self) -> None:

@@ -118,6 +118,16 @@ def checked_limit(limit: int) -> int:
     return items
 
 
+def checked_restart_limit(restart_limit: int | None) -> int | None:
+    """Return the number of items that a watch rereads of a timeline, None for all. Raises InvalidRequest."""
+    if restart_limit is None:
+        return None
+    items = _as_int(restart_limit)
+    if items is None or items < 0:
+        raise InvalidRequest(f"restart_limit={restart_limit!r}: pass a number of items, 0 or more, or None for all")
+    return min(items, MAX_TIMESTAMP)
+
+
 def checked_keep_last(keep_last: int | None) -> int:
     """Return the number of items to keep, 0 for None. Raises InvalidRequest."""
     if keep_last is None:

@@ -36,7 +36,7 @@ class Change(NamedTuple, Generic[V]):
     * "clear_range": all items from (`timestamp`, `id`) up to but not including `end` were deleted. `end` is also a pair
       of timestamp and id, or None for no upper bound.
     * "restart": forget what you know of this timeline. Its items follow as "put", maybe mixed with new changes. With
-      the next `is_last` you have all of them.
+      the next `is_last` you have all of them, or the newest ones if the watch has a `restart_limit`.
 
     Fields that a kind does not name mean nothing. `written_us`: when the change was written, in microseconds since
     1970; 0 for a restart. `is_last`: no further change has this version, so a watch can resume after it.

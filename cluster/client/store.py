@@ -399,12 +399,14 @@ class AsyncStore(TableStore):
         starts: Mapping[bytes, WatchMark | None],
         timeout_s: float | None,
         *,
+        restart_limit: int | None = None,
         heads: bool = False,
     ) -> BaseWatch:
         if self._closed:
             raise InvalidRequest("the store is closed: connect again")
         read_stored = partial(self.read_all_pages, heads=True)
-        return AsyncWatch(self, timelines, starts, timeout_s, read_stored, None if heads else self.whole_values)
+        whole_values = None if heads else self.whole_values
+        return AsyncWatch(self, timelines, starts, timeout_s, read_stored, whole_values, restart_limit)
 
     async def ray_dataset(self, data: LiveData | WholeTable, parallelism: int) -> Any:
         raise InvalidRequest("Ray datasets need a store that was opened by timetier.connect()")

@@ -180,6 +180,8 @@ class TableStore(Protocol):
         timelines: Mapping[bytes, str | bytes],
         starts: Mapping[bytes, WatchMark | None],
         timeout_s: float | None,
+        *,
+        restart_limit: int | None = None,
     ) -> BaseWatch[Any]:
         """Create a watch that has not begun. Any thread may call this."""
 

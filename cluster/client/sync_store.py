@@ -438,8 +438,15 @@ class Table(Generic[V]):
     # ------------------------------------------------------------ calls that watch for changes
 
     @documented_by(AsyncTable.watch)
-    def watch(self, owners: OwnersLike, *, after: After = None, timeout_s: float | None = None) -> Watch[V]:
-        watch = self._table.watch(owners, after=after, timeout_s=timeout_s)
+    def watch(
+        self,
+        owners: OwnersLike,
+        *,
+        after: After = None,
+        timeout_s: float | None = None,
+        restart_limit: int | None = None,
+    ) -> Watch[V]:
+        watch = self._table.watch(owners, after=after, timeout_s=timeout_s, restart_limit=restart_limit)
         self.store.run(watch.begin())
         return Watch(self.store, watch)
 

@@ -513,7 +513,14 @@ class AsyncTable(Generic[V]):
 
     # ------------------------------------------------------------ calls that watch for changes
 
-    def watch(self, owners: OwnersLike, *, after: After = None, timeout_s: float | None = None) -> BaseWatch[V]:
+    def watch(
+        self,
+        owners: OwnersLike,
+        *,
+        after: After = None,
+        timeout_s: float | None = None,
+        restart_limit: int | None = None,
+    ) -> BaseWatch[V]:
         """Return an iterator over the changes of one timeline, or of many (at most 10,000), as they are written.
 
             with table.watch("alice") as changes:  # under asyncio: `async with` and `async for`
@@ -535,6 +542,9 @@ class AsyncTable(Generic[V]):
         whole timeline again: a change of the kind "restart", then its items, newest first. The same happens if `after`
         is ahead of the timeline, or may come from another cluster (see `mark`).
 
+        `restart_limit`: a restart has only that many of the timeline's newest items, or none for 0; `timeline` reads
+        the older ones. Later changes all come, also those of older items. None: the whole timeline.
+
         `timeout_s`: a step raises `TimeoutError` if no change comes within that many seconds. None: it waits forever.
 
         The iterator waits through outages of the cluster. It ends when it or the store is closed, also from another
@@ -543,7 +553,8 @@ class AsyncTable(Generic[V]):
         """
         timelines = watched_timelines(self._raw, self._buckets, owners)
         starts = starts_of(self._raw, self._buckets, timelines, after)
-        return self.store.open_watch(self.name, timelines, starts, checked_timeout(timeout_s))
+        limit = arguments.checked_restart_limit(restart_limit)
+        return self.store.open_watch(self.name, timelines, starts, checked_timeout(timeout_s), restart_limit=limit)
 
     def mark(self, version: int) -> str:
         """Return a mark for `watch(after=...)`: a `version` from this cluster together with the cluster's id, as text.

@@ -4,7 +4,8 @@
 timeline, page by page, and delivers new log entries between the pages. A page contributes only items that are no newer
 than the version of the first page; all others come from the log. So nothing is delivered twice, and rereading ends
 however fast the timeline is written. A later page lacks what was replaced or deleted since the first one, so the
-reader's copy is complete only once the log has reached the version of the last page.
+reader's copy is complete only once the log has reached the version of the last page. With a `restart_limit` the pages
+end after that many items.
 
 **Expiry.** The log still has expired items until a replica deletes their rows, and the replica that sends an entry may
 not yet know a horizon that readers have seen. So in a table that may have a horizon, entries are held back for a strong
@@ -19,6 +20,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
+import sys
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 
@@ -59,15 +61,16 @@ class _Reread:
 
     `base`: version of its first page, -1 before that is read. `before`: item key at which the next page begins.
     `until`: version of its last page, -1 before that is read. `held`: the latest change, held back until it is known
-    whether it gets `is_last`.
+    whether it gets `is_last`. `items`: how many its pages have had.
     """
 
-    __slots__ = ("base", "before", "cursor", "held", "until")
+    __slots__ = ("base", "before", "cursor", "held", "items", "until")
 
     def __init__(self, cursor: WatchCursor) -> None:
         self.cursor = cursor
         self.base = self.until = -1
         self.before = b""
+        self.items = 0
         self.held: Change | None = None
 
 
@@ -82,12 +85,14 @@ class AsyncWatch(BaseWatch):
         timeout_s: float | None,
         read_stored: Callable[[ReadQueries], Awaitable[PageResults]],
         whole_values: WholeValues | None,
+        restart_limit: int | None = None,
     ) -> None:
         """`read_stored`: reads pages with heads. `whole_values`: None if the reader wants the heads of large values."""
         super().__init__(timelines, starts, timeout_s)
         self._store = store
         self._read_stored = read_stored
         self._whole_values = whole_values
+        self._restart_limit = sys.maxsize if restart_limit is None else restart_limit
         self._unjoined: deque[tuple[WatchCursor, Change]] = deque()  # a large value, and the changes behind it
         self._subscriptions: Subscriptions | None = None  # None until the watch has started
         self._buffer = WatchBuffer()
@@ -298,7 +303,9 @@ class AsyncWatch(BaseWatch):
         """
         assert self._subscriptions is not None, "timelines are reread only after the start"
         cursor = reread.cursor
-        found = await self._read_stored(ReadQueries([cursor.timeline], [reread.before], [PAGE_ITEMS]))
+        limit = min(PAGE_ITEMS, self._restart_limit - reread.items)
+        before = reread.before if limit else _NO_ITEMS
+        found = await self._read_stored(ReadQueries([cursor.timeline], [before], [limit or 1]))
         version, items = found.versions[0], found.items[0]
         if reread.base < 0:
             reread.base = cursor.position = version
@@ -311,7 +318,8 @@ class AsyncWatch(BaseWatch):
             if item.version <= reread.base:
                 change = Change(cursor.owner, held_version, "put", item.timestamp, item.id, item.value, item.written_us)
                 self._emit(cursor, change)
-        if found.more[0]:
+        reread.items += len(items)
+        if found.more[0] and reread.items < self._restart_limit:
             reread.before = item_key(items[-1].timestamp, items[-1].id)
             return
         reread.until = version

@@ -15,7 +15,7 @@ from typing import cast
 
 import msgspec
 from aiohttp import web
-from msgspec import UNSET
+from msgspec import UNSET, UnsetType
 
 from ..client.arguments import timeline_of
 from ..client.changes import Change, watched_timelines
@@ -56,7 +56,8 @@ async def get_watch(request: Request) -> web.StreamResponse:
         raise TooLarge(f"GET watches at most {limit} owners: use POST", limit=limit)
     after = request.call.request.headers.get("Last-Event-ID") or request.query.after
     marks = [None] * len(owners) if after is UNSET else events.marks_in(after, owners)
-    return await _Stream(request, dict(zip(owners, marks, strict=True)), events.checksum(owners)).send()
+    starts: dict[str | bytes, int | str | None] = dict(zip(owners, marks, strict=True))
+    return await _Stream(request, starts, events.checksum(owners), request.query.restart_limit).send()
 
 
 async def post_watch(request: Request) -> web.StreamResponse:
@@ -69,8 +70,9 @@ async def post_watch(request: Request) -> web.StreamResponse:
         after = None if one.after is UNSET else one.after
         if marks.setdefault(owner, after) != after:
             raise InvalidRequest(f"owner {owner!r} is named twice, with different `after`: pass one")
+    restart_limit = request.body.restart_limit
     request.body = None  # the request lives as long as its stream
-    return await _Stream(request, marks, None).send()
+    return await _Stream(request, marks, None, restart_limit).send()
 
 
 def is_event_source(request: web.BaseRequest) -> bool:
@@ -92,12 +94,20 @@ def _retry(at_least_s: float) -> bytes:
 class _Stream:
     """One response. `checksum`: of the owners; None if events have no ids."""
 
-    def __init__(self, request: Request, marks: dict[str | bytes, int | str | None], checksum: str | None) -> None:
+    def __init__(
+        self,
+        request: Request,
+        marks: dict[str | bytes, int | str | None],
+        checksum: str | None,
+        restart_limit: int | UnsetType,
+    ) -> None:
         self._request = request
         store, table = request.store, request.table_name
         timelines = watched_timelines(table.encode(), store.buckets, marks)
         starts = starts_of(table.encode(), store.buckets, timelines, marks)
-        self._watch = cast(AsyncWatch, store.open_watch(table, timelines, starts, events.HEARTBEAT_S, heads=True))
+        limit = None if restart_limit is UNSET else restart_limit
+        watch = store.open_watch(table, timelines, starts, events.HEARTBEAT_S, restart_limit=limit, heads=True)
+        self._watch = cast(AsyncWatch, watch)
         self._sending = 0  # bytes of the changes of the current event
         self._owners = len(marks)
         self._checksum = checksum

@@ -392,10 +392,12 @@ class RemoteStore(TableStore):
         timelines: Mapping[bytes, str | bytes],
         starts: Mapping[bytes, WatchMark | None],
         timeout_s: float | None,
+        *,
+        restart_limit: int | None = None,
     ) -> BaseWatch:
         if self._closed:
             raise InvalidRequest("the store is closed: connect again")
-        return RemoteWatch(self._gateway, table, timelines, starts, timeout_s)
+        return RemoteWatch(self._gateway, table, timelines, starts, timeout_s, restart_limit)
 
 
 async def _read_all(count: int, read: Callable[[int], Awaitable[Sequence[Any]]], convert: Any) -> list[Any]:

@@ -48,9 +48,11 @@ class RemoteWatch(BaseWatch):
         timelines: Mapping[bytes, str | bytes],
         starts: Mapping[bytes, WatchMark | None],
         timeout_s: float | None = None,
+        restart_limit: int | None = None,
     ) -> None:
         super().__init__(timelines, starts, timeout_s)
         self._gateway = gateway
+        self._restart_limit = restart_limit
         self._path = f"/v1/tables/{quoted(table.encode())}/watch"
         self._timelines = {owner_bytes(owner): timeline for timeline, owner in timelines.items()}
         self._events: AsyncGenerator[tuple[str, bytes], None] | None = None  # asyncio closes one that is dropped
@@ -121,7 +123,8 @@ class RemoteWatch(BaseWatch):
             start = self._starts[timeline]
             given = UNSET if start is None else str(start) if start.cluster else start.version
             owners.append(events.Watched(*split(raw), marks.get(self._owners[timeline], given)))
-        return msgspec.json.encode(events.WatchBody(owners))
+        limit = UNSET if self._restart_limit is None else self._restart_limit
+        return msgspec.json.encode(events.WatchBody(owners, restart_limit=limit))
 
     def _accept(self, name: str, data: bytes) -> None:
         try:

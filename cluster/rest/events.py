@@ -26,6 +26,8 @@ _ID = re.compile(r"([0-9a-f]{8}):([0-9]{0,19}(?:,[0-9]{0,19})+)@([!-~]+)")
 _FEW = Meta(extra_json_schema={"minItems": 1, "maxItems": MAX_OWNERS_WITH_IDS})
 _UNKNOWN = "0@none"  # a mark that leads to a restart
 
+RestartLimit = Annotated[int, Meta(ge=0, description="A `restart` has only that many of a timeline's newest items.")]
+
 
 class WatchQuery(Strict):
     owner: Annotated[list[bytes], _FEW] = []  # noqa: RUF012  (msgspec copies it)
@@ -33,6 +35,7 @@ class WatchQuery(Strict):
         Annotated[str, Meta(description="A version, a mark or an event's id. `Last-Event-ID` wins.", examples=["0"])]
         | UnsetType
     ) = UNSET
+    restart_limit: RestartLimit | UnsetType = UNSET
     access_token: Annotated[str, Meta(description="The token, for clients that can't set headers.")] | UnsetType = UNSET
 
 
@@ -44,6 +47,7 @@ class Watched(Owner):
 
 class WatchBody(Strict):
     owners: Annotated[list[Watched], MANY]
+    restart_limit: RestartLimit | UnsetType = UNSET
 
 
 class Start(Struct):
