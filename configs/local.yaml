@@ -129,6 +129,8 @@ gateway:                      # HTTP for applications; every request needs a tok
   tls_key: null
   allow_plain_http: false     # true = no TLS on other addresses than loopback, as behind a proxy that ends TLS
   cors_origins: []            # web pages that may call them, such as https://app.example.com; "*" = all
+  idle_timeout_s: 75          # an idle connection is closed after it; keep it above a proxy's own
+  max_tables: 1000            # tables that are not configured; no gateway creates one more
   # advanced; each limit holds for one gateway
   token_requests_per_s: 50000 # requests a second of one token; also its largest burst
   max_connections: 10000      # open connections; half of them may be event streams

@@ -14,7 +14,7 @@ _ORIGIN = re.compile(r"\*|(?!http://.*:80$|https://.*:443$)[a-z][a-z0-9+.-]*://(
 
 
 class GatewayConfig(Section):
-    """The HTTP gateways. Each limit holds for one gateway."""
+    """The HTTP gateways. Each limit but `max_tables` holds for one gateway."""
 
     count: StrictInt = Field(default=1, ge=0, le=64, description="gateways in each zone; 0 = none")
     host: str = Field(
@@ -36,6 +36,12 @@ class GatewayConfig(Section):
     )
     cors_origins: list[str] = Field(
         default=[], max_length=1_000, description="origins of the web pages that may call them; '*' = all"
+    )
+    idle_timeout_s: StrictInt = Field(
+        default=75, ge=1, le=86_400, description="an idle connection is closed after it; keep it above a proxy's own"
+    )
+    max_tables: StrictInt = Field(
+        default=1_000, ge=0, le=10_000, description="tables that are not configured; no gateway creates one more"
     )
     token_requests_per_s: StrictInt = Field(
         default=50_000, ge=1, le=10_000_000, description="requests a second of one token; also its largest burst"

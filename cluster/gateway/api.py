@@ -6,17 +6,19 @@ It matches the raw path itself: aiohttp's router decodes a path as text, and nam
 from __future__ import annotations
 
 import logging
+import re
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from aiohttp import web
 
-from ..errors import InvalidRequest, OutcomeUnknown, TimeTierError, Unavailable, WriteManyError
+from ..errors import InvalidRequest, OutcomeUnknown, TimeTierError, TooLarge, Unavailable, WriteManyError
 from ..rest.errors import NoRoute, WrongMethod, code_of
 from ..rest.idempotency_header import KEY_HEADER, parse_key
 from ..rest.names import time_of
 from .bodies import read_body
 from .events import come_again, is_event_source
+from .health import ALIVE, READY, Health
 from .requests import Request, Route, parsed_query, query_fields, unquoted, version_of
 from .responses import error_response, json_response
 from .routes import ROUTES
@@ -30,6 +32,7 @@ if TYPE_CHECKING:
 _log = logging.getLogger(__name__)
 
 _TABLE, _OWNER, _TIMESTAMP = 3, 5, 7  # places in a path that is split at its slashes
+_SCHEME_AND_HOST = re.compile(r"^https?://[^/]*", re.IGNORECASE)
 
 
 class Api:
@@ -39,6 +42,7 @@ class Api:
         self.store = store
         store.warned.is_silent = True  # warnings are for the callers, not for this process: see `time_checks.py`
         self.verdicts = Verdicts(store)
+        self.health = Health(store)
         self._routes: dict[tuple[object, ...], dict[str, Route]] = {}
         for route in ROUTES:
             methods = self._routes.setdefault(_shape(f"/v1{route.path}".split("/")), {})
@@ -48,12 +52,18 @@ class Api:
 
     async def close(self) -> None:
         await self.verdicts.close()
+        await self.health.close()
 
     async def handle(self, call: Call) -> web.StreamResponse:
         """Return the response to a request, also if it fails."""
         path, _, query = call.request.raw_path.partition("?")
+        if path[:1] != "/":  # the absolute form, which some proxies send
+            path = _SCHEME_AND_HOST.sub("", path)
         parts = path.split("/")
         route = self._routes.get(_shape(parts), {}).get(call.request.method)
+        if route is None and path in (ALIVE, READY) and call.request.method in ("GET", "HEAD"):
+            call.route = path[1:]
+            return await self.health.respond(path)
         request, may_be_applied = None, False
         try:
             request = await self._checked(call, route, parts, query)
@@ -110,14 +120,17 @@ class Api:
         unknown = "If-None-Match" in headers and (route.method != "PUT" or headers.getall("If-None-Match") != ["*"])
         if route.changes_data and (unknown or "If-Unmodified-Since" in headers):
             raise InvalidRequest("the only conditions are If-Match with a version, and `If-None-Match: *` for PUT")
+        if "Content-Range" in headers and route.changes_data:
+            raise InvalidRequest("Content-Range: a value can't be written in parts. Send all of it in one request")
         # The scope is the token's name, which outlasts a renewal of its secret.
         request.key = parse_key(headers[KEY_HEADER], rights.name) if route.takes_key and KEY_HEADER in headers else None
 
         if route.body is not None:
             request.body = await read_body(call, route.body)
             await self.verdicts.confirm(rights)  # the sender may have taken its time
-        elif route.changes_data and http.body_exists:  # as from `curl -X DELETE -d before=...`
-            raise InvalidRequest("this route takes no body: pass its parameters in the query")
+        elif route.changes_data and http.body_exists:
+            await _require_empty_body(call)
+            await self.verdicts.confirm(rights)
         return request
 
     @staticmethod
@@ -133,6 +146,15 @@ class Api:
                 request.owner = named
         if len(parts) > _TIMESTAMP:
             request.timestamp = time_of(unquoted(parts[_TIMESTAMP]).decode(errors="replace"))
+
+
+async def _require_empty_body(call: Call) -> None:
+    """Refuse a body as from `curl -X DELETE -d before=...`. Some clients send an empty one in chunks."""
+    with suppress(TooLarge):
+        call.expect_body(0)
+        await call.receive()
+        return
+    raise InvalidRequest("this route takes no body: pass its parameters in the query")
 
 
 def _shape(parts: list[str]) -> tuple[object, ...]:

@@ -14,9 +14,10 @@ from typing import Any, NamedTuple, TypeVar
 from msgspec import UNSET
 
 from ..client.arguments import append_time, timeline_of
+from ..errors import TooLarge
 from ..heads import PART_BYTES
 from ..keys import MAX_CALL_BYTES, MAX_LARGE_VALUE_BYTES, MAX_VALUE_BYTES
-from ..rest import types
+from ..rest import json_values, types
 from ..rest.large_json import MAX_DOCUMENT_BYTES, MAX_FRAME_BYTES, PIECE_BYTES, DocumentReader
 from ..rest.names import joined
 from .limits import TRANSFER_BYTES, Call, check_json
@@ -86,10 +87,16 @@ async def _read_batch(body: _LongBody, kind: Any) -> Any:
     batch = _parsed(reader.frame(), kind)
     for one in batch.operations if kind is types.BatchBody else batch.items:
         if hasattr(one, "value"):
+            if one.value_json is not UNSET:  # the reader has also taken the fields named `value` out of that
+                message = f"a body with `value_json` has at most {MAX_FRAME_BYTES} bytes: split the call"
+                raise TooLarge(message, limit=MAX_FRAME_BYTES)
             one.value, one.value_base64 = UNSET, reader.value_for(joined("value", one.value, one.value_base64))
     return batch
 
 
 def _parsed(data: bytes, kind: Any) -> Any:
-    check_json(data)
+    if kind in _WITH_VALUES and json_values.FIELD in data:
+        json_values.check_item_count(data)
+    else:
+        check_json(data)
     return parsed_body(data, kind)

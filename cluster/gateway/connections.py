@@ -28,7 +28,6 @@ if TYPE_CHECKING:
 
 TICK_S = 1.0
 PATIENCE = 20  # ticks for a TLS handshake and the headers; also the most that a body can save up
-IDLE = 75  # ticks between two requests: more than load balancers keep a connection
 BYTES_PER_TICK = 8 << 10  # the least speed of a body
 MAX_HEAD_BYTES = 64 << 10  # URL and headers together
 MAX_HEADER_BYTES = 16 << 10
@@ -104,6 +103,8 @@ class Connection(web.RequestHandler):
                 self._last_body.set_exception(web.RequestPayloadError())
             self._last_body, self.head_bytes = self._messages[-1][1], 0
         elif is_head and data:
+            if count and not self.head_bytes and self.call is None:  # no longer idle
+                self.patience = PATIENCE
             self.head_bytes += len(data)
             self.patience = min(self.patience, PATIENCE)
             if self.head_bytes > MAX_HEAD_BYTES:
@@ -138,7 +139,7 @@ class Connection(web.RequestHandler):
         return self._listener.spare.pop(self, False)
 
     def release(self) -> None:
-        self.call, self.patience = None, PATIENCE if self.head_bytes else IDLE
+        self.call, self.patience = None, PATIENCE if self.head_bytes else self._listener.idle
         if self in self._listener.connections:
             self._listener.spare[self] = True
             self._listener.spare.move_to_end(self)
@@ -183,7 +184,10 @@ class Listener:
     The limits on calls leave an eighth spare, so neither idle nor slow clients can keep others out.
     """
 
-    def __init__(self, server: web.Server, address: tuple[str, int], limit: int, certificate: Certificate) -> None:
+    def __init__(
+        self, server: web.Server, address: tuple[str, int], limit: int, certificate: Certificate, idle: int
+    ) -> None:
+        self.idle = idle  # ticks between two requests
         self.server = server
         self.connections: set[Connection] = set()
         self.spare: OrderedDict[Connection, bool] = OrderedDict()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
 from typing import Any
 from weakref import WeakValueDictionary
@@ -26,7 +26,7 @@ from ..errors import Corrupt, InvalidRequest, TooLarge, VersionConflict, WriteMa
 from ..heads import length_of
 from ..keys import MAX_BATCH_BYTES, MAX_BATCH_ITEMS, MAX_VALUE_BYTES, item_key, owner_bytes
 from ..messages import DELETE, PUT
-from ..rest import results, types
+from ..rest import json_values, results, types
 from ..rest.errors import NoItem
 from ..rest.names import joined, split, time_of
 from ..scripting.drive import drive
@@ -130,7 +130,9 @@ async def get_page(request: Request) -> types.Page:
             page = await table.timeline(
                 request.owner, limit=query.limit, before=before, after=after, oldest_first=query.oldest_first
             )
-    return results.page(page)
+    result = results.page(page)
+    await _format_values(request, result.items)
+    return result
 
 
 class _PageStore:
@@ -212,7 +214,9 @@ async def pop_item(request: Request) -> types.Popped:
             item = await request.table.pop(
                 request.owner, request.timestamp, id=request.query.id, idempotency_key=request.key
             )
-    return types.Popped(item and results.item(item))
+    result = types.Popped(item and results.item(item))
+    await _format_values(request, [result.item])
+    return result
 
 
 def _reading_turn(request: Request) -> asyncio.Semaphore:
@@ -346,7 +350,9 @@ async def get_many(request: Request) -> types.Items:
         return (await store.read_all_items(queries, heads=True)).items
 
     found = await _read_many(request, keys, _PIECE_ITEMS, read)
-    return types.Items([item and results.item(item) for item in found], len(found) < len(keys))
+    result = types.Items([item and results.item(item) for item in found], len(found) < len(keys))
+    await _format_values(request, result.items)
+    return result
 
 
 async def get_pages(request: Request) -> types.Pages:
@@ -360,7 +366,9 @@ async def get_pages(request: Request) -> types.Pages:
         return to_pages(await store.read_all_pages(queries, heads=True))
 
     found = await _read_many(request, pages, _PIECE_ITEMS // min(limit, _PAGE_ITEMS), read)
-    return types.Pages(list(map(results.page, found)), len(found) < len(owners))
+    result = types.Pages(list(map(results.page, found)), len(found) < len(owners))
+    await _format_values(request, (item for page in result.pages for item in page.items))
+    return result
 
 
 async def get_feed(request: Request) -> types.Feed:
@@ -385,8 +393,22 @@ async def _feed(request: Request, owners: Sequence[bytes], asked: types.FeedQuer
         )
         for owner, timestamp, value, item_id, version, written_us in feed.items
     ]
+    await _format_values(request, items)
     first = feed.items[0] if items else None
     return types.Feed(items, feed.next, first and feed_token(item_key(first.timestamp, first.id), first.owner))
+
+
+async def _format_values(request: Request, items: Iterable[types.Item | None]) -> None:
+    """Give the items of a result `value_json`, if the request asks for that."""
+    if request.query.values == "json":
+        size = 0
+        for item in items:
+            if item is not None and isinstance(item.value, str):
+                size += len(item.value)
+                json_values.embed([item])
+            if size >= MAX_VALUE_BYTES:  # let other requests run
+                size = 0
+                await asyncio.sleep(0)
 
 
 _ReadStored = Callable[[ReadQueries], Awaitable[Sequence[Any]]]
@@ -469,7 +491,7 @@ def _id(key: types.Key | types.PutOperation | types.DeleteOperation) -> bytes:
 
 
 def _value(item: types.PutItem | types.AppendItem | types.PutOperation | types.AppendOperation) -> bytes:
-    return joined("value", item.value, item.value_base64)
+    return json_values.value_of(item)
 
 
 def _time(text: str | UnsetType) -> int | str | None:

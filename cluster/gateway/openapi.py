@@ -16,7 +16,8 @@ from .requests import ETAG_PATTERN, Route
 
 _ABOUT = """In URLs, owners and ids are percent-encoded bytes. In JSON, a field `X_base64` stands in for `X` if the
 bytes are not UTF-8. After 4xx or 503 nothing was applied, except by dropTable; else a write may have been.
-A value has at most 64 MiB, and those of one call 256 MiB."""
+A value has at most 64 MiB, and those of one call 256 MiB.
+`GET /healthz` and `GET /readyz` need no token, and respond with 200 or 503 and no body."""
 _TEXT = {"type": "string"}
 _PATH: dict[str, dict[str, Any]] = {
     "table": {**_TEXT, "pattern": "^[A-Za-z0-9.-][A-Za-z0-9_.-]{0,63}$"},

@@ -151,7 +151,7 @@ def parsed_body(data: bytes, kind: Any) -> Any:
     """Return JSON as a `kind`, whatever the content type says: `curl -d` calls everything a form."""
     try:
         return msgspec.json.decode(data, type=kind)
-    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise InvalidRequest(f"the body is invalid: {error}") from None
 
 

@@ -60,7 +60,9 @@ class Gateway:
         """Listen at `port`, or the configured one, and return it. Raises OSError; ConfigError for the certificate."""
         host, certificate = self._config.host, Certificate(self._config)
         address = host, self._config.port if port is None else port
-        self._listener = Listener(web.Server(self._handle), address, self._max_connections, certificate)
+        self._listener = Listener(
+            web.Server(self._handle), address, self._max_connections, certificate, self._config.idle_timeout_s
+        )
         self._ticker = asyncio.create_task(self._keep_ticking())
         host = f"[{host}]" if ":" in host else host
         self.url = f"{'https' if certificate.context else 'http'}://{host}:{self._listener.port}"
@@ -69,7 +71,7 @@ class Gateway:
     async def drain(self, timeout_s: float = 10.0) -> None:
         """Stop accepting, end the streams, and let calls finish for `timeout_s` at most. The store stays open."""
         if self.url and not self._limits.is_draining:
-            self._limits.is_draining = True
+            self._limits.is_draining = self.api.health.is_draining = True
             listener, deadline, rounds = self._listener, time.monotonic() + timeout_s, 0
             listener.close()
             while listener.connections and time.monotonic() < deadline:

@@ -16,7 +16,7 @@ from typing import Annotated, Literal
 from msgspec import UNSET, Meta, Struct, UnsetType
 
 from ..errors import InvalidRequest
-from .types import MANY, Base64, Owner, Strict, Text, Timestamp
+from .types import MANY, Base64, Owner, Strict, Text, Timestamp, ValuesQuery, WithJson
 
 START, PROBLEM, DROPPED = "start", "problem", "dropped"
 HEARTBEAT_S = 15.0  # the longest silence of a stream: proxies close idle connections
@@ -29,7 +29,7 @@ _UNKNOWN = "0@none"  # a mark that leads to a restart
 RestartLimit = Annotated[int, Meta(ge=0, description="A `restart` has only that many of a timeline's newest items.")]
 
 
-class WatchQuery(Strict):
+class WatchQuery(ValuesQuery):
     owner: Annotated[list[bytes], _FEW] = []  # noqa: RUF012  (msgspec copies it)
     after: (
         Annotated[str, Meta(description="A version, a mark or an event's id. `Last-Event-ID` wins.", examples=["0"])]
@@ -57,7 +57,7 @@ class Start(Struct):
     owners: list[Watched]
 
 
-class Change(Struct, gc=False):
+class Change(WithJson, gc=False):
     """One change of a timeline. After one with `is_last` the owner's mark is `version@cluster`.
 
     After a `restart` without `is_last` it is `0@none`. `clear_range` ends before `end_timestamp` and `end_id`, if set.

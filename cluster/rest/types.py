@@ -7,9 +7,9 @@ appear in the OpenAPI document.
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Annotated, Literal
 
-from msgspec import UNSET, Meta, Struct, UnsetType
+from msgspec import UNSET, Meta, Raw, Struct, UnsetType
 
 Text = str | UnsetType
 Base64 = bytes | UnsetType
@@ -21,6 +21,8 @@ Bound = Annotated[str, Meta(min_length=1, description="Exclusive: a time, or a `
 Limit = Annotated[int, Meta(extra_json_schema={"minimum": 1, "maximum": 10_000})]
 KeepLast = Annotated[int, Meta(ge=1, description="Delete all but that many of the newest items.")]
 AnyUnit = Annotated[bool, Meta(description="Take times that look like another unit than the table's.")]
+Json = Annotated[Raw, Meta(description="A value that is JSON, of at most 1 MiB and 32 levels.")] | UnsetType
+Values = Annotated[Literal["text", "json"], Meta(description="With `json`, values that are JSON come as `value_json`.")]
 MANY = Meta(extra_json_schema={"maxItems": 10_000})
 
 VERSION_HEADER, WRITTEN_HEADER = "Item-Version", "Item-Written-Us"  # of an item that is read as a raw body
@@ -38,12 +40,20 @@ class NoQuery(Strict):
     pass
 
 
+class ValuesQuery(Strict):
+    values: Values = "text"
+
+
 class OwnerQuery(Strict):
     owner: Annotated[bytes, Meta(description="The owner, if the path has `-` in its place.")] | UnsetType = UNSET
 
 
 class ItemQuery(OwnerQuery):
     id: bytes = b""
+
+
+class PopQuery(ItemQuery):
+    values: Values = "text"
 
 
 class ItemWriteQuery(ItemQuery):
@@ -74,6 +84,7 @@ class SpanQuery(OwnerQuery):
 class PageQuery(SpanQuery):
     limit: Limit = 20
     oldest_first: bool = False
+    values: Values = "text"
 
 
 class BatchQuery(OwnerQuery):
@@ -89,7 +100,7 @@ class DeleteRangeQuery(SpanQuery):
     keep_last: KeepLast | UnsetType = UNSET
 
 
-class FeedQuery(Strict):
+class FeedQuery(ValuesQuery):
     owner: Annotated[list[bytes], MANY] = []
     limit: Limit = 20
     before: Bound | UnsetType = UNSET
@@ -125,18 +136,20 @@ class Key(Owner, kw_only=True):
 
 
 class PutItem(Key, kw_only=True):
-    """Has either `value` or `value_base64`."""
+    """Has one of `value`, `value_base64` and `value_json`."""
 
     value: Text = UNSET
     value_base64: Base64 = UNSET
+    value_json: Json = UNSET
 
 
 class AppendItem(Owner):
-    """Has either `value` or `value_base64`. Without a timestamp it gets the store's time."""
+    """Has one of `value`, `value_base64` and `value_json`. Without a timestamp it gets the store's time."""
 
     value: Text = UNSET
     value_base64: Base64 = UNSET
     timestamp: Time | UnsetType = UNSET
+    value_json: Json = UNSET
 
 
 class PageOf(Owner):
@@ -155,21 +168,23 @@ class AppendBody(Strict):
 
 
 class PutOperation(Strict, tag_field="op", tag="put"):
-    """Has either `value` or `value_base64`."""
+    """Has one of `value`, `value_base64` and `value_json`."""
 
     timestamp: Time
     id: Text = UNSET
     id_base64: Base64 = UNSET
     value: Text = UNSET
     value_base64: Base64 = UNSET
+    value_json: Json = UNSET
 
 
 class AppendOperation(Strict, tag_field="op", tag="append"):
-    """Has either `value` or `value_base64`."""
+    """Has one of `value`, `value_base64` and `value_json`."""
 
     timestamp: Time | UnsetType = UNSET
     value: Text = UNSET
     value_base64: Base64 = UNSET
+    value_json: Json = UNSET
 
 
 class DeleteOperation(Strict, tag_field="op", tag="delete"):
@@ -268,7 +283,11 @@ class Applied(Struct):
     warnings: Warnings = UNSET
 
 
-class Item(Struct, gc=False):
+class WithJson(Struct, kw_only=True, gc=False):
+    value_json: Json = UNSET
+
+
+class Item(WithJson, gc=False):
     """`version`: of the timeline when the item was written. `written_us`: when that was, in microseconds since 1970."""
 
     timestamp: Timestamp
@@ -300,7 +319,11 @@ class Page(Struct):
 
 
 class Feed(Struct):
-    """`next`: pass it as `before` for older items; null at the end. `newest`: pass it as `after` for newer ones."""
+    """`next`: pass it as `before` for older items; null at the end. `newest`: the first item's place, as a bound.
+
+    To follow a feed, open a watch of its owners, and read the feed after the `start` event. Polling with `after` misses
+    items: one may be written later than another owner's newer one.
+    """
 
     items: list[FeedItem]
     next: str | None

@@ -24,7 +24,7 @@ from support.waiting import TIMEOUT_S, until
 from timetier.cluster.config.model import GatewayConfig
 from timetier.cluster.errors import ConfigError
 from timetier.cluster.gateway import connections, limits, server
-from timetier.cluster.gateway.connections import BYTES_PER_TICK, IDLE, PATIENCE, allowed_connections
+from timetier.cluster.gateway.connections import BYTES_PER_TICK, PATIENCE, allowed_connections
 from timetier.cluster.gateway.tls import server_context
 
 pytestmark = pytest.mark.long
@@ -32,6 +32,7 @@ pytestmark = pytest.mark.long
 MIB = 1 << 20
 TOKEN = "/v1/token"
 CHUNKED = "Transfer-Encoding: chunked"
+IDLE = 75  # the default of `idle_timeout_s`
 
 
 def items(owner: str) -> str:
