@@ -8,8 +8,10 @@ from ..client.arguments import checked_limit, table_bytes, timeline_of
 from ..client.catalog.owner_pages import OwnersPage, prefix_bytes, token_of
 from ..client.catalog.table_drop import DroppedTable
 from ..client.catalog.table_listing import TableFacts
+from ..client.catalog.table_listing import list_tables as list_named_tables
 from ..errors import InvalidRequest
 from ..keys import owner_bytes, owner_text
+from ..scripting.drive import drive
 from .rights import ALL_TABLES, Rights
 
 if TYPE_CHECKING:
@@ -28,7 +30,9 @@ async def list_tables(store: AsyncStore, rights: Rights) -> list[TableFacts]:
     """Return the token's tables. Sizes tell of all owners: a token for some of them gets zeros, not `exact`."""
     rights.require(None, "list")
     if rights.has_all_owners:
-        return [facts for facts in await store.tables() if rights.has_table(facts.name)]
+        if ALL_TABLES in rights.tables:
+            return await store.tables()
+        return await drive(list_named_tables(store.view, rights.tables), store.carrier)
     topology = store.view.routing.topology  # not the data: that a table has any would tell of other owners
     names = sorted(filter(rights.has_table, {*topology.tables, *rights.tables} - {ALL_TABLES}))
     facts = [TableFacts(name, topology.policy(name), name in topology.tables, 0, 0, 0, False) for name in names]

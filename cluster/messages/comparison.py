@@ -132,9 +132,10 @@ class RepairTimelines(Message):
 
 
 class AskTables(Message):
-    """Request for the tables that have rows in the replica's buckets from `bucket` on."""
+    """Request for the tables that have rows in the replica's buckets from `bucket` on. `only`: if any, of these."""
 
     bucket: int
+    only: list[bytes] = []
 
 
 class Tables(Message):

@@ -55,13 +55,12 @@ class TableFacts(NamedTuple):
     exact: bool
 
 
-def list_tables(view: View) -> Script[list[TableFacts]]:
-    """Return all tables by name. Raises Unavailable."""
-    stored = yield from _stored_tables(view, with_emptied=False)
-    # The blocks of a dropped table's parts stay until the next run of the sink. They make no table.
-    written = {name for name in stored if name == main_table(name)}
+def list_tables(view: View, only: Sequence[str] | None = None) -> Script[list[TableFacts]]:
+    """Return all tables by name, or those among `only`, at no cost for the others. Raises Unavailable."""
+    stored = yield from _stored_tables(view, with_emptied=False, only=only or ())
+    names = {*_without_parts(stored), *view.routing.topology.tables}
     found = []
-    for name in sorted({*written, *view.routing.topology.tables}):
+    for name in sorted(names if only is None else names.intersection(only)):
         size = (yield from _stored_size(view, name, ())) if name in stored else TableSize(0, [0], [0], True)
         if name in stored and parts_table(name) in stored:
             size = _with_parts(size, (yield from _stored_size(view, parts_table(name), ())))
@@ -71,19 +70,30 @@ def list_tables(view: View) -> Script[list[TableFacts]]:
     return found
 
 
+def table_names(view: View) -> Script[set[str]]:
+    """Return the tables that `list_tables` lists for their data. Raises Unavailable."""
+    return _without_parts((yield from _stored_tables(view, with_emptied=False)))
+
+
+def _without_parts(stored: set[str]) -> set[str]:
+    """The blocks of a dropped table's parts stay until the next run of the sink. They make no table."""
+    return {name for name in stored if name == main_table(name)}
+
+
 def written_tables(view: View, *, with_emptied: bool = False) -> Script[set[str]]:
     """Return the tables that have data. `with_emptied`: see `Tables.emptied`. Raises Unavailable."""
     return set(map(main_table, (yield from _stored_tables(view, with_emptied=with_emptied))))
 
 
-def _stored_tables(view: View, *, with_emptied: bool) -> Script[set[str]]:
-    """Like `written_tables`, with parts tables under their own names."""
+def _stored_tables(view: View, *, with_emptied: bool, only: Sequence[str] = ()) -> Script[set[str]]:
+    """Like `written_tables`, with parts tables under their own names. `only`: see `AskTables`."""
+    asked = [one.encode() for name in only for one in (name, parts_table(name))]
     names: set[bytes] = set()
     for group in groups_to_list(view):
         bucket = failures = 0
         while bucket >= 0 and group < view.routing.topology.storage_groups:  # else it was removed
             try:
-                answer = yield from _ask(view, group, AskTables(bucket), Tables)
+                answer = yield from _ask(view, group, AskTables(bucket, asked), Tables)
             except Unavailable:
                 failures += 1
                 if failures == _ATTEMPTS:

@@ -8,7 +8,7 @@ is chosen between slices, the answer ends before the next timeline.
 from __future__ import annotations
 
 import struct
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Sequence
 from itertools import chain, islice
 from operator import itemgetter
@@ -156,7 +156,11 @@ class SinkScans:
         return self._stop_before(-1)
 
     def tables(self, message: AskTables, owned: Sequence[int]) -> Tables:
-        """Return the tables that have rows or blocks in the next buckets; costs one seek per table of a bucket."""
+        """Return the tables that have rows or blocks in the next buckets; costs one seek per table of a bucket.
+
+        Tables that are not asked for are skipped, any number of them by one seek.
+        """
+        only = sorted([bytes((len(name),)) + name for name in message.only])  # as in the keys of rows
         names: set[bytes] = set()
         known: set[bytes] = set()  # have a horizon or links
         first = bisect_left(owned, message.bucket)
@@ -169,9 +173,16 @@ class SinkScans:
             at = prefix + b"\x01"  # after the system timeline, whose table has an empty name
             while (row := next(iter(self.core.engine.scan(at, prefix_end(prefix))), None)) is not None:
                 name_end = len(prefix) + 1 + row[0][len(prefix)]
-                names.add(row[0][len(prefix) + 1 : name_end])
-                at = prefix_end(row[0][:name_end])
-            linked = self.core.summaries.tables_of(bucket)
+                found = row[0][len(prefix) : name_end]
+                if not only or found in only:
+                    names.add(found[1:])
+                if not only:
+                    at = prefix_end(prefix + found)
+                elif found < only[-1]:
+                    at = prefix + only[bisect_right(only, found)]
+                else:
+                    break
+            linked = [table for table in self.core.summaries.tables_of(bucket) if not only or table in message.only]
             known.update(linked)
             names.update([table for table in linked if table not in names and self._has_blocks(bucket, table)])
         return Tables(sorted(names), -1, sorted(known - names))
