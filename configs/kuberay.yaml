@@ -84,8 +84,13 @@ spec:
               name: ray-worker
               image: *image
               env: [*patience, *niceness, *monitor, *score]
-              # Ready while its gateway takes connections; a request would need a token. Remove it with the gateways.
-              readinessProbe: {tcpSocket: {port: 8271}, periodSeconds: 2, failureThreshold: 1}
+              # Ready while its gateway can serve calls. Remove it with the gateways; with TLS add `scheme: HTTPS`.
+              # /healthz is no livenessProbe here: Ray restarts a gateway, and the Pod's nodes should go on meanwhile.
+              readinessProbe:
+                httpGet: {path: /readyz, port: 8271}
+                periodSeconds: 2
+                timeoutSeconds: 5
+                failureThreshold: 1
               resources:        # <- at least what `timetier status` shows as budget_mb, and 2 GiB for Ray
                 requests: {cpu: "4", memory: 9Gi}
                 limits: {memory: 9Gi}

@@ -50,7 +50,7 @@ dashboard:
   host: 127.0.0.1             # <- 0.0.0.0 = also from other machines; `timetier dashboard` prints its token
   port: 8270                  # on the head
 
-gateway:
+gateway:                      # let a load balancer check GET /readyz
   host: 127.0.0.1             # <- 0.0.0.0 = also from other machines; then set the next two
   tls_cert: null              # <- PEM files with the gateways' certificate and its key
   tls_key: null

@@ -16,6 +16,7 @@ from ..errors import InvalidRequest, OutcomeUnknown, TimeTierError, TooLarge, Un
 from ..rest.errors import NoRoute, WrongMethod, code_of
 from ..rest.idempotency_header import KEY_HEADER, parse_key
 from ..rest.names import time_of
+from ..rest.types import PYTHON_AGENT
 from .bodies import read_body
 from .events import come_again, is_event_source
 from .health import ALIVE, READY, Health
@@ -23,7 +24,9 @@ from .requests import Request, Route, parsed_query, query_fields, unquoted, vers
 from .responses import error_response, json_response
 from .routes import ROUTES
 from .scoped import open_table
+from .table_limit import TableLimit
 from .verdicts import Verdicts
+from .wording import in_http_terms
 
 if TYPE_CHECKING:
     from ..client.store import AsyncStore
@@ -38,11 +41,12 @@ _SCHEME_AND_HOST = re.compile(r"^https?://[^/]*", re.IGNORECASE)
 class Api:
     """Answers requests from one store."""
 
-    def __init__(self, store: AsyncStore) -> None:
+    def __init__(self, store: AsyncStore, max_tables: int) -> None:
         self.store = store
         store.warned.is_silent = True  # warnings are for the callers, not for this process: see `time_checks.py`
         self.verdicts = Verdicts(store)
         self.health = Health(store)
+        self._table_limit = TableLimit(store, max_tables)
         self._routes: dict[tuple[object, ...], dict[str, Route]] = {}
         for route in ROUTES:
             methods = self._routes.setdefault(_shape(f"/v1{route.path}".split("/")), {})
@@ -53,6 +57,7 @@ class Api:
     async def close(self) -> None:
         await self.verdicts.close()
         await self.health.close()
+        await self._table_limit.close()
 
     async def handle(self, call: Call) -> web.StreamResponse:
         """Return the response to a request, also if it fails."""
@@ -81,6 +86,8 @@ class Api:
                     return come_again(error)
                 if isinstance(error, WriteManyError) and request is not None and request.warnings:
                     error.fields["warnings"] = request.warnings
+                if call.request.headers.get("User-Agent") != PYTHON_AGENT:
+                    error = in_http_terms(error, has_if_match="If-Match" in call.request.headers)
                 return error_response(error)
             _log.exception("the gateway failed in %s", call.route)  # not the URL: it may hold a token
             failed = f"the gateway failed with {type(error).__name__}; its log has the cause"
@@ -125,6 +132,8 @@ class Api:
         # The scope is the token's name, which outlasts a renewal of its secret.
         request.key = parse_key(headers[KEY_HEADER], rights.name) if route.takes_key and KEY_HEADER in headers else None
 
+        if route.changes_data and hasattr(request, "table"):  # a deletion leaves rows, too
+            await self._table_limit.admit(request.table_name)
         if route.body is not None:
             request.body = await read_body(call, route.body)
             await self.verdicts.confirm(rights)  # the sender may have taken its time

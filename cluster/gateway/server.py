@@ -47,7 +47,7 @@ class Gateway:
     _ticker: asyncio.Task[None]
 
     def __init__(self, store: AsyncStore, config: GatewayConfig) -> None:
-        self.api = Api(store)
+        self.api = Api(store, config.max_tables)
         self.url = ""
         self._config = config
         self._max_connections = allowed_connections(config.max_connections)

@@ -26,6 +26,7 @@ Values = Annotated[Literal["text", "json"], Meta(description="With `json`, value
 MANY = Meta(extra_json_schema={"maxItems": 10_000})
 
 VERSION_HEADER, WRITTEN_HEADER = "Item-Version", "Item-Written-Us"  # of an item that is read as a raw body
+PYTHON_AGENT = "timetier-python"  # the light client's User-Agent: its errors name Python's arguments, not headers
 OTHER_UNIT, EXPIRED, FUTURE_APPEND = "other_unit", "expired", "future_append"  # codes of `WriteWarning`
 
 

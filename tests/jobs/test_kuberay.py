@@ -30,7 +30,12 @@ CONTAINER = {
     "image": str,
     "command": [str],
     "env": [{"name": str, "value": str}],
-    "readinessProbe": {"tcpSocket": {"port": int}, "periodSeconds": int, "failureThreshold": int},
+    "readinessProbe": {
+        "httpGet": {"path": str, "port": int},
+        "timeoutSeconds": int,
+        "periodSeconds": int,
+        "failureThreshold": int,
+    },
     "resources": {"requests": TEXTS, "limits": TEXTS},
     "volumeMounts": [{"name": str, "mountPath": str}],
 }
@@ -285,14 +290,15 @@ def test_the_dashboard_can_be_reached_through_its_service(manifest: Manifest) ->
     assert service["spec"]["selector"] == {"ray.io/cluster": manifest.name, "ray.io/node-type": "head"}
 
 
-def test_the_gateways_of_the_zones_get_requests_while_they_listen(manifest: Manifest) -> None:
+def test_the_gateways_of_the_zones_get_requests_while_they_are_ready(manifest: Manifest) -> None:
     _, service = manifest.of_kind("Service")
     gateway = manifest.config.gateway
     assert (gateway.count, gateway.host) == (1, "0.0.0.0")
     assert [port["port"] for port in service["spec"]["ports"]] == [gateway.port]
     assert service["spec"]["selector"] == {"ray.io/cluster": manifest.name, "ray.io/node-type": "worker"}
     for group in manifest.zones:
-        assert group["template"]["spec"]["containers"][0]["readinessProbe"]["tcpSocket"] == {"port": gateway.port}
+        probe = group["template"]["spec"]["containers"][0]["readinessProbe"]
+        assert probe["httpGet"] == {"path": "/readyz", "port": gateway.port}
 
 
 def test_the_sink_runs_in_that_cluster_with_its_token(manifest: Manifest) -> None:

@@ -393,6 +393,44 @@ def test_slow_headers_handshakes_and_idle_connections_end(serve: Serve, tls: boo
     site.reach(connections=0)
 
 
+@pytest.mark.parametrize("seconds", [2, 620])
+def test_the_idle_time_out_is_a_setting_and_takes_no_time_from_headers(serve: Serve, seconds: int) -> None:
+    site = serve(idle_timeout_s=seconds)
+    wire = site.wire()
+    assert wire.head("GET", TOKEN).reply().status == 200
+    site.tick(seconds)
+    wire.send(b"GET /healthz HTTP/1.1\r\n")
+    site.wait_for(1, lambda one: one.head_bytes)
+    site.tick(PATIENCE)
+    wire.send(b"Host: test\r\n\r\n")
+    assert wire.reply().status == 200
+    site.tick(seconds + 1)
+    assert wire.rest() == b""
+
+
+def test_a_put_of_a_fragment_leaves_the_value(serve: Serve) -> None:
+    site, path = serve(), items("fragment") + "/1"
+    site.request("PUT", path, b"abcdef")
+    assert site.request("PUT", path, b"def", headers={"Content-Range": "bytes 3-5/6"}).error == (400, "invalid_request")
+    assert site.request("GET", path).body == b"abcdef"
+
+
+def test_a_deletion_takes_chunks_only_if_they_are_empty(serve: Serve) -> None:
+    site, path = serve(), items("chunks") + "/1"
+    site.request("PUT", path, b"v")
+    for chunks, statuses in ((b"1\r\nx\r\n", (400, 200)), (b"", (200, 404))):
+        wire = site.wire().head("DELETE", path, CHUNKED)
+        wire.send(chunks + b"0\r\n\r\n")
+        assert (wire.reply().status, site.request("GET", path).status) == statuses
+
+
+def test_a_target_may_have_the_absolute_form(serve: Serve) -> None:
+    site, path = serve(), items("a%2F%FF") + "/1?id=http://x/"
+    site.request("PUT", path, b"v")
+    assert site.wire().head("GET", f"http://test:80{path}").reply().body == b"v"
+    assert site.wire().head("GET", "http://test").reply().error == (404, "no_route")
+
+
 def test_the_clock_ticks_by_itself(serve: Serve, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connections, "TICK_S", 0.001)
     assert serve().wire().rest() == b""
