@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import AsyncGenerator, AsyncIterator, Mapping
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext
 from typing import Protocol
 
 import msgspec
@@ -23,6 +23,7 @@ from ..keys import owner_bytes
 from ..rest import events
 from ..rest.errors import Problem, error_of
 from ..rest.names import joined, quoted, split
+from .abandonment import Abandonment
 
 SILENCE_S = 3 * events.HEARTBEAT_S  # then the connection counts as broken
 FIRST_PAUSE_S = 0.05
@@ -58,6 +59,7 @@ class RemoteWatch(BaseWatch):
         self._events: AsyncGenerator[tuple[str, bytes], None] | None = None  # asyncio closes one that is dropped
         self._pause_s = FIRST_PAUSE_S
         self._is_closed = False
+        self._abandonment: AbstractContextManager[None] = Abandonment(self._hang_up)
 
     @property
     def is_over(self) -> bool:
@@ -68,20 +70,23 @@ class RemoteWatch(BaseWatch):
         """Start the watch; does nothing if it has started. Earlier changes are returned only if `after` asks."""
         check_loop(self._loop)
         async with self._step_lock:
-            while not (self._delivered or self.is_over):
-                await self._read(self._read_event, None)
+            with self._abandonment:
+                while not (self._delivered or self.is_over):
+                    await self._read(self._read_event, None)
+            self._abandonment = nullcontext()  # the `with` that begins a watch also closes it
 
     async def wait(self) -> bool:
         """Wait until there is a change to take; return False if the watch is over. Raises TimeoutError."""
         check_loop(self._loop)
         deadline = None if self._timeout_s is None else asyncio.get_running_loop().time() + self._timeout_s
         async with self._step_lock:
-            while not (self._pending or self.is_over):
-                try:
-                    await self._read(self._read_event, deadline)
-                except TimeoutError:
-                    if not self._pending:  # even a time-out of 0 leaves time for an event that has arrived
-                        raise
+            with self._abandonment:
+                while not (self._pending or self.is_over):
+                    try:
+                        await self._read(self._read_event, deadline)
+                    except TimeoutError:
+                        if not self._pending:  # even a time-out of 0 leaves time for an event that has arrived
+                            raise
         return not self.is_over
 
     async def aclose(self) -> None:
@@ -91,8 +96,19 @@ class RemoteWatch(BaseWatch):
         self._pending.clear()
         if self._reading is not None:
             self._reading.cancel()
-            await asyncio.wait([self._reading])
+            try:
+                await asyncio.wait([self._reading])
+            except asyncio.CancelledError:  # anyio cancels every wait of a cancelled task
+                self._events = None
+                raise
         await self._disconnect()
+
+    def _hang_up(self) -> None:
+        """End the stream, unless a step needs it. A later step resumes from the marks, as after a break."""
+        if not self._step_lock.locked():
+            if self._reading is not None:
+                self._reading.cancel()
+            self._reading = self._events = None
 
     async def _disconnect(self) -> None:
         stream, self._events = self._events, None

@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 import asyncio
+import http.client
+import json
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, suppress
 from itertools import count, islice
 
 import pytest
 import timetier
 from servers.gateway import ServedGateway, gateway_of, serve_gateway
 from support.waiting import TIMEOUT_S, until, wait_for
-from timetier import Corrupt, Forbidden, Store, Unauthorized, Unavailable
+from timetier import Corrupt, Forbidden, InvalidRequest, Store, Unauthorized, Unavailable
 from timetier.cluster.client import watch
 from timetier.cluster.gateway.tokens import revoke_token
+from timetier.cluster.remote import abandonment
 from timetier.cluster.remote import watch as remote_watch
 from timetier.cluster.rest import events
 
@@ -156,6 +160,86 @@ def test_a_cancelled_step_loses_nothing_and_a_dropped_watch_ends(
             await wait_for(lambda: not open_streams(gateway), "the stream to end")
 
     asyncio.run(main())
+
+
+@pytest.mark.parametrize("is_busy", [False, True], ids=["in a step", "between steps"])
+def test_a_cancelled_loop_ends_its_stream_and_can_go_on(
+    gateway: ServedGateway, owner: str, is_busy: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(abandonment, "GRACE_S", 0.01)
+
+    async def main() -> None:
+        async with await timetier.connect_async(gateway.url, token=gateway.token) as store:
+            table, has_one = store.table("t", values="text"), asyncio.Event()
+            changes = table.watch(owner, after=0)  # it stays referenced, as by a traceback
+
+            async def follow() -> None:
+                async for _ in changes:
+                    has_one.set()
+                    if is_busy:
+                        await asyncio.Event().wait()
+
+            await table.append(owner, "first")
+            reader = asyncio.create_task(follow())
+            await has_one.wait()
+            assert open_streams(gateway)
+            reader.cancel()
+            await wait_for(lambda: not open_streams(gateway), "the stream to end")
+            await table.append(owner, "meanwhile")
+            assert (await anext(changes)).value == "meanwhile"
+
+    asyncio.run(main())
+
+
+def test_a_reader_that_polls_with_pauses_gets_its_change(
+    gateway: ServedGateway, owner: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(abandonment, "GRACE_S", 0.001)
+    gateway.tiers.table().append(owner, b"found")
+
+    async def poll() -> bytes:
+        async with await timetier.connect_async(gateway.url, token=gateway.token) as store:
+            changes = store.table("t").watch(owner, after=0)
+            while True:
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(0):
+                        return bytes((await anext(changes)).value)
+                await asyncio.sleep(0.02)
+
+    assert asyncio.run(asyncio.wait_for(poll(), TIMEOUT_S)) == b"found"
+
+
+@pytest.mark.parametrize("limit", [0, 1, 2, 3, 5, 10**30])
+@pytest.mark.parametrize("is_direct", [True, False], ids=["direct", "http"])
+def test_a_restart_has_only_the_newest_items_that_were_asked_for(
+    gateway: ServedGateway, store: Store, owner: str, limit: int, is_direct: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(watch, "PAGE_ITEMS", 2)
+    table, owners = gateway.tiers.table() if is_direct else store.table("t"), [owner, f"{owner}-b"]
+    table.put_many([(name, NOW + at, b"%d" % at) for name in owners for at in range(5)])
+    values = [b"4", b"3", b"2", b"1", b"0"][:limit]
+    with table.watch(owners, after=99, restart_limit=limit) as changes:
+        found = list(islice(changes, 2 + 2 * len(values)))
+        for name in owners:
+            first, *rest = [change for change in found if change.owner == name]
+            assert (first.kind, [change.value for change in rest]) == ("restart", values)
+        assert changes.marks == dict.fromkeys(owners, table.mark(1))
+        table.put(owner, NOW, b"the oldest")
+        assert next(changes).value == b"the oldest"
+
+
+def test_the_limit_of_a_restart_in_a_url_and_bad_ones(gateway: ServedGateway, store: Store, owner: str) -> None:
+    store.table("t").put_many([(owner, NOW + at, b"%d" % at) for at in range(5)])
+    path = f"/v1/tables/t/watch?owner={owner}&after=99&access_token={gateway.token}&restart_limit="
+    with closing(http.client.HTTPConnection("127.0.0.1", gateway.port, timeout=TIMEOUT_S)) as connection:
+        connection.request("GET", f"{path}1")
+        lines = (line for line in connection.getresponse() if line.startswith(b"data: ["))
+        restart, newest = islice((change for line in lines for change in json.loads(line[6:])), 2)
+    assert (restart["kind"], newest["value"], newest["is_last"]) == ("restart", "4", True)
+    for bad in (-1, 1.5, True, "all"):
+        assert gateway.request("GET", f"{path}{bad}").error == (400, "invalid_request")
+        with pytest.raises(InvalidRequest, match="restart_limit"):
+            store.table("t").watch(owner, restart_limit=bad)  # type: ignore[arg-type]
 
 
 def test_errors_reach_the_reader(gateway: ServedGateway, owner: str, monkeypatch: pytest.MonkeyPatch) -> None:
