@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+from bisect import bisect
 from collections.abc import AsyncIterable, Callable, Coroutine, Iterable, Iterator
+from itertools import accumulate
 from typing import Any
 from uuid import UUID, uuid4
 
@@ -16,6 +18,14 @@ BATCH_ROWS = 2_000  # an event loop handles as many in some milliseconds
 BATCH_BYTES = 4 << 20  # of values
 RETRY_S = 60.0  # how long a batch is retried without any success
 _MAX_PAUSE_S = 2.0
+# Keys are made from the rows of a request. So a repetition must cut them alike, whatever its proxy or its release.
+_HTTP_BODY_BYTES = 1_000_000  # nginx takes 1 MiB by default
+_HTTP_ROW_BYTES = 100  # JSON of a row, apart from its owner, id and value
+
+
+def is_refused_by_proxy(error: TimeTierError) -> bool:
+    """Return whether a request was too large for a proxy, so that no gateway has got it."""
+    return "by_proxy" in error.fields
 
 
 class BulkWrite:
@@ -29,7 +39,10 @@ class BulkWrite:
         self._table = getattr(table, "plain", table)
         self._reader = RowReader(None if self._table is table else table)
         store = getattr(self._table, "store", None)  # an unpickled table has none, and connects through Ray
-        self._key = IdempotencyKey.of(uuid4() if key is None and store is not None and store.keys_every_write else key)
+        is_http = store is not None and store.keys_every_write
+        self._has_own_key = is_http and key is None
+        self._key = IdempotencyKey.of(uuid4() if self._has_own_key else key)
+        self._body_bytes = _HTTP_BODY_BYTES if is_http else None
         self._retried = (Unavailable,) if ordered and self._key is None else (Unavailable, OutcomeUnknown)
         self._batch: list[Put] = []
         self._batch_bytes = self._written = 0
@@ -86,7 +99,25 @@ class BulkWrite:
         return False
 
     async def _flush(self) -> None:
-        pending, now = self._batch, asyncio.get_running_loop().time
+        while self._batch:
+            rows = self._next_rows()
+            if await self._put(rows):
+                self._written += len(rows)
+                self._batch = self._batch[len(rows) :]
+            else:
+                self._body_bytes = sum(map(_json_bytes, rows)) // 2
+        self._batch_bytes = 0
+
+    def _next_rows(self) -> list[Put]:
+        """Return the first rows of the batch that fit into a request, and at least one."""
+        if self._body_bytes is None:
+            return self._batch
+        return self._batch[: bisect(list(accumulate(map(_json_bytes, self._batch))), self._body_bytes) or 1]
+
+    async def _put(self, rows: list[Put]) -> bool:
+        """Write rows. Return False if they are too many for a proxy, and no attempt can have passed it."""
+        pending, now = rows, asyncio.get_running_loop().time
+        may_split = self._has_own_key and len(rows) > 1
         pause_s, deadline = 0.05, now() + RETRY_S
         key, failed = None if self._key is None else f"{self._key}/rows/{self._written}", len(pending)
         while pending:
@@ -94,6 +125,9 @@ class BulkWrite:
                 await self._table.put_many(pending, idempotency_key=key)
                 break
             except TimeTierError as error:
+                if may_split and is_refused_by_proxy(error):
+                    return False
+                may_split = False
                 results = error.results if isinstance(error, WriteManyError) else [error] * len(pending)
             # The rows of a timeline share their outcome, so those that are left keep their order.
             left = [item for item, result in zip(pending, results, strict=True) if isinstance(result, TimeTierError)]
@@ -102,12 +136,11 @@ class BulkWrite:
             errors = [result for result in results if isinstance(result, TimeTierError)]
             problem = next((error for error in errors if not isinstance(error, self._retried)), errors[0])
             if not isinstance(problem, self._retried) or now() >= deadline:
-                rows = f"rows {self._written} to {self._written + len(self._batch) - 1}, of which some may be written"
-                raise self._with_position(rows, problem)
+                span = f"rows {self._written} to {self._written + len(rows) - 1}, of which some may be written"
+                raise self._with_position(span, problem)
             await asyncio.sleep(min(_MAX_PAUSE_S, max(pause_s, getattr(problem, "retry_after_s", None) or 0.0)))
             pending, pause_s = left if key is None else pending, min(_MAX_PAUSE_S, 2 * pause_s)
-        self._written += len(self._batch)
-        self._batch, self._batch_bytes = [], 0
+        return True
 
     def _result(self) -> int:
         if isinstance(self._failure, Rejected):
@@ -120,3 +153,8 @@ class BulkWrite:
     def _with_position(self, rows: str, error: TimeTierError) -> TimeTierError:
         message = f"{rows}: {error.message}. The first {self._written} rows were written"
         return type(error)(message, **error.fields | {"written": self._written})
+
+
+def _json_bytes(row: Put) -> int:
+    """Return the most that a row adds to a body: an escape has six bytes, and base64 has four for three."""
+    return _HTTP_ROW_BYTES + 6 * len(row.owner) + (len(row.id) + len(row.value)) * 4 // 3

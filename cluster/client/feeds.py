@@ -87,10 +87,10 @@ def read_feed(view: View, query: FeedQuery, timeout_s: float) -> Script[MergedIt
     for result in (yield from batch.run(first)):
         if isinstance(result, TimeTierError):
             raise result
-    return _merge(batch.parts, query)
+    return merge_parts(batch.parts, query)
 
 
-def _merge(parts: Sequence[MergedItems], query: FeedQuery) -> MergedItems:
+def merge_parts(parts: Sequence[MergedItems], query: FeedQuery) -> MergedItems:
     """Merge parts into the newest items of all, as far down as every part is complete."""
 
     def order(row: tuple[int, Item]) -> tuple[int, bytes, bytes]:

@@ -2,4 +2,5 @@
 
 Its tables are the ordinary ones (`client/table.py`). Read `store.py` first: it turns their requests into those of the
 public routes. `gateway.py` sends these and retries them, over `connection.py`. `watch.py` reads events.
+`splitting.py` divides what a proxy refuses as too large.
 """

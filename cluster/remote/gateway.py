@@ -107,6 +107,8 @@ class GatewayClient:
         """
         data = b"" if body is None else body if isinstance(body, bytes) else Document(body)
         headers = {} if if_version < 0 else {"If-Match": f'"{if_version}"'}
+        if isinstance(body, bytes):
+            headers["Content-Type"] = "application/octet-stream"
         if if_absent:
             headers["If-None-Match"] = "*"
         if effect != "read":
@@ -186,7 +188,7 @@ class GatewayClient:
                 raise IncompleteItem(
                     f"{self.address.url} responds without the headers of an item: a proxy may remove them"
                 )
-        raise self._error(response, received.getvalue())
+        raise self._error(response, received.getvalue(), length_of_body(body))
 
     @asynccontextmanager
     async def stream(self, path: str, body: bytes) -> AsyncIterator[AsyncIterator[bytes]]:
@@ -197,7 +199,8 @@ class GatewayClient:
                 async with asyncio.timeout(RESPONSE_S):
                     response = await connection.request("POST", self.address.prefix + path, self._headers, body)
                     if response.status_code != 200:
-                        raise self._error(response, b"".join([chunk async for chunk in connection.chunks()]))
+                        text = b"".join([chunk async for chunk in connection.chunks()])
+                        raise self._error(response, text, len(body))
             except OSError as error:
                 raise Unavailable(self._trouble("has not responded", error)) from None
             yield connection.chunks()
@@ -243,7 +246,7 @@ class GatewayClient:
             return "the store was closed during the call"
         return f"the gateway at {self.address.url} {what}: {str(error) or type(error).__name__}"
 
-    def _error(self, response: h11.Response, body: bytes) -> TimeTierError:
+    def _error(self, response: h11.Response, body: bytes, sent_bytes: int) -> TimeTierError:
         """Return the error of a response. One of a proxy is not quoted: it may show the request's headers."""
         status = response.status_code
         with suppress(msgspec.DecodeError, UnicodeDecodeError):
@@ -259,7 +262,11 @@ class GatewayClient:
         if status in (408, 429):
             return Unavailable(f"{message}: a proxy refuses the request", retry_after_s=hint_s)
         if status == 413:
-            return TooLarge(f"{message}: a proxy refuses a request of this size")
+            return TooLarge(
+                f"{message}: a proxy refuses a body of {sent_bytes:,} bytes. Raise its limit (nginx: "
+                "client_max_body_size), or pass less in one call",
+                by_proxy=True,
+            )
         if status >= 500:
             return _Lost(f"{message}: the gateway has failed, or a proxy can't reach it", retry_after_s=hint_s)
         if status < 300:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any, NoReturn, TypeVar
 from urllib.parse import quote, urlencode
 from uuid import UUID
@@ -13,6 +14,7 @@ from msgspec import UNSET, UnsetType
 
 from ..client import arguments
 from ..client.bounds import FeedPosition, feed_token
+from ..client.bulk_writes import is_refused_by_proxy
 from ..client.catalog.owner_pages import OwnerFacts, OwnersPage
 from ..client.catalog.table_changes import ChangedOwner, ChangesPage, bad_cursor
 from ..client.catalog.table_drop import DroppedTable
@@ -32,18 +34,17 @@ from ..client.values.typed_table import with_values
 from ..client.watch_marks import WatchMark
 from ..erasures import span_of
 from ..errors import (
-    Corrupt,
     Forbidden,
     InvalidRequest,
     OutcomeUnknown,
     Rejected,
     TimeTierError,
+    TooLarge,
     Unavailable,
     WriteManyError,
 )
 from ..keys import (
     MAX_TIMESTAMP,
-    MAX_VALUE_BYTES,
     encode_token,
     item_key,
     split_item_key,
@@ -58,6 +59,7 @@ from ..rest.names import joined, split
 from ..topology import TablePolicy
 from .connection import Address
 from .gateway import CONNECT_S, GatewayClient, IncompleteItem, RawItem
+from .splitting import read_feed_in_parts, read_in_parts, write_in_parts
 from .watch import RemoteWatch
 
 T = TypeVar("T")
@@ -208,7 +210,7 @@ class RemoteStore(TableStore):
             written = await self._call(method, path, types.Written, value, effect="write", key=key)
             self._pass_on(request, written.warnings)
             return written.version
-        if len(request.values) == 1 and len(request.values[0]) > MAX_VALUE_BYTES:
+        if _is_one_value(request):
             return await self._write_raw(request, key)
         if len(request.kinds) > 1 and set(request.kinds) not in ({PUT}, {APPEND}, {DELETE}):
             return await self._apply(request, key)
@@ -275,6 +277,11 @@ class RemoteStore(TableStore):
         self, requests: Sequence[WriteRequest], key: IdempotencyKey | None = None
     ) -> list[int | TimeTierError]:
         """The requests are those of one call of a table, so they differ only in their timelines and items."""
+        return await write_in_parts(requests, partial(self._write_batch, key=key), is_keyed=key is not None)
+
+    async def _write_batch(
+        self, requests: Sequence[WriteRequest], key: IdempotencyKey | None
+    ) -> list[int | TimeTierError]:
         first = requests[0]
         kind, body = first.kinds[0], _body_of(requests)
         route = {PUT: "/put", APPEND: "/append", DELETE: "/delete"}[kind]
@@ -288,8 +295,10 @@ class RemoteStore(TableStore):
             each = iter(error.results)
             if error.written:
                 self._pass_on(first, error.fields.get("warnings", UNSET))
-        except (Unavailable, OutcomeUnknown) as error:
-            return [error] * len(requests)
+        except TooLarge as error:
+            if len(requests) > 1 or not (_is_one_value(first) and is_refused_by_proxy(error)):
+                raise
+            return [await self._write_raw(first, key)]  # it may fit without base64, and is the same write to the store
         return [_outcome(request, [next(each) for _ in request.keys]) for request in requests]
 
     def _any_unit(self, requests: Sequence[WriteRequest]) -> str | UnsetType:
@@ -331,21 +340,21 @@ class RemoteStore(TableStore):
         keys = list(map(_key, queries.timelines, queries.keys))
         path = _path(split_timeline(queries.timelines[0])[1], "/get")
 
-        async def read(start: int) -> list[types.Item | None]:
-            return (await self._call("POST", path, types.Items, types.KeysBody(keys[start:]))).items
+        async def read(part: slice) -> list[types.Item | None]:
+            return (await self._call("POST", path, types.Items, types.KeysBody(keys[part]))).items
 
-        return ReadResults([], await _read_all(len(keys), read, _item))
+        return ReadResults([], await read_in_parts(len(keys), read, _item))
 
     async def read_all_pages(self, queries: ReadQueries) -> PageResults:
         pairs = zip(queries.timelines, queries.keys, strict=True)
         owners = [types.PageOf(*_owner(timeline), _before(key)) for timeline, key in pairs]
         path = _path(split_timeline(queries.timelines[0])[1], "/timelines")
 
-        async def read(start: int) -> list[types.Page]:
-            body = types.TimelinesBody(owners[start:], queries.limits[0])
+        async def read(part: slice) -> list[types.Page]:
+            body = types.TimelinesBody(owners[part], queries.limits[0])
             return (await self._call("POST", path, types.Pages, body)).pages
 
-        items, versions, tokens = zip(*await _read_all(len(owners), read, _page), strict=True)
+        items, versions, tokens = zip(*await read_in_parts(len(owners), read, _page), strict=True)
         return ReadResults(list(versions), list(items), bytes(map(bool, tokens)))
 
     async def read_page(self, timeline: bytes, bound: bytes, limit: int) -> Page:
@@ -361,6 +370,9 @@ class RemoteStore(TableStore):
         return (await self._call("GET", path, types.Count)).count
 
     async def read_feed(self, query: FeedQuery) -> MergedItems:
+        return await read_feed_in_parts(query, self._read_feed)
+
+    async def _read_feed(self, query: FeedQuery) -> MergedItems:
         places = {split_timeline(timeline)[2]: index for index, timeline in enumerate(query.timelines)}
         bounds = _position(query.position, _before), _position(query.end, _after)
         body = types.FeedBody([types.Owner(*split(owner)) for owner in places], query.limit, *bounds)
@@ -400,19 +412,8 @@ class RemoteStore(TableStore):
         return RemoteWatch(self._gateway, table, timelines, starts, timeout_s, restart_limit)
 
 
-async def _read_all(count: int, read: Callable[[int], Awaitable[Sequence[Any]]], convert: Any) -> list[Any]:
-    """Return `count` results, of which a response may have only the first. `read` takes the index to begin at."""
-    found: list[Any] = []
-    while len(found) < count:
-        try:
-            part = await read(len(found))
-        except Corrupt as error:
-            part = error.results or [error]
-        found += [one if one is None or isinstance(one, Corrupt) else convert(one) for one in part]
-    for one in found:
-        if isinstance(one, Corrupt):
-            raise one if count == 1 else Corrupt(one.message, **one.fields, results=found)
-    return found
+def _is_one_value(request: WriteRequest) -> bool:
+    return len(request.kinds) == 1 and request.kinds[0] in (PUT, APPEND)
 
 
 def _body_of(requests: Sequence[WriteRequest]) -> object:

@@ -349,4 +349,4 @@ def test_a_write_waits_out_an_overload_of_the_store(
 
     monkeypatch.setattr(remote_gateway, "RETRY_S", TIMEOUT_S)
     monkeypatch.setattr(gateway.store, "write_all", overloaded)
-    assert (table.append("overload", b"").version, refusals) == (1, [])
+    assert (table.append_many([("overload", b"")])[0].version, refusals) == (1, [])
