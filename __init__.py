@@ -14,7 +14,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, cast
 
-from .actors.runtime import forks as _forks  # noqa: F401  (registers fork hooks)
 from .cluster.errors import (
     BadValue,
     ConfigError,
@@ -32,6 +31,10 @@ from .cluster.errors import (
     WriteManyError,
 )
 from .cluster.version import __version__
+
+_IS_CLIENT_ONLY = __name__ == "timetier_client"  # the same files without `actors/`: see `clients/python/`
+if not _IS_CLIENT_ONLY:
+    from .actors.runtime import forks as _forks  # noqa: F401  (registers fork hooks)
 
 __all__ = [
     "Appended",
@@ -182,6 +185,8 @@ def TableSink(table: Table[Any] | AsyncTable[Any]) -> Any:  # noqa: N802  (a cla
     A task that Ray repeats puts the same items again, so nothing is doubled. Of two rows with one key, either may win.
     The `table` must not be one of a gateway.
     """
+    if _IS_CLIENT_ONLY:
+        raise InvalidRequest("TableSink needs a connection through Ray: install timetier, and import that")
     from .actors.client.table_sink import table_sink
 
     return table_sink(table)
@@ -194,6 +199,11 @@ def _is_gateway(address: object, namespace: str, token: str | None, ca_file: str
         raise InvalidRequest(f"namespace={namespace!r} is for an address of Ray: a gateway serves one cluster")
     if not is_gateway and (token is not None or ca_file is not None):  # the caller would have all rights, unawares
         raise InvalidRequest("token= and ca_file= need the address of a gateway, like 'https://host:8271'")
+    if not is_gateway and _IS_CLIENT_ONLY:
+        raise InvalidRequest(
+            "timetier_client needs the address of a gateway, like 'https://host:8271', and token=. To connect through "
+            "Ray, install timetier, and import that"
+        )
     return is_gateway
 
 

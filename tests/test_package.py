@@ -78,6 +78,17 @@ def test_the_version_is_the_one_that_is_installed() -> None:
     assert tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"] == timetier.__version__
 
 
+def test_the_client_has_the_version_and_the_requirements_of_the_package() -> None:
+    """Else the two could not always be installed side by side. `.ci/client` builds and tests it."""
+    full, client = [
+        tomllib.loads((folder / "pyproject.toml").read_text())["project"] for folder in (ROOT, ROOT / "clients/python")
+    ]
+    assert (client["version"], client["requires-python"]) == (full["version"], full["requires-python"])
+    assert set(client["dependencies"]) < set(full["dependencies"])
+    for extra, requirements in client["optional-dependencies"].items():
+        assert set(requirements) <= set(full["optional-dependencies"].get(extra, full["dependencies"]))
+
+
 def test_each_file_is_imported_under_one_name() -> None:
     """Else every class in it would exist twice, and `isinstance` and `except` would miss."""
     code = (

@@ -15,13 +15,14 @@ from ..keys import (
     MAX_TIMESTAMP,
     MIN_TIMESTAMP,
     encode_tokens,
+    item_key,
     item_keys,
     owner_bytes,
     timeline_key,
 )
 from ..messages import native
 from ..packed_items import Item
-from ..support.lazy_numpy import np
+from ..support.lazy_numpy import has_numpy, np
 
 _MOST_TIMELINES = 1 << 15  # about 10 MB when full; callers use the same owners again and again
 
@@ -81,7 +82,11 @@ def item_columns_in_python(addresses: list[Any], timelines: TimelineKeys) -> tup
     owners, timestamps = map(list, zip(*addresses, strict=True))
     if not are_plain(owners, timestamps):
         return None
-    return list(map(timelines.__getitem__, owners)), item_keys(np.array(timestamps, dtype=np.int64))
+    return list(map(timelines.__getitem__, owners)), _keys_of(timestamps)
+
+
+def _keys_of(timestamps: list[int]) -> list[bytes]:
+    return item_keys(np.array(timestamps, dtype=np.int64)) if has_numpy() else list(map(item_key, timestamps))
 
 
 PutColumns = tuple[list[bytes], list[bytes], list[bytes], int, int, tuple[int, int]]
@@ -102,9 +107,8 @@ def put_columns_in_python(items: list[Any], timelines: TimelineKeys, put: type) 
         return None
     if ids and (set(map(type, ids[0])) != {bytes} or any(ids[0])):
         return None
-    sizes, column = list(map(len, values)), np.array(timestamps, dtype=np.int64)
-    span = int(column.min()), int(column.max())
-    return list(map(timelines.__getitem__, owners)), item_keys(column), values, sum(sizes), max(sizes), span
+    sizes, span = list(map(len, values)), (min(timestamps), max(timestamps))
+    return list(map(timelines.__getitem__, owners)), _keys_of(timestamps), values, sum(sizes), max(sizes), span
 
 
 def page_tokens_in_python(pages: list[list[Item]], more: bytes) -> list[str | None] | None:

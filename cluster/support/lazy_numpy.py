@@ -10,7 +10,7 @@ import sys
 from types import ModuleType
 from typing import TYPE_CHECKING
 
-__all__ = ["is_numpy", "np", "npt"]
+__all__ = ["has_numpy", "is_numpy", "np", "npt"]
 
 if TYPE_CHECKING:
     import numpy as np
@@ -30,6 +30,11 @@ else:
         return module
 
     np, npt = _stand_in("numpy"), _stand_in("numpy.typing")
+
+
+def has_numpy() -> bool:
+    """Return whether somebody has imported NumPy. With `timetier-client` it may not even be installed."""
+    return "numpy" in sys.modules
 
 
 def is_numpy(value: object, kind: str) -> bool:

@@ -7,7 +7,9 @@ from collections.abc import Callable
 from typing import cast
 
 import pytest
+from timetier.cluster.client.loop_thread import LoopThread
 from timetier.cluster.client.store import AsyncStore
+from timetier.cluster.client.sync_store import Store
 from timetier.cluster.config.model import GatewayConfig
 from timetier.cluster.gateway.connections import Connection
 from timetier.cluster.gateway.rights import VERBS, Rights
@@ -15,6 +17,8 @@ from timetier.cluster.gateway.server import Gateway
 from timetier.cluster.gateway.verdicts import Verdicts
 from timetier.cluster.remote.store import connect
 
+from . import installed_client
+from .installed_client import Translating, twin
 from .loop import Loop
 
 both_ways = pytest.mark.parametrize(
@@ -35,7 +39,7 @@ class _AnyToken(Verdicts):
         return lambda: None
 
 
-async def through_gateway(loop: Loop, store: AsyncStore) -> tuple[Gateway, AsyncStore]:
+async def through_gateway(loop: Loop, store: AsyncStore, thread: LoopThread) -> tuple[Gateway, Store]:
     """Start a gateway around a store, and connect to it."""
     gateway = Gateway(store, GatewayConfig(port=0))
     gateway.api.verdicts = _AnyToken(store)
@@ -48,4 +52,7 @@ async def through_gateway(loop: Loop, store: AsyncStore) -> tuple[Gateway, Async
         await gateway._listener._open(connection, sock)
 
     loop.serve(accept)
-    return gateway, cast(AsyncStore, await connect(gateway.url, "any", None))
+    if installed_client.FOLDER is None:
+        return gateway, Store(await connect(gateway.url, "any", None), thread)
+    thread.__class__ = type("Thread", (type(thread), twin(LoopThread)), {})  # a store checks the class
+    return gateway, cast(Store, Translating(twin(Store)(await twin(connect)(gateway.url, "any", None), thread)))

@@ -104,8 +104,7 @@ class Session:
         self._opened = set(POLICIES)
         self.store = self.direct = Store(self.client, _NoThread(self.loop))
         if self.cluster.shape.over_http:
-            self._gateway, remote = self.loop.run(through_gateway(self.loop, self.client))
-            self.store = Store(remote, _NoThread(self.loop))
+            self._gateway, self.store = self.loop.run(through_gateway(self.loop, self.client, _NoThread(self.loop)))
 
     def _disconnect(self) -> None:
         self.store.close()
