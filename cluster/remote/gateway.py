@@ -37,7 +37,7 @@ from ..errors import (
 from ..rest.errors import Problem, error_of
 from ..rest.idempotency_header import KEY_HEADER, format_key
 from ..rest.large_json import Document
-from ..rest.types import VERSION_HEADER, WRITTEN_HEADER
+from ..rest.types import PYTHON_AGENT, VERSION_HEADER, WRITTEN_HEADER
 from .connection import Address, Connection, length_of_body
 
 T = TypeVar("T")
@@ -84,6 +84,7 @@ class GatewayClient:
             "Host": address.authority,
             "Authorization": f"Bearer {token.strip()}",
             "Content-Type": "application/json",
+            "User-Agent": PYTHON_AGENT,
         }
         self._slots = asyncio.Semaphore(CALLS)
         self._open: set[Connection] = set()
