@@ -12,8 +12,10 @@ import errno
 import logging
 import os
 import re
+import signal
 import threading
 import time
+from concurrent.futures import Future
 from hashlib import blake2b
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -53,39 +55,62 @@ def gateway_fingerprint(config: Config) -> str:
 
 
 class GatewayActor:
-    """The actor `gateway-N` or `gateway-ZONE-N` in the cluster's namespace."""
+    """The actor `gateway-N` or `gateway-ZONE-N` in the cluster's namespace.
+
+    It has no `async` method, or Ray would construct it outside the main thread, where no signal can be handled.
+    """
 
     def __init__(self, name: str, namespace: str, data_dir: str) -> None:
         become_session_leader()
         start_actor_log(data_dir, re.sub("[^a-z0-9]", "-", name.lower()))  # a zone's name may have other characters
+        self._loop = new_event_loop()
+        self._runner = _Runner(name, namespace, data_dir)
+        self._running = asyncio.run_coroutine_threadsafe(self._runner.run(), self._loop)
+        self._terminating: Future[None] | None = None
+        self._rays_handler = signal.signal(signal.SIGTERM, self._on_sigterm)
+        threading.Thread(target=self._loop.run_forever, name=name, daemon=True).start()
+
+    def status(self) -> dict[str, Any]:
+        """Return state, `url` and figures as a JSON object."""
+        return asyncio.run_coroutine_threadsafe(self._runner.status(), self._loop).result()
+
+    def check_certificates(self, config: str) -> None:
+        """Raise ConfigError if a restart with `config` could not use the TLS files of this machine."""
+        from ...cluster.gateway.tls import server_context
+
+        server_context(Config.of_running_cluster(config).gateway)
+
+    def stop(self) -> None:
+        """Take no more connections, and finish the requests under way."""
+        self._begin_drain("it was told to stop").result()
+
+    def _begin_drain(self, reason: str) -> Future[None]:
+        self._running.cancel()
+        return asyncio.run_coroutine_threadsafe(self._runner.drain(reason), self._loop)
+
+    def _on_sigterm(self, number: int, _frame: object) -> None:
+        """Drain, and then let Ray end the process. It does not wait: this thread also takes Ray's calls."""
+        if self._terminating is None:
+            self._terminating = self._begin_drain("it got SIGTERM")
+            self._terminating.add_done_callback(lambda _: signal.raise_signal(number))
+        elif self._terminating.done():
+            signal.signal(number, self._rays_handler)
+            signal.raise_signal(number)
+
+
+class _Runner:
+    """The part of the actor that runs on its event loop."""
+
+    def __init__(self, name: str, namespace: str, data_dir: str) -> None:
         self._name, self._namespace = name, namespace
         self._was_restarted = was_restarted()
         self._port_file = Path(data_dir) / "gateways" / name
         self._facts = {"state": STARTING, "reason": STARTING, "url": ""}
         self._gateway: Gateway | None = None
         self._metrics = TaggedGauges()
-        self._loop = new_event_loop()
-        self._running = asyncio.run_coroutine_threadsafe(self._run(), self._loop)
-        threading.Thread(target=self._loop.run_forever, name=name, daemon=True).start()
+        self._draining = asyncio.Lock()
 
-    async def status(self) -> dict[str, Any]:
-        """Return state, `url` and figures as a JSON object."""
-        return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(self._status(), self._loop))
-
-    async def check_certificates(self, config: str) -> None:
-        """Raise ConfigError if a restart with `config` could not use the TLS files of this machine."""
-        from ...cluster.gateway.tls import server_context
-
-        server_context(Config.of_running_cluster(config).gateway)
-
-    async def stop(self) -> None:
-        """Take no more connections, and finish the requests under way."""
-        self._running.cancel()
-        await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(self._drain(), self._loop))
-        logger.info("stopped")
-        await asyncio.to_thread(flush_log)
-
-    async def _run(self) -> None:
+    async def run(self) -> None:
         try:
             await self._serve()
         except Exception as error:  # of any kind: if the process ended, Ray would restart it forever
@@ -145,12 +170,15 @@ class GatewayActor:
                     raise ConfigError(self._facts["reason"]) from None
             await asyncio.sleep(backoff.next_s())
 
-    async def _drain(self) -> None:
-        self._facts |= {"state": STOPPED, "reason": "it was told to stop"}
-        if self._gateway is not None:
-            await self._gateway.drain(_DRAIN_S)
+    async def drain(self, reason: str) -> None:
+        self._facts |= {"state": STOPPED, "reason": reason}
+        async with self._draining:  # a second caller must not end the process before the first has drained
+            if self._gateway is not None:
+                await self._gateway.drain(_DRAIN_S)
+        logger.info("stopped: %s", reason)
+        await asyncio.to_thread(flush_log)
 
-    async def _status(self) -> dict[str, Any]:
+    async def status(self) -> dict[str, Any]:
         figures = {}
         if self._gateway is not None:
             found = self._gateway.figures()

@@ -18,6 +18,7 @@ from .gateway_actor import GatewayActor, gateway_fingerprint
 from .status import gateway_statuses
 
 _POLL_S = 0.1
+_THREADS = 4  # of an actor: it tells its status while it drains
 
 
 def start_gateways(namespace: str = "timetier", timeout_s: float = 600.0) -> list[dict[str, Any]]:
@@ -49,7 +50,8 @@ def create_gateways(namespace: str, *, retry: bool = True) -> dict[str, list[str
     wait_until_gone(namespace, {*surplus, *failed}, time.monotonic() + CALL_S)
     for name, zone in wanted.items():
         labels = {} if zones is None else selector(zones, NodePlace(zone))
-        start_actor(GatewayActor, name, namespace, name, namespace, str(config.data_dir), label_selector=labels)
+        arguments = name, namespace, str(config.data_dir)
+        start_actor(GatewayActor, name, namespace, *arguments, label_selector=labels, max_concurrency=_THREADS)
     return {"added": [name for name in wanted if name not in running], "removed": surplus}
 
 

@@ -111,6 +111,18 @@ def test_ray_restarts_it_on_its_port_and_it_follows_a_new_secret(cluster: Cluste
     assert_serves(before["url"], cluster.token)
 
 
+def test_sigterm_drains_and_ray_starts_it_again(cluster: Cluster) -> None:
+    (before,) = start_gateways(NAMESPACE)
+    with cluster.write_under_way() as connection:
+        os.kill(before["pid"], signal.SIGTERM)
+        until(lambda: is_free(cluster.port), "it takes no more connections")
+        assert gateways()[0]["reason"] == "it got SIGTERM"
+        connection.sendall(b"k")
+        assert connection.recv(1_000).startswith(b"HTTP/1.1 200")
+    until(lambda: (now := gateways()[0])["state"] == "serving" and now["pid"] != before["pid"], "it is back")
+    assert_serves(before["url"], cluster.token)
+
+
 def test_further_ones_take_the_next_ports_and_are_removed_again(cluster: Cluster) -> None:
     start_gateways(NAMESPACE)
     found = json.loads(cluster.run("scale", "--gateways", "2", "--json"))
