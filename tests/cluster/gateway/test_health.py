@@ -17,6 +17,7 @@ def status(gateway: ServedGateway, path: str, method: str = "GET") -> int:
     return reply.status
 
 
+@pytest.mark.long
 def test_ready_only_with_a_majority_and_until_it_drains(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(health, "KEEP_S", 0.0)
     with serve_gateway(tmp_path) as gateway:

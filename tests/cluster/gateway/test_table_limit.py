@@ -31,7 +31,7 @@ def write(gateway: ServedGateway, table: str) -> int:
 def stored(tiers: TiersInThread, *only: bytes) -> list[set[bytes]]:
     """Return the tables that each replica names, but for the internal one."""
     storage, found = tiers.tiers.storage, []
-    for node in storage.names:
+    for node in tiers.tiers.view.routing.storage_nodes(0):
         names, bucket = set(), 0
         while bucket >= 0:
             answer: Any = tiers.thread.run(storage.client.call(node, AskTables(bucket, list(only)), 300))

@@ -249,3 +249,27 @@ def test_a_slow_reader_holds_little_and_revocation_ends_idle_and_blocked_streams
         blocked.response.read()
     table.put(owner, NOW, b"for the other token")
     assert next(other).values == ["for the other token"]
+
+
+def test_json_values_come_as_json_to_those_who_ask(gateway: ServedGateway, stream: Opener, owner: str) -> None:
+    as_text = stream(f"owner={owner}")
+    as_json = stream(f"owner={owner}&values=json"), stream("values=json", {"owners": [{"owner": owner}]})
+    assert {next(one).name for one in (as_text, *as_json)} == {"start"}
+    values = [f'{{"text":\r\n\n"{"x" * size}"}}' for size in (1, 500_000)]
+    gateway.tiers.table().append_many([(owner, value.encode()) for value in (*values, "no JSON")])
+    assert next(as_text).values == [*values, "no JSON"]
+    for one in as_json:
+        *changes, other = next(one).data
+        assert [change["value_json"] for change in changes] == list(map(json.loads, values))
+        assert other["value"] == "no JSON"
+
+
+def test_following_a_feed_brings_what_polling_misses(gateway: ServedGateway, stream: Opener, owner: str) -> None:
+    table, query = gateway.tiers.table(), f"owner={owner}-a&owner={owner}-b"
+    table.put(f"{owner}-a", NOW, b"newer")
+    changes = stream(query)
+    assert next(changes).name == "start"
+    feed = gateway.request("GET", f"/v1/tables/t/feed?{query}").json
+    table.put(f"{owner}-b", NOW - 1, b"late")
+    assert [one["value"] for one in feed["items"]] + next(changes).values == ["newer", "late"]
+    assert gateway.request("GET", f"/v1/tables/t/feed?{query}&after={feed['newest']}").json["items"] == []

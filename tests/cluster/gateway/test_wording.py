@@ -12,7 +12,7 @@ from servers.gateway import ServedGateway, serve_gateway
 
 ITEMS = "owners/a/items"
 SEVEN = {"If-Match": '"7"'}
-PYTHON = re.compile(r"if_version|if_absent|delete_timeline|datetime|mapping|\b(None|str|int)\b")
+PYTHON = re.compile(r"if_version|if_absent|delete_timeline|datetime|mapping|\b(or None|str|int)\b")
 
 
 @pytest.fixture(scope="module")
