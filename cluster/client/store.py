@@ -400,13 +400,11 @@ class AsyncStore(TableStore):
         timeout_s: float | None,
         *,
         restart_limit: int | None = None,
-        heads: bool = False,
     ) -> BaseWatch:
         if self._closed:
             raise InvalidRequest("the store is closed: connect again")
         read_stored = partial(self.read_all_pages, heads=True)
-        whole_values = None if heads else self.whole_values
-        return AsyncWatch(self, timelines, starts, timeout_s, read_stored, whole_values, restart_limit)
+        return AsyncWatch(self, timelines, starts, timeout_s, read_stored, self.whole_values, restart_limit)
 
     async def ray_dataset(self, data: LiveData | WholeTable, parallelism: int) -> Any:
         raise InvalidRequest("Ray datasets need a store that was opened by timetier.connect()")
@@ -418,7 +416,7 @@ class AsyncStore(TableStore):
             return found
         names = [found[index].timeline for index in unsure]
         queries = ReadQueries(names, [b""] * len(names), [_ITEMS_READ] * len(names))
-        pages = await self._read(lambda view, timeout_s: read_pages(view, queries, timeout_s, own=True))
+        pages = await self._read(lambda view, timeout_s: read_pages(view, queries, timeout_s, own=True, values=False))
         if pages.errors:
             raise pages.errors[min(pages.errors)]
         listed = list(found)

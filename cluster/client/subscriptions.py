@@ -120,21 +120,26 @@ class WatchBuffer:
     def add(self, cursor: WatchCursor, entry: WatchedEntry) -> bool:
         """Add an entry, or return False if there is no room. A timeline that is being reread gets extra room."""
         share = 2 if cursor.is_reread else 1
-        if self._entries >= share * BUFFER_ENTRIES or self.size >= share * BUFFER_BYTES:
+        is_full = self._entries >= share * BUFFER_ENTRIES or self.size >= share * BUFFER_BYTES
+        if is_full or (kept := self.keep(cursor, entry)) is None:
             self._blocked.append(cursor)
             return False
         if not cursor.entries:
             self.wake(cursor)
-        cursor.entries.append(entry)
+        cursor.entries.append(kept)
         self._entries += 1
-        self.size += _bytes_of(entry)
+        self.size += entry_bytes(kept)
         return True
+
+    def keep(self, cursor: WatchCursor, entry: WatchedEntry) -> WatchedEntry | None:
+        """Return the entry, or an equal one, to be added. None has it fetched again after the next `pop`."""
+        return entry
 
     def pop(self, cursor: WatchCursor) -> WatchedEntry:
         """Remove and return the first entry of a cursor."""
         entry = cursor.entries.popleft()
         self._entries -= 1
-        self.size -= _bytes_of(entry)
+        self.size -= entry_bytes(entry)
         return entry
 
     def take_unblocked(self) -> list[WatchCursor]:
@@ -168,7 +173,8 @@ class WatchBuffer:
             await self._changed.wait()
 
 
-def _bytes_of(entry: WatchedEntry) -> int:
+def entry_bytes(entry: WatchedEntry) -> int:
+    """Return the memory of an entry."""
     return _ENTRY_BYTES * (1 + len(entry.keys)) + sum(map(len, entry.keys)) + sum(map(len, entry.values))
 
 

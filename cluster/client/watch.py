@@ -86,6 +86,7 @@ class AsyncWatch(BaseWatch):
         read_stored: Callable[[ReadQueries], Awaitable[PageResults]],
         whole_values: WholeValues | None,
         restart_limit: int | None = None,
+        buffer: WatchBuffer | None = None,
     ) -> None:
         """`read_stored`: reads pages with heads. `whole_values`: None if the reader wants the heads of large values."""
         super().__init__(timelines, starts, timeout_s)
@@ -95,7 +96,7 @@ class AsyncWatch(BaseWatch):
         self._restart_limit = sys.maxsize if restart_limit is None else restart_limit
         self._unjoined: deque[tuple[WatchCursor, Change]] = deque()  # a large value, and the changes behind it
         self._subscriptions: Subscriptions | None = None  # None until the watch has started
-        self._buffer = WatchBuffer()
+        self._buffer = buffer or WatchBuffer()
         self._cursors: list[WatchCursor] = []
         self._rereads: dict[bytes, _Reread] = {}  # by timeline
         self._unread: dict[bytes, _Reread] = {}  # those with pages left to read, in this order
@@ -107,11 +108,6 @@ class AsyncWatch(BaseWatch):
     def is_over(self) -> bool:
         """Whether the watch, or its store, was closed."""
         return self._buffer.is_over or self._store.view.closing
-
-    @property
-    def buffered_bytes(self) -> int:
-        """The memory of the entries that wait for the reader."""
-        return self._buffer.size
 
     async def begin(self) -> None:
         """Start the watch; does nothing if it has started. Earlier changes are returned only if `after` asks."""
@@ -182,7 +178,8 @@ class AsyncWatch(BaseWatch):
             self._turns_before_page = max(0, self._turns_before_page - 1)
             self._deliver(buffer.ready.popleft())
             self._steps += 1
-            if self._steps % STEPS_PER_TURN == 0:
+            # A reader of heads yields by itself, once it has accounted for the memory of the changes.
+            if self._steps % STEPS_PER_TURN == 0 and not (self._pending and self._whole_values is None):
                 await asyncio.sleep(0)
         else:
             self._turns_before_page = 0
@@ -345,6 +342,8 @@ class AsyncWatch(BaseWatch):
             self._reading.cancel()
         if self._subscriptions is not None:
             self._subscriptions.leave(self._cursors)
+        for cursor in self._buffer.ready:  # they and the buffer refer to each other, and are freed late
+            cursor.entries.clear()
 
     def __del__(self) -> None:
         # An `async for` that was left by `break` does not close its iterator.

@@ -79,6 +79,7 @@ class Api:
             return result if isinstance(result, web.StreamResponse) else json_response(result)
         except Exception as error:
             if isinstance(error, TimeTierError) and code_of(error)[0] != "internal":
+                _drop_frames(error)
                 if route is not None and route.takes_key:  # another attempt may have got further
                     with suppress(KeyError, InvalidRequest):
                         error = parse_key(call.request.headers[KEY_HEADER], "").error_for(error)
@@ -105,7 +106,7 @@ class Api:
             if route.stream and not scheme and "access_token" in query_fields(route.query):
                 token = http.query.get("access_token", "")
         rights = await self.verdicts.check(token)
-        call.admit(rights.digest)
+        await call.admit(rights)
         if route is None:
             allow = ", ".join(self._routes.get(_shape(parts), ()))
             if not allow:
@@ -164,6 +165,11 @@ async def _require_empty_body(call: Call) -> None:
         await call.receive()
         return
     raise InvalidRequest("this route takes no body: pass its parameters in the query")
+
+
+def _drop_frames(error: TimeTierError) -> None:
+    """Free the body now: frames that refer to their own error would keep it until the garbage collector comes."""
+    error.__traceback__ = error.__context__ = error.__cause__ = None
 
 
 def _shape(parts: list[str]) -> tuple[object, ...]:

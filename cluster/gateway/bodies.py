@@ -1,7 +1,8 @@
 """The bodies of requests. Most are read at once; those with large values, piece by piece.
 
 A raw value goes to the store while it arrives. The values of a batch are held whole, though never their JSON: its last
-item may be invalid or forbidden, and the owner of a value may come after it.
+item may be invalid or forbidden, and the owner of a value may come after it. Bytes count as they come: a length
+that is only announced takes nothing from other tokens.
 """
 
 from __future__ import annotations
@@ -16,16 +17,17 @@ from msgspec import UNSET
 from ..client.arguments import append_time, timeline_of
 from ..errors import TooLarge
 from ..heads import PART_BYTES
-from ..keys import MAX_CALL_BYTES, MAX_LARGE_VALUE_BYTES, MAX_VALUE_BYTES
+from ..keys import MAX_BATCH_ITEMS, MAX_CALL_BYTES, MAX_LARGE_VALUE_BYTES, MAX_VALUE_BYTES
 from ..rest import json_values, types
 from ..rest.large_json import MAX_DOCUMENT_BYTES, MAX_FRAME_BYTES, PIECE_BYTES, DocumentReader
 from ..rest.names import joined
-from .limits import TRANSFER_BYTES, Call, check_json
+from .limits import FREE_BYTES, TRANSFER_BYTES, Call, check_json
 from .requests import Request, parsed_body
 
 T = TypeVar("T")
 
 _WITH_VALUES = (types.PutBody, types.AppendBody, types.BatchBody)
+_ELEMENT_BYTES = 1 << 10  # memory of an item, a key or an owner of a batch, with its result
 
 
 class _LongBody(NamedTuple):
@@ -51,7 +53,15 @@ async def read_body(call: Call, kind: Any) -> Any:
         return await _read_short(call, MAX_VALUE_BYTES)
     call.expect_body(MAX_DOCUMENT_BYTES if kind in _WITH_VALUES else MAX_FRAME_BYTES)
     body = await _read_short(call, MAX_FRAME_BYTES)
-    return _parsed(body, kind) if isinstance(body, bytes) else await _read_batch(body, kind)
+    if not isinstance(body, bytes):
+        return await _read_batch(body, kind)
+    await call.keep(_parsed_bytes(body))
+    parsed = _parsed(body, kind)
+    if len(body) > FREE_BYTES and kind in _WITH_VALUES:
+        for one in _with_values(parsed):
+            if one.value is not UNSET and one.value_base64 is UNSET:  # as text, it may take four times as much
+                one.value, one.value_base64 = UNSET, one.value.encode()
+    return parsed
 
 
 async def write_value(request: Request, at: int | str | None, write: Callable[[bytes], Awaitable[T]]) -> T:
@@ -61,37 +71,62 @@ async def write_value(request: Request, at: int | str | None, write: Callable[[b
         return await write(body)
     timeline = timeline_of(request.table_name.encode(), request.owner, store.buckets)
     key = append_time(at, request.table.policy.per_second)
+    await request.call.announce(TRANSFER_BYTES)
+    await _receive(request.call, body.begun, PART_BYTES)
     await request.call.hold_large(TRANSFER_BYTES)
+    request.call.keep_only(0)
     async with store.whole_values.streamed(timeline, key, lambda: body.read(PART_BYTES)) as value:
         await request.verdicts.confirm(request.rights)  # the sender may have taken its time
         return await write(value)
 
 
 async def _read_short(call: Call, most: int) -> bytes | _LongBody:
-    body, length = bytearray(), call.request.content_length or 0
-    while (size := max(length, len(body))) <= most:
-        call.keep(size)
-        if not (piece := await call.receive()):
-            return bytes(body)
-        body += piece
+    body = bytearray()
+    if (call.request.content_length or 0) <= most and await _receive(call, body, most):
+        return bytes(body)
     return _LongBody(call, body)
+
+
+async def _receive(call: Call, body: bytearray, most: int) -> bool:
+    """Add to a body until it has more than `most` bytes. Return whether it has ended before."""
+    while len(body) <= most:
+        if not (piece := await call.receive()):
+            return True
+        body += piece
+        if len(body) > FREE_BYTES:
+            await call.keep(len(body))
+    return False
 
 
 async def _read_batch(body: _LongBody, kind: Any) -> Any:
     most = MAX_CALL_BYTES + MAX_FRAME_BYTES
-    await body.call.hold_large(min(body.call.request.content_length or most, most))
-    reader = DocumentReader(os.urandom(16))
+    call, reader, held = body.call, DocumentReader(os.urandom(16)), 0
+    await call.announce(min(call.request.content_length or most, most) + PART_BYTES)
+    await _receive(call, body.begun, PIECE_BYTES)
     while piece := await body.read(PIECE_BYTES):
+        if (more := reader.size + PART_BYTES - held) > 0:  # with room for the pieces on their way
+            await call.hold_large(more)
+            held += more
         reader.feed(piece)
         await asyncio.sleep(0)  # the piece may have been there already
-    batch = _parsed(reader.frame(), kind)
-    for one in batch.operations if kind is types.BatchBody else batch.items:
-        if hasattr(one, "value"):
-            if one.value_json is not UNSET:  # the reader has also taken the fields named `value` out of that
-                message = f"a body with `value_json` has at most {MAX_FRAME_BYTES} bytes: split the call"
-                raise TooLarge(message, limit=MAX_FRAME_BYTES)
-            one.value, one.value_base64 = UNSET, reader.value_for(joined("value", one.value, one.value_base64))
+    call.keep_only(_parsed_bytes(frame := reader.frame()))
+    batch = _parsed(frame, kind)
+    for one in _with_values(batch):
+        if one.value_json is not UNSET:  # the reader has also taken the fields named `value` out of that
+            message = f"a body with `value_json` has at most {MAX_FRAME_BYTES} bytes: split the call"
+            raise TooLarge(message, limit=MAX_FRAME_BYTES)
+        one.value, one.value_base64 = UNSET, reader.value_for(joined("value", one.value, one.value_base64))
     return batch
+
+
+def _with_values(batch: Any) -> list[Any]:
+    elements = batch.operations if isinstance(batch, types.BatchBody) else batch.items
+    return [one for one in elements if hasattr(one, "value")]
+
+
+def _parsed_bytes(data: bytes) -> int:
+    """Return the memory of a call with this JSON: parsed, as requests to the store, and with their results."""
+    return 2 * len(data) + _ELEMENT_BYTES * min(data.count(b"{"), MAX_BATCH_ITEMS)
 
 
 def _parsed(data: bytes, kind: Any) -> Any:

@@ -13,10 +13,10 @@ import resource
 import socket
 import sys
 from collections import OrderedDict
-from collections.abc import Hashable
 from typing import TYPE_CHECKING, Any, Protocol
 
 from aiohttp import EMPTY_PAYLOAD, StreamReader, web
+from aiohttp.http import RawRequestMessage
 from aiohttp.http_exceptions import LineTooLong
 
 from ..errors import InvalidRequest, TimeTierError, TooLarge
@@ -31,6 +31,12 @@ PATIENCE = 20  # ticks for a TLS handshake and the headers; also the most that a
 BYTES_PER_TICK = 8 << 10  # the least speed of a body
 MAX_HEAD_BYTES = 64 << 10  # URL and headers together
 MAX_HEADER_BYTES = 16 << 10
+SLICE_BYTES = 32 << 10  # of one write
+_READ_BYTES = 64 << 10  # of one read
+_OWN_BYTES = SLICE_BYTES + (8 << 10)  # of buffers, which each connection may have
+_SMALL_READ_BYTES = 1 << 10
+_HEAD_COPIES = 5  # a URL or a header is kept as bytes, as text, and in parts
+_HEADER_BYTES = 300  # memory of a header, apart from its text
 _OTHER_FILES = 512  # for Ray, the store's client, and connections that are being closed
 _ACCEPTS = 32  # in one turn of the event loop
 _TCP_NOTSENT_LOWAT = 0x201 if sys.platform == "darwin" else 25  # conda's Python has no name for it
@@ -62,13 +68,12 @@ class Call(Protocol):
     """What a connection knows of its current request; `limits.py` has the class."""
 
     request: web.BaseRequest
-    token: Hashable
     stream: web.StreamResponse | None
     is_receiving: bool
 
     def end_stream(self) -> None: ...
 
-    def count_backlog(self) -> None: ...
+    def abandon(self) -> None: ...
 
 
 class Connection(web.RequestHandler):
@@ -91,9 +96,38 @@ class Connection(web.RequestHandler):
         self.call: Call | None = None
         self.patience: float = PATIENCE  # ticks left
         self.head_bytes = 0  # of a request whose headers are incomplete
+        self._request: web.BaseRequest | None = None  # aiohttp keeps the last one, and its response, until the next
+        self._response_bytes = 0
+
+    def connection_made(self, transport: Any) -> None:
+        super().connection_made(transport)
+        transport.set_write_buffer_limits(1, 0)  # the kernel has a buffer already
+        if self._listener.certificate.context is None:
+            transport.max_size = _READ_BYTES
+        else:
+            transport.set_read_buffer_limits(SLICE_BYTES)
+            beneath = transport._ssl_protocol._transport
+            beneath.set_write_buffer_limits(1, 0)
+
+    @property
+    def buffered_bytes(self) -> int:
+        """The memory that no call accounts for: headers, what has come and is not read, and short responses."""
+        requests = [(message, body) for message, body in self._messages if isinstance(message, RawRequestMessage)]
+        if (request := self._request if self.call is None else self.call.request) is not None:
+            requests.append((request._message, request.content))
+        size = self._response_bytes + _HEAD_COPIES * self.head_bytes + len(self._message_tail)
+        if self._buffer_paused:
+            size += _READ_BYTES  # the parser keeps the rest of the last read
+        for message, body in requests:
+            text = len(message.path) + sum([len(name) + len(value) for name, value in message.raw_headers])
+            size += _HEAD_COPIES * text + _HEADER_BYTES * len(message.raw_headers)
+            size += 0 if body is EMPTY_PAYLOAD else body._size
+        return size + (0 if self.transport is None else self.transport.get_write_buffer_size())
 
     def data_received(self, data: bytes) -> None:
         count, is_head = self._request_count, self._last_body.is_eof()
+        if len(data) + self.head_bytes > _SMALL_READ_BYTES or not is_head:
+            self._listener.note_growth(self, len(data) * (_HEAD_COPIES if is_head else 1))
         try:
             super().data_received(data)
         except ValueError:  # from the parser of URLs
@@ -117,8 +151,10 @@ class Connection(web.RequestHandler):
     def connection_lost(self, exc: BaseException | None) -> None:
         super().connection_lost(exc)
         self._listener.forget(self)
+        self._request, self._last_body = None, EMPTY_PAYLOAD  # both refer back to this
+        self._messages.clear()
         if self.call is not None:
-            self.call.end_stream()
+            self.call.abandon()
 
     def handle_error(
         self, request: web.BaseRequest, status: int = 500, exc: BaseException | None = None, message: str | None = None
@@ -138,7 +174,11 @@ class Connection(web.RequestHandler):
         """Keep the connection until `release`. Return false if it is gone already."""
         return self._listener.spare.pop(self, False)
 
-    def release(self) -> None:
+    def release(self, request: web.BaseRequest, response_bytes: int) -> None:
+        """End a call, whose response of so many bytes is still to be sent."""
+        self._request, self._response_bytes = request if self.transport else None, response_bytes
+        if 2 * response_bytes > SLICE_BYTES:
+            self._listener.note_growth(self, 2 * response_bytes)
         self.call, self.patience = None, PATIENCE if self.head_bytes else self._listener.idle
         if self in self._listener.connections:
             self._listener.spare[self] = True
@@ -148,6 +188,11 @@ class Connection(web.RequestHandler):
         """End the connection in any state, also within a handshake. With `SHUT_RD`, what was written is still sent."""
         with contextlib.suppress(OSError):
             self._socket.shutdown(how)
+
+    def abort(self) -> None:
+        """End the connection, and drop what is not sent yet."""
+        if self.transport is not None:
+            self.transport.abort()
 
     def tick(self) -> None:
         call = self.call
@@ -182,10 +227,11 @@ class Listener:
     """Accepts connections. Beyond `limit`, each ends the one that has been `spare` longest: without an admitted call.
 
     The limits on calls leave an eighth spare, so neither idle nor slow clients can keep others out.
+    `room`: for what all connections buffer beyond `_OWN_BYTES` each.
     """
 
     def __init__(
-        self, server: web.Server, address: tuple[str, int], limit: int, certificate: Certificate, idle: int
+        self, server: web.Server, address: tuple[str, int], limit: int, certificate: Certificate, idle: int, room: int
     ) -> None:
         self.idle = idle  # ticks between two requests
         self.server = server
@@ -193,6 +239,9 @@ class Listener:
         self.spare: OrderedDict[Connection, bool] = OrderedDict()
         self.displaced = 0
         self._limit = limit
+        self._room = room
+        self._grown: set[Connection] = set()  # those that may have more than their own
+        self._growth = 0  # at most, since they were last measured
         self.certificate = certificate
         self._loop = asyncio.get_running_loop()
         self._openings: set[asyncio.Task[None]] = set()
@@ -217,6 +266,25 @@ class Listener:
     def forget(self, connection: Connection) -> None:
         self.connections.discard(connection)
         self.spare.pop(connection, None)
+        self._grown.discard(connection)
+
+    def note_growth(self, connection: Connection, size: int) -> None:
+        """Keep the buffers within their room, by ending the connections that have most."""
+        if connection in self.connections:
+            self._grown.add(connection)
+        self._growth += size
+        if self._growth < self._room // 4:
+            return
+        sizes = {one: more for one in self._grown if (more := one.buffered_bytes - _OWN_BYTES) > 0}
+        self._grown, self._growth = {*sizes, connection} & self.connections, 0
+        excess = sum(sizes.values()) - self._room * 3 // 4
+        for one in sorted(sizes, key=lambda one: (one in self.spare, sizes[one]), reverse=True):
+            if excess <= 0:
+                break
+            excess -= sizes[one]
+            one.abort()
+            self.forget(one)
+            self.displaced += 1
 
     def _accept(self) -> None:
         for _ in range(_ACCEPTS):

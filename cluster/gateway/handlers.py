@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 import time
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
 from typing import Any
-from weakref import WeakValueDictionary
 
 from aiohttp import web
 from msgspec import UNSET, UnsetType
@@ -16,9 +16,8 @@ from ..client.arguments import checked_if_version, checked_limit, item_address, 
 from ..client.batches import Batch, Operation
 from ..client.bounds import Bound, after_key, before_key, feed_token
 from ..client.columns import has_head
-from ..client.large.whole_values import joined_bytes, memory_from
+from ..client.large.whole_values import joined_bytes
 from ..client.spans import TimelineSpan, version_if_short
-from ..client.table import AsyncTable
 from ..client.transport.read_requests import ReadQueries
 from ..client.transport.write_requests import WriteRequest
 from ..client.types import Item, Page, to_pages
@@ -32,24 +31,16 @@ from ..rest.names import joined, split, time_of
 from ..scripting.drive import drive
 from . import scoped
 from .bodies import write_value
+from .counted_reads import ITEM_BYTES, Reading, bytes_of, counted_table, page_bytes, scanning
 from .downloads import value_response
+from .limits import FREE_BYTES
 from .requests import Request
 from .time_checks import check_appended, check_span, check_times
 
 # Sizes are known only after a read, so batches are read in pieces that can't exceed 32 MiB: a row has at most 1 MiB,
 # and a node's page 4 MiB. A response ends before the part that would take it beyond MAX_BATCH_BYTES.
 _PIECE_ITEMS, _PAGE_ITEMS = 32, 4
-_ITEM_BYTES = 300  # memory and JSON of an item, apart from its id and value
-# The reads that one token has in progress; its further ones wait. That bounds the memory of results, whose size is not
-# known before, and leaves most of the store's 64 slots for feeds, spans and counts to other tokens.
-_ITEMS, _PAGES, _SCANS = 256, 64, 16
-
-_turns: WeakValueDictionary[tuple[bytes, int], asyncio.Semaphore] = WeakValueDictionary()
-
-
-def _turn(request: Request, at_once: int) -> asyncio.Semaphore:
-    key = request.rights.digest, at_once
-    return _turns.get(key) or _turns.setdefault(key, asyncio.Semaphore(at_once))
+_LIST_BYTES = 1 << 10  # memory of an owner in a list, while it is gathered
 
 
 async def get_token(request: Request) -> types.TokenFacts:
@@ -65,7 +56,7 @@ async def get_token(request: Request) -> types.TokenFacts:
 
 async def list_tables(request: Request) -> types.Tables:
     """List the token's tables, with their policies and rough sizes."""
-    async with _turn(request, _SCANS):
+    async with scanning(request.call):
         found = await scoped.list_tables(request.store, request.rights)
     return types.Tables(
         [types.TableFacts(one.name, results.policy(one.policy) if one.policy else None, *one[2:]) for one in found]
@@ -82,7 +73,7 @@ async def list_owners(request: Request) -> types.OwnersPage:
     """List the owners that have items, in a fixed order."""
     query = request.query
     after = None if query.after is UNSET else query.after
-    async with _turn(request, _SCANS):
+    async with scanning(request.call, checked_limit(query.limit) * _LIST_BYTES):
         page = await scoped.list_owners(
             request.table, request.rights, prefix=query.prefix, after=after, limit=query.limit
         )
@@ -94,7 +85,7 @@ async def list_changes(request: Request) -> types.ChangesPage:
     """List the owners whose timelines have changed, each at least once. The token must be for all owners."""
     if not request.rights.has_all_owners:
         raise request.rights.refusal("a whole table")
-    async with _turn(request, _SCANS):
+    async with scanning(request.call, MAX_BATCH_ITEMS * _LIST_BYTES):
         page = await request.table.changes(None if request.query.cursor is UNSET else request.query.cursor)
     changed = [types.ChangedOwner(version, *split(owner_bytes(owner))) for owner, version in page.changed]
     return types.ChangesPage(changed, page.cursor, page.more, page.restart)
@@ -110,8 +101,10 @@ async def get_item(request: Request) -> web.StreamResponse:
     table, buckets = request.table_name.encode(), store.view.routing.topology.buckets
     timeline, key = item_address(table, buckets, address, request.table.policy.per_second)
     while True:
-        async with _turn(request, _ITEMS):
+        async with Reading(request.call, MAX_VALUE_BYTES):
             item, version = await store.read_with_version(timeline, key, heads=True)
+            if item is not None and len(item.value) > FREE_BYTES:
+                await request.call.keep(len(item.value))
         if item is None:
             raise NoItem("there is no item with this timestamp and id", version=version)
         if (response := await value_response(request, timeline, item, version)) is not None:
@@ -123,37 +116,18 @@ async def get_page(request: Request) -> types.Page:
     """Read a page of a timeline, newest first."""
     query = request.query
     before, after = _span(query)
-    store: Any = _PageStore(request)
-    table: AsyncTable = AsyncTable(store, request.table_name, request.table_name.encode(), request.table.policy)
-    async with _turn(request, _PAGES if after is None and not query.oldest_first else _SCANS):
-        with memory_from(request.call.hold_large):
-            page = await table.timeline(
-                request.owner, limit=query.limit, before=before, after=after, oldest_first=query.oldest_first
-            )
+    page = await counted_table(request).timeline(
+        request.owner, limit=query.limit, before=before, after=after, oldest_first=query.oldest_first
+    )
     result = results.page(page)
     await _format_values(request, result.items)
     return result
 
 
-class _PageStore:
-    """The store for one page. Large items take several reads, between which they count as the token's bytes."""
-
-    def __init__(self, request: Request) -> None:
-        self._request, self._size = request, 0
-        self.buckets, self.warned, self.read_span = request.store.buckets, request.store.warned, request.store.read_span
-
-    async def read_page(self, timeline: bytes, before: bytes, limit: int) -> Page:
-        page = await self._request.store.read_page(timeline, before, limit)
-        if page.next is not None and len(page.items) < limit:
-            self._size += sum([len(one.value) + _ITEM_BYTES for one in page.items if len(one.value) <= MAX_VALUE_BYTES])
-            self._request.call.keep(self._size)
-        return page
-
-
 async def count_items(request: Request) -> types.Count:
     """Count the items of a timeline, or of a span of it."""
     before, after = _span(request.query)
-    async with _turn(request, _SCANS):
+    async with scanning(request.call):
         return types.Count(await request.table.count(request.owner, before=before, after=after))
 
 
@@ -171,7 +145,8 @@ async def _put(request: Request, value: bytes) -> types.Written:
     if "If-None-Match" in request.call.request.headers:
         if request.query.unchanged_since is not UNSET:
             raise InvalidRequest("If-None-Match with unchanged_since: pass one of them")
-        async with _reading_turn(request):
+        request.rights.require(request.table_name, "read")
+        async with Reading(request.call, MAX_VALUE_BYTES):
             return types.Written(
                 await table.put(
                     *item, id=item_id, if_version=request.if_version, if_absent=True, idempotency_key=request.key
@@ -209,20 +184,12 @@ async def delete_item(request: Request) -> types.Written:
 
 async def pop_item(request: Request) -> types.Popped:
     """Delete one item and return it. It needs the right to read, too."""
-    async with _reading_turn(request):
-        with memory_from(request.call.hold_large):
-            item = await request.table.pop(
-                request.owner, request.timestamp, id=request.query.id, idempotency_key=request.key
-            )
+    request.rights.require(request.table_name, "read")
+    table = counted_table(request)
+    item = await table.pop(request.owner, request.timestamp, id=request.query.id, idempotency_key=request.key)
     result = types.Popped(item and results.item(item))
     await _format_values(request, [result.item])
     return result
-
-
-def _reading_turn(request: Request) -> asyncio.Semaphore:
-    """Check a write that begins with a read of its item."""
-    request.rights.require(request.table_name, "read")
-    return _turn(request, _ITEMS)
 
 
 async def _write_if_unchanged(request: Request, kind: int, value: bytes) -> types.Written:
@@ -261,7 +228,7 @@ async def _dry_run(request: Request, before: Bound | None, after: Bound | None, 
     span = TimelineSpan(timeline, after_key(after, per_second), before_key(before, per_second))
     if span.before and span.after >= span.before:
         raise InvalidRequest("there is nothing between `after` and `before`")
-    async with _turn(request, _SCANS):
+    async with scanning(request.call):
         version = await drive(version_if_short(store.view, span, keep, store.view.settings.timeout_s), store.carrier)
     if version is None or request.if_version not in (None, version):
         raise VersionConflict("without dry_run this request may delete items, or find another version")
@@ -382,11 +349,9 @@ async def post_feed(request: Request) -> types.Feed:
 
 
 async def _feed(request: Request, owners: Sequence[bytes], asked: types.FeedQuery | types.FeedBody) -> types.Feed:
-    async with _turn(request, _SCANS):
-        with memory_from(request.call.hold_large):
-            feed: Any = await request.table.feed(
-                owners, limit=asked.limit, before=_time(asked.before), after=_time(asked.after)
-            )
+    await request.call.keep(len(owners) * _LIST_BYTES)
+    table = counted_table(request)
+    feed: Any = await table.feed(owners, limit=asked.limit, before=_time(asked.before), after=_time(asked.after))
     items = [
         types.FeedItem(
             str(timestamp), version, written_us, *split(item_id), *results.value_fields(value), *split(owner)
@@ -401,7 +366,10 @@ async def _feed(request: Request, owners: Sequence[bytes], asked: types.FeedQuer
 async def _format_values(request: Request, items: Iterable[types.Item | None]) -> None:
     """Give the items of a result `value_json`, if the request asks for that."""
     if request.query.values == "json":
-        size = 0
+        items, size = list(items), 0
+        texts = sum([sys.getsizeof(item.value) for item in items if item is not None])
+        if texts > MAX_VALUE_BYTES and not request.route.changes_data:  # they stay while others run
+            request.call.keep_only(request.call.kept + texts)
         for item in items:
             if item is not None and isinstance(item.value, str):
                 size += len(item.value)
@@ -429,20 +397,23 @@ async def _read_many(request: Request, queries: ReadQueries, size: int, read: _R
 async def _read_in_pieces(request: Request, queries: ReadQueries, size: int, read: _ReadStored) -> list[Any]:
     """Return results as they are stored, `size` at a time, as long as their whole values fit into a response."""
     found: list[Any] = []
-    room = MAX_BATCH_BYTES
-    async with _turn(request, _SCANS if len(queries) > 1 else _PAGES):
-        while room > 0 and len(found) < len(queries):
-            request.call.keep(MAX_BATCH_BYTES - room)
+    call, room, kept = request.call, MAX_BATCH_BYTES, request.call.kept
+    each = page_bytes(queries.limits[0] if queries.limits else 1)
+    while room > 0 and len(found) < len(queries):
+        asked = queries[len(found) : len(found) + size]
+        async with Reading(call, len(asked) * each):
             try:
-                piece = await read(queries[len(found) : len(found) + size])
+                piece = await read(asked)
             except Corrupt as error:
                 piece = error.results or [error]
             for one in piece:
                 items = _items_in(one)
                 length = length_of if has_head(items) else len
-                room -= sum([length(item.value) + len(item.id) + _ITEM_BYTES for item in items])
+                room -= sum([length(item.value) + len(item.id) + ITEM_BYTES for item in items])
                 if room >= 0 or not found:
                     found.append(one)
+                    kept += bytes_of(items) * 4 // 3  # their JSON, as a rule
+            await call.keep(kept)
     return found
 
 
@@ -450,8 +421,7 @@ async def _with_whole_values(request: Request, queries: ReadQueries, found: list
     """Join stored results. The list ends before one that has changed since, and whose parts are gone."""
     large = {index: items for index, items in enumerate(map(_items_in, found)) if has_head(items)}
     if large:
-        request.call.keep(sum([len(item.value) + _ITEM_BYTES for one in found for item in _items_in(one)]))
-        await request.call.hold_large(sum(map(joined_bytes, large.values())))
+        await request.call.hold_values(sum(map(joined_bytes, large.values())))
     values = request.store.whole_values
     for index in large:
         timeline, stored = queries.timelines[index], found[index]

@@ -75,4 +75,5 @@ def _json(content: object, status: int, headers: dict[str, str]) -> web.StreamRe
     document = Document(content)
     if not document.values:
         return web.Response(status=status, body=document.frame, headers=headers)
-    return PiecewiseResponse(one_by_one(document.pieces()), status, headers, held_bytes=len(document.frame))
+    held_bytes = 3 * len(document.frame)  # whole, in parts, and the part that is being sent
+    return PiecewiseResponse(one_by_one(document.pieces()), status, headers, held_bytes=held_bytes)

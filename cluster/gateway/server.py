@@ -12,11 +12,10 @@ from typing import TYPE_CHECKING, Any
 
 from aiohttp import web
 
-from ..errors import Corrupt, TimeTierError, Unavailable
-from ..rest.large_json import slices
+from ..errors import Corrupt, OutcomeUnknown, TimeTierError, Unavailable
 from . import connections
 from .api import Api
-from .connections import PATIENCE, Listener, allowed_connections
+from .connections import Listener, allowed_connections
 from .limits import Call, Limits
 from .responses import PiecewiseResponse, error_response, one_by_one
 from .routes import ROUTES
@@ -26,8 +25,6 @@ if TYPE_CHECKING:
     from ..client.store import AsyncStore
     from ..config.gateway import GatewayConfig
 
-MAX_STALLED = 16  # streams of one token whose readers are behind; each may hold megabytes of changes
-_STALL = 3  # ticks
 _PIECE_BYTES = 64 << 10  # larger responses are counted, and sent as fast as they are read
 _ROUND_S, _GRACE_ROUNDS = 0.02, 12  # of a drain; idle connections stay so long, as a request may be on its way
 _READS = frozenset(route.name for route in ROUTES if not route.changes_data)
@@ -60,9 +57,8 @@ class Gateway:
         """Listen at `port`, or the configured one, and return it. Raises OSError; ConfigError for the certificate."""
         host, certificate = self._config.host, Certificate(self._config)
         address = host, self._config.port if port is None else port
-        self._listener = Listener(
-            web.Server(self._handle), address, self._max_connections, certificate, self._config.idle_timeout_s
-        )
+        idle, room = self._config.idle_timeout_s, self._limits.connection_bytes
+        self._listener = Listener(web.Server(self._handle), address, self._max_connections, certificate, idle, room)
         self._ticker = asyncio.create_task(self._keep_ticking())
         host = f"[{host}]" if ":" in host else host
         self.url = f"{'https' if certificate.context else 'http'}://{host}:{self._listener.port}"
@@ -78,8 +74,6 @@ class Gateway:
                 for connection in listener.connections:
                     if (call := connection.call) is not None and call.stream is not None:
                         call.end_stream()
-                        if connection.writing_paused:
-                            connection.cut()
                     elif call is None and not connection.head_bytes and rounds > _GRACE_ROUNDS:
                         connection.cut(socket.SHUT_RD)
                 rounds += 1
@@ -97,27 +91,27 @@ class Gateway:
             "refused_connections": self._listener.displaced,
             "streams": self._limits.streams.used,
             "in_flight": self._limits.calls.used,
-            "queued_bytes": self._limits.bytes.used + self._limits.large.used,
+            "queued_bytes": self._limits.bytes.used + self._limits.large.used + self._limits.restarts.used,
             "requests": {route: {str(s): n for s, n in counts.items()} for route, counts in self._requests.items()},
             "seconds": dict(self._seconds),
         }
 
     async def _handle(self, request: web.BaseRequest) -> web.StreamResponse:
         began, cors = time.monotonic(), self._cors(request) if self._origins else {}
-        call = Call(request, self._limits, cors)
+        call, size = Call(request, self._limits, cors), 0
         try:
             response = await self._respond(call, cors)
             body: bytes = getattr(response, "body", None) or b""
             if (size := len(body)) > _PIECE_BYTES:
                 pieces = one_by_one([body])
                 response = PiecewiseResponse(pieces, response.status, response.headers, length=size, held_bytes=size)
+                size = 0
             if type(response) is PiecewiseResponse and response.held_bytes > _PIECE_BYTES:
                 try:
-                    call.release(self._limits.bytes)
-                    call.hold(self._limits.bytes, response.held_bytes)
-                except Unavailable as error:
-                    if call.route in _READS:  # a write has happened, and its outcome is small
-                        response = error_response(error)
+                    call.keep_only(response.held_bytes)
+                except Unavailable as error:  # rarely for a write, which holds room for its result from the start
+                    lost = OutcomeUnknown(f"there is no room for the result of the write: {error.message}")
+                    response = error_response(error if call.route in _READS else lost)
             self._requests[call.route][response.status] += 1
             if call.stream is None:
                 self._seconds[call.route] += time.monotonic() - began
@@ -130,7 +124,7 @@ class Gateway:
             return response
         finally:
             call.release()
-            call.connection.release()
+            call.connection.release(request, size)
 
     async def _respond(self, call: Call, cors: dict[str, str]) -> web.StreamResponse:
         if "Access-Control-Allow-Origin" in cors and call.request.method == "OPTIONS":  # browsers send it no token
@@ -157,29 +151,21 @@ class Gateway:
             self._tick()
 
     def _tick(self) -> None:
-        stalled: Counter[object] = Counter()
         for connection in self._listener.connections:
             connection.tick()
-            if (call := connection.call) is None or call.stream is None:
-                continue
-            call.count_backlog()
-            if connection.patience < PATIENCE - _STALL:
-                stalled[call.token] += 1
-                if stalled[call.token] > MAX_STALLED:
-                    connection.cut()
-        self._limits.forget_idle(time.monotonic())
+        self._limits.tick()
         self._listener.resume()
         self._listener.certificate.refresh()
 
 
 async def _send_in_pieces(call: Call, response: PiecewiseResponse) -> None:
+    call.is_sending = True
     async with contextlib.aclosing(response.pieces):
         try:
             await response.prepare(call.request)
             if call.request.method != "HEAD":
                 async for piece in response.pieces:
-                    for data in slices(piece, _PIECE_BYTES):
-                        await response.write(data)
+                    await call.send(response, piece)
         except (ConnectionError, TimeTierError) as error:  # the status is sent: only a short body can tell the client
             if isinstance(error, Corrupt):
                 _log.error("a download was cut off: %s", error.message)

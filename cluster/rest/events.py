@@ -3,7 +3,8 @@
 A stream begins with a `start` event. Each unnamed event is a list of changes, and never a part of a version: a client
 drops an event that is cut off, so it can't get half a version and later the whole. Only a restart takes several events,
 and after a break it begins anew. A `problem` event has an error, and is the last one. An event that can't be
-finished, since a large value is gone or damaged, gets the name `dropped` behind its data, so that clients ignore it.
+finished, since a large value is gone or damaged or the token has ended, gets the name `dropped` behind its data, so
+that clients ignore it.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ MAX_OWNERS_WITH_IDS = 250  # an id has a version of each, and must fit into a he
 
 _ID = re.compile(r"([0-9a-f]{8}):([0-9]{0,19}(?:,[0-9]{0,19})+)@([!-~]+)")
 _FEW = Meta(extra_json_schema={"minItems": 1, "maxItems": MAX_OWNERS_WITH_IDS})
+_LAST_EVENT_ID = "`Last-Event-ID`, as polyfills of EventSource send it. It wins over `after`."
 _UNKNOWN = "0@none"  # a mark that leads to a restart
 
 RestartLimit = Annotated[int, Meta(ge=0, description="A `restart` has only that many of a timeline's newest items.")]
@@ -35,6 +37,7 @@ class WatchQuery(ValuesQuery):
         Annotated[str, Meta(description="A version, a mark or an event's id. `Last-Event-ID` wins.", examples=["0"])]
         | UnsetType
     ) = UNSET
+    lastEventId: Annotated[str, Meta(description=_LAST_EVENT_ID, examples=["0"])] | UnsetType = UNSET  # noqa: N815
     restart_limit: RestartLimit | UnsetType = UNSET
     access_token: Annotated[str, Meta(description="The token, for clients that can't set headers.")] | UnsetType = UNSET
 

@@ -113,6 +113,11 @@ class DocumentReader:
         self._current: _ValueReader | None = None
         self._left_over = b""  # can't be understood without what follows
 
+    @property
+    def size(self) -> int:
+        """The bytes that it holds."""
+        return len(self._frame) + self._size + (self._current.decoded.tell() if self._current else 0)
+
     def feed(self, piece: bytes) -> None:
         """Take the next bytes of the body."""
         data, at = self._left_over + piece, 0

@@ -128,14 +128,17 @@ def write(
     return _WriteBatch(view, requests, timeout_s, any_time).run()
 
 
-def read_pages(view: View, requests: ReadQueries, timeout_s: float, *, own: bool = False) -> Script[PageResults]:
+def read_pages(
+    view: View, requests: ReadQueries, timeout_s: float, *, own: bool = False, values: bool = True
+) -> Script[PageResults]:
     """Read a page of each timeline: from the cache nodes, or from the storage nodes if no cache node responds.
 
     If its items are large, a page may be shorter than its limit even though `more` is set. `own`: see `ReadPages`.
+    Without `values`, these are dropped from each response as it comes: all together could take gigabytes.
     """
     node, began = view.sole_cache, view.now()
     first = None
-    if node is not None and view.is_well(node) and sum(requests.limits) <= MAX_MESSAGE_ITEMS:
+    if values and node is not None and view.is_well(node) and sum(requests.limits) <= MAX_MESSAGE_ITEMS:
         attempt_s, node_ms = fast_path_times(view, len(requests), timeout_s)
         message = _pages_message(view, requests, node_ms, own)
         (answer,) = yield [Call(node, message, attempt_s, view.settings.quiet_s, view.silence_s(node, stays=False))]
@@ -149,7 +152,7 @@ def read_pages(view: View, requests: ReadQueries, timeout_s: float, *, own: bool
             return results
         first = (node, answer)
     left_s = timeout_s if first is None else time_left_s(view, first[1], began, timeout_s)
-    batch = _PageBatch(view, requests, left_s, own)
+    batch = _PageBatch(view, requests, left_s, own, values)
     yield from batch.run(first)
     return batch.columns()
 
@@ -499,9 +502,10 @@ class ReadBatch(Batch[ReadQuery, bool]):
 class _PageBatch(ReadBatch):
     """A batch of page reads."""
 
-    def __init__(self, view: View, requests: ReadQueries, timeout_s: float, own: bool) -> None:
+    def __init__(self, view: View, requests: ReadQueries, timeout_s: float, own: bool, values: bool) -> None:
         super().__init__(view, requests, timeout_s)
         self._own = own
+        self._values = values
         self.limits = list(requests.limits)
         self._parts: list[tuple[Sequence[int], PageResults]] = []
 
@@ -530,6 +534,9 @@ class _PageBatch(ReadBatch):
         if not isinstance(answer, Pages) or not _has_all_pages(answer, len(indices)):
             return False
         part = page_results(answer)
+        if not self._values:
+            for page in part.items:
+                page[:] = [item._replace(value=b"") for item in page]
         self._parts.append((indices, part))
         damages = _damages_of(answer, indices)
         for index, outcome, more, items, version in zip(

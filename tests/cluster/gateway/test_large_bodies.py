@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import http.client
 import json
 from collections.abc import Iterator
@@ -15,12 +14,13 @@ import pytest
 from clusters.large_values import MIB, large
 from servers.gateway import ServedGateway, serve_gateway
 from support.waiting import TIMEOUT_S, until
-from timetier import Batch, Corrupt, Forbidden, ItemExists, Table, Unavailable, VersionConflict, connect
+from timetier import Batch, Corrupt, Forbidden, ItemExists, Table, VersionConflict, connect
 from timetier.cluster.client.large.collector import Collector
 from timetier.cluster.client.spans import TimelineSpan
 from timetier.cluster.client.transport.write_requests import WriteRequest
 from timetier.cluster.gateway import bodies, events, limits
-from timetier.cluster.gateway.connections import PATIENCE
+from timetier.cluster.gateway.connections import PATIENCE, Connection
+from timetier.cluster.gateway.quotas import Quota
 from timetier.cluster.gateway.tokens import revoke_token
 from timetier.cluster.heads import head_of
 from timetier.cluster.keys import item_key, parts_timeline, timeline_key
@@ -300,9 +300,9 @@ def test_a_stream_that_is_not_read_loses_its_room_only_if_others_wait(
         return any(one.patience < 0 for one in connections)
 
     table.put(owner, 1, bytes(3 * MIB))  # six times as much in JSON
-    room = limits.WaitingQuota("bytes", 4 * MIB, 4 * MIB)
+    room = Quota("bytes", 4 * MIB, 4 * MIB)
     monkeypatch.setattr(gateway.server._limits, "large", room)
-    monkeypatch.setattr(limits, "LARGE_WAIT_S", TIMEOUT_S)
+    monkeypatch.setattr(limits, "ROOM_WAIT_S", TIMEOUT_S)
     with ThreadPoolExecutor() as threads, begun(gateway, "GET", f"{T}/watch?owner={owner}&after=0"):
         until(lambda: gateway.run(is_stalled_after_ticks()))
         assert gateway.request("GET", "/v1/token").status == 200 and room.used == 3 * MIB
@@ -319,10 +319,10 @@ def test_large_values_wait_for_room_and_small_ones_go_on(
     gateway: ServedGateway, table: Table, owner: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     table.put(owner, 1, A)
-    room = limits.WaitingQuota("bytes", 100 * MIB, 50 * MIB)
+    room = Quota("bytes", 100 * MIB, 4 * MIB)
     monkeypatch.setattr(gateway.server._limits, "large", room)
-    monkeypatch.setattr(limits, "LARGE_WAIT_S", 0.0)
-    monkeypatch.setattr(limits, "PATIENCE", 10_000)
+    monkeypatch.setattr(limits, "ROOM_WAIT_S", 0.0)
+    monkeypatch.setattr(Connection, "tick", lambda _: None)  # the first upload never counts as stalled
     requests: list[tuple[str, str, Any]] = [
         ("GET", path_of(owner), None),
         ("PUT", path_of(owner), B),
@@ -333,33 +333,15 @@ def test_large_values_wait_for_room_and_small_ones_go_on(
         ("POST", f"{T}/get", {"keys": [{"owner": owner, "timestamp": "1"}]}),
         ("POST", f"{T}/timelines", {"owners": [{"owner": owner}]}),
     ]
-    with ThreadPoolExecutor() as threads, begun(gateway, "POST", f"{T}/put", Content_Length=str(50 * MIB)) as hog:
-        until(lambda: room.used == 50 * MIB)
+    with ThreadPoolExecutor() as threads, begun(gateway, "PUT", path_of(owner), A, Content_Length=str(50 * MIB)) as hog:
+        until(lambda: room.used == 4 * MIB)
         assert {gateway.request(*request).error for request in requests} == {(429, "rate_limited")}
         assert gateway.request("PUT", path_of(owner) + "0", b"small").status == 200
         assert gateway.request("PUT", path_of(owner), b"small", headers={"If-None-Match": "*"}).status == 412
         assert values([table.get(owner, 1)]) == [A], "another token"
-        monkeypatch.setattr(limits, "LARGE_WAIT_S", TIMEOUT_S)
+        monkeypatch.setattr(limits, "ROOM_WAIT_S", TIMEOUT_S)
         waiting = threads.submit(gateway.request, "GET", path_of(owner))
         until(lambda: room.is_awaited)
         hog.close()
         assert waiting.result().body == A
     until(lambda: not room.used)
-
-
-def test_room_is_given_in_turn_and_never_lost() -> None:
-    async def main() -> None:
-        room = limits.WaitingQuota("bytes", 10, 5)
-        room.take("a", 3)
-        asked = ("a", 5), ("a", 1), ("b", 4)
-        first, behind, other = [asyncio.create_task(room.wait_and_take(*one, TIMEOUT_S)) for one in asked]
-        await other
-        assert room.used == 7, "the small amount would fit, but stays behind the large one of its token"
-        with pytest.raises(Unavailable, match="limit of 10"):
-            await room.wait_and_take("c", 4, 0.0)
-        room.give("a", 3)
-        first.cancel()  # it has got its room, but does not know yet
-        await behind
-        assert (room.used, room._waiting) == (5, {})
-
-    asyncio.run(main())

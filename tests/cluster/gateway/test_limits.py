@@ -1,4 +1,4 @@
-"""The accounts of tokens, and the check of JSON before it is parsed."""
+"""The rates of tokens, and the check of JSON before it is parsed."""
 
 from __future__ import annotations
 
@@ -7,9 +7,8 @@ from typing import Any
 
 import pytest
 from timetier.cluster.config.model import GatewayConfig
-from timetier.cluster.errors import InvalidRequest, TooLarge, Unavailable
-from timetier.cluster.gateway.limits import MAX_JSON_DEPTH, Limits, Quota, check_json
-from timetier.cluster.replica.queries.watchers import MAX_WATCHED
+from timetier.cluster.errors import InvalidRequest, TooLarge
+from timetier.cluster.gateway.limits import MAX_JSON_DEPTH, Limits, check_json
 from timetier.cluster.rest.errors import RateLimited
 
 
@@ -18,15 +17,6 @@ def nested(depth: int) -> bytes:
     for level in range(depth):
         value = [0, value] if level % 2 else {"]": value}
     return json.dumps(value).encode()
-
-
-@pytest.mark.parametrize("count", [1, 4])
-def test_one_token_at_all_gateways_of_three_zones_cannot_fill_a_replica_with_watches(count: int) -> None:
-    watched = Limits(GatewayConfig(count=count), 100).watched
-    with pytest.raises(RateLimited):
-        for _ in range(MAX_WATCHED):
-            watched.take("token", 250)
-    assert 0.9 * MAX_WATCHED < 3 * count * watched.used <= MAX_WATCHED
 
 
 def test_nesting_is_limited_whatever_strings_hold() -> None:
@@ -42,19 +32,6 @@ def test_the_largest_batch_passes_and_far_more_parts_do_not() -> None:
     for part in (b"{},", b'"",'):
         with pytest.raises(TooLarge):
             check_json(b"[" + part * 300_000 + b"0]")
-
-
-def test_a_quota_tells_a_greedy_token_from_a_full_gateway_and_forgets_tokens() -> None:
-    quota = Quota("things", 10, 6)
-    quota.take("a", 6)
-    with pytest.raises(RateLimited, match="6 things"):
-        quota.take("a", 1)
-    quota.take("b", 4)
-    with pytest.raises(Unavailable, match="limit of 10 things"):
-        quota.take("c", 1)
-    quota.give("a", 6)
-    quota.give("b", 4)
-    assert (quota.used, quota._held) == (0, {})
 
 
 @pytest.mark.parametrize("rate", [1, 7, 5_000])

@@ -9,6 +9,7 @@ import gzip
 import http.client
 import logging
 import resource
+import select
 import socket
 import ssl
 from collections.abc import Callable, Iterator
@@ -23,7 +24,7 @@ from servers.tls_files import NAMED_PEM, TLS_PEM
 from support.waiting import TIMEOUT_S, until
 from timetier.cluster.config.model import GatewayConfig
 from timetier.cluster.errors import ConfigError
-from timetier.cluster.gateway import connections, limits, server
+from timetier.cluster.gateway import connections, limits
 from timetier.cluster.gateway.connections import BYTES_PER_TICK, PATIENCE, allowed_connections
 from timetier.cluster.gateway.tls import server_context
 
@@ -278,7 +279,13 @@ def test_calls_in_flight_are_limited_for_a_token_and_for_all(serve: Serve) -> No
     assert site.request("GET", TOKEN, token=second).status == 200
     held += [site.wire(second).head("POST", items("held"), "Content-Length: 1") for _ in range(2)]
     site.reach(in_flight=6)
-    reply = site.request("GET", TOKEN, token=third)
+    assert site.request("GET", TOKEN, token=third).status == 200
+    (evicted,), _, _ = select.select([wire.socket for wire in held[:4]], [], [], TIMEOUT_S)
+    reply = held.pop([wire.socket for wire in held].index(evicted)).reply()
+    assert (reply.error, reply.headers["Retry-After"]) == ((429, "rate_limited"), "1")
+    held.append(site.wire(second).head("POST", items("held"), "Content-Length: 1"))
+    site.reach(in_flight=6)
+    reply = site.request("GET", TOKEN, token=second)
     assert (reply.error, reply.headers["Retry-After"]) == ((503, "unavailable"), "1")
     for wire in held:
         wire.send(b"x")
@@ -290,13 +297,43 @@ def test_bytes_in_flight_count_bodies_and_responses_of_each_token(serve: Serve) 
     site = serve(max_queued_mb=64)
     site.fill("bytes", 1)
     hog = site.wire().head("POST", "/v1/tables/t/put", f"Content-Length: {32 * MIB}")
-    site.reach(queued_bytes=32 * MIB)
-    assert site.request("POST", items("bytes"), b"x").error == (429, "rate_limited")
+    hog.send(bytes(32 * MIB - 1))
+    site.reach(queued_bytes=32 * MIB - 1)
+    assert site.request("POST", items("short"), b"x").status == 200
+    assert site.request("POST", items("bytes"), bytes(MIB)).error == (429, "rate_limited")
     assert site.request("GET", items("bytes")).error == (429, "rate_limited")
     assert site.request("GET", items("bytes"), token=site.gateway.new_token()).json["version"] == 1
     hog.close()
     site.reach(queued_bytes=0)
     assert site.request("GET", items("bytes")).status == 200
+
+
+def test_announced_bodies_take_nothing_and_the_greatest_holder_gives_way(serve: Serve) -> None:
+    site = serve(max_queued_mb=64)
+    tokens = [site.gateway.new_token() for _ in range(3)]
+    hogs = [site.wire(token).head("POST", "/v1/tables/t/feed", f"Content-Length: {32 * MIB}") for token in tokens]
+    for path in ("/v1/tables/t/put", items("announced")):
+        site.wire(tokens[0]).head("POST", path, f"Content-Length: {60 * MIB}")
+    site.wait_for(5, lambda one: one.call and one.call.is_receiving)
+    assert site.figures()["queued_bytes"] == 0
+    for hog, size in zip(hogs, (20, 24, 20), strict=True):
+        hog.send(bytes(size * MIB))
+    site.reach(queued_bytes=64 * MIB)
+    site.fill("newcomer", 1)
+    assert hogs[1].reply().error == (429, "rate_limited")
+    site.reach(queued_bytes=40 * MIB)
+
+
+@both_ways
+def test_connections_that_buffer_most_are_closed_beyond_their_room(serve: Serve, tls: bool) -> None:
+    site = serve(tls)
+    site.gateway.server._listener._room = MIB
+    modest = site.wire()
+    for _ in range(20):
+        with contextlib.suppress(OSError):
+            site.wire().send(b"GET /" + b"a" * 60_000)
+    until(lambda: site.figures()["refused_connections"] >= 15)
+    assert modest.head("GET", TOKEN).reply().status == 200
 
 
 @pytest.mark.parametrize("read", ["read_page", "read_all_items"])
@@ -501,37 +538,43 @@ def test_streams_and_their_owners_are_limited_and_leave_room_for_calls(
     six = "&".join(f"owner={name}" for name in "abcdef")
     assert watch(site, six, other)[1].status == 200
     assert "10 watched owners" in watch(site, six, other)[1].json["message"]
-    assert [watch(site, "owner=a", other)[1].status for _ in range(2)] == [200, 503]
     site.tick(3 * IDLE)
-    streams[0][0].close()
+    site.reach(streams=7, in_flight=0)
+    others = [watch(site, "owner=a", other) for _ in range(4)]
+    assert [reply.status for _, reply in others] == [200, 200, 200, 503], "each token has four"
+    others[0][0].close()
     site.reach(streams=7, in_flight=0)
     assert watch(site, "owner=a")[1].status == 200
 
 
-def test_what_slow_streams_hold_is_counted_and_limited(serve: Serve) -> None:
-    site = serve(max_queued_mb=64)
-    for token in (None, site.gateway.new_token()):
-        assert watch(site, "owner=behind", token)[1].status == 200
-    site.fill("behind", 3)
-    site.wait_for(2, lambda one: one.writing_paused)
-    site.wire().head("POST", "/v1/tables/t/put", f"Content-Length: {32 * MIB}")  # the rest of the first token's share
-    site.reach(in_flight=1)
-    assert site.tick(1)["queued_bytes"] > 33 * MIB
-    site.reach(streams=1)
-
-
-def test_only_few_streams_of_a_token_may_stall(serve: Serve, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(server, "MAX_STALLED", 2)
+def test_tokens_that_watch_all_owners_make_room_for_another(serve: Serve, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "MAX_WATCHED", 30)
     site = serve()
-    for token in (None, None, None, None, site.gateway.new_token()):
-        assert watch(site, "owner=stalled", token)[1].status == 200
+    for count in (7, 9, 7, 7, 1):
+        assert watch(site, "&".join(f"owner={at}" for at in range(count)), site.gateway.new_token())[1].status == 200
+    assert site.gateway.server._limits.watched.used == 22
+
+
+def test_what_slow_streams_hold_counts_once_and_they_stay_until_room_is_needed(serve: Serve) -> None:
+    site = serve(max_queued_mb=64)
+    for _ in range(20):
+        assert watch(site, "owner=behind")[1].status == 200
+    site.fill("behind", 3)
+    site.wait_for(20, lambda one: one.writing_paused)
+    until(lambda: site.figures()["queued_bytes"] > 5 * MIB)  # three entries; a piece of JSON, with its change
+    figures = site.tick(IDLE)
+    assert figures["queued_bytes"] < 6 * MIB and figures["streams"] == 20
+    site.wire().head("POST", "/v1/tables/t/put", f"Content-Length: {32 * MIB}").send(bytes(32 * MIB - 1))
+    site.reach(streams=0, queued_bytes=32 * MIB - 1)
+
+
+def test_a_drain_ends_stalled_streams(serve: Serve) -> None:
+    site = serve()
+    assert watch(site, "owner=stalled")[1].status == 200
     site.fill("stalled", 2)
-    site.wait_for(5, lambda one: one.writing_paused)
-    until(lambda: site.tick(IDLE)["streams"] <= 3)
-    site.tick(IDLE)
-    assert site.figures()["streams"] == 3
+    site.wait_for(1, lambda one: one.writing_paused)
     site.drain().result(TIMEOUT_S)
-    site.reach(streams=0)
+    site.reach(streams=0, queued_bytes=0)
 
 
 # ------------------------------------------------------------ CORS and TLS

@@ -14,7 +14,8 @@ import pytest
 from servers.gateway import ServedGateway, gateway_of, serve_gateway
 from support.waiting import TIMEOUT_S, until
 from timetier.cluster.client import watch
-from timetier.cluster.errors import Corrupt, Unavailable
+from timetier.cluster.errors import Corrupt, Unauthorized, Unavailable
+from timetier.cluster.gateway import event_json
 from timetier.cluster.gateway.tokens import revoke_token
 from timetier.cluster.replica.queries import watchers
 from timetier.cluster.rest import events
@@ -125,6 +126,10 @@ def test_every_id_resumes_also_at_another_gateway(gateway: ServedGateway, stream
             assert next(again).id == event.id
             assert sorted(next(again).values[0] for _ in range(4 - done)) == list("0123"[done:])
         assert next(stream(f"{query}&after={seen[2].id}")).id == seen[2].id
+        polyfill = f"{query}&after={seen[1].id}&lastEventId="
+        assert next(stream(polyfill)).id == seen[1].id
+        assert next(stream(polyfill + quote(str(seen[2].id)))).id == seen[2].id
+        assert next(stream(polyfill + "0", last=seen[3].id)).id == seen[3].id
     assert list(again) == []  # draining ends streams
     for owners in (f"owner={owner}-b&owner={owner}", f"owner={owner}"):
         refused = gateway.request("GET", f"{PATH}?{owners}", headers={"Last-Event-ID": str(seen[1].id)})
@@ -241,10 +246,10 @@ def test_a_slow_reader_holds_little_and_revocation_ends_idle_and_blocked_streams
     assert len(next(other).data) == 20
     connections = list(gateway.server._listener.connections)
     (stalled,) = until(lambda: [one for one in connections if one.writing_paused], "a full socket")
-    assert stalled.transport.get_write_buffer_size() < 2 << 20
+    assert stalled.transport.get_write_buffer_size() < 33 << 10
     gateway.run(revoke_token(gateway.tiers.tiers.client, owner))
     until(lambda: open_streams(gateway) == 1, "the token's streams to end")
-    assert list(idle) == []
+    assert [(event.name, event.data["code"]) for event in idle] == [("problem", "unauthorized")]
     with pytest.raises((http.client.IncompleteRead, ConnectionError)):
         blocked.response.read()
     table.put(owner, NOW, b"for the other token")
@@ -273,3 +278,41 @@ def test_following_a_feed_brings_what_polling_misses(gateway: ServedGateway, str
     table.put(f"{owner}-b", NOW - 1, b"late")
     assert [one["value"] for one in feed["items"]] + next(changes).values == ["newer", "late"]
     assert gateway.request("GET", f"/v1/tables/t/feed?{query}&after={feed['newest']}").json["items"] == []
+
+
+@pytest.mark.parametrize("size", [1, 300_000, 400_000], ids=["short", "long", "large"])
+def test_an_event_is_encoded_once_for_all_viewers(
+    gateway: ServedGateway, stream: Opener, owner: str, monkeypatch: pytest.MonkeyPatch, size: int
+) -> None:
+    value, encoded, encode = "x" + "€" * size, list[bytes](), event_json._encode
+
+    def noted(content: object) -> bytes:
+        encoded.append(encode(content))
+        return encoded[-1]
+
+    monkeypatch.setattr(event_json, "_encode", noted)
+    monkeypatch.setattr(event_json.RecentPieces, "clear", lambda _: None)  # however long the viewers take
+    viewers = [stream(f"owner={owner}", token=gateway.new_token()) for _ in range(4)]
+    gateway.tiers.table().put(owner, NOW, value.encode())
+    assert [(next(one).name, next(one).values) for one in viewers] == [("start", [value])] * 4
+    assert b"".join(encoded).count("€".encode()) == size
+    until(lambda: not gateway.server.figures()["queued_bytes"], "idle streams to hold nothing")
+
+
+def test_a_token_that_ends_within_an_event_drops_it_and_says_why(
+    gateway: ServedGateway, stream: Opener, owner: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    writes = count()
+
+    async def confirm(_: object) -> None:
+        if next(writes) >= 2:
+            raise Unauthorized("the token has expired")
+
+    monkeypatch.setattr(events, "HEARTBEAT_S", TIMEOUT_S)
+    found = stream(f"owner={owner}")
+    next(found)
+    monkeypatch.setattr(gateway.server.api.verdicts, "confirm", confirm)
+    gateway.tiers.table().put_many([(owner, NOW + at, b"x" * 100_000) for at in range(3)])
+    dropped, problem = found
+    assert (dropped.name, dropped.id) == ("dropped", None)
+    assert (problem.name, problem.data["message"]) == ("problem", "the token has expired")
