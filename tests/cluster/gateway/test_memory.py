@@ -28,7 +28,7 @@ MIB = 1 << 20
 QUEUED_MB = 64
 CONFIG = with_one_replica(
     Config(
-        buckets=16,
+        buckets=64,
         tables={"t": TableConfig()},
         client=ClientConfig(timeout_s=TIMEOUT_S),
         gateway=GatewayConfig(port=0, max_queued_mb=QUEUED_MB),
