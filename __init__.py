@@ -55,6 +55,7 @@ __all__ = [
     "FeedItem",
     "Forbidden",
     "InvalidRequest",
+    "IssuedToken",
     "Item",
     "ItemExists",
     "LargeValues",
@@ -91,7 +92,7 @@ if TYPE_CHECKING:
     from .cluster.client.store import AsyncStore
     from .cluster.client.sync_store import Store, Table
     from .cluster.client.table import AsyncTable
-    from .cluster.client.types import Appended, Item, Page, Put
+    from .cluster.client.types import Appended, IssuedToken, Item, Page, Put
     from .cluster.client.values.large import AsyncLargeValues, LargeValues
 else:
     # Imported when they are used: each node and each command imports this package, too, and most need no client.
@@ -109,6 +110,7 @@ else:
         "Explanation": "admin.explanation",
         "Feed": "client.feeds",
         "FeedItem": "client.feeds",
+        "IssuedToken": "client.types",
         "Item": "client.types",
         "LargeValues": "client.values.large",
         "OwnerFacts": "client.catalog.owner_pages",

@@ -250,6 +250,16 @@ def _read(path: Path) -> dict[str, Any]:
     return {name: body[name] for name in _FIELDS}
 
 
+def is_in_use(folder: Path) -> bool:
+    """Return whether a running node has this folder open. Raises OSError."""
+    with (folder / LOCK_FILE).open("rb") as lock:
+        try:
+            fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return True
+    return False
+
+
 def _checksum(body: dict[str, Any]) -> int:
     return zlib.crc32(json.dumps(body, sort_keys=True).encode())
 

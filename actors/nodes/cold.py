@@ -21,8 +21,8 @@ from ...cluster.logs.writer import flush_log
 from ...cluster.objects.cloud import open_store
 from ...cluster.service import Service
 from ...cluster.topology import Topology
-from ..router.stub import Backoff
-from .node_actor import TOPOLOGY_FILE, NodeActor, NodeSpec
+from ..router.stub import TOPOLOGY_FILE, Backoff
+from .node_actor import NodeActor, NodeSpec
 
 logger = logging.getLogger(__name__)
 

@@ -65,7 +65,14 @@ from ...cluster.support.latencies import Latencies
 from ...cluster.support.process_usage import loop_times, resident_mb
 from ...cluster.topology import Topology
 from ...cluster.version import __version__
-from ..router.stub import Backoff, RouterStub, decode_topology, decode_topology_file, encode_topology_file
+from ..router.stub import (
+    TOPOLOGY_FILE,
+    Backoff,
+    RouterStub,
+    decode_topology,
+    decode_topology_file,
+    encode_topology_file,
+)
 from ..runtime.actor_log import start_actor_log
 from ..runtime.metrics import CountersExporter, Exporter, LatencyExporter, export_metrics
 from ..runtime.names import FINAL_STATES, REFUSED, SERVING, SERVING_STATES, STARTING, STOPPED
@@ -78,7 +85,6 @@ from ..runtime.tls import Certificates, certificate_ends_at
 T = TypeVar("T")
 
 _LONGEST_BASE_BYTES = 48  # a socket's path is limited to 107 bytes
-TOPOLOGY_FILE = "topology.json"
 _SETTLE_POLL_S = 0.02
 _NEWS_S = 3.0  # how long a start waits for the Router, if it has a saved topology
 _RETRY_AFTER_S = 0.2  # hint for callers of a node that does not serve yet

@@ -21,6 +21,7 @@ from ..runtime.names import ROUTER
 from ..runtime.ray_errors import root_cause
 from ..runtime.ray_session import get_actor, is_ray_client
 
+TOPOLOGY_FILE = "topology.json"
 _POLL_S = 30.0
 _SLACK_S = 15.0  # extra time after which a long poll counts as lost
 _FIRST_PAUSE_S = 0.1
@@ -49,13 +50,14 @@ def encode_topology_file(topology: Topology, ray_session: str) -> bytes:
     return msgspec.json.encode({**msgspec.to_builtins(topology), "ray_session": ray_session})
 
 
-def decode_topology_file(data: bytes, ray_session: str) -> Topology:
+def decode_topology_file(data: bytes, ray_session: str | None) -> Topology:
     """Decode a topology file. Raises the errors of `decode_topology`, and Unavailable if the Ray session has changed.
 
     The folder may be a copy: the secret and the addresses are then those of the original's nodes.
+    `ray_session`: None for any, if the caller knows that the folder's node is running.
     """
     topology = _decode(data, _topology_files)
-    if _file_fields.decode(data).ray_session != ray_session:
+    if ray_session is not None and _file_fields.decode(data).ray_session != ray_session:
         raise Unavailable("it was saved in another Ray session")
     return topology
 

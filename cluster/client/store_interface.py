@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from abc import abstractmethod
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Protocol, Self
 from uuid import UUID
@@ -25,12 +25,16 @@ from .keyed_writes import IdempotencyKey
 from .timestamp_units import Warned
 from .transport.read_requests import PageResults, ReadQueries, ReadResults
 from .transport.reads_and_writes import WriteRequest
-from .types import Item, Page
+from .types import IssuedToken, Item, Page
 from .watch_marks import WatchMark
 
 if TYPE_CHECKING:
     from ..admin.explanation import SinkOutlook
     from ..datasets.table_data import LiveData, WholeTable
+
+_NEEDS_PARENT = (
+    "needs the store of a gateway: connect(URL, token=...) with a token from `timetier token create --issue`"
+)
 
 
 class TableStore(Protocol):
@@ -83,6 +87,42 @@ class TableStore(Protocol):
         Once a call with an `idempotency_key` has ended, repetitions get its answer and delete nothing. Until then they
         continue its work; the answer counts the timelines of the attempt that finishes.
         """
+
+    async def issue_token(
+        self,
+        subject: str,
+        *,
+        verbs: Iterable[str],
+        tables: Iterable[str] | None = None,
+        owners: Iterable[str | bytes] | None = None,
+        prefix: str | bytes | None = None,
+        all_owners: bool = False,
+        expires_in_s: float = 3600,
+        max_ahead_s: float | None = 300,
+        max_behind_s: float | None = 300,
+        author_field: str | None = None,
+    ) -> IssuedToken:
+        """Return a short-lived token for the end user `subject`. The cluster keeps nothing of it.
+
+        The store must be that of a gateway, or InvalidRequest is raised. Its token, the *parent*, must have `--issue`
+        and all rights that it passes on, or Forbidden is raised.
+
+        `verbs`: some of "read", "append", "write", "delete" and "list". `tables`: by default the parent's. Pass one of
+        `owners` (up to 100), `prefix`, and `all_owners=True` for all of the parent's.
+
+        `expires_in_s`: at most a day. `max_ahead_s`, `max_behind_s`: how far from now the time of an item that it
+        writes may be; None for the parent's bound. All three are cut to what the parent has.
+
+        `author_field`: it may write only JSON objects, of up to 1 MiB, in which this field is the subject.
+        """
+        raise InvalidRequest(f"issue_token() {_NEEDS_PARENT}")
+
+    async def revoke_subject(self, subject: str) -> None:
+        """End all tokens that this store's token has issued to `subject`, and their streams, within five seconds.
+
+        Tokens that are issued afterwards work. It needs the same store as `issue_token`. After an error, call it again.
+        """
+        raise InvalidRequest(f"revoke_subject() {_NEEDS_PARENT}")
 
     @abstractmethod
     async def status(self, *, timeout_s: float = 2.0) -> dict[str, Any]:

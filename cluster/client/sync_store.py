@@ -32,7 +32,7 @@ from .loop_thread import LoopThread
 from .store_interface import TableStore
 from .table import AsyncTable, access_to, dataset_of_table
 from .times import Time
-from .types import AddressLike, Appended, AppendLike, Item, Page, PutLike
+from .types import AddressLike, Appended, AppendLike, IssuedToken, Item, Page, PutLike
 from .watch_marks import After
 
 if TYPE_CHECKING:
@@ -154,6 +154,40 @@ class Store:
         idempotency_key: str | UUID | None = None,
     ) -> DroppedTable:
         return self.run(self._store.drop_table(name, progress=progress, idempotency_key=idempotency_key))
+
+    @documented_by(TableStore.issue_token)
+    def issue_token(
+        self,
+        subject: str,
+        *,
+        verbs: Iterable[str],
+        tables: Iterable[str] | None = None,
+        owners: Iterable[str | bytes] | None = None,
+        prefix: str | bytes | None = None,
+        all_owners: bool = False,
+        expires_in_s: float = 3600,
+        max_ahead_s: float | None = 300,
+        max_behind_s: float | None = 300,
+        author_field: str | None = None,
+    ) -> IssuedToken:
+        return self.run(
+            self._store.issue_token(
+                subject,
+                verbs=verbs,
+                tables=tables,
+                owners=owners,
+                prefix=prefix,
+                all_owners=all_owners,
+                expires_in_s=expires_in_s,
+                max_ahead_s=max_ahead_s,
+                max_behind_s=max_behind_s,
+                author_field=author_field,
+            )
+        )
+
+    @documented_by(TableStore.revoke_subject)
+    def revoke_subject(self, subject: str) -> None:
+        self.run(self._store.revoke_subject(subject))
 
     @documented_by(TableStore.status)
     def status(self, *, timeout_s: float = 2.0) -> dict[str, Any]:

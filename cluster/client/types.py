@@ -47,6 +47,16 @@ def in_put_order(item: Any) -> Any:
     return item
 
 
+class IssuedToken(NamedTuple):
+    """What `issue_token` returns: the text of the `token`, and when it `expires`, in seconds since 1970."""
+
+    token: str
+    expires: float
+
+    def __repr__(self) -> str:
+        return f"IssuedToken(token=..., expires={self.expires})"  # for logs
+
+
 class Appended(NamedTuple):
     """The `timestamp` and `id` that an appended item got, and the timeline's `version` after the write.
 

@@ -115,7 +115,11 @@ class Api:
 
         request = Request(call, route, self.store, self.verdicts, rights)
         request.query = parsed_query(query, route.query) if query else route.query()
-        if route.verb is not None and len(parts) > _TABLE:
+        if route.verb == "issue":
+            rights.require(None, "issue")
+            if parts[3:4] not in ([], ["-"]):  # a name there would seem to select another parent
+                raise NoRoute("there is no such path: write /v1/tokens/-/revoke, which is for the caller's own token")
+        elif route.verb is not None and len(parts) > _TABLE:
             self._locate(request, parts)
             rights.require(request.table_name, route.verb, (request.owner,) if len(parts) > _OWNER else ())
             if len(parts) > _TABLE + 1:  # a table that is no longer configured can still be dropped
@@ -130,8 +134,8 @@ class Api:
             raise InvalidRequest("the only conditions are If-Match with a version, and `If-None-Match: *` for PUT")
         if "Content-Range" in headers and route.changes_data:
             raise InvalidRequest("Content-Range: a value can't be written in parts. Send all of it in one request")
-        # The scope is the token's name, which outlasts a renewal of its secret.
-        request.key = parse_key(headers[KEY_HEADER], rights.name) if route.takes_key and KEY_HEADER in headers else None
+        has_key = route.takes_key and KEY_HEADER in headers
+        request.key = parse_key(headers[KEY_HEADER], rights.key_scope) if has_key else None
 
         if route.changes_data and hasattr(request, "table"):  # a deletion leaves rows, too
             await self._table_limit.admit(request.table_name)

@@ -30,11 +30,13 @@ from ..rest.errors import NoItem
 from ..rest.names import joined, split, time_of
 from ..scripting.drive import drive
 from . import scoped
+from .authors import check_author
 from .bodies import write_value
 from .counted_reads import ITEM_BYTES, Reading, bytes_of, counted_table, page_bytes, scanning
 from .downloads import value_response
 from .limits import FREE_BYTES
 from .requests import Request
+from .rights import DerivedRights
 from .time_checks import check_appended, check_span, check_times
 
 # Sizes are known only after a read, so batches are read in pieces that can't exceed 32 MiB: a row has at most 1 MiB,
@@ -51,7 +53,11 @@ async def get_token(request: Request) -> types.TokenFacts:
     facts = rights.name, list(rights.tables), list[str](rights.verbs), rights.expires, topology.cluster_id
     now_us = time.time_ns() // 1_000
     owners = *split(rights.owner), *split(rights.prefix)
-    return types.TokenFacts(*facts, policies, default, now_us, *owners, rights.max_ahead_s, rights.max_behind_s)
+    found = types.TokenFacts(*facts, policies, default, now_us, *owners, rights.max_ahead_s, rights.max_behind_s)
+    if isinstance(rights, DerivedRights):
+        found.subject, found.author_field = rights.subject, rights.author_field or UNSET
+        found.owners = [types.Owner(*split(owner)) for owner in rights.owners] or UNSET
+    return found
 
 
 async def list_tables(request: Request) -> types.Tables:
@@ -136,6 +142,7 @@ async def put_item(request: Request) -> types.Written:
 
     `If-None-Match: *` needs the right to read, too.
     """
+    check_author(request.rights, request.body)
     await check_times(request, [(request.owner, request.timestamp)])
     return await write_value(request, request.timestamp, partial(_put, request))
 
@@ -161,6 +168,7 @@ async def append_item(request: Request) -> types.Appended:
     """Write the body as one item after all others of the timeline. `keep_last` needs the right to delete, too."""
     at, keep = _time(request.query.timestamp), _keep_last(request, request.query.keep_last)
     table, if_version = request.table, request.if_version
+    check_author(request.rights, request.body)
     await check_times(request, [(request.owner, at)])
     append = partial(
         table.append, request.owner, timestamp=at, if_version=if_version, keep_last=keep, idempotency_key=request.key
@@ -243,7 +251,10 @@ async def delete_timeline(request: Request) -> types.Written:
 
 
 async def apply_batch(request: Request) -> types.Applied:
-    """Apply operations to a timeline, in their order and atomically. Deletions need the right to delete, too."""
+    """Apply operations to a timeline, in their order and atomically.
+
+    Puts need the right to write, and deletions the right to delete.
+    """
     operations = request.body.operations
     batch = Batch([_operation(request, one) for one in operations])
     puts = [(request.owner, _time(one.timestamp)) for one in operations if isinstance(one, types.PutOperation)]
@@ -258,9 +269,10 @@ async def apply_batch(request: Request) -> types.Applied:
 
 def _operation(request: Request, one: types.Operation) -> Operation:
     if isinstance(one, types.PutOperation):
-        return Operation("put", time_of(one.timestamp), _value(one), _id(one))
+        request.rights.require(request.table_name, "write")
+        return Operation("put", time_of(one.timestamp), _value(request, one), _id(one))
     if isinstance(one, types.AppendOperation):
-        return Operation("append", _time(one.timestamp), _value(one))
+        return Operation("append", _time(one.timestamp), _value(request, one))
     request.rights.require(request.table_name, "delete")
     if isinstance(one, types.DeleteOperation):
         return Operation("delete", time_of(one.timestamp), id=_id(one))
@@ -277,7 +289,10 @@ def _operation(request: Request, one: types.Operation) -> Operation:
 async def put_many(request: Request) -> types.Versions:
     """Write many items. Those of one timeline are written atomically; timelines succeed or fail independently."""
     items = request.body.items
-    puts = [(o, time_of(i.timestamp), _value(i), _id(i)) for o, i in zip(_owners(request, items), items, strict=True)]
+    puts = [
+        (o, time_of(i.timestamp), _value(request, i), _id(i))
+        for o, i in zip(_owners(request, items), items, strict=True)
+    ]
     await check_times(request, [put[:2] for put in puts])
     return types.Versions(
         await request.table.put_many(puts, if_version=request.if_version, idempotency_key=request.key)
@@ -287,7 +302,7 @@ async def put_many(request: Request) -> types.Versions:
 async def append_many(request: Request) -> types.AppendedMany:
     """Append many items, in their order. `keep_last` needs the right to delete, too."""
     items, keep = request.body.items, _keep_last(request, request.body.keep_last)
-    appends = [(o, _value(i), _time(i.timestamp)) for o, i in zip(_owners(request, items), items, strict=True)]
+    appends = [(o, _value(request, i), _time(i.timestamp)) for o, i in zip(_owners(request, items), items, strict=True)]
     times = [(owner, at) for owner, _, at in appends]
     await check_times(request, times)
     try:
@@ -460,8 +475,12 @@ def _id(key: types.Key | types.PutOperation | types.DeleteOperation) -> bytes:
     return joined("id", key.id, key.id_base64, b"")
 
 
-def _value(item: types.PutItem | types.AppendItem | types.PutOperation | types.AppendOperation) -> bytes:
-    return json_values.value_of(item)
+def _value(
+    request: Request, item: types.PutItem | types.AppendItem | types.PutOperation | types.AppendOperation
+) -> bytes:
+    value = json_values.value_of(item)
+    check_author(request.rights, value)
+    return value
 
 
 def _time(text: str | UnsetType) -> int | str | None:

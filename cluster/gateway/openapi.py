@@ -96,10 +96,11 @@ def _operation(route: Route, contents: dict[Any, Any]) -> dict[str, Any]:
             responses[str(status)]["headers"] = _headers("Retry-After")
         elif status == 416:
             responses[str(status)]["headers"] = _headers("Content-Range")
+    verb = "write or append" if route.verb == "append" else route.verb
     operation = {
         "operationId": route.name,
         "summary": inspect.cleandoc(route.handler.__doc__ or ""),
-        "description": f"Needs a token that may {route.verb}." if route.verb else "Needs any token.",
+        "description": f"Needs a token that may {verb}." if verb else "Needs any token.",
         "parameters": _parameters(route),
         "responses": responses,
     }

@@ -34,7 +34,7 @@ class Route:
 
     `handler` returns a `result`, or a response; its docstring describes the operation. `result`, `body`: JSON types, or
     `bytes` for a raw value. `writes`: it takes If-Match. `stream`: it responds with server-sent
-    events, and takes the token as `access_token` if its `query` has that field.
+    events, and takes the token as `access_token` if its `query` has that field. `revokes`: it writes a revocation.
     """
 
     method: str
@@ -48,10 +48,11 @@ class Route:
     body: Any = None
     writes: bool = False
     stream: bool = False
+    revokes: bool = False
 
     @property
     def changes_data(self) -> bool:
-        return self.verb in ("write", "delete")
+        return self.verb in ("write", "append", "delete") or self.revokes
 
     @property
     def takes_key(self) -> bool:

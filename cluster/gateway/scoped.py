@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 from ..client.arguments import checked_limit, table_bytes, timeline_of
-from ..client.catalog.owner_pages import OwnersPage, prefix_bytes, token_of
+from ..client.catalog.owner_pages import OwnerFacts, OwnersPage, cursor_of, prefix_bytes, token_of
 from ..client.catalog.table_drop import DroppedTable
 from ..client.catalog.table_listing import TableFacts
 from ..client.catalog.table_listing import list_tables as list_named_tables
@@ -58,21 +58,35 @@ async def list_owners(
 ) -> OwnersPage:
     """Return a page of those of the token's owners that begin with `prefix`. The owners are bytes."""
     rights.require(table.name, "list")
-    wanted, own = prefix_bytes(prefix), rights.owner or rights.prefix
+    wanted = prefix_bytes(prefix)
     if rights.has_all_owners:
         return await table.owners(prefix=wanted, after=after, limit=limit)
-    if not (own.startswith(wanted) or rights.has_owner(wanted)):
+    if named := [owner for owner in rights.named_owners if owner.startswith(wanted)]:
+        return await _list_named(table, named, after, checked_limit(limit))
+    if not (rights.prefix.startswith(wanted) or rights.has_owner(wanted)):
         raise rights.refusal(f"those that begin with {owner_text(wanted)}")
     raw, buckets = table_bytes(table.name), table.store.view.routing.topology.buckets
-    if rights.owner:  # look only at its place: any number of others may begin with its name
-        checked_limit(limit)
-        after, limit = token_of(timeline_of(raw, own, buckets), raw), 1
     while True:
-        page = await table.owners(prefix=max(wanted, own, key=len), after=after, limit=limit)
+        page = await table.owners(prefix=max(wanted, rights.prefix, key=len), after=after, limit=limit)
         found = [one for one in page.owners if rights.has_owner(owner_bytes(one.owner))]
-        after = None if rights.owner else page.next
+        after = page.next
         if found or after is None:
             break
     # The store's page token may show the bucket and the length of another's name: go on behind the last own one.
     after = after and token_of(timeline_of(raw, found[-1].owner, buckets) + b"\x00", raw)
     return OwnersPage(found, after)
+
+
+async def _list_named(table: AsyncTable, owners: list[bytes], after: str | None, limit: int) -> OwnersPage:
+    """Look only at the place of each owner: any number of others may begin with its name."""
+    raw, buckets = table_bytes(table.name), table.store.buckets
+    start = cursor_of(after, raw, buckets)
+    found: list[OwnerFacts] = []
+    for timeline, owner in sorted((timeline_of(raw, owner, buckets), owner) for owner in owners):
+        if len(found) == limit:
+            return OwnersPage(found, token_of(timeline, raw))
+        # From the place of an owner without items, the listing would go on through the whole table.
+        if timeline >= start and (await cast("AsyncStore", table.store).read_page(timeline, b"", 1, heads=True)).items:
+            page = await table.owners(prefix=owner, after=token_of(timeline, raw), limit=1)
+            found += [one for one in page.owners if one.owner == owner]
+    return OwnersPage(found, None)

@@ -22,7 +22,8 @@ from ..client.types import Item, Page, to_pages
 from ..errors import InvalidRequest, TooLarge, Unavailable, VersionConflict
 from ..keys import decode_token, owner_bytes, timeline_key
 from ..scripting.drive import drive
-from .rights import ALL_TABLES, Rights
+from .revocations import Revocations
+from .rights import ALL_TABLES, Rights, check_subject
 
 if TYPE_CHECKING:
     from ..client.store import AsyncStore
@@ -48,7 +49,8 @@ async def create_token(store: AsyncStore, rights: Rights) -> str:
     """
     _check(store, rights)
     token = "tt_" + secrets.token_urlsafe(32)
-    stored = msgspec.structs.replace(rights, digest=digest_of(token), created=time.time())
+    key = secrets.token_bytes(32) if "issue" in rights.verbs else b""
+    stored = msgspec.structs.replace(rights, digest=digest_of(token), created=time.time(), signing_key=key)
     value = msgspec.json.encode(stored)
     for _ in range(_ATTEMPTS):
         version, items = await _read_all(store)
@@ -61,6 +63,9 @@ async def create_token(store: AsyncStore, rights: Rights) -> str:
         buckets = store.view.routing.topology.buckets
         try:
             if expired:
+                for parent in map(_decoded, expired):
+                    if parent is not None and parent.signing_key:
+                        await Revocations(store, parent.digest).remove_all()
                 keys = [(_OWNER, 0, item.id) for item in expired]
                 (request,) = arguments.delete_requests(_TABLE, buckets, keys, MICROSECONDS).conditional(version)
                 version = await store.write_one(request)
@@ -74,11 +79,25 @@ async def create_token(store: AsyncStore, rights: Rights) -> str:
 
 async def revoke_token(store: AsyncStore, name: str) -> None:
     """Remove the token of this name. Raises InvalidRequest if there is none, and the errors of a write."""
-    _check_name(name)
-    if name.encode() not in {item.id for item in (await _read_all(store))[1]}:
-        raise InvalidRequest(f"there is no token {name!r}: `timetier token list` shows those that exist")
+    rights = _decoded(await _find(store, name))
     buckets = store.view.routing.topology.buckets
+    if rights is not None and rights.signing_key:
+        # As an expired token it is refused, and the next `create_token` removes its log if this call breaks off.
+        ended = msgspec.json.encode(msgspec.structs.replace(rights, expires=0.0))
+        await store.write_one(arguments.put_request(_TABLE, buckets, (_OWNER, 0, ended, name), None, MICROSECONDS))
+        await Revocations(store, rights.digest).remove_all()
     await store.write_one(arguments.delete_request(_TABLE, buckets, (_OWNER, 0, name), None, MICROSECONDS))
+
+
+async def revoke_subject(store: AsyncStore, name: str, subject: str) -> None:
+    """End the tokens that the token of this name has issued to a subject. Errors: see `revoke_token`."""
+    check_subject(subject)
+    parent = _decoded(await _find(store, name))
+    if parent is None or not parent.signing_key:
+        raise InvalidRequest(f"token {name!r} has no subjects: it was created without --issue")
+    revocations = Revocations(store, parent.digest)
+    await revocations.catch_up()
+    await revocations.revoke(subject)
 
 
 async def read_tokens(store: AsyncStore) -> tuple[int, list[Rights]]:
@@ -92,7 +111,17 @@ async def read_version(store: AsyncStore) -> int:
     return (await _read_page(store, b"", 1)).version
 
 
+async def _find(store: AsyncStore, name: str) -> Item:
+    _check_name(name)
+    for item in (await _read_all(store))[1]:
+        if item.id == name.encode():
+            return item
+    raise InvalidRequest(f"there is no token {name!r}: `timetier token list` shows those that exist")
+
+
 def _check_name(name: str) -> None:
+    if name.startswith("ttd_") and not _NAME.fullmatch(name):
+        raise InvalidRequest("that is a derived token: pass the name of its parent, and --subject")
     if TOKEN.search(name):
         raise InvalidRequest("that is a token: pass its name, which `timetier token list` shows")
     if not _NAME.fullmatch(name):

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, NoReturn, TypeVar
 from urllib.parse import quote, urlencode
 from uuid import UUID
 
+import msgspec
 from msgspec import UNSET, UnsetType
 
 from ..client import arguments
@@ -29,7 +30,7 @@ from ..client.table import AsyncTable
 from ..client.timestamp_units import Warned, other_unit, pass_on
 from ..client.transport.read_requests import ItemResults, PageResults, ReadQueries, ReadResults
 from ..client.transport.write_requests import WriteRequest
-from ..client.types import Item, Page
+from ..client.types import IssuedToken, Item, Page
 from ..client.values.typed_table import with_values
 from ..client.watch_marks import WatchMark
 from ..erasures import span_of
@@ -47,6 +48,7 @@ from ..keys import (
     MAX_TIMESTAMP,
     encode_token,
     item_key,
+    owner_bytes,
     split_item_key,
     split_timeline,
     timestamp_floor,
@@ -163,6 +165,37 @@ class RemoteStore(TableStore):
         with suppress(TimeTierError):
             self._facts = await _token_facts(self._gateway)
         return DroppedTable(dropped.timelines, None if dropped.expired_before is None else int(dropped.expired_before))
+
+    async def issue_token(
+        self,
+        subject: str,
+        *,
+        verbs: Iterable[str],
+        tables: Iterable[str] | None = None,
+        owners: Iterable[str | bytes] | None = None,
+        prefix: str | bytes | None = None,
+        all_owners: bool = False,
+        expires_in_s: float = 3600,
+        max_ahead_s: float | None = 300,
+        max_behind_s: float | None = 300,
+        author_field: str | None = None,
+    ) -> IssuedToken:
+        fields: dict[str, object] = {"subject": subject, "verbs": _listed("verbs", verbs), "all_owners": all_owners}
+        fields |= {"expires_in_s": expires_in_s, "max_ahead_s": max_ahead_s, "max_behind_s": max_behind_s}
+        if tables is not None:
+            fields["tables"] = _listed("tables", tables)
+        if owners is not None:
+            fields["owners"] = [{"owner_base64": owner_bytes(owner)} for owner in _listed("owners", owners)]
+        if prefix is not None:
+            fields["prefix_base64" if isinstance(prefix, bytes) else "prefix"] = prefix
+        if author_field is not None:
+            fields["author_field"] = author_field
+        issued = await self._call("POST", "/v1/tokens", types.IssuedToken, _checked_json(fields, types.IssueBody))
+        return IssuedToken(issued.token, issued.expires)
+
+    async def revoke_subject(self, subject: str) -> None:
+        body = _checked_json({"subject": subject}, types.RevokeBody)
+        await self._call("POST", "/v1/tokens/-/revoke", types.RevokedSubject, body, effect="write")
 
     async def status(self, *, timeout_s: float = 2.0) -> NoReturn:
         self.require_direct("status")
@@ -518,6 +551,21 @@ def _item(one: types.Item) -> Item:
 
 def _page(page: types.Page) -> Page:
     return Page(list(map(_item, page.items)), page.version, page.next)
+
+
+def _listed(name: str, values: Iterable[T]) -> list[T]:
+    """Return an argument as a list. One name must not be taken for its letters."""
+    if isinstance(values, str | bytes) or not isinstance(values, Iterable):
+        raise InvalidRequest(f"{name}={values!r}: pass a list")
+    return list(values)
+
+
+def _checked_json(fields: dict[str, object], kind: type[msgspec.Struct]) -> bytes:
+    """Return arguments as a body. Unchecked, a bound of NaN would become null, which lifts it."""
+    try:
+        return msgspec.json.encode(msgspec.convert(fields, kind))
+    except (msgspec.ValidationError, UnicodeEncodeError) as error:
+        raise InvalidRequest(f"an argument is invalid: {error}".replace("`$.", "`")) from None
 
 
 def _policy(policy: types.Policy) -> TablePolicy:

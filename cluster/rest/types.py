@@ -24,6 +24,7 @@ AnyUnit = Annotated[bool, Meta(description="Take times that look like another un
 Json = Annotated[Raw, Meta(description="A value that is JSON, of at most 1 MiB and 32 levels.")] | UnsetType
 Values = Annotated[Literal["text", "json"], Meta(description="With `json`, values that are JSON come as `value_json`.")]
 MANY = Meta(extra_json_schema={"maxItems": 10_000})
+MAX_TOKEN_LIFE_S = 86_400  # of a derived token
 
 VERSION_HEADER, WRITTEN_HEADER = "Item-Version", "Item-Written-Us"  # of an item that is read as a raw body
 PYTHON_AGENT = "timetier-python"  # the light client's User-Agent: its errors name Python's arguments, not headers
@@ -228,6 +229,38 @@ class FeedBody(Strict):
     after: Bound | UnsetType = UNSET
 
 
+Subject = Annotated[
+    str,
+    Meta(description="The end user.", examples=["ann"], extra_json_schema={"minLength": 1, "maxLength": 255}),
+]
+TimeBound = Annotated[float, Meta(ge=1, le=7e9)] | None
+
+
+class IssueBody(Strict):
+    """Has exactly one of `owners`, `prefix` (or `prefix_base64`) and `all_owners`, which means all of the parent's.
+
+    `tables`: by default the parent's. `max_ahead_s`, `max_behind_s`: how far from now the time of an item that it
+    writes may be; null for the parent's bound. These two and `expires_in_s` are cut to what the parent has.
+    `author_field`: each value that it writes must be a JSON object in which this field is the subject.
+    """
+
+    subject: Subject
+    verbs: Annotated[list[Literal["read", "write", "append", "delete", "list"]], Meta(min_length=1)]
+    tables: Annotated[list[str], Meta(min_length=1, max_length=32)] | UnsetType = UNSET
+    owners: Annotated[list[Owner], Meta(min_length=1, max_length=100)] | UnsetType = UNSET
+    prefix: Text = UNSET
+    prefix_base64: Base64 = UNSET
+    all_owners: bool = False
+    expires_in_s: Annotated[float, Meta(ge=1, le=MAX_TOKEN_LIFE_S)] = 3_600
+    max_ahead_s: TimeBound = 300
+    max_behind_s: TimeBound = 300
+    author_field: Annotated[str, Meta(pattern="^[A-Za-z0-9_-]{1,64}$")] | UnsetType = UNSET
+
+
+class RevokeBody(Strict):
+    subject: Subject
+
+
 # ------------------------------------------------------------ results: clients ignore fields that they don't know
 
 
@@ -425,6 +458,7 @@ class TokenFacts(Struct):
     `expires`: seconds since 1970. `policies`: of its configured tables; `default_policy`: of all others.
     `now_us`: the gateway's clock, in microseconds since 1970.
     `max_ahead_s`, `max_behind_s`: seconds by which the time of an item that it writes may differ from that clock.
+    A derived token has its parent's `name` and a `subject`; `owners`, if present, limits it to these.
     """
 
     name: str
@@ -441,3 +475,17 @@ class TokenFacts(Struct):
     prefix_base64: Base64 = UNSET
     max_ahead_s: float | None = None
     max_behind_s: float | None = None
+    subject: Text = UNSET
+    owners: list[Owner] | UnsetType = UNSET
+    author_field: Text = UNSET
+
+
+class IssuedToken(Struct):
+    """`expires`: seconds since 1970."""
+
+    token: str
+    expires: float
+
+
+class RevokedSubject(Struct):
+    subject: str

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import time
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar, get_args
 
 import click
 
-from ...cluster.errors import InvalidRequest
+from ...actors.runtime.ray_session import default_data_dir
+from ...cluster.errors import InvalidRequest, Unavailable
 from ...cluster.support import formatting
 from ...cluster.support.iso_times import iso_ns
 from .common import ClusterOptions, bytes_text, cluster_options, note, run_async, show, table_of
@@ -22,6 +23,10 @@ T = TypeVar("T")
 _ANY = "any"
 # A token for one owner is likely to be an end user's. A day is more than clocks differ, even in a wrong time zone.
 _MAX_AHEAD_OF_ONE_OWNER = "1d"
+
+_without_ray_option = click.option(
+    "--without-ray", is_flag=True, help="Don't try Ray first: ask the nodes that run in --data-dir."
+)
 
 
 @click.group()
@@ -38,8 +43,10 @@ def token() -> None:
 @click.option("--prefix", help="Only owners that begin with this. End it with a separator, as in acme/.")
 @click.option("--read", is_flag=True, help="May read, count and watch items.")
 @click.option("--write", is_flag=True, help="May append, put and replace items.")
+@click.option("--append", is_flag=True, help="May append items, but not put or replace any.")
 @click.option("--delete", is_flag=True, help="May delete items and timelines; if it is for all owners, whole tables.")
 @click.option("--list", is_flag=True, help="May list its tables and owners.")
+@click.option("--issue", is_flag=True, help="May issue and revoke tokens for end users, within its own rights.")
 @click.option("--expires", metavar="WHEN", help="A duration such as 12h or 90d, or an ISO date.  [default: never]")
 @click.option(
     "--max-ahead",
@@ -66,18 +73,19 @@ def create(
     \b
       T=$(timetier token create web --table posts --read --write)
     """
-    if not any(verbs.values()):
-        raise click.UsageError("pass what the token may do: --read, --write, --delete or --list")
+    if not any(is_given for verb, is_given in verbs.items() if verb != "issue"):
+        raise click.UsageError("pass what the token may do: --read, --write, --append, --delete or --list")
     if owner is not None and prefix is not None:
         raise click.UsageError("pass --owner or --prefix, not both")
     if "" in (owner, prefix):  # an unset variable of the shell must not give a token for everybody
         raise click.UsageError("--owner or --prefix is empty: for all owners pass neither")
-    if not verbs["write"] and (max_ahead is not None or max_behind is not None):
-        raise click.UsageError("--max-ahead and --max-behind need --write: they limit neither reads nor deletions")
-    if verbs["write"] and owner is not None and max_ahead is None:
+    writes = verbs["write"] or verbs["append"]
+    if not writes and (max_ahead is not None or max_behind is not None):
+        raise click.UsageError("--max-ahead and --max-behind need --write or --append: they limit nothing else")
+    if writes and owner is not None and max_ahead is None:
         max_ahead = _MAX_AHEAD_OF_ONE_OWNER
     max_ahead_s, max_behind_s = _bound_s("--max-ahead", max_ahead), _bound_s("--max-behind", max_behind)
-    from ...cluster.gateway.rights import VERBS, Rights
+    from ...cluster.gateway.rights import Rights, Verb
     from ...cluster.gateway.tokens import create_token
 
     expires_s = _expiry(expires)
@@ -86,7 +94,7 @@ def create(
         rights = Rights(
             name=name,
             tables=tuple(dict.fromkeys(tables)),
-            verbs=tuple(verb for verb in VERBS if verbs[verb]),
+            verbs=tuple(verb for verb in get_args(Verb) if verbs[verb]),
             owner=(owner or "").encode(),
             prefix=(prefix or "").encode(),
             expires=expires_s(),
@@ -102,15 +110,16 @@ def create(
 
 
 @token.command("list")
+@_without_ray_option
 @cluster_options
-def list_command(cluster: ClusterOptions) -> None:
+def list_command(without_ray: bool, cluster: ClusterOptions) -> None:
     """List the tokens with their rights, without secrets.
 
     Those that have expired are listed until the next token is created.
     """
     from ...cluster.gateway.tokens import read_tokens
 
-    _, tokens = _on_store(cluster, read_tokens)
+    _, tokens = _on_store(cluster, read_tokens, without_ray=without_ray)
     headings = ["name", "tables", "owners", "may", "created", "expires", "max ahead", "max behind"]
     text = table_of(headings, [_row(one) for one in tokens])
     listed = [{**_fields(one), "created": one.created, "expired": one.has_expired(time.time())} for one in tokens]
@@ -119,24 +128,62 @@ def list_command(cluster: ClusterOptions) -> None:
 
 @token.command()
 @click.argument("name")
+@click.option("--subject", help="Keep NAME, and revoke the tokens that it has issued to this end user.")
+@_without_ray_option
 @cluster_options
-def revoke(name: str, cluster: ClusterOptions) -> None:
-    """Revoke a token, for open streams too."""
-    from ...cluster.gateway.tokens import revoke_token
+def revoke(name: str, subject: str | None, without_ray: bool, cluster: ClusterOptions) -> None:
+    """Revoke a token, for open streams too.
 
-    _on_store(cluster, lambda store: revoke_token(store, name))
-    show({"revoked": name}, f"revoked token {name}: gateways refuse it within 5 s", as_json=cluster.as_json)
+    The tokens that it has issued end with it. While Ray's head is away, run this on a machine with a storage node, and
+    pass --data-dir.
+    """
+    from ...cluster.gateway.tokens import revoke_subject, revoke_token
+
+    if subject is None:
+        _on_store(cluster, lambda store: revoke_token(store, name), without_ray=without_ray)
+        show({"revoked": name}, f"revoked token {name}: gateways refuse it within 5 s", as_json=cluster.as_json)
+    else:
+        _on_store(cluster, lambda store: revoke_subject(store, name, subject), without_ray=without_ray)
+        text = f"revoked the tokens that {name} has issued to {subject}: gateways refuse them within 5 s"
+        show({"parent": name, "revoked_subject": subject}, text, as_json=cluster.as_json)
 
 
-def _on_store(cluster: ClusterOptions, work: Callable[[AsyncStore], Awaitable[T]]) -> T:
-    cluster.enter()
+def _on_store(cluster: ClusterOptions, work: Callable[[AsyncStore], Awaitable[T]], *, without_ray: bool = False) -> T:
+    """Run `work` on the cluster, which is found through Ray or else by the nodes in the data folder."""
     from ...actors.client.connection import connect_async
 
+    why = "--without-ray was passed" if without_ray else ""
+    try:
+        if not why:
+            cluster.enter()
+    except Unavailable as error:
+        why = error.message
+
     async def run() -> T:
-        async with await connect_async(namespace=cluster.namespace) as store:
+        store: AsyncStore
+        if why:
+            store = _open_without_ray(cluster, why)
+        else:
+            try:
+                store = await connect_async(namespace=cluster.namespace)
+            except Unavailable as error:
+                store = _open_without_ray(cluster, error.message)
+        async with store:
             return await work(store)
 
     return run_async(run())
+
+
+def _open_without_ray(cluster: ClusterOptions, why: str) -> AsyncStore:
+    from ...actors.client.without_ray import open_store, saved_topology
+
+    # Beside an address, the default folder may well hold another cluster, with tokens of the same names.
+    folder = cluster.data_dir or (None if cluster.address else default_data_dir())
+    topology = None if folder is None else saved_topology(folder, cluster.namespace)
+    if topology is None:
+        raise Unavailable(f"{why}. Without Ray, this command needs the --data-dir of a running storage node")
+    note(f"timetier: without Ray, asking the nodes of cluster {topology.cluster_id} in {folder}")
+    return open_store(topology)
 
 
 def _expiry(text: str | None) -> Callable[[], float | None]:

@@ -13,7 +13,8 @@ from msgspec.structs import replace
 from support.topologies import small_topology
 from timetier.actors.nodes import cold
 from timetier.actors.nodes.cold import ColdNode
-from timetier.actors.nodes.node_actor import TOPOLOGY_FILE, NodeActor, NodeSpec
+from timetier.actors.nodes.node_actor import NodeActor, NodeSpec
+from timetier.actors.router.stub import TOPOLOGY_FILE
 from timetier.cluster.cold_placement import ColdPlacement, ObjectPrefix
 from timetier.cluster.topology import Topology
 

@@ -13,6 +13,7 @@ import pytest
 from clusters.storage_cluster import POLICY
 from servers.gateway import serve_gateway
 from timetier.cluster.gateway.openapi import document
+from timetier.cluster.gateway.rights import VERBS
 from timetier.cluster.gateway.routes import ROUTES
 
 # What a schema can't say: which strings are times or page tokens, that `owner` excludes `owner_base64`, lengths in
@@ -31,6 +32,10 @@ negative_data_rejection.expected-statuses = [400, 401, 404, 405, 413]
 [[operations]]
 include-operation-id = "getItem"
 parameters = { "path.table" = "v", "path.owner" = "-", "path.timestamp" = "1", "query.owner" = "o", "query.id" = "i" }
+
+[[operations]]
+include-operation-id = "issueToken"
+parameters = { "body.all_owners" = true }
 
 [[operations]]
 include-operation-id = "dropTable"
@@ -77,8 +82,9 @@ def test_schemathesis_finds_nothing(tmp_path: Path, caplog: pytest.LogCaptureFix
     (tmp_path / "schemathesis.toml").write_text(SETTINGS)
     with serve_gateway(tmp_path / "cluster", tables=dict.fromkeys("tuv", POLICY)) as gateway:
         gateway.tiers.table("v").put("o", 1, b"\xff", id="i")
+        token = gateway.new_token(verbs=(*VERBS, "issue"))
         command = [sys.executable, "-c", PROGRAM.format(port=gateway.port), "run", f"{gateway.url}/v1/openapi.json"]
-        command += ["--header", f"Authorization: Bearer {gateway.token}", "--seed=1", "--max-examples=10"]
+        command += ["--header", f"Authorization: Bearer {token}", "--seed=1", "--max-examples=10"]
         command += ["--phases=coverage,fuzzing", "--generation-database=none", "--suppress-health-check=all"]
         command += ["--max-redirects=0", "--request-timeout=300", "--no-shrink", "--no-color"]
         command += [f"--exclude-operation-id={route.name}" for route in ROUTES if route.stream]  # they never end

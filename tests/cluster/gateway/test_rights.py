@@ -19,7 +19,7 @@ from support.waiting import TIMEOUT_S, until
 from timetier.cluster.gateway import verdicts
 from timetier.cluster.gateway.rights import VERBS
 from timetier.cluster.gateway.routes import ROUTES
-from timetier.cluster.gateway.tokens import digest_of, revoke_token
+from timetier.cluster.gateway.tokens import digest_of, revoke_subject, revoke_token
 
 TABLE, OWNER, AT = "posts", "acme/al", "1700000000000000"
 
@@ -50,6 +50,8 @@ T, O = "/tables/{table}", "/tables/{table}/owners/{owner}"  # noqa: E741
 CALLS = [
     Call("GET", "/openapi.json", "", "nothing"),
     Call("GET", "/token", "", "nothing"),
+    Call("POST", "/tokens", "issue read", "nothing", "", {"subject": "x", "verbs": ["read"], "all_owners": True}),
+    Call("POST", "/tokens/-/revoke", "issue", "nothing", "", {"subject": "x"}),
     Call("GET", "/tables", "list", "nothing"),
     Call("DELETE", T, "delete", "all"),
     Call("GET", T + "/owners", "list", "table"),
@@ -57,8 +59,8 @@ CALLS = [
     Call("DELETE", O, "delete", "owner"),
     Call("GET", O + "/count", "read", "owner"),
     Call("GET", O + "/items", "read", "owner"),
-    Call("POST", O + "/items", "write", "owner", "", b"new"),
-    Call("POST", O + "/items", "write delete", "owner", "keep_last=1", b"new"),
+    Call("POST", O + "/items", "append", "owner", "", b"new"),
+    Call("POST", O + "/items", "append delete", "owner", "keep_last=1", b"new"),
     Call("DELETE", O + "/items", "delete", "owner", "after=2001-01-01"),
     Call("GET", O + "/items/{timestamp}", "read", "owner"),
     Call("PUT", O + "/items/{timestamp}", "write", "owner", "", b"new"),
@@ -68,9 +70,11 @@ CALLS = [
     Call("POST", O + "/batch", "write delete", "owner", "", operations({"op": "delete", "timestamp": AT})),
     Call("POST", O + "/batch", "write delete", "owner", "", operations({"op": "delete_range", "after": AT})),
     Call("POST", O + "/batch", "write delete", "owner", "", operations({"op": "clear"})),
+    Call("POST", O + "/batch", "append", "owner", "", {"operations": [{"op": "append", "value": "new"}]}),
+    Call("POST", O + "/batch", "append delete", "owner", "", {"operations": [{"op": "clear"}]}),
     Call("POST", T + "/put", "write", "owner", "", batch("items", timestamp=AT, value="new")),
-    Call("POST", T + "/append", "write", "owner", "", batch("items", value="new")),
-    Call("POST", T + "/append", "write delete", "owner", "", {**batch("items", value="new"), "keep_last": 1}),
+    Call("POST", T + "/append", "append", "owner", "", batch("items", value="new")),
+    Call("POST", T + "/append", "append delete", "owner", "", {**batch("items", value="new"), "keep_last": 1}),
     Call("POST", T + "/delete", "delete", "owner", "", batch("keys", timestamp=AT)),
     Call("POST", T + "/get", "read", "owner", "", batch("keys", timestamp=AT)),
     Call("POST", T + "/timelines", "read", "owner", "", batch("owners")),
@@ -91,11 +95,15 @@ CALLS += [  # the other ways to name the owner
 
 
 class Kind(NamedTuple):
-    """A valid token: how its `rights` differ from everything, how far it reaches, and an owner that it has."""
+    """A valid token: how its `rights` differ from everything, how far it reaches, and an owner that it has.
+
+    `derived`: if set, those are the rights of its parent, which issues it with these fields.
+    """
 
     rights: dict[str, Any]
     reach: str
     own: str = "somebody"
+    derived: dict[str, Any] | None = None
 
 
 REACHES = ["nothing", "table", "owner", "all"]
@@ -112,6 +120,22 @@ KINDS = {
     "a longer prefix": Kind({"prefix": b"acme/al/"}, "table", "acme/al/x"),
     **{f"only {verb}": Kind({"verbs": (verb,)}, "all") for verb in VERBS},
     **{f"all but {verb}": Kind({"verbs": tuple(set(VERBS) - {verb})}, "all") for verb in VERBS},
+    "only append": Kind({"verbs": ("append",)}, "all"),
+    "a parent": Kind({"verbs": (*VERBS, "issue")}, "all"),
+}
+ALL = {"all_owners": True}
+KINDS |= {
+    **{
+        f"derived from {name}": KINDS[name]._replace(derived=ALL)
+        for name in ("everything", "other tables", "the owner called -", "a longer prefix")
+    },
+    **{f"derived, only {verb}": Kind({}, "all", derived={**ALL, "verbs": [verb]}) for verb in (*VERBS, "append")},
+    "derived, a member": Kind({}, "owner", OWNER, {"owners": [{"owner": OWNER}], "verbs": ["read", "append"]}),
+    "derived, another table": Kind({}, "nothing", derived={**ALL, "tables": ["likes"]}),
+    "derived, two owners": Kind({}, "owner", "bo", {"owners": [{"owner": "bo"}, {"owner": OWNER}]}),
+    "derived, other owners": Kind({}, "table", "acme/a", {"owners": [{"owner": "acme/a"}, {"owner": "-"}]}),
+    "derived, this prefix": Kind({}, "owner", "acme/bo", {"prefix": "acme/"}),
+    "derived, a longer prefix": Kind({"prefix": b"acme/"}, "table", "acme/al/x", {"prefix": "acme/al/"}),
 }
 
 
@@ -136,6 +160,13 @@ def send(gateway: ServedGateway, call: Call, token: str, own: str = "somebody", 
             return Reply(response.status, response.headers, b"" if is_stream else response.read())
 
 
+def derive(gateway: ServedGateway, fields: dict[str, Any], **rights: Any) -> str:
+    """Return a token of the subject "ann", from a new parent with these `rights`."""
+    parent = gateway.new_token(**rights, verbs=(*VERBS, "issue"))
+    body = {"subject": "ann", "verbs": VERBS, "max_behind_s": None, **fields}
+    return str(gateway.request("POST", "/v1/tokens", body, token=parent).json["token"])
+
+
 def test_every_route_is_in_the_table() -> None:
     assert {(route.method, route.path) for route in ROUTES} <= {(call.method, call.path) for call in CALLS}
 
@@ -144,12 +175,14 @@ def test_every_route_is_in_the_table() -> None:
 @pytest.mark.parametrize("name", KINDS)
 def test_a_token_reaches_its_tables_owners_and_verbs_and_nothing_else(gateway: ServedGateway, name: str) -> None:
     kind, table = KINDS[name], gateway.tiers.table(TABLE)
-    token = gateway.new_token(**kind.rights)
+    token = derive(gateway, kind.derived, **kind.rights) if kind.derived else gateway.new_token(**kind.rights)
+    verbs = set((kind.derived or kind.rights).get("verbs", VERBS))
+    if "write" in verbs:
+        verbs.add("append")
     allowed = [
         call
         for call in CALLS
-        if set(call.verbs.split()) <= set(kind.rights.get("verbs", VERBS))
-        and REACHES.index(call.reach) <= REACHES.index(kind.reach)
+        if set(call.verbs.split()) <= verbs and REACHES.index(call.reach) <= REACHES.index(kind.reach)
     ]
     refused = [call for call in CALLS if call not in allowed]
 
@@ -173,12 +206,20 @@ def test_a_token_reaches_its_tables_owners_and_verbs_and_nothing_else(gateway: S
 @pytest.mark.long
 def test_no_route_takes_a_token_that_is_not_valid(gateway: ServedGateway, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(verdicts, "GAP_S", 0.0)
+    derived = [
+        derive(gateway, ALL, name="gone"),
+        derive(gateway, ALL, name="kept"),
+        derive(gateway, ALL)[:-9] + "A" * 9,
+    ]
+    gateway.run(revoke_token(gateway.store, "gone"))
+    gateway.run(revoke_subject(gateway.store, "kept", "ann"))
     revoked = gateway.new_token(name="revoked")
     assert gateway.request("GET", "/v1/token", token=revoked).status == 200
     gateway.run(revoke_token(gateway.store, "revoked"))
     until(lambda: gateway.request("GET", "/v1/token", token=revoked).status == 401)
     stored = base64.b64encode(digest_of(gateway.token)).decode()
     wrong = ["", "secret", "tt_" + "a" * 43, gateway.token[:-1], stored, revoked, gateway.new_token(expires=1.0)]
+    wrong += derived
     before = gateway.tiers.table(TABLE).timeline(OWNER)
     for call in CALLS:
         assert [send(gateway, call, token).status for token in wrong] == [401] * len(wrong), call
@@ -221,6 +262,8 @@ def test_a_token_is_in_no_file_log_or_response(tmp_path: Path, caplog: pytest.Lo
     with serve_gateway(tmp_path, tables={TABLE: POLICY}) as gateway:
         token, unknown = gateway.token, "tt_" + "a" * 43
         seen = [send(gateway, call, one).body for call in CALLS for one in (token, token + "x")]
+        derived = derive(gateway, ALL)
+        seen += [send(gateway, call, derived).body for call in CALLS]
         watch = f"GET /v1/tables/{TABLE}/watch?access_token={token}"
         for mistaken in (
             f"{watch}&owner=a b HTTP/1.1",  # a space that was not encoded
@@ -243,3 +286,4 @@ def test_a_token_is_in_no_file_log_or_response(tmp_path: Path, caplog: pytest.Lo
     files += [path.read_bytes() for path in tmp_path.rglob("*") if path.is_file()]
     for content in [caplog.text.encode(), *seen, *files]:
         assert token[3:23].encode() not in content and unknown.encode() not in content
+        assert derived[-20:].encode() not in content
