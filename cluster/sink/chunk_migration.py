@@ -17,11 +17,11 @@ from contextlib import suppress
 
 from ..chunks import Chunks, Place, chunks_around, chunks_of, escaped, is_reserved
 from ..client.chunk_notes import ANNOUNCED, note_key, notes_timeline
-from ..client.large.calls import read_stored, write_one
 from ..client.large.upload import Upload, large_in
 from ..client.spans import TimelineSpan, read_span
 from ..client.transport.batch import describe_timeline
 from ..client.transport.reads_and_writes import write
+from ..client.transport.single_calls import read_stored, write_one
 from ..client.transport.write_requests import WriteRequest, wipe_of
 from ..client.types import Item
 from ..errors import TimeTierError, Unavailable, VersionConflict

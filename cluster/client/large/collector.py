@@ -35,9 +35,9 @@ from ...scripting.effects import Script, Sleep
 from ...scripting.view import View
 from ..catalog.timeline_listing import list_timelines
 from ..spans import TimelineSpan, read_span
+from ..transport.single_calls import read_stored, write_one
 from ..transport.write_requests import WriteRequest, wipe_of
 from ..types import Item
-from .calls import read_stored, write_one
 from .manifests import MANIFEST_TIMESTAMP, UNKNOWN_PLACE, Manifest, Stage, UploadedValue, decode_manifest, note_of_pop
 
 ABANDONED_S = 3_600.0

@@ -18,7 +18,7 @@ from ...keys import parts_timeline, split_item_key
 from ...scripting.effects import Script
 from ...scripting.view import View
 from ..transport.batch import describe_timeline
-from .calls import read_stored
+from ..transport.single_calls import read_stored
 
 READ_BYTES = 2 << 20  # of the parts in one request: other reads wait while a node sends them
 

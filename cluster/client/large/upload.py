@@ -35,8 +35,8 @@ from ...messages import APPEND, PUT
 from ...scripting.effects import Script
 from ...scripting.view import View
 from ..transport.batch import MAX_TIMEOUT_FACTOR, describe_timeline
+from ..transport.single_calls import read_stored, read_version, write_one
 from ..transport.write_requests import OutdatedGuard, UnsureConflict, WriteRequest
-from .calls import read_stored, read_version, write_one
 from .manifests import MANIFEST_TIMESTAMP, UNKNOWN_PLACE, Manifest, Stage, UploadedValue, decode_manifest
 
 ENTRY_BYTES = 1 << 20  # parts are sent once they have this size: other timelines wait while a node writes them

@@ -19,9 +19,9 @@ from ...scripting.view import View
 from ..columns import has_head
 from ..feeds import MergedItems
 from ..transport.read_requests import ItemResults, PageResults, ReadQueries
+from ..transport.single_calls import write_one
 from ..transport.write_requests import PlainPuts, WriteRequest, bytes_in
 from ..types import Item, Page
-from .calls import write_one
 from .manifests import note_of_pop
 from .reading import read_value, read_values, require_changed
 from .upload import Upload, large_in, timestamp_for_parts, write_large

@@ -29,8 +29,8 @@ from timetier.actors.control.launch import start_cluster, stop_cluster
 from timetier.actors.router.sink_jobs import SUCCEEDED, SinkOptions
 from timetier.benchmarks import whole_table
 from timetier.benchmarks.open_formats import compare, in_order, readers, rows_of_file, sample_of
-from timetier.cluster.client.large.calls import write_one
 from timetier.cluster.client.table import access_to
+from timetier.cluster.client.transport.single_calls import write_one
 from timetier.cluster.client.transport.write_requests import wipe_of
 from timetier.cluster.config.model import load_config
 from timetier.cluster.datasets.table_data import live_data_of

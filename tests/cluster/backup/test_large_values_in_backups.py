@@ -27,10 +27,10 @@ from timetier.cluster.backup.table_items import TableItems
 from timetier.cluster.backup.table_restore import TableChoice, TableRestoreReport, restore_table
 from timetier.cluster.backup.take import BackupReport, BackupSettings, take_backup
 from timetier.cluster.backup.target import Target
-from timetier.cluster.client.large.calls import write_one
 from timetier.cluster.client.large.collector import Collector
 from timetier.cluster.client.large.upload import write_large
 from timetier.cluster.client.store import AsyncStore
+from timetier.cluster.client.transport.single_calls import write_one
 from timetier.cluster.client.transport.write_requests import WriteRequest, wipe_of
 from timetier.cluster.errors import Corrupt, InvalidRequest, Unavailable
 from timetier.cluster.heads import HEAD_BYTES, MARKER, head_of

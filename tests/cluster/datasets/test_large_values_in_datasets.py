@@ -13,9 +13,9 @@ import pytest
 from clusters.large_values import MIB, TIMEOUT_S, large
 from clusters.sync_tiers import TiersInThread, tiers_in_thread
 from timetier.cluster.client.large import upload
-from timetier.cluster.client.large.calls import write_one
 from timetier.cluster.client.large.collector import Collector
 from timetier.cluster.client.table import access_to
+from timetier.cluster.client.transport.single_calls import write_one
 from timetier.cluster.client.transport.write_requests import WriteRequest
 from timetier.cluster.datasets import large_values
 from timetier.cluster.datasets.dataset import DatasetColumns

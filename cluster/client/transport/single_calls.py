@@ -1,4 +1,4 @@
-"""Reads and writes of stored items that raise their errors, for the scripts of this folder. *Pure*."""
+"""Reads and writes of stored items that raise their errors, for scripts. *Pure*."""
 
 from __future__ import annotations
 
@@ -6,9 +6,9 @@ from ...errors import TimeTierError
 from ...keys import MIN_TIMESTAMP, timestamp_floor
 from ...scripting.effects import Script
 from ...scripting.view import View
-from ..transport.read_requests import ItemResults, ReadQueries
-from ..transport.reads_and_writes import read_items, read_pages, write
-from ..transport.write_requests import WriteRequest
+from .read_requests import ItemResults, ReadQueries
+from .reads_and_writes import read_items, read_pages, write
+from .write_requests import WriteRequest
 
 
 def write_one(view: View, request: WriteRequest, timeout_s: float, *, any_time: bool = False) -> Script[int]:
