@@ -10,12 +10,13 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from servers.gateway import gateway_of, serve_gateway
+from timetier.cluster.gateway.rights import VERBS
 from timetier.cluster.gateway.tokens import revoke_token
 
 if __name__ == "__main__":
     folder, origin, name = sys.argv[1:]
     with serve_gateway(Path(folder)) as first, ExitStack() as stack:
-        print(first.port, first.new_token(name=name), flush=True)
+        print(first.port, first.new_token(name=name, verbs=(*VERBS, "issue")), flush=True)
         for line in map(str.strip, sys.stdin):
             if line.isdigit():
                 other = stack.enter_context(gateway_of(first.tiers, port=int(line), cors_origins=[origin]))
