@@ -12,10 +12,11 @@ from timetier.cluster.errors import InvalidRequest, TooLarge
 from .cluster import Shape
 from .keys import Keys
 from .reads import Reads
+from .tokens import Tokens
 from .watches import Watches
 
 
-class Checked(Keys, Reads, Watches):
+class Checked(Keys, Reads, Tokens, Watches):
     """All steps."""
 
     def refused(self, table: str, method: str, **arguments: Any) -> None:

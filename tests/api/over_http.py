@@ -21,6 +21,8 @@ from . import installed_client
 from .installed_client import Translating, twin
 from .loop import Loop
 
+RIGHTS = Rights(name="all", tables=("*",), verbs=(*VERBS, "issue"), signing_key=bytes(32))
+
 both_ways = pytest.mark.parametrize(
     "over_http", [False, pytest.param(True, marks=pytest.mark.long)], ids=["direct", "http"]
 )
@@ -30,7 +32,7 @@ class _AnyToken(Verdicts):
     """Reads no tokens from the cluster: those messages would count towards the cost of a call."""
 
     async def check(self, token: str) -> Rights:
-        return Rights(name="all", tables=("*",), verbs=VERBS)
+        return RIGHTS
 
     async def confirm(self, rights: Rights) -> None:
         pass

@@ -288,7 +288,8 @@ class Steps:
             case "tables":
                 return step("tables")
             case _:
-                return choice([step("status"), step("sink_outlook"), step("cold_ray_dataset", table)])
+                tokens = [step(call, choice(["ann", "zoë"])) for call in ("issue_token", "revoke_subject")]
+                return choice([step("status"), step("sink_outlook"), step("cold_ray_dataset", table), *tokens])
 
     def _operate(self) -> Step:
         choice = self._random.choice

@@ -156,3 +156,14 @@ def test_an_append_comes_behind_an_id_of_the_greatest_length(
         api.put("plain", "a", 2 * NOW_US, b"", id=byte * 255)
         api.append_many("plain", [("a", b"first", timestamp), ("a", b"second", timestamp)])
         api.append("plain", "a", b"third", timestamp=timestamp)
+
+
+@both_ways
+def test_revocations_outlast_restarts(over_http: bool) -> None:
+    with checked(over_http=over_http) as api:
+        api.issue_token("ann")
+        api.issue_token("bo")
+        api.revoke_subject("ann")
+        api.restart()
+        api.issue_token("ann")
+        api.revoke_subject("bo")

@@ -74,7 +74,7 @@ class System:
 
         async def new_token() -> str:
             async with await connect_async(namespace=self.namespace) as store:
-                return await create_token(store, Rights(name="chaos", tables=("*",), verbs=VERBS))
+                return await create_token(store, Rights(name="chaos", tables=("*",), verbs=(*VERBS, "issue")))
 
         self.gateways = {gateway["node"]: gateway["url"] for gateway in start_gateways(self.namespace)}
         self.token = asyncio.run(new_token())

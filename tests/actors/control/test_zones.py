@@ -225,7 +225,7 @@ def test_the_head_is_killed_under_load_and_comes_back_without_a_restart_of_a_nod
     pids = {node["node"]: node["pid"] for node in serving["nodes"]}
     zones.driver.call(create_gateways, NAMESPACE)
     zones.driver.call(zone_traffic.begin_traffic, NAMESPACE)
-    token = zones.driver.call(gateway_calls.new_token, NAMESPACE)
+    token = zones.driver.call(gateway_calls.new_token, NAMESPACE, "web")
     _more_writes(zones, 100)
     gateways = zones.driver.call(wait_for_gateways, NAMESPACE, 300)
     assert [MACHINES[str(zones.ray.zone_of(gateway["pid"]))] for gateway in gateways] == ["a", "b", "c"]
@@ -233,6 +233,9 @@ def test_the_head_is_killed_under_load_and_comes_back_without_a_restart_of_a_nod
     _more_writes(zones, 300)
     for gateway in gateways:
         gateway_calls.assert_serves(gateway["url"], token)  # which none of them has seen before
+    revoked = zones.ray.run(["token", "revoke", "web", "--namespace", NAMESPACE, f"--data-dir={zones.config.data_dir}"])
+    assert revoked.returncode == 0, revoked.stderr
+    until(lambda: all(gateway_calls.refuses(gateway["url"], token) for gateway in gateways), "the token is refused")
     zones.ray.start(HEAD)
     old_client, zones.driver = zones.driver, zones.new_driver()  # a driver uses the head's raylet, which has ended
 

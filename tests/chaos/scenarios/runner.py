@@ -32,6 +32,7 @@ _BOTH_WAYS: dict[Scenario, float] = {
     tables.shortened_timelines: 10,
     tables.expiring_items: 10,
     stores.connections: 10,
+    stores.derived_tokens: 20,
 }
 _DIRECT: dict[Scenario, float] = {
     datasets.arrow_datasets: 10,

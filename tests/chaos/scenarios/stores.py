@@ -1,17 +1,20 @@
-"""Scenarios of the store itself: connecting, inspecting, and what a gateway does not offer."""
+"""Scenarios of the store itself: connecting, tokens, inspecting, and what a gateway does not offer."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
 from contextlib import closing
+from functools import partial
 
 import timetier
-from timetier import InvalidRequest, Item
+from timetier import Forbidden, InvalidRequest, Item, Unauthorized
 
 from ..settings import PRIVATE
 from .context import Context, expect, expect_error
 from .timeline import TableTimeline, pairs
+
+_REVOKED_WITHIN_S = 5.0
 
 
 def connections(context: Context) -> None:
@@ -28,6 +31,29 @@ def connections(context: Context) -> None:
 
     found = context.retry(context.calls.make, "connect_async", lambda: asyncio.run(read()))
     expect(pairs(found), sorted(timeline.items.items(), reverse=True), f"items of {timeline.owner}")
+
+
+def derived_tokens(context: Context) -> None:
+    """A derived token reads its owner alone, until its subject is revoked. One that is issued after that works."""
+    store, subject = context.store, context.name()
+    issue = partial(store.issue_token, subject, verbs=["read"], owners=[subject])
+    if not context.over_http:
+        expect_error(InvalidRequest, issue, "issue_token without a gateway")
+        expect_error(InvalidRequest, lambda: store.revoke_subject(subject), "revoke_subject without a gateway")
+        return
+
+    def count(token: str, owner: str = subject) -> int:
+        with timetier.connect(context.address["address"], token=token) as user:
+            return user.table(PRIVATE).count(owner)
+
+    old = context.retry(issue).token
+    expect(context.retry(count, old), 0, f"count by the token of {subject}")
+    expect_error(Forbidden, lambda: context.retry(count, old, "another"), f"count of another owner by {subject}")
+    context.retry(store.revoke_subject, subject)
+    new = context.retry(issue).token
+    context.pause(_REVOKED_WITHIN_S)
+    expect_error(Unauthorized, lambda: context.retry(count, old), f"count by the revoked token of {subject}")
+    expect(context.retry(count, new), 0, f"count by the new token of {subject}")
 
 
 def inspection(context: Context) -> None:

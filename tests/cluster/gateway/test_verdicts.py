@@ -9,11 +9,13 @@ from functools import partial
 from types import SimpleNamespace
 from typing import Any, cast
 
+import msgspec
 import pytest
 from support import virtual_time
 from timetier.cluster.errors import Unauthorized, Unavailable
 from timetier.cluster.gateway import verdicts
-from timetier.cluster.gateway.rights import VERBS, Rights
+from timetier.cluster.gateway.derived_tokens import sign
+from timetier.cluster.gateway.rights import VERBS, DerivedRights, Rights
 from timetier.cluster.gateway.tokens import digest_of
 from timetier.cluster.gateway.verdicts import GAP_S, Verdicts
 
@@ -200,5 +202,46 @@ def test_many_streams_learn_of_revocation_and_expiry_from_one_read_a_second(play
         with pytest.raises(Unauthorized):
             world.read_s = 0.002
             await world.verdicts.check(tokens[2])
+
+    play(steps)
+
+
+@pytest.mark.parametrize("read_s", [0.002, 3.9, 20.0])
+def test_revocations_of_subjects_are_trusted_no_longer_than_tokens(
+    play: Play, monkeypatch: pytest.MonkeyPatch, read_s: float
+) -> None:
+    stored: set[str] = set()
+    copy: set[str] = set()
+
+    async def catch_up() -> None:
+        found = set(stored)
+        await asyncio.sleep(read_s)
+        if log.is_down:
+            raise Unavailable("storage-1-1 is silent")
+        copy.update(found)
+
+    log = SimpleNamespace(catch_up=catch_up, has_revoked=lambda subject, _: subject in copy, is_down=False)
+    monkeypatch.setattr(verdicts, "Revocations", lambda *_: log)
+
+    async def steps(world: World) -> None:
+        world.create(1)
+        parent = world.tokens[1] = msgspec.structs.replace(world.tokens[1], signing_key=bytes(32))
+        derived = partial(DerivedRights, name=parent.name, tables=("t",), verbs=VERBS, issued_at=0)
+        ann, bo = (sign(derived(subject=subject), parent) for subject in ("ann", "bo"))
+        ended: list[str] = []
+        for token in (ann, bo):
+            world.verdicts.on_end(await world.verdicts.check(token), partial(ended.append, token))
+        await asyncio.sleep(0.1)
+        stored.add("ann")
+        await asyncio.sleep(PROMISED_S)
+        assert ended == [ann] or read_s > 1
+        with pytest.raises(Unauthorized):
+            await world.verdicts.check(ann)
+        await world.verdicts.check(bo)
+        log.is_down = True
+        await asyncio.sleep(PROMISED_S)
+        with pytest.raises(Unavailable):
+            await world.verdicts.check(bo)
+        assert ended == [ann] and world.loads == 1
 
     play(steps)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import secrets
+import urllib.error
 import urllib.request
 
 from timetier.actors.client.connection import connect_async
@@ -13,12 +14,12 @@ from timetier.cluster.gateway.tokens import create_token
 ITEMS = "/v1/tables/moments/owners/over-http/items"
 
 
-def new_token(namespace: str) -> str:
+def new_token(namespace: str, name: str = "") -> str:
     """Return a token that may do everything."""
 
     async def create() -> str:
         async with await connect_async(namespace=namespace) as store:
-            return await create_token(store, Rights(name=secrets.token_hex(4), tables=("*",), verbs=VERBS))
+            return await create_token(store, Rights(name=name or secrets.token_hex(4), tables=("*",), verbs=VERBS))
 
     return asyncio.run(create())
 
@@ -31,3 +32,13 @@ def assert_serves(url: str, token: str) -> None:
     opener.open(url + ITEMS, value, timeout=300).close()
     with opener.open(url + ITEMS, timeout=300) as page:
         assert value in page.read()
+
+
+def refuses(url: str, token: str) -> bool:
+    """Return whether a gateway takes a token for invalid."""
+    try:
+        assert_serves(url, token)
+    except urllib.error.HTTPError as error:
+        with error:
+            return error.code == 401
+    return False

@@ -14,7 +14,7 @@ import sys
 import threading
 import time
 from collections.abc import Awaitable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any, TypeVar
 
 import timetier
@@ -114,6 +114,10 @@ async def main(namespace: str, address: str | None) -> dict[str, float]:
         await held.measure("iterate", _all_of(table))
         await store.table("dropped").put("ticking", 1, b"x")
         await held.measure("drop_table", store.drop_table("dropped"))
+        with suppress(timetier.InvalidRequest):  # these two need a gateway
+            await held.measure("issue_token", store.issue_token("ann", verbs=["read"], all_owners=True))
+        with suppress(timetier.InvalidRequest):
+            await held.measure("revoke_subject", store.revoke_subject("ann"))
         for name in ("status", "tables", "sink_outlook", "close"):
             await held.measure(name, getattr(store, name)())
     return held.seconds

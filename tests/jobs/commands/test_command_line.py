@@ -7,6 +7,7 @@ import contextlib
 import io
 import json
 import os
+import shutil
 import signal
 import socket
 import subprocess
@@ -186,10 +187,32 @@ def test_a_token_is_printed_once_listed_and_revoked(shell: Shell, ray_folder: Pa
         token("revoke", "web")
 
 
+def test_a_parent_token_and_its_subjects_are_revoked_without_ray(shell: Shell, tmp_path: Path) -> None:
+    def token(*arguments: str, options: list[str] = shell.options) -> subprocess.CompletedProcess[bytes]:
+        return replace(shell, options=[]).run("token", *arguments, *options)
+
+    made = json.loads(token("create", "app", "--table", "moments", "--append", "--issue", "--json").stdout)
+    (listed,) = json.loads(token("list", "--json", "--without-ray").stdout)["tokens"]
+    assert listed["verbs"] == ["append", "issue"] and "signing_key" not in made | listed
+    told = json.loads(token("revoke", "app", "--subject", "ann", "--json", "--without-ray").stdout)
+    assert told == {"parent": "app", "revoked_subject": "ann"}
+    assert_one_error_line(token("revoke", "app", "--subject", ""), 1, "0 characters")
+
+    (tmp_path / "storage-0-0").mkdir()
+    for name in ("topology.json", "LOCK"):
+        shutil.copy(shell.folder / "data" / "storage-0-0" / name, tmp_path / "storage-0-0")
+    for other in (["--data-dir", str(tmp_path)], ["--namespace", "another"]):
+        refused = token("revoke", "app", "--without-ray", options=shell.options + other)
+        assert_one_error_line(refused, 1, "a running storage node")
+    assert token("revoke", "app", "--without-ray").returncode == 0
+    assert token("list").stdout == b"there is no token yet\n"
+
+
 @pytest.mark.parametrize(
     ("options", "word"),
     [
         ((), "--read"),
+        (("--issue",), "--read"),
         (("--read", "--owner", ""), "empty"),
         (("--read", "--prefix", ""), "empty"),
         (("--read", "--owner", "a", "--prefix", "a"), "not both"),

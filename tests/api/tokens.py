@@ -1,0 +1,50 @@
+"""Derived tokens, compared with a model: those are refused whose subject was revoked after they were issued."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from unittest import mock
+
+import pytest
+from timetier.cluster.errors import InvalidRequest
+from timetier.cluster.gateway.derived_tokens import verify
+from timetier.cluster.gateway.revocations import Revocations
+from timetier.cluster.gateway.rights import DerivedRights
+
+from .cluster import Shape
+from .over_http import RIGHTS
+from .session import Session
+
+
+class Tokens(Session):
+    def _begin(self, shape: Shape) -> None:
+        super()._begin(shape)
+        self._is_revoked: dict[DerivedRights, bool] = {}  # a restored cluster has no tokens
+
+    def issue_token(self, subject: str) -> None:
+        if self.store is self.direct:
+            with pytest.raises(InvalidRequest, match="gateway"):
+                self.store.issue_token(subject, verbs=["read"], owners=[subject])
+            return
+        token, expires = self.store.issue_token(subject, verbs=["read"], owners=[subject])
+        rights = verify(token, {RIGHTS.name: RIGHTS})
+        assert rights is not None
+        assert (rights.subject, rights.owners, rights.expires) == (subject, (subject.encode(),), expires)
+        self._is_revoked[rights] = False
+        self._check_tokens()
+
+    def revoke_subject(self, subject: str) -> None:
+        if self.store is self.direct:
+            with pytest.raises(InvalidRequest, match="gateway"):
+                self.store.revoke_subject(subject)
+            return
+        with mock.patch("timetier.cluster.gateway.revocations.time", SimpleNamespace(time=lambda: 0.0)):
+            self.store.revoke_subject(subject)  # by the real clock, the rows of these nodes could be due for removal
+        self._is_revoked |= {rights: True for rights in self._is_revoked if rights.subject == subject}
+        self._check_tokens()
+
+    def _check_tokens(self) -> None:
+        copy = Revocations(self.client, RIGHTS.digest)
+        self.loop.run(copy.catch_up())
+        assert {one: copy.has_revoked(one.subject, one.issued_at) for one in self._is_revoked} == self._is_revoked
+        self.wait()  # or late messages would count towards the cost of the next call
