@@ -49,6 +49,8 @@ class Jobs:
         self.outcomes: dict[str, list[str]] = {kind: [] for kind in KINDS}
         self.unfinished = set(KINDS)
         self.wrong: list[str] = []
+        self.may_begin = threading.Event()  # cleared during a rolling restart, which waits for each job and move
+        self.may_begin.set()
         self._cluster = cluster
         self._table = store.table(PRIVATE)
         self._tell = tell
@@ -57,12 +59,12 @@ class Jobs:
         self._secrets: list[int] = []  # the numbers of markers that are stored, for the next purge to erase
         self._backups: list[tuple[float, float, dict[str, tuple[Seen, ...]]]] = []
 
-    def repeat(self, ended: threading.Event, pause_s: float, may_begin: threading.Event) -> None:
+    def repeat(self, ended: threading.Event, pause_s: float) -> None:
         """Run one job after the other until the run has `ended`."""
         for kind in itertools.cycle(KINDS):
             if ended.wait(pause_s):
                 return
-            may_begin.wait()
+            self.may_begin.wait()
             self.run(kind)
 
     def run(self, kind: str) -> None:

@@ -151,8 +151,6 @@ class _Run:
         self._now = "warming up"
         self._ended = threading.Event()
         self._given_up = threading.Event()
-        self._may_begin = threading.Event()  # jobs and moves: a rolling restart waits for each of them
-        self._may_begin.set()
         self._loads = [_load()]
         self._evictions: Counter[str] = Counter()  # the greatest count that each cache node has shown
 
@@ -243,7 +241,7 @@ class _Run:
         self._rest(options.warm_up_s, "warming up")
         self._rest(max(options.healthy_s, HEALTHY_SHARE * options.seconds), "healthy")
         if not options.shared_only:
-            self._start("a job", lambda: self._jobs.repeat(self._ended, max(options.healthy_s, 2.0), self._may_begin))
+            self._start("a job", lambda: self._jobs.repeat(self._ended, max(options.healthy_s, 2.0)))
         if options.groups:
             self._start("a move of buckets", self._grow_and_shrink)
         for fault in plans:
@@ -252,7 +250,7 @@ class _Run:
             self._now = fault.describe()
             tell(f"fault: {self._now}")
             if fault.kind.name == "rolling-restart":
-                self._may_begin.clear()
+                self._jobs.may_begin.clear()
             try:
                 window = faults.inflict(fault)
                 self._now = f"healing from {window.kind}"
@@ -260,7 +258,7 @@ class _Run:
             except (TimeoutError, LookupError) as error:
                 return f"{fault.describe()}: {error}"
             finally:
-                self._may_begin.set()
+                self._jobs.may_begin.set()
             self._windows.append(window)
             tell(f"healed {window.healed - window.began:.1f} s after its begin; {window.note}".rstrip("; "))
             self._rest(min(options.healthy_s, max(1.0, ends - time.monotonic())), "healthy")
@@ -308,7 +306,7 @@ class _Run:
                     return
                 elif at_rest and time.monotonic() < moved_at + self._options.between_moves_s:
                     continue
-                if not self._may_begin.is_set():
+                if not self._jobs.may_begin.is_set():
                     continue
                 if at_rest:
                     goal = next(goal for goal in goals if goal != found["storage_groups"])

@@ -92,7 +92,7 @@ def test_a_token_has_at_most_the_rights_and_the_time_of_its_parent(gateway: Serv
 
 def test_doubtful_arguments_give_no_token(gateway: ServedGateway, parent: Parent) -> None:
     wrong: list[dict[str, Any]] = [{}, {"owners": []}, {"owners": "room"}, {"owners": [""]}, {"prefix": ""}]
-    for name, values in {
+    by_field: dict[str, list[object]] = {
         "subject": ["", "x" * 256, 7, None],
         "verbs": [[], ["issue"], "read"],
         "tables": [[], ["_timetier"]],
@@ -100,7 +100,8 @@ def test_doubtful_arguments_give_no_token(gateway: ServedGateway, parent: Parent
         "expires_in_s": [0, 86_401],
         "max_ahead_s": [-1, float("nan")],
         "author_field": ["", '"', "a\n"],
-    }.items():
+    }
+    for name, values in by_field.items():
         wrong += [{"all_owners": True, name: value} for value in values]
     with timetier.connect(gateway.url, token=parent.token) as store:
         for fields in wrong:

@@ -11,7 +11,17 @@ from servers.gateway import Reply, ServedGateway, serve_gateway
 T = "/v1/tables/t"
 MIB = 1 << 20
 DEEPEST = b"[" * 32 + rb'"[[\\", "\"[{", ""' + b"]" * 32
-VALUES = [None, False, 0, "", "é\n", 10**30, {"value": "x", "items": [{}]}, json.loads(DEEPEST), [{}] * 30_000]
+VALUES: list[object] = [
+    None,
+    False,
+    0,
+    "",
+    "é\n",
+    10**30,
+    {"value": "x", "items": [{}]},
+    json.loads(DEEPEST),
+    [{}] * 30_000,
+]
 
 
 @pytest.fixture(scope="module")
