@@ -1,0 +1,61 @@
+// The client's error, and which ones are worth another attempt.
+
+export const CODES = [
+  "invalid_request",
+  "rejected",
+  "unauthorized",
+  "forbidden",
+  "no_item",
+  "no_route",
+  "wrong_method",
+  "slow_request",
+  "version_conflict",
+  "item_exists",
+  "too_large",
+  "bad_range",
+  "rate_limited",
+  "write_many",
+  "corrupt",
+  "internal",
+  "unavailable",
+  "outcome_unknown",
+] as const;
+
+export type ErrorCode = (typeof CODES)[number];
+
+export class TimeTierError extends Error {
+  override name = "TimeTierError";
+  /** Of a conflict: a version that the timeline has reached. */
+  declare version?: number;
+  /** Of `too_large`: the limit that was exceeded. */
+  declare limit?: number;
+  declare retryAfterMs?: number;
+  /** Of a call that failed in part: for each item its error, or null if it succeeded. */
+  declare errors?: (TimeTierError | null)[];
+  /** Of a write: repeat the call with this key, and it is still applied once. */
+  declare idempotencyKey?: string;
+
+  constructor(
+    readonly code: ErrorCode,
+    message: string,
+    options?: ErrorOptions,
+  ) {
+    super(message, options);
+  }
+}
+
+const TRANSIENT: ErrorCode[] = ["unavailable", "outcome_unknown", "rate_limited", "slow_request"];
+
+export function isTransient(error: TimeTierError): boolean {
+  return TRANSIENT.includes(error.code) || (error.errors ?? []).some((one) => one !== null && isTransient(one));
+}
+
+export function invalid(message: string): TimeTierError {
+  return new TimeTierError("invalid_request", message);
+}
+
+/** Throw if any options are left over. Types don't stop JavaScript from misspelling a condition. */
+export function refuseOthers(others: object): void {
+  const [name] = Object.keys(others);
+  if (name !== undefined) throw invalid(`this call has no option \`${name}\``);
+}

@@ -1,0 +1,40 @@
+// The entry point: tables, and tokens for end users.
+
+import { text, type Codec } from "./codecs.js";
+import { Table } from "./table.js";
+import { Transport } from "./transport.js";
+import type { CallOptions, ConnectOptions, TokenOptions } from "./types.js";
+import { fieldsOf, ownersOf } from "./wire.js";
+
+/** Return the store behind a gateway's URL, which may be relative in a browser. It sends nothing yet. */
+export function connect(url: string | URL, options: ConnectOptions): Store {
+  return new Store(new Transport(url, options));
+}
+
+export class Store {
+  readonly #transport: Transport;
+
+  /** Use `connect`. */
+  constructor(transport: Transport) {
+    this.#transport = transport;
+  }
+
+  /** Return a table, whose values are strings unless a codec is given. */
+  table(name: string): Table<string>;
+  table<V>(name: string, codec: Codec<V>): Table<V>;
+  table(name: string, codec: Codec<unknown> = text): Table<unknown> {
+    return new Table(this.#transport, name, codec);
+  }
+
+  /** Return a narrow, short-lived token for one user. This store's own token needs the right to issue. */
+  async issueToken(subject: string, { signal, ...rights }: TokenOptions): Promise<{ token: string; expires: Date }> {
+    const body = fieldsOf({ ...rights, subject, owners: "owners" in rights ? ownersOf(rights.owners) : undefined });
+    const found = await this.#transport.call<{ token: string; expires: number }>("POST", "/tokens", { signal }, body);
+    return { token: found.token, expires: new Date(1000 * found.expires) };
+  }
+
+  /** End all tokens that this store's token has issued to a user so far. */
+  async revokeSubject(subject: string, options?: CallOptions): Promise<void> {
+    await this.#transport.call("POST", "/tokens/-/revoke", { ...options }, { subject });
+  }
+}

@@ -1,0 +1,157 @@
+// Arguments and results of the calls.
+
+import type { TimeTierError } from "./errors.js";
+
+/** An owner or an id. In results it is a string if its bytes are UTF-8. */
+export type Name = string | Uint8Array;
+/** A count of the table's unit, a Date, or ISO 8601. Never a number: it would be rounded, or count milliseconds. */
+export type Time = bigint | Date | string;
+/** Where a watch goes on: one of `Watch.marks`, the version of a page, or `RESTART`. */
+export type Mark = string | number;
+export type Verb = "read" | "write" | "append" | "delete" | "list";
+
+export interface ConnectOptions {
+  /**
+   * A token, or a function that fetches one: at first, and whenever the gateway refuses the last. If the function
+   * fails, it is retried. To end the calls and watches that wait for it, throw a `TimeTierError` "forbidden".
+   */
+  token: string | (() => string | Promise<string>);
+  /** For how long a call is retried after its first failure: 30,000 by default. It may be Infinity. */
+  retryMs?: number;
+  /** After how long a silent connection counts as broken: 45,000 by default, three heartbeats of a watch. */
+  silenceMs?: number;
+  /** Gets the gateway's doubts about writes, such as a time in another unit. By default they go to the console. */
+  onWarning?: (warning: Warning) => void;
+  fetch?: (url: string, init: RequestInit) => Promise<Response>;
+}
+
+export interface Warning {
+  code: string;
+  message: string;
+}
+
+export interface CallOptions {
+  /** Ends the call with the signal's reason. A write may still be applied. */
+  signal?: AbortSignal;
+}
+
+export interface KeyedOptions extends CallOptions {
+  /** By default each call has a new one, which its retries share. */
+  idempotencyKey?: string;
+}
+
+export interface WriteOptions extends KeyedOptions {
+  /** Write only if the timeline has this version. */
+  ifVersion?: number;
+}
+
+export interface TimedWriteOptions extends WriteOptions {
+  /** Take times that look like another unit than the table's. */
+  anyUnit?: boolean;
+}
+
+/** Exclusive bounds: each a time, or the `next` of a page. */
+export interface Span {
+  before?: Time;
+  after?: Time;
+}
+
+export interface FeedOptions extends Span, CallOptions {
+  /** The most items of a page. */
+  limit?: number;
+}
+
+export interface PageOptions extends FeedOptions {
+  oldestFirst?: boolean;
+}
+
+export interface IterationOptions extends CallOptions {
+  /** How many results each request asks for. */
+  pageSize?: number;
+}
+
+export interface WatchOptions extends CallOptions {
+  /** One mark for all owners, or one for each, in their order. Without it only new changes come. */
+  after?: Mark | readonly Mark[];
+  /** A `restart` brings only that many of the newest items of its timeline. */
+  restartLimit?: number;
+  /** Called with null when the watch is connected, and with the error when it is about to try again. */
+  onStatus?: (error: TimeTierError | null) => void;
+}
+
+export type TokenOptions = CallOptions & {
+  verbs: readonly Verb[];
+  tables?: readonly string[];
+  expiresInS?: number;
+  maxAheadS?: number | null;
+  maxBehindS?: number | null;
+  /** Each value that the token writes must be a JSON object that has the subject in this field. */
+  authorField?: string;
+} & ({ owners: readonly Name[] } | { prefix: Name } | { allOwners: true });
+
+/** Where an item is in its timeline. */
+export interface Position {
+  timestamp: bigint;
+  id: Name;
+}
+
+export interface Address {
+  owner: Name;
+  timestamp: Time;
+  id?: Name;
+}
+
+export type Operation<V> =
+  | { op: "put"; timestamp: Time; id?: Name; value: V }
+  | { op: "append"; timestamp?: Time; value: V }
+  | { op: "delete"; timestamp: Time; id?: Name }
+  | ({ op: "delete_range" } & Span)
+  | { op: "clear" };
+
+export interface Appended extends Position {
+  /** Of the timeline after the write. */
+  version: number;
+}
+
+export interface Item<V> extends Appended {
+  /** If the codec can't decode it, reading this property throws. So one bad value stops no page and no watch. */
+  readonly value: V;
+  /** When it was written, in microseconds since 1970. */
+  writtenUs: number;
+}
+
+export interface FeedItem<V> extends Item<V> {
+  owner: Name;
+}
+
+export interface Page<V> {
+  items: Item<V>[];
+  version: number;
+  /** Pass it as `before` (`after` with `oldestFirst`) for more. Null at the end, whatever the page's size. */
+  next: string | null;
+}
+
+export interface Feed<V> {
+  items: FeedItem<V>[];
+  next: string | null;
+}
+
+export interface OwnerFacts {
+  owner: Name;
+  newest: bigint;
+  items: number;
+  /** False if `items` is only a lower bound. */
+  exact: boolean;
+}
+
+/**
+ * `isLast`: no further change has this version. "restart": forget the timeline; its items follow as "put".
+ * "clear_range": the items from this position were deleted, up to but without `end`, or all if that is null.
+ */
+export type Change<V> = { owner: Name; version: number; isLast: boolean } & (
+  | ({ kind: "put" } & Item<V>)
+  | ({ kind: "delete" } & Position)
+  | ({ kind: "clear_range"; end: Position | null } & Position)
+  | { kind: "clear" }
+  | { kind: "restart" }
+);

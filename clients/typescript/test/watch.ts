@@ -1,0 +1,115 @@
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import { connect, RESTART, type Change } from "timetier";
+import { all, proxy, respond, store, table, take, token, until, url } from "./support.js";
+
+const brief = (changes: Change<string>[]) => changes.map((one) => (one.kind === "put" ? one.value : one.kind));
+
+test("a watch yields every kind of change, and another goes on from its marks", async () => {
+  const owner = Uint8Array.of(200);
+  const watch = await table.watch(owner);
+  await table.put(owner, 2n ** 53n + 1n, "a\n\ndata: b");
+  assert.deepEqual(brief(await take(watch, 1)), ["a\n\ndata: b"]);
+  await table.delete(owner, 2n ** 53n + 1n);
+  assert.deepEqual(await take(watch, 1), [
+    { kind: "delete", owner, version: 2, isLast: true, timestamp: 2n ** 53n + 1n, id: "" },
+  ]);
+  watch.close();
+  await table.deleteRange(owner, { before: 9n });
+  const resumed = await table.watch(owner, { after: watch.marks });
+  const [range] = await take(resumed, 1);
+  assert.deepEqual(range?.kind === "clear_range" && range.end, { timestamp: 9n, id: "" });
+  await table.deleteTimeline(owner);
+  assert.deepEqual(brief(await take(resumed, 1)), ["clear"]);
+  resumed.close();
+});
+
+test("a restart can be bounded, and has no mark until it is whole", async () => {
+  await table.appendMany([..."abcde"].map((value) => ({ owner: "long", value })));
+  const watch = await table.watch("long", { after: 99, restartLimit: 2 });
+  assert.deepEqual([brief(await take(watch, 2)), watch.marks], [["restart", "e"], [RESTART]]);
+  assert.deepEqual(brief(await take(watch, 1)), ["d"]);
+  assert.match(watch.marks.join(), /^1@/);
+  watch.close();
+});
+
+test("a watch survives a 502 and a renewed token", async (context) => {
+  const owners = ["busy", "quiet"];
+  const [tokens, statuses]: [string[], unknown[]] = [[], []];
+  const renew = async () => {
+    if (tokens.length) await table.append("busy", "without a token");
+    tokens.push((await store.issueToken("viewer", { verbs: ["read"], owners })).token);
+    return tokens.at(-1)!;
+  };
+  const front = await proxy(context, [], { token: renew, retryMs: 0 });
+  await table.append("quiet", "too early");
+  const watch = await front.table.watch(owners, { onStatus: (error) => statuses.push(error?.code) });
+  context.after(watch.close);
+  await table.appendMany([..."abc"].map((value) => ({ owner: "busy", value })));
+  assert.deepEqual(brief(await take(watch, 1)), ["a"]);
+
+  front.faults.push(respond(502), respond(502));
+  front.cut();
+  await table.append("quiet", "without a connection");
+  assert.deepEqual(brief(await take(watch, 3)), ["b", "c", "without a connection"]);
+  assert.deepEqual(statuses, [undefined, "unavailable", "unavailable", "unavailable", undefined]);
+
+  const fixed = await connect(url, { token: tokens[0]! }).table("t").watch("quiet");
+  await store.revokeSubject("viewer");
+  await assert.rejects(fixed.next(), { code: "unauthorized" });
+  assert.deepEqual(brief(await take(watch, 1)), ["without a token"]);
+  await table.append("quiet", "last");
+  assert.deepEqual([brief(await take(watch, 1)), tokens.length], [["last"], 2]);
+});
+
+test("wherever a stream breaks, nothing is missed or doubled", async () => {
+  const values = ["ж", "😀", "c", "d", "e", "f"];
+  for (const at of [0, 2, 4])
+    await table.appendMany(values.slice(at, at + 2).map((value) => ({ owner: "cut", value })));
+  const follow = async (left: number) => {
+    // Byte by byte, and the first connection ends after `left` of them.
+    const transform: TransformerTransformCallback<Uint8Array, Uint8Array> = (chunk, output) => {
+      for (const byte of chunk) {
+        if (left-- === 0) return output.terminate();
+        output.enqueue(Uint8Array.of(byte));
+      }
+    };
+    const breaking = async (url: string, init: RequestInit) =>
+      new Response((await fetch(url, init)).body!.pipeThrough(new TransformStream({ transform })));
+    const watch = await connect(url, { token, fetch: breaking, retryMs: Infinity })
+      .table("t")
+      .watch("cut", { after: 0 });
+    assert.deepEqual(brief(await take(watch, values.length).finally(watch.close)), values);
+  };
+  await Promise.all(Array.from({ length: 30 }, (_, at) => follow(37 * at)));
+});
+
+test("a dropped event is ignored, a silent stream is replaced, and a problem ends the watch", async () => {
+  const start = 'event: start\ndata: {"cluster":"c","owners":[{"owner":"a","after":"0@c"}]}\n\n:\n';
+  const streams = [
+    `${start}data: [{"kind":"clear","owner":"a","version":1,"is_last":true}]\nevent: dropped\n\n`,
+    `${start}event: problem\ndata: {"code":"corrupt","message":"damaged"}\n\n`,
+  ];
+  const fetch = async () =>
+    new Response(new ReadableStream({ start: (body) => body.enqueue(Buffer.from(streams.shift()!)) }));
+  const watch = await connect(url, { token, fetch, silenceMs: 20 }).table("t").watch("a");
+  await assert.rejects(watch.next(), { code: "corrupt" });
+});
+
+test("however a watch ends, its connection does", async (context) => {
+  const { table, open } = await proxy(context);
+  await table.append("ends", "a");
+  for await (const _ of await table.watch("ends", { after: 0 })) break;
+  (await table.watch("ends")).close();
+
+  const watch = await table.watch("ends");
+  const waiting = all(watch);
+  watch.close();
+  assert.deepEqual(await waiting, []);
+
+  const controller = new AbortController();
+  const aborted = all(await table.watch("ends", { signal: controller.signal }));
+  controller.abort();
+  await assert.rejects(aborted, { name: "AbortError" });
+  await until(() => !open.size);
+});
