@@ -60,15 +60,14 @@ def test_chaos_makes_every_public_call_directly_and_over_http(tmp_path: Path, mo
 
 
 def work_until_all_is_done(tasks: list[client.Task], jobs: Jobs) -> None:
-    ended, may_begin = threading.Event(), threading.Event()
-    may_begin.set()
+    ended = threading.Event()
     progress = {task.client: client.Progress(unfinished=["its start"]) for task in tasks}
 
     def unfinished() -> list[str]:
         return [*jobs.unfinished, *(name for told in progress.values() for name in told.unfinished)]
 
     with ThreadPoolExecutor(len(tasks) + 1) as pool:
-        running = [pool.submit(jobs.repeat, ended, 0.5, may_begin)]
+        running = [pool.submit(jobs.repeat, ended, 0.5)]
         for task in tasks:
             tell = partial(progress.__setitem__, task.client)
             running.append(pool.submit(asyncio.run, client.run(task, ended, tell)))
