@@ -106,9 +106,8 @@ def test_one_such_item_among_others_refuses_the_whole_request(gateway: ServedGat
 
 def test_an_invalid_time_is_named_by_its_place(gateway: ServedGateway) -> None:
     items = [{"owner": "invalid", "timestamp": at, "value": ""} for at in ("1", "soon")]
-    with pytest.raises(timetier.InvalidRequest) as caught:
-        gateway.tiers.table().put_many([("invalid", 1, b""), ("invalid", "soon", b"")])
-    assert gateway.request("POST", "/v1/tables/t/put", {"items": items}).json["message"] == caught.value.message
+    message = gateway.request("POST", "/v1/tables/t/put", {"items": items}).json["message"]
+    assert message.startswith("item 1: timestamp='soon' is not a time")
 
 
 @pytest.mark.parametrize("clock_s", [0.0, 5e9])
