@@ -134,7 +134,7 @@ gateway:                      # HTTP for applications; every request needs a tok
   # advanced; each limit holds for one gateway
   token_requests_per_s: 50000 # requests a second of one token; also its largest burst
   max_connections: 10000      # open connections; half of them may be event streams
-  max_queued_mb: 256          # MiB of bodies being received, processed or sent; one token may take half
+  max_queued_mb: 256          # MiB of bodies, results and changes; all buffers take up to four times that
 
 prices:                       # monthly prices of a GB, for `timetier tiers`: examples, replace them by your own
   memory_gb_month: 3.0        # memory

@@ -56,7 +56,7 @@ class GatewayConfig(Section):
         default=256,
         ge=64,
         le=65_536,
-        description="MiB of bodies being received, processed or sent; one token may take half",
+        description="MiB of bodies, results and changes; all buffers take up to four times that",
     )
 
     @field_validator("cors_origins")

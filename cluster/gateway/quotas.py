@@ -25,6 +25,7 @@ class Holder(Protocol):
 
     family: Hashable
     account: Hashable
+    is_receiving: bool
 
     @property
     def is_evictable(self) -> bool: ...
@@ -180,7 +181,11 @@ class Quota:
         self._is_evicting = True  # the room is not for the queue
         try:
             while not self._fits(holder, amount):
-                if not (self._evict_own(holder, amount) or self._evict_richer(holder, amount, claim)):
+                if not (
+                    self._evict_own(holder, amount)
+                    or self._evict_richer(holder, amount, claim)
+                    or self._evict_later(holder)
+                ):
                     return False
             return True
         finally:
@@ -200,13 +205,26 @@ class Quota:
         if self._exceeds_share(holder, amount):
             return False
         richer = [one for one in self._richer(holder, claim) if one.is_evictable]
-        richer.sort(key=lambda one: (self._families[one.family], self._accounts[one.account], self.held[one]))
+        richer.sort(key=self._rank)
         for one in reversed(richer):
             if self._fits(holder, amount):
                 break
             if self._has_more(one, holder, claim):
                 self._evict(one)
         return bool(richer)
+
+    def _rank(self, one: Holder) -> tuple[int, int, bool, int]:
+        """The highest goes first. Of an account's bodies that is the shortest, or none would ever be complete."""
+        held = -self.held[one] if one.is_receiving else self.held[one]
+        return self._families[one.family], self._accounts[one.account], one.is_stalled, held
+
+    def _evict_later(self, holder: Holder) -> bool:
+        """Evict a body of the holder's own account that has not come as far."""
+        held, own = self.held, self.held.get(holder, 0)
+        later = [one for one in held if one.account == holder.account and one.is_receiving and held[one] < own]
+        if later:
+            self._evict(min(later, key=held.__getitem__))
+        return bool(later)
 
     def _evict(self, holder: Holder) -> None:
         message = f"the gateway is short of {self._what}, and this request had to give way to others"

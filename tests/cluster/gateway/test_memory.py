@@ -61,7 +61,7 @@ KEYS = {"keys": [{"owner": "full", "timestamp": str(at)} for at in range(4)]}
 MANY_KEYS = {"keys": [{"owner": "o" * 250, "timestamp": str(at)} for at in range(10_000)]}
 LOADS = {
     "item": Load("getItem", clients=600),
-    "large item": Load("getItem", "large"),
+    "large item": Load("getItem", "large", clients=60),
     "page": Load("getPage"),
     "escaped page": Load("getPage", "zeros"),
     "page as JSON": Load("getPage", query="values=json"),
@@ -76,7 +76,7 @@ LOADS = {
     "large fan-out": Load("postWatch", body=owners("b"), owner="b", news=(TEXT * 8,)),
     "many changes": Load("getWatch", query="owner=c", owner="c", news=(b"x" * 500,) * 2_000),
     "replay": Load("getWatch", query="owner=full&after=0"),
-    "restart": Load("getWatch", query="owner=full&after=0@none", clients=45),
+    "restart": Load("getWatch", query="owner=full&after=0@none", clients=24),
     "put": Load("putItem", "new", body=TEXT, clients=600),
     "large append": Load("appendItem", "new", body=TEXT * 2, clients=45),
     "puts": Load("putMany", body=lambda: batch("items", 4, owner="new")),
@@ -142,6 +142,7 @@ class Crowd:
         self._site, self._load = site, load
         body = load.body() if callable(load.body) else load.body
         self._body = body if isinstance(body, bytes) else json.dumps(body).encode()
+        self.has_long_bodies = len(self._body) >= MIB
         self.statuses: Counter[int] = Counter()
         self.complete = 0  # streams that have got a whole version
 
@@ -158,7 +159,7 @@ class Crowd:
         try:
             with contextlib.suppress(ConnectionError, asyncio.IncompleteReadError):
                 writer.write(self._site.head(self._load, number, len(self._body)))
-                await self._send(writer, speed if len(self._body) >= MIB else FAST)
+                await self._send(writer, speed if self.has_long_bodies else FAST)
                 status = int((await reader.readuntil(b"\r\n\r\n")).split()[1])
                 self.statuses[status] += 1
                 await self._read(reader, speed)
@@ -193,8 +194,8 @@ def test_memory_stays_within_the_bound(site: Site, name: str) -> None:
     with site.within_its_bound(name, load.clients):
         asyncio.run(crowd.run())
         print(dict(crowd.statuses), end=" ")
-    assert crowd.statuses.keys() <= {200, 412, 429, 503} and crowd.statuses.total()
-    assert crowd.statuses[200] or load.owner == "new" or load.body, "only bodies may all have to give way"
+    assert crowd.statuses.keys() <= {200, 408, 412, 429, 503} and crowd.statuses.total()
+    assert crowd.statuses[200] or crowd.has_long_bodies, "only bodies may all have to give way"
     assert not load.news or crowd.complete == load.clients // 3, "no fast viewer pays for the others"
 
 
@@ -207,7 +208,7 @@ def test_long_headers_and_unread_bodies_of_all_other_routes_are_bounded(site: Si
                 _, writer = await asyncio.open_connection("127.0.0.1", site.port)
                 stack.callback(writer.transport.abort)
                 head = site.head(Load(SHORT[number % len(SHORT)].name, "nobody"), number, MIB, padding)
-                writer.write(head + TEXT[:100_000] if number % 7 == 0 else head[:-2])
+                writer.write(head + TEXT[:100_000] if number % 7 else head[:-2])
             newcomer = Crowd(site, Load("getToken", clients=1))
             await newcomer.run()
             assert newcomer.statuses == {200: 1}

@@ -20,7 +20,8 @@ from timetier.cluster.rest.errors import RateLimited
 class Request:
     """`name`: of a stored token, or `parent/subject`."""
 
-    is_evictable, is_stalled, is_behind, is_evicted = True, False, False, False
+    is_evictable = True
+    is_receiving = is_stalled = is_behind = is_evicted = False
 
     def __init__(self, quota: Quota, name: str, amount: int = 0) -> None:
         self.family: Hashable = name.partition("/")[0]
@@ -91,6 +92,16 @@ def test_a_stalled_request_gives_way_to_its_own_token() -> None:
     stalled.is_stalled = True
     Request(quota, "a", 3)
     assert (reading.is_evicted, stalled.is_evicted) == (False, True)
+
+
+def test_the_body_that_has_come_furthest_is_the_last_to_give_way() -> None:
+    quota = Quota("bytes", 10, 10)
+    bodies = [Request(quota, "a", size) for size in (5, 3, 2)]
+    for one in bodies:
+        one.is_receiving = True
+    quota.take(bodies[0], 2)
+    Request(quota, "b", 1)
+    assert [one.is_evicted for one in bodies] == [False, True, True]
 
 
 def test_what_is_shared_counts_once_and_nothing_is_kept_of_those_who_left() -> None:

@@ -11,6 +11,7 @@ from pathlib import Path
 
 from timetier.benchmarks.harness.nodes import open_store
 from timetier.cluster.config.model import Config
+from timetier.cluster.gateway import limits, quotas
 from timetier.cluster.gateway.rights import VERBS, Rights
 from timetier.cluster.gateway.server import Gateway
 from timetier.cluster.gateway.tokens import create_token
@@ -27,5 +28,6 @@ async def serve(folder: Path, config: Config) -> None:
 
 
 if __name__ == "__main__":
+    limits.STALL = quotas.ROTATE_AFTER = 0  # tests need not wait long for stalled clients to give way
     with asyncio.Runner(loop_factory=new_event_loop) as runner:
         runner.run(serve(Path(sys.argv[1]), Config.of_running_cluster(sys.argv[2])))
