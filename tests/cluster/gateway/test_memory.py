@@ -26,6 +26,7 @@ pytestmark = [pytest.mark.long, pytest.mark.skipif(sys.platform != "linux", reas
 
 MIB = 1 << 20
 QUEUED_MB = 64
+WORKING_MB = 64  # for the messages of nodes, and for what is being encoded
 CONFIG = with_one_replica(
     Config(
         buckets=64,
@@ -100,13 +101,13 @@ class Site:
 
     @contextlib.contextmanager
     def within_its_bound(self, what: str, connections: int) -> Iterator[None]:
-        """The manual's bound, without its fixed part. What earlier tests have left behind counts, too."""
+        """The manual's bound, with less for its fixed part. What earlier tests have left behind counts, too."""
         (self._proc / "clear_refs").write_text("5")  # resets the peak
         before = self._memory_mb("VmRSS")
         yield
         peak = self._memory_mb("VmHWM")
         print(f"{what}: grew by {peak - before} MiB, to {peak - self._at_rest} MiB more than at rest")
-        assert peak - self._at_rest < MEMORY_FACTOR * QUEUED_MB + connections // 8
+        assert peak - self._at_rest < WORKING_MB + MEMORY_FACTOR * QUEUED_MB + connections // 8
 
     def head(self, load: Load, number: int, length: int, more: str = "") -> bytes:
         (route,) = [one for one in ROUTES if one.name == load.route]
@@ -213,5 +214,5 @@ def test_long_headers_and_unread_bodies_of_all_other_routes_are_bounded(site: Si
             await newcomer.run()
             assert newcomer.statuses == {200: 1}
 
-    with site.within_its_bound("headers", 0):
+    with site.within_its_bound("headers", count // 2):  # many are closed before the last one is opened
         asyncio.run(main())
