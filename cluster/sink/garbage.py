@@ -36,6 +36,7 @@ import msgspec
 from ..client.catalog.drop_links import notes_timeline
 from ..client.transport.read_requests import ReadQueries
 from ..client.transport.reads_and_writes import WriteRequest, read_pages, write
+from ..client.transport.single_calls import read_stored
 from ..client.transport.write_requests import wipe_of
 from ..client.types import Page, to_pages
 from ..errors import TimeTierError, VersionConflict
@@ -296,9 +297,10 @@ class GarbageCollector:
         for name in open_files:
             del found[name]  # without a fence nothing is certain about it
         found |= yield from inspect_files(run, dict.fromkeys(open_files, group), fenced=True)
+        dropped = yield from _maybe_dropped(run, [name for name in found if _is_empty(found, name)])
         for name, file in found.items():
             low = file is not None and 0 < file.live_share < run.settings.min_live_share
-            if low or (self._overflowed and _is_empty(found, name)):
+            if low or name in dropped or (self._overflowed and _is_empty(found, name)):
                 self._lost[name] = LostFile(name, group, run.time_us(), size=fresh[name].size)
         orphans = {name: fresh[name].size for name in found if _is_empty(found, name) and name not in self._lost}
         gone = yield from self._remove(group, orphans)
@@ -411,6 +413,22 @@ def take_dropped_files(run: SinkRun, garbage: GarbageCollector) -> Script[None]:
             yield from _take_notes(run, garbage, timeline)
     except TimeTierError as error:
         run.report.add_error(f"files of dropped tables are kept: {error.message}")
+
+
+def _maybe_dropped(run: SinkRun, files: list[str]) -> Script[list[str]]:
+    """Return those of these files without links that a drop has noted, or all if that can't be told.
+
+    A drop may have deleted their links after this run took the notes. Then readers may still need them.
+    """
+    timeline = notes_timeline(run.view.routing.topology.buckets)
+    try:
+        if not files or not (yield from current_versions(run.view, [timeline], run.settings))[timeline]:
+            return []
+        keys = [item_key(0, name.encode()) for name in files]
+        notes = yield from read_stored(run.view, [timeline] * len(keys), keys, run.settings.write_timeout_s)
+    except TimeTierError:
+        return files
+    return [name for name, note in zip(files, notes.items, strict=True) if note is not None]
 
 
 def _take_notes(run: SinkRun, garbage: GarbageCollector, timeline: bytes) -> Script[None]:

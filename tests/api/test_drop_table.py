@@ -14,6 +14,7 @@ from timetier.cluster.blocks.link import Link
 from timetier.cluster.client.catalog import drop_links, table_drop
 from timetier.cluster.errors import InvalidRequest
 from timetier.cluster.keys import timeline_hash
+from timetier.cluster.messages import FileRemove
 from timetier.cluster.scripting.drive import drive
 from timetier.cluster.scripting.effects import Call, Script
 from timetier.cluster.sink.plan import CutOffs
@@ -201,6 +202,21 @@ def test_nothing_is_left_whatever_comes_between_two_steps(then: str) -> None:
             if len(steps) < step:
                 break
         assert step > 6
+
+
+def test_a_file_that_a_drop_unlinks_during_a_run_is_no_orphan_and_gets_its_grace() -> None:
+    def die_once_linked(_: list[Call]) -> None:
+        if links(api):
+            raise Interrupted
+
+    with checked(SMALL) as api:
+        api.put(TABLE, "a", DAY_NS, b"")
+        api.wait()
+        with pytest.raises(Interrupted):
+            run_with(api, sink_of(api, TABLE), die_once_linked)
+        drop = once(lambda message: isinstance(message, FileRemove), lambda: api.drop_table(TABLE))
+        report = run_with(api, sink_of(api), drop)
+        assert (report.orphans_removed, report.removed_files, files(api)) == (0, 1, set())
 
 
 def test_a_sink_that_has_read_the_table_before_the_drop_links_nothing() -> None:
