@@ -32,19 +32,21 @@ from pathlib import Path
 from typing import Any
 
 from .errors import TimeTierError
+from .gates import GatedFormat
 from .lives import PAST_LIVES
 from .support.durable_file import TEMPORARY_SUFFIX, make_folder_durably, write_durably
+from .version import FIRST_CLUSTER_VERSION
 
 # 2 had no deleted spans (`erasures.py`), 3 no timelines without a log (`upkeep/old_entries.py`), 4 neither receipts
-# (`state/receipts.py`) nor large values (`heads.py`). The first start with this program makes a folder one of this
-# format.
-FORMAT = 5
+# (`state/receipts.py`) nor large values (`heads.py`). A folder has the format of its cluster's version, at least.
+FORMATS = GatedFormat({1: 5})
 OLDEST_FORMAT = 2
 TOKEN_BITS = 20
 IDENTITY_FILE = "IDENTITY"
 LOCK_FILE = "LOCK"
 
 _FIELDS: dict[str, type] = {
+    "format": int,
     "cluster_id": str,
     "node": str,
     "incarnation": int,
@@ -73,12 +75,14 @@ class Identity:
 
     `cluster_id`, `node`: its owner. `incarnation`, `boot`, `token`, `past`, `learning`: see the module.
     `formatted`: the Router knows of it. `fresh`: it was formatted by this start.
+    `format`: the newest in which anything may be stored here. Releases that don't know it refuse the folder.
     """
 
     _random_bits: Callable[[int], int] = staticmethod(secrets.randbits)
 
     def __init__(self, folder: Path, lock: int, fields: dict[str, Any], *, fresh: bool) -> None:
         self.folder = folder
+        self.format: int = max(fields["format"], FORMATS.at(FIRST_CLUSTER_VERSION))
         self.cluster_id: str = fields["cluster_id"]
         self.node: str = fields["node"]
         self.incarnation: int = fields["incarnation"]
@@ -95,6 +99,11 @@ class Identity:
     def life_number(self) -> int:
         """Number of this life in its incarnation: it grows with `boot`, and differs from that of any copy."""
         return self.boot << TOKEN_BITS | self.token
+
+    @property
+    def cluster_version(self) -> int:
+        """The cluster version that has brought the folder's format."""
+        return max(since for since, number in FORMATS.numbers.items() if number <= self.format)
 
     def begin_life(self) -> None:
         """Begin the next life, durably. Raises OSError."""
@@ -121,6 +130,12 @@ class Identity:
         """Record durably that the Router knows of this folder. Raises OSError."""
         with self._change():
             self.formatted = True
+
+    def raise_format(self, cluster_version: int) -> None:
+        """Give the folder the format of this cluster version durably, unless it has a later one. Raises OSError."""
+        if FORMATS.at(cluster_version) > self.format:
+            with self._change():
+                self.format = FORMATS.at(cluster_version)
 
     def close(self) -> None:
         """Release the folder."""
@@ -153,7 +168,7 @@ class Identity:
                 raise
 
     def _save(self) -> None:
-        body = {"format": FORMAT, **self._fields()}
+        body = self._fields()
         text = json.dumps({**body, "crc": _checksum(body)}, indent=1) + "\n"
         write_durably(self.folder / IDENTITY_FILE, text.encode())
 
@@ -199,6 +214,7 @@ def open_identity(folder: Path, cluster_id: str, node: str, *, may_format: bool,
 def first_fields(cluster_id: str, node: str, *, learning: bool) -> dict[str, Any]:
     """Return the identity of a new folder. `learning`: its data was lost, and is fetched from the peers."""
     return {
+        "format": FORMATS.at(FIRST_CLUSTER_VERSION),
         "cluster_id": cluster_id,
         "node": node,
         "incarnation": 0 if learning else 1,
@@ -235,16 +251,16 @@ def _read(path: Path) -> dict[str, Any]:
         raise Refused(f"{path} is damaged ({error}): restore it from a copy") from None
     if not isinstance(body, dict):
         raise Refused(f"{path} is damaged (no JSON object): restore it from a copy")
-    version = body.get("format")
-    if isinstance(version, int) and not OLDEST_FORMAT <= version <= FORMAT:
-        other = "a newer" if version > FORMAT else "an earlier"
+    version, newest = body.get("format"), FORMATS.newest
+    if isinstance(version, int) and not OLDEST_FORMAT <= version <= newest:
+        other = "a newer" if version > newest else "an earlier"
         raise Refused(
-            f"{path} has format {version}, but this version reads formats {OLDEST_FORMAT} to {FORMAT}: use {other} "
+            f"{path} has format {version}, but this version reads formats {OLDEST_FORMAT} to {newest}: use {other} "
             "TimeTier"
         )
     crc = body.pop("crc", None)
     wrong = [name for name, kind in _FIELDS.items() if type(body.get(name)) is not kind]
-    if wrong or not isinstance(version, int) or crc != _checksum(body):
+    if wrong or crc != _checksum(body):
         detail = f"fields {', '.join(wrong)}" if wrong else "wrong checksum"
         raise Refused(f"{path} is damaged ({detail}): restore it from a copy")
     return {name: body[name] for name in _FIELDS}

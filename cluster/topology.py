@@ -10,6 +10,7 @@ from .cold_rebalancing import ColdRebalancing, resized
 from .errors import InvalidRequest
 from .keys import digest_seed, is_internal, is_parts_table, main_table
 from .rebalancing import Rebalancing
+from .version import FIRST_CLUSTER_VERSION
 
 FORMAT = 3  # of this document and of the data folders; a node rejects a greater one
 SCALED_FORMAT = 2  # of a cluster without `cold_placements`: its cold groups are on disks, and numbered from 0
@@ -69,6 +70,7 @@ class Topology(msgspec.Struct, frozen=True):
     `cold_placements`: the numbers of the cold groups, and where they store; () for groups on disks from 0 up.
     `map_checksum`: of the static map that the cluster was created with; `static_map`: that map, b"" if it is
     the one that ships with the package (too large to be sent around).
+    `cluster_version`: decides which gates are open; see `version.py`.
     """
 
     cluster_id: str
@@ -95,6 +97,7 @@ class Topology(msgspec.Struct, frozen=True):
     seed: int | None = None
     config: str = ""
     cold_placements: tuple[ColdPlacement, ...] = ()
+    cluster_version: int = FIRST_CLUSTER_VERSION
 
     @property
     def digest_seed(self) -> int:

@@ -282,7 +282,8 @@ async def connect_async(
     `RAY_ADDRESS`, or the local one that `timetier up` has started; see `find_cluster`. `carrier`: `direct` connects to
     nodes by sockets, `ray` uses Ray calls, which need no open ports; `auto` uses Ray calls only for `ray://`.
 
-    Raises Unavailable when there is no such Ray or no such cluster, ConfigError when versions differ.
+    Raises Unavailable when there is no such Ray or no such cluster, ConfigError when its release is
+    too far from this one.
     """
     if not isinstance(address, str | None):
         raise InvalidRequest(f"address={address!r} is a {type(address).__name__}: pass str, or None")
@@ -306,7 +307,7 @@ async def _open_held(place: RayLocation | None, namespace: str, carrier: str, ho
     await in_thread(_find_cluster, place, namespace)  # takes seconds, and must not block the event loop
     stub = ReconnectingStub(namespace)
     hello = await stub.call("hello", timeout_s=_FIRST_CALL_S)
-    check_version(hello["version"])
+    check_version(hello, is_client=True)
     if hello.get("waits"):
         raise Unavailable(f"the Router of namespace {namespace!r} does not serve yet: {hello['reason']}")
     if hello["reason"]:

@@ -74,7 +74,7 @@ def running_router(namespace: str, address: str | None = None, *, must_respond: 
         if must_respond:
             raise
     else:
-        check_version(hello["version"])
+        check_version(hello)
     return router
 
 

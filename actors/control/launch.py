@@ -168,7 +168,7 @@ def _greet(router: Any, deadline: float, report: Progress) -> dict[str, Any]:
             break
         report(0, 1, f"waiting for the Router, up to {left_s:.0f} s")
     hello: dict[str, Any] = call_actor(router, "hello", timeout_s=max(1.0, left_s))
-    check_version(hello["version"])
+    check_version(hello)
     return hello
 
 

@@ -176,7 +176,7 @@ def _is_restarting(answer: Any) -> bool:
 def _why_not_ready(answer: Any, cluster_id: str) -> str | None:
     try:
         found = ray.get(answer)
-        check_version(found["version"])
+        check_version(found)
     except ray.exceptions.RayError as error:
         return root_cause(error)
     except ConfigError as error:

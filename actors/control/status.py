@@ -140,7 +140,7 @@ def _responds(router: Any, timeout_s: float) -> bool:
         hello = call_actor(router, "hello", timeout_s=timeout_s)
     except TimeTierError:
         return False
-    check_version(hello["version"])
+    check_version(hello)
     return True
 
 

@@ -64,7 +64,7 @@ from ...cluster.support.huge_pages import keep_in_huge_pages
 from ...cluster.support.latencies import Latencies
 from ...cluster.support.process_usage import loop_times, resident_mb
 from ...cluster.topology import Topology
-from ...cluster.version import __version__
+from ...cluster.version import release_facts, why_too_old
 from ..router.stub import (
     TOPOLOGY_FILE,
     Backoff,
@@ -171,7 +171,7 @@ class NodeActor:
             status = await self.status()
         cluster_id = self.topology.cluster_id if hasattr(self, "topology") else ""
         state = {"state": status["state"], "reason": status["reason"]}
-        return {**state, "version": __version__, "cluster_id": cluster_id}
+        return {**state, **release_facts(), "cluster_id": cluster_id}
 
     async def status(self) -> dict[str, Any]:
         """Return state and metrics as a JSON object."""
@@ -243,9 +243,16 @@ class NodeActor:
             if self.identity is not None:
                 self.identity.close()
 
+    async def _refuse(self, reason: str) -> None:
+        """Stop serving for good, but keep running to report why."""
+        logger.error("%s does not serve: %s", self.spec.name, reason)
+        await self._stop()
+        self._service = self._server = None
+        self._state, self._reason = REFUSED, reason
+
     async def _stop(self) -> None:
         self._state, self._reason = STOPPED, "the cluster was stopped"
-        for task in self._background:
+        for task in self._background - {asyncio.current_task()}:
             task.cancel()
         if self._server is not None:
             await self._server.stop()
@@ -258,6 +265,8 @@ class NodeActor:
 
     async def _bring_up(self) -> None:
         await self._find_topology()
+        if reason := why_too_old(self.topology.cluster_version):
+            raise Refused(reason)
         if self._was_restarted and self.topology.config:  # `spec` has that of the first start
             self._configure(self.topology.config)
         self._certificates = Certificates(self.config.network, own_host(self.config.network))
@@ -276,6 +285,7 @@ class NodeActor:
         self._spawn(export_metrics(self._metrics(), self.measure))
         if self.keeps_identity:
             await self._open_folder()
+            self.topology = self._with_folder_format(self.topology)
         service = self.make_service()
         await self._start(service)
         service.update(self.topology)  # it may have changed meanwhile
@@ -403,6 +413,10 @@ class NodeActor:
         if topology.cluster_id != self.topology.cluster_id:
             # The Router has lost its state and created another cluster, which this node's data does not belong to.
             raise Unavailable(f"the Router belongs to another cluster ({topology.cluster_id})")
+        if reason := why_too_old(topology.cluster_version):  # it has started from its saved topology
+            self._spawn(self._refuse(reason))
+            return
+        topology = self._with_folder_format(topology)
         known, self.topology = self.topology, topology
         if self._server is not None and _secrets_of(topology) != _secrets_of(known):
             self._server.accept(*_secrets_of(topology))
@@ -412,6 +426,19 @@ class NodeActor:
             self._service.update(topology)
             if not _only_buckets_moved(known, topology):
                 self._save_topology()
+
+    def _with_folder_format(self, topology: Topology) -> Topology:
+        """Give the folder the format of the cluster's version, before the service sees open gates.
+
+        If the disk fails, return the topology with its gates closed: the next topology or start tries again.
+        """
+        if self.identity is not None:
+            try:
+                self.identity.raise_format(topology.cluster_version)
+            except OSError as error:
+                logger.warning("%s can't give its folder the new format yet: %s", self.spec.name, error)
+                return msgspec.structs.replace(topology, cluster_version=self.identity.cluster_version)
+        return topology
 
     def _save_topology(self) -> None:
         """Save the topology beside the data. It only speeds up the next start, so a failure is only logged."""
@@ -439,7 +466,7 @@ class NodeActor:
             "former_connections": 0 if self._server is None else self._server.former_connections(),
         }
         if hasattr(self, "topology"):
-            status["epoch"] = self.topology.epoch
+            status["epoch"], status["cluster_version"] = self.topology.epoch, self.topology.cluster_version
         if self.identity is not None:
             status["incarnation"], status["boot"] = self.identity.incarnation, self.identity.boot
         if self._service is not None:

@@ -38,7 +38,7 @@ from ...cluster.logs.writer import flush_log
 from ...cluster.rebalancing import Rebalancing
 from ...cluster.support.admission import overloaded
 from ...cluster.support.counters import Counters
-from ...cluster.version import __version__
+from ...cluster.version import release_facts
 from ..runtime.actor_log import start_actor_log
 from ..runtime.metrics import CountersExporter, export_metrics
 from ..runtime.names import ROUTER
@@ -158,12 +158,18 @@ class Router:
         self._supervise_moves()
 
     async def hello(self) -> dict[str, Any]:
-        """Return the `version` of the package, and the `reason` why the Router does not serve ("" = it serves).
+        """Return the `release_facts`, and the `reason` why the Router does not serve ("" = it serves).
 
-        `waits`: that reason passes when other machines are there.
+        `waits`: that reason passes when other machines are there. `cluster_version`: None unless it serves.
         """
         await self._has_tried.wait()
-        return {"version": __version__, "reason": self._reason, "waits": self._is_waiting}
+        version = None if self._state is None else self._state.cluster_version
+        return {**release_facts(), "cluster_version": version, "reason": self._reason, "waits": self._is_waiting}
+
+    async def raise_cluster_version(self, to: int) -> int:
+        """See `RouterState.raise_cluster_version`. Return the first epoch that includes the change."""
+        await self._commit(lambda state: state.raise_cluster_version(to))
+        return self._open().epoch
 
     async def config(self) -> str:
         """Return the cluster's configuration, as JSON."""
@@ -428,7 +434,7 @@ class Router:
         await self._has_tried.wait()
         if self._state is None:
             word = "starting" if self._is_waiting else "refused"
-            return {"node": ROUTER, "state": word, "reason": self._reason, "version": __version__}
+            return {"node": ROUTER, "state": word, "reason": self._reason, **process_facts()}
         state = self._state
         topology = state.topology()
         return {
@@ -438,6 +444,7 @@ class Router:
             "pid": os.getpid(),
             **process_facts(),
             "cluster_id": state.cluster_id,
+            "cluster_version": state.cluster_version,
             "epoch": state.epoch,
             "cache_nodes": topology.cache_nodes,
             "gateways": state.gateways,

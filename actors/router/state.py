@@ -22,6 +22,8 @@ import msgspec
 from ...cluster.carriers.base import Address
 from ...cluster.cold_placement import ColdPlacement, ObjectPrefix
 from ...cluster.cold_rebalancing import ColdRebalancing, finished
+from ...cluster.config.changes import name_keys
+from ...cluster.config.fields import closed_keys
 from ...cluster.config.model import Config, load_config
 from ...cluster.config.placement import NodePlace, place_nodes
 from ...cluster.errors import Corrupt, InvalidRequest, Unavailable
@@ -31,6 +33,7 @@ from ...cluster.static_map import load_map
 from ...cluster.static_map.map import SHIPPED_BUCKETS, StaticMap
 from ...cluster.support.durable_file import make_folder_durably, write_durably
 from ...cluster.topology import BEGINNING, COPYING, FIRST_FORMAT, FORMAT, SCALED_FORMAT, Restoring, Topology
+from ...cluster.version import CLUSTER_VERSION, FIRST_CLUSTER_VERSION, why_too_old
 from .changes import Changes, configured_placements, successor
 from .register import NO_BALLOT, Ballot, Copy
 from .table_policies import (
@@ -92,6 +95,7 @@ class _State(msgspec.Struct):
     changes: Changes = Changes()
     cold_placements: tuple[ColdPlacement, ...] = ()  # see `Topology`; only a new cluster takes them from `config`
     gateways: int | None = None  # per zone, as set by `timetier scale`; None: as configured
+    cluster_version: int = FIRST_CLUSTER_VERSION
 
 
 class _File(msgspec.Struct):
@@ -148,7 +152,7 @@ class RouterState:
             write_durably(path.with_name(MAP_FILE), static_map.to_bytes())
             created = _State(uuid.uuid4().hex, namespace, first.to_json(), secrets.token_hex(32), static_map.checksum)
             created.places, created.cold_placements, created.format = places, shape.cold_placements, shape.format
-            created.ray_session = ray_session
+            created.ray_session, created.cluster_version = ray_session, CLUSTER_VERSION
             made = cls(path, created, static_map)
             made._save()
             return made
@@ -289,6 +293,30 @@ class RouterState:
     def topology(self) -> Topology:
         """Return the current topology."""
         return self._shape()
+
+    @property
+    def cluster_version(self) -> int:
+        """See `cluster/version.py`."""
+        return self._state.cluster_version
+
+    def raise_cluster_version(self, to: int) -> None:
+        """Open the gates up to this version, for good. The caller has made sure that every process knows it.
+
+        Raises InvalidRequest if the Router itself does not.
+        """
+        if to > CLUSTER_VERSION:
+            raise InvalidRequest(f"the Router does not know cluster version {to} yet: run `timetier upgrade` first")
+        if to > self._state.cluster_version:
+            self._state.cluster_version = to
+            self._state.epoch += 1
+            self._save()
+
+    def _check_gates(self, settings: object) -> None:
+        """Raise InvalidRequest for keys that the earlier release, to which the cluster may return, can't read."""
+        if keys := list(closed_keys(settings, self.cluster_version)):
+            raise InvalidRequest(
+                f"{name_keys(keys)}: new in this release: leave that out until you have run `timetier upgrade --finish`"
+            )
 
     def lift_epoch(self, above: int) -> None:
         """Raise the epoch above `above`: a caller has seen that one, so this state is an older copy."""
@@ -550,6 +578,7 @@ class RouterState:
         tables = with_policy(self.config, self._state.tables, name, changes, is_empty=is_empty)
         if tables == self._state.tables:
             return False
+        self._check_gates(effective(self.config, tables, name))
         self._state.tables = tables
         self._state.epoch += 1
         self._save()
@@ -653,6 +682,7 @@ class RouterState:
         text = config.to_json()
         if text == self._state.config:
             return
+        self._check_gates(config)
         old = self._shape()
         check_units((self.config, self._state.tables), (config, tables), written)
         placements = configured_placements(old, config.cold, self.config.cold)
@@ -720,6 +750,7 @@ class RouterState:
             cold_growth=state.cold_growth,
             cold_placements=state.cold_placements,
             format=state.format,
+            cluster_version=state.cluster_version,
             cache_nodes=state.cache_nodes or shape.cache_nodes,
             restoring=state.restoring,
             map_checksum=state.map_checksum,
@@ -830,6 +861,8 @@ def _check_format(state: _State, what: str) -> _State:
         raise Refused(
             f"{what} has format {state.format}, but this program supports up to {FORMAT}: use a newer TimeTier"
         )
+    if reason := why_too_old(state.cluster_version):
+        raise Refused(f"{what}: {reason}")
     return state
 
 

@@ -12,10 +12,10 @@ from typing import Any
 
 import msgspec
 
-from ...cluster.errors import ConfigError, TimeTierError, Unavailable
+from ...cluster.errors import TimeTierError, Unavailable
 from ...cluster.support import formatting
 from ...cluster.topology import FORMAT, Topology
-from ...cluster.version import __version__
+from ...cluster.version import check_version as check_version
 from ..runtime.blocking_calls import in_thread, ray_future
 from ..runtime.names import ROUTER
 from ..runtime.ray_errors import root_cause
@@ -157,19 +157,6 @@ class RouterStub:
                 # An unavailable Router is a normal state: nodes and clients keep using their last topology.
                 is_connected = False
                 await asyncio.sleep(backoff.next_s())
-
-
-def check_version(version: str) -> None:
-    """Raises ConfigError unless the cluster runs the same version of TimeTier as this process.
-
-    Check this before any other call of the Router: the methods of another version may differ. If this version lacks its
-    class, Ray even refuses all calls with arguments.
-    """
-    if version != __version__:
-        raise ConfigError(
-            f"the cluster runs timetier {version}, this is timetier {__version__}: install the same version, or "
-            "restart the cluster with this one (`timetier down`, then `timetier up`)"
-        )
 
 
 def find_router(namespace: str) -> Any:

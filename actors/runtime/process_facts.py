@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import os
 import socket
+import sys
 import time
 from typing import Any
 
-from ...cluster.version import __version__
+from ...cluster.version import release_facts
 
 _STARTED_S = time.monotonic()  # each actor has a process of its own
 
@@ -16,7 +17,8 @@ def process_facts() -> dict[str, Any]:
     """Return the facts as JSON fields. `cpu_s`: processor time of all threads. `load_average`: of the last minute."""
     return {
         "machine": socket.gethostname(),
-        "version": __version__,
+        **release_facts(),
+        "python": sys.executable,
         "uptime_s": round(time.monotonic() - _STARTED_S, 3),
         "cpu_s": round(time.process_time(), 3),
         "cpus": os.cpu_count(),

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterator
 from fractions import Fraction
 from pathlib import Path
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal
 
 from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field, StrictFloat, ValidationInfo
+
+from ..gates import Gate
 
 MAX_DURATION_S = 250 * 365 * 86_400  # in nanoseconds this still fits in 64 bits
 
@@ -49,3 +52,27 @@ class Section(BaseModel):
     """A part of the configuration: it can't be changed, and unknown keys are errors."""
 
     model_config = ConfigDict(extra="forbid", frozen=True, validate_default=True)
+
+
+def gated_key(gate: Gate, *, default: Any, **more: Any) -> Any:
+    """Return the `Field` of a key that an earlier release does not know.
+
+    While it has its default, which must mean what that release does, it is left out of the stored configuration.
+    """
+    field = Field(default=default, exclude_if=lambda value: value == default, **more)
+    field.metadata.append(gate)
+    return field
+
+
+def closed_keys(value: object, cluster_version: int, prefix: str = "") -> Iterator[str]:
+    """Yield the dotted keys that are set in a section, or in sections by name, although their gates are closed."""
+    if isinstance(value, dict):
+        for name, inner in value.items():
+            yield from closed_keys(inner, cluster_version, f"{prefix}{name}.")
+    elif isinstance(value, Section):
+        for name, field in type(value).model_fields.items():
+            inner = getattr(value, name)
+            if all(gate.is_open(cluster_version) for gate in field.metadata if isinstance(gate, Gate)):
+                yield from closed_keys(inner, cluster_version, f"{prefix}{name}.")
+            elif inner != field.default:
+                yield prefix + name

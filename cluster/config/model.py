@@ -10,7 +10,7 @@ MiB. Relative paths start at the folder of the configuration file.
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal
 
 from pydantic import Field, StrictFloat, StrictInt, ValidationError, field_validator, model_validator
 
@@ -18,6 +18,7 @@ from ..carriers.base import Address
 from ..cold_placement import ColdPlacement
 from ..errors import ConfigError
 from ..topology import FIRST_FORMAT, FORMAT, TablePolicy, Topology
+from ..version import CLUSTER_VERSION
 from . import defaults
 from .backups import BackupConfig
 from .cold_tier import ColdConfig, SinkConfig
@@ -186,6 +187,7 @@ class Config(Section):
             secret=secret,
             format=FIRST_FORMAT if prefix is None else FORMAT,
             cold_placements=() if prefix is None else (ColdPlacement(0, self.cold.groups, prefix),),
+            cluster_version=CLUSTER_VERSION,
         )
 
     def replacing(self, kept: Config) -> Config:
@@ -208,17 +210,21 @@ class Config(Section):
     @classmethod
     def from_json(cls, text: str | bytes) -> Config:
         """Parse the output of `to_json`. Raises ConfigError."""
-        return cls._parse(text, {})
+        return cls._parse(text, {}, "forbid")
 
     @classmethod
     def of_running_cluster(cls, text: str | bytes) -> Config:
-        """Parse like `from_json`, for a node or a client: only the Router's machine needs the time zones."""
-        return cls._parse(text, {"skips_time_zone": True})
+        """Parse like `from_json`, for a node or a client.
+
+        Only the Router's machine needs the time zones. Unknown keys are those of the next release, in whose cluster a
+        client may work.
+        """
+        return cls._parse(text, {"skips_time_zone": True}, "ignore")
 
     @classmethod
-    def _parse(cls, text: str | bytes, context: dict[str, bool]) -> Config:
+    def _parse(cls, text: str | bytes, context: dict[str, bool], unknown_keys: Literal["forbid", "ignore"]) -> Config:
         try:
-            return cls.model_validate_json(text, context=context)
+            return cls.model_validate_json(text, context=context, extra=unknown_keys)
         except ValidationError as error:
             raise ConfigError(describe_errors(ConfigDocument("kept configuration"), cls, error)) from None
 

@@ -117,7 +117,7 @@ async def follow_sink(namespace: str, options: Any, advance: Callable[[int, int 
     from ...actors.router.stub import RouterStub, check_version
 
     router = RouterStub(namespace)
-    check_version((await router.call("hello", timeout_s=60.0))["version"])
+    check_version(await router.call("hello", timeout_s=60.0))
     if options is None:
         running = [run for run in await router.call("runs") if run["state"] not in ENDED]
         if not running:

@@ -33,6 +33,7 @@ from timetier.actors.router.state import RouterState
 from timetier.actors.runtime.local_ray import LocalRay
 from timetier.actors.runtime.names import SERVING_STATES
 from timetier.cluster.config.model import Config, load_config
+from timetier.cluster.version import release_facts
 from timetier.jobs.commands import dashboard
 from timetier.jobs.commands.common import ClusterOptions
 
@@ -110,7 +111,7 @@ class EndsOnce:
         if not self._mark.exists():
             self._mark.touch()
             os._exit(1)
-        return {"state": "refused", "reason": "", "version": __version__, "cluster_id": "c"}
+        return {"state": "refused", "reason": "", **release_facts(), "cluster_id": "c"}
 
 
 class SleepsOnce:
