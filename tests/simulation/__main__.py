@@ -27,6 +27,7 @@ from typing import Any
 
 from .biased_plans import PLANS, Planner
 from .campaign import run_seeds, with_special_plans
+from .environment import earlier_release
 from .plan import DEFAULT_OPERATIONS, Plan, make_plan
 from .planted.search import MAX_SEEDS, run_planted
 from .runner import Outcome, run_plan
@@ -73,6 +74,8 @@ COVERAGE = (
     "changes of store",
     "twins",
     "adoptions",
+    "lives of the earlier release",
+    "finished upgrades",
 )
 """Counters of the services that show whether rare events occurred."""
 
@@ -102,6 +105,8 @@ _SUMMED = (
 def main(arguments: Sequence[str]) -> int:
     """Run the command given by the arguments. Return the exit status."""
     options = _parser().parse_args(arguments)
+    if options.earlier is not None:
+        earlier_release.source = options.earlier.resolve()
     if options.replay is not None:
         return _replay(_planner(options)(options.replay), options.log)
     if options.planted:
@@ -127,6 +132,7 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--base-seed", type=int, help="first seed (default: one from the clock, printed)")
     parser.add_argument("--operations", type=_positive, default=DEFAULT_OPERATIONS, help="client operations of a run")
     parser.add_argument("--plans", choices=list(PLANS), help="plans of one kind, with their own number of operations")
+    parser.add_argument("--earlier", type=Path, metavar="FOLDER", help="the checkout that plans `upgrades` begin with")
     parser.add_argument("--replay", type=int, metavar="SEED", help="run one seed and write its log")
     parser.add_argument("--shrink", type=int, metavar="SEED", help="reduce a failing seed")
     parser.add_argument(

@@ -298,6 +298,30 @@ def all_with_a_wrong_clock(seed: int) -> Plan:
     return replace(plan, shape=replace(plan.shape, exact_clocks=True), faults=faults)
 
 
+def upgrades(seed: int) -> Plan:
+    """A general plan, with its faults, in which some nodes are upgraded and go back, and then all are upgraded.
+
+    Every fourth run stops halfway, and so comes to rest with both releases.
+    """
+    plan, random = make_plan(seed), stream(seed, "upgrades")
+    shape = plan.shape
+    nodes = [
+        *shape.storage_nodes(),
+        *[f"cache-{group}-{number}" for group in range(shape.most_groups) for number in range(shape.caches)],
+        *[f"cold-{group}-{number}" for group in range(1 + shape.cold_grows) for number in range(3)],
+    ]
+    random.shuffle(nodes)
+    tried = random.sample(nodes, random.randint(1, len(nodes)))
+    steps = [(kind, node) for kind in ("upgrade", "downgrade") for node in tried]
+    steps += [("upgrade", node) for node in (nodes[::2] if seed % 4 == 3 else nodes)] + [("finish upgrade", "")]
+    step_s = 0.7 * shape.duration_s / len(steps)
+    rolling = [
+        Fault(len(plan.faults) + index, (index + 1) * step_s, kind, node, lasts_s=step_s / 4)
+        for index, (kind, node) in enumerate(steps)
+    ]
+    return replace(plan, shape=replace(shape, upgrades=True), faults=[*plan.faults, *rolling])
+
+
 def time_bounds(seed: int) -> Plan:
     """Some items are beyond the table's `max_ahead` or `max_behind`, and one machine's clock is off by as much.
 
@@ -795,6 +819,7 @@ PLANS: dict[str, Planner] = {
     "cold moves": cold_moves,
     "dead movers": dead_movers,
     "new groups": new_groups,
+    "upgrades": upgrades,
     **TABLE_PLANS,
     **OBJECT_PLANS,
 }

@@ -16,6 +16,7 @@ from timetier.cluster.scaling.placement_log import paused, to_groups
 from .environment.disk import SimDisk
 from .environment.network import NetworkConditions
 from .environment.object_store import REFUSALS, RELIABLE, StoreConditions
+from .mixed_world import MixedWorld
 from .plan import Fault, stream
 from .workloads.twin import run_twin
 from .workloads.workload import Workload
@@ -101,6 +102,15 @@ class Faults:
     def _crash(self, fault: Fault) -> None:
         self._world.nodes[fault.node].restart_s = fault.lasts_s
         self._world.crash(fault.node)
+
+    def _change_release(self, fault: Fault) -> None:
+        assert isinstance(self._world, MixedWorld)
+        self._world.install(fault.node, is_earlier=fault.kind == "downgrade")
+        self._crash(fault)
+
+    def _finish_upgrade(self, fault: Fault) -> None:
+        assert isinstance(self._world, MixedWorld)
+        self._world.finish_upgrade()
 
     def _crash_at_disk(self, fault: Fault) -> None:
         node = self._world.nodes[fault.node]
@@ -427,6 +437,9 @@ COMPLAINTS = (
 _HAPPENS: dict[str, Callable[[Faults, Fault], None]] = {
     "crash": Faults._crash,
     "late start": Faults._crash,  # of a node whose group has no buckets yet
+    "upgrade": Faults._change_release,
+    "downgrade": Faults._change_release,
+    "finish upgrade": Faults._finish_upgrade,
     "crash at disk": Faults._crash_at_disk,
     "crash unflushed": Faults._crash_unflushed,
     "crash while staging": Faults._crash_staging,

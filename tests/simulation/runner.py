@@ -23,9 +23,11 @@ from timetier.cluster.scaling.placement_log import resumed
 
 from .checks.objects import ONE_OWNER
 from .checks.old_entries import at_work, hidden_rows, leftovers
+from .environment import earlier_release
 from .environment.loop import Stuck
 from .faults import Faults
 from .histories.linearizability import check_history
+from .mixed_world import MixedWorld
 from .plan import LONG_KEEP_S, Plan, stream
 from .trace import TraceLog
 from .workloads.large_values import LargeValueUsers, shrink_parts
@@ -119,6 +121,9 @@ def run_plan(
             patches.setattr(table_changes, "PAGE_TIMELINES", 2)
         else:  # nobody needs the journal's rows to get old, so they are trimmed within a run
             patches.setattr(Journal, "_old_enough", lambda journal: journal._last)
+        if plan.shape.upgrades:
+            patches.setattr(earlier_release.module("carriers.base"), "_begun", set())
+            patches.setattr(earlier_release.module("replica.state.journal").Journal, "_old_enough", Journal._old_enough)
         _Run(plan, outcome, verbose, first_only).go()
     outcome.seconds = time.perf_counter() - began
     outcome.cpu_s = time.process_time() - cpu_began
@@ -130,7 +135,7 @@ class _Run:
         self.outcome = outcome
         self.first_only = first_only
         self.plan = plan
-        self.world = World(plan, self.report, verbose=verbose)
+        self.world = (MixedWorld if plan.shape.upgrades else World)(plan, self.report, verbose=verbose)
         self.workload = Workload(self.world)
         self.large_values = LargeValueUsers(self.world, self.workload.jobs)
         self.faults = Faults(self.world, self.workload)

@@ -39,6 +39,7 @@ from timetier.cluster.scripting.view import ClientSettings
 from timetier.cluster.storage import service as storage_module
 from timetier.cluster.support.counters import Counters
 from timetier.cluster.topology import TablePolicy, Topology
+from timetier.cluster.version import CLUSTER_VERSION
 
 from .checks.clocks import ClockChecks
 from .checks.objects import ORIGINAL
@@ -142,6 +143,14 @@ class World:
 
     # ------------------------------------------------------------ lives
 
+    def program(self, name: str, kind: type) -> Any:
+        """Return the class of a service or a store in the release that this process runs."""
+        return kind
+
+    def topology_for(self, name: str) -> Topology:
+        """Return the current topology as this process decodes it."""
+        return self.topology
+
     def start_all(self) -> None:
         """Start every node."""
         for name in self.nodes:
@@ -207,13 +216,14 @@ class World:
     async def _start_storage(self, node: Node, life: Life) -> None:
         may_format = node.name not in self.formatted
         identity = open_sim_identity(node.disk, life, node.topology.cluster_id, may_format=may_format, may_learn=True)
+        identity.raise_format(node.topology.cluster_version)
         carrier = self.network.carrier(life)
         carrier.on_peer_batch = lambda peer, batch: self.checks.peer_batch(node.disk, peer, batch)
 
         def open_engine(path: Path, create: bool) -> SimEngine:
             return SimEngine(node.disk, life, path, create=create)
 
-        service = _with_checks(storage_module.StorageService, self.checks)(
+        service = _with_checks(self.program(node.name, storage_module.StorageService), self.checks)(
             name=node.name,
             group=node.group,
             replica=node.number,
@@ -255,7 +265,7 @@ class World:
 
     async def _start_cache(self, node: Node, life: Life) -> None:
         shape = self.plan.shape
-        service = cache_module.CacheService(
+        service = self.program(node.name, cache_module.CacheService)(
             node.name,
             node.group,
             node.topology,
@@ -273,12 +283,12 @@ class World:
             inner(timeline, page)
             self.checks.page(node.name, timeline, page)
 
-        service._cache.put = put  # type: ignore[method-assign]
+        service._cache.put = put
         await service.start()
         self._serves(node, life, service)
 
     async def _start_cold(self, node: Node, life: Life) -> None:
-        service = cold_module.ColdService(
+        service = self.program(node.name, cold_module.ColdService)(
             node.name,
             node.group,
             node.number,
@@ -300,7 +310,7 @@ class World:
 
     async def _start_objects(self, node: Node, life: Life) -> None:
         assert node.prefix is not None
-        service = ObjectColdService(
+        service = self.program(node.name, ObjectColdService)(
             node.name,
             node.group,
             node.topology,
@@ -400,8 +410,9 @@ class World:
             timeout_s=shape.timeout_s, attempt_timeout_s=shape.attempt_timeout_s, suspect_s=0.3, suspect_max_s=2.0
         )
         carrier = self.network.carrier(life)
-        source = _Router(self, random)
-        store = store_module.AsyncStore(carrier, self.topology, source, settings=settings, random=random)
+        source = _Router(self, life.name, random)
+        make_store = self.program(life.name, store_module.AsyncStore)
+        store = make_store(carrier, self.topology, source, settings=settings, random=random)
         clock = stream(self.plan.seed, f"clock of {life.name}")
         skew_s = clock.choice([0.0, 0.0, -30.0, 30.0]) if shape.log_keep_s < LONG_KEEP_S else 0.0
         store.view.wall_s = lambda: BASE_US / 1e6 + self.loop.now + skew_s + self._machine_skew_us(life.name) / 1e6
@@ -562,20 +573,21 @@ class World:
 class _Router:
     """The Router as a client sees it: it returns a later topology after a delay."""
 
-    def __init__(self, world: World, random: Random) -> None:
+    def __init__(self, world: World, client: str, random: Random) -> None:
+        self._client = client
         self._world = world
         self._random = random
 
     async def fetch(self, known_epoch: int, timeout_s: float) -> Topology | None:
         """Return the topology once it is later than `known_epoch`; None after `timeout_s`."""
         shape = self._world.plan.shape
-        if not (shape.grows or shape.cold_grows or shape.changes_store):
+        if not (shape.grows or shape.cold_grows or shape.changes_store or shape.upgrades):
             await asyncio.sleep(timeout_s)
             return None
         ends_at = self._world.loop.now + timeout_s
         while self._world.loop.now < ends_at:
             if self._world.topology.epoch > known_epoch:
-                return self._world.topology
+                return self._world.topology_for(self._client)
             await asyncio.sleep(self._random.choice([0.005, 0.05, 0.5]))
         return None
 
@@ -625,6 +637,7 @@ def _topology(plan: Plan) -> Topology:
         growth=Rebalancing(0, 1, 2) if shape.grows else None,
         cold_growth=ColdRebalancing(0, 1, 1, 1) if shape.cold_grows else None,
         cold_placements=(ColdPlacement(0, 1, ObjectPrefix(shape.cold_url)),) if shape.cold_url else (),
+        cluster_version=CLUSTER_VERSION,
     )
 
 

@@ -1,0 +1,120 @@
+"""Runs nodes and clients of an earlier release in the simulation, beside those of this one.
+
+Its package is imported a second time, under another name. Whatever passes between the two is encoded by the sender's
+codec and decoded by the receiver's, as on a real network: so a field that the earlier release lacks is lost.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from importlib import import_module
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+import msgspec
+from timetier.cluster import errors, messages
+from timetier.cluster.carriers.base import Then, begin_task
+from timetier.cluster.client.batches import Batch
+from timetier.cluster.messages import Message
+from timetier.cluster.topology import Topology
+
+from .network import SimCarrier
+
+source = Path(__file__).parents[3]
+"""The folder of the earlier package. Set it before the first run; by default this release takes both parts."""
+
+_NAME = "timetier.earlier"  # below the package, so that its log lines reach the trace
+_PROGRAMS = ("storage.service", "cache.service", "cold.service", "cold.object_service", "client.store")
+
+
+def module(name: str) -> Any:
+    """Return a module of the earlier release, by its name below `cluster`."""
+    if _NAME not in sys.modules:
+        _load()
+    return import_module(f"{_NAME}.cluster.{name}")
+
+
+def _load() -> None:
+    package = sys.modules[_NAME] = ModuleType(_NAME)
+    package.__path__ = [str(source)]
+    # Simulated disks and clients raise and catch the errors of this release, and pass its `Batch`.
+    sys.modules[f"{_NAME}.cluster.errors"] = errors
+    for name in _PROGRAMS:
+        module(name)
+    for loaded in [one for name, one in sys.modules.items() if name.startswith(f"{_NAME}.")]:
+        for name, kind in list(vars(loaded).items()):
+            if isinstance(kind, type) and (issubclass(kind, Exception) or _is_batch(kind)):
+                twin = sys.modules.get(kind.__module__.replace(_NAME, "timetier"))
+                setattr(loaded, name, getattr(twin, kind.__name__, kind))
+
+
+def _is_batch(kind: type) -> bool:
+    return (kind.__module__.replace(_NAME, "timetier"), kind.__name__) == (Batch.__module__, Batch.__name__)
+
+
+class EarlierRelease:
+    """Makes the processes of the earlier release for one run. `on_loss`: is told what that release can't read."""
+
+    def __init__(self, on_loss: Callable[[str], None]) -> None:
+        self.cluster_version: int = module("version").CLUSTER_VERSION
+        self.folder_format: int = module("identity").FORMATS.newest
+        self._codec = module("messages")
+        self._on_loss = on_loss
+
+    def program(self, kind: type) -> Any:
+        """Return its class of a service or a store, which takes the arguments and messages of this release."""
+        release = self
+        base = getattr(module(kind.__module__.removeprefix("timetier.cluster.")), kind.__name__)
+
+        class Translated(base):  # type: ignore[misc, valid-type]
+            def __init__(self, *arguments: Any, **named: Any) -> None:
+                named = {name: release.read(value) for name, value in named.items()}
+                super().__init__(*map(release.read, arguments), **named)
+
+            async def handle(self, message: Any) -> Any:
+                answer = await super().handle(release.read(message))
+                return release.written(answer) if answer is not None and isinstance(message, Message) else answer
+
+            def update(self, topology: Topology) -> None:
+                super().update(release.read(topology))
+
+        return Translated
+
+    def read(self, value: Any) -> Any:
+        """Return a message, a topology or a carrier as the earlier release sees it, and anything else as it is."""
+        if isinstance(value, SimCarrier):
+            return _Carrier(self, value)
+        if isinstance(value, Topology):
+            return msgspec.msgpack.decode(msgspec.msgpack.encode(value), type=module("topology").Topology)
+        if not isinstance(value, Message):
+            return value
+        frame = messages.encode(value)
+        try:
+            found = self._codec.decode(frame)
+        except errors.ProtocolError as error:
+            self._on_loss(f"{type(value).__name__}: {error}")
+            raise
+        if messages.encode(self.written(found)) != frame:
+            self._on_loss(f"a field of {type(value).__name__}")
+        return found
+
+    def written(self, message: Any) -> Message:
+        """Return a message of the earlier release as this one sees it."""
+        return messages.decode(self._codec.encode(message))
+
+
+class _Carrier:
+    def __init__(self, release: EarlierRelease, inner: SimCarrier) -> None:
+        self._release, self._inner = release, inner
+        self.update, self.close = inner.update, inner.close
+
+    async def call(self, node: str, message: Any, timeout_s: float) -> Any:
+        return self._release.read(await self._inner.call(node, self._release.written(message), timeout_s))
+
+    def begin(self, node: str, message: Any, timeout_s: float, then: Then) -> None:
+        begin_task(self.call(node, message, timeout_s), then)
+
+    def send(self, node: str, message: Any) -> bool:
+        return self._inner.send(node, self._release.written(message))
