@@ -144,6 +144,7 @@ class RocksEngine:
         options.set_bytes_per_sync(1 << 20)
         options.add_compact_on_deletion_collector_factory(*_COMPACT_WHERE_DELETED)
         table = BlockBasedOptions()
+        table.set_format_version(6)  # a later RocksDB has a later default, after which an upgrade could not be undone
         # The usual cache has up to 64 shards, and keeps no block that is larger than one. A seek reads the block of the
         # next row, so each scan near a large value would read that value anew.
         table.set_block_cache(Cache.new_hyper_clock_cache(cache_mb << 20, _SMALL_BLOCK_BYTES))
