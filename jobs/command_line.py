@@ -34,12 +34,13 @@ from .commands.table_changes import changes
 from .commands.tables import tables
 from .commands.tiers import tiers
 from .commands.tokens import token
+from .commands.upgrade import upgrade
 from .commands.verify import repair, verify
 from .demo import demo
 
 _SECTIONS: dict[str, tuple[click.Command, ...]] = {
     "Try it": (demo, bench),
-    "Run a cluster": (up, down, status, logs, dashboard, config, restart, scale, token),
+    "Run a cluster": (up, down, status, logs, dashboard, config, restart, upgrade, scale, token),
     "Write and read": (load, export, put, get, timeline, delete),
     "Inspect data and set policies": (tables, owners, changes, explain, tiers, files, map_command),
     "Maintain data": (sink, backup, restore, verify, repair, scrub, disk, clocks, adopt),

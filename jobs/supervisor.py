@@ -21,6 +21,7 @@ from pathlib import Path
 import msgspec
 
 from ..actors.runtime.endings import SIGNAL, note_failed_restart
+from ..actors.runtime.environments import last_pinned_python
 from ..actors.runtime.local_ray import (
     find_local_ray,
     has_crashed,
@@ -103,6 +104,7 @@ class _Supervisor:
         self._report = report
         self._signal: signal.Signals | None = None
         self._client_port: int | None = None  # of the last Ray
+        self._has_run = False
         self._systemd = os.environ.pop("NOTIFY_SOCKET", "")  # children must not speak for the service
         for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
             if signal.getsignal(number) != signal.SIG_IGN:
@@ -135,7 +137,7 @@ class _Supervisor:
 
     def _keep_running(self) -> None:
         """Restart the cluster after each crash. Return when the attempts are used up."""
-        attempts = 0
+        attempts, self._has_run = 0, True
         while True:
             if self._watch() >= _STABLE_S:
                 attempts = 0
@@ -209,7 +211,7 @@ class _Supervisor:
         deadline = time.monotonic() + timeout_s
         try:
             child = subprocess.Popen(
-                [*_COMMAND, *arguments, f"--data-dir={self._folder}", f"--namespace={self._orders.namespace}"],
+                [*self._program(), *arguments, f"--data-dir={self._folder}", f"--namespace={self._orders.namespace}"],
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL if is_quiet else None,
                 stderr=subprocess.PIPE if is_quiet else None,
@@ -230,6 +232,11 @@ class _Supervisor:
                 with contextlib.suppress(subprocess.TimeoutExpired):
                     child.wait(_INTERRUPT_S)
                 child.kill()
+
+    def _program(self) -> tuple[str, ...]:
+        """Return the command line of the cluster's release: it may have been upgraded since this process started it."""
+        python = last_pinned_python(self._folder) if self._has_run else ""
+        return (python, *_COMMAND[1:]) if python else _COMMAND
 
     def _sleep(self, seconds: float) -> None:
         deadline = time.monotonic() + seconds

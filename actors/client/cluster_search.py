@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import os
 from collections.abc import Callable
@@ -11,7 +12,7 @@ from typing import Any
 from ...cluster.errors import InvalidRequest, Unavailable
 from ..runtime.forks import inherits_ray
 from ..runtime.local_ray import find_local_ray
-from ..runtime.names import ROUTER
+from ..runtime.names import CHANGE_LOCK, ROUTER
 from ..runtime.ray_session import (
     RayLocation,
     RelayedRay,
@@ -75,11 +76,15 @@ def _runs_here(namespace: str) -> bool:
     """Return whether the Ray of this process runs the cluster of a namespace."""
     import ray
 
-    try:
-        ray.get_actor(ROUTER, namespace=namespace)
-    except ValueError:
-        return False
-    return True
+    return _has_cluster(ray.get_actor, namespace)
+
+
+def _has_cluster(get_actor: Callable[[str, str], object], namespace: str) -> bool:
+    for name in (ROUTER, CHANGE_LOCK):  # an upgrade leaves it without a Router for a moment
+        with contextlib.suppress(ValueError):
+            get_actor(name, namespace)
+            return True
+    return False
 
 
 def _elsewhere(place: RayLocation | None, folder: Path, *, is_lost: bool) -> Callable[[], RayLocation] | None:
@@ -97,14 +102,12 @@ def _elsewhere(place: RayLocation | None, folder: Path, *, is_lost: bool) -> Cal
 def _use(find: Callable[[], RayLocation], namespace: str, also: str) -> None:
     """Use the cluster in another Ray. `also`: for the error text, the other Ray that was searched."""
     other = RelayedRay(find)
-    try:
-        other.relay().get_actor(ROUTER, namespace)
-    except ValueError:
+    if not _has_cluster(other.relay().get_actor, namespace):
         other.close()
         raise Unavailable(
             f"no cluster is running in the Ray namespace {namespace!r} of the Ray at {other.place.address}{also}: "
             "start one with `timetier up`"
-        ) from None
+        )
     use_relayed_ray(namespace, other)
     logger.info("using the cluster of namespace %r in the Ray at %s", namespace, other.place.address)
 

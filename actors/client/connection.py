@@ -29,8 +29,9 @@ from ...cluster.topology import Topology
 from ..router.stub import RouterStub, check_version, decode_topology
 from ..runtime.blocking_calls import in_thread
 from ..runtime.forks import inherits_ray
+from ..runtime.names import CHANGE_LOCK
 from ..runtime.ray_holds import RayHolds
-from ..runtime.ray_session import RayLocation, holds, keep_ray, ray_location
+from ..runtime.ray_session import RayLocation, get_actor, holds, keep_ray, ray_location
 from ..runtime.tls import client_tls
 from .cluster_search import find_cluster
 from .pickled_tables import reduce_table
@@ -42,6 +43,8 @@ if TYPE_CHECKING:
 
 _SLACK_S = 5.0  # added to the time that the Router itself may wait
 _FIRST_CALL_S = 60.0  # with `ray://` Ray starts a process for each client, which takes long on a busy machine
+_REPEATABLE = frozenset({"hello", "config", "topology", "status", "unset_table"})
+_PAUSE_S = 0.1
 _LEAVE_S = 30.0  # how long closing waits for Ray, which may not respond
 
 logger = logging.getLogger(__name__)
@@ -58,14 +61,29 @@ class ReconnectingStub(RouterStub):
         self._handle = None
 
     async def call(self, method: str, *arguments: Any, timeout_s: float = 10.0) -> Any:
-        """See `RouterStub.call`."""
-        if self._is_closed:
-            raise Unavailable("the store is closed: connect again")
+        """See `RouterStub.call`. While an upgrade replaces the Router, a call that may be repeated waits for it."""
+        now = asyncio.get_running_loop().time
+        deadline = now() + timeout_s
+        while not self._is_closed:
+            try:
+                return await super().call(method, *arguments, timeout_s=timeout_s)
+            except Unavailable:
+                self._handle = None
+                if method not in _REPEATABLE or not await self._is_being_changed(deadline - now() - _PAUSE_S):
+                    raise
+            await asyncio.sleep(_PAUSE_S)
+            timeout_s = max(_PAUSE_S, deadline - now())
+        raise Unavailable("the store is closed: connect again")
+
+    async def _is_being_changed(self, timeout_s: float) -> bool:
+        if self._is_closed or timeout_s <= 0:
+            return False
         try:
-            return await super().call(method, *arguments, timeout_s=timeout_s)
-        except Unavailable:
-            self._handle = None
-            raise
+            async with asyncio.timeout(timeout_s):
+                await in_thread(get_actor, CHANGE_LOCK, self._namespace)
+        except Exception:  # Ray raises errors of many unrelated classes here
+            return False
+        return True
 
 
 class RouterSource:

@@ -15,12 +15,15 @@ from ray.util import list_named_actors
 from ...cluster.errors import TimeTierError, Unavailable
 from ...cluster.topology import Topology
 from ..router.stub import check_version, decode_topology
-from ..runtime.names import ACTOR_NAMES, ROUTER
+from ..runtime.actor_classes import remote_class
+from ..runtime.environments import pin_options
+from ..runtime.names import ACTOR_NAMES, CHANGE_LOCK, ROUTER
 from ..runtime.ray_errors import root_cause as root_cause
 from ..runtime.ray_session import connect_ray
 
 CALL_S = 60.0
 _HELLO_S = 3.0
+_RETRY_S = 0.1
 STOP_S = 15.0  # for an actor to stop in an orderly way, before it is killed
 CONCURRENT_CALLS = 10_000  # long polls wait in the Router, calls of `ray://` clients in the nodes
 
@@ -37,10 +40,29 @@ def start_actor(actor_class: type, name: str, namespace: str, *arguments: Any, *
     """Create an actor unless one of that name exists, and return its handle without waiting for it.
 
     The actor outlives this process, and Ray restarts it when it dies. `arguments`: of its constructor. `options`:
-    further actor options of Ray.
+    further actor options of Ray. It runs from the Router's environment: raises Unavailable if that can't be asked.
     """
-    remote: Any = ray.remote(actor_class)
-    return remote.options(name=name, namespace=namespace, **_OPTIONS | options).remote(*arguments)
+    if (running := find_actor(name, namespace)) is not None:
+        return running
+    options = _OPTIONS | ({} if name == ROUTER else pin_options(cluster_python(namespace))) | options
+    return remote_class(actor_class).options(name=name, namespace=namespace, **options).remote(*arguments)
+
+
+def cluster_python(namespace: str) -> str:
+    """Return the environment that the Router is pinned to, "" if none. Waits while it restarts. Raises Unavailable."""
+    deadline = time.monotonic() + CALL_S
+    while True:
+        router = find_actor(ROUTER, namespace)
+        if router is None and find_actor(CHANGE_LOCK, namespace) is None:
+            return ""
+        try:
+            if router is None:
+                raise Unavailable("the Router is being replaced: try again")
+            return str(call_actor(router, "hello").get("pinned_python", ""))
+        except Unavailable:
+            if time.monotonic() > deadline:
+                raise
+        time.sleep(_RETRY_S)
 
 
 def running_actors(namespace: str) -> list[str]:

@@ -1,4 +1,4 @@
-"""Lets one restart or rotation of the secret run at a time."""
+"""Lets one restart, upgrade or rotation of the secret run at a time."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from typing import Any
 import ray
 
 from ...cluster.errors import Unavailable
+from ..runtime.names import CHANGE_LOCK
 from ..runtime.ray_nodes import ON_THE_HEAD
 
-LOCK = "change-lock"
 PATIENCE_S = 5.0  # Ray needs a moment to notice that a holder has died
 _POLL_S = 0.2
 
@@ -25,7 +25,7 @@ class ChangeLock:
 def change_lock(namespace: str) -> Iterator[None]:
     """Hold the lock of a cluster. Raises Unavailable if another process does."""
     remote: Any = ray.remote(ChangeLock)
-    options = remote.options(name=LOCK, namespace=namespace, num_cpus=0, max_restarts=-1, resources=ON_THE_HEAD)
+    options = remote.options(name=CHANGE_LOCK, namespace=namespace, num_cpus=0, max_restarts=-1, resources=ON_THE_HEAD)
     deadline = time.monotonic() + PATIENCE_S
     while True:
         try:
@@ -34,7 +34,7 @@ def change_lock(namespace: str) -> Iterator[None]:
         except ValueError:  # the name is taken
             if time.monotonic() > deadline:
                 raise Unavailable(
-                    "another `timetier restart` or `timetier config rotate-secret` is running: wait until it has ended"
+                    "another `timetier restart`, `upgrade` or `config rotate-secret` is running: wait for its end"
                 ) from None
             time.sleep(_POLL_S)
     try:

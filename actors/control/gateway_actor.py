@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import errno
+import importlib
 import logging
 import os
 import re
@@ -54,17 +55,23 @@ def gateway_fingerprint(config: Config) -> str:
     return blake2b(text.encode(), digest_size=6).hexdigest()
 
 
+def import_gateway() -> None:
+    """Import what a gateway needs to serve."""
+    for module in ("...cluster.gateway.server", "..client.connection"):
+        importlib.import_module(module, __package__)
+
+
 class GatewayActor:
     """The actor `gateway-N` or `gateway-ZONE-N` in the cluster's namespace.
 
     It has no `async` method, or Ray would construct it outside the main thread, where no signal can be handled.
     """
 
-    def __init__(self, name: str, namespace: str, data_dir: str) -> None:
+    def __init__(self, name: str, namespace: str, data_dir: str, keeps_port: bool = False) -> None:
         become_session_leader()
         start_actor_log(data_dir, re.sub("[^a-z0-9]", "-", name.lower()))  # a zone's name may have other characters
         self._loop = new_event_loop()
-        self._runner = _Runner(name, namespace, data_dir)
+        self._runner = _Runner(name, namespace, data_dir, keeps_port or was_restarted())
         self._running = asyncio.run_coroutine_threadsafe(self._runner.run(), self._loop)
         self._terminating: Future[None] | None = None
         self._rays_handler = signal.signal(signal.SIGTERM, self._on_sigterm)
@@ -101,9 +108,9 @@ class GatewayActor:
 class _Runner:
     """The part of the actor that runs on its event loop."""
 
-    def __init__(self, name: str, namespace: str, data_dir: str) -> None:
+    def __init__(self, name: str, namespace: str, data_dir: str, keeps_port: bool) -> None:
         self._name, self._namespace = name, namespace
-        self._was_restarted = was_restarted()
+        self._keeps_port = keeps_port
         self._port_file = Path(data_dir) / "gateways" / name
         self._facts = {"state": STARTING, "reason": STARTING, "url": ""}
         self._gateway: Gateway | None = None
@@ -151,7 +158,7 @@ class _Runner:
         """
         own = 0
         with contextlib.suppress(OSError, ValueError):
-            if not self._was_restarted:
+            if not self._keeps_port:
                 self._port_file.unlink()
             own = int(self._port_file.read_text())
         port = settings.port + place_of_gateway(self._name)[1] if settings.port else own

@@ -10,11 +10,14 @@ import time
 from collections.abc import Mapping
 from typing import Any
 
+import ray
+
 from ...cluster.config.model import Config
 from ...cluster.config.placement import NodePlace, selector
-from ..runtime.names import AWAY, FINAL_STATES, SERVING, gateway_name, is_gateway
+from ..runtime.environments import pin_options
+from ..runtime.names import AWAY, FINAL_STATES, SERVING, gateway_name, is_gateway, place_of_gateway
 from .actor_calls import CALL_S, call_actor, running_actors, running_router, start_actor, stop_actors, wait_until_gone
-from .gateway_actor import GatewayActor, gateway_fingerprint
+from .gateway_actor import GatewayActor, gateway_fingerprint, import_gateway
 from .status import gateway_statuses
 
 _POLL_S = 0.1
@@ -41,18 +44,37 @@ def create_gateways(namespace: str, *, retry: bool = True) -> dict[str, list[str
     """
     router = running_router(namespace)
     config = Config.from_json(call_actor(router, "config"))
-    zones, count = config.zones, gateway_count(router, config)
-    wanted = {gateway_name(zone, n): zone for zone in (zones.names if zones else [""]) for n in range(count)}
-    running = gateway_statuses(namespace, zones)
+    wanted = wanted_gateways(router, config)
+    running = gateway_statuses(namespace, config.zones)
     surplus = [name for name in running if name not in wanted]
     failed = [name for name, state in running.items() if retry and state["state"] in FINAL_STATES - {SERVING}]
     stop_actors(namespace, {*surplus, *failed})
     wait_until_gone(namespace, {*surplus, *failed}, time.monotonic() + CALL_S)
-    for name, zone in wanted.items():
-        labels = {} if zones is None else selector(zones, NodePlace(zone))
-        arguments = name, namespace, str(config.data_dir)
-        start_actor(GatewayActor, name, namespace, *arguments, label_selector=labels, max_concurrency=_THREADS)
+    for name in wanted:
+        start_gateway(name, namespace, config)
     return {"added": [name for name in wanted if name not in running], "removed": surplus}
+
+
+def wanted_gateways(router: Any, config: Config) -> list[str]:
+    """Return the names of the gateways that the cluster should have."""
+    zones, count = config.zones, gateway_count(router, config)
+    return [gateway_name(zone, n) for zone in (zones.names if zones else [""]) for n in range(count)]
+
+
+def start_gateway(name: str, namespace: str, config: Config, *, keeps_port: bool = False) -> None:
+    """Create a gateway unless it exists, without waiting. `keeps_port`: it takes the place of one that has served."""
+    arguments, labels = (name, namespace, str(config.data_dir), keeps_port), _labels(name, config)
+    start_actor(GatewayActor, name, namespace, *arguments, label_selector=labels, max_concurrency=_THREADS)
+
+
+def prepare_gateway(name: str, config: Config, python: str) -> None:
+    """Leave an idle process with a gateway's modules, which Ray then takes for it: its port opens seconds earlier."""
+    task: Any = ray.remote(num_cpus=0, max_retries=0)(import_gateway)
+    ray.wait([task.options(label_selector=_labels(name, config), **pin_options(python)).remote()], timeout=CALL_S)
+
+
+def _labels(name: str, config: Config) -> dict[str, str]:
+    return {} if config.zones is None else selector(config.zones, NodePlace(place_of_gateway(name)[0]))
 
 
 def wait_for_gateways(namespace: str, timeout_s: float) -> list[dict[str, Any]]:

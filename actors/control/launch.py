@@ -21,6 +21,7 @@ from ..router.copies import Copies
 from ..router.sink_jobs import stop_sink_jobs
 from ..router.storage_access import StorageAccess
 from ..router.stub import check_version
+from ..runtime.environments import last_pinned_python, own_environment, pin_options
 from ..runtime.names import ACTOR_NAMES, FINAL_STATES, ROUTER, SERVING_STATES
 from ..runtime.ray_nodes import ON_THE_HEAD, alive_machines, nodes_away
 from ..runtime.ray_session import connect_ray
@@ -39,6 +40,7 @@ from .actor_calls import (
 from .autoscaler import start_autoscaler, stop_autoscaler
 from .block_mover import start_block_mover
 from .bucket_mover import start_bucket_mover
+from .environment_check import check_environment
 from .gateways import stop_gateways
 from .node_ends import stranded_actors
 from .node_lifecycle import REPORT_EVERY_S, Progress, node_spec, start_node, wait_until_ready
@@ -122,14 +124,33 @@ def _interrupt_sink(namespace: str) -> None:
             call_actor(router, "interrupt_sink", timeout_s=STOP_S)
 
 
-def _start_router(namespace: str, folder: Path, config: Config | None, deadline: float, report: Progress) -> Any:
-    existed = find_actor(ROUTER, namespace) is not None
+def create_router(namespace: str, folder: Path, config: Config | None, python: str) -> Any:
+    """Create the Router unless it exists, and return its handle immediately. `python`: see `pin_options`."""
     wanted = None if config is None else config.to_json(as_given=True)
     machines = alive_machines(None if config is None else config.zones)
     # On the head: its own file is there, and Ray does not work without the head anyway.
     options = {"max_concurrency": CONCURRENT_CALLS, "resources": ON_THE_HEAD}
     arguments = namespace, str(folder), wanted, machines, StorageAccess, Copies
-    router = start_actor(Router, ROUTER, namespace, *arguments, **options)
+    return start_actor(Router, ROUTER, namespace, *arguments, **options, **pin_options(python))
+
+
+def _python_for_router(namespace: str, folder: Path, deadline: float) -> str:
+    """Return the environment of a Router that is missing: after an upgrade, Ray's own has an earlier release.
+
+    A running cluster keeps its environment. A stopped one gets that of this process.
+    """
+    python = last_pinned_python(folder)
+    if not python or running_actors(namespace):
+        return python
+    check_environment(own_environment(), None, deadline - time.monotonic())
+    return own_environment().python
+
+
+def _start_router(namespace: str, folder: Path, config: Config | None, deadline: float, report: Progress) -> Any:
+    router = find_actor(ROUTER, namespace)
+    existed = router is not None
+    if not existed:
+        router = create_router(namespace, folder, config, _python_for_router(namespace, folder, deadline))
     hello = _greet(router, deadline, report)
     reported_at = 0.0
     while hello.get("waits") and (left_s := deadline - time.monotonic()) > 2 * RETRY_S:

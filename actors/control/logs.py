@@ -15,6 +15,7 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from ...cluster.logs.lines import Event
 from ...cluster.logs.reader import Found, Merger, Query, read_folder
+from ..runtime.environments import last_pinned_python, pin_options
 
 _LAST_EVENTS_S = 5.0
 _read_there: Any = ray.remote(read_folder)
@@ -74,6 +75,7 @@ class ClusterLogs:
         return self._merger.merge(found)
 
 
-def _start_on(machine: str, *arguments: Any) -> Any:
+def _start_on(machine: str, data_dir: Path, *arguments: Any) -> Any:
     there = NodeAffinitySchedulingStrategy(machine, soft=False)
-    return _read_there.options(num_cpus=0, max_retries=0, scheduling_strategy=there).remote(*arguments)
+    pin = pin_options(last_pinned_python(data_dir))
+    return _read_there.options(num_cpus=0, max_retries=0, scheduling_strategy=there, **pin).remote(data_dir, *arguments)

@@ -32,7 +32,7 @@ from .running_config import running_config
 from .status import actor_statuses, gateway_statuses
 
 _POLL_S = 0.2
-_HOLD_S = 120.0  # longer than any step between two renewals; after a crash the sink's schedule resumes by itself
+HOLD_S = 120.0  # longer than any step between two renewals; after a crash the sink's schedule resumes by itself
 
 
 def restart_cluster(
@@ -54,7 +54,7 @@ def restart_cluster(
     """
     router = running_router(namespace)
     with change_lock(namespace):
-        restart = _Restart(namespace, router, timeout_s, tell)
+        restart = RollingRestart(namespace, router, timeout_s, tell)
         try:
             return restart.run(nodes, config, undo=undo)
         finally:
@@ -79,15 +79,10 @@ def wait_while(obstacle: Callable[[], str], timeout_s: float, tell: Callable[[st
         time.sleep(_POLL_S)
 
 
-def _stopped_at(name: str, why: str) -> Unavailable:
-    return Unavailable(
-        f"stopped at {name}: fix the cause and run this again, or return to the former configuration with "
-        f"`timetier restart --undo`: {name} {why}"
-    )
+class RollingRestart:
+    """One rolling restart. `upgrade.py` builds on its steps."""
 
-
-class _Restart:
-    """One rolling restart."""
+    way_back = "the former configuration with `timetier restart --undo`"
 
     def __init__(self, namespace: str, router: Any, timeout_s: float, tell: Callable[[str], None]) -> None:
         self._namespace = namespace
@@ -224,7 +219,7 @@ class _Restart:
                 return restarted
             self._tell(f"restarting {name} ({len(restarted) + 1} of {len(restarted) + len(self._pending)})")
             if why := self._restart_node(name):
-                raise _stopped_at(name, why)
+                raise self._stopped_at(name, why)
             self._pending.remove(name)
             restarted.append(name)
 
@@ -238,7 +233,7 @@ class _Restart:
             self._tell(f"restarting {name}")
             if why := self._restart_gateway(name):
                 if serving:
-                    raise _stopped_at(name, why)
+                    raise self._stopped_at(name, why)
                 self._tell(f"{name} {why}")
         return names
 
@@ -262,7 +257,7 @@ class _Restart:
         """Set `_next` to a node that may go now, or "" if none is left. Return the obstacle if all have to wait."""
         self._look()
         self._next = ""
-        sink_run = call_actor(self._router, "hold_sink", _HOLD_S)
+        sink_run = call_actor(self._router, "hold_sink", HOLD_S)
         reasons = []
         for name in in_order(self._pending, self._states):
             why = why_not_now(name, self._states, self._topology)
@@ -283,7 +278,7 @@ class _Restart:
         def obstacle() -> str:
             nonlocal failure, began
             with contextlib.suppress(Unavailable):  # a node restarts without the Router, too
-                call_actor(self._router, "hold_sink", _HOLD_S, timeout_s=STOP_S)
+                call_actor(self._router, "hold_sink", HOLD_S, timeout_s=STOP_S)
             state = actor_statuses(self._namespace, [name])[name]
             if state["state"] == "absent" and name not in current_topology(self._router).node_names():
                 return ""  # the autoscaler has removed it
@@ -318,6 +313,11 @@ class _Restart:
             began = time.monotonic()
             ray.kill(node, no_restart=False)
         return began
+
+    def _stopped_at(self, name: str, why: str) -> Unavailable:
+        return Unavailable(
+            f"stopped at {name}: fix the cause and run this again, or return to {self.way_back}: {name} {why}"
+        )
 
     def _restart_actor(self, name: str) -> None:
         if (handle := find_actor(name, self._namespace)) is not None:

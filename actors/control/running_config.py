@@ -12,7 +12,7 @@ from ...cluster.config.model import Config, TableConfig
 from ...cluster.errors import ConfigError, TimeTierError, Unavailable
 from ..router.changes import successor
 from ..runtime.store_trial import try_object_store
-from .actor_calls import call_actor, current_topology, running_router
+from .actor_calls import call_actor, cluster_python, current_topology, running_router
 from .gateways import gateway_count, older_gateways
 from .status import actor_statuses, gateway_statuses
 
@@ -74,7 +74,7 @@ def cold_tier_remarks(namespace: str, *, is_given: bool) -> Iterator[str]:
             yield foreign[prefix.url]
             continue
         try:
-            try_object_store(prefix, config.zones)
+            try_object_store(prefix, config.zones, python=cluster_python(namespace))
         except TimeTierError as error:
             yield f"recent items are served, but the object store fails: {error.message}"
 

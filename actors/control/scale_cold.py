@@ -15,7 +15,7 @@ from ...cluster.errors import InvalidRequest
 from ...cluster.topology import Topology
 from ..router.state import NamesInUse
 from ..runtime.store_trial import try_object_store
-from .actor_calls import call_actor, current_topology, running_router
+from .actor_calls import call_actor, cluster_python, current_topology, running_router
 from .block_mover import start_block_mover
 from .idle_exit import accepting_actor
 from .node_lifecycle import Progress, admit, remove_surplus, start_nodes
@@ -50,7 +50,8 @@ def scale_cold(
     topology.admitting_cold(groups, prefix)  # raises InvalidRequest, before a store is touched
     new_prefix = None if prefix in map(topology.prefix_of, topology.used_cold_groups) else prefix
     if new_prefix is not None:
-        try_object_store(new_prefix, Config.from_json(call_actor(router, "config")).zones, timeout_s)
+        zones = Config.from_json(call_actor(router, "config")).zones
+        try_object_store(new_prefix, zones, timeout_s, cluster_python(namespace))
     try:
         config, topology, places = admit(router, "admit_cold_groups", groups, prefix)
     except NamesInUse:  # by the nodes of a call that has failed, or of a move that has just ended

@@ -40,6 +40,7 @@ from ...cluster.support.admission import overloaded
 from ...cluster.support.counters import Counters
 from ...cluster.version import release_facts
 from ..runtime.actor_log import start_actor_log
+from ..runtime.environments import note_environment, pinned_python
 from ..runtime.metrics import CountersExporter, export_metrics
 from ..runtime.names import ROUTER
 from ..runtime.process_facts import process_facts
@@ -137,6 +138,10 @@ class Router:
     def _serve(self, state: RouterState) -> None:
         self._state, self._reason, self._is_waiting = state, "", False
         self._logged = state.topology()
+        try:
+            note_environment(state.config.data_dir)
+        except OSError as error:
+            logger.warning("can't note its environment: %s", error)
         logger.info("serves the cluster %s in the namespace %r", state.cluster_id, self._namespace)
         self._storage = None if self._storage_access is None else self._storage_access(state, self.topology)
         find_overdue = None if self._storage is None else self._storage.find_overdue
@@ -161,10 +166,20 @@ class Router:
         """Return the `release_facts`, and the `reason` why the Router does not serve ("" = it serves).
 
         `waits`: that reason passes when other machines are there. `cluster_version`: None unless it serves.
+        `pinned_python`: the environment for new actors, "" for Ray's own.
         """
         await self._has_tried.wait()
         version = None if self._state is None else self._state.cluster_version
-        return {**release_facts(), "cluster_version": version, "reason": self._reason, "waits": self._is_waiting}
+        facts = {**release_facts(), "pinned_python": pinned_python()}
+        return {**facts, "cluster_version": version, "reason": self._reason, "waits": self._is_waiting}
+
+    async def environments(self, is_finished: bool = False) -> dict[str, Any]:
+        """Return the `EnvironmentRecord` as a JSON object, once it is on disk. `is_finished`: forget the former one."""
+        folder = (await self._opened()).config.data_dir
+        try:
+            return dict(msgspec.to_builtins(note_environment(folder, is_finished=is_finished)))
+        except OSError as error:
+            raise Unavailable(f"the Router can't note its environment in {folder}: {error.strerror}") from None
 
     async def raise_cluster_version(self, to: int) -> int:
         """See `RouterState.raise_cluster_version`. Return the first epoch that includes the change."""

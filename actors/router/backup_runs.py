@@ -54,7 +54,7 @@ class _Record(msgspec.Struct):
 
 def start_backup(namespace: str, run: str) -> RunningSink:
     """Start the program of a scheduled backup. It reads the URI from the configuration, which keeps it out of logs."""
-    arguments = [sys.executable, "-m", "timetier.jobs.backup", "--namespace", namespace, "--run", run]
+    arguments = [sys.executable, "-P", "-m", "timetier.jobs.backup", "--namespace", namespace, "--run", run]
     return start_program(arguments, namespace, run)
 
 

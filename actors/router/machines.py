@@ -14,6 +14,7 @@ import ray
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from ...cluster.errors import TimeTierError, Unavailable
+from ..runtime.actor_classes import remote_class
 from .copy_files import CopyFiles
 
 
@@ -59,7 +60,7 @@ class Machines:
         with self._starting:
             actor = self._actors.get(machine)
             if actor is None:
-                remote: Any = ray.remote(CopyFiles)
+                remote = remote_class(CopyFiles)
                 there = NodeAffinitySchedulingStrategy(machine, soft=False)
                 actor = remote.options(num_cpus=0, scheduling_strategy=there).remote(self._data_dir, True)
                 self._actors[machine] = actor

@@ -61,7 +61,8 @@ class SinkOptions:
 
     def arguments(self, namespace: str, run: str) -> list[str]:
         """Return the command line of the run with this name, including the program."""
-        arguments = [sys.executable, "-m", "timetier.jobs.sink", "--namespace", namespace, "--run", run]
+        # -P: a checkout in the current folder must not hide the Router's release.
+        arguments = [sys.executable, "-P", "-m", "timetier.jobs.sink", "--namespace", namespace, "--run", run]
         if self.before is not None:
             arguments += ["--before", str(self.before)]
         if self.by_event_time:

@@ -14,6 +14,7 @@ BLOCK_MOVER = "block-mover"  # exists only while blocks move between cold groups
 AUTOSCALER = "autoscaler"  # exists only if the number of cache nodes follows the load
 DASHBOARD = "dashboard"
 GATEWAY = "gateway"
+CHANGE_LOCK = "change-lock"  # exists only during a restart, an upgrade or a rotation, and belongs to that command
 
 ACTOR_NAMES = re.compile(
     rf"{ROUTER}|{MOVER}|{BLOCK_MOVER}|{AUTOSCALER}|{DASHBOARD}|(storage|cache|cold)-\d+-\d+|{GATEWAY}(-.+)?-\d+"

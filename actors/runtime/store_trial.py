@@ -12,6 +12,7 @@ from ...cluster.cold_placement import ObjectPrefix
 from ...cluster.errors import TimeTierError, Unavailable
 from ...cluster.objects.cloud import open_store
 from ...cluster.objects.probe import probe
+from .environments import pin_options
 from .ray_errors import root_cause
 from .ray_nodes import alive_machines
 
@@ -22,14 +23,17 @@ _ENVIRONMENT = "; nodes have the environment in which Ray was started, and `time
 TRIAL_S = 300.0  # includes the start of a process on a slow machine; the store's client gives up far sooner
 
 
-def try_object_store(prefix: ObjectPrefix, zones: ZonesConfig | None, timeout_s: float = TRIAL_S) -> None:
+def try_object_store(
+    prefix: ObjectPrefix, zones: ZonesConfig | None, timeout_s: float = TRIAL_S, python: str = ""
+) -> None:
     """Write, read, list and remove an object under `prefix`, on a machine of each zone that has one. Blocks.
 
     Raises ConfigError, with the right or the package that is missing; Unavailable if the store does not answer.
+    `python`: see `pin_options`.
     """
     deadline = time.monotonic() + timeout_s
     # A process of its own: the store's client is not safe across forks, which a later task might make.
-    task: Any = ray.remote(num_cpus=0, max_calls=1, max_retries=0)(_try_here)
+    task: Any = ray.remote(num_cpus=0, max_calls=1, max_retries=0, **pin_options(python))(_try_here)
     alive = sorted({machine.zone for machine in alive_machines(zones)})
     labels = {f"in zone {zone}: ": {zones.label: zone} for zone in alive} if zones else {"": {}}
     trials = {where: task.options(label_selector=selector).remote(prefix) for where, selector in labels.items()}

@@ -155,7 +155,8 @@ def enter(data_dir: Path | None, address: str | None) -> None:
     if folder.is_dir():
         os.chdir(folder)
     keep_stdout_clean()
-    connect_ray(address, data_dir=folder)
+    with contextlib.chdir("." if folder.is_dir() else sys.prefix):  # else a checkout could hide the installed release
+        connect_ray(address, data_dir=folder)
 
 
 _results: TextIO | None = None  # the original stdout, once `keep_stdout_clean` has replaced it

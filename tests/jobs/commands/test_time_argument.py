@@ -126,7 +126,7 @@ def test_sink_asks_if_the_cut_off_is_in_another_unit_than_a_table_to_sink(
 
 def test_the_sink_converts_a_date_to_the_unit_of_each_table(tiers: TiersInThread) -> None:
     def cut_offs(before: str) -> list[int]:
-        arguments = SinkOptions(before).arguments("timetier", "run")[3:]
+        arguments = SinkOptions(before).arguments("timetier", "run")[4:]
         given = sink_job.main.make_context("sink", arguments).params["before"]
         tasks = sink_job.tables_to_sink(tiers.tiers.view.routing.topology, tuple(UNITS), given, True, 0)
         return [task.cut_offs.event_before for task in tasks]

@@ -1,0 +1,295 @@
+"""Move a running cluster to another environment, one actor at a time, and finish that move. All functions block.
+
+It is a rolling restart (`restart.py`) in which each actor is created anew, since Ray can't change the environment of
+one. The Router goes first, in either direction: actors and jobs that start later follow it
+(`runtime/environments.py`). What is left to do shows in the actors themselves, so an interrupted upgrade needs no
+record. `cluster/version.py` has why two releases can work side by side.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Callable, Iterable
+from pathlib import Path
+from typing import Any
+
+import ray
+
+from ...cluster.errors import InvalidRequest, TimeTierError, Unavailable
+from ...cluster.version import CLUSTER_VERSION, __version__
+from ..router.sink_jobs import ENDED
+from ..runtime.environments import Environment, own_environment
+from ..runtime.names import AUTOSCALER, BLOCK_MOVER, DASHBOARD, MOVER, ROUTER, is_gateway
+from .actor_calls import (
+    CALL_S,
+    STOP_S,
+    call_actor,
+    current_topology,
+    find_actor,
+    running_actors,
+    running_router,
+)
+from .autoscaler import start_autoscaler
+from .block_mover import start_block_mover
+from .bucket_mover import start_bucket_mover
+from .change_lock import change_lock
+from .dashboard import start_dashboard
+from .environment_check import check_environment
+from .gateways import prepare_gateway, start_gateway, wanted_gateways
+from .launch import create_router
+from .node_lifecycle import node_spec, start_node
+from .restart import HOLD_S, RollingRestart, wait_while
+from .status import STATUS_S, actor_statuses, gateway_statuses
+
+Tell = Callable[[str], None]
+
+_HELPERS: dict[str, Callable[[str], Any]] = {
+    AUTOSCALER: start_autoscaler,
+    MOVER: start_bucket_mover,
+    BLOCK_MOVER: start_block_mover,
+    DASHBOARD: start_dashboard,
+}
+_POLL_S = 0.01
+
+
+def upgrade_cluster(
+    namespace: str = "timetier", *, undo: bool = False, timeout_s: float = 600.0, tell: Tell = lambda text: None
+) -> dict[str, Any]:
+    """Move all actors to the environment of this process, or with `undo` to the one before the upgrade.
+
+    Return its `version` and `python`, and the actors `restarted`. The other arguments, and errors: as for
+    `restart_cluster`.
+    """
+    running_router(namespace)
+    with change_lock(namespace):
+        router = running_router(namespace)  # the last holder may have replaced it
+        goal = _goal(router, undo=undo)
+        tell(f"checking {goal.python} on every machine")
+        check_environment(goal, current_topology(router).cluster_version, timeout_s)
+        try:
+            restarted = _Upgrade(namespace, router, timeout_s, tell, goal).roll()
+        finally:
+            with contextlib.suppress(TimeTierError):  # the hold expires anyway
+                call_actor(find_actor(ROUTER, namespace) or router, "hold_sink", 0.0, timeout_s=STOP_S)
+    return {"version": goal.version, "python": goal.python, "restarted": restarted}
+
+
+def finish_upgrade(
+    namespace: str = "timetier", *, timeout_s: float = 600.0, tell: Tell = lambda text: None
+) -> dict[str, Any]:
+    """Raise the cluster version to that of this release, for good. Return `version` and `cluster_version`.
+
+    Raises InvalidRequest if an actor runs another release; Unavailable if one can't be asked, or a job does not end.
+    """
+    running_router(namespace)
+    with change_lock(namespace):
+        router = running_router(namespace)
+        why = wait_while(lambda: _why_not_finish(namespace, router), timeout_s, tell)
+        if not why and (jobs := _running_jobs(router)):  # these may be of the earlier release, later ones are not
+
+            def obstacle() -> str:
+                left = jobs & _running_jobs(router)
+                return f"{min(left)} has not ended yet" if left else _why_not_finish(namespace, router)
+
+            why = wait_while(obstacle, timeout_s, tell)
+        if why:
+            raise Unavailable(f"the upgrade is not finished: {why}")
+        call_actor(router, "raise_cluster_version", CLUSTER_VERSION)
+        call_actor(router, "environments", True)
+        if why := wait_while(lambda: _why_not_in_force(namespace, router), timeout_s, tell):
+            raise Unavailable(f"the upgrade is finished, but {why}: see `timetier status`")
+    return {"version": __version__, "cluster_version": CLUSTER_VERSION}
+
+
+def _goal(router: Any, *, undo: bool) -> Environment:
+    own, found = own_environment(), call_actor(router, "environments")
+    current = Environment(**found["current"])
+    if not undo:
+        if own.is_older(current):
+            raise InvalidRequest(
+                f"the cluster runs timetier {current.version}, this is timetier {own.version}: run the command of the "
+                "later release, or go back with `timetier upgrade --undo`"
+            )
+        return own
+    if found["former"] is not None:
+        return Environment(**found["former"])
+    if own.is_older(current):  # the record is lost with the head's disk
+        return own
+    raise InvalidRequest(f"there is nothing to undo: the upgrade to timetier {current.version} is finished")
+
+
+def _why_not_finish(namespace: str, router: Any) -> str:
+    """Return which actors can't be asked, "" if none. Raises InvalidRequest if some run another release."""
+    nodes = current_topology(router).node_names()
+    facts = _facts_of(namespace, {*nodes, *running_actors(namespace)})
+    if others := [f"{name} ({one['version']})" for name, one in facts.items() if one and one["version"] != __version__]:
+        raise InvalidRequest(
+            f"the upgrade is not finished: run `timetier upgrade` first; not on timetier {__version__}: "
+            + ", ".join(others)
+        )
+    silent = [name for name, one in facts.items() if not one]
+    return f"{', '.join(silent)} can't be asked for the version" if silent else ""
+
+
+def _why_not_in_force(namespace: str, router: Any) -> str:
+    states = actor_statuses(namespace, current_topology(router).node_names())
+    late = [name for name, state in states.items() if state.get("cluster_version") != CLUSTER_VERSION]
+    return f"the new cluster version has not reached {', '.join(late)}" if late else ""
+
+
+def _running_jobs(router: Any) -> set[str]:
+    status = call_actor(router, "status")
+    if status["reason"]:
+        raise Unavailable(f"the Router does not serve: {status['reason']}")
+    runs = {f"the sink run {run['run']}" for run in status["runs"] if run["state"] not in ENDED}
+    return runs | ({f"the backup {name}"} if (name := status["backup"]["running"]) else set())
+
+
+def _facts_of(namespace: str, names: Iterable[str]) -> dict[str, dict[str, Any]]:
+    """Return the `process_facts` of each actor; {} for one that is absent, or does not respond."""
+    found: dict[str, dict[str, Any]] = {name: {} for name in sorted(names)}
+    asked = {name: one.process_facts.remote() for name in found if (one := find_actor(name, namespace)) is not None}
+    deadline = time.monotonic() + STATUS_S
+    for name, answer in asked.items():
+        with contextlib.suppress(ray.exceptions.RayError):
+            found[name] = ray.get(answer, timeout=max(0.05, deadline - time.monotonic()))
+    return found
+
+
+class _Upgrade(RollingRestart):
+    """One move of all actors to the environment `goal`."""
+
+    way_back = "the former release with `timetier upgrade --undo`"
+
+    def __init__(self, namespace: str, router: Any, timeout_s: float, tell: Tell, goal: Environment) -> None:
+        super().__init__(namespace, router, timeout_s, tell)
+        self._goal = goal
+        self._facts: dict[str, dict[str, Any]] = {}
+
+    def roll(self) -> list[str]:
+        """Return the actors that were restarted, in their order."""
+        if not (left := self._survey()):
+            return []
+        self._refuse_sole_replicas()
+        if why := wait_while(lambda: self._why_not_begin() or self._why_router_stays(), self._timeout_s, self._tell):
+            raise Unavailable(f"nothing was changed or restarted: {why}")
+        restarted = []
+        pinned = call_actor(self._router, "hello")["pinned_python"]
+        if ROUTER in left or not pinned:
+            self._move_router(pinned)
+            restarted.append(ROUTER)
+        restarted += [name for name in _HELPERS if name in left and self._move_helper(name)]
+        left = self._survey()  # the former autoscaler may have added nodes
+        restarted += self._restart_pending()
+        gateways = [name for name in left if is_gateway(name)]
+        for name in gateways:  # an interruption may have left one absent
+            start_gateway(name, self._namespace, self._config, keeps_port=True)
+        restarted += self._restart_gateways(gateways)
+        if others := [name for name in self._survey() if self._facts[name] and not self._has_arrived(name)]:
+            raise Unavailable(f"not yet on timetier {self._goal.version}, run this again: {', '.join(others)}")
+        return restarted
+
+    def _survey(self) -> list[str]:
+        """Return the actors that have failed, or are not known to run from the goal. Such nodes become `_pending`."""
+        self._look()
+        states = self._states | gateway_statuses(self._namespace, self._config.zones)
+        expected = [*states, *wanted_gateways(self._router, self._config)]
+        expected += [AUTOSCALER] * self._config.cache.follows_load
+        self._facts = _facts_of(self._namespace, {*expected, *running_actors(self._namespace)})
+        failed = {name for name, state in states.items() if self._has_failed(state)}
+        left = [name for name in self._facts if name in failed or not self._has_arrived(name)]
+        self._pending = [name for name in left if name in self._states]
+        return left
+
+    def _has_arrived(self, name: str) -> bool:
+        facts = self._facts[name]
+        return bool(facts) and self._goal.is_same(Environment(facts["python"], facts["version"]))
+
+    def _why_router_stays(self) -> str:
+        run = call_actor(self._router, "hold_sink", HOLD_S)
+        return f"the sink run {run} has not ended yet" if run and not self._has_arrived(ROUTER) else ""
+
+    def _move_router(self, pinned: str) -> None:
+        """Replace the Router. If the new one does not serve, bring back the other: `--undo` would need it."""
+        self._tell(f"restarting {ROUTER}")
+        if why := self._replace_router(self._goal.python):
+            again = self._replace_router(pinned)
+            outcome = f"nor does the former one ({again}): run `timetier up`" if again else "so the former one is back"
+            raise Unavailable(f"the Router of timetier {self._goal.version} does not serve ({why}), {outcome}")
+        call_actor(self._router, "hold_sink", HOLD_S)
+        call_actor(self._router, "environments")  # no node goes unless the way back is on record
+
+    def _replace_router(self, python: str) -> str:
+        """Return why the new Router does not serve, "" if it does."""
+        folder = Path(self._config.data_dir)
+        # Without `stop`: its state is on disk, and one that an interruption has left stopped would look healthy.
+        self._router = self._replace(ROUTER, lambda: create_router(self._namespace, folder, None, python), stop=False)
+        failure = ""
+
+        def obstacle() -> str:
+            nonlocal failure
+            try:
+                hello = call_actor(self._router, "hello", timeout_s=STATUS_S)
+            except Unavailable as error:
+                hello = {"reason": error.message, "waits": find_actor(ROUTER, self._namespace) is not None}
+            failure = hello["reason"]
+            return failure if hello["waits"] else ""
+
+        return wait_while(obstacle, self._timeout_s, self._tell) or failure
+
+    def _move_helper(self, name: str) -> bool:
+        """Replace an actor that works in the background. Return False if it has ended by itself."""
+        is_mover = name in (MOVER, BLOCK_MOVER)
+
+        def has_ended() -> bool:
+            return is_mover and find_actor(name, self._namespace) is None
+
+        def obstacle() -> str:
+            return "" if _facts_of(self._namespace, [name])[name] or has_ended() else "does not respond"
+
+        if has_ended():
+            return False
+        self._tell(f"restarting {name}")
+        self._replace(name, lambda: _HELPERS[name](self._namespace), stop=name == DASHBOARD)  # which frees its port
+        if why := wait_while(obstacle, self._timeout_s, lambda text: self._tell(f"{name}: {text}")):
+            raise self._stopped_at(name, why)
+        return True
+
+    def _end_process(self, name: str) -> float:
+        place = call_actor(self._router, "places").get(name)
+
+        def create() -> None:
+            if is_gateway(name):
+                start_gateway(name, self._namespace, self._config, keeps_port=True)
+            elif name in current_topology(self._router).node_names():  # else the autoscaler has removed it
+                spec = node_spec(name, self._namespace, self._config.to_json())
+                start_node(spec, self._config.zones, place, self._facts[name].get("reserved_cpus", 0))
+
+        began = time.monotonic()
+        if is_gateway(name):
+            prepare_gateway(name, self._config, call_actor(self._router, "hello")["pinned_python"])
+        self._replace(name, create, stop=True)
+        return began
+
+    def _replace(self, name: str, create: Callable[[], Any], *, stop: bool) -> Any:
+        """End an actor, and return the result of `create`. Ctrl-C in between does not leave it missing."""
+        old = find_actor(name, self._namespace)
+
+        def swap() -> Any:
+            if old is not None:
+                ray.kill(old, no_restart=True)
+                deadline = time.monotonic() + CALL_S
+                while find_actor(name, self._namespace) == old:  # `timetier up` may create the next one first
+                    if time.monotonic() > deadline:
+                        raise self._stopped_at(name, "did not end in time")
+                    time.sleep(_POLL_S)
+            return create()
+
+        try:
+            if stop and old is not None:
+                ray.wait([old.stop.remote()], timeout=STOP_S)
+            return swap()
+        except (KeyboardInterrupt, SystemExit):
+            swap()
+            raise

@@ -1,0 +1,53 @@
+"""Gives Ray the classes of actors by name, so that each process takes them from its own release.
+
+Ray derives a class from an actor's, and stores it with a reference to every method, private ones too. A release that
+lacks one of them could then neither run that actor nor call it. Here the derived class gets a name under which it can
+be imported, and only that is stored.
+
+So neighbouring releases have to agree on just this: the module and name of each class, the arguments of its
+constructor, and the methods that they call on each other.
+"""
+
+from __future__ import annotations
+
+import importlib
+from typing import Any
+
+import ray
+
+from .process_facts import process_facts
+
+_PACKAGE = __name__.rsplit(".", 2)[0] + "."
+_classes: dict[type, tuple[Any, type]] = {}
+
+
+def remote_class(actor_class: type) -> Any:
+    """Return `ray.remote(actor_class)`. Actors of this package also get the method `process_facts`."""
+    return _derive(actor_class)[0] if actor_class.__module__.startswith(_PACKAGE) else ray.remote(actor_class)
+
+
+def __getattr__(name: str) -> type:
+    """Return the derived class for `pickle`, by a name such as `router/actor:Router`."""
+    path, _, class_name = name.partition(":")
+    if not class_name:
+        raise AttributeError(name)
+    return _derive(getattr(importlib.import_module(_PACKAGE + path.replace("/", ".")), class_name))[1]
+
+
+class _Reporting:
+    def process_facts(self) -> dict[str, Any]:
+        """Return the facts of this process, and the `reserved_cpus` that Ray keeps free for it."""
+        context: Any = ray.get_runtime_context()
+        return {**process_facts(), "reserved_cpus": round(context.get_assigned_resources().get("CPU", 0))}
+
+
+def _derive(actor_class: type) -> tuple[Any, type]:
+    if actor_class not in _classes:
+        base = type(actor_class.__name__, (actor_class, _Reporting), {"__module__": __name__})
+        remote: Any = ray.remote(base)
+        subclasses: list[type] = base.__subclasses__()
+        (derived,) = (one for one in subclasses if one is not type(remote))
+        path = actor_class.__module__.removeprefix(_PACKAGE).replace(".", "/")
+        derived.__qualname__ = f"{path}:{actor_class.__name__}"
+        _classes.setdefault(actor_class, (remote, derived))  # another thread may have been faster
+    return _classes[actor_class]

@@ -1,0 +1,48 @@
+"""The command that moves a running cluster to another release: upgrade."""
+
+from __future__ import annotations
+
+import click
+
+from ...cluster.support import formatting
+from .common import ClusterOptions, cluster_options, note, show
+
+
+@click.command()
+@click.option("--finish", is_flag=True, help="Allow the new release's formats and keys. This can't be undone.")
+@click.option("--undo", is_flag=True, help="Return to the release before the upgrade.")
+@click.option(
+    "--timeout",
+    "timeout_s",
+    metavar="SECONDS",
+    type=click.FloatRange(min=1.0),
+    default=600.0,
+    show_default=True,
+    help="How long to wait for each step, such as until a node may go, or until it serves.",
+)
+@cluster_options
+def upgrade(finish: bool, undo: bool, timeout_s: float, cluster: ClusterOptions) -> None:
+    """Move the cluster to this release, without an outage.
+
+    Install the new release in an environment beside the old one, at the same path on every machine, and run its
+    `timetier upgrade`. Actors restart one at a time. Until --finish the cluster writes nothing that the old release
+    can't read, and --undo goes back. If this is interrupted, run it again.
+    """
+    if finish and undo:
+        raise click.UsageError("pass --finish or --undo, not both")
+    cluster.enter()
+    from ...actors.control.upgrade import finish_upgrade, upgrade_cluster
+
+    def tell(text: str) -> None:
+        note(formatting.one_line(text))
+
+    if finish:
+        found = finish_upgrade(cluster.namespace, timeout_s=timeout_s, tell=tell)
+        text = f"the upgrade to timetier {found['version']} is finished: cluster version {found['cluster_version']}"
+    else:
+        found = upgrade_cluster(cluster.namespace, undo=undo, timeout_s=timeout_s, tell=tell)
+        restarted = formatting.count(len(found["restarted"]), "actor")
+        text = f"restarted {restarted}; the cluster runs timetier {found['version']} from {found['python']}"
+        if found["restarted"] and not undo:
+            text += "\nnext: `timetier upgrade --finish` once you trust it, or `timetier upgrade --undo`"
+    show(found, text, as_json=cluster.as_json)
