@@ -16,22 +16,19 @@ With `--bare` a head has only what actors and jobs need: no server for `ray://`,
 from __future__ import annotations
 
 import os
-import re
 import sys
 import time
 from collections.abc import Callable
-from pathlib import PurePath
+from importlib.metadata import distribution
 from typing import Any
 
+from ..cluster.errors import ConfigError
 from ..cluster.support.system_calls import has_lost_a_child
+from .runtime import ray_internals
 from .runtime.proxies import proxy_exceptions
 
 _PAUSE_S = 0.5
-_AGENT = "--dashboard_agent_command="
-_LISTEN_PORT = "--dashboard_agent_listen_port="
 _BARE = ("--no-monitor", "--include-log-monitor=false")
-# Ray's command line goes on without these commands if it can't import them. With pandas they are most of its imports.
-_OTHER_COMMANDS = ("ray.serve.scripts", "ray.util.state.state_cli", "ray.dashboard.modules.job.cli")
 
 
 def with_retries(function: Callable[..., Any], must_give_up: Callable[[], bool]) -> Callable[..., Any]:
@@ -49,50 +46,27 @@ def with_retries(function: Callable[..., Any], must_give_up: Callable[[], bool])
     return retrying
 
 
-def with_listen_port(command: list[str]) -> list[str]:
-    """Return the command of a raylet with the port of its dashboard agent, and any other command as it is."""
-    agent = next((part for part in command if part.startswith(_AGENT)), "")
-    port = re.search(r"--listen-port=([1-9][0-9]*)", agent)
-    if port is None or any(part.startswith(_LISTEN_PORT) for part in command):
-        return command
-    return [*command, _LISTEN_PORT + port[1]]
-
-
-def without_reports(command: list[str]) -> list[str]:
-    """Return the command of Ray's dashboard so that it sends no usage report, and any other command as it is."""
-    for at, part in enumerate(command):
-        if not part.startswith("-") and PurePath(part).parts[-2:] == ("dashboard", "dashboard.py"):
-            # -P: modules in the current folder must not hide those of Ray.
-            return [*command[:at], "-P", "-m", f"{__package__}.runtime.ray_dashboard", *command[at:]]
-    return command
-
-
 def main() -> None:
-    """Run Ray's own command line."""
+    """Run Ray's own command line. Raises ConfigError if this Ray can't be kept from calling other hosts."""
     if sys.argv[1:2] == ["start"]:
-        modules: dict[str, Any] = sys.modules
-        modules.update(dict.fromkeys(_OTHER_COMMANDS))
-    from ray._private import node, services
-    from ray._private.accelerators import tpu
-    from ray.scripts import scripts
+        ray_internals.skip_other_commands()
+    import ray.util
 
+    ray_internals.check(ray_internals.Start.RAY)
     if "--bare" in sys.argv:
         sys.argv = [*(part for part in sys.argv if part != "--bare"), *_BARE]
-        head: Any = node.Node
-        head.start_ray_client_server = lambda self: None  # no option turns it off
-    internals: Any = services
+        ray_internals.skip_client_server()
+    util: Any = ray.util
     given = [part.partition("=")[2] for part in sys.argv if part.startswith("--node-ip-address=")]
-    os.environ.update(proxy_exceptions(os.environ, internals.get_node_ip_address(), *given))
-    vars(tpu)["_get_tpu_metadata"] = lambda key: None  # on a machine with TPUs it asks the cloud for their type
-    if hasattr(internals, "get_node"):
-        internals.get_node = with_retries(internals.get_node, has_lost_a_child)
-    start = internals.start_ray_process
-    internals.start_ray_process = lambda command, *arguments, **named: start(
-        without_reports(with_listen_port(command)), *arguments, **named
-    )
-    run: Any = scripts.main
-    run()
+    os.environ.update(proxy_exceptions(os.environ, util.get_node_ip_address(), *given))
+    ray_internals.skip_tpu_metadata()
+    ray_internals.wrap_raylet_lookup(lambda look_up: with_retries(look_up, has_lost_a_child))
+    ray_internals.adjust_commands()
+    distribution("ray").entry_points["ray"].load()()
 
 
 if __name__ == "__main__":
-    main()
+    try:
+        main()
+    except ConfigError as error:
+        sys.exit(error.message)

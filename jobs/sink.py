@@ -7,7 +7,6 @@ no errors. Errors are in the report's `errors`; the next run does the remaining 
 from __future__ import annotations
 
 import asyncio
-import json
 import logging
 import os
 import re
@@ -21,6 +20,7 @@ from typing import Any
 import click
 
 from ..actors.client.connection import ClusterStore, connect_async
+from ..actors.runtime.ray_internals import own_submission_id
 from ..cluster.client.store import AsyncStore
 from ..cluster.client.times import timestamp_of
 from ..cluster.client.timestamp_units import unit_warning
@@ -49,11 +49,7 @@ logger = logging.getLogger("timetier.jobs.sink")  # `__name__` is `__main__` in 
 
 def run_name() -> str:
     """Return the name of this run: the id of its Ray job, or a random one."""
-    try:
-        metadata = json.loads(os.environ.get("RAY_JOB_CONFIG_JSON_ENV_VAR", "{}")).get("metadata", {})
-        return str(metadata["job_submission_id"])
-    except (ValueError, KeyError, TypeError, AttributeError):
-        return f"sink-{uuid.uuid4().hex[:12]}"
+    return own_submission_id() or f"sink-{uuid.uuid4().hex[:12]}"
 
 
 def name_for_files(run: str) -> str:

@@ -28,6 +28,7 @@ IMPORTS_BY_NAME = {
     "__init__.py": "public names, when they are first used",
     "cluster/objects/cloud.py": "none: it looks whether the optional client is installed",
     "cluster/support/native_code.py": "the optional modules in C",
+    "actors/runtime/ray_internals.py": "private modules of Ray",
 }
 """The only files that may import a module by its name in a string, which the contracts can't see, and what for."""
 

@@ -8,6 +8,7 @@ Ray may repeat a task, and expects the same rows. Cold blocks never change; for 
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Callable, Iterator
 from functools import lru_cache, partial
 from typing import Any
@@ -53,23 +54,43 @@ def ray_dataset(data: LiveData | WholeTable, place: StoreFactory, parallelism: i
     return ray.data.read_datasource(_table_source(data, place), override_num_blocks=tasks)
 
 
+class _ProjectingSource:
+    """The methods by which Ray Data leaves the choice of columns to a source. Ray 2.55 leaves it their names, too."""
+
+    projection: Projection = None
+
+    def supports_projection_pushdown(self) -> bool:
+        return True
+
+    def get_projection_map(self) -> Projection:
+        return self.projection
+
+    def get_column_renames(self) -> Projection:
+        return {column: name for column, name in (self.projection or {}).items() if column != name} or None
+
+    def apply_projection(self, projection_map: Projection) -> Any:
+        narrowed = copy.copy(self)
+        if self.projection is None:
+            narrowed.projection = projection_map
+        elif projection_map is not None:
+            narrowed.projection = {
+                column: projection_map[name] for column, name in self.projection.items() if name in projection_map
+            }
+        return narrowed
+
+
 def _table_source(data: WholeTable, place: StoreFactory) -> Any:
     from ray.data import Datasource, ReadTask
     from ray.data.block import BlockMetadata
 
-    class TableData(Datasource):
+    class TableData(_ProjectingSource, Datasource):
         """The items of a table. Each task reads a range of buckets."""
-
-        _projection_map = None  # Ray 2.55 reads it for every filter, but does not set it
 
         def get_name(self) -> str:
             return f"TimeTier {data.table}"
 
         def estimate_inmemory_data_size(self) -> None:
             return None
-
-        def supports_projection_pushdown(self) -> bool:
-            return True
 
         def supports_predicate_pushdown(self) -> bool:
             return True
@@ -80,8 +101,8 @@ def _table_source(data: WholeTable, place: StoreFactory) -> Any:
             count = max(1, min(parallelism, data.buckets))
             parts = [range(at * data.buckets // count, (at + 1) * data.buckets // count) for at in range(count)]
             unknown = BlockMetadata(num_rows=None, size_bytes=None, exec_stats=None, input_files=None)
-            read = partial(_read_buckets, data, place, self._predicate_expr, self._projection_map, journal)
-            schema = _projected(data.shape.schema.empty_table(), self._projection_map).schema
+            read = partial(_read_buckets, data, place, self.get_current_predicate(), self.projection, journal)
+            schema = _projected(data.shape.schema.empty_table(), self.projection).schema
             return [ReadTask(_bound(read, part), unknown, schema=schema) for part in parts]
 
     return TableData()  # type: ignore[no-untyped-call]
@@ -161,13 +182,8 @@ def _datasource(data: LiveData, place: StoreFactory) -> Any:
     from ray.data import Datasource, ReadTask
     from ray.data.block import BlockMetadata
 
-    class ColdData(Datasource):
+    class ColdData(_ProjectingSource, Datasource):
         """The live rows of a table."""
-
-        _projection_map = None
-
-        def supports_projection_pushdown(self) -> bool:
-            return True
 
         def get_name(self) -> str:
             return f"TimeTier {data.table}"
@@ -176,7 +192,7 @@ def _datasource(data: LiveData, place: StoreFactory) -> Any:
             return _DECODED * sum(fragment.nbytes for fragment in data.fragments)
 
         def get_read_tasks(self, parallelism: int, *_: Any, **__: Any) -> list[Any]:
-            tasks, projection = [], self._projection_map
+            tasks, projection = [], self.projection
             schema = _projected(data.shape.schema.empty_table(), projection).schema
             for part in np.array_split(np.arange(len(data.fragments)), max(1, min(parallelism, len(data.fragments)))):
                 mine = data._replace(fragments=[data.fragments[at] for at in part])

@@ -88,7 +88,7 @@ class Dashboard:
         router = {"node": ROUTER, "state": "starting"}  # until the first poll
         self._status: dict[str, Any] = {"state": "starting", "router": router, "nodes": [], "alarms": []}
         self._status_at_s = 0.0
-        self._logs: dict[str, tuple[int, str]] = {}  # pid and address, by node
+        self._logs: dict[str, str] = {}  # address, by node
         self._loads: dict[str, NodeLoad] = {}
         self._busiest = Busiest()
         self._events: list[Event] = []
@@ -257,14 +257,11 @@ class Dashboard:
             await asyncio.sleep(_DISKS_EVERY_S)
 
     def _find_logs(self, nodes: Iterable[Mapping[str, Any]]) -> None:
-        """Find the page of each new process in the Ray dashboard; it has the log."""
+        """Find the page of each actor in the Ray dashboard; it has the log."""
         self._ray = self._ray or dashboard_url() or ""
         for node in nodes:
-            name, pid = node["node"], node.get("pid")
-            if self._ray and pid is not None and self._logs.get(name, (0, ""))[0] != pid:
-                actor = find_actor(name, self._namespace)
-                if actor is not None:
-                    self._logs[name] = pid, f"{self._ray}/#/actors/{actor._actor_id.hex()}"
+            if self._ray and node.get("actor_id"):
+                self._logs[node["node"]] = f"{self._ray}/#/actors/{node['actor_id']}"
 
     def _take_samples(self, nodes: Iterable[Mapping[str, Any]]) -> list[Counts]:
         """Take the counts of timelines from the nodes that clients call, as far as they answer."""
@@ -338,7 +335,7 @@ class Dashboard:
         return self._frame(request, jobs(self._status, backups, self._rebalancing, self._cold_rebalancing, now_s))
 
     async def _nodes(self, request: web.Request) -> dict[str, Any]:
-        logs = {name: url for name, (_, url) in self._logs.items()}
+        logs = dict(self._logs)
         content = pages.nodes(self._status, logs, self._on_disk, self._loads)
         measured_s = max(1.0, time.time() - self._on_disk_at_s) if self._on_disk else 0.0
         return self._frame(request, {**content, "measured_s": measured_s})

@@ -21,6 +21,7 @@ from ..router.copies import Copies
 from ..router.sink_jobs import stop_sink_jobs
 from ..router.storage_access import StorageAccess
 from ..router.stub import check_version
+from ..runtime import ray_internals
 from ..runtime.environments import last_pinned_python, own_environment, pin_options
 from ..runtime.names import ACTOR_NAMES, FINAL_STATES, ROUTER, SERVING_STATES
 from ..runtime.ray_nodes import ON_THE_HEAD, alive_machines, nodes_away
@@ -75,6 +76,7 @@ def start_cluster(
     deadline = time.monotonic() + timeout_s
     report = progress or (lambda done, total, what: None)
     connect_ray(address, data_dir=folder)
+    ray_internals.check(ray_internals.Start.CLUSTER)
     _remove(cluster_namespace, list(filter(ACTOR_NAMES.fullmatch, stranded_actors(cluster_namespace))), deadline)
     router = _start_router(cluster_namespace, folder, config, deadline, report)
     running_config = call_actor(router, "config")

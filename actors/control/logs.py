@@ -10,12 +10,12 @@ from pathlib import Path
 from typing import Any
 
 import ray
-from ray.util.client import ray as ray_client
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from ...cluster.logs.lines import Event
 from ...cluster.logs.reader import Found, Merger, Query, read_folder
 from ..runtime.environments import last_pinned_python, pin_options
+from ..runtime.ray_internals import uses_client
 
 _LAST_EVENTS_S = 5.0
 _read_there: Any = ray.remote(read_folder)
@@ -49,8 +49,7 @@ class ClusterLogs:
         alive = {machine["NodeID"]: machine["NodeManagerAddress"] for machine in machines if machine["Alive"]}
         gone = {machine["NodeManagerAddress"] for machine in machines} - set(alive.values())
         self.missing = dict.fromkeys(gone, "its Ray node has ended")
-        client: Any = ray_client
-        own = None if client.is_connected() else ray.get_runtime_context().get_node_id()
+        own = None if uses_client() else ray.get_runtime_context().get_node_id()
         arguments = (self._data_dir, self._merger.query, self._merger.places)
         for machine, task in list(_late.items()):
             if machine not in alive or ray.wait([task], timeout=0)[0]:

@@ -7,8 +7,8 @@ from collections.abc import Callable
 from typing import Any, TypeVar, cast
 
 import ray
-from ray.core.generated import common_pb2, gcs_pb2
 
+from ..runtime.ray_internals import Worker, WorkerEnd, named_actors, worker_end
 from ..runtime.ray_session import is_ray_client
 
 REASONS = {
@@ -28,8 +28,6 @@ T = TypeVar("T")
 
 logger = logging.getLogger(__name__)
 _ray: Any = ray
-_messages: Any = gcs_pb2
-_common: Any = common_pb2
 
 
 def node_ends(namespace: str) -> dict[str, dict[str, Any]]:
@@ -55,59 +53,45 @@ def _ask(read: Callable[[str], T], namespace: str) -> T | None:
             return read(namespace)
         task: Any = ray.remote(num_cpus=0, max_retries=0)(read)  # `ray://` has no access to the tables
         return cast("T", ray.get(task.remote(namespace), timeout=_ASK_S))
-    except (ray.exceptions.RayError, AttributeError) as error:  # the tables are not a public API
+    except ray.exceptions.RayError as error:
         logger.debug("Ray does not tell what has become of actors: %s", error)
         return None
-
-
-def _named_actors(tables: Any, namespace: str, *states: str) -> list[Any]:
-    rows = [row for state in states for row in tables.get_actor_table(None, state)]
-    actors = map(_messages.ActorTableData.FromString, rows)
-    return [actor for actor in actors if actor.ray_namespace == namespace and actor.name]
 
 
 def _read_stranded(namespace: str) -> list[str]:
     gone = {node["NodeID"] for node in _ray.nodes() if not node["Alive"]}  # first: Ray may be restarting its actors
     if not gone:
         return []
-    alive = _named_actors(_ray._private.state.state._connect_and_get_accessor(), namespace, "ALIVE")
-    return [actor.name for actor in alive if actor.address.node_id.hex() in gone]
+    return [actor.name for actor in named_actors(namespace, "ALIVE") if actor.node_id in gone]
 
 
 def _read(namespace: str) -> dict[str, dict[str, Any]]:
-    tables = _ray._private.state.state._connect_and_get_accessor()
     return {
-        actor.name: {
-            "restarts": actor.num_restarts,
-            "last_end": _last_end(tables, actor) if actor.num_restarts else None,
-        }
-        for actor in _named_actors(tables, namespace, "ALIVE", "RESTARTING")
+        actor.name: {"restarts": actor.restarts, "last_end": _last_end(actor.previous) if actor.restarts else None}
+        for actor in named_actors(namespace, "ALIVE", "RESTARTING")
     }
 
 
-def _last_end(tables: Any, actor: Any) -> dict[str, Any]:
-    earlier = getattr(actor, "previous_incarnations", ())  # older versions of Ray don't keep them
-    if not earlier:
+def _last_end(worker: Worker | None) -> dict[str, Any]:
+    if worker is None:
         return describe_end(None, is_machine_lost=False)
-    row = tables.get_worker_info(ray.WorkerID(earlier[-1].worker_id))
-    is_lost = any(node["NodeID"] == earlier[-1].node_id.hex() and not node["Alive"] for node in _ray.nodes())
-    return describe_end(_messages.WorkerTableData.FromString(row) if row else None, is_machine_lost=is_lost)
+    end = worker_end(worker)
+    is_lost = any(node["NodeID"] == worker.node_id and not node["Alive"] for node in _ray.nodes())
+    return describe_end(end, is_machine_lost=is_lost)
 
 
-def describe_end(worker: Any, *, is_machine_lost: bool) -> dict[str, Any]:
-    """Return the `last_end` of a process. `worker`: its row in Ray's table, None if there is none."""
-    has_ended = worker is not None and not worker.is_alive
-    at_ms = worker.end_time_ms if has_ended else 0
-    kind = _common.WorkerExitType.Name(worker.exit_type) if has_ended else ""
+def describe_end(end: WorkerEnd | None, *, is_machine_lost: bool) -> dict[str, Any]:
+    """Return the `last_end` of a process. `end`: None if Ray has no record of it."""
+    kind, detail, at_ms = end or WorkerEnd("")
     if kind == "NODE_OUT_OF_MEMORY":
         cause = "out_of_memory"
     elif is_machine_lost:
         cause = "ray_node_lost"
-    elif not has_ended:
+    elif end is None:
         cause = "unknown"
-    elif "connection error" in worker.exit_detail:  # all that Ray sees of a process that had no time for a last word
+    elif "connection error" in detail:  # all that Ray sees of a process that had no time for a last word
         cause = "killed"
-    elif "SIGTERM" in worker.exit_detail or "by a signal" in worker.exit_detail:
+    elif "SIGTERM" in detail or "by a signal" in detail:
         cause = "signal"
     else:
         cause = "requested" if kind.startswith("INTENDED_") else "error"

@@ -16,10 +16,10 @@ from dataclasses import asdict, dataclass
 from typing import Any, Protocol
 
 import ray
-from ray.util import list_named_actors
 
 from ...cluster.errors import Unavailable
 from ..runtime.ray_errors import root_cause
+from ..runtime.ray_internals import dashboard_address, job_client, running_jobs
 from .sink_failures import job_server_problem, lacks_agent, with_reason
 
 PENDING, RUNNING, SUCCEEDED, FAILED = "pending", "running", "succeeded", "failed"
@@ -31,8 +31,6 @@ _LOG_TAIL_BYTES = 2_000
 _CONNECT_S = 2.0
 _POLL_S = 0.05
 _AGENT_S = 40.0  # for Ray's agent to start. Each attempt takes 10 s, and `timetier sink` waits a minute.
-_SUPERVISORS = "SUPERVISOR_ACTOR_RAY_NAMESPACE"  # of the actors that Ray keeps for its running jobs
-_SUPERVISOR_PREFIX = "_ray_internal_job_actor_"
 # Errors of Ray's job client. OSError covers those of `requests`, whose ConnectionError is not Python's.
 _CLIENT_ERRORS = (RuntimeError, ValueError, OSError, ray.exceptions.RayError)
 
@@ -119,20 +117,18 @@ def stop_sink_jobs(namespace: str, deadline: float) -> None:
 
     `deadline`: monotonic seconds. Raises Unavailable.
     """
-    jobs = [job for job in map(_Job, _running_jobs()) if job.is_sink_of(namespace)]
+    jobs = [job for job in map(_Job, _possible_runs()) if job.is_sink_of(namespace)]
     for job in jobs:
         job.stop()
-    while left := [job.run for job in jobs if job.run in _running_jobs()]:
+    while left := [job.run for job in jobs if job.run in _possible_runs()]:
         if time.monotonic() > deadline:
             raise Unavailable(f"the {_work_of(left[0])} did not end in time: stop it with `ray job stop {left[0]}`")
         time.sleep(_POLL_S)
 
 
-def _running_jobs() -> list[str]:
-    """Return the ids of the running jobs that may be our runs, without asking the job server, which takes longer."""
-    names = [actor["name"] for actor in list_named_actors(all_namespaces=True) if actor["namespace"] == _SUPERVISORS]
-    ours = (f"{_SUPERVISOR_PREFIX}sink-", f"{_SUPERVISOR_PREFIX}backup-")
-    return [name.removeprefix(_SUPERVISOR_PREFIX) for name in names if name.startswith(ours)]
+def _possible_runs() -> list[str]:
+    """Return the ids of the running jobs that may be our runs."""
+    return [job for job in running_jobs() if job.startswith(("sink-", "backup-"))]
 
 
 def dashboard_url() -> str | None:
@@ -140,15 +136,12 @@ def dashboard_url() -> str | None:
 
     Raises Unavailable while Ray's head does not respond.
     """
-    from ray._private import ray_constants
-    from ray.experimental.internal_kv import _internal_kv_get
-
     try:
-        found = _internal_kv_get(ray_constants.DASHBOARD_ADDRESS, namespace=ray_constants.KV_NAMESPACE_DASHBOARD)
+        found = dashboard_address()
     except ray.exceptions.RayError as error:
         raise Unavailable(f"can't get the address of Ray's job server: {root_cause(error)}") from None
     # A Ray without a dashboard may still report an address, where nothing listens.
-    return f"http://{found.decode()}" if found and _is_open(found.decode()) else None
+    return f"http://{found}" if found and _is_open(found) else None
 
 
 def _job_server() -> str:
@@ -167,17 +160,6 @@ def _is_open(address: str) -> bool:
     return True
 
 
-def _client(dashboard: str) -> Any:
-    """Return a client of the job server that uses no proxy: that is for other networks, and would see Ray's token."""
-    from ray.job_submission import JobSubmissionClient
-
-    class DirectClient(JobSubmissionClient):
-        def _do_request(self, *arguments: Any, **named: Any) -> Any:
-            return super()._do_request(*arguments, proxies=dict.fromkeys(("http", "https", "all")), **named)
-
-    return DirectClient(dashboard)
-
-
 def _refusal(dashboard: str, what: str, error: Exception) -> Unavailable:
     logger.info("Ray's job server %s: %s", what, error)
     return Unavailable(f"Ray's job server at {dashboard} {what}: {job_server_problem(error)}")
@@ -194,7 +176,7 @@ class _Job:
         deadline = time.monotonic() + _AGENT_S
         while True:
             try:
-                _client(dashboard).submit_job(
+                job_client(dashboard).submit_job(
                     entrypoint=f"exec {shlex.join(arguments)}",
                     submission_id=self.run,
                     metadata={"job_name": f"timetier {self._work}", "timetier_namespace": namespace},
@@ -207,7 +189,7 @@ class _Job:
 
     def is_sink_of(self, namespace: str) -> bool:
         try:
-            metadata = _client(_job_server()).get_job_info(self.run).metadata or {}
+            metadata = job_client(_job_server()).get_job_info(self.run).metadata or {}
         except (Unavailable, *_CLIENT_ERRORS):
             return False  # a job of unknown origin is not ours to end
         return bool(metadata.get("timetier_namespace") == namespace)
@@ -215,14 +197,14 @@ class _Job:
     def stop(self) -> None:
         dashboard = _job_server()
         try:
-            _client(dashboard).stop_job(self.run)
+            job_client(dashboard).stop_job(self.run)
         except _CLIENT_ERRORS as error:
             raise _refusal(dashboard, f"can't stop the {self._work}", error) from None
 
     def state(self) -> tuple[str, str]:
         dashboard = _job_server()
         try:
-            client = _client(dashboard)
+            client = job_client(dashboard)
             status = client.get_job_status(self.run)
             if not status.is_terminal():
                 return (PENDING if status.value == "PENDING" else RUNNING), ""

@@ -28,7 +28,6 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any
 
 import msgspec
 
@@ -38,6 +37,7 @@ from .endings import CRASH, REBOOT, VITAL_PARTS, Ending, crash_reason, keep_logs
 from .ports import free_ports, require_client_port
 from .processes import children_named, is_of_earlier_boot, process_family, send_signal, start_time, wait_for_exit
 from .proxies import proxy_exceptions
+from .ray_internals import ADDRESS_FILE, reload_settings
 from .supervisor_lock import supervisor_dismissed
 
 _LONGEST_TEMP_DIR = 38  # bytes: Ray adds about 60 for its sockets, and a socket's path is limited to 107
@@ -175,11 +175,7 @@ def apply_settings(settings: dict[str, str]) -> None:
     """Set environment variables that configure Ray, even if it is imported already. It must not be connected."""
     os.environ.update(settings)
     if "ray" in sys.modules:
-        import ray._raylet as raylet
-
-        native: Any = raylet
-        native.Config.initialize("")
-        native.AuthenticationTokenLoader.instance().reset_cache()
+        reload_settings()
 
 
 def start_local_ray(
@@ -347,7 +343,7 @@ def _start(
         write_durably(_record_path(data_dir), msgspec.json.encode(record))
         write_durably(_folder(data_dir) / "targets.json", _targets(ports[6]))
         meanwhile()
-        ready = _inner(temp_dir) / "ray_current_cluster"
+        ready = _inner(temp_dir) / ADDRESS_FILE
         while not (ready.exists() and ready.read_text().strip()):
             if process.poll() is not None:
                 raise _EndedEarly(f"the local Ray ended with status {process.returncode}; {_log_tail(log_path)}")

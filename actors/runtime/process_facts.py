@@ -9,6 +9,7 @@ import time
 from typing import Any
 
 from ...cluster.version import release_facts
+from .ray_nodes import own_actor_id
 
 _STARTED_S = time.monotonic()  # each actor has a process of its own
 
@@ -19,6 +20,7 @@ def process_facts() -> dict[str, Any]:
         "machine": socket.gethostname(),
         **release_facts(),
         "python": sys.executable,
+        "actor_id": own_actor_id(),
         "uptime_s": round(time.monotonic() - _STARTED_S, 3),
         "cpu_s": round(time.process_time(), 3),
         "cpus": os.cpu_count(),

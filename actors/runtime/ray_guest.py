@@ -11,12 +11,13 @@ from __future__ import annotations
 import contextlib
 import faulthandler
 import functools
-import logging
 import os
 import sys
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from types import FrameType
 from typing import Any
+
+from . import ray_internals
 
 _PACKAGE = f"{__name__.partition('.')[0]}."
 _NOT_OF_RAY = ("PYTHONBREAKPOINT", "no_proxy", "NO_PROXY", "no_grpc_proxy")  # other variables that connecting sets
@@ -52,18 +53,13 @@ def quiet_start(own_ip: str = "") -> Iterator[None]:
 
     `own_ip`: of this machine, if it is known. Else Ray looks for a route to the internet, and warns if there is none.
     """
-    from ray._private import ray_constants, services, worker
-
-    client_log = logging.getLogger("ray.util.client.logsclient")  # the log of the server for `ray://`
-    if not client_log.handlers:
-        client_log.addHandler(logging.NullHandler())
     added = {name: value for name, value in _QUIET.items() if name not in os.environ}
     os.environ.update(added)
     try:
         with (
-            _replaced(ray_constants, {"RAY_DISABLE_FAILURE_SIGNAL_HANDLER": True}),
-            _replaced(worker, {"listen_error_messages": lambda *_: None}),
-            _replaced(services, {"node_ip_address_from_perspective": lambda *_: own_ip} if own_ip else {}),
+            ray_internals.without_signal_handler(),
+            ray_internals.without_cluster_warnings(),
+            ray_internals.with_own_ip(own_ip) if own_ip else contextlib.nullcontext(),
         ):
             yield
     finally:
@@ -71,30 +67,12 @@ def quiet_start(own_ip: str = "") -> Iterator[None]:
             os.environ.pop(name, None)
 
 
-@contextlib.contextmanager
-def _replaced(module: Any, values: Mapping[str, Any]) -> Iterator[None]:
-    before = {name: getattr(module, name) for name in values if hasattr(module, name)}
-    vars(module).update({name: values[name] for name in before})
-    try:
-        yield
-    finally:
-        vars(module).update(before)
-
-
 class RayUseDetector:
-    """Detects whether the program itself uses the Ray that we have joined: its tasks and objects would end if we left.
-
-    Ray has no way to ask for that. But each call that needs a connection begins with `auto_init_ray`.
-    """
+    """Detects whether the program itself uses the Ray that we have joined: its tasks and objects end if we leave."""
 
     def __init__(self) -> None:
-        import ray
-        from ray._private import auto_init_hook
-
         self.is_seen = False
-        self._watching = contextlib.ExitStack()
-        for module, name in ((auto_init_hook, "auto_init_ray"), (ray, "init")):
-            self._watching.enter_context(_replaced(module, {name: self._watched(getattr(module, name))}))
+        self._watching = ray_internals.wrap_api_calls(self._watched)
 
     def stop(self) -> None:
         """Stop watching."""

@@ -8,11 +8,12 @@ from typing import TYPE_CHECKING, Any
 import ray
 
 from ...cluster.config.placement import NodePlace, how_to_start, machines_of, selector
+from .ray_internals import HEAD_RESOURCE
 
 if TYPE_CHECKING:
     from ...cluster.config.model import NetworkConfig, ZonesConfig
 
-ON_THE_HEAD: dict[str, float] = {"node:__internal_head__": 0.001}
+ON_THE_HEAD: dict[str, float] = {HEAD_RESOURCE: 0.001}
 """Resource that only Ray's head node has: an actor that requires it is started and restarted only there."""
 
 
@@ -43,10 +44,15 @@ def own_host(network: NetworkConfig) -> str:
 
 def ray_session() -> str:
     """Return the session name of the connected Ray, which changes when its head starts without a control store."""
-    from ray._private import worker
+    if not ray.is_initialized():  # else asking would start a Ray
+        raise RuntimeError("this process is not connected to Ray")
+    return str(ray.get_runtime_context().get_session_name())
 
-    connected: Any = worker.global_worker
-    return str(connected.node.session_name)
+
+def own_actor_id() -> str | None:
+    """Return Ray's id of the actor that this process runs; None if it runs none."""
+    found: str | None = ray.get_runtime_context().get_actor_id() if ray.is_initialized() else None
+    return found
 
 
 def was_restarted() -> bool:

@@ -14,10 +14,10 @@ import threading
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 from ...cluster.errors import InvalidRequest, Unavailable
+from . import ray_internals
 from .forks import inherits_ray, note_left_ray
 from .local_ray import apply_settings, find_local_ray, remark_on_copy, settings_of_local_ray, use_local_ray
 from .proxies import proxy_exceptions
@@ -97,7 +97,8 @@ class RelayedRay:
 class _Borrowed:
     """A connection to Ray that `borrow_ray` has made.
 
-    `session`: see `_session`. `settings`: as in `RayLocation`. `is_kept`: it outlives the last store (`keep_ray`).
+    `session`: see `connection_identity`. `settings`: as in `RayLocation`. `is_kept`: it outlives the last store
+    (`keep_ray`).
     """
 
     session: object
@@ -191,29 +192,20 @@ def _begin_borrowing(address: str | None, given: Iterable[tuple[str, str]]) -> N
         if not is_connected():
             apply_settings({})
         raise
-    _state.borrowed = _Borrowed(_session(), None if used == usual else used)
+    _state.borrowed = _Borrowed(ray_internals.connection_identity(), None if used == usual else used)
     _state.find_again = _finder(address_of_ray(), folder)
 
 
 def _borrowed() -> _Borrowed | None:
     """Return the borrowed connection, unless the program has ended it (and maybe made its own since)."""
     borrowed = _state.borrowed
-    return borrowed if borrowed is not None and borrowed.session is _session() else None
+    return borrowed if borrowed is not None and borrowed.session is ray_internals.connection_identity() else None
 
 
 def _forget_borrowed() -> None:
     if _state.borrowed is not None:
         _state.borrowed.program_use.stop()
         _state.borrowed = None
-
-
-def _session() -> object:
-    """Return an object that identifies the current connection to Ray; None without one."""
-    import ray
-    import ray.util.client
-
-    internals: Any = ray
-    return internals.util.client.ray.get_context().client_worker or internals._private.worker._global_node
 
 
 def _leave() -> None:
@@ -247,6 +239,7 @@ def _connect(address: str | None, folder: Path) -> None:
     if address is None and not os.environ.get("RAY_ADDRESS") and not is_connected():
         address = locate_local_ray(folder).address
         use_local_ray(folder)
+    ray_internals.check(ray_internals.Start.CONNECTION)
     if is_connected():
         if address is not None and not is_own_ray(address):
             raise _already_connected(address, address_of_ray())
@@ -363,9 +356,8 @@ def address_of_ray() -> str:
     """Return the address of the Ray that this process, or the one it was forked from, is connected to."""
     import ray
 
-    if _uses_client():
-        client: Any = ray.util.client.ray
-        return f"ray://{client.get_context().client_worker._conn_str}"
+    if ray_internals.uses_client():
+        return ray_internals.client_address()
     return str(ray.get_runtime_context().gcs_address)
 
 
@@ -414,49 +406,22 @@ def _get_actor(name: str, namespace: str) -> Any:
     if not ray.is_initialized():
         raise ValueError("this process is not connected to Ray; call ray.init first")
     handle = ray.get_actor(name, namespace=namespace)
-    return _ClientHandle(handle) if _uses_client() else handle
-
-
-class _ClientHandle:
-    """An actor handle of Ray Client that needs neither the actor's class nor a list of its methods.
-
-    Ray's own handle runs a task to get that list, which may start a process. This one declares each method when it is
-    first used, with any arguments; the actor itself checks them.
-    """
-
-    def __init__(self, handle: Any) -> None:
-        self._handle = handle
-
-    def __getattr__(self, name: str) -> Any:
-        from ray.util.client.common import ClientActorHandle
-
-        declared: Any = SimpleNamespace(actor_cls=type("Actor", (), {name: lambda self, *arguments: None}))
-        try:
-            handle = ClientActorHandle(self._handle.actor_ref, declared)
-        except TypeError:  # this version of Ray accepts no class here
-            handle = self._handle
-        method = vars(self)[name] = getattr(handle, name)
-        return method
+    return ray_internals.ClientHandle(handle) if ray_internals.uses_client() else handle
 
 
 def has_lost_ray() -> bool:
     """Return whether the Ray that this process was connected to has ended. This process can't connect to it again."""
     if "ray" not in sys.modules:
         return False
-    import ray
-    import ray.util.client
-
-    client: Any = ray.util.client.ray
-    if client.get_context().client_worker is not None:
-        return not client.is_connected()
-    worker: Any = ray._private.worker
-    node = getattr(worker, "_global_node", None)
-    if node is None:
+    if ray_internals.has_lost_client():
+        return True
+    raylet = None if ray_internals.uses_client() else ray_internals.raylet_socket()
+    if raylet is None:
         return False
     try:
         with socket.socket(socket.AF_UNIX) as probe:
             probe.settimeout(_PROBE_S)
-            probe.connect(node.raylet_socket_name)
+            probe.connect(raylet)
     except (ConnectionRefusedError, FileNotFoundError):
         return True
     except OSError:
@@ -497,7 +462,7 @@ def is_own_ray(address: str) -> bool:
 
     Only ports are compared, since a host can have several names.
     """
-    if address == "auto" or "://" in address or _uses_client():
+    if address == "auto" or "://" in address or ray_internals.uses_client():
         return True
     return _has_port_of(address, address_of_ray())
 
@@ -516,15 +481,8 @@ def _has_port_of(address: str, other: str) -> bool:
 def is_ray_client() -> bool:
     """Return whether this process reaches some actors through Ray Client (`ray://`), whose calls may block."""
     others = [other for other in (_state.inherited, *_state.others.values()) if other is not None]
-    own = not inherits_ray() and _uses_client()
+    own = not inherits_ray() and ray_internals.uses_client()
     return own or any(other.place.address.startswith("ray://") for other in others)
-
-
-def _uses_client() -> bool:
-    import ray.util.client
-
-    client: Any = ray.util.client.ray
-    return bool(client.is_connected())
 
 
 def is_connected() -> bool:

@@ -22,17 +22,6 @@ from .dashboard import dashboard_place
 from .status import headline_and_alarms
 
 _ROOM_BYTES = 1 << 20  # free space that a data folder needs at least
-# Namespaces of the actors that Ray Data starts once and never ends.
-_OF_RAY_DATA = {
-    "ActorLocationTracker",
-    "AutoscalingCoordinator",
-    "AutoscalingRequester",
-    "DataUsageCollectionActor",
-    "_dataset_stats_actor",
-    "_dataset_stats_summary_actor",
-    "ray.dataset",
-    "ray_data_shuffle_disk",
-}
 
 
 @click.command()
@@ -266,7 +255,9 @@ def _stop_own_ray(folder: Path) -> bool:
     import ray
     from ray.util import list_named_actors
 
-    others = {actor["namespace"] for actor in list_named_actors(all_namespaces=True)} - _OF_RAY_DATA
+    from ...actors.runtime.ray_internals import RAY_DATA_NAMESPACES
+
+    others = {actor["namespace"] for actor in list_named_actors(all_namespaces=True)} - RAY_DATA_NAMESPACES
     if others:
         note(f"the local Ray keeps running: it has actors in other namespaces: {', '.join(sorted(others))}")
         return False

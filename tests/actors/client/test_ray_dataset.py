@@ -115,6 +115,9 @@ def test_filters_skip_items_and_may_call_functions(store: Store) -> None:
     table.put(b"\xff", now, b"a task that read this owner as text would fail")
     assert found(is_bob & even) == [("bob", b"2")]
 
+    renamed = table.ray_dataset(parallelism=1).select_columns(["owner", "value"]).rename_columns({"owner": "who"})
+    assert renamed.filter(expr=col("who") == b"bob").select_columns(["who"]).take_all() == [{"who": b"bob"}] * 2
+
 
 def test_large_values_are_whole_and_only_read_if_asked_for(store: Store) -> None:
     table, values = store.table("large"), [b"x" * (2 << 20) + b"end", b"small"]

@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 import ray
-from ray.core.generated import gcs_pb2
 from support.waiting import until
 from timetier.actors.control.actor_calls import start_actor
 from timetier.actors.control.node_ends import REASONS, describe_end, node_ends, stranded_actors
+from timetier.actors.runtime.ray_internals import WorkerEnd
 
 
 def test_each_end_of_an_actor_is_told_and_the_kernel_does_not_prefer_it(ray_session: None, namespace: str) -> None:
@@ -66,17 +66,15 @@ def test_an_actor_that_is_alive_on_a_machine_that_is_gone_is_stranded(
 
 
 @pytest.mark.parametrize(
-    ("row", "is_machine_lost", "cause"),
+    ("end", "is_machine_lost", "cause"),
     [
-        ({"exit_type": "NODE_OUT_OF_MEMORY", "exit_detail": "Ray's long text"}, False, "out_of_memory"),
-        ({"exit_type": "USER_ERROR"}, False, "error"),
-        ({"is_alive": True}, True, "ray_node_lost"),
+        (WorkerEnd("NODE_OUT_OF_MEMORY", "Ray's long text"), False, "out_of_memory"),
+        (WorkerEnd("USER_ERROR"), False, "error"),
+        (WorkerEnd("SYSTEM_ERROR"), True, "ray_node_lost"),
         (None, True, "ray_node_lost"),
         (None, False, "unknown"),
     ],
 )
-def test_other_ends(row: dict[str, Any] | None, is_machine_lost: bool, cause: str) -> None:
-    messages: Any = gcs_pb2
-    worker = None if row is None else messages.WorkerTableData(**row)
-    found = describe_end(worker, is_machine_lost=is_machine_lost)
+def test_other_ends(end: WorkerEnd | None, is_machine_lost: bool, cause: str) -> None:
+    found = describe_end(end, is_machine_lost=is_machine_lost)
     assert found == {"at": None, "cause": cause, "reason": REASONS[cause]}

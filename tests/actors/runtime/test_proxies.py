@@ -7,9 +7,9 @@ from __future__ import annotations
 
 import pytest
 from servers.recording_proxy import PROXY_VARIABLES, recording
-from timetier.actors.ray_head import without_reports
 from timetier.actors.router.sink_jobs import _Job
 from timetier.actors.runtime.proxies import proxy_exceptions
+from timetier.actors.runtime.ray_internals import without_reports
 
 LOOPBACK = "localhost,127.0.0.1,::1"
 

@@ -14,10 +14,11 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
-from timetier.actors.ray_head import with_listen_port, with_retries
+from timetier.actors.ray_head import with_retries
 from timetier.actors.runtime import local_ray
 from timetier.actors.runtime.local_ray import find_local_ray, start_local_ray, stop_local_ray
 from timetier.actors.runtime.processes import start_time
+from timetier.actors.runtime.ray_internals import with_listen_port
 from timetier.cluster.errors import Unavailable
 from timetier.cluster.support.system_calls import has_lost_a_child
 from timetier.jobs.command_line import commands
