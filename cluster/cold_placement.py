@@ -7,7 +7,8 @@ numbers: links name the group, and so the store.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
+from urllib.parse import parse_qsl
 
 import msgspec
 
@@ -64,6 +65,30 @@ def name_of(prefix: ObjectPrefix | None) -> str:
 
 
 # The errors below never quote the text, which may hold credentials.
+
+
+def server_of(options: Mapping[str, str]) -> tuple[str, str, dict[str, str]]:
+    """Return the endpoint and the region in the options of an address, and the other options. Raises ValueError."""
+    others = dict(options)
+    endpoint, region = others.pop("endpoint", ""), others.pop("region", "")
+    host, scheme = others.pop("endpoint_override", ""), others.pop("scheme", "https")  # as pyarrow writes it
+    if host and endpoint:
+        raise ValueError("write endpoint or endpoint_override, not both")
+    if host:
+        endpoint = host if "://" in host else f"{scheme}://{host}"
+    return endpoint and checked_endpoint(endpoint), region and checked_region(region), others
+
+
+def prefix_at(address: str, endpoint: str = "", region: str = "") -> ObjectPrefix:
+    """Return the prefix of `URL?endpoint=...&region=...`; these may be given beside it instead. Raises ValueError."""
+    url, _, query = address.partition("?")
+    url = checked_url(url)
+    own_endpoint, own_region, others = server_of(dict(parse_qsl(query, keep_blank_values=True)))
+    if others:
+        raise ValueError(f"write only the options endpoint and region, {_NO_CREDENTIALS}")
+    if (endpoint and own_endpoint) or (region and own_region):
+        raise ValueError("write endpoint and region in the URL or beside it, not in both places")
+    return ObjectPrefix(url, endpoint or own_endpoint, region or own_region)
 
 
 def checked_url(url: str) -> str:

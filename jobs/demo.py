@@ -27,13 +27,13 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from ..cluster.cold_placement import ObjectPrefix, checked_endpoint, checked_region, checked_url
+from ..cluster.cold_placement import ObjectPrefix, checked_endpoint, checked_region
 from ..cluster.errors import InvalidRequest, Unavailable
 from ..cluster.logs.lines import FOLDER as LOGS
 from ..cluster.support import formatting
 from ..cluster.support.durable_file import make_folder_durably
 from .commands.common import json_option, keep_stdout_clean, note, one_line, progress, show, table_of
-from .commands.scale import checked_by
+from .commands.scale import checked_by, cold_prefix
 from .commands.sink import follow_sink
 from .commands.tiers import costs_json, costs_text, curves_text, disks_json, run_tiers
 
@@ -77,23 +77,22 @@ Expected = dict[bytes, dict[tuple[int, bytes], bytes]]
 @click.option(
     "--cold-url",
     metavar="URL",
-    callback=checked_by(checked_url),
     help="Keep the cold tier in an object store, under a new prefix below this one: s3://BUCKET/PREFIX, gs://... or "
     "az://... It is removed at the end, except with --data-dir.",
 )
 @click.option("--cold-endpoint", metavar="URL", callback=checked_by(checked_endpoint), help="The server of --cold-url.")
 @click.option("--cold-region", metavar="NAME", callback=checked_by(checked_region), help="The region of --cold-url.")
 @json_option
-def demo(data_dir: Path | None, seed: int, cold_url: str, cold_endpoint: str, cold_region: str, as_json: bool) -> int:
+def demo(
+    data_dir: Path | None, seed: int, cold_url: str | None, cold_endpoint: str, cold_region: str, as_json: bool
+) -> int:
     """See the store at work, in a temporary cluster.
 
     Loads a quarter of a million real events, reads them, moves the old ones to the cold tier, kills two nodes, and
     compares every item with the file. It stops its cluster at the end, and says how long each step took. The exit
     status is 1 if any item is lost or different.
     """
-    if (cold_endpoint or cold_region) and not cold_url:
-        raise click.UsageError("--cold-endpoint and --cold-region go with --cold-url")
-    cold = ObjectPrefix(cold_url, cold_endpoint, cold_region) if cold_url else None
+    cold = cold_prefix(cold_url, cold_endpoint, cold_region)
     report = run_demo(data_dir, progress, seed=seed, cold=cold)
     fields = dataclasses.asdict(report)
     del fields["costs_text"]

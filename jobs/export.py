@@ -29,12 +29,12 @@ from ..cluster.backup.redacted_uri import RedactedUri
 from ..cluster.backup.target import Target
 from ..cluster.client.types import Item
 from ..cluster.errors import InvalidRequest, Unavailable
+from ..cluster.objects.files import BucketFiles
 from ..cluster.support.durable_file import sync_folder
 from .loading.item_fields import BASE64_SUFFIX
 
 SCHEMA = pa.schema({"owner": pa.binary(), "timestamp": pa.int64(), "id": pa.binary(), "value": pa.binary()})
 ROW_GROUP_BYTES = 16 << 20
-S3_COPY_BYTES = 5_000_000_000  # S3 copies no larger object in one request
 
 # Bytes with control characters are no text: spreadsheets drop them, and JSON takes six bytes for each, which the
 # loader's limit on a line would not allow for. The loader joins the parts of an id with 0x1F.
@@ -185,27 +185,43 @@ class ExportFile:
             raise InvalidRequest(f"{self.uri} exists: pass another name, or --overwrite")
 
     def write(self, pieces: Iterable[bytes]) -> int:
-        """Write the file under a hidden name, rename it, and return its size. Raises InvalidRequest, Unavailable."""
+        """Write the file whole or not at all, and return its size. Raises InvalidRequest, Unavailable."""
+        if isinstance(self._filesystem, BucketFiles):
+            return self._upload(pieces)
         hidden = f".timetier-export-{secrets.token_hex(8)}"  # `load` and Spark skip such names in a folder
         size = self._folder.write(hidden, pieces).size
         try:
-            self._rename(hidden, size)
+            self._rename(hidden)
         except (OSError, pa.ArrowException) as error:
             raise self._unavailable(error) from None
         finally:
             self._folder.remove(hidden)
         return size
 
-    def _rename(self, hidden: str, size: int) -> None:
+    def _upload(self, pieces: Iterable[bytes]) -> int:
+        size = 0
+
+        def checked() -> Iterator[bytes]:
+            nonlocal size
+            for piece in pieces:
+                size += len(piece)
+                yield piece
+            self.check()  # the object appears only after this
+
+        try:
+            self._filesystem.write(self._path, checked())
+        except (OSError, pa.ArrowException) as error:
+            raise self._unavailable(error) from None
+        return size
+
+    def _rename(self, hidden: str) -> None:
         source, kind = f"{self._folder.path}/{hidden}", self._filesystem.type_name
         if self._is_local and not self._overwrite:
             with suppress(OSError):  # it exists by now, or the file system has no hard links
                 os.link(source, self._path)  # unlike a rename, this never replaces a file
                 return  # removing the hidden name makes the folder durable
         self.check()
-        if kind == "s3" and size > S3_COPY_BYTES:
-            self._folder.write(self._path.rpartition("/")[2], self._folder.raw_pieces(hidden))
-        elif kind == "abfs":  # most accounts of Azure can't rename
+        if kind == "abfs":  # most accounts of Azure can't rename
             self._filesystem.copy_file(source, self._path)
         else:
             self._filesystem.move(source, self._path)

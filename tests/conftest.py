@@ -22,7 +22,8 @@ import hypothesis
 import pytest
 from hypothesis.internal.conjecture import providers
 from servers.faulty_proxy import Proxy, faulty_proxy
-from servers.minio_server import ENVIRONMENT, Minio, serve_minio
+from servers.garage_server import Garage, serve_garage
+from servers.minio_server import ENVIRONMENT, Minio, S3Server, serve_minio
 from support.run_report import RunReport
 from timetier.actors.runtime.local_ray import LocalRay, start_local_ray, stop_local_ray, use_local_ray
 from timetier.actors.runtime.processes import process_family
@@ -101,7 +102,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
         path = item.nodeid.partition("::")[0]
         with_ray = "local_ray" in getattr(item, "fixturenames", ())
-        if "minio" in getattr(item, "fixturenames", ()):
+        if {"minio", "s3_server"} & set(getattr(item, "fixturenames", ())):
             item.add_marker(pytest.mark.minio)
         if with_ray or any(item.get_closest_marker(name) for name in _LONG):
             item.add_marker(pytest.mark.long)
@@ -169,6 +170,29 @@ def minio() -> Iterator[Minio]:
 def minio_proxy(minio: Minio) -> Iterator[Proxy]:
     """Another endpoint of that server, which counts requests and can be made slow or broken."""
     with faulty_proxy(minio.port) as proxy:
+        yield proxy
+
+
+@pytest.fixture(scope="session")
+def garage() -> Iterator[Garage]:
+    """Another real S3 server, for `s3_server`."""
+    with tempfile.TemporaryDirectory(prefix="garage") as folder, serve_garage(Path(folder)) as server:
+        yield server
+
+
+@pytest.fixture(params=["minio", "garage"])
+def s3_server(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> S3Server:
+    """Each real S3 server in turn, with its keys in the environment."""
+    server: S3Server = request.getfixturevalue(request.param)
+    monkeypatch.setenv("AWS_ACCESS_KEY_ID", server.key_id)
+    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", server.secret)
+    return server
+
+
+@pytest.fixture
+def s3_proxy(s3_server: S3Server) -> Iterator[Proxy]:
+    """As `minio_proxy`, for each server."""
+    with faulty_proxy(s3_server.port) as proxy:
         yield proxy
 
 

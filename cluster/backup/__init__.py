@@ -1,4 +1,4 @@
-"""Backup and restore of a whole cluster, to and from any file system that pyarrow supports.
+"""Backup and restore of a whole cluster, to and from a folder or an object store.
 
 Start with `format.py`, then `take.py` or `restore.py`.
 

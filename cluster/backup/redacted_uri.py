@@ -11,7 +11,7 @@ import re
 from urllib.parse import unquote, unquote_plus
 
 HIDDEN = "***"
-_OPEN_SETTINGS = frozenset({"region", "scheme", "endpoint_override"})  # of the query; others may be secrets
+_OPEN_SETTINGS = frozenset({"region", "scheme", "endpoint", "endpoint_override"})  # of the query; others may be secrets
 _OPEN_USERS = frozenset({"hdfs", "viewfs", "abfs", "abfss", "wasb", "wasbs"})  # a login or a container, not a key
 _HOST_AND_PORT = re.compile(r"[^:@]*:\d{1,5}")
 
@@ -61,7 +61,7 @@ class RedactedUri:
 
     def _show_setting(self, setting: str) -> str:
         name, _, value = setting.partition("=")
-        if name in _OPEN_SETTINGS and "@" not in unquote(value):
+        if name in _OPEN_SETTINGS and not {"@", "?"} & set(unquote(value)):
             return setting
         self._hide(value)
         return f"{name}={HIDDEN}"

@@ -1,4 +1,6 @@
-"""Where backups are stored: a folder of any file system that pyarrow supports. All methods block.
+"""Where backups are stored: a folder on a disk, in an object store, or in a file system of pyarrow.
+
+All methods block.
 
 Files are written whole and read by name; nothing is renamed, because object stores can't. A file whose size or checksum
 differs from the manifest does not count, so a file half written before a crash does no harm.
@@ -11,7 +13,7 @@ from __future__ import annotations
 
 import math
 import os
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple
@@ -21,7 +23,9 @@ import msgspec
 import pyarrow as pa
 import pyarrow.fs
 
+from ..cold_placement import ObjectPrefix
 from ..errors import Corrupt, InvalidRequest, Unavailable
+from ..objects.files import BucketFiles, open_files
 from ..support import system_calls
 from ..support.durable_file import make_folder_durably, sync_folder
 from .listing import list_folder
@@ -29,7 +33,7 @@ from .redacted_uri import RedactedUri
 
 PIECE_BYTES = 4 << 20
 # They have no folders: creating one requires rights on the whole bucket, and leaves empty objects.
-_OBJECT_STORES = frozenset({"s3", "gcs", "abfs"})
+_OBJECT_STORES = frozenset({"gcs", "abfs"})
 
 
 class BackupFile(msgspec.Struct, frozen=True):
@@ -48,7 +52,7 @@ class ListedFile(NamedTuple):
 
 
 class Target:
-    """Folder `path` of a pyarrow file system. `uri`: the name shown to people; the attribute is without credentials."""
+    """Folder `path` of a file system. `uri`: the name shown to people; the attribute is without credentials."""
 
     def __init__(self, filesystem: Any, path: str, uri: str = "") -> None:
         self.filesystem = filesystem
@@ -57,20 +61,20 @@ class Target:
         self.uri = self._name.shown
 
     @classmethod
-    def of(cls, uri: str) -> Target:
+    def of(cls, uri: str, known: Sequence[ObjectPrefix] = ()) -> Target:
         """Return the folder that a URI (`s3://bucket/folder`, `file:///folder`) or a path names.
 
-        Raises InvalidRequest.
+        `known`: stores whose server is meant if the URI names none. Raises InvalidRequest.
         """
         if not uri:
             raise InvalidRequest("the URI of the backups is empty: pass a folder, or something like s3://bucket/folder")
         try:
             place = uri if "://" in uri else str(Path(uri).expanduser().absolute())
-            filesystem, path = pa.fs.FileSystem.from_uri(place)
+            filesystem, path = open_files(place, known)
         except (pa.ArrowException, OSError, ValueError) as error:
             name = RedactedUri(uri)
             reason = name.clear(str(error))
-            raise InvalidRequest(f"uri={name.shown!r} names no file system that pyarrow supports: {reason}") from None
+            raise InvalidRequest(f"uri={name.shown!r} names no file system that can be used: {reason}") from None
         return cls(filesystem, path, uri)
 
     # ------------------------------------------------------------ listing
@@ -117,23 +121,35 @@ class Target:
         """
         path = self._path(name)
         size = crc = 0
+
+        def counted() -> Iterator[bytes]:
+            nonlocal size, crc
+            for piece in pieces:
+                size += len(piece)
+                crc = int(google_crc32c.extend(crc, piece))
+                yield piece
+
         with self._errors(f"write {name}"):
             try:
-                with self._create(path) as stream:
-                    for piece in pieces:
-                        stream.write(piece)
-                        size += len(piece)
-                        crc = int(google_crc32c.extend(crc, piece))
-                    if self._is_local:
-                        stream.flush()
-                        system_calls.sync(stream.fileno())
-                if self._is_local:
-                    sync_folder(Path(path).parent)
+                self._store(path, counted())
             except BaseException:
                 with suppress(OSError, pa.ArrowException):
-                    self.filesystem.delete_file(path)  # closing has created a file of what was written
+                    self.filesystem.delete_file(path)  # a part of it may be there, or only the answer was lost
                 raise
         return BackupFile(name, size, crc)
+
+    def _store(self, path: str, pieces: Iterable[bytes]) -> None:
+        if isinstance(self.filesystem, BucketFiles):
+            self.filesystem.write(path, pieces)
+            return
+        with self._create(path) as stream:
+            for piece in pieces:
+                stream.write(piece)
+            if self._is_local:
+                stream.flush()
+                system_calls.sync(stream.fileno())
+        if self._is_local:
+            sync_folder(Path(path).parent)
 
     def _create(self, path: str) -> Any:
         """Create an empty file in place of any existing one, and the folders that it needs."""
@@ -152,11 +168,11 @@ class Target:
                     sync_folder(Path(self._path(name)).parent)
 
     def remove_if_empty(self, folder: str) -> None:
-        """Remove a folder that holds nothing; on S3, removing its last file has left a marker. Raises Unavailable."""
+        """Remove a folder that holds nothing; in a bucket it has gone with its last file. Raises Unavailable."""
         with suppress(OSError, pa.ArrowException):
             if self._is_local:
                 Path(self._path(folder)).rmdir()
-            elif self.entries(folder) == ([], {}):
+            elif not isinstance(self.filesystem, BucketFiles) and self.entries(folder) == ([], {}):
                 self.filesystem.delete_dir(self._path(folder))
 
     # ------------------------------------------------------------ reading

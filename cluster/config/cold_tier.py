@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from contextlib import suppress
+from typing import Annotated, Any
 
 from pydantic import (
     AfterValidator,
@@ -13,7 +14,7 @@ from pydantic import (
     model_validator,
 )
 
-from ..cold_placement import ObjectPrefix, checked_endpoint, checked_region, checked_url
+from ..cold_placement import ObjectPrefix, checked_endpoint, checked_region, prefix_at
 from . import defaults
 from .fields import Duration, FullPath, Replicas, Seconds, Section
 from .scheduled import ScheduledSection
@@ -21,10 +22,17 @@ from .scheduled import ScheduledSection
 _FOR_DISKS = ("disks", "disk_dirs", "disk_timeout_s", "rebuild_mb_per_s", "rejoin", "read_threads", "scrub_every")
 
 
+def _plain_url(url: str) -> str:
+    prefix = prefix_at(url)
+    if prefix.endpoint or prefix.region:  # else `_options_as_keys` would have taken them
+        raise ValueError("write endpoint and region in the URL or as keys, not in both places")
+    return prefix.url
+
+
 class ColdConfig(Section):
     """The cold tier: immutable Arrow blocks on cheap disks, or in an object store."""
 
-    url: Annotated[str, AfterValidator(checked_url)] | None = Field(
+    url: Annotated[str, AfterValidator(_plain_url)] | None = Field(
         default=None,
         description="prefix in an object store: s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or az://CONTAINER/PREFIX; "
         "null = on the disks of the cold nodes",
@@ -85,6 +93,15 @@ class ColdConfig(Section):
         ge=60,
         description="time between the starts of two scrubbing rounds; after a longer round the next one starts at once",
     )
+
+    @model_validator(mode="before")
+    @classmethod
+    def _options_as_keys(cls, values: Any) -> Any:
+        if isinstance(values, dict) and isinstance(url := values.get("url"), str) and "?" in url:
+            with suppress(ValueError):  # the check of the key reports it
+                prefix = prefix_at(url, values.get("endpoint") or "", values.get("region") or "")
+                return values | {name: getattr(prefix, name) or None for name in ObjectPrefix.__struct_fields__}
+        return values
 
     @model_validator(mode="after")
     def _one_folder_a_disk(self) -> ColdConfig:

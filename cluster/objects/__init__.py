@@ -1,6 +1,13 @@
-"""Object stores (S3, Google Cloud Storage, Azure), in which cold groups may keep their files.
+"""Object stores (S3, Google Cloud Storage, Azure), for the cold tier, backups, export and load.
 
-Read `store.py` first: the protocol and its errors. `cloud.py` implements it, with `aws_profile.py` for credentials in
-files. `guarded.py` is what a node puts around it: counters, limits, repetitions, health. `probe.py` tries the rights,
-and `markers.py` reads and writes the objects that name the owner of a prefix.
+| file | subject |
+|---|---|
+| `address.py` | how a place in a store is named (pure) |
+| `client.py`, `aws_credentials.py` | the client that all of them use: server, certificates, credentials |
+| `failures.py` | its errors in plain words |
+| `store.py`, `cloud.py` | what the cold tier needs of a store (pure), and its implementation |
+| `guarded.py` | what a node puts around that: counters, limits, repetitions, health |
+| `probe.py` | tries the rights |
+| `markers.py` | the objects that name the owner of a prefix |
+| `files.py`, `upload.py` | objects as files, for backups, export and load |
 """

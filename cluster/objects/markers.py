@@ -8,7 +8,7 @@ import msgspec
 
 from ..errors import InvalidRequest, Unavailable
 from ..messages import AskMarkers, Marker, Markers, Pong, PutMarker
-from .store import NoSuchKey, ObjectStore
+from .store import LIST_PAGE, NoSuchKey, ObjectStore
 
 MARKER_KEYS = {1: "owner-1.json", 2: "owner-2.json"}
 OWNER_REASON = "owner"
@@ -38,7 +38,9 @@ async def answer_markers(store: ObjectStore, message: AskMarkers | PutMarker) ->
         return Pong()
     if found := await _read(store):
         return Markers(found)
-    if all(one.name.startswith("probe/") for one in await store.list("")):  # what `up` tries, or has left behind
+    # Empty objects stand for folders; no cluster writes any. In `probe/` is what `up` tries, or has left behind.
+    listed = await store.list("")
+    if len(listed) < LIST_PAGE and all(not one.size or one.name.startswith("probe/") for one in listed):
         return Markers([], is_vacant=True)
     return Markers(await _read(store))  # the listing may show a claim that has been made meanwhile
 

@@ -23,7 +23,12 @@ _RIGHTS = {
         "list": "storage.objects.list",
         "remove": "storage.objects.delete",
     },
-    "az": {"write": "blobs/write", "read": "blobs/read", "list": "blobs/read", "remove": "blobs/delete"},
+    "az": {
+        "write": "blobs/write",
+        "read": "blobs/read",
+        "list": "blobs/read",
+        "remove": "blobs/delete and containers/write",  # obstore removes by a batch, a request to the container
+    },
 }
 
 T = TypeVar("T")

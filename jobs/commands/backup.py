@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from ...cluster.backup.table_restore import TableChoice, TableRestoreReport
     from ...cluster.backup.take import BackupReport
     from ...cluster.backup.target import Target
+    from ...cluster.topology import Topology
 
 
 _MB = 1_000_000
@@ -47,7 +48,8 @@ name_option = click.option(
 cold_from_option = click.option(
     "--cold-from",
     metavar="URI",
-    help="Folder or URI that contains the cold files which the backup references but does not include.",
+    help="Folder or URI that contains the cold files which the backup references but does not include. "
+    "A URI without options is on the server of cold.endpoint.",
 )
 rate_option = click.option(
     "--rate",
@@ -92,15 +94,15 @@ def backup(
 ) -> int:
     """Write a consistent backup, or check an existing one.
 
-    Reads, writes and the sink continue meanwhile. URI is the folder that holds all backups: a local one, or any that
-    pyarrow can open, such as s3://bucket/folder, gs://bucket/folder or hdfs://host/folder. Cold files that an earlier
+    Reads, writes and the sink continue meanwhile. URI is the folder that holds all backups: a local one, or an
+    address such as s3://bucket/folder?endpoint=https://host:9000, gs://... or az://... Cold files that an earlier
     backup has copied there are not copied again. Without URI: backup.uri of the configuration.
     """
     uri = None if uri is None else _absolute(uri)
     if verify:
         if uri is None or keep is not None or take_over:
             raise click.UsageError("--verify needs the URI of the backups, and takes no --keep or --take-over")
-        return _verify(uri, name, None if cold_from is None else _absolute(cold_from), cluster.as_json)
+        return _verify(uri, name, None if cold_from is None else _absolute(cold_from), cluster)
     if cold_from is not None:
         raise click.UsageError("--cold-from can only be used with --verify or `timetier restore`")
     cluster.enter()
@@ -130,11 +132,11 @@ def backup(
     return 0
 
 
-def _verify(uri: str, name: str | None, cold_from: str | None, as_json: bool) -> int:
-
+def _verify(uri: str, name: str | None, cold_from: str | None, cluster: ClusterOptions) -> int:
+    elsewhere = None if cold_from is None else _cold_source(cold_from, _local_topology(cluster))
     with progress("checking bytes") as advance:
-        report = _run_check(uri, name=name, cold_from=cold_from, progress=advance)
-    show(_report_json(report), _check_text(report), as_json=as_json)
+        report = _run_check(uri, name=name, elsewhere=elsewhere, progress=advance)
+    show(_report_json(report), _check_text(report), as_json=cluster.as_json)
     return 0 if report.ok else 1
 
 
@@ -238,7 +240,7 @@ def _restore_table(
     from ...cluster.backup.table_restore import restore_table
     from ...cluster.backup.target import Target
 
-    target, elsewhere = Target.of(uri), None if cold_from is None else Target.of(cold_from)
+    target = Target.of(uri)
 
     async def run() -> TableRestoreReport:
         async with _backup_in_use(cluster.namespace, target, name) as (store, manifest):
@@ -248,7 +250,7 @@ def _restore_table(
                 target,
                 manifest,
                 choice,
-                elsewhere=elsewhere,
+                elsewhere=_cold_source(cold_from, store.view.routing.topology),
                 bytes_per_s=mb_per_s * _MB,
                 progress=advance,
             )
@@ -286,6 +288,23 @@ def _absolute(uri: str) -> str:
 
 
 # ---------------------------------------------------------------- work
+
+
+def _cold_source(cold_from: str | None, topology: Topology | None) -> Target | None:
+    """Return the place that --cold-from names; if it names no server, on that of the cluster's cold tier."""
+    from ...cluster.backup.target import Target
+
+    known = [one.prefix for one in topology.placements if one.prefix is not None] if topology else []
+    return None if cold_from is None else Target.of(cold_from, known)
+
+
+def _local_topology(cluster: ClusterOptions) -> Topology | None:
+    """Return the topology of the cluster that runs in the data folder, if one does."""
+    from ...actors.client.without_ray import saved_topology
+    from ...actors.runtime.ray_session import default_data_dir
+
+    folder = cluster.data_dir or (None if cluster.address else default_data_dir())
+    return None if folder is None else saved_topology(folder, cluster.namespace)
 
 
 class _RouterControl:
@@ -334,7 +353,6 @@ async def _run_restore(
     from ...cluster.backup.target import Target
 
     target = Target.of(uri)
-    elsewhere = None if cold_from is None else Target.of(cold_from)
     async with _backup_in_use(namespace, target, name) as (store, manifest):
         settings = RestoreSettings(
             bytes_per_s=mb_per_s * _MB, request_id_entries=store.config.storage.request_id_entries
@@ -345,7 +363,7 @@ async def _run_restore(
             _RouterControl(store),
             target,
             manifest,
-            elsewhere=elsewhere,
+            elsewhere=_cold_source(cold_from, store.view.routing.topology),
             settings=settings,
             progress=progress,
         )
@@ -370,7 +388,7 @@ async def _run_trust(namespace: str) -> None:
 
 
 def _run_check(
-    uri: str, *, name: str | None, cold_from: str | None, progress: Callable[[int, int], None]
+    uri: str, *, name: str | None, elsewhere: Target | None, progress: Callable[[int, int], None]
 ) -> CheckReport:
     """Read a whole backup and check it; needs no cluster."""
     from ...cluster.backup.check import check_backup
@@ -378,7 +396,6 @@ def _run_check(
     from ...cluster.backup.target import Target
 
     target = Target.of(uri)
-    elsewhere = None if cold_from is None else Target.of(cold_from)
     began_s = time.monotonic()
     report = check_backup(target, find_backup(target, name), elsewhere=elsewhere, progress=progress)
     report.seconds = time.monotonic() - began_s

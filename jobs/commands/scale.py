@@ -8,7 +8,7 @@ from typing import Any
 
 import click
 
-from ...cluster.cold_placement import ObjectPrefix, checked_endpoint, checked_region, checked_url
+from ...cluster.cold_placement import ObjectPrefix, checked_endpoint, checked_region, prefix_at
 from ...cluster.errors import InvalidRequest
 from ...cluster.support import formatting
 from .common import ByteRate, ClusterOptions, cluster_options, one_line, progress, show, timeout_option
@@ -26,6 +26,18 @@ def checked_by(check: Callable[[str], str]) -> Callable[[click.Context, click.Pa
     return callback
 
 
+def cold_prefix(url: str | None, endpoint: str, region: str) -> ObjectPrefix | None:
+    """Return the prefix that --cold-url, --cold-endpoint and --cold-region name. Raises UsageError."""
+    if url is None:
+        if endpoint or region:
+            raise click.UsageError("--cold-endpoint and --cold-region go with --cold-url")
+        return None
+    try:
+        return prefix_at(url, endpoint, region)
+    except ValueError as error:
+        raise click.BadParameter(str(error), param_hint=["--cold-url"]) from None
+
+
 @click.command()
 @click.option("--cache-nodes", type=click.IntRange(1, 64), help="Number of cache nodes per storage group.")
 @click.option("--gateways", type=click.IntRange(0, 64), help="Number of HTTP gateways per zone, on consecutive ports.")
@@ -36,7 +48,6 @@ def checked_by(check: Callable[[str], str]) -> Callable[[click.Context, click.Pa
 @click.option(
     "--cold-url",
     metavar="URL",
-    callback=checked_by(checked_url),
     help="Move the cold tier to this prefix in an object store: s3://BUCKET/PREFIX, gs://... or az://...",
 )
 @click.option("--cold-endpoint", metavar="URL", callback=checked_by(checked_endpoint), help="The server of --cold-url.")
@@ -60,7 +71,7 @@ def scale(
     gateways: int | None,
     storage_groups: int | None,
     cold_groups: int | None,
-    cold_url: str,
+    cold_url: str | None,
     cold_endpoint: str,
     cold_region: str,
     cold_disks: bool,
@@ -76,8 +87,7 @@ def scale(
     the number of groups or the cold tier's store changes, data moves in the background, also after this command has
     ended. The changes persist across `timetier down` and `up`.
     """
-    if (cold_endpoint or cold_region) and not cold_url:
-        raise click.UsageError("--cold-endpoint and --cold-region go with --cold-url")
+    prefix = cold_prefix(cold_url, cold_endpoint, cold_region)
     if cold_url and cold_disks:
         raise click.UsageError("pass --cold-url or --cold-disks, not both")
     has_cold = bool(cold_groups or cold_url or cold_disks)
@@ -104,7 +114,6 @@ def scale(
         order = next(name for name, is_wanted in orders.items() if is_wanted).replace("_", " ")
         _control_move(order, mb_per_s, timeout_s, cluster)
     else:
-        prefix = ObjectPrefix(cold_url, cold_endpoint, cold_region) if cold_url else None
         start = (
             partial(scale.scale_storage, groups=storage_groups)
             if storage_groups is not None

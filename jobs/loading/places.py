@@ -1,4 +1,4 @@
-"""Find the files to load: files, folders, patterns, archives, addresses of `pyarrow.fs` and standard input.
+"""Find the files to load: files, folders, patterns, archives, addresses and standard input.
 
 A folder stands for all files below it, in the order of their paths. Skipped are what Spark and Kafka Connect leave
 beside the data: names that begin with a dot or an underscore, and empty files. So are web pages and pictures, with a
@@ -27,6 +27,7 @@ import pyarrow.fs
 from ...cluster.backup.listing import list_folder
 from ...cluster.backup.redacted_uri import RedactedUri
 from ...cluster.errors import InvalidRequest
+from ...cluster.objects.files import open_files
 from .table_formats import table_warning
 from .unpacking import keep_copy, open_member
 
@@ -215,7 +216,7 @@ def _at_address(address: str) -> list[InputPlace]:
     problems = []
     for written in dict.fromkeys([below, quote(below, safe="/=:")]):
         try:
-            filesystem, path = pa.fs.FileSystem.from_uri(f"{scheme}://{host}{slash}{written}{question}{settings}")
+            filesystem, path = open_files(f"{scheme}://{host}{slash}{written}{question}{settings}")
             is_file = not parts and filesystem.get_file_info(path).type == pa.fs.FileType.File
             files = [path] if is_file else list(_matching(filesystem, path, parts))
             infos = filesystem.get_file_info(files)

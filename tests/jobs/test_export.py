@@ -16,7 +16,7 @@ import pytest
 from fakes.memory_table import Key, load_path
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
-from servers.minio_server import Minio
+from servers.minio_server import S3Server
 from timetier.cluster.errors import InvalidRequest, Unavailable
 from timetier.cluster.keys import MAX_TIMESTAMP, MAX_VALUE_BYTES, MIN_TIMESTAMP
 from timetier.jobs import export
@@ -154,20 +154,18 @@ def test_only_files_are_replaced(tmp_path: Path) -> None:
     assert (tmp_path / "link").is_symlink() and (tmp_path / "file").read_bytes() == b"new"
 
 
-@pytest.mark.parametrize("copy_bytes", [export.S3_COPY_BYTES, 1])
-def test_an_object_appears_whole_or_not_at_all(minio: Minio, monkeypatch: pytest.MonkeyPatch, copy_bytes: int) -> None:
-    monkeypatch.setattr(export, "S3_COPY_BYTES", copy_bytes)
-    url = minio.new_url()
-    uri = f"{url}/a.csv?region={minio.region}&scheme=http&endpoint_override=127.0.0.1:{minio.port}"
+def test_an_object_appears_whole_or_not_at_all(s3_server: S3Server) -> None:
+    url = s3_server.new_url()
+    uri = f"{url}/a.csv?region={s3_server.region}&scheme=http&endpoint_override=127.0.0.1:{s3_server.port}"
     assert ExportFile(uri, overwrite=False).ending == ".csv"
     assert ExportFile(uri, overwrite=False).write([b"fir", b"st"]) == 5
     with pytest.raises(InvalidRequest, match="--overwrite"):
         ExportFile(uri, overwrite=False).write([b"second"])
     with pytest.raises(Unavailable):
         ExportFile(uri, overwrite=True).write(failing(Unavailable("no replica")))
-    assert minio.get(f"{url}/a.csv") == b"first"
+    assert s3_server.get(f"{url}/a.csv") == b"first"
     ExportFile(uri, overwrite=True).write([b"third."])
-    assert {name: size for name, size in minio.objects(url).items() if name} == {"a.csv": 6}
+    assert {name: size for name, size in s3_server.objects(url).items() if name} == {"a.csv": 6}
 
 
 def test_keys_in_an_address_are_not_shown() -> None:

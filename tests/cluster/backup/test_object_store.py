@@ -10,8 +10,11 @@ from contextlib import redirect_stderr, redirect_stdout
 from pathlib import Path
 from urllib.parse import quote, unquote
 
+import msgspec
 import pytest
 from clusters.scripted_cluster import QUICK, ScriptedCluster
+from servers.cloud_stores import cloud_store, use_dummy_credentials
+from servers.minio_server import S3Server
 from servers.object_store import (
     BUCKET,
     CREATE_BUCKET,
@@ -26,14 +29,18 @@ from servers.object_store import (
     ObjectStore,
     object_store,
 )
+from timetier.actors.client import without_ray
 from timetier.cluster.backup.check import check_backup
+from timetier.cluster.backup.prune import prune_backups
 from timetier.cluster.backup.reader import find_backup
 from timetier.cluster.backup.redacted_uri import RedactedUri
 from timetier.cluster.backup.restore import restore_backup
 from timetier.cluster.backup.take import BackupReport, take_backup
 from timetier.cluster.backup.target import Target
+from timetier.cluster.cold_placement import ColdPlacement, ObjectPrefix
 from timetier.cluster.errors import InvalidRequest, Unavailable
 from timetier.cluster.keys import item_key
+from timetier.cluster.topology import Topology
 from timetier.jobs.command_line import commands
 from timetier.jobs.commands.common import run_command
 
@@ -100,13 +107,54 @@ def test_without_each_right_in_turn_a_backup_is_whole_or_says_what_was_refused(
                     assert check_backup(Target.of(store.uri()), find_backup(Target.of(store.uri()), name)).ok
                 else:
                     assert right in (LIST, GET, PUT)
-                    with pytest.raises(Unavailable, match="ACCESS_DENIED") as refused:
+                    with pytest.raises(Unavailable, match="AccessDenied") as refused:
                         await take(old, store.uri(), name)
                     assert f"in s3://{BUCKET}?" in refused.value.message
                     assert not tells_credentials(refused.value.message)
                     assert f"{name}/manifest.json" not in store.objects
 
     asyncio.run(asyncio.wait_for(body(), 120))
+
+
+def test_backups_on_a_real_server_are_pruned_and_restored(tmp_path: Path, s3_server: S3Server) -> None:
+    async def body() -> None:
+        uri = s3_server.address(s3_server.new_url())
+        async with ScriptedCluster(tmp_path / "a") as old:
+            timelines = await fill(old)
+            for name in ("one", "two"):
+                await take(old, uri, name)
+            expected = await old.pages(timelines)
+        target = Target.of(uri)
+        manifest = find_backup(target, None)
+        assert prune_backups(target, manifest.cluster_id, 1).removed == ["one"]
+        assert target.entries()[0] == ["cold", "two"] and check_backup(target, manifest).ok
+        async with ScriptedCluster(tmp_path / "b", name="b") as new:
+            await restore_backup(new.view, new.client, new, target, manifest, settings=QUICK)
+            assert await new.pages(timelines) == expected
+
+    asyncio.run(asyncio.wait_for(body(), 120))
+
+
+@pytest.mark.long
+def test_cold_from_takes_azure_and_the_server_of_the_cold_tier(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def back_up() -> Topology:
+        async with ScriptedCluster(tmp_path / "a") as old:
+            await fill(old)
+            await take(old, str(tmp_path / "backups"), "one")
+            return old.view.routing.topology
+
+    use_dummy_credentials(monkeypatch, tmp_path)
+    with cloud_store(azure=True) as cloud, cloud_store(azure=True) as usual:
+        monkeypatch.setenv("AZURE_STORAGE_ENDPOINT", usual.endpoint)  # never the cloud's
+        placement = ColdPlacement(0, 1, ObjectPrefix("az://history/new", cloud.endpoint))
+        topology = msgspec.structs.replace(asyncio.run(back_up()), cold_placements=(placement,))
+        monkeypatch.setattr(without_ray, "saved_topology", lambda folder, namespace: topology)
+        words = ["backup", str(tmp_path / "backups"), "--verify", "--cold-from", "az://history/old"]
+        words += ["--data-dir", str(tmp_path)]
+        assert run_command(commands, words) == 1
+        for file in (tmp_path / "backups" / "cold").iterdir():
+            cloud.objects[f"old/group-0/{file.name}"] = file.read_bytes()
+        assert run_command(commands, words) == 0
 
 
 def tells_credentials(text: str) -> bool:
@@ -146,7 +194,7 @@ def test_no_report_and_no_error_tells_the_credentials_of_a_uri(tmp_path: Path, s
     store.denied = {GET}
     status, text = verify(store.uri("b"))
     assert status != 0
-    assert "ACCESS_DENIED" in text
+    assert "AccessDenied" in text
     assert not tells_credentials(text), text
 
 

@@ -14,7 +14,7 @@ from fakes.cold_model import cold_file
 from fakes.memory_objects import MemoryObjects
 from msgspec.structs import replace
 from servers.faulty_proxy import Proxy
-from servers.minio_server import Minio
+from servers.minio_server import S3Server
 from support.topologies import small_topology
 from support.virtual_time import run
 from timetier.cluster.blocks.block import OwnerRows, checksum, decode_block, read_index
@@ -387,33 +387,35 @@ async def test_scrubbing_is_on_request_and_finds_damage(node: Node, store: Memor
 # ---------------------------------------------------------------- a real server
 
 
-def test_on_a_real_server(minio: Minio, minio_proxy: Proxy, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_on_a_real_server(
+    s3_server: S3Server, s3_proxy: Proxy, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(uploads, "MEMORY_BYTES", 6_000)
     monkeypatch.setattr(object_files, "LIST_PAGE", 1)
     monkeypatch.setattr(object_files, "_READ_BACK_BYTES", 400_000)
-    url, large = minio.new_url(), bytes(range(256)) * 4_096
+    url, large = s3_server.new_url(), bytes(range(256)) * 4_096
 
     async def check() -> None:
-        async with started(open_store(url, minio_proxy.endpoint, minio.region), tmp_path) as node:
-            minio_proxy.reset_counts()
-            minio_proxy.fail("lose_answer", "PUT", times=1)
+        async with started(open_store(url, s3_proxy.endpoint, s3_server.region), tmp_path) as node:
+            s3_proxy.reset_counts()
+            s3_proxy.fail("lose_answer", "PUT", times=1)
             assert await node.send(pieces()) == FileWritten(len(DATA), checksum(DATA), in_doubt=True)
             await node.call(FileWrite("large", 0, 0, large, True, checksum(large), 1, TOKENS))
-            assert minio_proxy.requests["PUT"] == 2 and minio.get(f"{url}/{KEY}") == DATA
+            assert s3_proxy.requests["PUT"] == 2 and s3_server.get(f"{url}/{KEY}") == DATA
 
             before = dict(node.service.counters.totals)
             answers = await asyncio.gather(*(node.call(block(0, OWNER)) for _ in range(64)))
             sent = {name: total - before.get(name, 0) for name, total in node.service.counters.totals.items()}
             assert all(answer.part for answer in answers) and sent["object_gets"] - sent["object_repeats"] == 1
 
-            minio_proxy.fail("throttle", "GET")
+            s3_proxy.fail("throttle", "GET")
             with pytest.raises(Unavailable, match="is throttling"):
                 await node.call(block(1))
-            minio_proxy.heal()
+            s3_proxy.heal()
             assert [(await node.call(FileList(after))).names for after in ("", FILE)] == [[FILE], ["large"]]
             await node.call(FileRemove([FILE, "large"], 1, False, TOKENS))
             with pytest.raises(Corrupt, match="is missing in the object store"):
                 await node.call(block(1))
 
     asyncio.run(check())
-    assert set(minio.objects(url)) == {"owner-1.json", "owner-2.json"}
+    assert set(s3_server.objects(url)) == {"owner-1.json", "owner-2.json"}

@@ -10,12 +10,15 @@ from collections.abc import Awaitable, Iterator
 from pathlib import Path
 
 import pytest
-from servers.cloud_stores import BUCKET, MODIFIED_S, Cloud, cloud_store, error_xml
+from servers.cloud_stores import BUCKET, MODIFIED_S, Cloud, cloud_store, error_xml, use_dummy_credentials
 from servers.faulty_proxy import Proxy
-from servers.minio_server import SECRET, Minio
+from servers.minio_server import SECRET, S3Server
 from timetier.cluster.errors import ConfigError, Unavailable
+from timetier.cluster.messages import AskMarkers, Markers
+from timetier.cluster.objects import client
 from timetier.cluster.objects import cloud as cloud_module
 from timetier.cluster.objects.cloud import open_store
+from timetier.cluster.objects.markers import answer_markers
 from timetier.cluster.objects.probe import probe
 from timetier.cluster.objects.store import STORE_REASON, NoSuchKey, ObjectStore
 
@@ -24,14 +27,7 @@ URL = f"s3://{BUCKET}/p"
 
 @pytest.fixture(autouse=True)
 def _only_dummy_credentials(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    for name in list(os.environ):
-        if name.startswith(("AWS_", "GOOGLE_", "AZURE_")) and name != "AWS_ACCESS_KEY_ID":
-            monkeypatch.delenv(name)
-    monkeypatch.setenv("HOME", str(tmp_path))
-    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", SECRET)
-    monkeypatch.setenv("GOOGLE_BEARER_TOKEN", SECRET)
-    monkeypatch.setenv("AZURE_STORAGE_ACCOUNT_NAME", "dummy")
-    monkeypatch.setenv("AZURE_STORAGE_SAS_KEY", f"sig={SECRET}")
+    use_dummy_credentials(monkeypatch, tmp_path)
 
 
 @pytest.fixture
@@ -73,10 +69,10 @@ async def keeps_the_protocol(store: ObjectStore) -> None:
         await store.get("g/a", 0, 1)
 
 
-def test_a_real_server_keeps_the_protocol(minio: Minio) -> None:
-    url = minio.new_url()
-    asyncio.run(keeps_the_protocol(open_store(url, minio.endpoint, minio.region)))
-    assert set(minio.objects(url)) == {"g/b", "g/c", "g1/d"}
+def test_a_real_server_keeps_the_protocol(s3_server: S3Server) -> None:
+    url = s3_server.new_url()
+    asyncio.run(keeps_the_protocol(open_store(url, s3_server.endpoint, s3_server.region)))
+    assert set(s3_server.objects(url)) == {"g/b", "g/c", "g1/d"}
 
 
 @pytest.mark.parametrize("scheme", ["s3", "gs", "az"])
@@ -124,6 +120,41 @@ def test_an_error_has_its_reason_no_secret_and_costs_one_request(
     assert error.message.startswith(f"the object store {URL} ") and words in error.message
 
 
+@pytest.mark.parametrize(
+    ("body", "words"),
+    [
+        (error_xml("AccessDenied", f"{SECRET} may not perform: kms:GenerateDataKey"), "the right kms:GenerateDataKey"),
+        (error_xml("RequestTimeTooSkewed", SECRET), "the clock of this machine"),
+        (error_xml("AuthenticationFailed", "Request date header too old"), "the clock of this machine"),
+        (error_xml("AccessDenied", "with an explicit deny in a service control policy"), "a service control policy"),
+        (error_xml("AccountProblem", SECRET), "HTTP 403 AccountProblem"),
+        (f"<html>{SECRET}</html>", "gives no reason"),
+    ],
+)
+def test_a_refusal_for_another_cause_asks_for_no_right_on_the_bucket(cloud: Cloud, body: str, words: str) -> None:
+    cloud.refusal = 403, body
+    with pytest.raises(ConfigError, match=words) as caught:
+        asyncio.run(probe(open_store(URL, cloud.endpoint, "test-1"), URL))
+    assert "grant" not in caught.value.message and SECRET not in caught.value.message
+
+
+def test_folders_that_a_console_has_made_are_no_objects(s3_server: S3Server) -> None:
+    url = s3_server.new_url()
+    store = open_store(url, s3_server.endpoint, s3_server.region)
+
+    async def check() -> None:
+        for folder in ("", "g/"):
+            s3_server.put(f"{url}/{folder}", b"")
+            await probe(store, url)
+            assert await answer_markers(store, AskMarkers()) == Markers([], is_vacant=True)
+        for name in "abc":
+            await store.put(f"g/{name}", b"data")
+        assert [one.name for one in await store.list("g", limit=2)] == ["a", "b"]
+        assert await answer_markers(store, AskMarkers()) == Markers([])
+
+    asyncio.run(check())
+
+
 def test_a_closed_port_and_a_silent_one(monkeypatch: pytest.MonkeyPatch) -> None:
     with socket.socket() as server:
         server.bind(("127.0.0.1", 0))
@@ -135,15 +166,15 @@ def test_a_closed_port_and_a_silent_one(monkeypatch: pytest.MonkeyPatch) -> None
 
 
 def test_a_real_server_tells_a_wrong_key_and_a_missing_bucket(
-    minio: Minio, minio_proxy: Proxy, monkeypatch: pytest.MonkeyPatch
+    s3_server: S3Server, s3_proxy: Proxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    store = open_store("s3://no-such-bucket/p", minio.endpoint, minio.region)
+    store = open_store("s3://no-such-bucket/p", s3_server.endpoint, s3_server.region)
     assert "has no such bucket" in failure(store.get("a", 0, 1)).message
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", f"{SECRET}-wrong")
-    store = open_store(minio.new_url(), minio_proxy.endpoint, minio.region)
+    store = open_store(s3_server.new_url(), s3_proxy.endpoint, s3_server.region)
     for request in (store.get("a"), store.put("a", b"a"), store.list("g"), store.remove("a")):
         assert "does not accept the credentials" in failure(request).message
-    assert len(minio_proxy.asked) == 4
+    assert len(s3_proxy.asked) == 4
 
 
 def test_keys_and_region_come_from_the_profile_unless_variables_have_them(
@@ -192,13 +223,10 @@ def test_the_proxy_of_the_environment_is_used(cloud: Cloud, monkeypatch: pytest.
 
 
 def test_unusable_settings_get_one_clear_error(cloud: Cloud, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("AWS_ENDPOINT_URL_S3", f"{cloud.endpoint}/other")
-    with pytest.raises(ConfigError, match="AWS_ENDPOINT_URL_S3 would replace"):
-        open_store(URL, cloud.endpoint, "test-1")
     monkeypatch.setenv("GOOGLE_SERVICE_ACCOUNT_KEY", f'"{SECRET}"')
     with pytest.raises(ConfigError, match="GOOGLE_SERVICE_ACCOUNT_KEY") as caught:
         open_store("gs://history/p", cloud.endpoint)
     assert SECRET not in caught.value.message and caught.value.__context__ is None
-    monkeypatch.setattr(cloud_module, "find_spec", lambda name: None)
-    with pytest.raises(ConfigError, match=r"pip install 'timetier\[bucket\]'"):
+    monkeypatch.setattr(client, "find_spec", lambda name: None)
+    with pytest.raises(ConfigError, match="need the package obstore"):
         open_store(URL, cloud.endpoint, "test-1")

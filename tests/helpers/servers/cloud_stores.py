@@ -2,13 +2,20 @@
 
 from __future__ import annotations
 
+import os
 import re
+import ssl
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
 from typing import Any
 from urllib.parse import parse_qsl, unquote, urlsplit
+
+import pytest
+
+from .minio_server import SECRET
 
 BUCKET = "history"
 _DATE = "Thu, 01 Jan 2026 00:00:00 GMT"
@@ -20,9 +27,22 @@ class Cloud:
 
     def __init__(self) -> None:
         self.endpoint = ""
+        self.region = ""  # if set, requests that are not signed for it are redirected
         self.objects: dict[str, bytes] = {}
         self.seen: list[tuple[str, str]] = []
         self.refusal: tuple[int, str] | None = None
+
+
+def use_dummy_credentials(monkeypatch: pytest.MonkeyPatch, home: Path) -> None:
+    """Give each cloud credentials that need no request, and no other settings."""
+    for name in list(os.environ):
+        if name.startswith(("AWS_", "GOOGLE_", "AZURE_")) and name != "AWS_ACCESS_KEY_ID":
+            monkeypatch.delenv(name)
+    monkeypatch.setenv("HOME", str(home))
+    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", SECRET)
+    monkeypatch.setenv("GOOGLE_BEARER_TOKEN", SECRET)
+    monkeypatch.setenv("AZURE_STORAGE_ACCOUNT_NAME", "dummy")
+    monkeypatch.setenv("AZURE_STORAGE_SAS_KEY", f"sig={SECRET}")
 
 
 def error_xml(code: str, more: str = "") -> str:
@@ -31,12 +51,14 @@ def error_xml(code: str, more: str = "") -> str:
 
 
 @contextmanager
-def cloud_store(*, azure: bool = False) -> Iterator[Cloud]:
+def cloud_store(*, azure: bool = False, tls: ssl.SSLContext | None = None) -> Iterator[Cloud]:
     """Run a store until the end of the block."""
     cloud = Cloud()
     handler = type("Handler", (_Handler,), {"cloud": cloud, "azure": azure})
     with ThreadingHTTPServer(("127.0.0.1", 0), handler) as server:
-        cloud.endpoint = f"http://127.0.0.1:{server.server_port}"
+        if tls is not None:
+            server.socket = tls.wrap_socket(server.socket, server_side=True)
+        cloud.endpoint = f"{'https' if tls else 'http'}://127.0.0.1:{server.server_port}"
         thread = threading.Thread(target=server.serve_forever, kwargs={"poll_interval": 0.005}, daemon=True)
         thread.start()
         try:
@@ -60,6 +82,8 @@ class _Handler(BaseHTTPRequestHandler):
         body = self.rfile.read(int(self.headers.get("Content-Length", "0")))
         if cloud.refusal is not None:
             self._send(cloud.refusal[0], cloud.refusal[1].encode())
+        elif cloud.region not in self.headers.get("Authorization", ""):
+            self._send(301, error_xml("PermanentRedirect").encode(), {"x-amz-bucket-region": cloud.region})
         elif bucket != BUCKET:
             self._send(404, error_xml("ContainerNotFound" if self.azure else "NoSuchBucket").encode())
         elif self.command == "POST":
@@ -97,16 +121,21 @@ class _Handler(BaseHTTPRequestHandler):
             and key > query.get("start-after", "")
             and key >= query.get("startFrom", "")
         ]
+        start = len(query.get("prefix", ""))
+        folders = {key[: key.index("/", start) + 1] for key, _ in found if "delimiter" in query and "/" in key[start:]}
+        found = [one for one in found if not one[0].startswith(tuple(folders))]
         if self.azure:
             blob = (
                 "<Blob><Name>{}</Name><Properties><Content-Length>{}</Content-Length><Content-Type>a/b</Content-Type>"
                 f"<Last-Modified>{_DATE}</Last-Modified></Properties></Blob>"
             )
             blobs = "".join(blob.format(*one) for one in found)
+            blobs += "".join(f"<BlobPrefix><Name>{name}</Name></BlobPrefix>" for name in folders)
             self._send(200, f"<EnumerationResults><Blobs>{blobs}</Blobs></EnumerationResults>".encode())
         else:
             entry = "<Contents><Key>{}</Key><Size>{}</Size><LastModified>2026-01-01T00:00:00Z</LastModified></Contents>"
             entries = "".join(entry.format(*one) for one in found)
+            entries += "".join(f"<CommonPrefixes><Prefix>{name}</Prefix></CommonPrefixes>" for name in folders)
             self._send(200, f"<ListBucketResult>{entries}</ListBucketResult>".encode())
 
     def _remove_in_batch(self, request: str) -> None:

@@ -38,8 +38,11 @@ _SETTINGS = {
 }
 
 
-class Minio:
+class S3Server:
     """A running server. Its methods use the S3 protocol, and nothing of TimeTier."""
+
+    key_id = KEY_ID
+    secret = SECRET
 
     def __init__(self, port: int) -> None:
         self.port = port
@@ -75,14 +78,14 @@ class Minio:
         """Remove an object."""
         self._ask("DELETE", url.removeprefix("s3:/"))
 
-    def keys_with(self, rights: Iterable[str]) -> dict[str, str]:
-        """Return the environment of a client that has only these of `RIGHTS`."""
-        allowed = {"Effect": "Allow", "Action": list(rights), "Resource": [f"arn:aws:s3:::{BUCKET}*"]}
-        policy = json.dumps({"Version": "2012-10-17", "Statement": [allowed]})
-        form = urlencode({"Action": "AssumeRole", "Version": "2011-06-15", "Policy": policy})
-        answer = ElementTree.fromstring(self._ask("POST", "/", body=form.encode(), service="sts"))
-        tags = {"ACCESS_KEY_ID": "AccessKeyId", "SECRET_ACCESS_KEY": "SecretAccessKey", "SESSION_TOKEN": "SessionToken"}
-        return {f"AWS_{name}": answer.findtext(f".//{{*}}{tag}", "") for name, tag in tags.items()}
+    def address(self, url: str) -> str:
+        """Return a URL with the options that lead to this server."""
+        return f"{url}?endpoint={self.endpoint}&region={self.region}"
+
+    def open_uploads(self, url: str) -> int:
+        """Return how many uploads in parts of an object are neither complete nor aborted."""
+        query = {"uploads": "", "prefix": url.removeprefix(f"s3://{BUCKET}/")}
+        return len(ElementTree.fromstring(self._ask("GET", f"/{BUCKET}", query)).findall("{*}Upload"))
 
     def _ask(
         self, method: str, path: str, query: dict[str, str] | None = None, body: bytes = b"", service: str = "s3"
@@ -96,11 +99,12 @@ class Minio:
         request = "\n".join((method, path, parameters, lines, names, digest))
         scope = (now[:8], REGION, service, "aws4_request")
         text = "\n".join(("AWS4-HMAC-SHA256", now, "/".join(scope), hashlib.sha256(request.encode()).hexdigest()))
-        signature = f"AWS4{SECRET}".encode()
+        signature = f"AWS4{self.secret}".encode()
         for part in (*scope, text):
             signature = hmac.digest(signature, part.encode(), "sha256")
         headers["authorization"] = (
-            f"AWS4-HMAC-SHA256 Credential={KEY_ID}/{'/'.join(scope)},SignedHeaders={names},Signature={signature.hex()}"
+            f"AWS4-HMAC-SHA256 Credential={self.key_id}/{'/'.join(scope)},"
+            f"SignedHeaders={names},Signature={signature.hex()}"
         )
         if service == "sts":
             headers["content-type"] = "application/x-www-form-urlencoded"
@@ -114,6 +118,19 @@ class Minio:
         if answer.status >= 300:
             raise OSError(f"{method} {path}: {answer.status} {data.decode()}")
         return data
+
+
+class Minio(S3Server):
+    """A running MinIO."""
+
+    def keys_with(self, rights: Iterable[str]) -> dict[str, str]:
+        """Return the environment of a client that has only these of `RIGHTS`."""
+        allowed = {"Effect": "Allow", "Action": list(rights), "Resource": [f"arn:aws:s3:::{BUCKET}*"]}
+        policy = json.dumps({"Version": "2012-10-17", "Statement": [allowed]})
+        form = urlencode({"Action": "AssumeRole", "Version": "2011-06-15", "Policy": policy})
+        answer = ElementTree.fromstring(self._ask("POST", "/", body=form.encode(), service="sts"))
+        tags = {"ACCESS_KEY_ID": "AccessKeyId", "SECRET_ACCESS_KEY": "SecretAccessKey", "SESSION_TOKEN": "SessionToken"}
+        return {f"AWS_{name}": answer.findtext(f".//{{*}}{tag}", "") for name, tag in tags.items()}
 
 
 @contextmanager

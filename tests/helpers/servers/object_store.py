@@ -1,4 +1,4 @@
-"""An object store in a thread, with as much of the S3 protocol as pyarrow needs, on 127.0.0.1 only.
+"""An object store in a thread, with as much of the S3 protocol as backups need, on 127.0.0.1 only.
 
 Rights can be revoked: each request needs one of `RIGHTS`, named as in the policies of real stores.
 """
@@ -33,11 +33,10 @@ class ObjectStore:
         self.objects: dict[str, bytes] = {}
         self.denied: set[str] = set()
         self.asked: list[tuple[str, str]] = []
-        self.uploads: dict[str, tuple[str, dict[int, bytes]]] = {}
         self.port = 0
 
     def uri(self, folder: str = "", *, key_id: str = KEY_ID, secret: str = SECRET) -> str:
-        """Return a URI with endpoint, region and credentials, so that pyarrow contacts no other server."""
+        """Return a URI with endpoint, region and credentials, so that the client contacts no other server."""
         credentials = f"{quote(key_id, safe='')}:{quote(secret, safe='')}"
         place = f"{BUCKET}/{folder}".rstrip("/")
         return f"s3://{credentials}@{place}?region=test-1&scheme=http&endpoint_override=127.0.0.1:{self.port}"
@@ -72,6 +71,7 @@ class _Refusal(Exception):
 
 class _Handler(BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
+    disable_nagle_algorithm = True
     store: ObjectStore
 
     def log_message(self, format: str, *arguments: object) -> None:
@@ -81,12 +81,12 @@ class _Handler(BaseHTTPRequestHandler):
         parts = urlsplit(self.path)
         bucket, _, key = unquote(parts.path).lstrip("/").partition("/")
         query = {name: values[0] for name, values in parse_qs(parts.query, keep_blank_values=True).items()}
-        body = self._body()
+        body = self.rfile.read(int(self.headers.get("Content-Length", "0")))
         try:
             if f"Credential={KEY_ID}/" not in self.headers.get("Authorization", ""):
                 raise _Refusal(HTTPStatus.FORBIDDEN, "InvalidAccessKeyId")
             if key:
-                self._answer_about_object(key, query, body)
+                self._answer_about_object(key, body)
             else:
                 self._answer_about_bucket(bucket, query)
         except _Refusal as refusal:
@@ -134,7 +134,7 @@ class _Handler(BaseHTTPRequestHandler):
         )
         self._send(HTTPStatus.OK, text.encode())
 
-    def _answer_about_object(self, key: str, query: dict[str, str], body: bytes) -> None:
+    def _answer_about_object(self, key: str, body: bytes) -> None:
         store = self.store
         if self.command in ("GET", "HEAD"):
             self._require(GET, key)
@@ -142,33 +142,12 @@ class _Handler(BaseHTTPRequestHandler):
                 denied = LIST in store.denied
                 raise _Refusal(*_FORBIDDEN if denied else (HTTPStatus.NOT_FOUND, "NoSuchKey"))
             self._send_object(store.objects[key])
-        elif self.command == "DELETE" and "uploadId" in query:
-            store.uploads.pop(query["uploadId"], None)
-            self._send(HTTPStatus.NO_CONTENT)
         elif self.command == "DELETE":
             self._require(DELETE, key)
             store.objects.pop(key, None)
             self._send(HTTPStatus.NO_CONTENT)
         else:
             self._require(PUT, key)
-            self._put(key, query, body)
-
-    def _put(self, key: str, query: dict[str, str], body: bytes) -> None:
-        store = self.store
-        if "uploads" in query:
-            upload = f"upload-{len(store.asked)}"
-            store.uploads[upload] = key, {}
-            tag = "InitiateMultipartUploadResult"
-            self._send(HTTPStatus.OK, f"<{tag}><UploadId>{upload}</UploadId></{tag}>".encode())
-        elif "partNumber" in query:
-            store.uploads[query["uploadId"]][1][int(query["partNumber"])] = body
-            self._send(HTTPStatus.OK, etag=True)
-        elif "uploadId" in query:
-            _, parts = store.uploads.pop(query["uploadId"])
-            store.objects[key] = b"".join(parts[number] for number in sorted(parts))
-            tag = "CompleteMultipartUploadResult"
-            self._send(HTTPStatus.OK, f"<{tag}><Key>{escape(key)}</Key></{tag}>".encode())
-        else:
             store.objects[key] = body
             self._send(HTTPStatus.OK, etag=True)
 
@@ -177,41 +156,21 @@ class _Handler(BaseHTTPRequestHandler):
         if right in self.store.denied:
             raise _Refusal(*_FORBIDDEN)
 
-    def _body(self) -> bytes:
-        if "chunked" in self.headers.get("Transfer-Encoding", ""):
-            body = b"".join(self._chunks())
-        else:
-            body = self.rfile.read(int(self.headers.get("Content-Length", "0")))
-        if "aws-chunked" not in self.headers.get("Content-Encoding", ""):
-            return body
-        found = b""
-        while body:  # SIZE;signature CRLF data CRLF ... 0 CRLF checksums
-            size, _, body = body.partition(b"\r\n")
-            length = int(size.partition(b";")[0], 16)
-            if not length:
-                break
-            found, body = found + body[:length], body[length + 2 :]
-        return found
-
-    def _chunks(self) -> Iterator[bytes]:
-        while length := int(self.rfile.readline().partition(b";")[0], 16):
-            yield self.rfile.read(length)
-            self.rfile.readline()
-        while self.rfile.readline().strip():
-            pass
-
     def _send_object(self, data: bytes) -> None:
         status, wanted = HTTPStatus.OK, data
         if span := self.headers.get("Range", "").removeprefix("bytes="):
             first, _, last = span.partition("-")
             status, wanted = HTTPStatus.PARTIAL_CONTENT, data[int(first) : int(last or len(data)) + 1]
-        self._send(status, wanted, etag=True)
+            span = f"bytes {first}-{int(first) + len(wanted) - 1}/{len(data)}"
+        self._send(status, wanted, etag=True, span=span)
 
-    def _send(self, status: HTTPStatus, body: bytes = b"", *, etag: bool = False) -> None:
+    def _send(self, status: HTTPStatus, body: bytes = b"", *, etag: bool = False, span: str = "") -> None:
         self.send_response(status)
         if status != HTTPStatus.NO_CONTENT:
             self.send_header("Content-Length", str(len(body)))
         self.send_header("Last-Modified", "Thu, 01 Jan 2026 00:00:00 GMT")
+        if span:
+            self.send_header("Content-Range", span)
         if etag:
             self.send_header("ETag", '"0"')
         self.end_headers()

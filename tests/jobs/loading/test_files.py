@@ -15,7 +15,7 @@ import pyarrow as pa
 import pyarrow.orc
 import pyarrow.parquet
 import pytest
-from servers.minio_server import KEY_ID, SECRET, Minio
+from servers.minio_server import S3Server
 from timetier.cluster.errors import InvalidRequest
 from timetier.jobs.loading import json_files, json_scanner
 from timetier.jobs.loading.options import FileOptions
@@ -529,16 +529,15 @@ def test_addresses_of_pyarrow_are_read(tmp_path: Path) -> None:
         find_places([f"{tmp_path.as_uri()}/none.csv"])
 
 
-@pytest.mark.minio
-def test_a_bucket_has_folders_of_spark_and_tables_with_a_log(tmp_path: Path, minio: Minio) -> None:
-    url = minio.new_url()
+def test_a_bucket_has_folders_of_spark_and_tables_with_a_log(tmp_path: Path, s3_server: S3Server) -> None:
+    url = s3_server.new_url()
     pa.parquet.write_table(pa.Table.from_pylist(ROWS), tmp_path / "rows.parquet")
-    minio.put(f"{url}/hour=09%3A00/rows.parquet", (tmp_path / "rows.parquet").read_bytes())
-    address = f"{url}/hour=09%3A00?endpoint_override=127.0.0.1:{minio.port}&scheme=http&region={minio.region}"
-    address = address.replace("s3://", f"s3://{KEY_ID}:{SECRET}@")
+    s3_server.put(f"{url}/hour=09%3A00/rows.parquet", (tmp_path / "rows.parquet").read_bytes())
+    address = f"{url}/hour=09%3A00?endpoint_override=127.0.0.1:{s3_server.port}&scheme=http&region={s3_server.region}"
+    address = address.replace("s3://", f"s3://{s3_server.key_id}:{s3_server.secret}@")
     (place,) = find_places([address])
     assert Read(place).rows == [{**row, "hour": "09:00"} for row in ROWS]
-    minio.put(f"{url}/_delta_log/00000.json", b"{}")
+    s3_server.put(f"{url}/_delta_log/00000.json", b"{}")
     with pytest.raises(InvalidRequest, match=f"^{url} is a Delta table"):
         find_places([address])
 

@@ -1,0 +1,76 @@
+"""A place in an object store: `s3://BUCKET/PATH?endpoint=URL&region=NAME`, `gs://...`, `az://...` (*pure*).
+
+pyarrow's way to write it is understood as well. Errors never quote a value, which may hold credentials.
+"""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass, field
+from urllib.parse import parse_qsl, unquote
+
+from ..cold_placement import server_of
+
+_SCHEMES = {"s3": "s3", "gs": "gs", "gcs": "gs", "az": "az"}
+_BUCKET = re.compile(r"[A-Za-z0-9$][\w.-]*", re.ASCII)
+# They tune pyarrow's client, or concern the creation of buckets.
+_WITHOUT_EFFECT = {
+    "s3": {"allow_bucket_creation", "allow_bucket_deletion", "allow_delayed_open", "smart_defaults"},
+    "gs": {"location", "project_id", "retry_limit_seconds"},
+}
+
+
+@dataclass(frozen=True)
+class StoreAddress:
+    """What an address says. What it leaves empty comes from the environment.
+
+    `keys`: id and secret of an access key. `authorities`: files of trusted certificates, or folders of such.
+    """
+
+    scheme: str
+    bucket: str
+    path: str = ""
+    endpoint: str = ""
+    region: str = ""
+    keys: tuple[str, str] | None = field(default=None, repr=False)
+    is_anonymous: bool = False
+    authorities: tuple[str, ...] = ()
+    verifies_certificates: bool = True
+
+    @property
+    def url(self) -> str:
+        """Bucket and path, for messages."""
+        return f"{self.scheme}://{self.bucket}/{self.path}".rstrip("/")
+
+
+def parse_address(uri: str) -> StoreAddress | None:
+    """Return the parts of an address; None if its scheme is none of an object store. Raises ValueError."""
+    written_scheme, mark, rest = uri.partition("://")
+    scheme = _SCHEMES.get(written_scheme)
+    if not mark or scheme is None:
+        return None
+    place, _, query = rest.partition("#")[0].partition("?")
+    authority, _, path = place.partition("/")
+    credentials, _, bucket = authority.rpartition("@")
+    if not _BUCKET.fullmatch(bucket):
+        raise ValueError(f"write {scheme}://BUCKET/PATH, and put credentials into the environment")
+    path = unquote(path).rstrip("/")
+    if path and (re.search(r"[\x00-\x1f\x7f]", path) or {"", ".", ".."} & set(path.split("/"))):
+        raise ValueError("its path has a control character, or a part that is empty, . or ..")
+    is_anonymous, keys = credentials == "anonymous", None
+    if credentials and not is_anonymous:
+        if scheme != "s3":
+            raise ValueError(f"{scheme}:// takes credentials from the environment only")
+        key_id, _, secret = credentials.partition(":")
+        keys = unquote(key_id), unquote(secret)
+
+    endpoint, region, options = server_of(dict(parse_qsl(query, keep_blank_values=True)))
+    authorities = tuple(filter(None, [options.pop("tls_ca_file_path", ""), options.pop("tls_ca_dir_path", "")]))
+    verifies = options.pop("tls_verify_certificates", "true").lower()
+    if verifies not in ("true", "1", "false", "0"):
+        raise ValueError("tls_verify_certificates is true or false")
+    if unknown := options.keys() - _WITHOUT_EFFECT.get(scheme, set()):
+        raise ValueError(f"the option {min(unknown)!r} is unknown: the usual ones are endpoint and region")
+    return StoreAddress(
+        scheme, bucket, path, endpoint, region, keys, is_anonymous, authorities, verifies in ("true", "1")
+    )

@@ -1,0 +1,143 @@
+"""The sources of AWS's credentials and settings that obstore does not know: profiles, and some kinds of container."""
+
+from __future__ import annotations
+
+import configparser
+import ipaddress
+import json
+import os
+import shlex
+import subprocess
+from contextlib import closing, suppress
+from datetime import UTC, datetime, timedelta
+from http.client import HTTPConnection, HTTPException, HTTPSConnection
+from pathlib import Path
+from typing import Any
+from urllib.parse import urlsplit
+
+# Variables by which obstore finds credentials itself. They come first.
+_SOURCES = (
+    "AWS_ACCESS_KEY_ID",
+    "AWS_WEB_IDENTITY_TOKEN_FILE",
+    "AWS_CONTAINER_CREDENTIALS_RELATIVE_URI",
+    "AWS_SKIP_SIGNATURE",
+)
+_CONTAINER_URI = "AWS_CONTAINER_CREDENTIALS_FULL_URI"
+_CONTAINER_HOSTS = ("localhost", "169.254.170.2", "169.254.170.23", "fd00:ec2::23")  # the agents of ECS and EKS
+_REREAD = timedelta(minutes=6)  # obstore asks again five minutes before the end: so keys may change while a node runs
+_CONTAINER_TIMEOUT_S = 5.0
+_PROGRAM_TIMEOUT_S = 60.0
+_BAD_ANSWER = (OSError, ValueError, LookupError, TypeError)
+
+_CONTAINER_FAILED = f"{_CONTAINER_URI} has provided none"
+_CONTAINER_UNSAFE = f"{_CONTAINER_URI} must be https, or name this machine or the agent of its containers"
+_PROGRAM_FAILED = "the credential_process of the profile has provided none"
+_SSO_FAILED = "`aws configure export-credentials` has provided none: run `aws sso login`"
+SOURCE_FAILURES = (_CONTAINER_FAILED, _CONTAINER_UNSAFE, _PROGRAM_FAILED, _SSO_FAILED)
+
+
+class NoAwsKeys(Exception):
+    """A source has no keys. Only its text gets through obstore. `why`: one of `SOURCE_FAILURES`."""
+
+    def __init__(self, why: str = "") -> None:
+        super().__init__(f"{type(self).__name__} {why}")
+
+
+def aws_options(keys: tuple[str, str] | None = None) -> dict[str, Any]:
+    """Return the arguments of `S3Store` for credentials and region. `keys`: id and secret, which come before all."""
+    profile, options = _profile(), dict[str, Any]()
+    if "region" in profile and not os.environ.get("AWS_REGION") and not os.environ.get("AWS_DEFAULT_REGION"):
+        options["region"] = profile["region"]
+    if keys is not None:  # as plain options they would be joined with the environment's session token
+        given = {"access_key_id": keys[0], "secret_access_key": keys[1], "token": None, "expires_at": None}
+        return options | {"credential_provider": lambda: given}
+    return options if any(map(os.environ.get, _SOURCES)) else options | _source(profile)
+
+
+def ca_bundle() -> str:
+    """Return the file of certificates that AWS's own tools would trust; "" if none is named."""
+    return os.environ.get("AWS_CA_BUNDLE") or _profile().get("ca_bundle", "")
+
+
+def _source(profile: dict[str, str]) -> dict[str, Any]:
+    """Without a source obstore takes the machine's role: never in place of one that the user has named."""
+    if os.environ.get(_CONTAINER_URI):  # obstore heeds it only together with a token file
+        has_file = os.environ.get("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE")
+        return {} if has_file else {"credential_provider": _of_container}
+    if "aws_access_key_id" in profile:
+        return {"credential_provider": _keys}
+    if "credential_process" in profile:
+        return {"credential_provider": lambda: _of_program(profile["credential_process"], _PROGRAM_FAILED)}
+    if "web_identity_token_file" in profile and "role_arn" in profile:
+        names = ("web_identity_token_file", "role_arn", "role_session_name")
+        return {name: profile[name] for name in names if name in profile}
+    if "sso_account_id" in profile:
+        return {"credential_provider": lambda: _of_program("aws configure export-credentials", _SSO_FAILED)}
+    no_metadata = os.environ.get("AWS_PROFILE") or os.environ.get("AWS_EC2_METADATA_DISABLED", "").lower() == "true"
+    return {"credential_provider": _keys} if no_metadata else {}
+
+
+def _of_container() -> dict[str, Any]:
+    with suppress(*_BAD_ANSWER, HTTPException):
+        url = urlsplit(os.environ[_CONTAINER_URI])
+        if url.scheme != "https" and not (url.scheme == "http" and _is_near(url.hostname or "")):
+            raise NoAwsKeys(_CONTAINER_UNSAFE)
+        token = os.environ.get("AWS_CONTAINER_AUTHORIZATION_TOKEN")
+        kind = HTTPSConnection if url.scheme == "https" else HTTPConnection  # no proxy or redirection gets the token
+        with closing(kind(url.netloc, timeout=_CONTAINER_TIMEOUT_S)) as connection:
+            path = f"{url.path or '/'}?{url.query}".removesuffix("?")
+            connection.request("GET", path, headers={"Authorization": token} if token else {})
+            return _decoded(connection.getresponse().read(1 << 16))
+    raise NoAwsKeys(_CONTAINER_FAILED)
+
+
+def _is_near(host: str) -> bool:
+    with suppress(ValueError):
+        return host in _CONTAINER_HOSTS or ipaddress.ip_address(host).is_loopback
+    return False
+
+
+def _of_program(command: str, failure: str) -> dict[str, Any]:
+    with suppress(*_BAD_ANSWER, subprocess.SubprocessError):
+        done = subprocess.run(
+            shlex.split(command), stdin=subprocess.DEVNULL, capture_output=True, check=True, timeout=_PROGRAM_TIMEOUT_S
+        )
+        return _decoded(done.stdout)
+    raise NoAwsKeys(failure)
+
+
+def _decoded(answer: bytes) -> dict[str, Any]:
+    found = dict(json.loads(answer))
+    ends = found.get("Expiration")
+    return {
+        "access_key_id": found["AccessKeyId"],
+        "secret_access_key": found["SecretAccessKey"],
+        "token": found.get("SessionToken") or found.get("Token"),
+        "expires_at": datetime.fromisoformat(ends).astimezone(UTC) if ends else datetime.now(UTC) + _REREAD,
+    }
+
+
+def _keys() -> dict[str, Any]:
+    profile = _profile()
+    if "aws_access_key_id" not in profile or "aws_secret_access_key" not in profile:
+        raise NoAwsKeys
+    return {
+        "access_key_id": profile["aws_access_key_id"],
+        "secret_access_key": profile["aws_secret_access_key"],
+        "token": profile.get("aws_session_token"),
+        "expires_at": datetime.now(UTC) + _REREAD,
+    }
+
+
+def _profile() -> dict[str, str]:
+    name = os.environ.get("AWS_PROFILE") or "default"
+    found: dict[str, str] = {}
+    for variable, file, section in (
+        ("AWS_CONFIG_FILE", "~/.aws/config", name if name == "default" else f"profile {name}"),
+        ("AWS_SHARED_CREDENTIALS_FILE", "~/.aws/credentials", name),
+    ):
+        parser = configparser.RawConfigParser(strict=False)
+        with suppress(configparser.Error, ValueError, RuntimeError):  # their texts quote the file's lines
+            parser.read(Path(os.environ.get(variable) or file).expanduser())
+            found.update(parser.items(section))
+    return found

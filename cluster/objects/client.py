@@ -1,0 +1,88 @@
+"""Sets up the client of an object store: server, certificates and credentials.
+
+That is obstore, which is imported late: it does not survive a fork.
+"""
+
+from __future__ import annotations
+
+import os
+import ssl
+from datetime import timedelta
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any
+
+from ..errors import ConfigError
+from .address import StoreAddress
+from .aws_credentials import aws_options, ca_bundle
+
+_VARIABLES = {"s3": "AWS_", "gs": "GOOGLE_", "az": "AZURE_"}
+
+
+def endpoint_of(address: StoreAddress) -> str:
+    """Return the server that an address names, or for S3 the environment; "" for the cloud's."""
+    if address.endpoint or address.scheme != "s3":
+        return address.endpoint
+    names = ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT")
+    return next(filter(None, map(os.environ.get, names)), "").rstrip("/")
+
+
+def new_client(address: StoreAddress, *, retries: int, silence_s: float | None = None) -> Any:
+    """Return obstore's store of the objects below an address. Sends no request. Raises ConfigError.
+
+    `silence_s`: how long a request may go without a byte of the answer; None if the caller has a time-out.
+    """
+    if find_spec("obstore") is None:
+        raise ConfigError("object stores need the package obstore, which `pip install timetier` installs")
+    from obstore.store import AzureStore, GCSStore, S3Store
+
+    scheme, endpoint = address.scheme, endpoint_of(address)
+    client: dict[str, Any] = {"timeout": timedelta(days=1)}
+    if silence_s is not None:
+        client["read_timeout"] = timedelta(seconds=silence_s)
+    if endpoint.startswith("http://"):
+        client["allow_http"] = True
+    elif certificates := _certificates(address):
+        client["root_certificate"] = certificates
+    if not address.verifies_certificates:
+        client["allow_invalid_certificates"] = True
+    options: dict[str, Any] = {"client_options": client, "retry_config": {"max_retries": retries}}
+    if scheme == "s3":
+        options |= aws_options(address.keys) | {"disable_bulk_delete": True}
+        if address.region:
+            options["region"] = address.region
+    if address.is_anonymous:
+        options["skip_signature"] = True
+    if endpoint:
+        options["base_url" if scheme == "gs" else "endpoint"] = endpoint
+        if scheme == "s3":
+            options["aws_endpoint_url_s3"] = endpoint  # else the variable of this name would win
+    kinds: dict[str, Any] = {"s3": S3Store, "gs": GCSStore, "az": AzureStore}
+    try:
+        return kinds[scheme](address.bucket, prefix=address.path or None, **options)
+    except Exception:  # not chained: it may quote credentials
+        variables = _VARIABLES[scheme]
+    names = ", ".join(sorted(name for name in os.environ if name.startswith(variables))) or "none"
+    needed = "; AZURE_STORAGE_ACCOUNT_NAME is needed" if scheme == "az" else ""
+    raise ConfigError(
+        f"the object store {address.url} can't be used with these credentials: check the variables {variables}* and "
+        f"the files that they name (set here: {names}{needed})"
+    )
+
+
+def _certificates(address: StoreAddress) -> str:
+    """Return the authorities that are trusted beside those of the system, as PEM. Raises ConfigError."""
+    places, source = address.authorities, "the address"
+    if not places and address.scheme == "s3" and (bundle := ca_bundle()):
+        places, source = (bundle,), "AWS_CA_BUNDLE or the profile's ca_bundle"
+    found = []
+    for place in places:
+        try:
+            path = Path(place).expanduser()
+            files = [file for file in path.iterdir() if file.is_file()] if path.is_dir() else [path]
+            text = "\n".join(file.read_text("ascii", "ignore") for file in files)
+            ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=text)
+        except (OSError, ValueError, RuntimeError):
+            raise ConfigError(f"{source} names {place}, which has no readable certificates in PEM format") from None
+        found.append(text)
+    return "\n".join(found)

@@ -1,0 +1,116 @@
+"""Says in plain words why a request of obstore has failed.
+
+Its errors may quote signed URLs and whatever the server has echoed. So they are never chained, and of their text only
+the HTTP status, the error's code and the name of a right are passed on.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import NamedTuple
+
+from .aws_credentials import SOURCE_FAILURES, NoAwsKeys
+from .store import Trouble
+
+_STATUS = re.compile(r"(?:status |\()code: (\d{3})")
+_CODE = re.compile(r"(?:<Code>|code: \")((?:KMS\.|X)?[A-Z][a-z][A-Za-z]{2,48})[<\"]")
+_TOKEN_REQUEST = re.compile(r"/latest/(api/token|meta-data)|AssumeRoleWith|token request|TokenRequest|/oauth2/")
+_NO_KEY = ("NoSuchKey", "BlobNotFound")
+_NO_BUCKET = ("NoSuchBucket", "ContainerNotFound")
+_BAD_KEYS = (
+    "InvalidAccessKeyId",
+    "SignatureDoesNotMatch",
+    "ExpiredToken",
+    "InvalidToken",
+    "InvalidSecurity",
+    "AuthenticationFailed",
+)
+_WRONG_REGION = re.compile(r"BareRedirect|AuthorizationHeaderMalformed|PermanentRedirect")
+_WHY_AWAY = {
+    "ConnectionRefused": "the connection was refused",
+    "dns error": "its host name is unknown",
+    "InvalidCertificate": "its TLS certificate is not trusted (name its authority by SSL_CERT_FILE, or AWS_CA_BUNDLE)",
+    "TimedOut": "it did not answer in time",
+    "BadScheme": "its endpoint is not https",
+}
+_VERBS = {"get": "read", "put": "write", "list": "list", "remove": "remove"}
+_BAD_KEYS_OF_GARAGE = re.compile(r"Forbidden: (Invalid signature|No such key)")
+_CLOCK = re.compile(r"RequestTimeTooSkewed|Request date header too (old|far)|Date is too old")
+_KMS_RIGHT = re.compile(r"\bkms:[A-Z][A-Za-z]{2,48}\b")
+_NO_RIGHT = ("AccessDenied", "AuthorizationPermissionMismatch")
+_NO_RIGHT_IN_AZURES_BATCH = "not authorized to perform this operation using this permission"
+# Refusals that granting the right would not end, by what the servers say.
+_WHY_REFUSED = {
+    "service control policy": "a service control policy forbids it",
+    "resource control policy": "a resource control policy forbids it",
+    "VPC endpoint policy": "the policy of the VPC endpoint forbids it",
+    "permissions boundary": "a permissions boundary forbids it",
+    "session policy": "the policy of the session forbids it",
+    "explicit deny": "a policy denies it explicitly",
+    "Cloud KMS": "the bucket's KMS key can't be used",
+    "object lock": "the object is locked",
+    "quota is reached": "the bucket's quota is used up",
+    "<Code>InvalidObjectState<": "the object is archived",
+    "<Code>AuthorizationFailure<": "check the network rules of the account, and the scope of a SAS key",
+}
+
+
+class Cause(NamedTuple):
+    """`what`: goes on from "the object store". `status`: of HTTP, or 0. `is_missing`: the bucket has no such key."""
+
+    trouble: Trouble
+    what: str
+    status: int = 0
+    is_missing: bool = False
+
+
+NO_CREDENTIALS = Cause(
+    "credentials",
+    "needs credentials: there are none in the environment or in a profile, and no role has provided any",
+)
+OTHER_REGION = Cause("no bucket", "has this bucket in another region: set cold.region, or ?region= in an address")
+
+
+def cause_of(kind: str, error: BaseException) -> Cause:
+    """Return the cause of an error of obstore. `kind`: get, put, list or remove."""
+    text, verb = f"{type(error).__name__}: {error}", _VERBS[kind]
+    status = int(found[1]) if (found := _STATUS.search(text)) else 0
+    code = found[1] if (found := _CODE.search(text)) else ""
+    answer = " ".join(filter(None, [f"HTTP {status}" if status else "", code]))
+    # A bare 404 may come from a proxy, or a wrong endpoint. Azure's answer to a removal has no code.
+    if kind in ("get", "remove") and (code in _NO_KEY or 'reason: "The specified blob does not exist' in text):
+        return Cause("failed", "has no such object", status, is_missing=True)
+    if NoAwsKeys.__name__ in text or _TOKEN_REQUEST.search(text):
+        why = next((why for why in SOURCE_FAILURES if why in text), "")
+        return Cause("credentials", f"needs credentials: {why}") if why else NO_CREDENTIALS
+    if _WRONG_REGION.search(text):
+        return OTHER_REGION
+    if answer:
+        trouble, what = _refusal(verb, status, code, text)
+        return Cause(trouble, f"{what} ({answer})", status)
+    if "HttpError" in text or "reqwest" in text:
+        why = next((why for sign, why in _WHY_AWAY.items() if sign in text), "the connection failed")
+        return Cause("away", f"can't be reached: {why}")
+    if "EmptySegment" in text or "BadSegment" in text:
+        return Cause("failed", "has a key there with a control character, or with a part that is empty, . or ..")
+    return Cause("failed", f"failed to {verb}: its answer was not understood")
+
+
+def _refusal(verb: str, status: int, code: str, text: str) -> tuple[Trouble, str]:
+    if code in _NO_BUCKET:
+        return "no bucket", "has no such bucket"
+    if _CLOCK.search(text):
+        return "failed", f"refuses to {verb}: the clock of this machine differs too much from its own"
+    if code in _BAD_KEYS or status == 401 or _BAD_KEYS_OF_GARAGE.search(text):
+        return "credentials", "does not accept the credentials"
+    if status == 403 or code in _NO_RIGHT:
+        if right := _KMS_RIGHT.search(text):
+            return "failed", f"refuses to {verb}: the right {right[0]} on the bucket's KMS key is missing"
+        if why := next((why for sign, why in _WHY_REFUSED.items() if sign in text), ""):
+            return "failed", f"refuses to {verb}: {why}"
+        if code in _NO_RIGHT or _NO_RIGHT_IN_AZURES_BATCH in text:
+            return "denied", f"denies the right to {verb}"
+        return "failed", f"refuses to {verb}" + ("" if code else " and gives no reason; so may a proxy before it")
+    if status == 429 or code in ("SlowDown", "SlowDownRead", "SlowDownWrite", "ServerBusy"):
+        return "throttled", "is throttling requests"
+    return "away" if status >= 500 else "failed", f"failed to {verb}"

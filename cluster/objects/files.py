@@ -1,0 +1,249 @@
+"""The objects of a bucket as files, for backups, export and load. All calls block, and raise OSError.
+
+`BucketFiles` has those methods of a file system of pyarrow that these use, so that they treat all places alike. Its
+paths are `BUCKET/KEY`.
+"""
+
+from __future__ import annotations
+
+import io
+import json
+import os
+import urllib.error
+import urllib.request
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from http.client import HTTPException
+from itertools import chain
+from pathlib import Path
+from typing import Any, TypeVar
+
+import pyarrow as pa
+import pyarrow.fs
+
+from ..cold_placement import ObjectPrefix, checked_region
+from ..errors import ConfigError
+from .address import StoreAddress, parse_address
+from .client import endpoint_of, new_client
+from .failures import NO_CREDENTIALS, OTHER_REGION, Cause, cause_of
+from .upload import PART_BYTES, upload_in_parts
+
+_RETRIES = 5
+_SILENCE_S = 60.0
+_UPLOAD_SILENCE_S = 900.0  # a server says nothing while it receives
+_SMALL_BYTES = 256 << 10
+
+T = TypeVar("T")
+
+
+def open_files(uri: str, known: Sequence[ObjectPrefix] = ()) -> tuple[Any, str]:
+    """Return the file system of a URI or an absolute path, and the path in it.
+
+    `known`: stores whose server is meant if the URI has only a bucket and a path.
+    Raises ValueError, OSError, ArrowException; their texts may quote the URI.
+    """
+    address = parse_address(uri)
+    if address is None or (address.scheme == "gs" and _needs_googles_client(uri)):
+        filesystem, path = pa.fs.FileSystem.from_uri(uri)
+        return filesystem, path
+    return BucketFiles(_completed(address, known)), f"{address.bucket}/{address.path}".rstrip("/")
+
+
+def _needs_googles_client(uri: str) -> bool:
+    """Return whether only pyarrow's client will do: obstore has neither the JSON API nor federated credentials."""
+    if "endpoint_override=" in uri or os.environ.get("CLOUD_STORAGE_EMULATOR_ENDPOINT"):
+        return True
+    file = os.environ.get("GOOGLE_APPLICATION_CREDENTIALS") or "~/.config/gcloud/application_default_credentials.json"
+    with suppress(OSError, ValueError, LookupError, TypeError, RuntimeError):
+        return json.loads(Path(file).expanduser().read_bytes())["type"] not in ("service_account", "authorized_user")
+    return False
+
+
+def _completed(address: StoreAddress, known: Sequence[ObjectPrefix]) -> StoreAddress:
+    if address != StoreAddress(address.scheme, address.bucket, address.path):
+        return address
+    servers = [one for one in known if f"{one.url}/".startswith(f"{address.scheme}://{address.bucket}/")]
+    if not endpoint_of(address):
+        servers += [one for one in known if one.endpoint and one.url.startswith(f"{address.scheme}://")]
+    return replace(address, endpoint=servers[0].endpoint, region=servers[0].region) if servers else address
+
+
+class _Failed(OSError):
+    def __init__(self, cause: Cause) -> None:
+        super().__init__(f"the object store {cause.what}")
+        self.cause = cause
+
+
+class BucketFiles:
+    """The whole bucket of an address."""
+
+    type_name = "bucket"
+
+    def __init__(self, address: StoreAddress) -> None:
+        self._address = replace(address, path="")
+        self._clients: dict[tuple[StoreAddress, float], Any] = {}
+        self._has_answered = False
+        self._client(self._address, _SILENCE_S)  # unusable settings show before any work is done
+
+    def get_file_info(self, wanted: Any) -> Any:
+        """Return the `FileInfo` of a path, or a list of them for a list of paths or a `FileSelector`."""
+        if isinstance(wanted, pa.fs.FileSelector):
+            return self._list(_key(wanted.base_dir), recursive=wanted.recursive)
+        return self._find(wanted) if isinstance(wanted, str) else [self._find(path) for path in wanted]
+
+    def open_input_file(self, path: str) -> Any:
+        """Open an object for reading at any position."""
+        key = _key(path)
+        if (found := self._head(key)) is None:
+            raise FileNotFoundError(f"there is no object {path}")
+
+        def read(start: int, end: int) -> Any:
+            return self._request("get", lambda store: store.get_range(key, start=start, end=end))
+
+        return pa.PythonFile(io.BufferedReader(_Ranges(read, found["size"]), _SMALL_BYTES), "r")
+
+    def open_input_stream(self, path: str, compression: None = None) -> Any:
+        """Open an object for reading from its beginning."""
+        return self.open_input_file(path)
+
+    def write(self, path: str, pieces: Iterable[bytes]) -> None:
+        """Create or replace an object, whole or not at all. What `pieces` raises is passed on."""
+        key, rest, first = _key(path), iter(pieces), bytearray()
+        while len(first) <= PART_BYTES and (piece := next(rest, None)) is not None:
+            first += piece
+        if len(first) <= PART_BYTES:  # also since some servers refuse an upload in parts that is empty
+            silence_s = _SILENCE_S if len(first) <= _SMALL_BYTES else _UPLOAD_SILENCE_S
+            self._request("put", lambda store: store.put(key, bytes(first), use_multipart=False), silence_s)
+            return
+        if not self._has_answered:
+            self._head(key)  # finds the region: pieces can't be sent twice
+        store = self._client(self._address, _UPLOAD_SILENCE_S)
+        if error := upload_in_parts(store, key, chain([bytes(first)], rest)):
+            raise _Failed(cause_of("put", error))
+
+    def delete_file(self, path: str) -> None:
+        """Remove an object. A missing one is no error."""
+        try:
+            self._request("remove", lambda store: store.delete(_key(path)))
+        except _Failed as failed:
+            if not failed.cause.is_missing:
+                raise
+
+    # ------------------------------------------------------------ finding
+
+    def _find(self, path: str) -> Any:
+        key = _key(path)
+        found = self._head(key) if key else None
+        may_be_folder = found is None or not found["size"]  # some servers show a folder as an empty object
+        if may_be_folder and self._request("list", lambda store: next(store.list(key or None, chunk_size=1), [])):
+            return pa.fs.FileInfo(path, pa.fs.FileType.Directory)
+        return pa.fs.FileInfo(path, pa.fs.FileType.NotFound) if found is None else self._info(found)
+
+    def _head(self, key: str) -> Any:
+        def ask(store: Any) -> Any:
+            try:
+                return store.head(key)
+            except FileNotFoundError:
+                return None
+            except Exception as error:
+                if cause_of("get", error).status in (400, 403):
+                    store.get(key)  # only its answer has a body, which names the cause
+                raise
+
+        return self._request("get", ask)
+
+    def _list(self, folder: str, *, recursive: bool) -> list[Any]:
+        if recursive:
+            folders, objects = [], self._request("list", lambda store: store.list(folder or None).collect())
+        else:
+            found = self._request("list", lambda store: store.list_with_delimiter(folder or None))
+            folders, objects = found["common_prefixes"], found["objects"]
+        # The marker of a folder, `NAME/`, is listed without its slash.
+        parents = {folder, *(one["path"].rpartition("/")[0] for one in objects)}
+        return [
+            *(pa.fs.FileInfo(f"{self._address.bucket}/{name}", pa.fs.FileType.Directory) for name in folders),
+            *(self._info(one) for one in objects if one["size"] or one["path"] not in parents),
+        ]
+
+    def _info(self, found: Any) -> Any:
+        path, written_ns = f"{self._address.bucket}/{found['path']}", int(found["last_modified"].timestamp() * 1e9)
+        return pa.fs.FileInfo(path, pa.fs.FileType.File, size=found["size"], mtime_ns=written_ns)
+
+    # ------------------------------------------------------------ requests
+
+    def _request(self, kind: str, send: Callable[[Any], T], silence_s: float = _SILENCE_S) -> T:
+        """Send a request. Until one has succeeded, they also find S3's region, and whether the bucket is public."""
+        address = self._address
+        is_open = address.scheme == "s3" and not self._has_answered
+        while True:
+            store = self._client(address, silence_s)
+            try:
+                answer = send(store)
+            except Exception as error:
+                cause = cause_of(kind, error)
+            else:
+                self._address, self._has_answered = address, True
+                return answer
+            if is_open and cause == NO_CREDENTIALS and kind in ("get", "list") and not address.is_anonymous:
+                address = replace(address, is_anonymous=True)
+            elif is_open and cause == OTHER_REGION and not address.region and (region := _region_of(address)):
+                address = replace(address, region=region)
+            else:
+                raise _Failed(NO_CREDENTIALS if address.is_anonymous and cause.status in (401, 403) else cause)
+
+    def _client(self, address: StoreAddress, silence_s: float) -> Any:
+        if (address, silence_s) not in self._clients:
+            try:
+                self._clients[address, silence_s] = new_client(address, retries=_RETRIES, silence_s=silence_s)
+            except ConfigError as error:
+                raise OSError(error.message) from None
+        return self._clients[address, silence_s]
+
+
+def _key(path: str) -> str:
+    return path.partition("/")[2].rstrip("/")
+
+
+def _region_of(address: StoreAddress) -> str:
+    """Return the region of a bucket, which S3 tells anybody in a header that obstore does not pass on; else ""."""
+    url = f"{endpoint_of(address) or 'https://s3.amazonaws.com'}/{address.bucket}"
+    with suppress(OSError, ValueError, HTTPException):
+        try:
+            answer = urllib.request.build_opener().open(urllib.request.Request(url, method="HEAD"), timeout=_SILENCE_S)
+        except urllib.error.HTTPError as refusal:
+            answer = refusal
+        with answer:
+            return checked_region(answer.headers.get("x-amz-bucket-region", ""))
+    return ""
+
+
+class _Ranges(io.RawIOBase):
+    """A file of `size` bytes, which `read(start, end)` returns."""
+
+    def __init__(self, read: Callable[[int, int], Any], size: int) -> None:
+        self._read = read
+        self._size = size
+        self._at = 0
+
+    def readable(self) -> bool:
+        return True
+
+    def seekable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any) -> int:
+        end = min(self._size, self._at + len(buffer))
+        if end <= self._at:
+            return 0
+        data = memoryview(self._read(self._at, end))
+        buffer[: len(data)] = data
+        self._at += len(data)
+        return len(data)
+
+    def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
+        at = offset + {os.SEEK_SET: 0, os.SEEK_CUR: self._at, os.SEEK_END: self._size}[whence]
+        if at < 0:
+            raise OSError("a position before the beginning of the file")
+        self._at = at
+        return at

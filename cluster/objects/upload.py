@@ -1,0 +1,46 @@
+"""Uploads an object of unknown length in parts. Blocks."""
+
+from __future__ import annotations
+
+import queue
+from collections.abc import Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from typing import Any
+
+PART_BYTES = 16 << 20  # S3 takes 10,000 parts
+_PARTS_AT_ONCE = 4
+_POLL_S = 0.05
+
+
+def upload_in_parts(store: Any, key: str, pieces: Iterable[bytes]) -> BaseException | None:
+    """Return obstore's error, or None if the object is written. If `pieces` raises, the upload is aborted.
+
+    obstore gets a thread of its own. In the caller's it would not notice Ctrl-C, and `pieces` could not use it too.
+    """
+    waiting: queue.Queue[bytes | None] = queue.Queue(1)  # None: the end
+    is_given_up = False
+
+    def taken() -> Iterator[bytes]:
+        while not is_given_up:
+            with suppress(queue.Empty):
+                if (piece := waiting.get(timeout=_POLL_S)) is None:
+                    return
+                yield piece
+        raise InterruptedError
+
+    def hand_over(piece: bytes | None) -> bool:
+        while not upload.done():
+            with suppress(queue.Full):
+                waiting.put(piece, timeout=_POLL_S)
+                return True
+        return False
+
+    with ThreadPoolExecutor(1, "upload") as thread:
+        try:
+            upload = thread.submit(store.put, key, taken(), chunk_size=PART_BYTES, max_concurrency=_PARTS_AT_ONCE)
+            if all(map(hand_over, filter(None, pieces))):
+                hand_over(None)
+            return upload.exception()
+        finally:
+            is_given_up = True
