@@ -26,7 +26,7 @@ PURE_FOLDERS = ("cluster/replica", "cluster/scaling", "cluster/sink")
 IMPORTS_BY_NAME = {
     "cluster/support/lazy_numpy.py": "NumPy, when it is first used",
     "__init__.py": "public names, when they are first used",
-    "cluster/objects/cloud.py": "none: it looks whether the optional client is installed",
+    "cluster/objects/client.py": "none: it looks whether obstore is installed",
     "cluster/support/native_code.py": "the optional modules in C",
     "actors/runtime/ray_internals.py": "private modules of Ray",
 }

@@ -14,6 +14,8 @@ import pytest
 from servers.cloud_stores import BUCKET, Cloud, cloud_store, use_dummy_credentials
 from timetier.cluster.backup.target import Target
 from timetier.cluster.errors import ConfigError, Unavailable
+from timetier.cluster.objects import client
+from timetier.cluster.objects.aws_credentials import aws_options
 from timetier.cluster.objects.cloud import open_store
 
 KEYS = json.dumps({"AccessKeyId": "LENT", "SecretAccessKey": "s", "Token": "t", "Expiration": "2999-01-01T00:00:00Z"})
@@ -78,15 +80,36 @@ def test_a_program_provides_the_keys_of_a_profile(
         put(keyless)
 
 
-def test_a_private_authority_is_trusted_once_it_is_named(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    use_dummy_credentials(monkeypatch, tmp_path)
-    (tmp_path / "trusted").mkdir()
-    (tmp_path / "config").write_text("[req]\ndistinguished_name=name\n[name]\n")
-    certificate, key = tmp_path / "trusted" / "own.pem", tmp_path / "key"
+def private_tls(folder: Path) -> tuple[ssl.SSLContext, Path]:
+    """Return the context of a server, and the certificate that it has signed itself."""
+    (folder / "trusted").mkdir()
+    (folder / "config").write_text("[req]\ndistinguished_name=name\n[name]\n")
+    certificate, key = folder / "trusted" / "own.pem", folder / "key"
     new = "openssl req -x509 -config config -newkey rsa:2048 -nodes -subj /CN=s3 -addext subjectAltName=IP:127.0.0.1"
-    subprocess.run([*new.split(), "-keyout", key, "-out", certificate], cwd=tmp_path, check=True, capture_output=True)
+    subprocess.run([*new.split(), "-keyout", key, "-out", certificate], cwd=folder, check=True, capture_output=True)
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     tls.load_cert_chain(certificate, key)
+    return tls, certificate
+
+
+@pytest.mark.usefixtures("keyless")
+def test_a_profile_may_have_a_web_identity(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    tls, certificate = private_tls(tmp_path)
+    (tmp_path / "token").write_text("word")
+    settings = f"role_arn = mine\nweb_identity_token_file = {tmp_path}/token\nca_bundle = {certificate}"
+    (tmp_path / "profile").write_text(f"[default]\n{settings}\n")
+    monkeypatch.setenv("AWS_CONFIG_FILE", str(tmp_path / "profile"))
+    keys = "".join(f"<{tag}>{text}</{tag}>" for tag, text in json.loads(KEYS.replace("Token", "SessionToken")).items())
+    result = "AssumeRoleWithWebIdentityResult"
+    with cloud_store(tls=tls) as cloud, cloud_store(tls=tls) as sts:
+        sts.refusal = 200, f"<Response><{result}><Credentials>{keys}</Credentials></{result}></Response>"
+        monkeypatch.setattr(client, "aws_options", lambda keys: aws_options(keys) | {"endpoint_url_sts": sts.endpoint})
+        assert "Credential=LENT/" in put(cloud)
+
+
+def test_a_private_authority_is_trusted_once_it_is_named(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    use_dummy_credentials(monkeypatch, tmp_path)
+    tls, certificate = private_tls(tmp_path)
     with cloud_store(tls=tls) as cloud:
         with pytest.raises(Unavailable, match=r"is not trusted .*AWS_CA_BUNDLE"):
             put(cloud)
@@ -96,6 +119,6 @@ def test_a_private_authority_is_trusted_once_it_is_named(monkeypatch: pytest.Mon
         monkeypatch.setenv("AWS_CA_BUNDLE", str(certificate))
         put(cloud)
         assert Target.of(uri).size("p/a") == 1
-        monkeypatch.setenv("AWS_CA_BUNDLE", str(key))
+        monkeypatch.setenv("AWS_CA_BUNDLE", str(tmp_path / "key"))
         with pytest.raises(ConfigError, match=r"AWS_CA_BUNDLE .* no readable certificates"):
             put(cloud)

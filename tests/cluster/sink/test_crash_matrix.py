@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from crash_matrix.kills import KILLS, STORE_KILLS, kill_matrix
 from crash_matrix.steps import ACCIDENTS, ENDED, crash_matrix
-from servers.minio_server import Minio
+from servers.minio_server import Minio, S3Server
 
 
 @pytest.mark.long
@@ -33,9 +33,11 @@ def test_a_sink_that_is_killed_at_any_named_step_loses_nothing_and_the_next_one_
     assert all(row.rows for row in rows if row.what in ("check the epoch", "copy to cold-0-0"))
 
 
-def test_on_a_real_object_store_no_accident_at_a_step_that_changes_it_loses_or_leaves_anything(minio: Minio) -> None:
+def test_on_a_real_object_store_no_accident_at_a_step_that_changes_it_loses_or_leaves_anything(
+    s3_server: S3Server,
+) -> None:
     steps = ("PutMarker", "fence buckets", "remove files", "copy to cold-0-0, last piece", "write links")
-    rows = list(crash_matrix(every=3, minio=minio, only=steps))
+    rows = list(crash_matrix(every=3, minio=s3_server, only=steps))
     assert [row for row in rows if row.wrong] == []
     assert ({row.what for row in rows}, {row.accident for row in rows}) == (set(steps), set(ACCIDENTS))
 

@@ -20,7 +20,7 @@ from pathlib import Path
 from fakes.cold_model import BUCKETS, TABLE
 from fakes.object_world import MinioWorld
 from fakes.sink_world import SETTINGS, SinkWorld, Stepper, UnsyncedFiles
-from servers.minio_server import Minio
+from servers.minio_server import S3Server
 from timetier.cluster.keys import bucket_of, is_system, timeline_key
 from timetier.cluster.messages import AskVersions, FileRemove, FileWrite, Write
 from timetier.cluster.scripting.effects import Call, Sleep
@@ -62,7 +62,7 @@ class StepRow:
 
 
 def crash_matrix(
-    accidents: tuple[str, ...] = ACCIDENTS, every: int = 1, minio: Minio | None = None, only: Collection[str] = ()
+    accidents: tuple[str, ...] = ACCIDENTS, every: int = 1, minio: S3Server | None = None, only: Collection[str] = ()
 ) -> Iterator[StepRow]:
     """Yield all lines, step by step.
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any, Self
 
 import msgspec
-from servers.minio_server import Minio
+from servers.minio_server import S3Server
 from timetier.cluster.blocks.block import DecodedBlock, decode_block, verify
 from timetier.cluster.blocks.link import Block
 from timetier.cluster.cold.object_service import ObjectColdService
@@ -113,7 +113,7 @@ class ObjectWorld(SinkWorld):
 class MinioWorld(ObjectWorld):
     """The nodes use a new prefix of a real server, whatever the topology says: so a copy owns the copied objects."""
 
-    def __init__(self, folder: Path, minio: Minio) -> None:
+    def __init__(self, folder: Path, minio: S3Server) -> None:
         super().__init__(folder)
         self.minio, self.url = minio, minio.new_url()
         self._fetched: dict[str, bytes] = {}
