@@ -12,8 +12,9 @@
 # 3. The cluster starts by itself. Commands run in the head:
 #        kubectl exec svc/timetier-head-svc -- timetier status
 #
-# A changed image or template applies to new Pods only. For another image run `timetier down` in the head, then delete
-# its Pod and those of all zones, since all need the same version. Volumes stay.
+# A changed image or template applies to new Pods only. A new release of TimeTier rolls Pod by Pod: see
+# docs/operate/upgrades.md. For another Ray or Python run `timetier down` in the head, then delete its Pod and those of
+# all zones, since all need the same versions. Volumes stay.
 apiVersion: ray.io/v1
 kind: RayCluster
 metadata:

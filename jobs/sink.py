@@ -24,7 +24,7 @@ from ..actors.runtime.ray_internals import own_submission_id
 from ..cluster.client.store import AsyncStore
 from ..cluster.client.times import timestamp_of
 from ..cluster.client.timestamp_units import unit_warning
-from ..cluster.errors import InvalidRequest, TimeTierError, Unavailable
+from ..cluster.errors import ConfigError, InvalidRequest, TimeTierError, Unavailable
 from ..cluster.keys import MAX_TIMESTAMP, MIN_TIMESTAMP, is_parts_table, main_table
 from ..cluster.logs.writer import start_log, stop_log
 from ..cluster.messages import CLOCK_TOLERANCE_US
@@ -36,6 +36,7 @@ from ..cluster.sink.settings import SinkSettings, settings_of
 from ..cluster.sink.storage_calls import tables_in_use
 from ..cluster.support import formatting
 from ..cluster.topology import Topology
+from ..cluster.version import why_too_old
 from .time_argument import TIME
 
 _NICENESS = 10  # the sink is not urgent, and must not take processor time from readers
@@ -217,6 +218,8 @@ async def _run(
     purge: bool,
 ) -> bool:
     async with await connect_async(namespace=namespace) as store:
+        if reason := why_too_old(store.view.routing.topology.cluster_version):  # a job submitted from outside may be
+            raise ConfigError(reason)
         if other := await _other_run(store, run, take_over):
             return _give_way(run, other, purge)
         start_log(Path(store.config.data_dir), "sink")

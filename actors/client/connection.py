@@ -72,7 +72,6 @@ class ReconnectingStub(RouterStub):
                 if method not in _REPEATABLE or not await self._is_being_changed(deadline - now() - _PAUSE_S):
                     raise
             await asyncio.sleep(_PAUSE_S)
-            timeout_s = max(_PAUSE_S, deadline - now())
         raise Unavailable("the store is closed: connect again")
 
     async def _is_being_changed(self, timeout_s: float) -> bool:

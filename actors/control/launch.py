@@ -22,7 +22,7 @@ from ..router.sink_jobs import stop_sink_jobs
 from ..router.storage_access import StorageAccess
 from ..router.stub import check_version
 from ..runtime import ray_internals
-from ..runtime.environments import last_pinned_python, own_environment, pin_options
+from ..runtime.environments import last_pinned_python, own_environment, pin_options, read_record
 from ..runtime.names import ACTOR_NAMES, FINAL_STATES, ROUTER, SERVING_STATES
 from ..runtime.ray_nodes import ON_THE_HEAD, alive_machines, nodes_away
 from ..runtime.ray_session import connect_ray
@@ -141,11 +141,13 @@ def _python_for_router(namespace: str, folder: Path, deadline: float) -> str:
 
     A running cluster keeps its environment. A stopped one gets that of this process.
     """
-    python = last_pinned_python(folder)
-    if not python or running_actors(namespace):
-        return python
-    check_environment(own_environment(), None, deadline - time.monotonic())
-    return own_environment().python
+    if running_actors(namespace):
+        return last_pinned_python(folder)
+    own, last = own_environment(), read_record(folder)
+    if last is None or (not last.is_pinned and last.current.version == own.version):
+        return ""
+    check_environment(own, None, deadline - time.monotonic())
+    return own.python
 
 
 def _start_router(namespace: str, folder: Path, config: Config | None, deadline: float, report: Progress) -> Any:

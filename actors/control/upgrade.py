@@ -116,7 +116,7 @@ def _goal(router: Any, *, undo: bool) -> Environment:
         return Environment(**found["former"])
     if own.is_older(current):  # the record is lost with the head's disk
         return own
-    raise InvalidRequest(f"there is nothing to undo: the upgrade to timetier {current.version} is finished")
+    raise InvalidRequest(f"nothing to undo: the cluster runs timetier {current.version}, and no upgrade is unfinished")
 
 
 def _why_not_finish(namespace: str, router: Any) -> str:

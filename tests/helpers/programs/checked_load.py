@@ -20,7 +20,7 @@ from timetier.actors.client.connection import connect_async
 from timetier.cluster.remote import gateway
 
 WAYS = ("direct", "ray", "http", "connect")
-PAUSE_S = 0.2  # the machine also has to start nodes
+PAUSE_S = 0.4  # the machine also has to start nodes
 WATCH_S = 120.0
 
 

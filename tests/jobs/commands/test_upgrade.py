@@ -28,6 +28,12 @@ pytestmark = pytest.mark.long
 COMMAND_S = 900
 NODES = {"cache-0-0", *(f"{tier}-0-{number}" for tier in ("cold", "storage") for number in range(3))}
 ACTORS = {*NODES, "router", "autoscaler", "dashboard", "gateway-0"}
+IDLE_MOVER = """
+from timetier.actors.control import actor_calls, bucket_mover
+
+actor_calls.running_router("timetier")
+actor_calls.call_actor(bucket_mover.start_bucket_mover("timetier"), "expect", "an order", 3600)
+"""
 
 
 class Release:
@@ -40,6 +46,13 @@ class Release:
         (self.packages / "shared.pth").write_text("\n".join(site.getsitepackages()))
         kept = {name: value for name, value in os.environ.items() if not name.startswith(("RAY_", "PYTHONPATH"))}
         self._variables = kept | {"TIMETIER_DATA": str(data)}
+
+    def install(self, package: Path) -> None:
+        (self.packages / "timetier").unlink(missing_ok=True)
+        (self.packages / "timetier").symlink_to(package)
+
+    def execute(self, code: str) -> None:
+        subprocess.run([self.python, "-Pc", code], env=self._variables, cwd=self.data, timeout=COMMAND_S, check=True)
 
     @contextlib.contextmanager
     def process(self, *arguments: str, stderr: int | None = subprocess.PIPE) -> Iterator[Any]:
@@ -98,14 +111,11 @@ def pids(status: dict[str, Any]) -> dict[str, int]:
 def releases(tmp_path: Path) -> Iterator[tuple[Release, Release]]:
     data = tmp_path / "data"
     old, new = Release(tmp_path / "old", __version__, data), Release(tmp_path / "new", next_release.RELEASE, data)
-    (old.packages / "timetier").symlink_to(next_release.ROOT)
+    old.install(next_release.ROOT)
     package = next_release.write(new.packages)
-    for file in ("router/actor.py", "nodes/node_actor.py"):  # each release has a method that the other lacks
-        path = package / "actors" / file
-        assert "def _spawn" in path.read_text()
-        path.write_text(path.read_text().replace("def _spawn", "def _launch").replace("self._spawn", "self._launch"))
-    for path in package.glob("actors/nodes/*.py"):
-        path.write_text(path.read_text().replace("self._spawn", "self._launch"))
+    assert "def _spawn" in (package / "actors/router/actor.py").read_text()
+    for path in package.glob("actors/*/*.py"):  # so that each release's actors have a method that the other's lack
+        path.write_text(path.read_text().replace("_spawn", "_launch"))
     yield old, new
     stop_local_ray(data, kill=True)
 
@@ -144,12 +154,13 @@ def test_a_cluster_rolls_forward_back_and_forward_and_no_call_fails(
         source.write_text(whole)
 
         # Forward, while a node is killed. Then jobs are new, whoever starts them, but new keys have to wait.
+        old.execute(IDLE_MOVER)
         with new.begin("upgrade") as command:
             wait_for_line(command, "restarting cold-0-2")
             os.kill(pids(started)["storage-0-1"], signal.SIGKILL)
             assert set(result_of(command)["restarted"]) >= ACTORS
         assert old.run("sink", "--before", "10", "--by-event-time")["rows"]
-        assert new.runs() >= {*ACTORS, "sink"}
+        assert new.runs() >= {*ACTORS, "mover", "sink"}
         assert "storage.motto" in new.refusal("restart", "--config", str(later))
         assert_no_failure(loads)
 
@@ -165,8 +176,7 @@ def test_a_cluster_rolls_forward_back_and_forward_and_no_call_fails(
         rest = set(new.run("upgrade")["restarted"])
         assert {"storage-0-2", "gateway-0"} <= rest
         assert not rest & {"router", "cold-0-0", "storage-0-0"}
-        assert old.run("scale", "--gateways", "2")["added"] == ["gateway-1"]
-        assert new.runs() >= {*ACTORS, "gateway-1"}
+        assert new.runs() >= ACTORS
 
         # It is finished only when all have answered.
         status = old.run("status")
@@ -187,12 +197,37 @@ def test_a_cluster_rolls_forward_back_and_forward_and_no_call_fails(
             print(f"\n{one['version']}: {one['calls']} calls, {len(one['failed'])} failed, slowest {one['slowest_s']}")
     assert [(one["version"], one["failed"]) for one in reports] == [(old.version, []), (new.version, [])]
 
+
+def test_restarts_take_the_release_that_is_due(releases: tuple[Release, Release], tmp_path: Path) -> None:
+    old, new = releases
+    config = tmp_path / "small.yaml"
+    config.write_text(
+        "{buckets: 64, default_table: {}, storage: {replicas: 1}, cold: {replicas: 1}, gateway: {count: 0, port: 0}}"
+    )
+    started = old.run("up", "--config", str(config))
+    assert "replicas = 1" in new.refusal("upgrade")
+
+    # As in a Pod with a new image: Ray restarts the same actors, and their environment has another release.
+    old.install(new.packages / "timetier")
+    for pid in (pids(started)["storage-0-0"], started["router"]["pid"]):
+        os.kill(pid, signal.SIGKILL)
+    until(lambda: new.runs() == {"router", "storage-0-0"})
+    assert new.run("up")["state"] == "serving"
+    old.install(next_release.ROOT)
+
+    # Stopped halfway, and started by the new command on the old release's Ray.
+    old.execute("from timetier.actors.control.launch import stop_cluster; stop_cluster()")
+    assert {node["python"] for node in new.run("up")["nodes"]} == {new.python}
+    (gateway,) = old.run("scale", "--gateways", "1", "--address", started["ray_client"])["gateways"]
+    assert gateway["version"] == new.version
+    new.run("upgrade", "--finish")
+    with old.process("-m", "timetier.jobs.sink") as job:
+        assert "use a newer TimeTier" in job.communicate(timeout=COMMAND_S)[1]
+
     # The supervisor is still the old release's, which can't open the folders any more.
     head = find_local_ray(new.data)
     assert head is not None
     os.kill(head.parts["raylet"][0], signal.SIGKILL)
     log = new.data / "logs/supervisor.log"
     until(lambda: "runs again" in log.read_text() or "has failed" in log.read_text(), "the restart")
-    nodes = new.run("status")["nodes"]
-    assert {node["python"] for node in nodes} == {new.python}
-    assert {node["motto"] for node in nodes if node["tier"] == "storage"} == {"on"}
+    assert {node["python"] for node in new.run("status")["nodes"]} == {new.python}
