@@ -15,6 +15,7 @@ import re
 import socket
 import subprocess
 import sys
+import tomllib
 from collections.abc import Iterator
 from importlib import import_module
 from pathlib import Path
@@ -32,7 +33,7 @@ from timetier.actors.router.sink_jobs import start_program
 from timetier.actors.runtime import local_ray as local
 from timetier.actors.runtime import ray_internals
 from timetier.actors.runtime.process_facts import process_facts
-from timetier.actors.runtime.ray_internals import DECLARED, Private, Start, Worker, check
+from timetier.actors.runtime.ray_internals import DECLARED, SUPPORTED, Private, Start, Worker, check
 from timetier.actors.runtime.ray_nodes import ON_THE_HEAD
 from timetier.actors.runtime.ray_session import connect_ray
 from timetier.cluster.errors import ConfigError
@@ -142,6 +143,12 @@ def test_such_a_use_would_be_found(code: str) -> None:
 
 
 # ---------------------------------------------------------------- versions, and the checks at start
+
+
+def test_every_requirement_of_ray_has_the_supported_versions() -> None:
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    lists = [project["dependencies"], *project["optional-dependencies"].values()]
+    assert {each.partition("]")[2] for listed in lists for each in listed if each.startswith("ray[")} == {SUPPORTED}
 
 
 @pytest.mark.parametrize("start", Start)
