@@ -71,6 +71,7 @@ def up(
     Router and all nodes serve; an HTTP gateway that can't, as when its port is taken, is an alarm.
     """
     from ...cluster.config.model import load_config
+    from ...cluster.identity import Refused
     from ..supervisor import RUNS_IN_PART, Orders, supervise_in_background, supervise_in_foreground
 
     if foreground and cluster.address is not None:
@@ -94,10 +95,11 @@ def up(
             except OSError as error:
                 note(f"nothing restarts the local Ray if it crashes: no supervisor can be started ({error.strerror})")
 
-    client_address = ""
+    client_address, starts_ray = "", False
     if cluster.address is None:
         _make_data_folder(folder)
-        note(f"starting Ray in {folder}" if find_local_ray(folder) is None else f"using the Ray of {folder}")
+        starts_ray = find_local_ray(folder) is None
+        note(f"starting Ray in {folder}" if starts_ray else f"using the Ray of {folder}")
         client_address = start_local_ray(
             folder, client_port=client_port, timeout_s=timeout_s, report=note
         ).client_address
@@ -129,7 +131,10 @@ def up(
                 note(f"timetier: {one_line(error.message)}")
                 _start_dashboard(namespace)
                 return RUNS_IN_PART
-        if not supervised:
+        if isinstance(error, Refused) and starts_ray and has_ray and find_supervisor(folder) is None:
+            # Ray would pass this environment, with a wrong key perhaps, to the actors of every later `up`.
+            _stop_own_ray(folder)
+        elif not supervised and not isinstance(error, ConfigError):  # that has its own advice
             note("actors that have started keep running: `timetier up` starts the rest, `timetier down` stops them")
         raise
     _create_gateways(found["namespace"])  # they start beside the dashboard
