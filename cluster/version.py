@@ -20,10 +20,21 @@ CLUSTER_VERSION = 1
 FIRST_CLUSTER_VERSION = 1
 """That of data from releases before 0.3, too."""
 
+UPGRADE_WITH_OUTAGE = (
+    "use the cluster's release, or upgrade with `timetier down`, then `timetier up` (a Ray that you have started "
+    "yourself needs a restart from the new environment in between)"
+)
+
 
 def release_facts() -> dict[str, Any]:
     """Return what a process tells others of its release, for their `check_version`."""
     return {"version": __version__, "newest_cluster_version": CLUSTER_VERSION}
+
+
+def needs_outage(facts: Mapping[str, Any]) -> bool:
+    """Return whether the release with these `release_facts` is too old to run beside this one."""
+    newest: int | None = facts.get("newest_cluster_version")
+    return newest is None or newest < CLUSTER_VERSION - 1
 
 
 def check_version(hello: Mapping[str, Any], *, is_client: bool = False) -> None:
@@ -34,15 +45,11 @@ def check_version(hello: Mapping[str, Any], *, is_client: bool = False) -> None:
     `is_client`: this process only reads and writes. It may do so in a cluster that has finished its upgrade to the
     next version, so that applications are deployed at their own pace. Commands that manage the cluster may not.
     """
-    newest = hello.get("newest_cluster_version")
     releases = f"the cluster runs timetier {hello['version']}, this is timetier {__version__}"
-    if newest is None or newest < CLUSTER_VERSION - 1:
-        raise ConfigError(
-            f"{releases}: install the same version, or restart the cluster with this one (`timetier down`, then "
-            "`timetier up`)"
-        )
+    if needs_outage(hello):
+        raise ConfigError(f"{releases}: {UPGRADE_WITH_OUTAGE}")
     is_finished = (hello.get("cluster_version") or FIRST_CLUSTER_VERSION) > CLUSTER_VERSION
-    if newest > CLUSTER_VERSION + 1 or (is_finished and not is_client):
+    if hello["newest_cluster_version"] > CLUSTER_VERSION + 1 or (is_finished and not is_client):
         raise ConfigError(f"{releases}, which is too old for it: use timetier {hello['version']}")
 
 

@@ -6,7 +6,7 @@ Errors of Ray are converted to TimeTier's. For calls from an event loop see `rou
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 import ray
@@ -100,13 +100,22 @@ def running_router(namespace: str, address: str | None = None, *, must_respond: 
     return router
 
 
-def call_actor(handle: Any, method: str, *arguments: Any, timeout_s: float = CALL_S, who: str = "the Router") -> Any:
-    """Call a method of the Router, or of `who`, and return its result.
+def call_actor(
+    handle: Any,
+    method: str,
+    *arguments: Any,
+    timeout_s: float = CALL_S,
+    who: str = "the Router",
+    named: Mapping[str, Any] | None = None,
+) -> Any:
+    """Call a method of the Router, or of `who`, and return its result. `named`: its arguments by name.
 
     Raises Unavailable, or the TimeTierError of the actor.
     """
     try:
-        return ray.get(getattr(handle, method).remote(*arguments), timeout=timeout_s)
+        if not hasattr(handle, method):
+            raise Unavailable(f"{who} runs another release, which lacks the call {method}: see `timetier status`")
+        return ray.get(getattr(handle, method).remote(*arguments, **named or {}), timeout=timeout_s)
     except ray.exceptions.RayTaskError as error:
         if isinstance(error.cause, TimeTierError):
             raise error.cause from None

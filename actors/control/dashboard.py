@@ -290,6 +290,7 @@ class Dashboard:
             "page": request.path.lstrip("/") or "./",
             "span": self._span(request),
             "headline": summary,
+            "versions": found.get("versions"),
             "is_well": found["state"] == "serving" and not found["alarms"] and not is_stale,
             "alarms": [
                 {

@@ -105,7 +105,7 @@ def stop_cluster(namespace: str = "timetier", *, address: str | None = None) -> 
     Return the sorted names of the actors that ran. Raises Unavailable when one does not end.
 
     This must work on a cluster of an earlier version, too, since that is how it is upgraded. So it relies only on
-    the actors' names, `stop` and `interrupt_sink`.
+    the actors' names and `stop`, and passes no arguments.
     """
     connect_ray(address)
     names = running_actors(namespace)
@@ -122,7 +122,7 @@ def stop_cluster(namespace: str = "timetier", *, address: str | None = None) -> 
 def _interrupt_sink(namespace: str) -> None:
     router = find_actor(ROUTER, namespace)
     if router is not None:
-        with contextlib.suppress(TimeTierError):  # without the Router, `stop_sink_jobs` still finds the jobs
+        with contextlib.suppress(TimeTierError):  # it may hang, or lack this call: `stop_sink_jobs` finds the jobs
             call_actor(router, "interrupt_sink", timeout_s=STOP_S)
 
 

@@ -5,6 +5,7 @@ All functions block. The state and the alarms are derived from the actors' repor
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import time
 from collections.abc import Iterable, Mapping, Sequence
@@ -20,8 +21,19 @@ from ...cluster.errors import TimeTierError
 from ...cluster.rebalancing import describe, moving_buckets
 from ...cluster.routing import Routing
 from ...cluster.topology import Topology
-from ..router.stub import check_version, decode_topology
-from ..runtime.names import AUTOSCALER, AWAY, BLOCK_MOVER, DASHBOARD, MOVER, ROUTER, is_gateway, place_of_gateway
+from ...cluster.version import check_version, needs_outage
+from ..router.stub import decode_topology
+from ..runtime.names import (
+    AUTOSCALER,
+    AWAY,
+    BLOCK_MOVER,
+    CHANGE_LOCK,
+    DASHBOARD,
+    MOVER,
+    ROUTER,
+    is_gateway,
+    place_of_gateway,
+)
 from ..runtime.ray_errors import root_cause
 from ..runtime.ray_nodes import nodes_away
 from ..runtime.ray_session import connect_ray
@@ -29,6 +41,7 @@ from .actor_calls import call_actor, current_topology, find_actor, running_actor
 from .alarms import alarms_of, state_of
 from .availability import ABSENT, groups_of, outages_of
 from .node_ends import node_ends
+from .versions import versions_of
 
 STATUS_S = 10.0
 _AWAY_S = 0.05  # time-out for a node whose place has no Ray node: only a process that outlived its raylet can respond
@@ -45,11 +58,14 @@ def cluster_status(
     `alarms`: problems that need attention, even if all nodes serve; each has `actor` and `alarm`, a text. `outages`:
     what can't be done, see `outages_of`. `autoscaler`: the status of that actor, None if the number of cache nodes does
     not follow the load. `object_stores`: `group` and `url` of each cold group that is in one. `gateways`: the status
-    of each that was started, with its `url` while it serves; `state` does not depend on them.
+    of each that was started, with its `url` while it serves; `state` does not depend on them. `versions`: see
+    `versions_of`.
 
     Nodes of a cluster with zones have `zone` and `host` ("" = any machine of the zone); they are `away` while their
     place has no live Ray node. Without the Router only running nodes are listed. An actor that does not respond within
-    `patience_s` seconds is `unreachable`. Raises ConfigError if the cluster runs another version.
+    `patience_s` seconds is `unreachable`.
+
+    It works on a cluster of any earlier release, and of the next cluster version. Raises ConfigError for later ones.
     """
     connect_ray(address)
     helpers = (MOVER, BLOCK_MOVER, AUTOSCALER, DASHBOARD)  # they don't always run
@@ -60,11 +76,11 @@ def cluster_status(
     zones: ZonesConfig | None = None
     follows_load = False
     places: dict[str, NodePlace] = {}
-    if router is not None and _responds(router, patience_s):
+    hello = {} if router is None else _hello(router, patience_s)
+    if hello:
         try:
-            topology = current_topology(router, patience_s)
-            places = call_actor(router, "places", timeout_s=patience_s)
-            config = Config.from_json(call_actor(router, "config", timeout_s=patience_s))
+            topology, places = _layout(router, hello, patience_s)
+            config = Config.of_running_cluster(call_actor(router, "config", timeout_s=patience_s))
             zones, follows_load = config.zones, config.cache.follows_load
         except TimeTierError:
             topology = None  # the Router's own status has the reason
@@ -83,8 +99,14 @@ def cluster_status(
         if name in states:  # nodes may have been admitted since the topology was read
             states[name] |= {"zone": place.zone, "host": place.host}
     nodes = [states[name] for name in names]
+    for node in nodes:
+        if hello and "pid" in node:
+            node.setdefault("version", hello["version"])  # in release 0.1 only the Router tells it
     topology = topology or _topology_of_nodes(namespace, nodes, patience_s)
     found = assess(states[ROUTER], nodes, states.get(AUTOSCALER), topology, [states[name] for name in gateways])
+    others = [state for name, state in states.items() if name != ROUTER]
+    others += _helper_facts(namespace, [name for name in helpers if name in actors and name not in states])
+    found["versions"] = versions_of(states[ROUTER], others, is_changing=find_actor(CHANGE_LOCK, namespace) is not None)
     return {"namespace": namespace, **found, **({} if running else {"state": "down"})}
 
 
@@ -134,14 +156,37 @@ def _topology_of_nodes(namespace: str, nodes: list[dict[str, Any]], timeout_s: f
         return None
 
 
-def _responds(router: Any, timeout_s: float) -> bool:
-    """Return whether the Router responds. Raises ConfigError if it runs another version."""
+def _hello(router: Any, timeout_s: float) -> dict[str, Any]:
+    """Return the Router's `hello`, {} if it does not respond. Raises ConfigError if this release is too old for it."""
     try:
-        hello = call_actor(router, "hello", timeout_s=timeout_s)
+        hello: dict[str, Any] = call_actor(router, "hello", timeout_s=timeout_s)
     except TimeTierError:
-        return False
-    check_version(hello)
-    return True
+        return {}
+    if not needs_outage(hello):
+        check_version(hello, is_client=True)
+    return hello
+
+
+def _layout(router: Any, hello: Mapping[str, Any], timeout_s: float) -> tuple[Topology, dict[str, NodePlace]]:
+    """Return the topology, and the place of each node. Raises the errors of `call_actor`."""
+    if not needs_outage(hello):
+        return current_topology(router, timeout_s), call_actor(router, "places", timeout_s=timeout_s)
+    # The classes of such a release can't be imported here. Ray then takes only arguments by name, and only answers
+    # of built-in types can be read.
+    named = {"known_epoch": -1, "timeout_s": 1.0}
+    topology = decode_topology(call_actor(router, "topology", named=named, timeout_s=timeout_s))
+    places = call_actor(router, "status", timeout_s=timeout_s).get("places", {})
+    return topology, {name: NodePlace(**place) for name, place in places.items()}
+
+
+def _helper_facts(namespace: str, names: Iterable[str]) -> list[dict[str, Any]]:
+    """Return the `process_facts` of those of these actors that tell them in a moment."""
+    found = []
+    for name in names:
+        if (handle := find_actor(name, namespace)) is not None:
+            with contextlib.suppress(TimeTierError):
+                found.append({"node": name, **call_actor(handle, "process_facts", timeout_s=_ASK_S, who=name)})
+    return found
 
 
 def actor_statuses(

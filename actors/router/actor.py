@@ -40,7 +40,7 @@ from ...cluster.support.admission import overloaded
 from ...cluster.support.counters import Counters
 from ...cluster.version import release_facts
 from ..runtime.actor_log import start_actor_log
-from ..runtime.environments import note_environment, pinned_python
+from ..runtime.environments import EnvironmentRecord, note_environment, pinned_python
 from ..runtime.metrics import CountersExporter, export_metrics
 from ..runtime.names import ROUTER
 from ..runtime.process_facts import process_facts
@@ -103,6 +103,7 @@ class Router:
         self._copies: Copies | None = None
         self._is_waiting = False  # for the machines that have its state
         self._is_working = False
+        self._former_version: str | None = None  # the release that `timetier upgrade --undo` returns to
         self._has_tried = asyncio.Event()
         self._publishing = asyncio.Lock()
         try:
@@ -139,7 +140,7 @@ class Router:
         self._state, self._reason, self._is_waiting = state, "", False
         self._logged = state.topology()
         try:
-            note_environment(state.config.data_dir)
+            self._note_environment(state.config.data_dir)
         except OSError as error:
             logger.warning("can't note its environment: %s", error)
         logger.info("serves the cluster %s in the namespace %r", state.cluster_id, self._namespace)
@@ -150,6 +151,11 @@ class Router:
         self._spawn(export_metrics([CountersExporter(ROUTER, ROUTER, "", self._counters)]))
         self._begin_work()
         self._has_tried.set()
+
+    def _note_environment(self, folder: Path, *, is_finished: bool = False) -> EnvironmentRecord:
+        record = note_environment(folder, is_finished=is_finished)
+        self._former_version = None if record.former is None else record.former.version
+        return record
 
     def _begin_work(self) -> None:
         """Start what runs on its own, once the state is confirmed: by an old policy the sink might delete items."""
@@ -177,7 +183,7 @@ class Router:
         """Return the `EnvironmentRecord` as a JSON object, once it is on disk. `is_finished`: forget the former one."""
         folder = (await self._opened()).config.data_dir
         try:
-            return dict(msgspec.to_builtins(note_environment(folder, is_finished=is_finished)))
+            return dict(msgspec.to_builtins(self._note_environment(folder, is_finished=is_finished)))
         except OSError as error:
             raise Unavailable(f"the Router can't note its environment in {folder}: {error.strerror}") from None
 
@@ -460,6 +466,7 @@ class Router:
             **process_facts(),
             "cluster_id": state.cluster_id,
             "cluster_version": state.cluster_version,
+            "former_version": self._former_version,
             "epoch": state.epoch,
             "cache_nodes": topology.cache_nodes,
             "gateways": state.gateways,

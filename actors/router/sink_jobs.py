@@ -189,10 +189,13 @@ class _Job:
 
     def is_sink_of(self, namespace: str) -> bool:
         try:
-            metadata = job_client(_job_server()).get_job_info(self.run).metadata or {}
+            job = job_client(_job_server()).get_job_info(self.run)
         except (Unavailable, *_CLIENT_ERRORS):
             return False  # a job of unknown origin is not ours to end
-        return bool(metadata.get("timetier_namespace") == namespace)
+        if "timetier_namespace" in (job.metadata or {}):
+            return bool(job.metadata["timetier_namespace"] == namespace)
+        # Release 0.1 names the cluster only in the command line.
+        return shlex.join(["timetier.jobs.sink", "--namespace", namespace, "--run", self.run]) in job.entrypoint
 
     def stop(self) -> None:
         dashboard = _job_server()

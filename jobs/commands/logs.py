@@ -109,14 +109,18 @@ def _through_ray(namespace: str, folder: Path, merger: Merger) -> tuple[Path, _R
     from ...actors.control.logs import ClusterLogs
     from ...actors.runtime.names import ROUTER
     from ...cluster.config.model import Config
+    from ...cluster.version import check_version
 
     try:
         router = find_actor(ROUTER, namespace)
         if router is None:
             raise Unavailable(f"no cluster is running in the Ray namespace {namespace!r}")
-        folder = Path(Config.from_json(call_actor(router, "config", timeout_s=_ROUTER_S)).data_dir)
+        hello = call_actor(router, "hello", timeout_s=_ROUTER_S)
+        folder = Path(Config.of_running_cluster(call_actor(router, "config", timeout_s=_ROUTER_S)).data_dir)
     except TimeTierError as error:
         note(f"{error.message}; looking for logs in {folder} (--data-dir) on each machine")
+    else:
+        check_version(hello, is_client=True)  # the machines read their logs with the code of their own release
     machines = ClusterLogs(folder, merger)
     return folder, lambda: (machines.read(_MACHINES_S), machines.missing)
 

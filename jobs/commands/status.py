@@ -19,6 +19,7 @@ from .sink import STARTED_BY
 
 _SHOWN_RUNS = 5
 _SHOWN_ERROR_CHARS = 80
+_SEE_ALSO = "to see where data is stored, and why: `timetier tiers`, `timetier explain TABLE OWNER [TIMESTAMP]`"
 
 
 @click.command()
@@ -27,13 +28,13 @@ _SHOWN_ERROR_CHARS = 80
 def status(figures: bool, cluster: ClusterOptions) -> int:
     """Show the health of the cluster and its alarms.
 
-    Lists the state of every actor, disks that are out of service, scrubbing, and the last runs of the sink. The exit
-    status is 0 if the Router and all nodes serve.
+    Lists the state and release of every actor, an unfinished upgrade, disks that are out of service, scrubbing, and the
+    last runs of the sink. The exit status is 0 if the Router and all nodes serve.
     """
     folder = cluster.data_dir or default_data_dir()
     if cluster.address is None and find_local_ray(folder) is None:
         found: dict[str, Any] = {"namespace": cluster.namespace, "state": "down", "router": None, "nodes": []}
-        found |= {"gateways": [], **local_history(folder)}
+        found |= {"gateways": [], "versions": None, **local_history(folder)}
         show(found, not_running_text(folder, found), as_json=cluster.as_json)
         return 1
     enter(folder, cluster.address)
@@ -59,16 +60,17 @@ def status_text(found: dict[str, Any], *, figures: bool = False) -> str:
     """Format the result of `cluster_status`, what matters most first. `figures`: with the counters of all nodes."""
     gateways = found.get("gateways", [])
     actors = [found["router"], *found["nodes"], *gateways]
-    headings = ["actor", "state", "pid", "reason"]
-    rows = [[actor["node"], actor["state"], str(actor.get("pid", "")), actor.get("reason", "")] for actor in actors]
+    headings = ["actor", "state", "pid", "version", "reason"]
+    rows = [[actor["node"], *(str(actor.get(field, "")) for field in headings[1:])] for actor in actors]
     if any(actor.get("zone") for actor in actors):
         headings.insert(1, "zone")
         for row, actor in zip(rows, actors, strict=True):
             row.insert(1, "/".join(part for part in (actor.get("zone"), actor.get("host")) if part))
-    lines = [*headline_and_alarms(found), "", table_of(headings, rows)]
+    lines = [*headline_and_alarms(found), *_version_lines(found), "", table_of(headings, rows)]
     if urls := [f"{one['node']}: {one['url']}" for one in gateways if one["state"] == "serving"]:
         lines += ["", *urls]
-    lines += ending_lines(found)
+    can_manage = _upgrade_of(found).get("state") != "needs_outage"  # else don't advise commands that are refused
+    lines += ending_lines(found if can_manage else {**found, "supervised": None})
     if learners := [actor for actor in found["nodes"] if actor.get("rejoin")]:
         headings = ["learner", "phase", "from", "timelines", "bytes", "buckets"]
         lines += ["", table_of(headings, [_rejoin_row(actor) for actor in learners])]
@@ -86,8 +88,22 @@ def status_text(found: dict[str, Any], *, figures: bool = False) -> str:
     lines += _autoscaler_lines(found.get("autoscaler"))
     lines += _sink_lines(found["router"])
     lines += _figures([*found["nodes"], *gateways]) if figures else []
-    lines += ["", "to see where data is stored, and why: `timetier tiers`, `timetier explain TABLE OWNER [TIMESTAMP]`"]
+    lines += ["", _SEE_ALSO] if can_manage else []
     return "\n".join(lines)
+
+
+def _upgrade_of(found: dict[str, Any]) -> dict[str, str]:
+    return found.get("versions", {}).get("upgrade") or {}
+
+
+def _version_lines(found: dict[str, Any]) -> list[str]:
+    """Format the releases that run, the cluster version, and what an upgrade needs next."""
+    versions, upgrade = found.get("versions", {}), _upgrade_of(found)
+    if not versions.get("releases"):
+        return []
+    line = f"timetier {' and '.join(versions['releases'])}"
+    line += f", cluster version {versions['cluster_version']}" if versions["cluster_version"] else ""
+    return ["", line, *([upgrade["text"]] if upgrade else [])]
 
 
 def _store_lines(found: dict[str, Any]) -> list[str]:

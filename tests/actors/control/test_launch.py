@@ -18,10 +18,10 @@ from typing import Any
 import pytest
 import ray
 from click.testing import CliRunner
-from timetier import ConfigError, InvalidRequest, Unavailable, __version__
+from timetier import InvalidRequest, Unavailable
 from timetier.actors.client.connection import ClusterStore, connect_async
 from timetier.actors.control import rebuild
-from timetier.actors.control.actor_calls import find_actor, running_router, start_actor, wait_until_gone
+from timetier.actors.control.actor_calls import find_actor, start_actor, wait_until_gone
 from timetier.actors.control.launch import start_cluster, stop_cluster
 from timetier.actors.control.node_lifecycle import wait_until_ready
 from timetier.actors.control.rebuild import is_refused
@@ -157,32 +157,6 @@ def test_starting_twice_leaves_running_actors_alone(cluster: None, config: Confi
     assert [node["node"] for node in again["nodes"]] == NODES
     assert [node["pid"] for node in again["nodes"]] == [node["pid"] for node in first["nodes"]]
     assert all(node["state"] in SERVING_STATES for node in again["nodes"])
-
-
-def test_a_cluster_of_another_version_is_refused_with_the_remedy_and_can_be_stopped(
-    ray_session: None, namespace: str, tmp_path: Path
-) -> None:
-    class EarlierRouter:
-        def hello(self) -> dict[str, str]:
-            return {"version": "0.1.0", "reason": ""}
-
-        def interrupt_sink(self) -> None:
-            pass
-
-        def stop(self) -> None:
-            pass
-
-    start_actor(EarlierRouter, "router", namespace)
-    attempts: list[Callable[[], object]] = [
-        lambda: start_cluster(None, namespace=namespace, data_dir=tmp_path),
-        lambda: cluster_status(namespace, patience_s=300),
-        lambda: running_router(namespace),
-        lambda: asyncio.run(connect_async(namespace=namespace)),
-    ]
-    for attempt in attempts:
-        with pytest.raises(ConfigError, match=rf"runs timetier 0.1.0, this is timetier {__version__}.*`timetier down`"):
-            attempt()
-    assert stop_cluster(namespace) == ["router"]
 
 
 def test_the_dashboard_command_finds_a_cluster_whose_router_does_not_respond(
