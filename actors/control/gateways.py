@@ -10,14 +10,24 @@ import time
 from collections.abc import Mapping
 from typing import Any
 
-import ray
+from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from ...cluster.config.model import Config
 from ...cluster.config.placement import NodePlace, selector
+from ..runtime.actor_classes import remote_class
 from ..runtime.environments import pin_options
-from ..runtime.names import AWAY, FINAL_STATES, SERVING, gateway_name, is_gateway, place_of_gateway
-from .actor_calls import CALL_S, call_actor, running_actors, running_router, start_actor, stop_actors, wait_until_gone
-from .gateway_actor import GatewayActor, gateway_fingerprint, import_gateway
+from ..runtime.names import AWAY, FINAL_STATES, SERVING, STARTING, gateway_name, is_gateway, place_of_gateway
+from .actor_calls import (
+    CALL_S,
+    call_actor,
+    cluster_python,
+    running_actors,
+    running_router,
+    start_actor,
+    stop_actors,
+    wait_until_gone,
+)
+from .gateway_actor import GatewayActor, gateway_fingerprint
 from .status import gateway_statuses
 
 _POLL_S = 0.1
@@ -63,18 +73,21 @@ def wanted_gateways(router: Any, config: Config) -> list[str]:
 
 def start_gateway(name: str, namespace: str, config: Config, *, keeps_port: bool = False) -> None:
     """Create a gateway unless it exists, without waiting. `keeps_port`: it takes the place of one that has served."""
-    arguments, labels = (name, namespace, str(config.data_dir), keeps_port), _labels(name, config)
+    labels = {} if config.zones is None else selector(config.zones, NodePlace(place_of_gateway(name)[0]))
+    arguments = name, namespace, str(config.data_dir), keeps_port
     start_actor(GatewayActor, name, namespace, *arguments, label_selector=labels, max_concurrency=_THREADS)
 
 
-def prepare_gateway(name: str, config: Config, python: str) -> None:
-    """Leave an idle process with a gateway's modules, which Ray then takes for it: its port opens seconds earlier."""
-    task: Any = ray.remote(num_cpus=0, max_retries=0)(import_gateway)
-    ray.wait([task.options(label_selector=_labels(name, config), **pin_options(python)).remote()], timeout=CALL_S)
+def start_stand_in(name: str, namespace: str, config: Config, ray_node: str) -> Any:
+    """Create a gateway that takes the port of this one as soon as it is free. It ends with this process."""
+    there = NodeAffinitySchedulingStrategy(ray_node, soft=False)
+    options = {"scheduling_strategy": there, "max_concurrency": _THREADS, **pin_options(cluster_python(namespace))}
+    return remote_class(GatewayActor).options(num_cpus=0, **options).remote(name, namespace, str(config.data_dir), True)
 
 
-def _labels(name: str, config: Config) -> dict[str, str]:
-    return {} if config.zones is None else selector(config.zones, NodePlace(place_of_gateway(name)[0]))
+def waits_for_port(state: Mapping[str, Any]) -> bool:
+    """Return whether a gateway is ready to serve, except that another process still has its port."""
+    return bool(state["state"] == STARTING and state["reason"].startswith("can't listen"))
 
 
 def wait_for_gateways(namespace: str, timeout_s: float) -> list[dict[str, Any]]:

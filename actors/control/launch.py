@@ -144,7 +144,7 @@ def _python_for_router(namespace: str, folder: Path, deadline: float) -> str:
     if running_actors(namespace):
         return last_pinned_python(folder)
     own, last = own_environment(), read_record(folder)
-    if last is None or (not last.is_pinned and last.current.version == own.version):
+    if last is None or (not last.is_pinned and last.former is None and last.current.version == own.version):
         return ""
     check_environment(own, None, deadline - time.monotonic())
     return own.python

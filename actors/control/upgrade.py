@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -20,7 +20,7 @@ from ...cluster.errors import InvalidRequest, TimeTierError, Unavailable
 from ...cluster.version import CLUSTER_VERSION, __version__
 from ..router.sink_jobs import ENDED
 from ..runtime.environments import Environment, own_environment
-from ..runtime.names import AUTOSCALER, BLOCK_MOVER, DASHBOARD, MOVER, ROUTER, is_gateway
+from ..runtime.names import AUTOSCALER, BLOCK_MOVER, DASHBOARD, MOVER, ROUTER, SERVING, is_gateway
 from .actor_calls import (
     CALL_S,
     STOP_S,
@@ -36,10 +36,11 @@ from .bucket_mover import start_bucket_mover
 from .change_lock import change_lock
 from .dashboard import start_dashboard
 from .environment_check import check_environment
-from .gateways import prepare_gateway, start_gateway, wanted_gateways
+from .gateways import start_gateway, start_stand_in, waits_for_port, wanted_gateways
 from .launch import create_router
 from .node_lifecycle import node_spec, start_node
 from .restart import HOLD_S, RollingRestart, wait_while
+from .restart_rules import Status, why_not_serving
 from .status import STATUS_S, actor_statuses, gateway_statuses
 
 Tell = Callable[[str], None]
@@ -257,20 +258,53 @@ class _Upgrade(RollingRestart):
         return True
 
     def _end_process(self, name: str) -> float:
+        began = time.monotonic()
+        if is_gateway(name):
+            with self._stand_in(name):
+                self._replace(
+                    name, lambda: start_gateway(name, self._namespace, self._config, keeps_port=True), stop=True
+                )
+            return began
         place = call_actor(self._router, "places").get(name)
 
         def create() -> None:
-            if is_gateway(name):
-                start_gateway(name, self._namespace, self._config, keeps_port=True)
-            elif name in current_topology(self._router).node_names():  # else the autoscaler has removed it
+            if name in current_topology(self._router).node_names():  # else the autoscaler has removed it
                 spec = node_spec(name, self._namespace, self._config.to_json())
                 start_node(spec, self._config.zones, place, self._facts[name].get("reserved_cpus", 0))
 
-        began = time.monotonic()
-        if is_gateway(name):
-            prepare_gateway(name, self._config, call_actor(self._router, "hello")["pinned_python"])
         self._replace(name, create, stop=True)
         return began
+
+    @contextlib.contextmanager
+    def _stand_in(self, name: str) -> Iterator[None]:
+        """Let a process without a name serve at a gateway's port while the block replaces that gateway.
+
+        The successor can't be created before the name is free, and its start may take longer than clients retry.
+        """
+        facts = _facts_of(self._namespace, [name])[name]
+        if not facts or actor_statuses(self._namespace, [name])[name]["state"] != SERVING:
+            yield
+            return
+        stand_in = start_stand_in(name, self._namespace, self._config, facts["ray_node"])
+        try:
+            self._wait_until_prepared(name, lambda: call_actor(stand_in, "status", who="its stand-in"))
+            yield
+            self._wait_until_prepared(name, lambda: actor_statuses(self._namespace, [name])[name])
+        finally:
+            ray.wait([stand_in.stop.remote()], timeout=STOP_S)
+            ray.kill(stand_in)
+
+    def _wait_until_prepared(self, name: str, status: Callable[[], Status]) -> None:
+        failure = ""
+
+        def obstacle() -> str:
+            nonlocal failure
+            state = status()
+            failure = "" if waits_for_port(state) else why_not_serving(state)
+            return "" if self._has_failed(state) else failure
+
+        if why := wait_while(obstacle, self._timeout_s, lambda text: self._tell(f"{name}: {text}")) or failure:
+            raise self._stopped_at(name, why)
 
     def _replace(self, name: str, create: Callable[[], Any], *, stop: bool) -> Any:
         """End an actor, and return the result of `create`. Ctrl-C in between does not leave it missing."""

@@ -36,9 +36,10 @@ def __getattr__(name: str) -> type:
 
 class _Reporting:
     def process_facts(self) -> dict[str, Any]:
-        """Return the facts of this process, and the `reserved_cpus` that Ray keeps free for it."""
+        """Return the facts of this process, its `ray_node`, and the `reserved_cpus` that Ray keeps free for it."""
         context: Any = ray.get_runtime_context()
-        return {**process_facts(), "reserved_cpus": round(context.get_assigned_resources().get("CPU", 0))}
+        cpus = round(context.get_assigned_resources().get("CPU", 0))
+        return {**process_facts(), "ray_node": context.get_node_id(), "reserved_cpus": cpus}
 
 
 def _derive(actor_class: type) -> tuple[Any, type]:

@@ -17,7 +17,6 @@ from typing import Any
 
 import timetier
 from timetier.actors.client.connection import connect_async
-from timetier.cluster.remote import gateway
 
 WAYS = ("direct", "ray", "http", "connect")
 PAUSE_S = 0.4  # the machine also has to start nodes
@@ -28,7 +27,7 @@ class Load:
     def __init__(self, name: str, url: str, token: str) -> None:
         self._name, self._url, self._token = name, url, token
         self._rounds = dict.fromkeys(WAYS, 0)
-        self._slowest_s = dict.fromkeys(WAYS, 0.0)
+        self._slowest_s = dict.fromkeys((*WAYS, "watch"), 0.0)
         self._calls = 0
         self._failed: list[str] = []
         self._is_ending = False
@@ -76,7 +75,7 @@ class Load:
                             await self._write_and_read(way, fresh.table("moments"), owner, at)
                     else:
                         await self._write_and_read(way, table, owner, at)
-                    await asyncio.wait_for(anext(changes), WATCH_S)
+                    await self._call("watch", asyncio.wait_for(anext(changes), WATCH_S))
                 except Exception as error:
                     self._failed.append(f"{owner} {at}: {error!r}")
                 self._rounds[way] = at
@@ -93,6 +92,4 @@ class Load:
 
 
 if __name__ == "__main__":
-    # The cluster has one gateway, and how soon its next process starts depends on the machine. The report tells.
-    vars(gateway)["RETRY_S"] = 120.0
     asyncio.run(Load(*sys.argv[1:]).run())
