@@ -54,6 +54,11 @@ def aws_options(keys: tuple[str, str] | None = None) -> dict[str, Any]:
     return options if any(map(os.environ.get, _SOURCES)) else options | _source(profile)
 
 
+def profile_stamp() -> int:
+    """Return a number that changes when the profile does."""
+    return hash(frozenset(_profile().items()))
+
+
 def ca_bundle() -> str:
     """Return the file of certificates that AWS's own tools would trust; "" if none is named."""
     return os.environ.get("AWS_CA_BUNDLE") or _profile().get("ca_bundle", "")

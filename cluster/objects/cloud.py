@@ -9,6 +9,7 @@ from typing import Any, TypeVar
 
 from ..errors import ConfigError, Unavailable
 from .address import StoreAddress
+from .aws_credentials import profile_stamp
 from .client import new_client
 from .failures import cause_of
 from .store import LIST_PAGE, NoSuchKey, ObjectInfo, ObjectPart, ObjectStore, Trouble, store_error
@@ -30,15 +31,17 @@ def open_store(url: str, endpoint: str = "", region: str = "") -> ObjectStore:
     if scheme not in ("s3", "gs", "az"):
         raise ConfigError("the URL of an object store begins with s3://, gs:// or az://")
     # Callers decide what is repeated: the library's ten retries would multiply theirs, and no counter would see them.
-    return _CloudStore(url, new_client(StoreAddress(scheme, bucket, path, endpoint, region), retries=0))
+    return _CloudStore(url, lambda: new_client(StoreAddress(scheme, bucket, path, endpoint, region), retries=0))
 
 
 class _CloudStore:
     """Implements `ObjectStore`."""
 
-    def __init__(self, url: str, store: Any) -> None:
+    def __init__(self, url: str, connect: Callable[[], Any]) -> None:
         self._url = url
-        self._store = store
+        self._connect = connect
+        self._profile_stamp = profile_stamp()
+        self._store = connect()
 
     async def get(self, key: str, offset: int = 0, length: int | None = None) -> ObjectPart:
         span = (offset, offset + length) if length else {"offset": offset} if offset else None
@@ -85,12 +88,27 @@ class _CloudStore:
         failure: Exception
         try:
             async with asyncio.timeout(timeout_s):
-                return await send()
+                return await self._with_current_keys(kind, send)
         except TimeoutError:
             failure = self._error("slow", f"did not answer within {timeout_s:.0f} s")
         except Exception as error:
             failure = self._translate(kind, error)
         raise failure
+
+    async def _with_current_keys(self, kind: str, send: Callable[[], Awaitable[T]]) -> T:
+        """Send once more after a refusal if the profile has changed: the client keeps its keys for a minute."""
+        used = self._store
+        try:
+            return await send()
+        except Exception as error:
+            cause = cause_of(kind, error)
+            if cause.trouble != "credentials" and cause.status != 403:
+                raise
+            if (stamp := profile_stamp()) != self._profile_stamp:
+                self._store, self._profile_stamp = self._connect(), stamp
+            if self._store is used:
+                raise
+        return await send()
 
     def _translate(self, kind: str, error: Exception) -> Exception:
         cause = cause_of(kind, error)

@@ -5,12 +5,14 @@ from __future__ import annotations
 import hashlib
 import hmac
 import http.client
+import io
 import json
 import shutil
 import socket
 import subprocess
 import time
 import uuid
+import zipfile
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -122,6 +124,19 @@ class S3Server:
 
 class Minio(S3Server):
     """A running MinIO."""
+
+    def add_key(self) -> str:
+        """Return the id of a new key with all rights, whose secret is `SECRET`."""
+        key_id, archive = uuid.uuid4().hex[:16], io.BytesIO()
+        with zipfile.ZipFile(archive, "w") as files:  # unlike `add-user`, an import needs no encrypted body
+            files.writestr("iam-assets/users.json", json.dumps({key_id: {"secretKey": SECRET, "status": "enabled"}}))
+            files.writestr("iam-assets/user_mappings.json", json.dumps({key_id: {"version": 1, "policy": "readwrite"}}))
+        self._ask("PUT", "/minio/admin/v3/import-iam", body=archive.getvalue())
+        return key_id
+
+    def revoke_key(self, key_id: str) -> None:
+        """Remove a key of `add_key`."""
+        self._ask("DELETE", "/minio/admin/v3/remove-user", {"accessKey": key_id})
 
     def keys_with(self, rights: Iterable[str]) -> dict[str, str]:
         """Return the environment of a client that has only these of `RIGHTS`."""
