@@ -103,7 +103,8 @@ groups:
           summary: "{{ $labels.node }} has {{ $value | humanizePercentage }} of its disk space left"
           description: >-
             A replica with a full disk accepts no writes. Free space or enlarge the disk. For a storage node, `timetier
-            sink` moves old items to the cold tier; more groups share the data (`timetier scale`).
+            sink` moves old items to the cold tier; more groups share the data (`timetier scale`). Deletions, `timetier
+            tables drop` and `timetier sink --purge` may use the disk's reserve.
 
       - alert: TimeTierSlow
         expr: >-

@@ -13,6 +13,7 @@ from contextlib import suppress
 from hashlib import blake2b
 from pathlib import Path
 
+from ...cluster.cold.file_system import FilesBesideStorage
 from ...cluster.cold.object_service import ObjectColdService
 from ...cluster.cold.scrubber import ScrubSettings
 from ...cluster.cold.service import ColdService
@@ -64,6 +65,7 @@ class ColdNode(NodeActor):
             self.carrier,
             disks=self.config.cold.disks,
             disk_dirs=self.config.cold.disk_dirs,
+            files=FilesBesideStorage(self.folder.parent, self.config.storage.disk_reserve_mb << 20),
             lost=self.identity.learning,
             on_whole=self._on_refilled,
             disk_timeout_s=self.config.cold.disk_timeout_s,

@@ -6,6 +6,7 @@ flips bits and fills up.
 
 from __future__ import annotations
 
+import errno
 import os
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
@@ -17,6 +18,9 @@ from ..support.durable_file import NameOperations, SystemNameOperations, missing
 
 PART = ".part"
 """Suffix of a half-written file."""
+
+_KEPT_SHARE = 5 / 8  # of the reserve of storage nodes, which take the sink's links down to half of it
+_RECORD_BYTES = 4 << 10  # markers and notes are always written
 
 
 class FileStat(NamedTuple):
@@ -141,6 +145,35 @@ class SystemFiles(SystemNameOperations):
     def disk_bytes(self, folder: Path) -> int:
         found = os.statvfs(folder)
         return found.f_blocks * found.f_frsize
+
+
+class _FileBesideStorage(_SystemFile):
+    def __init__(self, opened: _SystemFile, device: int, keep_free_bytes: int) -> None:
+        super().__init__(opened._descriptor)
+        self._device = device
+        self._keep_free_bytes = keep_free_bytes
+
+    def write(self, data: bytes, offset: int) -> None:
+        if len(data) > _RECORD_BYTES and os.fstat(self._descriptor).st_dev == self._device:
+            disk = os.fstatvfs(self._descriptor)
+            if disk.f_bavail * disk.f_frsize - len(data) < self._keep_free_bytes:
+                raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        super().write(data, offset)
+
+
+class FilesBesideStorage(SystemFiles):
+    """Takes the disk of `data_dir` for full while storage nodes on it still have enough of their reserve to delete."""
+
+    def __init__(self, data_dir: Path, reserve_bytes: int) -> None:
+        self._device = data_dir.stat().st_dev
+        self._keep_free_bytes = int(reserve_bytes * _KEPT_SHARE)
+
+    @contextmanager
+    def open(
+        self, path: Path, *, write: bool = False, create: bool = False, empty: bool = False
+    ) -> Iterator[_SystemFile]:
+        with super().open(path, write=write, create=create, empty=empty) as opened:
+            yield _FileBesideStorage(opened, self._device, self._keep_free_bytes)
 
 
 def replace_file(files: FileSystem, path: Path, data: bytes) -> None:

@@ -193,3 +193,4 @@ class PeerBatch(Message):
     calls: list[SplitCall] = []  # those of the `Write` messages that the sender took since its last batch
     clock_us: int = 0  # the clock of the sender's machine, and the time that it expects (`storage/group_clock.py`)
     expected_us: int = 0
+    critical: bool = False  # the sender's disk has no space even for deletions

@@ -225,10 +225,10 @@ class Replica(Member):
         self.require_voting()
         self._now = now
 
-    def write(self, now: float, token: int, message: Write) -> None:
+    def write(self, now: float, token: int, message: Write, refused: Set[bytes] = frozenset()) -> None:
         """Start a write batch; its `Written` is sent to `token` when every request has an outcome."""
         self.enter(now)
-        self.intake.take(now, token, message)
+        self.intake.take(now, token, message, refused)
 
     def settle(self, now: float, token: int, message: Settle) -> None:
         """Settle entries for a reader; the `Settled` is sent to `token`."""

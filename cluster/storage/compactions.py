@@ -48,14 +48,24 @@ class Compactions:
     """The flushes and compactions of one node, active while `run` runs. `waits_for`: text for users, "" if idle."""
 
     def __init__(
-        self, node: NodeContext, life: LifeCycle, disk: DiskSpace, wall_us: Callable[[], int], sweep_within_s: float
+        self,
+        node: NodeContext,
+        life: LifeCycle,
+        disk: DiskSpace,
+        wall_us: Callable[[], int],
+        sweep_within_s: float,
+        is_urgent: Callable[[], bool],
     ) -> None:
-        """`sweep_within_s`: after this time there is a sweep, even without a request."""
+        """`sweep_within_s`: after this time there is a sweep, even without a request.
+
+        `is_urgent`: whether somebody waits for a purge, which may use the disk's reserve.
+        """
         self.turns = _CompactionTurns(node)
         self.waits_for = ""
         self._node = node
         self._life = life
         self._disk = disk
+        self._is_urgent = is_urgent
         self._wall_us = wall_us
         self._sweep_within_s = sweep_within_s
         self._asked: tuple[EngineSpace | None, int] = None, 0  # the arguments of the next sweep
@@ -107,14 +117,17 @@ class Compactions:
             self._require_open(space)
             if space.deletions != deletions:
                 deletions, deleted_at = space.deletions, now()
+            is_full = self._disk.full  # then space is worth any cost, and tombstones must not use up the reserve
             if ledger.job is not None:
+                if self._disk.compaction_needs:
+                    ledger.widen_job()  # with what was deleted since, there is less to rewrite
                 await self._do_job(space)
             elif self._is_asked.is_set() or self._is_overdue(space):
                 await self._sweep(space)
             elif ledger.pending()[0] < LEAST_BYTES:
                 spare_since = weighed_at = now()
-            elif weighed_at < deleted_at + QUIET_S <= now() or weighed_at + BUSY_S <= now():
-                spare_bytes, weighed_at = SPARE_BYTES_PER_S * (now() - spare_since), now()
+            elif is_full or weighed_at < deleted_at + QUIET_S <= now() or weighed_at + BUSY_S <= now():
+                spare_bytes, weighed_at = math.inf if is_full else SPARE_BYTES_PER_S * (now() - spare_since), now()
                 if cells := space.layout().worth_compacting(ledger.spans(), space.compression(), spare_bytes):
                     ledger.begin_job(cells)
                     await self._do_job(space)
@@ -150,8 +163,9 @@ class Compactions:
             layout = space.layout()
             is_flushed |= not layout.buffered
             piece, is_clean = await asyncio.to_thread(
-                self._next_piece, layout, ledger.job, space.share_on_disk(), is_flushed
+                self._next_piece, layout, ledger.job, space.share_on_disk(), is_flushed, self._is_urgent()
             )
+            self._disk.compaction_needs = 0
             self._require_open(space)
             if not is_clean:
                 await self._compact(space, piece)
@@ -165,30 +179,22 @@ class Compactions:
         self._sweeps_done, self.waits_for = self._sweeps_begun, ""
 
     def _next_piece(
-        self, layout: SstLayout, job: list[KeyRange], share_on_disk: float, is_flushed: bool
+        self, layout: SstLayout, job: list[KeyRange], share_on_disk: float, is_flushed: bool, is_urgent: bool
     ) -> tuple[KeyRange, bool]:
         """Return a piece whose new tables fit on the disk beside the old ones, and whether it is clean already.
 
         Raises Unavailable if there is none.
         """
-        least = math.inf
+        disk, least = self._disk, math.inf
         for piece in chain(layout.pieces(job, max(PIECE_BYTES, layout.size // MOST_PIECES)), layout.pieces(job, 0)):
             if is_flushed and layout.is_clean(piece):
                 return piece, True
-            least = min(least, layout.read_by(piece) - piece.size * share_on_disk)
-            if least <= self._usable_bytes():
+            size = max(layout.buffered, layout.read_by(piece) - piece.size * share_on_disk)  # the flush comes first
+            least = min(least, disk.free_bytes_for_compaction(size, is_urgent=is_urgent))
+            if disk.free_bytes < 0 or least <= disk.free_bytes:  # below 0: not known
                 return piece, False
-        raise Unavailable(f"free space on its disk: a compaction needs {math.ceil(least / (1 << 20))} MiB for a while")
-
-    def _usable_bytes(self) -> float:
-        """Return the bytes that a compaction may take for a while: it must not make the node reject writes.
-
-        If it already does, that is up to half of the reserve, below which reads begin to fail.
-        """
-        disk = self._disk
-        if disk.free_bytes < 0:
-            return math.inf  # not known
-        return max(0, disk.free_bytes - (disk.reserve_bytes // 2 if disk.full else disk.reserve_bytes))
+        disk.compaction_needs = int(least)
+        raise Unavailable(f"free space on its disk: a compaction needs {math.ceil(least / (1 << 20))} MiB free")
 
     async def _compact(self, space: EngineSpace, piece: KeyRange) -> None:
         """Compact in a thread, in this replica's turn. The pause after it is the turn of the others."""

@@ -1,14 +1,17 @@
 """Limits on what a storage replica writes while its disk, or its peers' disks, fill up.
 
-On a disk that is completely full, RocksDB may fail, or block until there is free space. So a replica stops earlier:
+On a disk that is completely full, RocksDB may fail, or block until there is free space. So a replica stops earlier, and
+keeps a reserve for the work that frees space. Each step of that work stops while the next one still has room:
 
-| free space | client's writes | peers' new values | settling an open entry | reads |
-|---|---|---|---|---|
-| at least the reserve | accepted | accepted | yes | yes |
-| less (`full`) | rejected | not accepted | yes | yes |
-| less than half of it (`critical`) | rejected | not accepted | no | yes, of all timelines without an open entry |
+| free share of the reserve | below it, the replica stops |
+|---|---|
+| 1 (`full`) | taking new values of applications; RocksDB's own compactions, which don't look for room |
+| 3/4 | catching up with such values, without which it can't apply later deletions of their timelines |
+| 1/2 (`critical`) | taking deletions and the store's own records; settling open entries |
+| 3/8 | maintenance, which writes a tombstone for each row that goes |
+| 1/8 | compactions |
 
-Settling is allowed for longer because reads may need it: writes in flight when a disk filled up have left open entries.
+Reads may need settling: writes in flight when a disk filled up have left open entries.
 A value of round 0 is certainly new; one of a later round may complete an open entry, and is accepted. To its peers, a
 replica that accepts nothing looks like one that does not respond, which a group survives. It also reports its full disk
 to them (`PeerBatch.full`): a replica that has space, but knows that too few others have, rejects a write at once
@@ -17,20 +20,35 @@ instead of leaving its outcome unknown.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import math
+from collections.abc import Callable, Set
+from itertools import accumulate, pairwise
 from pathlib import Path
 
 import msgspec
 
 from ..errors import Unavailable
-from ..messages import Accept, Accepts, Entries, PeerBatch, PeerMessage, Prepare, State
+from ..keys import is_internal, is_parts_table, is_system
+from ..messages import APPEND, PUT, Accept, Accepts, Entries, PeerBatch, PeerMessage, Prepare, State, Write, unpack_u32
 
 RETRY_AFTER_S = 1.0
 REPORT_VALID_S = 10.0  # of a peer's report of a full disk; it is repeated every few seconds
 
+_CATCH_UP_SHARE, _MAINTENANCE_SHARE, _COMPACTION_SHARE = 3 / 4, 3 / 8, 1 / 8
+_COMPACTION_TAKES = 3 / 4  # of what is left of the reserve: its need is only an estimate
+_RECORD_BYTES = 4 << 10  # in a timeline of parts: a manifest, or the note of a pop
+
+_REJECTED = "writes are rejected until space is freed; reads continue"
+_WAY_OUT = "Delete items or drop a table (`timetier tables drop`), then run `timetier sink --purge`; or add disk space"
+_LAST_WAY_OUT = "Too little is left even for deletions: add disk space, or lower storage.disk_reserve_mb"
+_NOTHING: Set[bytes] = frozenset()
+
 
 class DiskSpace:
-    """Free space on the disk of one replica, and which peers have full disks. `measure` is called periodically."""
+    """Free space on the disk of one replica, and which peers have full disks. `measure` is called periodically.
+
+    `compaction_needs`: the free bytes for which a compaction waits, or 0.
+    """
 
     def __init__(self, node: str, folder: Path, reserve_bytes: int, free_bytes: Callable[[Path], int]) -> None:
         """`node`: its name, for error messages. `free_bytes`: returns those on a folder's disk; may raise OSError."""
@@ -38,49 +56,82 @@ class DiskSpace:
         self.free_bytes = -1  # not known yet
         self.full = False
         self.critical = False
+        self.stops_maintenance = False
+        self.compaction_needs = 0
         self._node = node
         self._folder = folder
         self._free_bytes_of = free_bytes
-        self._full_peers: dict[int, float] = {}
+        self._full_peers: dict[int, tuple[float, bool]] = {}  # when each has reported, and whether it is critical
 
     def measure(self) -> None:
         """Measure the free space again. Raises OSError when it can't be determined."""
         self.free_bytes = self._free_bytes_of(self._folder)
         self.full = self.free_bytes < self.reserve_bytes
         self.critical = self.free_bytes < self.reserve_bytes // 2
+        self.stops_maintenance = self.free_bytes < self.reserve_bytes * _MAINTENANCE_SHARE
 
-    def note_peer(self, peer: int, full: bool, now: float) -> None:
+    def note_peer(self, batch: PeerBatch, now: float) -> None:
         """Record a peer's report whether its disk is full."""
-        if full:
-            self._full_peers[peer] = now
+        if batch.full:
+            self._full_peers[batch.life[0]] = now, batch.critical
         else:
-            self._full_peers.pop(peer, None)
+            self._full_peers.pop(batch.life[0], None)
+
+    def refused_timelines(self, message: Write, replicas: int, now: float) -> Set[bytes]:
+        """Return the timelines whose requests must wait for space. Raises Unavailable if all of them must.
+
+        Clients merge calls, so deletions may arrive together with the writes that wait for them.
+        """
+        if not (self.full or self._full_peers):
+            return _NOTHING
+        full, critical = self._peers_without_room(now)
+        # While a majority has room, that one proposes: this replica may lack entries that it can't fetch.
+        if _blocks(len(full) + self.full, replicas) and not (self.critical or _blocks(critical, replicas)):
+            growing = _growing_timelines(message)
+            if not growing.issuperset(message.timelines):
+                return growing
+        self.require_for_write(replicas, now)
+        return _NOTHING
 
     def require_for_write(self, replicas: int, now: float) -> None:
-        """Raise Unavailable if a write can't be accepted here, or would find no majority."""
+        """Raise Unavailable if a new value can't be accepted here, or would find no majority."""
         if self.full:
             raise Unavailable(f"{self._node}: {self.reason}", retry_after_s=RETRY_AFTER_S)
-        if self._full_peers:
-            full = sorted(peer for peer, reported_at in self._full_peers.items() if now - reported_at < REPORT_VALID_S)
-            if replicas - len(full) <= replicas // 2:
-                raise Unavailable(
-                    f"{self._node}: the disks of replicas {', '.join(map(str, full))} of its group are full (less free "
-                    "space than storage.disk_reserve_mb): writes are rejected until space is freed; reads continue",
-                    retry_after_s=RETRY_AFTER_S,
-                )
+        full, critical = self._peers_without_room(now)
+        if _blocks(len(full), replicas):
+            way_out = _LAST_WAY_OUT if _blocks(critical, replicas) else _WAY_OUT
+            raise Unavailable(
+                f"{self._node}: the disks of replicas {', '.join(map(str, full))} of its group are full (less free "
+                f"space than storage.disk_reserve_mb): {_REJECTED}. {way_out}",
+                retry_after_s=RETRY_AFTER_S,
+            )
+
+    def _peers_without_room(self, now: float) -> tuple[list[int], int]:
+        """Return the peers that are full, and how many of them are critical."""
+        reports = {peer: critical for peer, (at, critical) in self._full_peers.items() if now - at < REPORT_VALID_S}
+        return sorted(reports), sum(reports.values())
 
     def require_for_settling(self) -> None:
         """Raise Unavailable if not even an open entry can be settled."""
         if self.critical:
             raise Unavailable(f"{self._node}: {self.reason}", retry_after_s=RETRY_AFTER_S)
 
+    def free_bytes_for_compaction(self, size: float, *, is_urgent: bool) -> int:
+        """Return what must be free for a compaction that takes `size` bytes for a while.
+
+        Only an urgent one may make the node reject writes.
+        """
+        beside_reserve = size + self.reserve_bytes
+        within_reserve = max(size / _COMPACTION_TAKES, size + self.reserve_bytes * _COMPACTION_SHARE)
+        return math.ceil(min(beside_reserve, within_reserve) if self.full or is_urgent else beside_reserve)
+
     @property
     def reason(self) -> str:
-        """The reason why no writes are accepted, as text for users."""
-        return (
-            f"less than {self.reserve_bytes >> 20} MiB of disk are free (storage.disk_reserve_mb): writes are rejected "
-            "until space is freed; reads continue"
-        )
+        """The reason why no writes are accepted, and the way out, as text for users."""
+        text = f"less than {self.reserve_bytes >> 20} MiB of disk are free (storage.disk_reserve_mb): {_REJECTED}. "
+        if needed_mib := math.ceil(self.compaction_needs / (1 << 20)):
+            text += f"What is deleted so far can only be freed with {needed_mib} MiB free. "
+        return text + (_LAST_WAY_OUT if self.critical else _WAY_OUT)
 
     def allowed(self, batch: PeerBatch) -> PeerBatch:
         """Return a peer's batch without the messages that must not be written at the current free space."""
@@ -91,6 +142,41 @@ class DiskSpace:
     def _allows(self, message: PeerMessage) -> bool:
         if self.critical:
             return not isinstance(message, Accept | Accepts | Prepare | Entries | State)
-        if isinstance(message, Accept):
-            return message.ballot[0] > 0
-        return not isinstance(message, Accepts | Entries | State)
+        catches_up = self.free_bytes >= self.reserve_bytes * _CATCH_UP_SHARE
+        match message:
+            case Accept():
+                return message.ballot[0] > 0 or not _grows(message.timeline, message.value.kinds, message.value.values)
+            case Accepts():
+                return not _growing_timelines(message)
+            case Entries():
+                return catches_up or not any(_grows(message.timeline, one.kinds, one.values) for one in message.values)
+            case State():
+                return catches_up or not _grows(message.timeline, bytes((PUT,)) * len(message.rows), message.rows)
+        return True
+
+
+def _blocks(absent: int, replicas: int) -> bool:
+    """Return whether a group has no majority without that many replicas."""
+    return replicas - absent <= replicas // 2
+
+
+def _growing_timelines(message: Write | Accepts) -> set[bytes]:
+    """Return the timelines to which a message adds values of an application; all if it is malformed."""
+    if len(message.counts) != 4 * len(message.timelines):
+        return set(message.timelines)
+    spans = pairwise(accumulate(unpack_u32(message.counts), initial=0))
+    return {
+        timeline
+        for timeline, (low, high) in zip(message.timelines, spans, strict=True)
+        if _grows(timeline, message.kinds[low:high], message.values[low:high])
+    }
+
+
+def _grows(timeline: bytes, kinds: bytes, values: list[bytes]) -> bool:
+    """Return whether mutations add values of an application, rather than deletions or the store's own records."""
+    if is_system(timeline) or not (PUT in kinds or APPEND in kinds):
+        return False
+    table = timeline[5 : 5 + int.from_bytes(timeline[4:5])]  # the key is not validated yet
+    if is_parts_table(table):
+        return any(len(value) > _RECORD_BYTES for value in values)
+    return not is_internal(table)

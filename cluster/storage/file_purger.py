@@ -59,8 +59,10 @@ class FilePurger:
         self._wall_us = wall_us
         self._every_s = erase_within_s / ROUNDS
         # Even while the rounds are blocked, as by a rebalancing, sweeps remove what the replica has deleted.
-        self._compactions = Compactions(node, life, disk, wall_us, 2 * self._every_s)
-        self._files = TicketedRounds(self._purge)
+        self._compactions: Compactions = Compactions(
+            node, life, disk, wall_us, 2 * self._every_s, lambda: self._files.is_asked_for
+        )
+        self._files: TicketedRounds = TicketedRounds(self._purge)
         self._rows: TicketedRounds = TicketedRounds(lambda: self._purge_rows(self._rows))  # for peers
         self._attempts = 0
         self._due = 0.0
@@ -80,6 +82,11 @@ class FilePurger:
         if isinstance(message, AskCompactionTurn):
             return self._compactions.turns.answer(message)
         return (self._files if isinstance(message, Purge) else self._rows).ask(message.ticket)
+
+    def adapt_to_free_space(self) -> None:
+        """On a full disk, leave compactions to the jobs, which check that they fit."""
+        if (space := self._compactions.space) is not None:
+            space.set_automatic(not self._disk.full)
 
     def status(self) -> dict[str, Any]:
         """Return the figures for the node's status."""
@@ -148,7 +155,7 @@ class FilePurger:
         ticket = step(lambda r: r.begin_purge(keeps_popped=not (rounds is self._files and rounds.is_asked_for)))
         while not step(lambda r: r.has_purged(ticket)):
             space = self._compactions.space
-            rounds.waits_for = "free space on its disk" if self._disk.critical else "the deletion of rows"
+            rounds.waits_for = "free space on its disk" if self._disk.stops_maintenance else "the deletion of rows"
             rounds.waits_for += f" ({space.deletions:,} deleted since its start)" if space else ""
             await asyncio.sleep(POLL_S)
             self._replica()

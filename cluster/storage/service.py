@@ -290,8 +290,8 @@ class StorageService:
             reply = self._node.background.pace_upload(reply)
         elif _is_client_request(message.timelines):
             self._note_request(self._node.now())
-        self._disk.require_for_write(self._node.topology.storage_replicas, self._node.now())
-        self._submit(Replica.write, message, reply)
+        refused = self._disk.refused_timelines(message, self._node.topology.storage_replicas, self._node.now())
+        self._submit(partial(Replica.write, refused=refused) if refused else Replica.write, message, reply)
         self._steps.shared_flush.note_write(message.call, self._node.now())
         return True
 
@@ -362,7 +362,7 @@ class StorageService:
             self._stall_detector.heard()
             if message.clock_us and message.life[0] in self._life.replica.core.peers:
                 self._clock.hear(message.life[0], message.clock_us, message.expected_us)
-            self._disk.note_peer(message.life[0], message.full, now)
+            self._disk.note_peer(message, now)
             self._steps.shared_flush.note_batch(message, now)
             self._steps.take(Replica.peer, now, message.life[0], self._disk.allowed(message))
             self._life.rejoin_if_fenced()
@@ -474,7 +474,7 @@ class StorageService:
         self._steps.schedule_end()
 
     def _send(self, peer: int, batch: PeerBatch) -> None:
-        batch.full = self._disk.full
+        batch.full, batch.critical = self._disk.full, self._disk.critical
         batch.clock_us, batch.expected_us = self._clock.own_us(), self._clock.expected_us()
         self._node.carrier.send(self._names[peer], batch)
 
@@ -551,7 +551,7 @@ class StorageService:
     def _maintenance_slice(self) -> bool:
         """Do one slice. Return whether there is more."""
         replica, engine = self._life.replica, self._life.engine
-        held_up = self._disk.critical or self._restore_gate.closed  # data that is being restored must not change
+        held_up = self._disk.stops_maintenance or self._restore_gate.closed  # data under restore must not change
         if replica is None or engine is None or not self._life.votes_allowed or held_up:
             return False
         more, ends = False, self._node.now() + MAINTENANCE_SLICE_S
@@ -568,6 +568,7 @@ class StorageService:
     async def _monitor(self) -> None:
         while True:
             self._update_gauges()
+            self._purger.adapt_to_free_space()
             self._fail_stalled_writes()
             await asyncio.sleep(POLL_S)
 

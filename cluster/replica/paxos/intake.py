@@ -8,7 +8,7 @@ of them is passed to the proposer individually.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Sequence, Set
 from contextlib import suppress
 from itertools import accumulate
 from typing import cast
@@ -29,6 +29,7 @@ from ...messages import (
     ONLY_REPLAY,
     PUT,
     QUARANTINED,
+    UNAVAILABLE,
     WIPE,
     Write,
     Written,
@@ -118,8 +119,11 @@ class Intake:
         self.proposer = proposer
         self.time_bounds: TimeBounds | None = None
 
-    def take(self, now: float, token: int, message: Write) -> None:
-        """Start a write batch; its `Written` is sent to `token` when every request has an outcome."""
+    def take(self, now: float, token: int, message: Write, refused: Set[bytes] = frozenset()) -> None:
+        """Start a write batch; its `Written` is sent to `token` when every request has an outcome.
+
+        `refused`: timelines for whose requests the disk has no room.
+        """
         core, proposer = self.core, self.proposer
         count = len(message.timelines)
         seen, conditions = unpack_i64(message.seen), unpack_i64(message.if_version)
@@ -147,8 +151,11 @@ class Intake:
         job = WaitingMessage(token, bytearray(count), [0] * count, count)
         if APPEND in message.kinds:
             job.appended = [[]] * count
-        for index in self._propose_fast_path(columns, job, now):
+        for index in range(count) if refused else self._propose_fast_path(columns, job, now):
             key, waiter = message.timelines[index], columns.waiter(index, job)
+            if key in refused:
+                proposer.answers.refuse(waiter, UNAVAILABLE)
+                continue
             try:
                 self._take_one(key, waiter, keep_last[index] if keep_last else 0, message.is_retry, now)
             except Exception as error:

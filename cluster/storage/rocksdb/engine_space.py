@@ -47,6 +47,7 @@ class EngineSpace:
         self._refusal = refusal
         self._working = threading.Lock()
         self._is_stopped = False
+        self._is_automatic = True
         self._unsaved_bytes = 0
         self._saved_at, self.ledger = self._load()
 
@@ -150,6 +151,14 @@ class EngineSpace:
         return self._db.property_int_value(f"rocksdb.{name}") or 0
 
     # ------------------------------------------------------------ work
+
+    def set_automatic(self, is_automatic: bool) -> None:
+        """Set whether RocksDB begins compactions by itself, which it does without looking for room."""
+        if is_automatic != self._is_automatic and not self._is_stopped:
+            self._is_automatic = is_automatic
+            # It takes effect even if the file of options can't be written. rocksdict raises plain Exception.
+            with contextlib.suppress(Exception):
+                self._db.set_options({"disable_auto_compactions": "false" if is_automatic else "true"})
 
     def compact(self, span: KeyRange) -> None:
         """Flush the write buffers, which ends their logs; compact a range through all levels. Raises EngineFailed."""

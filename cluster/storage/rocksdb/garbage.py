@@ -106,6 +106,16 @@ class GarbageLedger(msgspec.Struct):
         if not self.cells:
             self.shift = 0
 
+    def widen_job(self) -> None:
+        """Add all cells to the job."""
+        merged: list[KeyRange] = []
+        for span in sorted([*(self.job or ()), *self.spans().values()]):
+            if merged and _overlap(last := merged[-1], span):
+                merged[-1] = KeyRange(last.low, max(last.high, span.high), last.size + span.size, last.rows + span.rows)
+            else:
+                merged.append(span)
+        self.job, self.cells, self.shift = merged, {}, 0
+
     def begin_sweep(self, now_us: int, until_us: int) -> None:
         """Begin a job for all that was deleted. `until_us`: up to when the engine has all deletions; 0 if unknown."""
         pending = self.pending()
