@@ -23,7 +23,7 @@ from ..router.storage_access import StorageAccess
 from ..router.stub import check_version
 from ..runtime import ray_internals
 from ..runtime.environments import last_pinned_python, own_environment, pin_options, read_record
-from ..runtime.names import ACTOR_NAMES, FINAL_STATES, ROUTER, SERVING_STATES
+from ..runtime.names import FINAL_STATES, ROUTER, SERVING_STATES
 from ..runtime.ray_nodes import ON_THE_HEAD, alive_machines, nodes_away
 from ..runtime.ray_session import connect_ray
 from .actor_calls import (
@@ -43,7 +43,7 @@ from .block_mover import start_block_mover
 from .bucket_mover import start_bucket_mover
 from .environment_check import check_environment
 from .gateways import stop_gateways
-from .node_ends import stranded_actors
+from .node_ends import revive_stranded
 from .node_lifecycle import REPORT_EVERY_S, Progress, node_spec, start_node, wait_until_ready
 from .running_config import refuse_another
 from .status import STATUS_S, actor_statuses, cluster_status
@@ -77,7 +77,7 @@ def start_cluster(
     report = progress or (lambda done, total, what: None)
     connect_ray(address, data_dir=folder)
     ray_internals.check(ray_internals.Start.CLUSTER)
-    _remove(cluster_namespace, list(filter(ACTOR_NAMES.fullmatch, stranded_actors(cluster_namespace))), deadline)
+    revive_stranded(cluster_namespace)
     router = _start_router(cluster_namespace, folder, config, deadline, report)
     running_config = call_actor(router, "config")
     topology = current_topology(router)

@@ -10,6 +10,7 @@ import ray
 
 from ..runtime.ray_internals import Worker, WorkerEnd, named_actors, worker_end
 from ..runtime.ray_session import is_ray_client
+from ..runtime.stranded_actors import restart_stranded
 
 REASONS = {
     "out_of_memory": "Ray killed it because its machine was almost out of memory",
@@ -38,13 +39,9 @@ def node_ends(namespace: str) -> dict[str, dict[str, Any]]:
     return _ask(_read, namespace) or {}
 
 
-def stranded_actors(namespace: str) -> list[str]:
-    """Return the names of the actors that Ray holds to be alive on a machine that it knows is gone. Blocks.
-
-    Ray never restarts those. They arise when its control store ends in the same moment as a raylet, as when the head
-    is shut down: the machine's end is on record, that of its actors is not.
-    """
-    return _ask(_read_stranded, namespace) or []
+def revive_stranded(namespace: str) -> None:
+    """`restart_stranded`, also over `ray://`."""
+    _ask(restart_stranded, namespace)
 
 
 def _ask(read: Callable[[str], T], namespace: str) -> T | None:
@@ -56,13 +53,6 @@ def _ask(read: Callable[[str], T], namespace: str) -> T | None:
     except ray.exceptions.RayError as error:
         logger.debug("Ray does not tell what has become of actors: %s", error)
         return None
-
-
-def _read_stranded(namespace: str) -> list[str]:
-    gone = {node["NodeID"] for node in _ray.nodes() if not node["Alive"]}  # first: Ray may be restarting its actors
-    if not gone:
-        return []
-    return [actor.name for actor in named_actors(namespace, "ALIVE") if actor.node_id in gone]
 
 
 def _read(namespace: str) -> dict[str, dict[str, Any]]:

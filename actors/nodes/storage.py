@@ -11,6 +11,7 @@ from ...cluster.storage.data_folder import remove_engines
 from ...cluster.storage.service import StorageService
 from ...cluster.storage.version_memory import open_version_memory
 from .node_actor import NodeActor
+from .router_watch import watch_router
 
 
 class StorageNode(NodeActor):
@@ -19,6 +20,11 @@ class StorageNode(NodeActor):
     tier = "storage"
     keeps_identity = True
     _is_emptied = False
+
+    async def _bring_up(self) -> None:
+        if self.spec.zone and self.spec.group == 0:
+            self._spawn(watch_router(self._router, self.spec.namespace))
+        await super()._bring_up()
 
     def make_service(self) -> Service:
         assert self.identity is not None, "the folder is open before the service is made"

@@ -22,7 +22,7 @@ from pathlib import PurePath
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
-from ...cluster.errors import ConfigError
+from ...cluster.errors import ConfigError, Unavailable
 
 SUPPORTED = ">=2.55,<2.62"  # as in pyproject.toml
 
@@ -385,6 +385,12 @@ _WORKER_ROW = Private(
     Start.CLUSTER, _ROWS, "WorkerTableData", has=("is_alive", "end_time_ms", "exit_type", "exit_detail")
 )
 _EXIT_TYPE = Private(Start.CLUSTER, "ray.core.generated.common_pb2", "WorkerExitType")
+_CHANNEL = Private(Start.CLUSTER, "ray._private.gcs_utils", "create_gcs_channel")
+_END_REPORT = Private(
+    Start.CLUSTER, "ray.core.generated.gcs_service_pb2", "ReportWorkerFailureRequest", has=("worker_failure",)
+)
+_REPORT_END = "/ray.rpc.WorkerInfoGcsService/ReportWorkerFailure"
+_REPORT_S = 30.0
 
 
 class Worker(NamedTuple):
@@ -398,7 +404,7 @@ class ActorRecord(NamedTuple):
     """A named actor. `previous`: its process before the last restart; older versions of Ray don't keep that."""
 
     name: str
-    node_id: str
+    worker: Worker
     restarts: int
     previous: Worker | None
 
@@ -419,8 +425,30 @@ def named_actors(namespace: str, *states: str) -> list[ActorRecord]:
         if actor.ray_namespace == namespace and actor.name:
             earlier = getattr(actor, "previous_incarnations", ())
             previous = Worker(earlier[-1].worker_id, earlier[-1].node_id.hex()) if earlier else None
-            found.append(ActorRecord(actor.name, actor.address.node_id.hex(), actor.num_restarts, previous))
+            worker = Worker(actor.address.worker_id, actor.address.node_id.hex())
+            found.append(ActorRecord(actor.name, worker, actor.num_restarts, previous))
     return found
+
+
+def report_worker_end(worker: Worker) -> None:
+    """Tell Ray that a process has ended, as its raylet would, so that Ray restarts its actor. Raises Unavailable.
+
+    `ray.kill` restarts an actor only by way of its raylet, which may be gone. Not over `ray://`.
+    """
+    import grpc
+    import ray
+
+    end = {
+        "worker_address": {"worker_id": worker.worker_id, "node_id": bytes.fromhex(worker.node_id)},
+        "exit_type": "SYSTEM_ERROR",
+        "exit_detail": "Its machine has left the cluster.",
+    }
+    report = _END_REPORT.get()(worker_failure=end)
+    try:
+        with _CHANNEL.get()(ray.get_runtime_context().gcs_address) as channel:
+            channel.unary_unary(_REPORT_END)(report.SerializeToString(), timeout=_REPORT_S)
+    except grpc.RpcError as error:
+        raise Unavailable(f"Ray's control store does not take the report of an actor's end: {error}") from None
 
 
 def worker_end(worker: Worker) -> WorkerEnd | None:

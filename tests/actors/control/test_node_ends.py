@@ -11,7 +11,7 @@ import pytest
 import ray
 from support.waiting import until
 from timetier.actors.control.actor_calls import start_actor
-from timetier.actors.control.node_ends import REASONS, describe_end, node_ends, stranded_actors
+from timetier.actors.control.node_ends import REASONS, describe_end, node_ends
 from timetier.actors.runtime.ray_internals import WorkerEnd
 
 
@@ -42,27 +42,6 @@ def test_each_end_of_an_actor_is_told_and_the_kernel_does_not_prefer_it(ray_sess
         assert end_after(3) == "signal"
     finally:
         ray.kill(node)
-
-
-def test_an_actor_that_is_alive_on_a_machine_that_is_gone_is_stranded(
-    ray_session: None, namespace: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Only a race in Ray brings that about: `python -m tests.machines head` runs it."""
-
-    class Router:
-        def hello(self) -> None: ...
-
-    router = start_actor(Router, "router", namespace)
-    try:
-        ray.get(router.hello.remote(), timeout=600)
-        list_nodes: Any = ray.nodes
-        machines = list_nodes()
-        monkeypatch.setattr(ray, "nodes", lambda: [*machines, {"NodeID": "00" * 28, "Alive": False}])
-        assert stranded_actors(namespace) == []
-        monkeypatch.setattr(ray, "nodes", lambda: [machine | {"Alive": False} for machine in machines])
-        assert (stranded_actors(namespace), stranded_actors("another")) == (["router"], [])
-    finally:
-        ray.kill(router)
 
 
 @pytest.mark.parametrize(

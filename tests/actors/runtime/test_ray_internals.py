@@ -372,7 +372,8 @@ def test_ray_client_is_recognised_and_calls_without_a_task(
 def test_the_tables_tell_of_an_actor_and_its_end(actor: Any, namespace: str) -> None:
     machine = ray.get_runtime_context().get_node_id()
     worker = Worker(bytes.fromhex(ray.get(actor.facts.remote(), timeout=WAIT_S)["worker"]), machine)
-    assert ray_internals.named_actors(namespace, "ALIVE") == [ray_internals.ActorRecord("node", machine, 0, None)]
+    (born,) = ray_internals.named_actors(namespace, "ALIVE")
+    assert (born.name, born.worker.node_id, born.restarts, born.previous) == ("node", machine, 0, None)
     assert ray_internals.worker_end(worker) is None
     ray.kill(actor)
     until(lambda: ray_internals.worker_end(worker))
