@@ -85,10 +85,11 @@ spec:
               name: ray-worker
               image: *image
               env: [*patience, *niceness, *monitor, *score]
-              # Ready while its gateway can serve calls. Remove it with the gateways; with TLS add `scheme: HTTPS`.
+              # Ready while its gateway can serve calls, and the zone's storage replicas vote and have caught up. The
+              # disruption budget relies on that, so keep a gateway in each zone. With TLS add `scheme: HTTPS`.
               # /healthz is no livenessProbe here: Ray restarts a gateway, and the Pod's nodes should go on meanwhile.
               readinessProbe:
-                httpGet: {path: /readyz, port: 8271}
+                httpGet: {path: /readyz/zone, port: 8271}
                 periodSeconds: 2
                 timeoutSeconds: 5
                 failureThreshold: 1
@@ -160,7 +161,7 @@ data:
       allow_plain_http: true
     default_table: {cold_after: 30d, window: 30d}   # <-
 ---
-# Keeps Kubernetes from draining machines of two zones at once.
+# Keeps Kubernetes from draining machines of two zones at once, or of a second zone while the first still rejoins.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:

@@ -24,13 +24,14 @@ from typing import TYPE_CHECKING, Any
 import ray
 
 from ...cluster.config.model import Config, GatewayConfig
+from ...cluster.config.placement import NodePlace
 from ...cluster.errors import ConfigError, TimeTierError
 from ...cluster.logs.writer import flush_log
 from ...cluster.support.durable_file import make_folder_durably, write_durably
 from ...cluster.support.event_loop import new_event_loop
 from ...cluster.support.garbage_collector import freeze_start
 from ...cluster.support.process_usage import resident_mb
-from ..router.stub import Backoff
+from ..router.stub import Backoff, RouterStub
 from ..runtime.actor_log import start_actor_log
 from ..runtime.metrics import TaggedGauges, export_metrics
 from ..runtime.names import GATEWAY, REFUSED, SERVING, STARTING, STOPPED, place_of_gateway
@@ -111,6 +112,9 @@ class _Runner:
     def __init__(self, name: str, namespace: str, data_dir: str, keeps_port: bool) -> None:
         self._name, self._namespace = name, namespace
         self._keeps_port = keeps_port
+        self._zone = place_of_gateway(name)[0]
+        self._router = RouterStub(namespace)
+        self._places: dict[str, NodePlace] = {}
         self._port_file = Path(data_dir) / "gateways" / name
         self._facts = {"state": STARTING, "reason": STARTING, "url": ""}
         self._gateway: Gateway | None = None
@@ -134,12 +138,15 @@ class _Runner:
         backoff, store = Backoff(), None
         while store is None:
             try:
+                if self._zone:
+                    self._places = await self._router.call("places")  # now: probes also come while the head is away
                 store = await connect_async(namespace=self._namespace)
             except TimeTierError as error:
                 self._facts["reason"] = f"waiting for the Router: {error.message}"
                 await asyncio.sleep(backoff.next_s())
         self._facts["config"] = gateway_fingerprint(store.config)
         gateway = Gateway(store, store.config.gateway)
+        gateway.api.health.in_own_zone = self._in_own_zone if self._zone else None
         freeze_start()  # the thresholds stay: garbage of a failed request may hold a body of many MB
         port = await self._listen(gateway, store.config.gateway)
         self._gateway = gateway
@@ -150,6 +157,13 @@ class _Runner:
             logger.warning("can't note its port in %s: %s", self._port_file, error.strerror)
         self._facts |= {"state": SERVING, "reason": "", "url": _url(store.config.gateway, port)}
         logger.info("serves at %s", self._facts["url"])
+
+    async def _in_own_zone(self, nodes: list[str]) -> list[str]:
+        """Return the nodes in this gateway's zone, and any whose zone the Router is not there to tell."""
+        if not self._places.keys() >= set(nodes):
+            with contextlib.suppress(TimeTierError):
+                self._places = await self._router.call("places")
+        return [node for node in nodes if node not in self._places or self._places[node].zone == self._zone]
 
     async def _listen(self, gateway: Gateway, settings: GatewayConfig) -> int:
         """Listen, and return the port. Raises ConfigError.

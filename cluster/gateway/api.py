@@ -19,7 +19,7 @@ from ..rest.names import time_of
 from ..rest.types import PYTHON_AGENT
 from .bodies import read_body
 from .events import come_again, is_event_source
-from .health import ALIVE, READY, Health
+from .health import PATHS, Health
 from .requests import Request, Route, parsed_query, query_fields, unquoted, version_of
 from .responses import error_response, json_response
 from .routes import ROUTES
@@ -66,7 +66,7 @@ class Api:
             path = _SCHEME_AND_HOST.sub("", path)
         parts = path.split("/")
         route = self._routes.get(_shape(parts), {}).get(call.request.method)
-        if route is None and path in (ALIVE, READY) and call.request.method in ("GET", "HEAD"):
+        if route is None and path in PATHS and call.request.method in ("GET", "HEAD"):
             call.route = path[1:]
             return await self.health.respond(path)
         request, may_be_applied = None, False

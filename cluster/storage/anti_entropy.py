@@ -24,11 +24,12 @@ class AntiEntropy:
     """Periodic catch-up of a replica with its peers, active while `run` runs.
 
     `figures`: for the status: complete `rounds`, timelines that were `behind` in the last one, and the `reason` why a
-    peer could not be compared.
+    peer could not be compared. `is_caught_up`: the last round has reached enough peers to make a majority with this
+    replica, which is all that it can do while another one is lost.
     """
 
     def __init__(self, node: NodeContext, life: LifeCycle, steps: Steps) -> None:
-        self.figures: dict[str, Any] = {"rounds": 0, "behind": 0}
+        self.figures: dict[str, Any] = {"rounds": 0, "behind": 0, "is_caught_up": False}
         self._node = node
         self._life = life
         self._steps = steps
@@ -40,6 +41,7 @@ class AntiEntropy:
             await asyncio.sleep(pause_s)
             replica = self._life.replica
             if replica is None or replica.state != VOTING:
+                self.figures["is_caught_up"] = False
                 continue
             compared = behind = 0
             for peer in replica.core.peers:
@@ -53,6 +55,7 @@ class AntiEntropy:
                     )
             complete = compared == len(replica.core.peers)
             self.figures["rounds"] += complete
+            self.figures["is_caught_up"] = 2 * compared >= len(replica.core.peers)
             if complete:
                 self.figures.pop("reason", None)
             if behind and not self.figures["behind"]:

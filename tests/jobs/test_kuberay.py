@@ -298,7 +298,7 @@ def test_the_gateways_of_the_zones_get_requests_while_they_are_ready(manifest: M
     assert service["spec"]["selector"] == {"ray.io/cluster": manifest.name, "ray.io/node-type": "worker"}
     for group in manifest.zones:
         probe = group["template"]["spec"]["containers"][0]["readinessProbe"]
-        assert probe["httpGet"] == {"path": "/readyz", "port": gateway.port}
+        assert probe["httpGet"] == {"path": "/readyz/zone", "port": gateway.port}
 
 
 def test_the_sink_runs_in_that_cluster_with_its_token(manifest: Manifest) -> None:
