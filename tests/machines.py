@@ -1,22 +1,25 @@
 """Runs every command of `docs/operate/machines.md` on four machines that live in this one.
 
-    python -m tests.machines            (from the root of the repository; needs root and `ip`)
-    python -m tests.machines head       (the start, and only the sections with this word in their heading)
+    python -m tests.machines                        (from the root of the repository; needs root, `ip` and `curl`)
+    python -m tests.machines partition head-reboot  (the start, and only these events; see --help)
 
-A machine is a network namespace with folders of its own. Nothing in it reaches another network. To switch it off, its
-processes are killed while no packet leaves it. A client on the second machine writes and reads meanwhile: no call may
-fail while one machine is missing, and no node may restart with the head. When the head is replaced, the same client has
-to go on afterwards. Commands that install something are left out: the installed versions are used.
+A machine has its own namespaces for network, processes and mounts, and reaches no other network. To switch it off, its
+processes are killed while no packet leaves it. One client writes and reads in zone a throughout, and a second one in
+the zone that is cut off. No call may fail while its client reaches a majority, and none may succeed while it does not.
+Their history must be linearizable. Commands that install something are left out: the installed versions are used.
 
-Progress goes to stderr. The exit status is 1 if a command fails that should not, or the client has a complaint.
+Progress goes to stderr, the figures of each event to stdout. The exit status is 1 if anything is wrong.
 """
 
 from __future__ import annotations
 
+import argparse
 import contextlib
+import itertools
 import json
 import os
 import re
+import select
 import shutil
 import signal
 import subprocess
@@ -25,26 +28,32 @@ import tempfile
 import threading
 import time
 from collections.abc import Callable, Container, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import IO, Any, NamedTuple
+from typing import IO, Any, NamedTuple, TypeVar
 
 from timetier.actors.runtime.processes import send_signal, start_time, wait_for_exit
 
 from .chaos.faults import stop_signals
 from .chaos.network import ZoneNetwork
-from .helpers.on_ray import zone_traffic
+from .chaos.report import missing_writes
+from .chaos.workload import WRITE, Timing, has_gaps
+from .simulation.histories.history import load_history
+from .simulation.histories.linearizability import check_history
+
+T = TypeVar("T")
 
 ROOT = Path(__file__).parent.parent
 PAGE = ROOT / "docs" / "operate" / "machines.md"
 HEAD, ZONE_A, ZONE_B, ZONE_C = MACHINES = ("10.0.0.1", "10.0.0.2", "10.0.0.3", "10.0.0.4")  # as the page calls them
-NAMESPACE = "timetier"
+_START = "Start a cluster"
 _INSTALLS = re.compile(r"^(sudo install|python3 -m venv|\S*pip install) ")
-_COMMAND_S = 600.0
-_STOP_S = 16.0
-_ATTEMPTS = 20  # to start Ray, which gives up by itself on a busy machine
-_NOTICED_S = 65.0  # Ray checks a silent machine five times, and waits ten seconds for each answer
+_COMMAND_S = 300.0
+_STOP_S = 5.0  # between SIGTERM and SIGKILL
+_ATTEMPTS = 5  # to start Ray, which gives up by itself on a busy machine
+_EFFORT = 4_000_000  # of the checker
 _WITHOUT_HEAD_S = 75.0  # longer than Ray waits for its head by default
-_GOES_ON = 100  # writes by which the client shows that it works
+_GOES_ON = 10  # writes by which the client shows that it works
 _WAIT = threading.Event()  # never set: its `wait` is a pause
 
 # `ray start` for small and slow machines without internet. With given ports the raylet does not wait for its agent, at
@@ -56,6 +65,7 @@ exec {bin}/python -m timetier.actors.ray_head "$@" --temp-dir={here}/r --num-cpu
   --disable-usage-stats --include-log-monitor=false --metrics-export-port=52363 --dashboard-agent-grpc-port=52364 \\
   --dashboard-agent-listen-port=52365 --runtime-env-agent-port=52366
 """
+_INHERITED = ("PATH", "PYTHONPATH", "PYTHONPYCACHEPREFIX")
 _PATIENCE = {
     "RAY_DASHBOARD_STARTUP_TIMEOUT_S": "600",
     "RAY_DASHBOARD_SUBPROCESS_MODULE_WAIT_READY_TIMEOUT": "600",
@@ -63,6 +73,8 @@ _PATIENCE = {
     "RAY_agent_register_timeout_ms": "600000",
     "RAY_worker_register_timeout_seconds": "600",
 }
+# Ray gives up a silent machine after five checks: in half a minute with these, in a minute by default.
+_HEALTH_CHECKS = {"RAY_health_check_period_ms": "2000", "RAY_health_check_timeout_ms": "4000"}
 _SCP = """#!/bin/bash
 target=${{@: -1}}
 path=${{target#*:}}
@@ -98,8 +110,9 @@ class Machines:
         self._folder = folder
         self._here = folder / "here"  # where each machine sees its own files
         self._here.mkdir()
-        self._network = ZoneNetwork(MACHINES, folder)
-        self._programs: set[int] = set()  # begun by `start`
+        self.network = ZoneNetwork(MACHINES, folder)
+        self._programs: set[int] = set()  # the parents of those that `start` has begun
+        self._inits = {machine: _start_init() for machine in MACHINES}
         for machine in MACHINES:
             self.install(machine)
             self._call(machine, ["ip", "route", "replace", "default", "dev", "eth0"])  # to nowhere
@@ -111,6 +124,8 @@ class Machines:
         for name in ("opt/bin", "data", "home", "tmp", "r"):
             (self._folder / machine / name).mkdir(parents=True)
         self._memory(machine).mkdir()
+        # With this file Ray asks no cloud's metadata service where it runs.
+        (self._folder / machine / "home" / "ray_bootstrap_config.yaml").write_text("provider: {type: local}\n")
         programs = self._folder / machine / "opt" / "bin"
         own = Path(sys.executable).parent
         (programs / "timetier").symlink_to(own / "timetier")
@@ -120,8 +135,8 @@ class Machines:
 
     def run(self, machine: str, command: str) -> subprocess.CompletedProcess[str]:
         """Run a command of the page in a shell of a machine, which is switched on if it was off."""
-        if machine in self._network.cut_off:
-            self._network.heal(machine)
+        if machine in self.network.cut_off:
+            self.network.heal(machine)
         return subprocess.run(
             self._shell(machine, command),
             env=self._environment(),
@@ -151,20 +166,27 @@ class Machines:
 
     def power_off(self, machine: str) -> None:
         """Let no packet out of a machine any more, and kill its processes."""
-        self._network.cut(machine)
+        self.network.cut(machine)
         self._end(machine)
         for folder in (self._folder / machine / "tmp", self._folder / machine / "r", self._memory(machine)):
             shutil.rmtree(folder, ignore_errors=True)
             folder.mkdir()
 
+    def runs_ray(self, machine: str) -> bool:
+        """Return whether a machine has a raylet."""
+        for pid in self.network.processes(machine):
+            with contextlib.suppress(OSError):  # it has just ended
+                if Path(f"/proc/{pid}/comm").read_text() == "raylet\n":
+                    return True
+        return False
+
     def stop_ray(self, machine: str) -> None:
-        """What `ray stop` does on a machine of its own; here it would end every Ray."""
-        found = self._processes(machine, self._programs)
+        """End Ray as a shutdown of the machine does: all its processes get SIGTERM at once, and its files go."""
+        spared = {pid for pid in self.network.processes(machine) if _parent(pid) in self._programs}
+        found = self._processes(machine, spared)
         send_signal(found, signal.SIGTERM)
         wait_for_exit(found, _STOP_S)
-        self._end(machine, self._programs)
-        # Ray sees the processes of all machines here. With its old files it would take them for a head that still runs,
-        # and number its sockets differently from theirs.
+        self._end(machine, spared)
         shutil.rmtree(self._folder / machine / "r")
         (self._folder / machine / "r").mkdir()
 
@@ -172,8 +194,9 @@ class Machines:
         """End and remove everything, except `folder`."""
         for machine in MACHINES:
             self._end(machine)
+            self._inits[machine].communicate(timeout=_COMMAND_S)
             shutil.rmtree(self._memory(machine), ignore_errors=True)
-        self._network.close()
+        self.network.close()
 
     def _end(self, machine: str, spared: Container[int] = ()) -> None:
         while found := self._processes(machine, spared):
@@ -181,7 +204,7 @@ class Machines:
             wait_for_exit(found, 1.0)
 
     def _processes(self, machine: str, spared: Container[int]) -> dict[int, str]:
-        found = {pid: start_time(pid) for pid in self._network.processes(machine) if pid not in spared}
+        found = {pid: start_time(pid) for pid in self.network.processes(machine) if pid not in spared}
         return {pid: since for pid, since in found.items() if since}
 
     def _memory(self, machine: str) -> Path:
@@ -189,11 +212,14 @@ class Machines:
 
     def _environment(self) -> dict[str, str]:
         return {
-            "PATH": os.environ["PATH"],
+            **{name: os.environ[name] for name in _INHERITED if name in os.environ},
             "HOME": str(self._here / "home"),
             "TMPDIR": str(self._here / "tmp"),
             "RAY_USAGE_STATS_ENABLED": "0",
+            "RAY_USAGE_STATS_REPORT_URL": "file:///dev/null",
+            "AWS_EC2_METADATA_DISABLED": "true",
             **_PATIENCE,
+            **_HEALTH_CHECKS,
         }
 
     def _shell(self, machine: str, command: str) -> list[str]:
@@ -201,7 +227,7 @@ class Machines:
         for name, path in named.items():
             command = command.replace(name, path)
         if "scp " not in command:  # it finds the folder by the name
-            command = re.sub("|".join(map(re.escape, MACHINES)), lambda m: self._network.addresses[m[0]], command)
+            command = re.sub("|".join(map(re.escape, MACHINES)), lambda m: self.network.addresses[m[0]], command)
         settings = self._here / "opt" / "env"
         programs = f"PATH={self._here}/opt/bin:$PATH; [ ! -e {settings} ] || . {settings}"
         return self._inside(machine, ["bash", "-c", f"{programs}\n{command}"])
@@ -211,157 +237,215 @@ class Machines:
 
     def _inside(self, machine: str, command: list[str]) -> list[str]:
         own = f"mount --bind {self._folder / machine} {self._here} && mount --bind {self._memory(machine)} /dev/shm"
-        return self._network.command(machine, ["sh", "-c", f'{own} && exec "$@"', "sh", *command])
+        enter = ["nsenter", f"--pid=/proc/{self._inits[machine].pid}/ns/pid_for_children", "unshare", "--mount-proc"]
+        return [*enter, *self.network.command(machine, ["sh", "-c", f'{own} && exec "$@"', "sh", *command])]
+
+
+def _start_init() -> subprocess.Popen[bytes]:
+    """Start the first process of a new PID namespace. It reaps orphans, and ends with its input.
+
+    A client of Ray takes each raylet that it sees for one of its own machine, and would announce the head's address.
+    """
+    program = "import signal, sys; signal.signal(signal.SIGCHLD, signal.SIG_IGN); print(flush=True); sys.stdin.read()"
+    command = ["unshare", "--pid", "--fork", sys.executable, "-c", program]
+    init = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, start_new_session=True)
+    assert init.stdout is not None and init.stdout.readline(), "a PID namespace can't be made"
+    return init
+
+
+def _parent(pid: int) -> int:
+    """Return 0 if the process has ended."""
+    try:
+        return int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[1])
+    except OSError:
+        return 0
 
 
 class Client:
-    """Writes and reads on the machine of zone a until `end`."""
+    """A process of `chaos/machine_client.py`. `calls`: those that it has told of so far."""
 
-    def __init__(self, machines: Machines, log: Path) -> None:
-        self._log = log
-        with log.open("ab") as errors:
-            self._process = machines.start(ZONE_A, f"exec {sys.executable} -m tests.machines --client", errors)
+    def __init__(self, machines: Machines, machine: str, folder: Path, started_at: float) -> None:
+        self.machine = machine
+        self.history = folder / f"client-{MACHINES.index(machine)}.jsonl"
+        self.calls: list[Timing] = []
+        self._outages: list[tuple[float, float]] = []
+        self._log = self.history.with_suffix(".log")
+        with self._log.open("ab") as errors:
+            program = f"exec {sys.executable} -m tests.chaos.machine_client {self.history} {started_at}"
+            self._process = machines.start(machine, program, errors)
         self.goes_on()
 
-    def goes_on(self) -> dict[str, Any]:
-        """Wait for further acknowledged writes; return the report of the traffic since the last call."""
-        assert self._process.stdin is not None
+    def ask(self, method: str, *arguments: Any) -> Any:
+        """Call a method of the client in its process."""
+        assert self._process.stdin is not None and self._process.stdout is not None
         with contextlib.suppress(BrokenPipeError):
-            os.write(self._process.stdin.fileno(), b"\n")
-        return self._report()
+            os.write(self._process.stdin.fileno(), json.dumps([method, *arguments]).encode() + b"\n")
+        line = self._process.stdout.readline() if select.select([self._process.stdout], [], [], _COMMAND_S)[0] else b""
+        assert line, f"the client on {self.machine} does not answer to {method}:\n{self._log.read_text()[-3_000:]}"
+        return json.loads(line)
 
-    def end(self) -> dict[str, Any]:
-        """Like `goes_on`, after all writes have been read back."""
-        assert self._process.stdin is not None
-        self._process.stdin.close()
-        report = self._report()
-        self._process.wait(_COMMAND_S)
-        return report
+    def since(self, instant: float) -> list[Timing]:
+        """Return the calls that began after an instant, and have ended."""
+        self.calls += [Timing(**call) for call in self.ask("calls")]
+        return [call for call in self.calls if call.called_at > instant]
 
-    def _report(self) -> dict[str, Any]:
-        assert self._process.stdout is not None
-        for line in self._process.stdout:
-            if line.startswith(b"{"):  # Ray prints remarks on dead nodes
-                report: dict[str, Any] = json.loads(line)
-                return report
-        raise AssertionError(f"the client has ended by itself:\n{self._log.read_text()[-3_000:]}")
+    def goes_on(self) -> None:
+        """Wait for further acknowledged writes."""
+        now = time.monotonic()
+        _until(
+            f"the client on {self.machine} writes",
+            lambda: sum((call.access, call.outcome) == (WRITE, "ok") for call in self.since(now)) >= _GOES_ON,
+        )
 
+    @contextlib.contextmanager
+    def outage(self) -> Iterator[None]:
+        """Let calls fail during a block, after which the client has to go on."""
+        begun = time.monotonic()
+        yield
+        self.goes_on()
+        self._outages.append((begun, time.monotonic()))
 
-def be_client() -> None:
-    """Write and read. Print a report for each line of stdin, and at its end."""
-    from timetier.actors.runtime.ray_session import connect_ray
+    def stop(self) -> list[str]:
+        """End the load, and return what was wrong with its calls."""
+        wrong = [f"{kind}: {error}" for kind, error in self.ask("stop").items()]
+        for call in self.since(0):
+            is_excused = any(call.ended_at > begun and call.called_at < ended for begun, ended in self._outages)
+            if call.outcome != "ok" and not is_excused:
+                wrong.append(f"a call has failed outside an outage: {call}")
+        return [f"client on {self.machine}: {text}" for text in wrong]
 
-    connect_ray()
-    report = zone_traffic.begin_traffic(NAMESPACE)
-
-    def print_report() -> None:
-        print(json.dumps({**vars(report), "acknowledged": len(report.acknowledged)}), flush=True)
-        report.failed, report.wrong, report.longest_s = [], [], 0.0
-
-    for _ in sys.stdin:
-        wanted, deadline = len(report.acknowledged) + _GOES_ON, time.monotonic() + _COMMAND_S
-        while len(report.acknowledged) < wanted:
-            assert time.monotonic() < deadline, f"the writes do not go on: {report.failed[-1:]}"
-            _WAIT.wait(0.1)
-        print_report()
-    zone_traffic.end_traffic(NAMESPACE)
-    print_report()
+    def close(self) -> None:
+        """End the process."""
+        self._process.communicate(timeout=_COMMAND_S)
 
 
 class Trial:
-    """Runs the page, and what it describes in words."""
+    """Runs the page, and what it describes in words. Raises AssertionError at the first step that goes wrong."""
 
-    def __init__(self, folder: Path) -> None:
-        self.machines = Machines(folder)
-        self._log = folder / "client.log"
+    def __init__(self, machines: Machines, folder: Path) -> None:
+        self._machines, self._folder = machines, folder
         self._steps = steps(PAGE.read_text())
+        self._started_at = time.monotonic()
         self._client: Client
-        self.wrong: list[str] = []
+        self._clients: list[Client] = []
+        self._wrong: list[str] = []
 
-    def run(self, word: str = "") -> None:
-        """Run the first section, and those with `word` in their heading; `wrong` then has all complaints."""
-        events: dict[str, Callable[[str], None]] = {
-            "When a machine fails": self._follow,
-            "Replace a machine for good": self._replace_machine,
-            "When the head fails": self._restart_head,
-            "Replace the head for good": self._replace_head,
-            "Upgrade Ray, TimeTier or Python": self._follow_and_start,
-        }
-        first, *sections = dict.fromkeys(step.section for step in self._steps)
-        _tell(f"== {first}")
-        self._follow(first)
-        self._client = Client(self.machines, self._log)
-        for section in sections:
-            if word in section:
-                _tell(f"\n== {section}")
-                events[section](section)
-                self._judge(self._client.goes_on(), may_fail=section.startswith(("Replace the head", "Upgrade")))
-        self._judge(self._client.end())
+    def run(self, events: Container[str]) -> list[str]:
+        """Start the cluster, and run some of the `EVENTS`. Return what was wrong with the clients' calls."""
+        sections = {_START, *(section for section, _ in EVENTS.values())}
+        assert sections == {step.section for step in self._steps}, "each section with commands needs an event"
+        _tell(f"== {_START}")
+        self._follow(_START)
+        self._client = self._start_client(ZONE_A)
+        self._wait_until_whole()
+        spans = {}
+        for name, (section, event) in EVENTS.items():
+            if name in events:
+                _tell(f"\n== {name}: {section}")
+                begun = time.monotonic()
+                event(self, section)
+                self._wait_until_whole()
+                spans[name] = begun, time.monotonic()
+        self._wrong += self._client.stop()
+        self._print_figures({**spans, "all": (self._started_at, time.monotonic())})
+        self._check_history()
         self._do(HEAD, "timetier verify")
+        return self._wrong
 
-    def _follow(self, section: str, but: str = "") -> None:
-        for step in self._steps:
-            if step.section == section and step.command != but:
-                for machine in step.machines:
-                    self._do(machine, step.command)
+    # ------------------------------------------------------------ events
+
+    def fail_machine(self, section: str) -> None:
+        self._follow(section)
+
+    def cut_off_zone(self, section: str) -> None:
+        """Cut zone c off twice: for a moment, and until Ray has given it up."""
+        inside = self._start_client(ZONE_C)
+        with inside.outage(), self._partition(inside):
+            pass
+        with inside.outage():
+            with self._partition(inside):
+                self._wait_until_noticed()
+            _until("the Ray of zone c ends", lambda: not self._machines.runs_ray(ZONE_C))
+            self._machines.stop_ray(ZONE_C)  # as its service does before it starts again
+            self._follow(section)
+        self._wrong += inside.stop()
+        inside.close()
+
+    def replace_machine(self, section: str) -> None:
+        self._machines.power_off(ZONE_C)
+        self._machines.install(ZONE_C)
+        self._wait_until_noticed()
+        self._follow(section)
+
+    def fail_head(self, section: str) -> None:
+        self._restart_head(section, "sudo poweroff", _WITHOUT_HEAD_S, "55d")
+
+    def reboot_head(self, section: str) -> None:
+        self._restart_head(section, "ray stop", 0.0, "66d")
+
+    def replace_head(self, section: str) -> None:
+        self._do(HEAD, "timetier tables set commits --cold-after 77d")  # only the Router's state has it
+        before = self._router_state()
+        with self._client.outage():
+            self._machines.power_off(HEAD)
+            self._machines.install(HEAD)
+            self._follow_and_start(section)
+        after = self._router_state()
+        assert after == before, f"the Router has not got its state back: {before}, then {after}"
+
+    def upgrade(self, section: str) -> None:
+        with self._client.outage():
+            self._follow_and_start(section)
+
+    @contextlib.contextmanager
+    def _partition(self, inside: Client) -> Iterator[None]:
+        _tell(f"{inside.machine} is cut off")
+        self._machines.network.cut(inside.machine)
+        cut_at = time.monotonic()
+        self._client.goes_on()
+        _until("a call ends in the zone that is cut off", lambda: inside.since(cut_at))
+        yield
+        answered = [call for call in inside.since(cut_at) if call.outcome == "ok"]
+        assert not answered, f"a zone without a majority has answered: {answered}"
+        self._machines.network.heal(inside.machine)
+        _tell(f"{inside.machine} is connected again")
+
+    def _restart_head(self, section: str, stop: str, away_s: float, cold_after: str) -> None:
+        """Nobody runs `timetier up`. `cold_after`: a new policy, which all have to learn from the new Router."""
+        _, start, *others = (step.command for step in self._steps if step.section == section)
+        before = self._of_nodes("pid")
+        self._do(HEAD, stop)
+        _WAIT.wait(away_s)
+        self._client.goes_on()
+        self._do(HEAD, start)
+        self._router("config")
+        _until("the dashboard is back", lambda: self._http_status(HEAD, "8270/"))
+        for command in (*others, f"timetier tables set commits --cold-after {cold_after}"):
+            self._do(HEAD, command)
+        epoch = self._router("status")["epoch"]
+        _until(
+            "client and nodes follow the new Router",
+            lambda: min(self._client.ask("status")["epoch"], *self._of_nodes("epoch").values()) >= epoch,
+        )
+        after = self._of_nodes("pid")
+        assert after == before, f"nodes have restarted with the head: {before}, then {after}"
+
+    # ------------------------------------------------------------ commands
+
+    def _follow(self, section: str, prefix: str = "") -> None:
+        """Run the commands of a section that begin with `prefix`. Zones start and stop Ray side by side."""
+        chosen = [step for step in self._steps if step.section == section and step.command.startswith(prefix)]
+        for _, together in itertools.groupby(chosen, lambda step: step.command.partition(" --labels ")[0]):
+            with ThreadPoolExecutor(len(MACHINES)) as pool:
+                runs = [pool.submit(self._do, machine, step.command) for step in together for machine in step.machines]
+            for run in runs:
+                run.result()
 
     def _follow_and_start(self, section: str) -> None:
         """Follow a section, then start Ray on all machines, and the cluster."""
         self._follow(section)
-        for step in self._steps:
-            if step.command.startswith("ray start") and step.section == self._steps[0].section:
-                self._do(step.machines[0], step.command)
+        self._follow(_START, "ray start")
         self._do(HEAD, "timetier up")
-
-    def _replace_machine(self, section: str) -> None:
-        self.machines.power_off(ZONE_C)
-        self.machines.install(ZONE_C)
-        _WAIT.wait(_NOTICED_S)
-        self._follow(section)
-
-    def _restart_head(self, section: str) -> None:
-        before = self._pids()
-        self._follow(section, but="timetier up")  # after a loss of power the Router starts by itself
-        self._do(HEAD, "ray stop")  # as at a reboot, at which Ray is told
-        self._follow(section, but="sudo poweroff")
-        after = self._pids()
-        _tell(f"processes of the nodes: {after}")
-        if after != before:
-            self.wrong.append(f"nodes have restarted with the head: {before}, then {after}")
-        self._do(HEAD, "timetier tables set commits --cold-after 66d")
-        epoch = self._ask("timetier status")["router"]["epoch"]
-        deadline = time.monotonic() + _COMMAND_S
-        while min(epochs := self._epochs()) < epoch:
-            assert time.monotonic() < deadline, f"not all follow the new Router to epoch {epoch}: {epochs}"
-
-    def _epochs(self) -> list[int]:
-        """Return the epochs of the topologies that the client and the nodes have."""
-        report = self._client.goes_on()
-        self._judge(report)
-        return [report["epoch"], *(node["epoch"] for node in self._ask("timetier status")["nodes"])]
-
-    def _replace_head(self, section: str) -> None:
-        self._do(HEAD, "timetier tables set commits --cold-after 77d")  # only the Router's state has it
-        before = self._router_state()
-        self.machines.power_off(HEAD)
-        self.machines.install(HEAD)
-        self._follow_and_start(section)
-        if (after := self._router_state()) != before:
-            self.wrong.append(f"the Router has not got its state back: {before}, then {after}")
-
-    def _pids(self) -> dict[str, int]:
-        return {node["node"]: node["pid"] for node in self._ask("timetier status")["nodes"]}
-
-    def _router_state(self) -> list[Any]:
-        router = self._ask("timetier status")["router"]
-        policies = {table["name"]: table["policy"] for table in self._ask("timetier tables")["tables"]}
-        return [router["cluster_id"], router["places"], policies]
-
-    def _ask(self, command: str) -> Any:
-        """Return the JSON of a command, which is a new client on another machine than the head."""
-        printed = self.machines.run(ZONE_B, f"{command} --json").stdout
-        assert "{" in printed, f"{command}: {printed}"
-        return json.JSONDecoder().raw_decode(printed, printed.index("{"))[0]
 
     def _do(self, machine: str, command: str) -> None:
         if _INSTALLS.match(command):
@@ -369,58 +453,132 @@ class Trial:
         _tell(f"{machine}$ {command}")
         begun = time.monotonic()
         if command == "sudo poweroff":
-            self.machines.power_off(machine)
-            _WAIT.wait(_WITHOUT_HEAD_S if machine == HEAD else 0)
+            self._machines.power_off(machine)
         elif command == "ray stop":
-            self.machines.stop_ray(machine)
+            self._machines.stop_ray(machine)
+        elif command.startswith("ray start"):
+            self._start_ray(machine, command)
         else:
-            ended = self.machines.run(machine, command)
-            for _ in range(_ATTEMPTS - 1):
-                if ended.returncode == 0 or not command.startswith("ray start"):
-                    break
-                _tell(f"{ended.stdout[-1_000:]}\nonce more:")
-                self.machines.stop_ray(machine)
-                ended = self.machines.run(machine, command)
-            _tell(f"{ended.stdout.rstrip()}\n({time.monotonic() - begun:.1f} s, exit status {ended.returncode})")
-            if ended.returncode and command != "timetier status":
-                self.wrong.append(f"{machine}$ {command}: exit status {ended.returncode}")
+            ended = self._machines.run(machine, command)
+            _tell(f"{ended.stdout}({time.monotonic() - begun:.1f} s)")
+            # The page shows `status` while a machine is missing.
+            assert bool(ended.returncode) == (command == "timetier status"), f"exit status {ended.returncode}"
 
-    def _judge(self, report: dict[str, Any], *, may_fail: bool = False) -> None:
-        _tell(
-            f"client: {report['acknowledged']:,} writes so far, {len(report['failed'])} calls failed, "
-            f"longest call {report['longest_s']:.2f} s"
+    def _start_ray(self, machine: str, command: str) -> None:
+        for _ in range(_ATTEMPTS):
+            ended = self._machines.run(machine, command)
+            if ended.returncode == 0:
+                return
+            _tell(ended.stdout[-1_000:])
+            self._machines.stop_ray(machine)
+        raise AssertionError(f"Ray does not start on {machine}")
+
+    # ------------------------------------------------------------ observations
+
+    def _start_client(self, machine: str) -> Client:
+        self._clients.append(Client(self._machines, machine, self._folder, self._started_at))
+        return self._clients[-1]
+
+    def _wait_until_noticed(self) -> None:
+        _until("Ray gives up the machine", lambda: self._client.ask("machines") < len(MACHINES))
+
+    def _wait_until_whole(self) -> None:
+        """Wait as Kubernetes does before it evicts the next Pod."""
+        _until(
+            "all zones are ready",
+            lambda: all(self._http_status(zone, "8271/readyz/zone") == 200 for zone in (ZONE_C, ZONE_B, ZONE_A)),
         )
-        self.wrong += report["wrong"] + ([] if may_fail else report["failed"])
+        self._client.goes_on()
+
+    def _http_status(self, machine: str, port_and_path: str) -> int:
+        """Return 0 if there is no response."""
+        command = f"curl -s -m 10 -o /dev/null -w '%{{http_code}}' http://127.0.0.1:{port_and_path}"
+        return int(self._machines.run(machine, command).stdout)
+
+    def _of_nodes(self, field: str) -> dict[str, int]:
+        def read() -> dict[str, int]:
+            found = {name: node.get(field) for name, node in self._client.ask("status")["nodes"].items()}
+            return {} if None in found.values() else found
+
+        return _until("all nodes respond", read)
+
+    def _router(self, method: str) -> Any:
+        return _until("the Router responds", lambda: self._client.ask("router", method))
+
+    def _router_state(self) -> list[Any]:
+        policies, status = self._router("set_tables"), self._router("status")
+        return [status["cluster_id"], status["places"], policies]
+
+    def _check_history(self) -> None:
+        paths, stopped_at = [client.history for client in self._clients], time.monotonic()
+        history = load_history(paths)
+        self._client.ask("read_all", sorted({operation.timeline for operation in history}))
+        self._client.close()
+        final = [operation for operation in load_history(paths) if operation.called_at > stopped_at]
+        checked = check_history([*history, *final], effort=_EFFORT, has_gaps=has_gaps)
+        wrong = [f"{one.timeline} is not linearizable:\n{one.witness}" for one in checked.violations]
+        wrong += [f"the history of {timeline} is undecided" for timeline in checked.undecided]
+        wrong += missing_writes(history, final)
+        print(f"history: {len(history):,} operations on {len(final):,} timelines, {len(wrong)} violations", flush=True)
+        self._wrong += wrong
+
+    def _print_figures(self, spans: dict[str, tuple[float, float]]) -> None:
+        print(f"\n{'event':<16} seconds  client on   calls  failed  slowest")
+        for (name, (begun, ended)), client in itertools.product(spans.items(), self._clients):
+            if calls := [call for call in client.calls if begun <= call.ended_at < ended]:
+                failed = sum(call.outcome != "ok" for call in calls)
+                slowest_s = max(call.ended_at - call.called_at for call in calls)
+                figures = f"{len(calls):7,} {failed:7,} {slowest_s:6.2f} s"
+                print(f"{name:<16} {ended - begun:7.0f}  {client.machine:<9} {figures}", flush=True)
+
+
+EVENTS: dict[str, tuple[str, Callable[[Trial, str], None]]] = {
+    "machine-fails": ("When a machine fails", Trial.fail_machine),
+    "partition": ("When a zone is cut off", Trial.cut_off_zone),
+    "machine-replaced": ("Replace a machine for good", Trial.replace_machine),
+    "head-fails": ("When the head fails", Trial.fail_head),
+    "head-reboot": ("When the head fails", Trial.reboot_head),
+    "head-replaced": ("Replace the head for good", Trial.replace_head),
+    "upgrade": ("Upgrade Ray, TimeTier or Python", Trial.upgrade),
+}
+"""In the order of a run, each with its section of the page."""
+
+
+def _until(what: str, look: Callable[[], T]) -> T:
+    """Return the first result that is true."""
+    begun = time.monotonic()
+    while not (found := look()):
+        assert time.monotonic() < begun + _COMMAND_S, f"waited in vain until {what}"
+        _WAIT.wait(0.5)
+    if (waited_s := time.monotonic() - begun) > 3:
+        _tell(f"({waited_s:.0f} s until {what})")
+    return found
 
 
 def _tell(text: str) -> None:
-    print(text, file=sys.stderr, flush=True)
+    sys.stderr.write(f"{text}\n")  # in one piece, since threads call this
 
 
-@contextlib.contextmanager
-def _folder() -> Iterator[Path]:
-    made = Path(tempfile.mkdtemp(prefix="tm", dir="/tmp"))
-    try:
-        yield made
-    finally:
-        shutil.rmtree(made, ignore_errors=True)
-
-
-def main(word: str = "") -> int:
-    """Run the page; see `Trial.run`. Return the exit status."""
+def main() -> int:
+    """Run the page, and return the exit status."""
+    parser = argparse.ArgumentParser(prog="python -m tests.machines")
+    parser.add_argument("events", nargs="*", default=list(EVENTS), help=f"of {', '.join(EVENTS)}; default: all")
+    parser.add_argument("--keep", action="store_true", help="keep the folder with the machines' data and logs")
+    options = parser.parse_args()
+    if unknown := set(options.events) - set(EVENTS):
+        parser.error(f"no event {min(unknown)}: choose from {', '.join(EVENTS)}")
     stop_signals()
-    with _folder() as folder:
-        trial = Trial(folder)
-        try:
-            trial.run(word)
-        finally:
-            trial.machines.close()
-    _tell("\n".join(["", *trial.wrong, f"{len(trial.wrong)} complaints"]))
-    return 1 if trial.wrong else 0
+    folder = Path(tempfile.mkdtemp(prefix="tm", dir="/tmp"))
+    _tell(f"the machines' files are in {folder}")
+    try:
+        with contextlib.closing(Machines(folder)) as machines:
+            wrong = Trial(machines, folder).run(options.events)
+    finally:
+        if not options.keep:
+            shutil.rmtree(folder, ignore_errors=True)
+    print("\n".join([*wrong, f"{len(wrong)} complaints"]))
+    return 1 if wrong else 0
 
 
 if __name__ == "__main__":
-    if sys.argv[1:] == ["--client"]:
-        be_client()
-    else:
-        sys.exit(main(*sys.argv[1:2]))
+    sys.exit(main())

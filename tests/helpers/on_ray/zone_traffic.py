@@ -22,12 +22,11 @@ class Report:
     """Results of the traffic.
 
     `acknowledged`: owner and timestamp of each write. `longest_s`: duration of the slowest operation. `failed`,
-    `wrong`: descriptions of errors. `epoch`: of the client's topology.
+    `wrong`: descriptions of errors.
     """
 
     acknowledged: list[tuple[str, int]] = field(default_factory=list)
     longest_s: float = 0.0
-    epoch: int = 0
     failed: list[str] = field(default_factory=list)
     wrong: list[str] = field(default_factory=list)
 
@@ -51,7 +50,6 @@ class _Traffic:
             if self.stopping.is_set():
                 return
             await asyncio.sleep(_PAUSE_S)
-            self.report.epoch = store.view.routing.topology.epoch
             owner = f"{worker}-{at % 40}"
             try:
                 begun = time.monotonic()
@@ -90,10 +88,9 @@ def lost(namespace: str, written: list[tuple[str, int]]) -> list[str]:
 _running: dict[str, _Traffic] = {}
 
 
-def begin_traffic(namespace: str) -> Report:
-    """Start to write and read in the background. Return the report, which grows."""
+def begin_traffic(namespace: str) -> None:
+    """Start to write and read in the background."""
     _running[namespace] = _Traffic(namespace)
-    return _running[namespace].report
 
 
 def acknowledged(namespace: str) -> int:
