@@ -25,7 +25,6 @@ PURE_FOLDERS = ("cluster/replica", "cluster/scaling", "cluster/sink")
 
 IMPORTS_BY_NAME = {
     "actors/runtime/actor_classes.py": "finds the class of an actor for pickle",
-    "actors/control/gateway_actor.py": "loads early what its own import statements name",
     "cluster/support/lazy_numpy.py": "NumPy, when it is first used",
     "__init__.py": "public names, when they are first used",
     "cluster/objects/client.py": "none: it looks whether obstore is installed",

@@ -72,6 +72,8 @@ class ReconnectingStub(RouterStub):
                 if method not in _REPEATABLE or not await self._is_being_changed(deadline - now() - _PAUSE_S):
                     raise
             await asyncio.sleep(_PAUSE_S)
+            if method == "topology":  # a long poll has waited already
+                arguments = arguments[0], 0.0
         raise Unavailable("the store is closed: connect again")
 
     async def _is_being_changed(self, timeout_s: float) -> bool:

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import errno
-import importlib
 import logging
 import os
 import re
@@ -45,6 +44,7 @@ if TYPE_CHECKING:
 
 _DRAIN_S = 10.0  # less than `STOP_S`
 _OWN_PORT_S = 60.0  # the former process of this actor may outlive its raylet, and hold the port
+_PORT_POLL_S = 0.05  # an upgrade hands the port from one process to the next
 _GAUGES = ("connections", "streams", "in_flight", "queued_bytes")
 
 logger = logging.getLogger(__name__)
@@ -54,12 +54,6 @@ def gateway_fingerprint(config: Config) -> str:
     """Return a short name for what a gateway takes from a configuration."""
     text = config.model_dump_json(include={"gateway", "client", "network"}, exclude={"gateway": {"count"}})
     return blake2b(text.encode(), digest_size=6).hexdigest()
-
-
-def import_gateway() -> None:
-    """Import what a gateway needs to serve."""
-    for module in ("...cluster.gateway.server", "..client.connection"):
-        importlib.import_module(module, __package__)
 
 
 class GatewayActor:
@@ -176,7 +170,7 @@ class _Runner:
                 self._port_file.unlink()
             own = int(self._port_file.read_text())
         port = settings.port + place_of_gateway(self._name)[1] if settings.port else own
-        backoff, deadline = Backoff(), time.monotonic() + (_OWN_PORT_S if port == own else 0)
+        deadline = time.monotonic() + (_OWN_PORT_S if port == own else 0)
         while True:
             try:
                 return await gateway.start(port)
@@ -189,7 +183,7 @@ class _Runner:
                 )
                 if not is_taken or time.monotonic() >= deadline:
                     raise ConfigError(self._facts["reason"]) from None
-            await asyncio.sleep(backoff.next_s())
+            await asyncio.sleep(_PORT_POLL_S)
 
     async def drain(self, reason: str) -> None:
         self._facts |= {"state": STOPPED, "reason": reason}
