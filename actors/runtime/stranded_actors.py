@@ -20,6 +20,10 @@ _HEAD_S = 60.0
 
 _ray: Any = ray
 
+# By namespace: a task that has not ended in time, and for which the next call waits. It is not cancelled: Ray 2.61
+# aborts the caller's process, here a storage node, if the task ends just then.
+_late: dict[str, Any] = {}
+
 
 def restart_stranded(namespace: str) -> list[str]:
     """Restart the stranded actors of a namespace; return their names. Blocks. Not over `ray://`. Raises Unavailable."""
@@ -32,11 +36,12 @@ def restart_stranded(namespace: str) -> list[str]:
 
 def restart_stranded_from_head(namespace: str) -> list[str]:
     """The same in a task on the head, for which it waits a minute: a read of Ray's tables has no time limit."""
-    task = _task.remote(namespace)
+    task = _late.pop(namespace, None) or _task.remote(namespace)
     try:
         return list(_ray.get(task, timeout=_HEAD_S))
     except ray.exceptions.RayError as error:
-        _ray.cancel(task)
+        if isinstance(error, ray.exceptions.GetTimeoutError):
+            _late[namespace] = task
         raise Unavailable(f"can't look for actors that Ray has lost track of: {root_cause(error)}") from None
 
 

@@ -95,7 +95,7 @@ class _Describer:
                     yield f"key {kind.__name__}.{name}: {self._type(field.annotation)}"
         elif kind.__name__ in _ACTORS:
             for name, method in vars(kind).items():
-                if inspect.isfunction(method) and not name.startswith("_"):
+                if inspect.isfunction(method) and (name == "__init__" or not name.startswith("_")):
                     parameters = list(inspect.signature(method).parameters.values())[1:]
                     listed = ", ".join(one.name + "?" * (one.default is not one.empty) for one in parameters)
                     yield f"{CALL}{kind.__name__}.{name}({listed})"

@@ -220,7 +220,9 @@ def test_restarts_take_the_release_that_is_due(releases: tuple[Release, Release]
     assert {node["python"] for node in new.run("up")["nodes"]} == {new.python}
     (gateway,) = old.run("scale", "--gateways", "1", "--address", started["ray_client"])["gateways"]
     assert gateway["version"] == new.version
+    assert old.run("status")["versions"]["upgrade"]["next"] == "timetier upgrade --finish"
     new.run("upgrade", "--finish")
+    assert old.run("status")["versions"]["upgrade"] is None
     with old.process("-m", "timetier.jobs.sink") as job:
         assert "use a newer TimeTier" in job.communicate(timeout=COMMAND_S)[1]
 
