@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import importlib
 import itertools
 import json
 import os
@@ -32,6 +33,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import IO, Any, NamedTuple, TypeVar
 
+import rocksdict
 from timetier.actors.runtime.processes import send_signal, start_time, wait_for_exit
 
 from .chaos.faults import stop_signals
@@ -378,10 +380,19 @@ class Trial:
         self._follow(section)
 
     def fail_head(self, section: str) -> None:
-        self._restart_head(section, "sudo poweroff", _WITHOUT_HEAD_S, "55d")
+        with self._restart_of_head(section, "44d"):
+            self._do(HEAD, "sudo poweroff")
+            _WAIT.wait(_WITHOUT_HEAD_S)
 
     def reboot_head(self, section: str) -> None:
-        self._restart_head(section, "ray stop", 0.0, "66d")
+        with self._restart_of_head(section, "55d"):
+            self._do(HEAD, "ray stop")
+
+    def strand_router(self, section: str) -> None:
+        """Bring about what a reboot leaves only now and then: see `actors/runtime/stranded_actors.py`."""
+        with self._restart_of_head(section, "66d"):
+            self._do(HEAD, "sudo poweroff")
+            _record_end_of_head(self._folder / HEAD / "opt" / "gcs" / "tables")
 
     def replace_head(self, section: str) -> None:
         self._do(HEAD, "timetier tables set commits --cold-after 77d")  # only the Router's state has it
@@ -410,12 +421,12 @@ class Trial:
         self._machines.network.heal(inside.machine)
         _tell(f"{inside.machine} is connected again")
 
-    def _restart_head(self, section: str, stop: str, away_s: float, cold_after: str) -> None:
-        """Nobody runs `timetier up`. `cold_after`: a new policy, which all have to learn from the new Router."""
+    @contextlib.contextmanager
+    def _restart_of_head(self, section: str, cold_after: str) -> Iterator[None]:
+        """Start the head that a block ends, without `up`. `cold_after`: a policy that all have to learn afterwards."""
         _, start, *others = (step.command for step in self._steps if step.section == section)
         before = self._of_nodes("pid")
-        self._do(HEAD, stop)
-        _WAIT.wait(away_s)
+        yield
         self._client.goes_on()
         self._do(HEAD, start)
         self._router("config")
@@ -538,10 +549,25 @@ EVENTS: dict[str, tuple[str, Callable[[Trial, str], None]]] = {
     "machine-replaced": ("Replace a machine for good", Trial.replace_machine),
     "head-fails": ("When the head fails", Trial.fail_head),
     "head-reboot": ("When the head fails", Trial.reboot_head),
+    "router-stranded": ("When the head fails", Trial.strand_router),
     "head-replaced": ("Replace the head for good", Trial.replace_head),
     "upgrade": ("Upgrade Ray, TimeTier or Python", Trial.upgrade),
 }
 """In the order of a run, each with its section of the page."""
+
+
+def _record_end_of_head(tables: Path) -> None:
+    """Write into Ray's stopped control store that the head's machine has ended, and leave its actors as they are."""
+    row_class = importlib.import_module("ray.core.generated.gcs_pb2").GcsNodeInfo
+    options = rocksdict.Options(raw_mode=True)
+    options.set_compression_type(rocksdict.DBCompressionType.none())  # as Ray writes them
+    families = dict.fromkeys(rocksdict.Rdict.list_cf(str(tables)), options)
+    store: Any = rocksdict.Rdict(str(tables), options, families)
+    with contextlib.closing(store), contextlib.closing(store.get_column_family("NODE")) as nodes:
+        rows = {key: row_class.FromString(value) for key, value in nodes.items()}
+        (head,) = (key for key, row in rows.items() if row.is_head_node and row.state == row_class.ALIVE)
+        rows[head].state, rows[head].end_time_ms = row_class.DEAD, int(time.time() * 1000)
+        nodes[head] = rows[head].SerializeToString()
 
 
 def _until(what: str, look: Callable[[], T]) -> T:

@@ -1,4 +1,4 @@
-"""Only a race in Ray strands an actor: `python -m tests.machines head-reboot` runs it."""
+"""Only a race in Ray strands an actor: `python -m tests.machines router-stranded` has a real one."""
 
 from __future__ import annotations
 
