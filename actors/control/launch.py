@@ -187,7 +187,7 @@ def _start_router(namespace: str, folder: Path, config: Config | None, deadline:
 
 def _greet(router: Any, deadline: float, report: Progress) -> dict[str, Any]:
     """Return the Router's `hello`. Raises Unavailable, and ConfigError if it runs another version."""
-    greeting = router.hello.remote()
+    greeting = router.hello.options(max_task_retries=-1).remote()  # else it fails at once while the Router restarts
     while (left_s := deadline - time.monotonic()) > REPORT_EVERY_S:
         if ray.wait([greeting], timeout=REPORT_EVERY_S)[0]:
             break

@@ -5,11 +5,15 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
+import threading
+import time
+from pathlib import Path
 from typing import Any
 
 import pytest
 import ray
 from support.waiting import until
+from timetier.actors.control import launch
 from timetier.actors.control.actor_calls import start_actor
 from timetier.actors.nodes import router_watch
 from timetier.actors.router.stub import RouterStub
@@ -47,6 +51,32 @@ def test_an_actor_that_is_alive_on_a_machine_that_is_gone_is_restarted_once(
     finally:
         ray.kill(router)
         send_signal(first, signal.SIGKILL)
+
+
+def test_up_waits_for_a_router_that_restarts(
+    ray_session: None, namespace: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    held = tmp_path / "held"
+
+    class Router:
+        def __init__(self) -> None:
+            while held.exists():
+                threading.Event().wait(0.05)
+
+        def hello(self) -> dict[str, Any]:
+            return {"reason": ""}
+
+    monkeypatch.setattr(launch, "REPORT_EVERY_S", 3.0)
+    monkeypatch.setattr(launch, "check_version", lambda hello: None)
+    router = start_actor(Router, "router", namespace)
+    try:
+        ray.get(router.hello.remote(), timeout=600)
+        held.touch()
+        ray.kill(router, no_restart=False)
+        until(lambda: named_actors(namespace, "RESTARTING"))
+        assert launch._greet(router, time.monotonic() + 600, lambda *_: held.unlink(missing_ok=True)) == {"reason": ""}
+    finally:
+        ray.kill(router)
 
 
 def test_a_node_looks_after_a_failed_call_until_it_has_succeeded(monkeypatch: pytest.MonkeyPatch) -> None:
