@@ -19,8 +19,7 @@ class Costs:
     `all_in_storage`: the least that the disks would cost without a cold tier: sunk items take as little room on SSDs
     as in their blocks, which are compressed better, and nothing waits to be freed.
     `all_in_memory`: of one copy of all items in memory, and in no other tier.
-    `objects`: the part of `cold` that is for the bytes in object stores. `requests`: to these, at the rate so far. They
-    are apart, since a rate of some minutes says little about a month.
+    `objects`: the part of `cold` that is for the bytes in object stores. `requests`: to these, at the rate so far.
     """
 
     memory: float
@@ -43,8 +42,8 @@ class Costs:
 
     @property
     def saving_share(self) -> float:
-        """The least that the cold tier saves, as a share of `all_in_storage`; 0 if the disks show no saving."""
-        return max(0.0, 1 - self.disks / self.all_in_storage) if self.all_in_storage else 0.0
+        """The least that the cold tier saves, as a share of `all_in_storage`; requests count against it."""
+        return max(0.0, 1 - (self.disks + self.requests) / self.all_in_storage) if self.all_in_storage else 0.0
 
 
 def costs_of(survey: Survey, prices: PricesConfig, topology: Topology) -> Costs:
@@ -108,8 +107,10 @@ def saving_text(survey: Survey, costs: Costs) -> str:
     if not any(sum(tiers.cold_items) for tiers in survey.tables):
         return "No saving yet: nothing has sunk."
     if costs.saving_share >= 0.01:
-        apart = ", before requests" if survey.requests else ""
+        apart = ", with requests at the rate so far" if survey.requests else ""
         return f"Tiers save at least {int(100 * costs.saving_share)}% of what SSDs alone would cost{apart}."
     if survey.storage.to_free > survey.cold.items + survey.objects.items:
         return "No saving yet: space on the SSDs waits to be freed."
+    if costs.requests and costs.disks < costs.all_in_storage:
+        return "No saving: at the rate so far, requests to the object store cost what its space saves."
     return "The disks show no saving at these prices."

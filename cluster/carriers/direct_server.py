@@ -381,7 +381,8 @@ class ServerConnection(FrameConnection):
         self._in_flight -= 1
         if call.kind is not None:
             took_s = perf_counter() - call.began
-            self._server.latencies.add(call.kind, took_s, failed=isinstance(answer, _FAILED), request=call.request)
+            failed = isinstance(answer, _FAILED) or bool(getattr(answer, "damages", None))  # as of cold blocks
+            self._server.latencies.add(call.kind, took_s, failed=failed, request=call.request)
         call.request = None  # a timer may keep the reply for long
         try:
             if call.call_id:  # 0 for a one-way frame

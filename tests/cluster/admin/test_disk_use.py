@@ -6,6 +6,7 @@ import asyncio
 import json
 import subprocess
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 from random import Random
 
@@ -198,6 +199,7 @@ def test_costs_come_from_the_disks_with_memory_apart() -> None:
     costs = costs_of(sunk(), PRICES, topology())
     assert (costs.memory, costs.storage, costs.cold, costs.disks, costs.total) == pytest.approx((10, 4, 3, 7, 17))
     assert (costs.all_in_storage, costs.all_in_memory, costs.saving_share) == pytest.approx((15, 550, 8 / 15))
+    assert [replace(costs, requests=cost).saving_share for cost in (3, 9)] == pytest.approx([5 / 15, 0])
     told = json.loads(json.dumps(survey_json(sunk(), PRICES, topology())))
     assert (told["disks"]["storage"]["to_free"], told["disks"]["measured_at_us"]) == (10 * GB, NOW_US + 2_000_000)
     assert told["tables"][0]["costs"]["storage"] == pytest.approx(2.7)
