@@ -95,6 +95,8 @@ backup:                       # backups that the cluster takes by itself
   keep: 7                     # number of this cluster's backups that are kept; null = all
   max_age: null               # age of the last backup that raises an alarm; null = when two in a row are missing
   mb_per_s: null              # maximum MB per second read from the cluster; null = no limit
+  check_kept: true            # read the cold files that earlier backups have copied; false = compare their sizes
+  verify: false               # check all of a scheduled backup before older ones are pruned
 
 client:                       # time-outs of the client, and limits for merging concurrent calls
   timeout_s: 5                # seconds after which a call fails if the store makes no progress on it

@@ -13,13 +13,14 @@ import click
 from ..actors.client.backup_reports import BackupReports
 from ..actors.client.connection import ClusterStore, connect_async
 from ..actors.router.backup_runs import EMPTY
+from ..cluster.backup.check import check_backup
 from ..cluster.backup.prune import prune_backups
-from ..cluster.backup.reader import complete_backups
+from ..cluster.backup.reader import complete_backups, read_manifest
 from ..cluster.backup.redacted_uri import RedactedUri
 from ..cluster.backup.take import BackupProgress, BackupReport, BackupSettings, backup_name, take_backup
 from ..cluster.backup.target import Target
 from ..cluster.backup.writer import claim_folder
-from ..cluster.errors import InvalidRequest, Rejected, TimeTierError, Unavailable
+from ..cluster.errors import Corrupt, InvalidRequest, Rejected, TimeTierError, Unavailable
 from ..cluster.scripting.drive import drive
 from ..cluster.sink.settings import SinkSettings
 from ..cluster.sink.storage_calls import tables_in_use
@@ -68,9 +69,13 @@ async def run_backup(
             reports.progress(now)
             progress(now)
 
-        settings = BackupSettings(copy_cold=copy_cold, bytes_per_s=(mb_per_s or 0) * _MB)
+        settings = BackupSettings(copy_cold=copy_cold, bytes_per_s=(mb_per_s or 0) * _MB, check_kept=config.check_kept)
         report = await take_backup(store.view, store.carrier, target, name, settings=settings, progress=report_progress)
         report.warnings += warnings
+        if run and config.verify:
+            checked = await asyncio.to_thread(lambda: check_backup(target, read_manifest(target, name)))
+            if not checked.ok:
+                raise Corrupt(f"backup {name} fails its check, so nothing is pruned: {checked.errors[0]}")
         if keep is not None:
             try:
                 pruned = await asyncio.to_thread(prune_backups, target, topology.cluster_id, keep, spare=name)

@@ -72,12 +72,14 @@ class BackupSettings:
 
     `copy_cold`: copy cold files, else only name them. `bytes_per_s`: rate limit for reads from the cluster, 0 for none.
     `part_bytes`: approximate size of one part in memory. `calls`: time-outs and retries.
+    `check_kept`: read the cold files of earlier backups before relying on them; else only their sizes are compared.
     """
 
     copy_cold: bool = True
     bytes_per_s: float = 0.0
     part_bytes: int = 32 << 20
     calls: SinkSettings = field(default_factory=lambda: SinkSettings(scan_bytes=4 << 20))
+    check_kept: bool = True
 
 
 @dataclass(slots=True)
@@ -473,8 +475,11 @@ class _BackupRun:
         place = f"{COLD_FOLDER}/{file}"
         there = await asyncio.to_thread(self.target.size, place) if self.settings.copy_cold else None
         if known is not None and known.size == there:
-            self.report.files_kept += 1
-            return known
+            if not self.settings.check_kept or await asyncio.to_thread(self._is_intact, known.stored_at(place)):
+                self.report.files_kept += 1
+                return known
+            self.report.warnings.append(f"{place} of an earlier backup was damaged, and is copied again")
+            there = None
         with spool_file() as spool:
             if there is not None and (kept := await self._check_existing(file, group, place)) is not None:
                 self.report.files_kept += 1
@@ -488,6 +493,14 @@ class _BackupRun:
         self.report.files_copied += 1
         self.report.copied_bytes += found.size
         return found
+
+    def _is_intact(self, stored: BackupFile) -> bool:
+        try:
+            for _ in self.target.pieces(stored):
+                pass
+        except Corrupt:
+            return False
+        return True
 
     async def _check_existing(self, file: str, group: int, place: str) -> ColdFile | None:
         """Return size and checksum of a file left by an interrupted backup, if it is intact."""

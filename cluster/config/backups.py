@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from pydantic import Field, StrictInt, ValidationInfo, field_validator, model_validator
+from pydantic import Field, StrictBool, StrictInt, ValidationInfo, field_validator, model_validator
 
 from .fields import Duration
 from .scheduled import ScheduledSection
@@ -30,6 +30,12 @@ class BackupConfig(ScheduledSection):
     )
     mb_per_s: StrictInt | None = Field(
         default=None, ge=1, le=65_536, description="maximum MB per second read from the cluster; null = no limit"
+    )
+    check_kept: StrictBool = Field(
+        default=True, description="read the cold files that earlier backups have copied; false = compare their sizes"
+    )
+    verify: StrictBool = Field(
+        default=False, description="check all of a scheduled backup before older ones are pruned"
     )
 
     @field_validator("uri")

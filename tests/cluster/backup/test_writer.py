@@ -13,9 +13,10 @@ import pytest
 from clusters.prefix_cluster import PrefixCluster, new_stores
 from clusters.scripted_cluster import ScriptedCluster
 from timetier.cluster.backup.reader import complete_backups
+from timetier.cluster.backup.take import take_backup
 from timetier.cluster.backup.target import Target
 from timetier.cluster.config.model import BackupConfig, Config
-from timetier.cluster.errors import Rejected
+from timetier.cluster.errors import Corrupt, Rejected
 from timetier.cluster.keys import item_key
 from timetier.cluster.scripting.drive import drive
 from timetier.cluster.sink.ownership import follow_folders
@@ -74,3 +75,30 @@ def test_only_one_copy_of_a_cluster_takes_scheduled_backups_and_prunes(
                 await take(cluster, "five", run="r")
 
     asyncio.run(asyncio.wait_for(body(), 300))
+
+
+def test_a_scheduled_backup_that_fails_its_check_prunes_nothing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    reports = MagicMock()
+    reports.return_value.__aenter__.return_value = MagicMock()
+    monkeypatch.setattr(backup, "BackupReports", reports)
+    config = Config(backup=BackupConfig(uri=str(tmp_path / "backups"), keep=1, verify=True))
+
+    async def take_and_damage(*arguments: Any, **options: Any) -> Any:
+        report = await take_backup(*arguments, **options)
+        for part in (tmp_path / "backups/two").glob("items-*"):
+            part.write_bytes(b"?" + part.read_bytes()[1:])
+        return report
+
+    async def body() -> None:
+        async with started(tmp_path / "a") as cluster:
+            await cluster.put(cluster.key("t", b"o"), {item_key(1): b"value"})
+            store: Any = SimpleNamespace(config=config, view=cluster.view, carrier=cluster.client)
+            await backup.run_backup(store, None, name="one", run="r")
+            with pytest.raises(Corrupt, match="two fails its check"):
+                await backup.run_backup(store, None, name="two", run="r")
+
+    monkeypatch.setattr(backup, "take_backup", take_and_damage)
+    asyncio.run(body())
+    assert "one" in [manifest.name for manifest in complete_backups(Target.of(str(tmp_path / "backups")))]
