@@ -14,6 +14,7 @@ import sys
 import time
 import uuid
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -21,6 +22,7 @@ import click
 
 from ..actors.client.connection import ClusterStore, connect_async
 from ..actors.runtime.ray_internals import own_submission_id
+from ..cluster.admin.stored_files import check_stored_files, known_damage
 from ..cluster.client.store import AsyncStore
 from ..cluster.client.times import timestamp_of
 from ..cluster.client.timestamp_units import unit_warning
@@ -33,7 +35,7 @@ from ..cluster.scripting.drive import drive
 from ..cluster.sink.plan import CutOffs, chosen_cut_offs, wait_limit_of
 from ..cluster.sink.script import SinkProgress, SinkReport, TableSink, sink
 from ..cluster.sink.settings import SinkSettings, settings_of
-from ..cluster.sink.storage_calls import tables_in_use
+from ..cluster.sink.storage_calls import strong_links, tables_in_use
 from ..cluster.support import formatting
 from ..cluster.topology import Topology
 from ..cluster.version import why_too_old
@@ -137,12 +139,21 @@ async def run_sink(
     reporter = asyncio.create_task(_report_periodically(store, run, last))
     try:
         report = await drive(script, store.carrier)
+        await review_damage(store, report)
     finally:
         reporter.cancel()
         await asyncio.gather(reporter, return_exceptions=True)
     if last:  # without this the last reported progress would be incomplete
         await _report(store, _progress(run, last))
     return report
+
+
+async def review_damage(store: AsyncStore, report: SinkReport) -> None:
+    """Have the nodes of object stores remember the files that a run has missed, and forget those it has unlinked."""
+    has_objects = any(placement.prefix for placement in store.view.routing.topology.placements)
+    if has_objects and (report.missing_copies or await drive(known_damage(store.view), store.carrier)):
+        read_links = partial(strong_links, store.view, settings=SinkSettings(), owners=False)
+        await drive(check_stored_files(store.view, read_links), store.carrier)
 
 
 async def _report_periodically(store: ClusterStore, run: str, last: list[SinkProgress]) -> None:

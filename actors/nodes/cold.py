@@ -13,6 +13,7 @@ from contextlib import suppress
 from hashlib import blake2b
 from pathlib import Path
 
+from ...cluster.cold.damage_record import DAMAGE_FILE
 from ...cluster.cold.file_system import FilesBesideStorage
 from ...cluster.cold.object_service import ObjectColdService
 from ...cluster.cold.scrubber import ScrubSettings
@@ -138,10 +139,10 @@ class ColdNode(NodeActor):
 
 
 def _remove_if_unused(folder: Path) -> None:
-    """Remove a node's folder if all it has is a saved topology."""
+    """Remove a node's folder if all it has is what a node of an object store saves."""
     with suppress(OSError):
         paths = list(folder.iterdir())
-        if paths and all(path.name.startswith(TOPOLOGY_FILE) for path in paths):
+        if paths and all(path.name.startswith((TOPOLOGY_FILE, DAMAGE_FILE)) for path in paths):
             for path in paths:
                 path.unlink()
             folder.rmdir()

@@ -2,6 +2,8 @@
 
 A listing may be stale, so a file that it lacks is asked for. And the sink may replace a link and remove its file
 meanwhile, so a file only counts as missing if a link still names it afterwards. Contents are checked by `scrub`.
+
+The cold nodes are told the result, and raise an alarm until the file is back, or no link names it any more.
 """
 
 from __future__ import annotations
@@ -12,7 +14,7 @@ from dataclasses import dataclass, field
 from ..blocks.link import Link
 from ..errors import Corrupt, TimeTierError, Unavailable
 from ..keys import main_table
-from ..messages import Failure, FileList, FilePiece, FileRead, Files, Message, unpack_i64
+from ..messages import DamageNews, Failure, FileList, FilePiece, FileRead, Files, KnownDamage, Message, unpack_i64
 from ..objects.store import file_key
 from ..scripting.effects import Call, Script, reason_of
 from ..scripting.view import View
@@ -48,6 +50,7 @@ def check_stored_files(view: View, read_links: ReadLinks, table: bytes | None = 
     """Look for the linked files of all tables, or of one, by one listing of each cold group in an object store."""
     found = StoredFiles()
     try:
+        known = yield from known_damage(view)  # before the links: a file that has lost them gets no new ones
         ends = yield from _linked(view, read_links, table)
         found.linked = sum(map(len, ends.values()))
         suspects: list[tuple[int, str]] = []
@@ -66,9 +69,35 @@ def check_stored_files(view: View, read_links: ReadLinks, table: bytes | None = 
         for group, file in gone:
             if file in ends.get(group, ()) and (prefix := view.routing.topology.prefix_of(group)):
                 found.missing.append(f"{prefix.url}/{file_key(group, file)}")
+        doubtful = {*gone, *suspects[MAX_SUSPECTS:]}
+        for group in sorted({*known, *(group for group, _ in gone)}):
+            linked, damaged = ends.get(group, {}), known.get(group, {})
+            news = DamageNews(
+                missing=[file for at, file in gone if at == group and file in linked],
+                present=[file for file in damaged if file in linked and (group, file) not in doubtful],
+                settled=[file for file in damaged if file not in linked] if table is None else [],
+            )
+            yield from tell_nodes(view, group, news)
     except TimeTierError as error:
         found.problem = error.message
     return found
+
+
+def known_damage(view: View) -> Script[dict[int, dict[str, str]]]:
+    """Return the lost and damaged files of each group in an object store that has any, as `tell_nodes` does."""
+    topology, found = view.routing.topology, {}
+    for group in topology.used_cold_groups:
+        if topology.prefix_of(group) and (files := (yield from tell_nodes(view, group, DamageNews()))):
+            found[group] = files
+    return found
+
+
+def tell_nodes(view: View, group: int, news: DamageNews) -> Script[dict[str, str]]:
+    """Tell the nodes of a group that respond. Return the lost and damaged files, each with a node that knows."""
+    nodes = view.routing.topology.cold_nodes(group)
+    answers = yield [Call(node, news, _CALL_TIMEOUT_S, _QUIET_S) for node in nodes]
+    told = zip(nodes, answers, strict=True)
+    return {file: node for node, answer in told if isinstance(answer, KnownDamage) for file in answer.files}
 
 
 def _linked(view: View, read_links: ReadLinks, table: bytes | None) -> Script[dict[int, dict[str, int]]]:

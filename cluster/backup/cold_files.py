@@ -21,6 +21,7 @@ from ..messages import (
     FileList,
     FilePiece,
     FileRead,
+    FileRemove,
     Files,
     FileWrite,
     FileWritten,
@@ -239,6 +240,14 @@ class ColdTier:
             self._view.trust(nodes[(nodes.index(node) + 1) % len(nodes)])  # even if all have failed
             raise
         return True
+
+    async def replace_object(self, node: str, file: ColdFile, pieces: Iterator[bytes]) -> None:
+        """Write a file of an object store anew, through a node that knows it as lost or damaged. Raises as `put`."""
+        await self._send(node, file, 0, pieces)
+
+    async def remove_object(self, node: str, group: int, file: str) -> None:
+        """Remove a file of an object store that no link names. Raises Unavailable."""
+        await self._call(node, FileRemove([file], tokens=self.tokens[group]))
 
     async def _disk_of(self, file: ColdFile, nodes: list[str], having: list[str]) -> int:
         """Return the disk's ordinal, the same on all nodes; if a node already has the file, its disk decides."""

@@ -100,15 +100,18 @@ class ObjectFiles:
                 return files, more
             cursor = page[-1].name
 
-    async def write(self, file: str, data: memoryview, crc: int, allowed: Callable[[], Awaitable[None]]) -> None:
+    async def write(
+        self, file: str, data: memoryview, crc: int, allowed: Callable[[], Awaitable[None]], *, is_damaged: bool = False
+    ) -> None:
         """Store a file by one PUT, and return when it has been read back. The same content under its name is success.
 
-        `allowed`: awaited before a PUT; raises to forbid it.
+        `allowed`: awaited before a PUT; raises to forbid it. `is_damaged`: other content under its name is replaced.
         """
         if (is_same := await self._has(file, len(data), crc)) is not None:
-            if not is_same:
+            if not is_same and not is_damaged:
                 raise InvalidRequest(f"{file} exists with other content: choose another name")
-            return
+            if is_same:
+                return
         for _ in range(2):
             failure = store_error("failed", f"the object store does not return what was written to {file}")
             await allowed()

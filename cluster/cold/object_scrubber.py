@@ -1,4 +1,4 @@
-"""Checks the files of a group in an object store, and remembers damage, which only a backup can mend.
+"""Checks the files of a group in an object store for damage, which only a backup can mend.
 
 Reading everything costs money, the store checks its own disks, and there is no second copy to repair from. So a round
 begins only on request, and does not survive a restart of the node.
@@ -13,22 +13,24 @@ from typing import Any
 
 from ..errors import Corrupt, TimeTierError
 from ..support.counters import Counters
+from .damage_record import WHOLE_FILE, DamageRecord
 from .file_layout import parts_to_read
 from .object_files import JOINED_BYTES, ObjectFiles
 from .repair import MISSING
 from .scrubber import USUAL_MB_PER_S, ScrubRound
 
-_MAX_DAMAGE = 1_000
 _SHOWN = 5
 
 logger = logging.getLogger(__name__)
 
 
 class ObjectScrubber:
-    """The scrubber of one node. `damage`: the reason by (file, offset); offset -1 for a whole file."""
+    """The scrubber of one node."""
 
-    def __init__(self, name: str, files: ObjectFiles, counters: Counters, wall_s: Callable[[], float]) -> None:
-        self.damage: dict[tuple[str, int], str] = {}
+    def __init__(
+        self, name: str, files: ObjectFiles, damage: DamageRecord, counters: Counters, wall_s: Callable[[], float]
+    ) -> None:
+        self._damage = damage
         self._name = name
         self._files = files
         self._counters = counters
@@ -51,19 +53,9 @@ class ObjectScrubber:
             self._task.cancel()
             await asyncio.gather(self._task, return_exceptions=True)
 
-    def note(self, file: str, offset: int, reason: str) -> None:
-        """Record damage."""
-        if (file, offset) not in self.damage and len(self.damage) < _MAX_DAMAGE:
-            self.damage[file, offset] = reason
-            logger.error("%s: damage in the object store: %s", self._name, reason)
-
-    def forget(self, is_gone: Callable[[str], bool]) -> None:
-        """Forget the damage of some files."""
-        self.damage = {place: reason for place, reason in self.damage.items() if not is_gone(place[0])}
-
     def status(self, files: int, nbytes: int) -> dict[str, Any]:
         """Return `scrub` and `repairs` as a node with disks does. `files`, `nbytes`: of the group."""
-        now, last, count = self._now, self._last, len(self.damage)
+        now, last, count = self._now, self._last, len(self._damage)
         scrub: dict[str, Any] = {
             "state": "running" if now else "off",
             "mb_per_s_limit": now.mb_per_s if now else 0.0,
@@ -74,16 +66,19 @@ class ObjectScrubber:
             scrub["round"] = now.progress(files, nbytes, now.nbytes / max(self._wall_s() - now.began_at, 1e-3) / 1e6)
         shown = [
             {"file": file, "offset": offset, "attempts": 0, "next_s": 0.0, "reason": f"{why}; there is no other copy"}
-            for (file, offset), why in list(self.damage.items())[:_SHOWN]
+            for (file, offset), why in list(self._damage.reasons.items())[:_SHOWN]
         ]
         return {"scrub": scrub, "repairs": {"queued": count, "failing": count, "oldest_s": 0.0, "last_reasons": shown}}
 
     def alarms(self) -> list[str]:
         """Return conditions that need an operator."""
-        files = sorted({file for file, _ in self.damage})
+        files = self._damage.files()
         if not files:
             return []
-        return [f"files in the object store are damaged, and need a backup's copy: {len(files)}, such as {files[0]}"]
+        return [
+            f"files in the object store are damaged or lost: {len(files)}, such as {files[0]}: put them back with "
+            "`timetier repair --from-backup URI`"
+        ]
 
     async def _round(self, now: ScrubRound) -> None:
         try:
@@ -115,16 +110,17 @@ class ObjectScrubber:
                 now.nbytes += length
                 self._counters.add("scrub_bytes", length)
         except Corrupt as error:
-            if error.fields.get("reason") != MISSING:  # else it was removed meanwhile
-                found[-1] = f"{file}: {error.message}"
+            if error.fields.get("reason") == MISSING:  # only the links tell whether it was rightly removed
+                return
+            found[WHOLE_FILE] = f"{file}: {error.message}"
         except TimeTierError as error:
             now.errors += 1
             self._counters.add("scrub_errors")
             logger.warning("%s: %s was not scrubbed: %s", self._name, file, error)
             return
-        self.forget(file.__eq__)
-        for offset, reason in found.items():
-            self.note(file, offset, reason)
+        self._damage.note({(file, offset): reason for offset, reason in found.items()})
+        if not found:
+            self._damage.forget_files([file])
         now.found += len(found)
         self._counters.add("scrub_found", len(found))
         self._counters.add("scrub_files")

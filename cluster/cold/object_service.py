@@ -28,6 +28,7 @@ from ..messages import (
     AskMarkers,
     AskSpace,
     BlockRead,
+    DamageNews,
     DiskList,
     DiskReplace,
     DiskRetry,
@@ -40,6 +41,7 @@ from ..messages import (
     FileRemove,
     FileWrite,
     FileWritten,
+    KnownDamage,
     Message,
     Ping,
     Pong,
@@ -56,6 +58,7 @@ from ..objects.store import ObjectStore, store_error
 from ..support.counters import Counters
 from ..topology import Topology
 from .base_service import FILE_OVERHEAD_BYTES, BaseColdService, Decoding, facts_of, listing_of
+from .damage_record import NO_FILE, DamageRecord
 from .fence import check_epoch
 from .file_store import MAX_CACHED_BYTES, check_block, check_name
 from .object_files import ObjectFiles
@@ -77,7 +80,7 @@ T = TypeVar("T")
 class ObjectColdService(BaseColdService):
     """One node of a cold group in `store` (see `cluster/service.py` for the methods). `self.store` counts requests.
 
-    `spool`: as in `Uploads`. `wall_s`: seconds since 1970.
+    `spool`: the folder for `Uploads` and the `DamageRecord`. `wall_s`: seconds since 1970.
     """
 
     def __init__(
@@ -100,7 +103,8 @@ class ObjectColdService(BaseColdService):
         self._began = clock()  # to count requests
         self._files = ObjectFiles(self.store, group, wall_s)
         self._uploads = Uploads(spool, self._put, clock)
-        self._scrubber = ObjectScrubber(name, self._files, counters, wall_s)
+        self._damage = DamageRecord(name, spool)
+        self._scrubber = ObjectScrubber(name, self._files, self._damage, counters, wall_s)
         self._epoch = 0
         self._totals = (0, 0)  # files and bytes of the group
         self._pages = 1  # of its listing
@@ -129,7 +133,7 @@ class ObjectColdService(BaseColdService):
         files, size = self._totals
         self.counters.set("files", files)
         self.counters.set("file_bytes", size)
-        self.counters.set("repairs_failing", len(self._scrubber.damage))
+        self.counters.set("repairs_failing", len(self._damage))
         counted_s = round(self._clock() - self._began, 3)
         store = {"url": self._url, **self.store.status(), "troubled": self.store.troubled, "counted_s": counted_s}
         return {
@@ -143,7 +147,7 @@ class ObjectColdService(BaseColdService):
             "listed_at": round(self._listed_at, 3),
             "disks": [],
             "object_store": store,
-            "repair_queue": len(self._scrubber.damage),
+            "repair_queue": len(self._damage),
             **self._scrubber.status(files, size),
             "reads": self.counters.totals.get("block_reads", 0),
             "crc_failures": self.counters.totals.get("crc_failures", 0),
@@ -174,6 +178,11 @@ class ObjectColdService(BaseColdService):
                 return await self._remove(message)
             case AskMarkers() | PutMarker():
                 return await answer_markers(self.store, message)
+            case DamageNews():
+                self._damage.forget_files(set(message.settled))
+                self._damage.forget([(file, NO_FILE) for file in message.present])
+                self._damage.note({(file, NO_FILE): f"{file} is missing or cut short" for file in message.missing})
+                return KnownDamage(self._damage.files())
             case ScrubNow():
                 self._scrubber.begin(message.mb_per_s)
                 return Pong()
@@ -200,7 +209,7 @@ class ObjectColdService(BaseColdService):
             try:
                 data = await self._files.read_joined(file, offset, length, 0.0 if message.owner else _GATHER_S)
                 check_block(file, offset, length, message.crc, data)
-                self._scrubber.damage.pop((file, offset), None)  # it was damaged on its way, or has been restored
+                self._damage.forget([(file, offset)])  # it was damaged on its way, or has been restored
                 is_slow = message.owner and length > MAX_CACHED_BYTES  # to decode
                 return await asyncio.to_thread(then, data) if is_slow else then(data)
             except Corrupt as error:
@@ -227,7 +236,7 @@ class ObjectColdService(BaseColdService):
 
     def _note_damage(self, message: BlockRead, error: Corrupt) -> None:
         if error.fields.get("reason") != MISSING:  # readers with an old link ask for files that are rightly gone
-            self._scrubber.note(message.file, message.offset, error.message)
+            self._damage.note({(message.file, message.offset): error.message})
 
     # ------------------------------------------------------------ changes
 
@@ -252,7 +261,8 @@ class ObjectColdService(BaseColdService):
             self._admit(last.epoch)
             self._require_staying()
 
-        await self._files.write(last.file, data, last.crc, allowed)
+        await self._files.write(last.file, data, last.crc, allowed, is_damaged=last.file in self._damage.files())
+        self._damage.forget_files([last.file])
         self._has_changed = True
         self.counters.add("files_written")
 
@@ -269,7 +279,7 @@ class ObjectColdService(BaseColdService):
                 for error in await asyncio.gather(*map(self._files.remove, files), return_exceptions=True):
                     if error is not None:
                         raise error
-                self._scrubber.forget(files.__contains__)
+                self._damage.forget_files(files)
                 self.counters.add("files_removed", len(files))
         finally:
             self._has_changed = True  # also without files: a run of the sink begins
@@ -295,17 +305,14 @@ class ObjectColdService(BaseColdService):
             if self._clock() < self._counted + each_s * self._pages:
                 return
             self._has_changed, self._counted, began = False, self._clock(), self._wall_s()
-            gone = {file for file, _ in self._scrubber.damage}
             files = size = pages = 0
             cursor, more = "", True
             try:
                 while more:
                     entries, more = await self._files.list_files(cursor)
                     files, size, pages = files + len(entries), size + sum(one.size for one in entries), pages + 1
-                    gone.difference_update(one.name for one in entries)
                     cursor = entries[-1].name if entries else cursor
             except BaseException:
                 self._has_changed = True  # the totals are not as new as `_counted` says
                 raise
             self._totals, self._pages, self._listed_at = (files, size), pages, began
-            self._scrubber.forget(gone.__contains__)

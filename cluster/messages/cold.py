@@ -192,3 +192,21 @@ class ScrubNow(Message):
     """
 
     mb_per_s: float
+
+
+class DamageNews(Message):
+    """Tells a node of an object store what a comparison with the links has found. Response: `KnownDamage`.
+
+    `missing`: linked files that are gone or cut short. `present`: files that are not. `settled`: files that were put
+    back, or that no link names any more. With none of them it only asks.
+    """
+
+    missing: list[str] = []
+    present: list[str] = []
+    settled: list[str] = []
+
+
+class KnownDamage(Message):
+    """Response to `DamageNews`: the files that the node knows to be lost or damaged."""
+
+    files: list[str]

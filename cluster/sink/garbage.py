@@ -357,7 +357,8 @@ class GarbageCollector:
             run.report.missing_copies += len(missing)
             run.report.add_error(
                 f"{run.url_of(files[missing[0]])} lacks {formatting.count(len(missing), 'file')} that links name, such "
-                f"as {missing[0]}: put them back from a backup, and let no lifecycle rule expire objects there"
+                f"as {missing[0]}: put them back with `timetier repair --from-backup URI`, and let no lifecycle rule "
+                "expire objects there"
             )
 
     # ------------------------------------------------------------ what to rewrite

@@ -10,6 +10,7 @@ import click
 
 from ...cluster.errors import InvalidRequest, Unavailable
 from .common import ByteRate, ClusterOptions, cluster_options, one_line, progress, run_async, show, table_of
+from .verify import check_files
 
 if TYPE_CHECKING:
     from ...cluster.carriers.base import Carrier
@@ -107,8 +108,12 @@ async def _run(namespace: str, node: str | None, begin: bool, mb_per_s: float) -
         nodes = _selected_nodes(store, node)
         if not begin:
             return await _scrub_states(store, nodes)
+        files = await check_files(store)  # a round reads only the files that are there
         with progress("checking bytes") as advance:
-            return await scrub_now(store, nodes, mb_per_s, advance)
+            states = await scrub_now(store, nodes, mb_per_s, advance)
+        if files is not None and files.problem and all(map(_is_good, states.values())):
+            raise Unavailable(f"no damage was found, but files may be missing: {files.problem}")
+        return states
 
 
 async def scrub_now(

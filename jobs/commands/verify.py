@@ -64,12 +64,14 @@ def verify(
 
 @click.command()
 @click.option("--dry-run", is_flag=True, help="Only show what would be repaired, and from which replica.")
+@click.option("--from-backup", metavar="URI", help="Instead, put lost and damaged objects back from these backups.")
 @only_table
 @rate_option
 @named_option
 @cluster_options
 def repair(
     dry_run: bool,
+    from_backup: str | None,
     table: str | None,
     timelines_per_s: float,
     named: int,
@@ -80,10 +82,33 @@ def repair(
     Compares all replicas as `timetier verify` does, and overwrites each differing timeline with the majority's data.
     Where no majority agrees, nothing is changed. The exit status is 0 if all replicas are equal afterwards.
 
-    Files that an object store lacks are named, with exit status 1: only a backup has a copy.
+    Files that an object store lacks are named, with exit status 1: only a backup has a copy. --from-backup puts
+    them back, and those in which a read or `timetier scrub --now` has found damage.
     """
+    if from_backup is not None:
+        if table is not None:
+            raise click.UsageError("--from-backup repairs the files of all tables: leave out --table")
+        cluster.enter()
+        return run_async(_repair_objects(from_backup, dry_run, cluster))
     what = "comparing" if dry_run else "repairing"
     return _run(what, table, timelines_per_s, named, not dry_run, cluster)
+
+
+async def _repair_objects(uri: str, dry_run: bool, cluster: ClusterOptions) -> int:
+    from ...actors.client.connection import connect_async
+    from ...cluster.backup.object_repair import repair_objects
+    from ...cluster.backup.target import Target
+
+    backups = Target.of(uri)
+    async with await connect_async(namespace=cluster.namespace) as store:
+        report = await repair_objects(store.view, store.carrier, backups, dry_run=dry_run)
+    lines = [f"{'to be put' if dry_run else 'put'} back: {one_line(name)}" for name in report.repaired]
+    lines += [f"NOT put back: {one_line(name)}: {one_line(why)}" for name, why in report.failed.items()]
+    if report.problem:
+        lines.append(f"the files were NOT all checked, so run this again: {one_line(report.problem)}")
+    text = "\n".join(lines) or "no file is missing or known to be damaged; `timetier scrub --now` reads them all"
+    show({"ok": report.ok, **asdict(report)}, text, as_json=cluster.as_json)
+    return 0 if report.ok else 1
 
 
 def _run(
@@ -237,7 +262,7 @@ def files_text(files: StoredFiles) -> str:
     lines = [f"missing or cut short: {one_line(url)}" for url in files.missing]
     if files.missing:
         lacks = f"{len(files.missing):,} of {count(files.linked, 'file')}"
-        lines.append(f"the object store lacks {lacks} that links name: put them back from a backup or an older version")
+        lines.append(f"the object store lacks {lacks} that links name: run `timetier repair --from-backup URI`")
     if files.problem:
         lines.append(f"the files in the object store were NOT all checked: {one_line(files.problem)}")
     return "\n".join(lines)

@@ -8,6 +8,7 @@ import re
 from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 from typing import Any, cast
+from unittest.mock import Mock
 
 import pytest
 from clusters.in_process import PREFIX
@@ -21,6 +22,9 @@ from timetier.cluster.admin.explanation import DAMAGED, INTACT, LIVE, MISSING, N
 from timetier.cluster.admin.object_requests import MONTH_S
 from timetier.cluster.admin.stored_files import StoredFiles, check_stored_files
 from timetier.cluster.admin.tiers import Survey, survey
+from timetier.cluster.backup.object_repair import ObjectRepair, repair_objects
+from timetier.cluster.backup.take import take_backup
+from timetier.cluster.backup.target import Target
 from timetier.cluster.blocks.link import Link
 from timetier.cluster.client.store import AsyncStore
 from timetier.cluster.config.model import PricesConfig
@@ -41,6 +45,7 @@ from timetier.jobs.commands.explain import explanation_text
 from timetier.jobs.commands.status import status_text
 from timetier.jobs.commands.tiers import survey_json, survey_text
 from timetier.jobs.commands.verify import check_files, files_text
+from timetier.jobs.sink import review_damage
 
 pytestmark = pytest.mark.long
 
@@ -162,6 +167,81 @@ def test_verify_finds_a_linked_file_that_is_gone_or_cut_short(tmp_path: Path, mo
         found = await check_files(tiers.store)
         assert found is not None and not found.ok and not found.missing
         assert re.search("NOT all checked: .* denied", files_text(found))
+
+    run(tmp_path, body)
+
+
+async def restart_cold_nodes(tiers: ThreeTiers, folder: Path) -> None:
+    for name in tiers.storage.topology.cold_nodes(0):
+        await tiers.storage.stop_nodes(name)
+        await tiers.storage.start_object_node(name, spool=folder / name)
+
+
+@pytest.mark.parametrize("harm", ["lost", "cut short", "flipped"])
+def test_damage_stays_known_until_a_backup_mends_it(tmp_path: Path, harm: str) -> None:
+    async def body(tiers: ThreeTiers) -> None:
+        objects, backups = tiers.storage.objects, Target.of(str(tmp_path / "backups"))
+        access = tiers.store.view, tiers.store.carrier, backups
+        ((key, data),) = files_of(objects).items()
+        name, at = key.rpartition("/")[2], (await tiers.table.explain("alice")).links[0].blocks[0].offset + 10
+        await take_backup(*access, "one")
+        await restart_cold_nodes(tiers, tmp_path)
+        flip(objects, key, at)
+        flipped = objects.objects.pop(key)
+        if harm != "lost":
+            objects.objects[key] = flipped if harm == "flipped" else data[:100]
+        if harm == "flipped":
+            with pytest.raises(Corrupt):
+                await tiers.table.get("alice", OLD)
+        else:
+            await review_damage(tiers.store, Mock(missing_copies=1))
+
+        await restart_cold_nodes(tiers, tmp_path)
+        assert "repair --from-backup" in status_text(status_of(tiers))
+        await review_damage(tiers.store, Mock(missing_copies=0))
+        await check_files(tiers.store, b"other")
+        before = files_of(objects)
+        backups.write(f"cold/{name}", [flipped])
+        assert "wrong checksum" in (await repair_objects(*access)).failed[name]
+        backups.write(f"cold/{name}", [data])
+        assert await repair_objects(*access, dry_run=True) == ObjectRepair([name])
+        assert files_of(objects) == before and status_of(tiers)["alarms"]
+
+        assert await repair_objects(*access) == ObjectRepair([name])
+        await restart_cold_nodes(tiers, tmp_path)
+        assert files_of(objects) == {key: data} and not status_of(tiers)["alarms"]
+        assert len((await tiers.table.timeline("alice", limit=100)).items) == 50
+
+    run(tmp_path, body)
+
+
+def test_a_lost_file_of_a_dropped_table_is_forgotten_and_not_put_back(tmp_path: Path) -> None:
+    async def body(tiers: ThreeTiers) -> None:
+        access = tiers.store.view, tiers.store.carrier, Target.of(str(tmp_path / "backups"))
+        await take_backup(*access, "one")
+        (key,) = files_of(tiers.storage.objects)
+        del tiers.storage.objects.objects[key]
+        await check_files(tiers.store)
+        assert status_of(tiers)["alarms"]
+        await tiers.store.drop_table("t")
+        await review_damage(tiers.store, Mock(missing_copies=0))
+        assert not status_of(tiers)["alarms"]
+        assert await repair_objects(*access) == ObjectRepair()
+        assert not files_of(tiers.storage.objects)
+
+    run(tmp_path, body)
+
+
+def test_a_backup_replaces_the_damaged_copy_of_an_earlier_one(tmp_path: Path) -> None:
+    async def body(tiers: ThreeTiers) -> None:
+        access = tiers.store.view, tiers.store.carrier, Target.of(str(tmp_path / "backups"))
+        await take_backup(*access, "one")
+        (copy,) = (tmp_path / "backups/cold").iterdir()
+        whole = copy.read_bytes()
+        copy.write_bytes(b"?" + whole[1:])
+        report = await take_backup(*access, "two")
+        assert (report.files_kept, report.files_copied, copy.read_bytes()) == (0, 1, whole)
+        assert "was damaged" in report.warnings[0]
 
     run(tmp_path, body)
 

@@ -30,6 +30,7 @@ from timetier.cluster.messages import (
     AskFilePaths,
     AskSpace,
     BlockRead,
+    DamageNews,
     DiskReplace,
     FileInfo,
     FileList,
@@ -379,8 +380,10 @@ async def test_scrubbing_is_on_request_and_finds_damage(node: Node, store: Memor
     status = await node.status()
     assert (status["scrub"]["last"]["files"], status["scrub"]["last"]["found"]) == (3, 2)
     assert [(one["file"], one["offset"]) for one in status["repairs"]["last_reasons"]] == [(FILE, at), ("b.arrow", -1)]
-    del store.objects[KEY], store.objects["group-0/b.arrow"]  # through another node
+    del store.objects[KEY], store.objects["group-0/b.arrow"]
     await asyncio.sleep(70)
+    assert (await node.call(DamageNews(settled=[FILE]))).files == ["b.arrow"], "a loss mends nothing"
+    await node.call(DamageNews(settled=["b.arrow"]))
     assert not (await node.status())["alarms"]
 
 
