@@ -38,8 +38,9 @@ from .support.durable_file import TEMPORARY_SUFFIX, make_folder_durably, write_d
 from .version import FIRST_CLUSTER_VERSION
 
 # 2 had no deleted spans (`erasures.py`), 3 no timelines without a log (`upkeep/old_entries.py`), 4 neither receipts
-# (`state/receipts.py`) nor large values (`heads.py`). A folder has the format of its cluster's version, at least.
-FORMATS = GatedFormat({1: 5})
+# (`state/receipts.py`) nor large values (`heads.py`), 5 no offers (`paxos/round_zero.py`).
+# A folder has the format of its cluster's version, at least.
+FORMATS = GatedFormat({1: 5, 2: 6})
 OLDEST_FORMAT = 2
 TOKEN_BITS = 20
 IDENTITY_FILE = "IDENTITY"

@@ -14,7 +14,7 @@ from .errors import ConfigError
 
 __version__ = "0.3.0"
 
-CLUSTER_VERSION = 1
+CLUSTER_VERSION = 2
 """The newest cluster version that this release knows. Releases with the same one differ in no format."""
 
 FIRST_CLUSTER_VERSION = 1

@@ -99,6 +99,7 @@ _STORAGE = {
     "fast_accepts": "entries proposed without a prepare phase",
     "flights": "messages to peers with new entries of several timelines",
     "prepares": "prepare phases: near zero while all replicas are up",
+    "own_votes_for_offers": "first writes after a restart that took a second flush, since one peer was late",
     "backoffs": "proposals that lost against another and wait before the next attempt",
     "resends": "messages to peers repeated for lack of a response",
     "peer_batches": "batches of messages from peers",

@@ -39,6 +39,7 @@ COVERAGE = (
     "storage fast_accepts",
     "storage flights",
     "storage prepares",
+    "storage own_votes_for_offers",
     "storage settles",
     "storage entries_fetched",
     "storage states_installed",

@@ -5,8 +5,7 @@ Rules (docs/internals/design.md; Lamport, "Paxos Made Simple", 2001, with per-en
 * Only entry chosen+1 can be open. If a message is about an older entry, its sender is behind and is sent what it lacks.
   If it is about a later one, this replica is behind: it holds the message and fetches.
 * Nothing is answered before its record is durable: answers carry the number of the engine batch.
-* Round 0 of entry e belongs to one life: the origin of chosen entry e-1, for e = 1 the replica of first priority in its
-  first incarnation. The claim is checked against this replica's own entry e-1.
+* Round 0 of entry e belongs to one replica (`round_zero.py`). A claim is checked against the own entry e-1.
 * A peer's report that an entry is chosen counts only at the very ballot at which this replica accepted it.
 * What a replica that had lost its data copied from its peers (`learned`) is reported in promises like an acceptance of
   its own, but never counts as a vote.
@@ -24,7 +23,7 @@ from operator import attrgetter
 from typing import cast
 
 from ...erasures import MANY_ERASURES, without_expired
-from ...keys import bucket_of, first_replicas, is_system, priority, system_timeline, timestamp_floor
+from ...keys import bucket_of, is_system, system_timeline, timestamp_floor
 from ...messages import (
     CLOCK_TOLERANCE_US,
     DELETE,
@@ -49,8 +48,9 @@ from ..state.core import Core
 from ..state.loops import Applied, heads_of
 from ..state.native import loops
 from ..state.receipts import popped_key
-from ..state.replica_state import FIRST_INCARNATION, value_bytes
+from ..state.replica_state import value_bytes
 from ..state.rows import (
+    OFFERED,
     VERSION_BYTES,
     decode_record,
     decode_row,
@@ -65,6 +65,7 @@ from ..state.rows import (
 )
 from ..state.sink_bounds import table_prefix_of
 from ..state.timeline import IncomingState, PlainEntry, Timeline
+from .round_zero import may_propose, must_offer
 
 _LEAST_SENT = 4  # large entries in one answer: writers add one in each round trip, and a peer has to gain on them
 
@@ -80,18 +81,22 @@ def accept_all(
     kinds: bytes,
     items: list[bytes],
     contents: list[bytes],
+    is_offer: bool = False,
 ) -> int:
     """Accept a value for entry chosen+1 of each timeline, at a ballot of round 0 that `accepted` holds already.
 
     Each must be a PUT or DELETE of an item with a key of at most `SHORT_ITEM` bytes. No timeline may be a system
     timeline, or have accepted anything after its last entry. Return the number of the engine batch, 0 for no
-    timelines.
+    timelines. `is_offer`: the values are stored at `OFFERED` instead.
     """
     if not timelines:
         return 0
     batch = core.engine.sequence
+    if is_offer:
+        for timeline in timelines:
+            timeline.accepted = OFFERED
     if written.count(written[0]) == len(written):
-        heads = heads_of(ballot, written[0])
+        heads = heads_of(ballot, written[0], is_offer)
         rows = loops.accept_all(timelines, request_ids, kinds, items, contents, written[0], batch, heads)
         core.engine.put_all(*rows)
     else:
@@ -99,7 +104,7 @@ def accept_all(
         for time, alike in groupby(written):
             part = slice(low, low := low + len(list(alike)))
             columns = timelines[part], request_ids[part], kinds[part], items[part], contents[part]
-            core.engine.put_all(*loops.accept_all(*columns, time, batch, heads_of(ballot, time)))
+            core.engine.put_all(*loops.accept_all(*columns, time, batch, heads_of(ballot, time, is_offer)))
     core.versions.changed += timelines
     _note_own_time(core, timelines, min(written))
     names = list(map(_key_of, timelines))  # not the message's keys: a set finds identical objects faster
@@ -121,16 +126,6 @@ def _note_own_time(core: Core, timelines: Iterable[Timeline], written: int) -> N
         for timeline in timelines:
             timeline.written = max(timeline.written, now_us)
             core.mark(timeline)
-
-
-def first_entry_rights(core: Core, life: Life, timelines: Sequence[bytes]) -> list[bool]:
-    """Return, for each timeline, whether a life has the right to its first entry in round 0.
-
-    One of several copies of this rule: see docs/internals/safety-rules.md.
-    """
-    if life[1] != FIRST_INCARNATION:
-        return [False] * len(timelines)
-    return [first == life[0] for first in first_replicas(timelines, core.replicas)]
 
 
 def next_piece(timeline: Timeline, incoming: IncomingState) -> Fetch:
@@ -169,9 +164,9 @@ class Acceptor:
         if not self._is_next(timeline, sender, message, now):
             return
         ballot = message.ballot
-        claim_holds = self.claim_holds(timeline, message.entry, ballot, message.value.origin)
+        claim_holds = self.claim_holds(timeline, ballot, message.value.origin)
         if ballot < max(timeline.promised, timeline.accepted) or not claim_holds:
-            against = max(timeline.promised, timeline.accepted)
+            against = max(timeline.promised, timeline.accepted, ballot)
             self.core.send(sender, Nack(timeline.key, message.entry, ballot, against), timeline.dirty)
             return
         if ballot != timeline.accepted or timeline.learned:
@@ -197,8 +192,8 @@ class Acceptor:
             self.fetch(timeline, sender, now)
         return False
 
-    def claim_holds(self, timeline: Timeline, entry: int, ballot: Ballot, origin: Life) -> bool:
-        """Return whether a round-0 ballot is used by the one life that has the right to it, with a value of its own.
+    def claim_holds(self, timeline: Timeline, ballot: Ballot, origin: Life) -> bool:
+        """Return whether a round-0 ballot is used for the next entry by a life that may do so, with a value of its own.
 
         One of several copies of this rule: see docs/internals/safety-rules.md.
         """
@@ -207,10 +202,9 @@ class Acceptor:
             return True
         if origin != life:
             return False
-        if entry == 1:
-            first = priority(timeline.key, self.core.replicas)[0]
-            return life[0] == first and life[1] == FIRST_INCARNATION
-        return timeline.origin == life
+        if must_offer(life, timeline) and timeline.accepted not in (NO_BALLOT, ballot):
+            return False  # an earlier life's value may be chosen
+        return may_propose(life, [timeline], self.core.replicas, with_offers=True)[0]
 
     # ---- state changes
 

@@ -48,8 +48,9 @@ from ...messages import (
 from ..state.core import Core
 from ..state.native import loops
 from ..state.replica_state import MAX_ENTRY
-from ..state.timeline import ACCEPT, FLIGHT, Proposal, Timeline
-from .acceptor import Acceptor, accept_all, first_entry_rights
+from ..state.timeline import ACCEPT, FLIGHT, OFFER, Proposal, Timeline
+from .acceptor import Acceptor, accept_all
+from .round_zero import may_propose
 
 MAX_FLIGHTS = 1_024
 MAX_ENTRIES_KEPT = 50_000  # of flights that are decided, or that were received from peers: 5 MB
@@ -119,6 +120,7 @@ class Flight:
     * `sent_at`: when it was first sent.
     * `open`: number of entries that are still undecided and belong to it.
     * `mixed`: some entries have votes of their own, which count together with these.
+    * `is_offer`: all entries were sent as offers (`round_zero.py`); otherwise none was.
     """
 
     number: int
@@ -130,6 +132,7 @@ class Flight:
     open: int
     votes: dict[int, int] = field(default_factory=dict)
     mixed: bool = False
+    is_offer: bool = False
 
     def members(self) -> Iterator[tuple[Timeline, Proposal]]:
         """Return all entries, also those that do not belong to it any more."""
@@ -190,12 +193,12 @@ class AcceptSender:
         votes: list[OwnVote] = []
         for one in filter(_pops, step):  # a flight has no column for popped items
             votes += self._send_single(*one, one[3] if one[1].entry == 1 else 0, now)
-        alike: dict[tuple[bool, Ballot], list[PendingAccept]] = {}
+        alike: dict[tuple[bool, Ballot, bool], list[PendingAccept]] = {}
         for like, members in groupby(
-            filterfalse(_pops, step) if votes else step, lambda one: (one[1].entry == 1, one[2])
+            filterfalse(_pops, step) if votes else step, lambda one: (one[1].entry == 1, one[2], one[1].is_offer)
         ):
             alike.setdefault(like, []).extend(members)
-        for (first_of_all, before), together in alike.items():
+        for (first_of_all, before, _), together in alike.items():
             for part in self._parts(together):
                 # Nothing in memory shows what an earlier life may have sent for a first entry, so it must be durable
                 # first.
@@ -212,6 +215,7 @@ class AcceptSender:
         return (
             count >= settings.flight_entries
             and entries.count(1) in (0, count)
+            and sum([proposal.is_offer for proposal in step.proposals]) in (0, count)
             and step.before.count(step.before[0]) == count
             and step.size + MAX_ENTRY_OVERHEAD * count <= settings.message_bytes
         )
@@ -262,7 +266,7 @@ class AcceptSender:
         accept = Accept(timeline.key, proposal.entry, proposal.ballot, before, proposal.value)
         self.core.broadcast(accept, after)
         self.core.wake_at(proposal.due, timeline)
-        return [(batch, timeline.key, proposal.entry, proposal.ballot, proposal.phase)]
+        return [(batch, timeline.key, proposal.entry, proposal.ballot, OFFER if proposal.is_offer else proposal.phase)]
 
     def _send_flight(
         self, members: list[tuple[Timeline, Proposal]], before: Ballot, batch: int, after: int, now: float
@@ -283,6 +287,7 @@ class AcceptSender:
         now: float,
     ) -> OwnVote:
         flight = Flight(message.number, timelines, proposals, entries, message, now, len(entries))
+        flight.is_offer = proposals[0].is_offer
         self._flights[flight.number] = flight
         if len(self._flights) > MAX_FLIGHTS:
             self._flights.popitem(last=False)[1].mixed = True  # its entries are resent one by one
@@ -294,7 +299,7 @@ class AcceptSender:
         self.core.wake_all_at(due, timelines)
         self.core.broadcast(message, after)
         self.core.counters.add("flights")
-        return batch, b"", flight.number, proposals[0].ballot, FLIGHT
+        return batch, b"", flight.number, proposals[0].ballot, OFFER if flight.is_offer else FLIGHT
 
     def send_again(self, flight: Flight, peer: int) -> None:
         """Resend a flight to one peer."""
@@ -376,7 +381,7 @@ class AcceptReceiver:
                     acceptor.choose(timeline)
                 is_next = entry == timeline.chosen + 1
                 nothing_against = is_next and timeline.promised == NO_BALLOT == timeline.accepted
-                if nothing_against and acceptor.claim_holds(timeline, entry, ballot, life):
+                if nothing_against and acceptor.claim_holds(timeline, ballot, life):
                     after = acceptor.accept(timeline, ballot, value)
                 elif is_next and timeline.accepted == ballot and not timeline.learned:
                     after = max(after, timeline.dirty)  # the flight was resent
@@ -400,12 +405,10 @@ class AcceptReceiver:
         """Accept the common case; return the indices of the other entries, and the engine batch to wait for.
 
         The common case is one item, for a timeline in memory that has nothing open and that is new or whose last entry
-        was of the same life. Nothing is read from the engine meanwhile. See docs/internals/safety-rules.md.
+        was of the same replica. Nothing is read from the engine meanwhile. See docs/internals/safety-rules.md.
         """
         core, message = self.core, columns.message
-        # Either all entries of a flight are first ones, or none is.
-        first_ones = columns.entries[:1] == [1]
-        rights = first_entry_rights(core, ballot[1], message.timelines) if first_ones else [False] * len(found)
+        rights = may_propose(ballot[1], found, core.replicas, with_offers=True)
         items = columns.counts, message.kinds, message.keys
         usual, others = loops.admit_all(found, *items, rights, ballot, columns.entries, columns.id_counts)
         return others, accept_all(core, ballot, *columns.of(usual, found))

@@ -43,10 +43,11 @@ from ..state.link_index import is_record
 from ..state.native import loops
 from ..state.rows import ITEM_KEY_END, REQUEST_ID_BYTES
 from ..state.timeline import ACCEPT, ItemPosition, KeepLast, Proposal, Timeline, Waiter, WaitingMessage
-from .acceptor import accept_all, first_entry_rights
+from .acceptor import accept_all
 from .appends import StillSearching, is_time
 from .flights import ProposalBatch
 from .proposer import LONGEST_PAUSE_S, Proposer
+from .round_zero import may_propose, must_offer
 from .time_bounds import OutOfBounds, TimeBounds
 
 MAX_TIMEOUT_MS = 300_000
@@ -209,28 +210,35 @@ class Intake:
             return range(len(columns.seen))
         kinds, keys = message.kinds, message.keys
         appends: dict[int, ItemPosition] = {}
+        rights = may_propose(core.life, found, core.replicas, with_offers=core.makes_offers)
         try:
             core.ids.load(found, ids)
             if APPEND in kinds:
-                kinds, keys, appends = self._place_appends(columns, found)
+                kinds, keys, appends = self._place_appends(columns, found, rights)
         except Exception as error:
             if not core.can_contain(error):
                 raise
             for timeline in filter(None, found):
                 core.ids.forget(timeline)  # they may be incomplete
             return range(len(columns.seen))  # retry one by one, to find the timeline that fails
-        is_any_new = 0 in loops.chosen_of(found)
-        rights = first_entry_rights(core, core.life, message.timelines) if is_any_new else [False] * len(found)
         requests = ids, all_seen, columns.conditions, core.settings.request_id_entries
         items = columns.counts, kinds, keys
         claimed: tuple[list[int], list[int]] = loops.claim_all(found, *items, rights, core.first_ballot, *requests)
         usual, others = claimed
-        if usual:
-            timelines = cast("list[Timeline]", [found[index] for index in usual] if others else found)
-            proposals = self._propose(timelines, usual, columns.rows(usual, kinds, keys), columns, job, due)
+        for indices, is_offer in self._by_right(found, usual):
+            timelines = cast("list[Timeline]", [found[at] for at in indices] if len(indices) < len(found) else found)
+            rows = columns.rows(indices, kinds, keys)
+            proposals = self._propose(timelines, indices, rows, columns, job, due, is_offer=is_offer)
             if appends:
-                self._note_appends(timelines, usual, proposals, columns, appends)
+                self._note_appends(timelines, indices, proposals, columns, appends)
         return others
+
+    def _by_right(self, found: list[Timeline | None], indices: list[int]) -> list[tuple[list[int], bool]]:
+        """Split the indices of claimed timelines into those proposed by right (False) and offers (True)."""
+        life, timelines = self.core.life, cast("list[Timeline]", found)
+        offers = [index for index in indices if must_offer(life, timelines[index])]
+        by_right = sorted(set(indices).difference(offers)) if offers else indices
+        return [part for part in ((by_right, False), (offers, True)) if part[0]]
 
     def _check_receipts(self, columns: _Columns, found: list[Timeline | None]) -> tuple[list[bytes], list[int]]:
         """Take the keyed requests that are not simply new out of `found`.
@@ -262,6 +270,8 @@ class Intake:
         columns: _Columns,
         job: WaitingMessage,
         due: float,
+        *,
+        is_offer: bool,
     ) -> list[Proposal]:
         """Propose an entry for each request at `indices`. The first ballot is accepted by their timelines already."""
         core, ballot, written = self.core, self.core.first_ballot, self.core.wall_us()
@@ -286,24 +296,25 @@ class Intake:
                 True,
             )
             timeline.proposal = proposal = Proposal(timeline.chosen + 1, ballot, ACCEPT, due, waiter, written)
+            proposal.is_offer = is_offer
             proposals.append(proposal)
         if by_item := columns.message.by_item:  # it matters if another value is chosen for the entry
             for index, proposal in zip(indices, proposals, strict=True):
                 cast(Waiter, proposal.made).by_item = bool(by_item[index])
         names, before = [timeline.key for timeline in timelines], [timeline.ballot for timeline in timelines]
         together = [written] * len(timelines), *rows
-        batch = accept_all(core, ballot, timelines, *together)
+        batch = accept_all(core, ballot, timelines, *together, is_offer)
         self.proposer.proposed(ProposalBatch(timelines, proposals, before, batch, names, *together, size))
         return proposals
 
     def _place_appends(
-        self, columns: _Columns, found: Sequence[Timeline | None]
+        self, columns: _Columns, found: Sequence[Timeline | None], rights: list[bool]
     ) -> tuple[bytes, list[bytes], dict[int, ItemPosition]]:
         """Return kinds and keys in which appends that may be common requests are PUTs, and the newest place of each.
 
         That is at most one append per timeline, and only where this replica may propose at once.
         """
-        message, life = columns.message, self.core.life
+        message = columns.message
         kinds, keys = bytearray(message.kinds), list(message.keys)
         places: dict[int, ItemPosition] = {}
         begun: set[bytes] = set()
@@ -314,7 +325,7 @@ class Intake:
                 and is_time(keys[low])
                 and timeline is not None
                 and timeline.proposal is None
-                and (timeline.origin == life or not timeline.chosen)
+                and rights[index]
                 and timeline.key not in begun
             ):
                 begun.add(timeline.key)

@@ -2,7 +2,7 @@
 
 A timeline has one open proposal at a time; requests that arrive meanwhile wait and share the next entry. A proposal is
 
-    (right to round 0) -> ACCEPT -> chosen
+    (round 0) -> ACCEPT -> chosen
     PREPARE -> ACCEPT -> chosen
     PREPARE or ACCEPT, rejected -> BACKOFF -> PREPARE with a higher round
 
@@ -10,7 +10,7 @@ The right to round 0 of entry e is *not stored*: this life has it if it is the o
 acceptor has neither promised nor accepted anything for e. Using it first writes the acceptance of this replica, so it
 can't be used twice; a restart changes the life, so the right ends with the process. At e = 1 nothing in memory shows
 whether an earlier life has sent a value, so there this replica's acceptance is durable before anything is sent.
-docs/internals/safety-rules.md lists the copies of this rule.
+A later life of the same replica *offers* its value in round 0 instead: see `round_zero.py`.
 """
 
 from __future__ import annotations
@@ -20,7 +20,6 @@ from collections.abc import Mapping
 
 import msgspec
 
-from ...keys import priority
 from ...messages import (
     MISPLACED,
     NO_BALLOT,
@@ -42,13 +41,14 @@ from ...messages import (
 )
 from ..state.core import Core
 from ..state.link_index import LinkIndex
-from ..state.replica_state import FIRST_INCARNATION
+from ..state.rows import OFFERED
 from ..state.timeline import (
     ACCEPT,
     BACKOFF,
     CATCH_UP,
     FLIGHT,
     NO_VOTES,
+    OFFER,
     PREPARE,
     Proposal,
     SettleWaiter,
@@ -60,6 +60,7 @@ from .acceptor import Acceptor
 from .answers import NOBODY, Answers
 from .entry_values import EntryValues
 from .flights import AcceptSender, Flight, OwnVote, ProposalBatch
+from .round_zero import may_propose, must_offer
 
 
 class _Unsent(msgspec.Struct):
@@ -135,6 +136,7 @@ class ChosenNotices:
 
 
 BACKGROUND_SETTLE_S = 2.0
+LEAST_WAIT_S = 0.001  # for the second peer to accept an offer
 LONGEST_PAUSE_S = 2.0  # maximum wait before a resend, however slow the peers are: the message may be lost
 
 
@@ -231,6 +233,7 @@ class Proposer:
             value = self.values.form(timeline, self.core.first_ballot, now)
             if value is not None:
                 timeline.proposal = Proposal(entry, (0, self.core.life), ACCEPT, 0.0)
+                timeline.proposal.is_offer = must_offer(self.core.life, timeline)
                 self._send_accept(timeline, timeline.proposal, value, now)
                 return
             if timeline.proposal is not None:
@@ -244,10 +247,7 @@ class Proposer:
         """Return whether this life may propose the next entry in round 0; see the module's docstring."""
         if timeline.promised != NO_BALLOT or timeline.accepted != NO_BALLOT:
             return False
-        if timeline.chosen == 0:
-            first = priority(timeline.key, self.core.replicas)[0]
-            return first == self.core.replica and self.core.life[1] == FIRST_INCARNATION
-        return timeline.origin == self.core.life
+        return may_propose(self.core.life, [timeline], self.core.replicas, with_offers=self.core.makes_offers)[0]
 
     def _send_prepare(self, timeline: Timeline, proposal: Proposal, now: float) -> None:
         number = max(timeline.promised[0], timeline.accepted[0], proposal.ballot[0], 0) + 1
@@ -278,7 +278,7 @@ class Proposer:
             waiter = timeline.waiting.get(request_id)
             if waiter is not None:
                 waiter.sent = True
-        batch = self.acceptor.accept(timeline, proposal.ballot, value)
+        batch = self.acceptor.accept(timeline, OFFERED if proposal.is_open_offer else proposal.ballot, value)
         self.notices.forget(timeline.key)  # `before` in the Accept tells peers that the entry before was chosen
         if proposal.ballot[0] == 0:
             proposal.due = now + self._pause_s(proposal, now)
@@ -349,17 +349,43 @@ class Proposer:
         if proposal.flight is not None:
             proposal.flight.mixed = True
         if len(self._current(self._votes_of(proposal))) < self.core.majority:
+            if proposal.is_open_offer:
+                sent_at = proposal.sent_at if proposal.flight is None else proposal.flight.sent_at
+                self._await_second_peer([(timeline, proposal)], sent_at, now)
             return
         if proposal.sent_at:
             self.core.adaptive_timeout.note(now, now - proposal.sent_at)
         self.notices.note_entry(timeline.key, proposal.entry, proposal.ballot, now)
         self._choose(timeline, proposal)
 
+    def _await_second_peer(self, offers: list[tuple[Timeline, Proposal]], sent_at: float, now: float) -> None:
+        """One peer has accepted these offers. Give the other as long again, before this replica votes in its place."""
+        due = now + max(now - sent_at, LEAST_WAIT_S)
+        for _, proposal in offers:
+            if due < proposal.due:
+                proposal.due = due
+        self.core.wake_all_at(due, [timeline for timeline, _ in offers])
+
+    def _vote_for_offer(self, timeline: Timeline, proposal: Proposal, now: float) -> None:
+        """Vote for an offer that a peer has accepted, unless a higher ballot has come meanwhile."""
+        highest = max(timeline.promised, timeline.accepted)
+        if highest > proposal.ballot:
+            self._back_off(timeline, proposal, highest, now)
+            return
+        assert proposal.value is not None
+        proposal.is_offer = False
+        self.core.counters.add("own_votes_for_offers")
+        stored = self.acceptor.accept(timeline, proposal.ballot, proposal.value)
+        self._own_votes.append((stored, timeline.key, proposal.entry, proposal.ballot, ACCEPT))
+        self._set_due(timeline, proposal, now)
+
     @staticmethod
     def _votes_of(proposal: Proposal) -> Mapping[int, int]:
         return proposal.votes if proposal.flight is None else {**proposal.flight.votes, **proposal.votes}
 
     def _choose(self, timeline: Timeline, proposal: Proposal) -> None:
+        if timeline.accepted == OFFERED:
+            timeline.accepted = proposal.ballot  # the peers have chosen the value that is stored here
         if timeline.accepted != proposal.ballot:
             # Our own acceptor has meanwhile accepted at a higher ballot; the entry is chosen all the same.
             assert proposal.value is not None
@@ -391,6 +417,8 @@ class Proposer:
         """Count a vote for all entries of a flight; with a majority of them all are chosen."""
         flight.votes[sender] = incarnation
         chosen = len(self._current(flight.votes)) >= self.core.majority
+        if flight.is_offer and not chosen:
+            self._await_second_peer(list(flight.waiting()), flight.sent_at, now)
         if chosen:
             self.core.adaptive_timeout.note(now, now - flight.sent_at)
             self.accept_sender.decide(flight)
@@ -402,6 +430,9 @@ class Proposer:
             if flight.open < len(entries):
                 live = list(flight.waiting())
                 timelines, entries = [one[0] for one in live], [one[1].entry for one in live]
+            for timeline in timelines if flight.is_offer else ():
+                if timeline.accepted == OFFERED:
+                    timeline.accepted = self.core.first_ballot  # as in `_choose`
             for index in self.acceptor.choose_all(timelines, entries, self.core.first_ballot):
                 timeline = timelines[index]
                 open_one = timeline.proposal
@@ -472,6 +503,8 @@ class Proposer:
         self._own_votes = [vote for vote in self._own_votes if vote[0] > self.core.durable]
         incarnation = self.core.life[1]
         for _, key, entry, ballot, phase in ready:
+            if phase == OFFER:
+                continue
             if phase == FLIGHT:
                 flight = self.accept_sender.find(entry)
                 if flight is not None:
@@ -606,6 +639,8 @@ class Proposer:
             self.start(timeline, now)
         elif proposal.phase == BACKOFF:
             self._send_prepare(timeline, proposal, now)
+        elif proposal.is_open_offer and self._current(self._votes_of(proposal)):
+            self._vote_for_offer(timeline, proposal, now)
         else:
             self._resend(timeline, proposal, now)
 

@@ -32,23 +32,16 @@ static int is_plain(const Loops *self, PyObject *const *given, Py_ssize_t low, P
 }
 
 /* Return whether round 0 of the next entry belongs to the life of a ballot, and is still free here; -1 on an error. */
-static int is_free(const Loops *self, PyObject *const *given, Py_ssize_t index, PyObject *timeline, long long chosen) {
+static int is_free(const Loops *self, PyObject *const *given, Py_ssize_t index, PyObject *timeline) {
     PyObject *promised = get(self, timeline, PROMISED), *accepted = get(self, timeline, ACCEPTED);
-    PyObject *origin = get(self, timeline, ORIGIN);
-    if (promised == NULL || accepted == NULL || origin == NULL)
+    if (promised == NULL || accepted == NULL)
         return -1;
     if (promised != self->no_ballot || accepted != self->no_ballot)
         return 0;
-    if (!chosen) {
-        if (index < PyList_GET_SIZE(given[RIGHTS]) && PyBool_Check(PyList_GET_ITEM(given[RIGHTS], index)))
-            return PyList_GET_ITEM(given[RIGHTS], index) == Py_True;
-        PyErr_SetString(PyExc_TypeError, "a right must be a bool");
-        return -1;
-    }
-    Py_INCREF(origin);
-    int same = PyObject_RichCompareBool(origin, PyTuple_GET_ITEM(given[AT_BALLOT], 1), Py_EQ);
-    Py_DECREF(origin);
-    return same;
+    if (index < PyList_GET_SIZE(given[RIGHTS]) && PyBool_Check(PyList_GET_ITEM(given[RIGHTS], index)))
+        return PyList_GET_ITEM(given[RIGHTS], index) == Py_True;
+    PyErr_SetString(PyExc_TypeError, "a right must be a bool");
+    return -1;
 }
 
 /* Mark the timelines of common entries as accepted. Return the indices of these entries, and of the others. */
@@ -70,7 +63,7 @@ static PyObject *open_all(const Loops *self, PyObject *const *given, Check *chec
             if (common > 0)
                 common = is_plain(self, given, low, timeline);
             if (common > 0)
-                common = is_free(self, given, index, timeline, chosen);
+                common = is_free(self, given, index, timeline);
             if (common > 0)
                 common = check(self, given, index, timeline, chosen);
             if (common > 0)

@@ -48,9 +48,9 @@ class RowHeads(NamedTuple):
     mark: bytes
 
 
-def heads_of(ballot: Ballot, written: int) -> RowHeads:
+def heads_of(ballot: Ballot, written: int, is_offer: bool = False) -> RowHeads:
     """Return the heads of values that were proposed at a ballot, by its own life."""
-    return RowHeads(record_head(ballot, written), row_head(written, PUT), row_head(written, DELETE), _NEW)
+    return RowHeads(record_head(ballot, written, is_offer), row_head(written, PUT), row_head(written, DELETE), _NEW)
 
 
 def claim_all(
@@ -70,22 +70,21 @@ def claim_all(
     A request is common if `Proposer` would immediately make an entry of it alone: see there for the reasons. Return the
     indices of the common ones, whose timelines have accepted `ballot` from here on, and of the others.
 
-    `counts`: the number of items of each request; `kinds` and `items` have those of all requests. `rights`: whether the
-    first entry of a timeline belongs to the life that has this ballot. `window`: as in `choose_all`.
+    `counts`: the number of items of each request; `kinds` and `items` have those of all requests. `rights`: whether
+    round 0 of the next entry is open to the life that has this ballot. `window`: as in `choose_all`.
     """
-    life = ballot[1]
     usual: list[int] = []
     others: list[int] = []
     lows = accumulate(counts, initial=0)  # one more, the end
     requests = zip(timelines, counts, lows, rights, request_ids, seen, conditions, strict=False)
-    for index, (timeline, count, low, is_first, request_id, known, condition) in enumerate(requests):
+    for index, (timeline, count, low, has_right, request_id, known, condition) in enumerate(requests):
         if (
             timeline is not None
             and count == 1
             and _is_plain(kinds[low], items[low], timeline.key)
             and timeline.promised is NO_BALLOT
             and timeline.accepted is NO_BALLOT
-            and (timeline.origin == life if timeline.chosen else is_first)
+            and has_right
             and timeline.chosen - window <= known <= timeline.chosen
             and (condition == timeline.chosen or condition < 0)
             and (timeline.ids is not None or not timeline.chosen or stamp_of(request_id) > timeline.stamp)
@@ -114,19 +113,18 @@ def admit_all(
 
     An entry is common if it has one item and one request, and is the next one of a timeline that has nothing open.
     """
-    life = ballot[1]
     usual: list[int] = []
     others: list[int] = []
     lows = accumulate(counts, initial=0)
     rows = zip(timelines, counts, lows, rights, entries, id_counts, strict=False)
-    for index, (timeline, count, low, is_first, entry, id_count) in enumerate(rows):
+    for index, (timeline, count, low, has_right, entry, id_count) in enumerate(rows):
         if (
             timeline is not None
             and count == 1 == id_count
             and _is_plain(kinds[low], items[low], timeline.key)
             and timeline.promised is NO_BALLOT
             and timeline.accepted is NO_BALLOT
-            and (timeline.origin == life if timeline.chosen else is_first)
+            and has_right
             and entry == timeline.chosen + 1
         ):
             timeline.accepted = ballot

@@ -149,6 +149,7 @@ class ReplicaState:
         self.peers = [r for r in range(replicas) if r != replica]
         self.life = life
         self.first_ballot: Ballot = (0, life)  # of entries for which this life has the right to round 0
+        self.makes_offers = True  # False while their gate is closed; see `paxos/round_zero.py`
         self.buckets = buckets
         self.engine = engine
         self.settings = settings
@@ -569,7 +570,7 @@ class ReplicaState:
                 timeline.open_bytes = len(encoded)
                 timeline.record, timeline.accepted, timeline.learned = record, record.ballot, not record.vote
             else:
-                timeline.origin, timeline.ballot = record.origin, record.ballot
+                timeline.origin, timeline.ballot = record.origin, record.chosen_ballot
         if timeline.record is not None and self.versions.proves(timeline):
             # The previous life had learnt that this entry is chosen, but the mark that recorded it was lost.
             if any_keyed(timeline.record.request_ids):  # and maybe the receipt
@@ -590,7 +591,7 @@ class ReplicaState:
         assert record is not None
         timeline.chosen += 1
         timeline.log_bytes += timeline.open_bytes
-        timeline.origin, timeline.ballot = record.origin, record.ballot
+        timeline.origin, timeline.ballot = record.origin, record.chosen_ballot
         timeline.stamp = max(timeline.stamp, last_stamp(record.request_ids))
         if WIPE in record.kinds or ERASE in record.kinds:
             timeline.delete_older(record)

@@ -47,6 +47,10 @@ REQUEST_ID_BYTES = 16
 ITEM_KEY_END = b"\x00\x01"
 
 
+OFFERED: Ballot = (-1, (-1, 0, 1))
+"""The ballot of a proposer's own copy of an offer (`paxos/round_zero.py`): above `NO_BALLOT`, below all others."""
+
+
 class Record(msgspec.Struct, array_like=True, gc=False):
     """One accepted log entry without its values. A record without keys may stand for a trimmed entry's ids.
 
@@ -63,6 +67,11 @@ class Record(msgspec.Struct, array_like=True, gc=False):
     kinds: bytes
     keys: list[bytes]
     vote: bool = True
+
+    @property
+    def chosen_ballot(self) -> Ballot:
+        """The ballot at which the entry was chosen, if it was. The record of an offer is not rewritten for that."""
+        return (0, self.origin) if self.ballot == OFFERED else self.ballot
 
 
 class TimelineMark(msgspec.Struct):
@@ -240,10 +249,10 @@ def encode_record(record: Record) -> bytes:
     return _record_encoder.encode(record)
 
 
-def record_head(ballot: Ballot, written: int) -> bytes:
+def record_head(ballot: Ballot, written: int, is_offer: bool = False) -> bytes:
     """Return the start of a record with one request and one item, proposed by the ballot's own life."""
-    origin = ballot[1]
-    return _record_encoder.encode(Record(ballot, origin, written, [], b"", []))[: -len(_NOTHING)] + _ONE_ID
+    record = Record(OFFERED if is_offer else ballot, ballot[1], written, [], b"", [])
+    return _record_encoder.encode(record)[: -len(_NOTHING)] + _ONE_ID
 
 
 def last_write(known: int, record: Record, now_us: int) -> int:

@@ -24,6 +24,7 @@ NOT_NOTED = -2  # of a timeline that was just loaded into memory
 NO_VOTES: Mapping[int, Any] = MappingProxyType({})  # shared: most proposals get all their votes through a flight
 PREPARE, ACCEPT, BACKOFF, CATCH_UP = "prepare", "accept", "backoff", "catch-up"
 FLIGHT = "flight"  # phase of a vote of this replica for all entries of a flight
+OFFER = "offer"  # in the place of such a phase: the disk is flushed as for a vote, but there is none
 
 
 class KeepLast(NamedTuple):
@@ -116,7 +117,7 @@ class Proposal(msgspec.Struct, eq=False):
     `made`: the value, or the one request that it is made of, at the time `written`.
 
     `flight`: the flight in which it was sent, whose votes count for it too. `sent_at`: when it was sent on its own, 0
-    for never.
+    for never. `is_offer`: this replica has stored the value, but not voted for it (`paxos/round_zero.py`).
     """
 
     entry: int
@@ -130,6 +131,12 @@ class Proposal(msgspec.Struct, eq=False):
     resends: int = 0
     flight: Any = None  # Flight | None
     sent_at: float = 0.0
+    is_offer: bool = False
+
+    @property
+    def is_open_offer(self) -> bool:
+        """Whether it is an offer that has not gone on to a higher round."""
+        return self.is_offer and not self.ballot[0]
 
     @property
     def value(self) -> Value | None:

@@ -206,21 +206,6 @@ def test_with_the_first_replica_dead_the_second_writes_after_one_prepare() -> No
     assert group.replica(SECOND).core.counters.totals["prepares"] == prepares
 
 
-def test_a_restart_loses_the_right_to_round_zero() -> None:
-    group = ReplicaGroup(11)
-    assert group.put(FIRST, ALICE, rid(1), [(1, b"", b"a")]) == (OK, 1)
-    group.run(1)
-    group.crash(FIRST)
-    group.start(FIRST)
-    group.run_until(lambda: group.replica(FIRST).state == VOTING)
-    assert group.put(FIRST, ALICE, rid(2), [(2, b"", b"b")], seen=1) == (OK, 2)
-    counters = group.replica(FIRST).core.counters.totals
-    assert counters["prepares"] >= 1
-    assert counters.get("fast_accepts", 0) == 0
-    assert group.put(FIRST, ALICE, rid(3), [(3, b"", b"b")], seen=2) == (OK, 3)
-    assert counters["fast_accepts"] == 1, "the origin of entry 2 has the right to round 0 of entry 3"
-
-
 def test_a_replica_that_was_away_catches_up_by_log_and_by_state() -> None:
     for entries in (5, 100):
         group = ReplicaGroup(12, settings=ReplicaSettings(request_id_entries=8, log_keep_entries=16))

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 from groups.replica_group import ReplicaGroup, key_of
 from timetier.cluster.keys import item_key, priority
-from timetier.cluster.messages import PUT
-from timetier.cluster.replica.paxos.acceptor import first_entry_rights
+from timetier.cluster.messages import NO_LIFE, PUT
+from timetier.cluster.replica.paxos.round_zero import may_propose, must_offer
 from timetier.cluster.replica.state import loops, native
 from timetier.cluster.replica.state.rows import TimelineMark
 from timetier.cluster.replica.state.timeline import Timeline
@@ -51,7 +51,7 @@ def test_every_rule_names_copies_and_tests_that_exist() -> None:
 
 
 @pytest.mark.parametrize("incarnation", [1, 2])
-def test_all_copies_give_the_right_to_round_zero_to_the_same_life(incarnation: int) -> None:
+def test_all_copies_open_round_zero_to_the_same_lives(incarnation: int) -> None:
     replica = ReplicaGroup(1).replica(0)
     core = replica.core
     life = core.life = (0, incarnation, 5)
@@ -60,11 +60,15 @@ def test_all_copies_give_the_right_to_round_zero_to_the_same_life(incarnation: i
     assert {priority(key, 3)[0] for key in keys} == {0, 1, 2}
     origins = [life, (0, incarnation, 4), (0, incarnation + 1, 5), (1, incarnation, 5)]
     for key, chosen, origin in product(keys, [0, 7], origins):
-        expected = origin == life if chosen else (priority(key, 3)[0], incarnation) == (0, 1)
-        mark = TimelineMark(chosen, origin=origin)
+        expected = origin in origins[:2] if chosen else priority(key, 3)[0] == 0
+        has_right = origin == life if chosen else (priority(key, 3)[0], incarnation) == (0, 1)
+        mark = TimelineMark(chosen, origin=origin if chosen else NO_LIFE)
+        assert may_propose(life, [Timeline(key, mark)], 3, with_offers=False) == [has_right]
+        assert (expected and not must_offer(life, Timeline(key, mark))) == has_right
+        rights = may_propose(life, [Timeline(key, mark)], 3, with_offers=True)
         assert replica.proposer._has_right(Timeline(key, mark)) == expected
-        assert replica.acceptor.claim_holds(Timeline(key, mark), chosen + 1, ballot, life) == expected
-        entry = [1], bytes((PUT,)), [item_key(1)], first_entry_rights(core, life, [key]), ballot
+        assert replica.acceptor.claim_holds(Timeline(key, mark), ballot, life) == expected
+        entry = [1], bytes((PUT,)), [item_key(1)], rights, ballot
         for twin in (loops, native.loops):
             timeline = Timeline(key, mark)
             timeline.ids = {}

@@ -33,6 +33,7 @@ from timetier.cluster.messages import (
     Unheard,
     Value,
 )
+from timetier.cluster.replica.state.rows import OFFERED
 
 BUCKETS = 64
 TABLE = b"moments"
@@ -57,6 +58,8 @@ def life_text(life: Life) -> str:
 
 
 def ballot_text(ballot: Ballot) -> str:
+    if ballot == OFFERED:
+        return "no ballot, as an offer"
     return f"{ballot[0]}.{life_text(ballot[1])}" if ballot != NO_BALLOT else "-"
 
 

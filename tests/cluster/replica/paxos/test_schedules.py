@@ -119,14 +119,14 @@ def test_a_claim_of_round_zero_is_checked_against_the_entry_before(entry: int) -
     timeline = group.replica(THIRD).core.timeline(ALICE)
     open_accept(group, THIRD, (0, second), b"a", entry=entry)
     assert timeline.accepted == NO_BALLOT
-    group.members[FIRST].boot += 1  # a later life of the rightful replica has lost the right of entry 2
+    group.members[FIRST].boot += 1  # a later life of the rightful replica may offer
     later = (FIRST, 1, group.members[FIRST].boot)
     batch = PeerBatch(later, 1, 1, [], [1])
     group.replica(THIRD).peer(group.now, FIRST, batch)
     content = Value(later, 0, [rid(9)], bytes((PUT,)), [item_key(9)], [b"x"])
     accept = Accept(ALICE, entry, (0, later), timeline.ballot, content)
     group.replica(THIRD).peer(group.now, FIRST, PeerBatch(later, 1, 1, [accept], [1]))
-    assert (timeline.accepted == (0, later)) == (entry == 1)
+    assert timeline.accepted == (0, later)
     assert first != later
 
 
