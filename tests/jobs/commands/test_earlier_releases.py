@@ -16,7 +16,7 @@ from timetier import __version__
 from timetier.actors.runtime.local_ray import find_local_ray, stop_local_ray
 from timetier.actors.runtime.processes import process_family
 from timetier.actors.runtime.supervisor_lock import find_supervisor
-from timetier.cluster.version import FIRST_CLUSTER_VERSION, UPGRADE_WITH_OUTAGE
+from timetier.cluster.version import CLUSTER_VERSION, FIRST_CLUSTER_VERSION, UPGRADE_WITH_OUTAGE
 
 pytestmark = pytest.mark.long
 
@@ -132,7 +132,8 @@ def test_status_down_and_up_upgrade_a_running_cluster_with_its_data(
 
         versions = new.json("up")["versions"]
         assert list(versions["releases"]) == [__version__]
-        assert (versions["cluster_version"], versions["upgrade"]) == (FIRST_CLUSTER_VERSION, None)
+        assert (versions["cluster_version"], versions["upgrade"]["state"]) == (FIRST_CLUSTER_VERSION, "unfinished")
+        assert new.json("upgrade", "--finish")["cluster_version"] == CLUSTER_VERSION
         assert new.program(WRITE_AND_READ, "20", "25") == items(25)
     assert proxy.requests == []
 
