@@ -8,6 +8,7 @@ from typing import Any
 
 from ..errors import TimeTierError
 from ..replica.paxos.member import VOTING
+from ..replica.paxos.round_zero import OFFERS
 from ..scripting.drive import drive
 from .catch_up import catch_up
 from .context import NodeContext
@@ -53,6 +54,8 @@ class AntiEntropy:
                     self.figures["reason"] = (
                         f"replica {peer}: {error if isinstance(error, TimeTierError) else repr(error)}"
                     )
+            if replica.core.journal.has_compared and OFFERS.is_open(self._node.topology.cluster_version):
+                replica.core.makes_offers = True
             complete = compared == len(replica.core.peers)
             self.figures["rounds"] += complete
             self.figures["is_caught_up"] = 2 * compared >= len(replica.core.peers)

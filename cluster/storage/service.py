@@ -63,7 +63,6 @@ from ..messages import (
     Write,
 )
 from ..replica.paxos.member import LEARNING
-from ..replica.paxos.round_zero import OFFERS
 from ..replica.paxos.time_bounds import TimeBounds
 from ..replica.query_dispatch import QUERIES, ask
 from ..replica.query_dispatch import slices as slices_of
@@ -395,7 +394,6 @@ class StorageService:
         self._clock_monitor.update(topology)
         if self._life.replica is not None:
             self._life.replica.intake.time_bounds = TimeBounds(topology)
-            self._life.replica.core.makes_offers = OFFERS.is_open(topology.cluster_version)
 
     def status(self) -> dict[str, Any]:
         replica, engine = self._life.replica, self._life.engine
@@ -468,7 +466,7 @@ class StorageService:
             quarantine=self._quarantine,
         )
         replica.intake.time_bounds = TimeBounds(topology)
-        replica.core.makes_offers = OFFERS.is_open(topology.cluster_version)
+        replica.core.makes_offers = False  # until it has caught up: see `AntiEntropy`
         self._placement.begin(replica)
         return replica
 

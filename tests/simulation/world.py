@@ -33,6 +33,7 @@ from timetier.cluster.keys import bucket_of
 from timetier.cluster.messages import Message
 from timetier.cluster.rebalancing import Rebalancing
 from timetier.cluster.replica.paxos.member import VOTING
+from timetier.cluster.replica.paxos.round_zero import OFFERS
 from timetier.cluster.replica.replica import Replica
 from timetier.cluster.routing import Routing
 from timetier.cluster.scripting.view import ClientSettings
@@ -602,6 +603,8 @@ def _with_checks(kind: Any, checks: RunChecks) -> Any:
     class Watched(kind):  # type: ignore[misc]
         def _make_replica(self, engine: Any) -> Replica:
             replica: Replica = super()._make_replica(engine)
+            # Offers must be safe before a replica has caught up, too, when they meet most of what its last life left.
+            replica.core.makes_offers = self.number != 1 and OFFERS.is_open(self._node.topology.cluster_version)
             checks.replica(self.name, replica, engine)
             return replica
 

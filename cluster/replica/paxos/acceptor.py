@@ -296,6 +296,7 @@ class Acceptor:
         """Apply the open entry, which is known to be chosen. For its copies see docs/internals/safety-rules.md."""
         core, key, record = self.core, timeline.key, timeline.record
         assert record is not None, "only an accepted entry can be applied"
+        assert timeline.accepted != OFFERED, "an offer is chosen at the ballot at which it was sent"
         if any_keyed(record.request_ids):
             core.receipts.write(key, timeline.chosen + 1, record)
         entry = timeline.chosen = timeline.chosen + 1

@@ -641,6 +641,8 @@ class Proposer:
             self._send_prepare(timeline, proposal, now)
         elif proposal.is_open_offer and self._current(self._votes_of(proposal)):
             self._vote_for_offer(timeline, proposal, now)
+        elif proposal.is_open_offer and timeline.settles:
+            self._send_prepare(timeline, proposal, now)  # a reader waits, and peers with full disks ignore round 0
         else:
             self._resend(timeline, proposal, now)
 

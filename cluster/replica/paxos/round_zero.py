@@ -28,6 +28,9 @@ An offer that a crash loses does no harm: the next life has a higher ballot, and
 
 After a move of buckets the origin may be a life of another group. Only greater lives offer, so none that follows them
 can take itself for the origin. An entry of a restored backup has no origin, and the next one needs a `Prepare`.
+
+A node lets its replica offer only once it has caught up with a peer. Safety does not need that. But an offer for an
+entry that the peers have long trimmed would end with an unknown outcome, where a `Prepare` gives a plain refusal.
 """
 
 from __future__ import annotations

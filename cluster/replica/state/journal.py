@@ -83,6 +83,7 @@ class Journal:
         self._last: JournalOffset = (boot, 0)  # the last row, or the start of this life's rows
         self.pending: list[bytes] = []  # timelines to be listed in the next row
         self._noted: set[bytes] = set()  # timelines of the present generation
+        self.has_compared = False  # this life has once had all that a peer had
         self._marks = 0
         self._acked: dict[int, JournalOffset] = {}
         self._facts = self._read_facts()
@@ -261,6 +262,7 @@ class Journal:
 
     def compared(self, peer: int, position: Position) -> None:
         """Record that this replica has all that `peer` had at a position of its journal."""
+        self.has_compared = True
         if position != self._compared[peer]:
             self._core.mark_all()  # a crash could lose that it was chosen here, and no peer would report it again
             self._compared[peer] = position

@@ -149,7 +149,7 @@ class ReplicaState:
         self.peers = [r for r in range(replicas) if r != replica]
         self.life = life
         self.first_ballot: Ballot = (0, life)  # of entries for which this life has the right to round 0
-        self.makes_offers = True  # False while their gate is closed; see `paxos/round_zero.py`
+        self.makes_offers = True  # its node may forbid them; see `paxos/round_zero.py`
         self.buckets = buckets
         self.engine = engine
         self.settings = settings

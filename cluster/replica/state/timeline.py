@@ -190,7 +190,10 @@ class IncomingState:
 
 
 PlainEntry = tuple[int, bytes, int, bytes]
-"""(written, request id, kind, item key) of an accepted value with one of each, proposed by its ballot's own life."""
+"""(written, request id, kind, item key) of an accepted value with one of each, proposed by its ballot's own life.
+
+For an offer, that is the ballot that `accepted` gets before the entry is applied.
+"""
 
 
 ItemPosition = tuple[int, bytes]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from timetier.cluster.topology import Topology
+from timetier.cluster.version import CLUSTER_VERSION
 
 
 def small_topology(**changes: object) -> Topology:
@@ -22,5 +23,6 @@ def small_topology(**changes: object) -> Topology:
         "default_table": None,
         "addresses": {},
         "secret": "00" * 32,
+        "cluster_version": CLUSTER_VERSION,
     }
     return Topology(**{**fields, **changes})  # type: ignore[arg-type]

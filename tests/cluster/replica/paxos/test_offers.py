@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
+from clusters.storage_cluster import StorageCluster, topology
 from groups.replica_group import key_of
 from groups.scripted_group import ALICE, FIRST, SECOND, THIRD, ScriptedGroup, rid
+from support.waiting import wait_for
 from timetier.cluster.keys import item_key, priority
 from timetier.cluster.messages import OK, PUT, Accept, Accepts, Prepare, Settle, Write, pack_i64, pack_u32, unpack_i64
 from timetier.cluster.replica.state.rows import OFFERED
@@ -153,3 +157,30 @@ def test_behind_a_closed_gate_a_prepare_comes_first(path):
     group.replica(FIRST).core.makes_offers = False
     assert group.version_of(group.write(2)) == 2
     assert group.counted("prepares") == len(group.timelines)
+
+
+def test_a_reader_does_not_wait_for_an_offer_that_the_peers_ignore():
+    group = Group("single accept")
+    group.cut_power()
+    group.holds = lambda source, target, message: isinstance(message, Accept) and not message.ballot[0]
+    token = group.write(2)
+    group.call(FIRST, Settle([ALICE], pack_i64([2]), 2_000))
+    assert group.version_of(token) == 2
+
+
+@pytest.mark.parametrize("cluster_version", [1, 2])
+def test_a_node_offers_once_it_has_caught_up_if_the_gate_is_open(tmp_path, cluster_version):
+    async def run():
+        async with StorageCluster(tmp_path) as cluster:
+            for number in range(3):
+                await cluster.stop(number)
+            node = await cluster.start(0)
+            node.update(topology(epoch=9, cluster_version=cluster_version))
+            assert node._life.replica is not None
+            core = node._life.replica.core
+            while_alone = core.makes_offers
+            await cluster.start(1)
+            await wait_for(lambda: node.status()["catch_up"]["is_caught_up"])
+            assert (while_alone, core.makes_offers) == (False, cluster_version == 2)
+
+    asyncio.run(run())
