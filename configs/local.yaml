@@ -41,7 +41,7 @@ cache:                        # the memory tier: pages of hot timelines, proven 
   budget_mb: 256              # pages that a cache node keeps in memory
   block_cache_mb: 64          # decoded cold blocks per cache node, in addition to budget_mb; 0 = no such cache
   # advanced
-  page_items: 128             # minimum number of newest items in the page of a timeline
+  page_items: 128             # newest items that a miss fetches; a full cache first fetches only those asked for
   max_queued_requests: 100000 # requests that may be queued in a node; it rejects further ones with Unavailable
   max_queued_mb: 256          # unsent responses in a node; it rejects further requests with Unavailable
   batch_reads: 4096           # maximum number of reads from pages in memory per version check

@@ -187,7 +187,7 @@ class CacheConfig(Section):
         default=defaults.CACHE_PAGE_ITEMS,
         ge=1,
         le=10_000,
-        description="minimum number of newest items in the page of a timeline, if it has so many",
+        description="newest items of a timeline that a miss fetches; a full cache first fetches only those asked for",
     )
     block_cache_mb: StrictInt = Field(
         default=defaults.CACHE_BLOCK_CACHE_MB,

@@ -25,7 +25,8 @@ class PageCache:
         """`protected_share`: the part of the budget for pages that were read again.
 
         `pages`: by timeline; only the methods change it. `staying`: the last timelines whose pages came while there was
-        plenty of room, or became protected; for the caller to take.
+        plenty of room, or became protected; for the caller to take. `short`: timelines whose pages were fetched with no
+        more items than a read asked for; the caller adds them.
         """
         self.budget_bytes = budget_bytes
         self.evictions = 0
@@ -37,10 +38,16 @@ class PageCache:
         self._probation: OrderedDict[bytes, None] = OrderedDict()
         self._protected: OrderedDict[bytes, None] = OrderedDict()
         self.staying: deque[bytes] = deque(maxlen=_MAX_STAYING)
+        self.short: set[bytes] = set()
         self._missed: OrderedDict[bytes, None] = OrderedDict()
 
     def __len__(self) -> int:
         return len(self.pages)
+
+    @property
+    def has_room(self) -> bool:
+        """Whether there is plenty of room, so that a new page displaces no other soon."""
+        return self.nbytes + self._probation_budget_bytes < self.budget_bytes
 
     def get(self, timeline: bytes) -> CachedPage | None:
         """Return the page of a timeline, and flag it as used."""
@@ -77,7 +84,7 @@ class PageCache:
             self._probation_bytes += size
             self._missed.pop(timeline, None)
             self.nbytes += size
-            if self.nbytes + self._probation_budget_bytes <= self.budget_bytes:
+            if self.has_room:
                 self.staying.append(timeline)
         else:
             page.used = known.used
@@ -94,6 +101,7 @@ class PageCache:
             return
         size = _size(timeline, page)
         self.nbytes -= size
+        self.short.discard(timeline)
         if timeline in self._probation:
             del self._probation[timeline]
             self._probation_bytes -= size

@@ -211,6 +211,7 @@ class TimelineRead(Struct, eq=False):
     restarts: int = 0
     waited: bool = False  # all replicas were asked again after a pause, since the last settle
     alone: bool = False  # its response may be too large to share a message
+    is_short: bool = False  # it asks for no more items than its reads want
     check_at: str | None = None
     known: tuple[int, Ballot] | None = None
     ask_at: list[str] = field(default_factory=list)
@@ -226,6 +227,8 @@ class TimelineRead(Struct, eq=False):
         `fetch_page`: get the newest page even if no read needs it.
         """
         page = self.page
+        if self.is_short:
+            page_items = 1
         if len(self.reads) == 1 and (row := _sole_row(self.reads[0], page, page_items, fetch_page)):
             self.rows = [row]
             return

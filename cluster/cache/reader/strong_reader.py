@@ -141,10 +141,18 @@ class StrongReader:
             by_timeline.setdefault(read.timeline, []).append(read)
         self.counters.add("batches")
         self.counters.add("batch_items", len(reads))
-        cache, slots = self.cache, []
+        cache, is_full, slots = self.cache, not self.cache.has_room, []
         for (timeline, group), order in zip(by_timeline.items(), self._planner.orders(list(by_timeline)), strict=True):
             page = cache.get(timeline)
-            slots.append(self._new_slot(timeline, order, page, group, page is None and cache.is_warm(timeline)))
+            warm = is_short = False
+            if page is None:
+                warm = cache.is_warm(timeline)
+                # In a full cache, items that nobody has asked for would displace those that are read.
+                is_short = is_full and all(read.limit and not (read.key or read.part) for read in group)
+            elif timeline in cache.short and not all(read.is_covered_by(page) for read in group):
+                cache.short.remove(timeline)
+                page, warm = None, True
+            slots.append(self._new_slot(timeline, order, page, group, warm, is_short=is_short))
         step = yield from self._round(slots)
         step.then += self._standby.due()
         return step
@@ -156,11 +164,19 @@ class StrongReader:
         return self._new_slot(timeline, self._planner.orders([timeline])[0], page, reads, False)
 
     def _new_slot(
-        self, timeline: bytes, order: tuple[int, list[str]], page: CachedPage | None, reads: list[Read], warm: bool
+        self,
+        timeline: bytes,
+        order: tuple[int, list[str]],
+        page: CachedPage | None,
+        reads: list[Read],
+        warm: bool,
+        *,
+        is_short: bool = False,
     ) -> TimelineRead:
         """Create the state of a timeline for a strong read. `order`: see `RoundPlanner.orders`."""
         priority, nodes = order
         slot = TimelineRead(timeline, nodes, page, reads, Votes(len(nodes)), priority, self._incarnations.generation)
+        slot.is_short = is_short
         slot.plan_rows(self.settings.page_items, fetch_page=warm)
         self._planner.plan_first(slot)
         return slot
@@ -463,6 +479,8 @@ class StrongReader:
             digest = timeline_digest(slot.timeline, self._digest_seed)
             page.label = pack_label(digest, page.version, *self._marks(slot), slot.priority)
             self.cache.put(slot.timeline, page)
+            if slot.is_short and page.low and self.cache.peek(slot.timeline) is page:
+                self.cache.short.add(slot.timeline)
         elif page.label:
             label = Label.of(page)
             page.label = label._replace(marks=self._marks(slot, label.marks)).packed()
