@@ -150,8 +150,10 @@ async def run_sink(
 
 async def review_damage(store: AsyncStore, report: SinkReport) -> None:
     """Have the nodes of object stores remember the files that a run has missed, and forget those it has unlinked."""
-    has_objects = any(placement.prefix for placement in store.view.routing.topology.placements)
-    if has_objects and (report.missing_copies or await drive(known_damage(store.view), store.carrier)):
+    if not any(placement.prefix for placement in store.view.routing.topology.placements):
+        return
+    known = await drive(known_damage(store.view), store.carrier)
+    if known or report.missing_copies:
         read_links = partial(strong_links, store.view, settings=SinkSettings(), owners=False)
         await drive(check_stored_files(store.view, read_links), store.carrier)
 

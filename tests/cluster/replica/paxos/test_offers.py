@@ -10,7 +10,19 @@ from groups.replica_group import key_of
 from groups.scripted_group import ALICE, FIRST, SECOND, THIRD, ScriptedGroup, rid
 from support.waiting import wait_for
 from timetier.cluster.keys import item_key, priority
-from timetier.cluster.messages import OK, PUT, Accept, Accepts, Prepare, Settle, Write, pack_i64, pack_u32, unpack_i64
+from timetier.cluster.messages import (
+    OK,
+    PUT,
+    Accept,
+    Accepts,
+    Prepare,
+    Settle,
+    Write,
+    Written,
+    pack_i64,
+    pack_u32,
+    unpack_i64,
+)
 from timetier.cluster.replica.state.rows import OFFERED
 
 OTHER = next(key for key in map(key_of, "abcdefghijk") if priority(key, 3)[0] == FIRST)
@@ -38,6 +50,7 @@ class Group(ScriptedGroup):
     def version_of(self, token):
         self.run_until(lambda: token in self.answers)
         answer = self.answers.pop(token)
+        assert isinstance(answer, Written)
         assert set(answer.outcomes) == {OK}
         (version,) = set(unpack_i64(answer.versions))
         return version
