@@ -123,6 +123,7 @@ def test_the_report_claims_erasure_only_after_a_purge() -> None:
 def test_beside_an_active_run_only_a_purge_fails_and_says_why(monkeypatch: pytest.MonkeyPatch, purge: bool) -> None:
     store = AsyncMock()
     store.__aenter__.return_value.router_call.return_value = "nightly"
+    store.__aenter__.return_value.view.routing.topology.cluster_version = 1
     monkeypatch.setattr("timetier.jobs.sink.connect_async", AsyncMock(return_value=store))
     result = CliRunner().invoke(main, ["--purge"] * purge)
     assert result.exit_code == int(purge)
