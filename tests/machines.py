@@ -416,7 +416,8 @@ class Trial:
         self._client.goes_on()
         _until("a call ends in the zone that is cut off", lambda: inside.since(cut_at))
         yield
-        answered = [call for call in inside.since(cut_at) if call.outcome == "ok"]
+        # Versions only grow, so a single replica can tell that `if_version` is outdated.
+        answered = [call for call in inside.since(cut_at) if call.outcome == "ok" and not call.is_conflict]
         assert not answered, f"a zone without a majority has answered: {answered}"
         self._machines.network.heal(inside.machine)
         _tell(f"{inside.machine} is connected again")

@@ -98,13 +98,17 @@ _LONG_READS = {"watch": 1.5, "owners": 0.2, "dataset": 0.2}  # they wait or scan
 
 @dataclass(slots=True)
 class Timing:
-    """When a call of the client began and ended (monotonic seconds), and how: "ok" or the name of the error."""
+    """When a call of the client began and ended (monotonic seconds), and how: "ok" or the name of the error.
+
+    `is_conflict`: the answer was `VersionConflict`, which counts as "ok".
+    """
 
     kind: str
     access: str
     called_at: float
     ended_at: float
     outcome: str
+    is_conflict: bool = False
 
 
 class Workload:
@@ -152,10 +156,11 @@ class Workload:
             await self._timed("page", self._page_of(owner, None, ALL))
 
     async def _timed(self, kind: str, call: Awaitable[None]) -> None:
-        began, outcome = time.monotonic(), "ok"
+        began, outcome, is_conflict = time.monotonic(), "ok", False
         try:
-            with suppress(VersionConflict):  # a right answer, which is in the history
-                await call
+            await call
+        except VersionConflict:  # a right answer, which is in the history
+            is_conflict = True
         except Exception as error:  # whatever it is: it is reported, and the run goes on
             outcome = type(error).__name__
             if not is_transient(error):
@@ -164,7 +169,7 @@ class Workload:
         if outcome == "ok" or kind in self.wrong:
             self.unfinished.discard(kind)
         if kind not in _LONG_READS:
-            self._done(Timing(kind, WRITE if kind in _WRITES else READ, began, time.monotonic(), outcome))
+            self._done(Timing(kind, WRITE if kind in _WRITES else READ, began, time.monotonic(), outcome, is_conflict))
 
     # ------------------------------------------------------------ writes
 
