@@ -99,7 +99,7 @@ def test_the_logs_tell_the_life_of_a_cluster(
     cold = loaded.cold.model_copy(update={"replicas": 1})  # actors are dear
     config = loaded.model_copy(update={"namespace": namespace, "buckets": 64, "cold": cold})
     cluster = ("--address", local_ray.address, "--namespace", namespace)
-    monkeypatch.setattr(cluster_logs, "ray_client", SimpleNamespace(is_connected=lambda: True))  # so it needs a task
+    monkeypatch.setattr(cluster_logs, "uses_client", lambda: True)  # so it needs a task
 
     def logged(node: str, text: str) -> None:
         def output() -> str:
@@ -148,7 +148,7 @@ def test_a_machine_that_hangs_gets_one_task_at_a_time(
         return tasks[-1]
 
     tasks: list[Any] = []
-    monkeypatch.setattr(cluster_logs, "ray_client", SimpleNamespace(is_connected=lambda: True))
+    monkeypatch.setattr(cluster_logs, "uses_client", lambda: True)
     monkeypatch.setattr(cluster_logs, "_late", {})
     monkeypatch.setattr(cluster_logs, "_start_on", start)
     reader = cluster_logs.ClusterLogs(tmp_path, Merger(Query(last=5)))
