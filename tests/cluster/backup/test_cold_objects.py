@@ -11,6 +11,7 @@ from unittest.mock import Mock
 import pytest
 from clusters.prefix_cluster import URL, PrefixCluster, new_stores
 from clusters.scripted_cluster import QUICK, Pages
+from support.waiting import wait_for
 from timetier.cluster.backup.check import check_backup
 from timetier.cluster.backup.format import RENUMBERED
 from timetier.cluster.backup.prune import prune_backups
@@ -34,7 +35,10 @@ async def fill(cluster: PrefixCluster) -> Pages:
     for timeline in timelines:
         await cluster.put(timeline, {item_key(10 * at): b"value %d" % at for at in range(40)})
     await cluster.verify()  # a replica that is still behind would give the first run nothing, and leave a single file
-    assert (await cluster.sink("t", 200, "first")).files
+    first = await cluster.sink("t", 200, "first")
+    assert first.files
+    # Rows that are not evicted yet would sink again, and the second file would replace the first.
+    await wait_for(lambda: cluster.evicted() >= first.rows, "eviction on all replicas")
     await cluster.sink("t", 300, "second")
     return await cluster.pages(timelines, limit=50)
 

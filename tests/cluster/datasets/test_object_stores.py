@@ -55,8 +55,11 @@ def put(tiers: TiersInThread, steps: range, value: bytes = b"value") -> Rows:
 
 
 def sunk(tiers: TiersInThread, steps: range, value: bytes = b"value") -> Rows:
+    """Write and sink rows, and wait for their eviction: until then a further run would sink them again."""
+    evicted = min(tiers.evicted())
     rows = put(tiers, steps, value)
     tiers.sink_all(len(rows))
+    tiers.wait_for(lambda: min(tiers.evicted()) >= evicted + len(rows), "eviction on all replicas")
     return rows
 
 
