@@ -2,7 +2,7 @@
 
 The replica takes all of them, the engine gets one batch, the log is flushed once (while a flush runs, the next step
 collects messages), and each peer gets one message. Only output that depends on the disk waits for it; the rest of a
-step is sent at once. The flush may wait a moment for the rest of a client's call (`shared_flush.py`).
+step is sent at once. Batch and flush may wait a moment for the rest of a client's call (`shared_flush.py`).
 """
 
 from __future__ import annotations
@@ -132,11 +132,12 @@ class Steps:
         try:
             replica.tick(now)
             self._send(replica, now)
-            batch = engine.commit()
             if self._is_flush_due(replica, now):
-                self._flush(replica, engine, batch)
+                self._flush(replica, engine, engine.commit())
                 if not self._node.flusher.busy:
                     return  # the flush ran in place: `_flushed` has already run and set the timer
+            elif self._flush_due == math.inf:  # else the rest of the call joins this batch
+                engine.commit()
         except Exception as error:
             self._life.end_after_error(error)
             return

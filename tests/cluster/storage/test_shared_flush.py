@@ -177,6 +177,29 @@ def test_parts_that_arrive_one_after_the_other_share_a_flush(tmp_path: Path, mon
 
 
 @pytest.mark.long
+def test_the_engine_batch_waits_with_the_flush(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(shared_flush, "LONGEST_WAIT_S", 2 * TIMEOUT_S)
+
+    async def run() -> None:
+        never_resend = small_config().model_copy(update={"accept_timeout_ms": 60_000})
+        async with StorageCluster(tmp_path, never_resend) as cluster:
+            caller, service, commits = Caller(cluster), cluster.services[0], []
+            await caller.call(SPREAD)
+            engine = service._life.engine
+            assert engine is not None
+            for _ in range(10):
+                parts = caller.parts(SPREAD)
+                service.begin(parts["storage-0-0"], lambda _: None)
+                before = engine.sequence
+                service._steps._end()
+                commits.append(engine.sequence - before)
+                await asyncio.gather(*[caller.send(*part) for part in parts.items()])
+            assert min(commits) == 0, commits  # background work commits now and then
+
+    asyncio.run(run())
+
+
+@pytest.mark.long
 @pytest.mark.parametrize("other", ["write", "read"])
 def test_others_do_not_wait_for_a_missing_part(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, other: str) -> None:
     monkeypatch.setattr(shared_flush, "LONGEST_WAIT_S", 2 * TIMEOUT_S)
