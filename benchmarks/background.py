@@ -21,8 +21,6 @@ import asyncio
 import json
 import os
 import random
-import shutil
-import signal
 import sys
 import time
 from collections.abc import Awaitable, Callable
@@ -35,19 +33,16 @@ from timetier.actors.client.connection import ClusterStore, connect_async
 from timetier.actors.runtime.ray_session import connect_ray
 from timetier.actors.temporary import running_cluster
 from timetier.cluster.config.model import Config, load_config
-from timetier.cluster.errors import TimeTierError
 
 from . import beside
 from .beside import FIRST_US, STEP_US, WINDOW_US, HotMix, Latencies, sink_before
 from .harness.command import Output, Report, output_options, progress
 from .harness.processes import ROOT
+from .harness.rejoins import POLL_S, WAIT_S, node_statuses, rejoin, until
 
 NAMESPACE = "timetier-background"
-WIPED = "storage-0-2"
 VALUE_BYTES = 100
 _CALL_ITEMS, _CALLS_AT_ONCE = 1_000, 4
-_WAIT_S = 1_800.0
-_POLL_S = 0.1
 _PART_S = 0.5  # of the hot mix, which goes on until some work has ended
 _SINK_NICENESS = 10  # that of the real sink job
 
@@ -71,7 +66,8 @@ class BackgroundRun:
         await self._write("first", half)
         await beside.load_hot(self._store, self._size, random.Random(1))
         stored = rows + self._size.hot * self._size.per_hot
-        rates = {"rejoin": stored / await self._rejoin(), "move": stored / 2 / await self._move(2)}
+        progress("a wiped replica rejoins")
+        rates = {"rejoin": stored / await rejoin(self._store, self._folder), "move": stored / 2 / await self._move(2)}
         await self._until_constant("remains_deleted")
         quiet = await self._quiet()
         moving, seconds = await self._beside(self._move(1))
@@ -122,34 +118,18 @@ class BackgroundRun:
         await asyncio.gather(*(caller() for _ in range(_CALLS_AT_ONCE)))
         return time.monotonic() - began_s
 
-    async def _rejoin(self) -> float:
-        progress("a wiped replica rejoins")
-        pid = (await self._nodes())[WIPED]["pid"]
-        os.kill(pid, signal.SIGSTOP)  # so that Ray starts it again only when its folder is gone
-        shutil.rmtree(self._folder / WIPED)
-        os.kill(pid, signal.SIGKILL)
-
-        async def is_in(*states: str) -> bool:
-            node = (await self._nodes()).get(WIPED, {})
-            return node.get("pid") not in (None, pid) and node["state"] in states
-
-        await _until(lambda: is_in("learning", "voting"))
-        began_s = time.monotonic()
-        await _until(lambda: is_in("voting"), 5 * _POLL_S)
-        return time.monotonic() - began_s
-
     async def _move(self, groups: int) -> float:
         from timetier.actors.control.scale import scale_storage
 
         progress(f"buckets move to {groups} storage group(s)")
-        await asyncio.to_thread(scale_storage, NAMESPACE, groups=groups, timeout_s=_WAIT_S)
+        await asyncio.to_thread(scale_storage, NAMESPACE, groups=groups, timeout_s=WAIT_S)
         began_s = time.monotonic()
 
         async def is_done() -> bool:
             growth = self._store.view.routing.topology.growth
             return growth is not None and growth.done and growth.goal == groups
 
-        await _until(is_done)
+        await until(is_done)
         return time.monotonic() - began_s
 
     async def _start_sink_process(self, table: str, rows: int) -> Callable[[], Awaitable[float]]:
@@ -187,28 +167,16 @@ class BackgroundRun:
             found.failed += part.failed
         return found, task.result()
 
-    async def _nodes(self) -> dict[str, dict[str, Any]]:
-        try:
-            nodes: dict[str, dict[str, Any]] = (await self._store.status())["nodes"]
-        except TimeTierError:
-            return {}
-        return nodes
-
     async def _until_constant(self, counter: str) -> None:
         """Wait until a counter of the storage nodes stops rising. Polls rarely, since a status delays reads."""
         counts = [-1]
 
         async def is_constant() -> bool:
-            counts.append(sum(node.get("figures", {}).get(counter, 0) for node in (await self._nodes()).values()))
+            nodes = await node_statuses(self._store)
+            counts.append(sum(node.get("figures", {}).get(counter, 0) for node in nodes.values()))
             return counts[-1] == counts[-2]
 
-        await _until(is_constant, 20 * _POLL_S)
-
-
-async def _until(condition: Callable[[], Awaitable[bool]], poll_s: float = _POLL_S) -> None:
-    async with asyncio.timeout(_WAIT_S):
-        while not await condition():  # noqa: ASYNC110 (of other processes)
-            await asyncio.sleep(poll_s)
+        await until(is_constant, 20 * POLL_S)
 
 
 def _compared(found: Latencies, quiet: Latencies) -> dict[str, Any]:
@@ -278,7 +246,7 @@ def main(output: Output, quick: bool, owners: int, items: int, table: str | None
     size = (200, 5, 0.5) if quick else (owners, items, 10.0)
 
     def measure() -> Report:
-        with running_cluster(_config(quick=quick), namespace=NAMESPACE, num_cpus=2, timeout_s=_WAIT_S) as home:
+        with running_cluster(_config(quick=quick), namespace=NAMESPACE, num_cpus=2, timeout_s=WAIT_S) as home:
             return asyncio.run(_measure(home, *size))
 
     output.run("background", measure, text)

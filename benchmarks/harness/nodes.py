@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import subprocess
 import sys
 import time
@@ -37,7 +38,7 @@ from timetier.cluster.support.garbage_collector import collect_rarely
 from timetier.cluster.support.huge_pages import keep_in_huge_pages
 from timetier.cluster.topology import Topology
 
-from .processes import start_module
+from .processes import peak_memory_bytes, start_module
 
 SECRET = "5a" * 32
 _END_S = 20.0
@@ -190,12 +191,6 @@ def make_service(name: str, folder: Path, config: Config, topology: Topology, ca
     )
 
 
-def _peak_mb() -> int:
-    """Return this program's peak memory in MiB; `getrusage` would count that of the process that started it."""
-    lines = Path("/proc/self/status").read_text().splitlines()
-    return next(int(line.split()[1]) for line in lines if line.startswith("VmHWM:")) >> 10
-
-
 async def _serve(name: str, folder: Path, config: Config) -> None:
     tier = name.partition("-")[0]
     topology = topology_in(folder, config)
@@ -208,7 +203,11 @@ async def _serve(name: str, folder: Path, config: Config) -> None:
         if not isinstance(message, StatusRequest):
             answer: Message | None = await service.handle(message)
             return answer
-        figures = {"peak_mb": _peak_mb(), "budget_mb": budget_mb(tier, config), "uptime_s": time.monotonic()}
+        figures = {
+            "peak_mb": peak_memory_bytes(os.getpid()) >> 20,
+            "budget_mb": budget_mb(tier, config),
+            "uptime_s": time.monotonic(),
+        }
         return Status(json.dumps({**service.status(), "counters": service.counters.read(), **figures}).encode())
 
     server = DirectServer(

@@ -169,6 +169,17 @@ def memory_bytes(pid: int) -> int:
     raise OSError(f"the kernel does not report the Pss of process {pid}")
 
 
+def peak_memory_bytes(pid: int) -> int:
+    """Return the peak resident size of a process; `getrusage` would count that of the process that started it."""
+    lines = Path(f"/proc/{pid}/status").read_text().splitlines()
+    return next(int(line.split()[1]) for line in lines if line.startswith("VmHWM:")) << 10
+
+
+def reset_peak_memory(pid: int) -> None:
+    """Let `peak_memory_bytes` count from now."""
+    Path(f"/proc/{pid}/clear_refs").write_text("5")
+
+
 class Spinners:
     """One idle-priority process for each core, which keeps the core from sleeping and yields to all other processes.
 

@@ -40,7 +40,7 @@ from timetier.cluster.storage.data_folder import ENGINE_FOLDER
 from timetier.cluster.storage.rocksdb.engine import RocksEngine
 from timetier.cluster.topology import Topology
 
-from .posts import post
+from ..harness.posts import post
 
 TABLE = b"feed"
 BUCKETS, BUCKET = 64, 0  # the others stay empty

@@ -25,8 +25,8 @@ from timetier.cluster.storage.rocksdb.engine import RocksEngine
 
 from ..harness.command import progress
 from ..harness.machine import describe_machine
+from ..harness.posts import disk_bytes
 from .feed_users import Plan, Users, now_us
-from .posts import disk_bytes
 
 NAMESPACE = "tt-lifetime"
 TABLE = "feed"

@@ -17,7 +17,7 @@ from random import Random
 from timetier.cluster.client.table import AsyncTable
 from timetier.cluster.errors import TimeTierError
 
-from .posts import post
+from ..harness.posts import post
 
 YEARS = 3
 _TICK_S = 0.04

@@ -19,9 +19,9 @@ from timetier.jobs.commands.tiers import survey_text
 
 from ..harness.command import progress
 from ..harness.nodes import NodeProcesses, open_store
+from ..harness.posts import disk_bytes, post
 from ..harness.sink_runs import run_sink, until_evicted, until_it_answers
 from .feed_users import now_us
-from .posts import disk_bytes, post
 
 TABLE = "feed"
 VALUE_BYTES = 114

@@ -1,0 +1,21 @@
+"""`benchmarks.size`: a small run passes all phases, and has figures of each."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+from support.benchmark_run import quick_report
+from timetier.actors.runtime.local_ray import LocalRay
+from timetier.benchmarks.size import text
+
+pytestmark = pytest.mark.long
+
+
+def test_a_small_run_measures_each_phase(local_ray: LocalRay, ray_folder: Path) -> None:
+    report = quick_report("size", ray_folder=ray_folder)
+    phases = report["runs"][0]["phases"]
+    assert list(phases) == ["load", "mix", "sink", "rejoin", "restart"]
+    assert all(figures["storage_memory_mb"] > 10 and figures["storage_disk_mb"] > 0 for figures in phases.values())
+    assert phases["mix"]["calls_per_s"] > 0 and phases["sink"]["rows"] > 0
+    assert text(report).count("2,000 items") == len(phases)
