@@ -236,9 +236,12 @@ class _Digest:
         bucket, table, owner = split_timeline(self._key)
         links = self._links.of_bucket(bucket).tables.get(table, NO_LINKS)
         owner_hash = timeline_hash(table, owner)
+        untouched_from = max(links.horizon, links.sunk_before())
 
         def is_linked(name: bytes, row: bytes) -> bool:
             timestamp = split_item_key(name[:-VERSION_BYTES])[0]
+            if timestamp >= untouched_from:  # as most rows are
+                return _is_tombstone(name, row)
             if timestamp < links.horizon:
                 return True
             written, kind = row_head_of(row)

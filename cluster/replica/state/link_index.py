@@ -74,13 +74,17 @@ class TableLinks:
 
     def overlapping(self, low_timestamp: int, high_timestamp: int) -> list[Link]:
         """Return the links whose window overlaps [low, high], newest window first."""
-        end = bisect_left(self.starts, high_timestamp + 1)
-        found = []
-        for link in reversed(self.links[:end]):
-            if link.window_end <= low_timestamp:
-                break
-            found.append(link)
-        return found
+        first = end = bisect_left(self.starts, high_timestamp + 1)
+        while first and self.links[first - 1].window_end > low_timestamp:
+            first -= 1
+        return self.links[first:end][::-1]
+
+    def sunk_before(self) -> int:
+        """Return a timestamp from which on no link allows a row to be evicted."""
+        if not self.links:
+            return MIN_TIMESTAMP
+        newest = self.links[-1]
+        return max(newest.window_start, newest.event_before, *(part.event_before for part in newest.carried))
 
 
 @dataclass(slots=True)

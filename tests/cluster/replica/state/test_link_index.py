@@ -14,7 +14,7 @@ from timetier.cluster.blocks.link import RECORDS_AT, Block, Carried, Link, encod
 from timetier.cluster.blocks.needed_versions import DIRECT_LOOKUPS, NeededVersions
 from timetier.cluster.keys import item_key, system_timeline, timeline_hash
 from timetier.cluster.messages import DELETE, OK, PUT, Written, pack_i64, pack_u32
-from timetier.cluster.replica.state.link_index import LinkIndex
+from timetier.cluster.replica.state.link_index import LinkIndex, TableLinks
 from timetier.cluster.replica.state.settings import ReplicaSettings
 from timetier.cluster.replica.state.timeline import IncomingState
 
@@ -154,3 +154,14 @@ def test_links_that_were_chosen_meanwhile_share_one_pass_of_eviction(monkeypatch
     group.run_until(lambda: not replica.maintenance.pending)
     assert (passes, replica.core.counters.totals["rows_evicted"]) == ([20], 20)
     assert not list(replica.core.engine.scan(b"C", b"D"))
+
+
+@pytest.mark.parametrize(("own", "carried", "expected"), [(350, 320, 350), (320, 350, 350), (0, 0, 300)])
+def test_no_rule_reaches_beyond_what_counts_as_sunk(own: int, carried: int, expected: int) -> None:
+    newest = link_with(3, {1: 1}, event_before=own, carried=[Carried(carried, FOREVER, *columns({1: 1}))])
+    links = TableLinks([0, 100, 300], [link_with(0, {1: 1}), link_with(1, {1: 1}, event_before=FOREVER), newest])
+    assert links.sunk_before() == expected
+    for at in range(expected, 500):
+        assert all(rule.event_before <= at for link in links.overlapping(at, at) for rule in link.rules_of(1))
+    assert [link.window_start for link in links.overlapping(100, 300)] == [300, 100]
+    assert links.overlapping(200, 299) == []
