@@ -52,6 +52,7 @@ from ..state.trim_queue import MAX_NOTED
 logger = logging.getLogger(__name__)
 
 _ROWS_PER_ITEM = 4  # rows that a shared scan may pass per item; a separate scan costs as much
+_SHORT_LOG = 16  # checked entries whose records are cheaper to read again than the rows of a new one
 _LIVE_ROWS = 1_000  # live rows that a search for tombstones may pass, plus a few per tombstone found
 
 _Row = tuple[bytes, bytes]
@@ -233,8 +234,8 @@ class OldEntries:
                 gone = last if is_system(key) else gone  # nobody watches links
                 items = sorted({item for _, one in records for item in keys_with_rows(one.kinds, one.keys)})
                 step = 1 if is_system(key) else core.settings.slice_rows  # links are large
-                at = 0
-                while at < len(items) and last > 1:
+                at = len(items) if last == 1 or self._has_only_new_items(timeline, records) else 0
+                while at < len(items):
                     if at:
                         yield
                         timeline = core.read_only(key)
@@ -253,6 +254,17 @@ class OldEntries:
                 yield
                 timeline = core.read_only(key)
         return timeline
+
+    def _has_only_new_items(self, timeline: Timeline, records: list[tuple[int, Record]]) -> bool:
+        """Return whether a short log shows by itself that no entry up to the last of `records` hides a row.
+
+        Among many timelines the rows are in no cache, and reading them costs several times as much as writing them did.
+        """
+        if timeline.floor or timeline.cleared or timeline.checked > _SHORT_LOG:
+            return False
+        log = self._records(timeline.key, 1, timeline.checked, any_age=True) + records
+        items = [item for _, record in log for item in record.keys]
+        return len(log) == records[-1][0] and len(set(items)) == len(items)
 
     def _rows_of(self, key: bytes, items: list[bytes]) -> tuple[list[_Row], int]:
         """Return all rows of the first few `items` (ascending), maybe with others, and how many items that covers."""

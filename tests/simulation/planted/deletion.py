@@ -195,6 +195,13 @@ BUGS = [
         schedule="test_entries_of_live_items_stay_for_watches_until_one_is_replaced",
     ),
     Bug(
+        "part of a log taken for all of it",
+        "only the whole log shows that an entry replaces nothing",
+        [Edit("OldEntries._has_only_new_items", "len(log) == records[-1][0] and ", "")],
+        plans="old entries",
+        schedule="test_a_replaced_row_goes_whichever_checked_entry_has_written_it",
+    ),
+    Bug(
         "tombstones dropped without a trace",
         "a block that is linked after the tombstones of its items went stays hidden",
         [Edit("OldEntries._drop_deletions", "max(timeline.wiped, last - 1)", "timeline.wiped")],

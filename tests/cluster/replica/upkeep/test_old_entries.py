@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import replace
 from random import Random
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -162,6 +163,28 @@ def test_entries_of_live_items_stay_for_watches_until_one_is_replaced() -> None:
     work(group)
     assert kinds_of(group, FIRST) == "LMRRRR" and group.shown(FIRST)[item_key(2)] == b"new"
     assert (followed(3), followed(4)) == ((STALE, 0), (OK, 1))
+
+
+def test_rows_are_not_read_while_a_short_log_has_only_new_items(monkeypatch: pytest.MonkeyPatch) -> None:
+    group = ScriptedGroup(1, SETTINGS)
+    engine = group.members[FIRST].engine
+    monkeypatch.setattr(engine, "scan", scan := Mock(wraps=engine.scan))
+    for first in (1, 3):
+        group.put_many(FIRST, first, first + 1)
+        scan.reset_mock()
+        work(group)
+        assert group.replica(FIRST).core.timeline(ALICE).checked == first + 1
+        assert scan.called and not any(call.args[0].startswith(b"R" + ALICE) for call in scan.call_args_list)
+
+
+def test_a_replaced_row_goes_whichever_checked_entry_has_written_it() -> None:
+    for replaced in range(1, 6):  # more entries than a slice reads
+        group = ScriptedGroup(1, SETTINGS)
+        group.put_many(FIRST, 1, 5)
+        work(group)
+        assert group.put(FIRST, ALICE, rid(6), [(replaced, b"", b"new")]) == (OK, 6)
+        work(group)
+        assert kinds_of(group, FIRST).count("R") == 5
 
 
 def test_a_change_after_a_visit_was_planned_gets_its_own() -> None:
