@@ -140,6 +140,9 @@ class RocksEngine:
         options.set_max_manifest_file_size(_RECORD_FILE_BYTES)
         options.set_manifest_preallocation_size(_RECORD_FILE_BYTES // 16)
         options.set_max_open_files(512)
+        # Sinks, rejoins and backups pass through the files in order, but with a scan for each timeline, so RocksDB does
+        # not read ahead for them. The kernel does, unless it is told that all reads are random.
+        options.set_advise_random_on_open(False)
         # Else a new file goes to the disk all at once, and flushes of the log wait behind it for a tenth of a second.
         options.set_bytes_per_sync(1 << 20)
         options.add_compact_on_deletion_collector_factory(*_COMPACT_WHERE_DELETED)
