@@ -68,6 +68,7 @@ class SizeRun:
     async def run(self, mix_s: float) -> None:
         """Run all phases. Raises RuntimeError if an item is wrong."""
         data = self._data
+        await self._sink("first")  # the very first run reads all rows; on a schedule it comes while there are few
         async with self._phase("load"):
             await self._load()
         async with self._phase("mix") as figures:
@@ -75,9 +76,7 @@ class SizeRun:
             bench = Bench(lambda _: subject, reads=data, writes=data, mix=data)
             figures["calls_per_s"] = round((await bench.slice(WORKLOADS["mix64"], mix_s)).items_per_s)
         async with self._phase("sink") as figures:
-            settings = settings_of(self._config.sink)
-            report = await run_sink(self._store, TABLE, before=self._times[PER_PASS], settings=settings, run="size")
-            figures["rows"] = report.rows
+            figures["rows"] = await self._sink("second")
             await until_evicted(self._store, WAIT_S)
         async with self._phase("rejoin"):
             await rejoin(self._store, self._folder)
@@ -98,6 +97,11 @@ class SizeRun:
                 await self._table.put_many([(owner, at, data.value(owner, at)) for owner in owners for at in times])
 
         await asyncio.gather(*(caller() for _ in range(_CALLS_AT_ONCE)))
+
+    async def _sink(self, run: str) -> int:
+        """Sink the items of the first pass, and return their number."""
+        settings = settings_of(self._config.sink)
+        return (await run_sink(self._store, TABLE, before=self._times[PER_PASS], settings=settings, run=run)).rows
 
     def _restart(self) -> None:
         from timetier.actors.control.launch import start_cluster, stop_cluster  # only after Ray's settings are applied
