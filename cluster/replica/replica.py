@@ -498,9 +498,11 @@ class Replica(Member):
 
     @property
     def waits_for_disk(self) -> bool:
-        """Whether the outbox, a vote of this replica, `lives` or the journal waits for the engine to flush."""
+        """Whether the outbox, a vote of this replica, `lives`, the journal or an eviction waits for a flush."""
         durable = self.core.durable
         if self.proposer.waits_for_disk or self._has_unflushed_records or self.core.journal.compared_batch > durable:
+            return True
+        if self.core.eviction_batch > durable:
             return True
         for after, _, _ in self.core.messages:
             if after > durable:

@@ -109,6 +109,7 @@ class TimelinesByBucket(Timelines):
 
 FIRST_INCARNATION = 1
 MAX_ENTRY = (1 << 62) - 1  # of entries, rounds and boots: below the limits of the on-disk formats
+MAX_UNFLUSHED = 250  # timelines that an eviction passes over because their state is not durable
 
 _EMPTY = Timeline(b"", TimelineMark())
 _NO_MARK = TimelineMark().encode()
@@ -158,6 +159,7 @@ class ReplicaState:
         self.deletion_time_us = deletion_time_us or wall_us
         self.counters = counters
         self.durable = 0
+        self.eviction_batch = 0  # engine batch that must be durable before more timelines can leave memory
         self.adaptive_timeout = AdaptiveTimeout()  # times of proposals, from the first sending to the majority
         self.versions = VersionTracker(versions)
         self.lives: dict[int, Life] = {}
@@ -605,12 +607,26 @@ class ReplicaState:
         surplus = len(self._timelines) - self.settings.timelines_in_memory
         if surplus <= 0:
             return
-        idle = (t for t in self._timelines.values() if not (t.busy or t.dirty > self.durable))
-        leaving = list(itertools.islice(idle, surplus))
+        leaving = list(itertools.islice(self._evictable(), surplus))
         self._mark_many([timeline for timeline in leaving if timeline.key in self.unmarked])
         for timeline in leaving:
             if timeline.key in self._timelines:  # else its mark has failed
                 self.evict(timeline)
+
+    def _evictable(self) -> Iterator[Timeline]:
+        """Yield the idle timelines whose state is durable. If many others only lack a flush, ask for one, and stop.
+
+        A replica that copies from its peers owes nobody an answer, so nothing else would make it flush.
+        """
+        unflushed = 0
+        for timeline in self._timelines.values():
+            if timeline.busy:
+                continue
+            if timeline.dirty <= self.durable:
+                yield timeline
+            elif (unflushed := unflushed + 1) >= MAX_UNFLUSHED:
+                self.eviction_batch = timeline.dirty
+                return
 
     def evict(self, timeline: Timeline) -> None:
         """Drop a timeline from memory. Nothing may be in progress on it."""

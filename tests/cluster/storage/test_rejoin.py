@@ -5,16 +5,20 @@ from __future__ import annotations
 import asyncio
 import json
 import shutil
+import time
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
+from random import Random
 from typing import Any
 
 import pytest
 from clusters.clocked_cluster import ClockedCluster, play
 from clusters.storage_cluster import BUCKETS, StorageCluster
 from support import fast_forward
-from support.waiting import wait_for
+from support.waiting import TIMEOUT_S, wait_for
+from timetier.cluster.client.transport.reads_and_writes import write
+from timetier.cluster.client.transport.write_requests import PlainPuts
 from timetier.cluster.config.model import StorageConfig
 from timetier.cluster.errors import Unavailable
 from timetier.cluster.keys import item_key, timeline_key
@@ -30,6 +34,8 @@ from timetier.cluster.messages import (
     pack_u32,
     unpack_i64,
 )
+from timetier.cluster.scripting.drive import drive
+from timetier.cluster.scripting.view import View
 from timetier.cluster.storage.life_cycle import REOPEN_S
 from timetier.cluster.storage.rocksdb.flush_watermark import read_watermark
 from timetier.cluster.storage.service import StorageService
@@ -273,3 +279,30 @@ def test_a_learner_votes_only_after_a_whole_comparison_with_one_peer(tmp_path: P
         assert await cluster.values("alice") == [b"first", b"second"]
 
     play(tmp_path, steps)
+
+
+@pytest.mark.long
+def test_a_replica_copies_more_timelines_than_it_keeps_in_memory(tmp_path: Path) -> None:
+    async def run() -> None:
+        count, limit, most = 4_000, 1_000, 0
+        async with StorageCluster(tmp_path, CONFIG.model_copy(update={"timelines_in_memory": limit})) as cluster:
+            timelines = [timeline_key(b"t", b"%d" % number, BUCKETS) for number in range(count)]
+            view = View(cluster.topology, now=time.monotonic, random=Random(1))
+            puts = PlainPuts(timelines, [item_key(1)] * count, [b"x"] * count)
+            assert await drive(write(view, puts, TIMEOUT_S), cluster.client) == [1] * count
+            await cluster.stop(LOST)
+            shutil.rmtree(tmp_path / f"storage-0-{LOST}")
+            service = await cluster.start(LOST, may_format=False, may_learn=True)
+
+            def votes() -> bool:
+                nonlocal most
+                if (replica := service._life.replica) is not None and not replica.waits_for_disk:
+                    held = filter(None, map(replica.core.peek, timelines))
+                    most = max(most, sum(one.dirty > replica.core.durable for one in held))
+                assert most < 3 * limit, "copied timelines are not flushed, so none can leave memory"
+                return state(service) == "voting"
+
+            await wait_for(votes, "the rejoin")
+            assert most > 0
+
+    asyncio.run(run())
