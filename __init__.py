@@ -152,7 +152,7 @@ def connect(
     from .cluster.client.sync_store import Store
 
     if _is_gateway(address, namespace, token, ca_file):
-        from .cluster.remote.store import connect as open_remote
+        from .cluster.http.client.store import connect as open_remote
 
         return Store.open(lambda: open_remote(str(address), token, ca_file))
     from .actors.client.connection import connect_async as open_async
@@ -172,7 +172,7 @@ async def connect_async(
 
     if _is_gateway(address, namespace, token, ca_file):
         await asyncio.to_thread(_import_remote)
-        from .cluster.remote.store import connect as open_remote
+        from .cluster.http.client.store import connect as open_remote
 
         return cast("AsyncStore", await open_remote(str(address), token, ca_file))  # it is registered as one
     await asyncio.to_thread(_import_connection)
@@ -210,7 +210,7 @@ def _is_gateway(address: object, namespace: str, token: str | None, ca_file: str
 
 
 def _import_remote() -> None:
-    from .cluster.remote import store  # noqa: F401
+    from .cluster.http.client import store  # noqa: F401
 
 
 def _import_connection() -> None:

@@ -2,11 +2,15 @@
 
 Each folder imports only those below it:
 
-    control/   start, stop and resize a cluster; its status and alarms; the dashboard
-    nodes/     the actors of storage, cache and cold nodes
-    client/    connect an application to a cluster (independent of nodes/)
-    router/    the Router, which holds the topology and schedules the sink
-    runtime/   Ray itself: start and join it, processes, metrics, TLS
+    control/     start, stop, resize, restart and upgrade a cluster
+    web/         the actors of the gateways and of the dashboard
+    scaling/     the actors that add cache nodes, and move buckets and blocks
+    monitoring/  status, alarms, metrics and logs
+    lifecycle/   create, find and stop actors
+    nodes/       the actors of storage, cache and cold nodes
+    client/      connect an application to a cluster (independent of nodes/)
+    router/      the Router, which holds the topology and schedules the sink and backups
+    runtime/     Ray itself: start and join it, processes, metrics, TLS
 
 `temporary.py` runs a cluster for the length of a `with` block. `ray_head.py` is a replacement for `ray start`.
 """

@@ -21,7 +21,7 @@ from .runtime.ray_session import connect_ray, is_connected
 
 if TYPE_CHECKING:
     from ..cluster.config.model import Config
-    from .control.node_lifecycle import Progress
+    from .lifecycle.node_lifecycle import Progress
 
 
 @contextlib.contextmanager

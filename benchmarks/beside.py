@@ -344,8 +344,8 @@ def start_tabs(address: str) -> subprocess.Popen[bytes]:
 async def open_dashboard() -> AsyncIterator[None]:
     """Run the dashboard with its pages open in another process while the body runs."""
     import ray
-    from timetier.actors.control.actor_calls import wait_until_gone
-    from timetier.actors.control.dashboard import start_dashboard
+    from timetier.actors.lifecycle.actor_calls import wait_until_gone
+    from timetier.actors.web.dashboard import start_dashboard
 
     actor = start_dashboard(NAMESPACE)
     place: Any = await asyncio.to_thread(ray.get, actor.place.remote(), timeout=_START_S)

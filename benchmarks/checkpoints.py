@@ -28,8 +28,8 @@ from langgraph.graph import START, MessagesState, StateGraph
 from timetier.actors.control.gateways import start_gateways
 from timetier.actors.temporary import running_cluster
 from timetier.cluster.config.model import GatewayConfig, load_config
-from timetier.cluster.gateway.rights import VERBS, Rights
-from timetier.cluster.gateway.tokens import create_token
+from timetier.cluster.http.gateway.rights import VERBS, Rights
+from timetier.cluster.http.gateway.tokens import create_token
 from timetier.integrations.langgraph import TimeTierSaver
 
 from .harness.command import Output, Report, output_options, progress, temporary_folder

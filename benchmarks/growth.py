@@ -29,7 +29,7 @@ from timetier.actors.client.connection import ClusterStore, connect_async
 from timetier.actors.temporary import running_cluster
 from timetier.cluster.config.model import Config, load_config
 from timetier.cluster.keys import buckets_of, timeline_key
-from timetier.cluster.routing import Routing
+from timetier.cluster.placement.routing import Routing
 from timetier.jobs.bench.data import Dataset
 
 from .harness.command import Output, output_options

@@ -29,7 +29,7 @@ from timetier.cluster.cache.reader.settings import ReaderSettings
 from timetier.cluster.client.arguments import item_queries, page_queries
 from timetier.cluster.client.transport.read_requests import item_results, page_results
 from timetier.cluster.client.types import to_pages
-from timetier.cluster.incarnations import Incarnations
+from timetier.cluster.identity.incarnations import Incarnations
 from timetier.cluster.keys import MIN_TIMESTAMP, digest_seed, item_key, priority_index, timeline_digest, timeline_key
 from timetier.cluster.messages import (
     PUT,

@@ -1,10 +1,12 @@
 """Everything in TimeTier that does not need Ray.
 
-The files here are the model that all parts share. Read `keys.py` first (how timelines and items are named), then
-`topology.py` and `routing.py` (which nodes serve them), and `errors.py`. The folders, from the bottom up:
+Read `keys.py` first (how timelines and items are named), then `placement/` (which nodes serve them) and `errors.py`.
+`version.py` and `gates.py` say which releases work together, and `service.py` is the interface of every node.
+The folders, from the bottom up:
 
-- `support/`, `config/`, `static_map/`, `messages/`, `carriers/`, `scripting/`, `blocks/`: what all nodes build on;
+- `timelines/`, `placement/`, `identity/`, `blocks/`: the model that all parts share;
+- `support/`, `config/`, `messages/`, `carriers/`, `scripting/`, `logs/`, `object_stores/`: what nodes build on;
 - `replica/` (the protocol) in `storage/` (its node), `cache/`, `cold/`: the three tiers;
-- `client/`, `datasets/`: what applications call;
+- `client/`, `datasets/`, `http/`: what applications call;
 - `sink/`, `scaling/`, `backup/`, `admin/`, `dashboard/`: work on a whole cluster.
 """

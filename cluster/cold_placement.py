@@ -2,6 +2,9 @@
 
 A cluster at rest has one placement. While its blocks move to another store it has two, whose groups have different
 numbers: links name the group, and so the store.
+
+This file can't move into `placement/`: during an upgrade, two releases pass `ObjectPrefix` to each other by `pickle`,
+which names its module.
 """
 
 from __future__ import annotations

@@ -6,8 +6,8 @@ from typing import Any, Protocol
 
 from .carriers.base import Reply
 from .messages import Message
+from .placement.topology import Topology
 from .support.counters import Counters
-from .topology import Topology
 
 
 class Service(Protocol):

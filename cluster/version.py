@@ -12,7 +12,7 @@ from typing import Any
 
 from .errors import ConfigError
 
-__version__ = "0.4.0"
+__version__ = "0.4.1"
 
 CLUSTER_VERSION = 2
 """The newest cluster version that this release knows. Releases with the same one differ in no format."""

@@ -192,8 +192,8 @@ def own_prefix(below: ObjectPrefix, *, keep: bool) -> Iterator[ObjectPrefix]:
     """Yield a new prefix that has passed the probe. Unless `keep`, empty it at the end, even after an error."""
     import asyncio
 
-    from ..cluster.objects.cloud import open_store
-    from ..cluster.objects.probe import probe
+    from ..cluster.object_stores.cloud import open_store
+    from ..cluster.object_stores.probe import probe
 
     prefix = ObjectPrefix(f"{below.url}/demo-{secrets.token_hex(6)}", below.endpoint, below.region)
     store = open_store(prefix.url, prefix.endpoint, prefix.region)
@@ -451,7 +451,7 @@ def _wait_until_all_serve(since: float) -> float:
 
 
 def _nodes() -> list[dict[str, Any]]:
-    from ..actors.control.status import cluster_status
+    from ..actors.monitoring.status import cluster_status
 
     return list(cluster_status(NAMESPACE)["nodes"])
 
@@ -463,7 +463,7 @@ def _read_newest(
     table: Table, expected_items: Expected, report: DemoReport, rng: random.Random, advance: Progress
 ) -> None:
     """Read the newest page of timelines that were active in the last year, and compare its ages with all items'."""
-    from ..cluster.ages import BIN_NAMES, edges_of
+    from ..cluster.timelines.ages import BIN_NAMES, edges_of
 
     now_us = time.time_ns() // 1_000
     edges = edges_of(now_us, int(MICROSECONDS))
@@ -484,7 +484,7 @@ def _read_newest(
 
 def _up_to_age(timestamps: list[int], edges: list[int]) -> list[float]:
     """Return the share of timestamps up to each age, the youngest first."""
-    from ..cluster.ages import BINS, bin_of, youngest_first
+    from ..cluster.timelines.ages import BINS, bin_of, youngest_first
 
     counts = Counter(bin_of(timestamp, edges) for timestamp in timestamps)
     sums = itertools.accumulate(youngest_first([counts[number] for number in range(BINS)]))

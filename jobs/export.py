@@ -24,13 +24,13 @@ import pyarrow.compute as pc
 import pyarrow.fs
 import pyarrow.parquet
 
-from ..cluster import chunks
 from ..cluster.backup.redacted_uri import RedactedUri
 from ..cluster.backup.target import Target
 from ..cluster.client.types import Item
 from ..cluster.errors import InvalidRequest, Unavailable
-from ..cluster.objects.files import BucketFiles
+from ..cluster.object_stores.files import BucketFiles
 from ..cluster.support.durable_file import sync_folder
+from ..cluster.timelines import chunks
 from .loading.item_fields import BASE64_SUFFIX
 
 SCHEMA = pa.schema({"owner": pa.binary(), "timestamp": pa.int64(), "id": pa.binary(), "value": pa.binary()})

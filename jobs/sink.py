@@ -30,6 +30,7 @@ from ..cluster.errors import ConfigError, InvalidRequest, TimeTierError, Unavail
 from ..cluster.keys import MAX_TIMESTAMP, MIN_TIMESTAMP, is_parts_table, main_table
 from ..cluster.logs.writer import start_log, stop_log
 from ..cluster.messages import CLOCK_TOLERANCE_US
+from ..cluster.placement.topology import Topology
 from ..cluster.scripting.clocks import cluster_time
 from ..cluster.scripting.drive import drive
 from ..cluster.sink.plan import CutOffs, chosen_cut_offs, wait_limit_of
@@ -37,7 +38,6 @@ from ..cluster.sink.script import SinkProgress, SinkReport, TableSink, sink
 from ..cluster.sink.settings import SinkSettings, settings_of
 from ..cluster.sink.storage_calls import strong_links, tables_in_use
 from ..cluster.support import formatting
-from ..cluster.topology import Topology
 from ..cluster.version import why_too_old
 from .time_argument import TIME
 

@@ -27,7 +27,7 @@ IMPORTS_BY_NAME = {
     "actors/runtime/actor_classes.py": "finds the class of an actor for pickle",
     "cluster/support/lazy_numpy.py": "NumPy, when it is first used",
     "__init__.py": "public names, when they are first used",
-    "cluster/objects/client.py": "none: it looks whether obstore is installed",
+    "cluster/object_stores/client.py": "none: it looks whether obstore is installed",
     "cluster/support/native_code.py": "the optional modules in C",
     "actors/runtime/ray_internals.py": "private modules of Ray",
 }
@@ -190,7 +190,8 @@ def test_a_storage_node_imports_only_what_it_needs() -> None:
     folders = {name.split(".")[2] for name in modules if name.startswith("timetier.cluster.") and name.count(".") > 2}
     assert folders <= {
         *("blocks", "cache", "replica", "storage"),
-        *("carriers", "config", "logs", "messages", "objects", "scripting", "static_map", "support"),
+        *("carriers", "config", "logs", "messages", "object_stores", "scripting", "support"),
+        *("identity", "placement", "timelines"),
     }
 
 

@@ -11,9 +11,9 @@ import pytest
 import timetier
 from servers.gateway import ServedGateway, serve_gateway
 from support.npm import ROOT, copy_package, shell
-from timetier.cluster.gateway.rights import VERBS
-from timetier.cluster.rest.errors import CODES
-from timetier.cluster.topology import TablePolicy
+from timetier.cluster.http.gateway.rights import VERBS
+from timetier.cluster.http.schema.errors import CODES
+from timetier.cluster.placement.topology import TablePolicy
 
 CLIENT = "clients/typescript"
 

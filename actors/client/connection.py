@@ -23,9 +23,9 @@ from ...cluster.client.sync_store import Store
 from ...cluster.client.table import AsyncTable
 from ...cluster.config.model import Config, SinkConfig
 from ...cluster.errors import ConfigError, InvalidRequest, TimeTierError, Unavailable
+from ...cluster.placement.topology import Topology
 from ...cluster.scripting.view import settings_of
 from ...cluster.support import formatting
-from ...cluster.topology import Topology
 from ..router.stub import RouterStub, check_version, decode_topology
 from ..runtime.blocking_calls import in_thread
 from ..runtime.forks import inherits_ray

@@ -12,7 +12,7 @@ from ...cluster.client.sync_store import Store, opener_of
 from ...cluster.client.table import AsyncTable
 from ...cluster.client.watch import AsyncWatch
 from ...cluster.client.watch_marks import NO_CLUSTER, After, mark_of
-from ...cluster.topology import TablePolicy
+from ...cluster.placement.topology import TablePolicy
 from ..runtime.blocking_calls import in_thread
 
 

@@ -12,11 +12,12 @@ from collections import deque
 from collections.abc import Mapping
 from typing import Any
 
-from ...cluster.carriers.base import Address, CallError, Then, begin_task, decode_answer
+from ...cluster.carriers.base import CallError, Then, begin_task, decode_answer
 from ...cluster.errors import ProtocolError
 from ...cluster.messages import Message, encode
+from ...cluster.placement.address import Address
+from ...cluster.placement.topology import Topology
 from ...cluster.support.counters import Counters
-from ...cluster.topology import Topology
 from ..runtime.blocking_calls import in_thread, ray_future
 from ..runtime.ray_session import get_actor, is_ray_client
 

@@ -10,9 +10,9 @@ from ...cluster.carriers.direct import DirectCarrier, host_id
 from ...cluster.client.store import AsyncStore
 from ...cluster.config.model import Config
 from ...cluster.errors import Unavailable
-from ...cluster.identity import is_in_use
+from ...cluster.identity.folder_identity import is_in_use
+from ...cluster.placement.topology import Topology
 from ...cluster.scripting.view import settings_of
-from ...cluster.topology import Topology
 from ..router.stub import TOPOLOGY_FILE, decode_topology_file
 from ..runtime.tls import client_tls
 

@@ -1,11 +1,8 @@
-"""Operating a cluster: what the commands `up`, `down`, `status`, `scale` and `dashboard` do. Read `launch.py` first.
+"""What operators do to a cluster: start, stop, resize, restart and upgrade it. These functions run in a command.
 
-From the top down, each importing only later ones:
+Read `launch.py` first.
 
-- commands: `upgrade.py`, `restart.py`, `launch.py`, `scale.py`, `scale_cold.py`, `rebuild.py`, `gateways.py`;
-- actors that work in the background: `autoscaler.py`, `bucket_mover.py`, `block_mover.py`, `dashboard.py`,
-  `gateway_actor.py`;
-- `status.py` collects the actors' reports, `alarms.py` derives the alarms from them (add a new alarm there), and
-  `availability.py` which calls can be served;
-- shared steps: `node_lifecycle.py`, `actor_calls.py`.
+- Resizing: `scale.py`, `scale_cold.py`, `gateways.py`. `rebuild.py` refills a cold node.
+- One actor at a time: `restart.py` (by `restart_rules.py`), `upgrade.py`, `rotation.py`, all under `change_lock.py`.
+- Checks before a change: `environment_check.py`, `running_config.py`.
 """

@@ -14,10 +14,7 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from ...cluster.config.model import Config
 from ...cluster.config.placement import NodePlace, selector
-from ..runtime.actor_classes import remote_class
-from ..runtime.environments import pin_options
-from ..runtime.names import AWAY, FINAL_STATES, SERVING, STARTING, gateway_name, is_gateway, place_of_gateway
-from .actor_calls import (
+from ..lifecycle.actor_calls import (
     CALL_S,
     call_actor,
     cluster_python,
@@ -27,8 +24,11 @@ from .actor_calls import (
     stop_actors,
     wait_until_gone,
 )
-from .gateway_actor import GatewayActor, gateway_fingerprint
-from .status import gateway_statuses
+from ..monitoring.status import gateway_statuses
+from ..runtime.actor_classes import remote_class
+from ..runtime.environments import pin_options
+from ..runtime.names import AWAY, FINAL_STATES, SERVING, STARTING, gateway_name, is_gateway, place_of_gateway
+from ..web.gateway_actor import GatewayActor, gateway_fingerprint
 
 _POLL_S = 0.1
 _THREADS = 4  # of an actor: it tells its status while it drains

@@ -15,18 +15,8 @@ import ray
 
 from ...cluster.config.model import Config
 from ...cluster.errors import ConfigError, TimeTierError, Unavailable
-from ...cluster.identity import Refused
-from ..router.actor import RETRY_S, Router
-from ..router.copies import Copies
-from ..router.sink_jobs import stop_sink_jobs
-from ..router.storage_access import StorageAccess
-from ..router.stub import check_version
-from ..runtime import ray_internals
-from ..runtime.environments import last_pinned_python, own_environment, pin_options, read_record
-from ..runtime.names import FINAL_STATES, ROUTER, SERVING_STATES
-from ..runtime.ray_nodes import ON_THE_HEAD, alive_machines, nodes_away
-from ..runtime.ray_session import connect_ray
-from .actor_calls import (
+from ...cluster.identity.folder_identity import Refused
+from ..lifecycle.actor_calls import (
     CALL_S,
     CONCURRENT_CALLS,
     STOP_S,
@@ -38,15 +28,25 @@ from .actor_calls import (
     stop_actors,
     wait_until_gone,
 )
-from .autoscaler import start_autoscaler, stop_autoscaler
-from .block_mover import start_block_mover
-from .bucket_mover import start_bucket_mover
+from ..lifecycle.node_lifecycle import REPORT_EVERY_S, Progress, node_spec, start_node, wait_until_ready
+from ..monitoring.node_ends import revive_stranded
+from ..monitoring.status import STATUS_S, actor_statuses, cluster_status
+from ..router.actor import RETRY_S, Router
+from ..router.copies import Copies
+from ..router.sink_jobs import stop_sink_jobs
+from ..router.storage_access import StorageAccess
+from ..router.stub import check_version
+from ..runtime import ray_internals
+from ..runtime.environments import last_pinned_python, own_environment, pin_options, read_record
+from ..runtime.names import FINAL_STATES, ROUTER, SERVING_STATES
+from ..runtime.ray_nodes import ON_THE_HEAD, alive_machines, nodes_away
+from ..runtime.ray_session import connect_ray
+from ..scaling.autoscaler import start_autoscaler, stop_autoscaler
+from ..scaling.block_mover import start_block_mover
+from ..scaling.bucket_mover import start_bucket_mover
 from .environment_check import check_environment
 from .gateways import stop_gateways
-from .node_ends import revive_stranded
-from .node_lifecycle import REPORT_EVERY_S, Progress, node_spec, start_node, wait_until_ready
 from .running_config import refuse_another
-from .status import STATUS_S, actor_statuses, cluster_status
 
 
 def start_cluster(

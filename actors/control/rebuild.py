@@ -12,10 +12,10 @@ from typing import Any
 import ray
 
 from ...cluster.errors import InvalidRequest, Unavailable
-from ...cluster.topology import Topology
+from ...cluster.placement.topology import Topology
+from ..lifecycle.actor_calls import call_actor, current_topology, find_actor, running_router, wait_until_gone
+from ..lifecycle.node_lifecycle import start_nodes
 from ..runtime.names import REFUSED, STARTING
-from .actor_calls import call_actor, current_topology, find_actor, running_router, wait_until_gone
-from .node_lifecycle import start_nodes
 
 _STATUS_S = 10.0
 _POLL_S = 0.2

@@ -18,18 +18,18 @@ import ray
 from ...cluster.config.changes import changed_keys, check_while_running, fingerprint
 from ...cluster.config.model import Config
 from ...cluster.errors import ConfigError, InvalidRequest, TimeTierError, Unavailable
-from ...cluster.topology import Topology
+from ...cluster.placement.topology import Topology
+from ..lifecycle.actor_calls import STOP_S, call_actor, current_topology, find_actor, running_router
+from ..lifecycle.node_lifecycle import REPORT_EVERY_S, node_spec, start_node, stop_unpublished
+from ..monitoring.status import actor_statuses, gateway_statuses
 from ..router.changes import successor
 from ..runtime.names import AUTOSCALER, AWAY, DASHBOARD, FINAL_STATES, SERVING_STATES
 from ..runtime.ray_nodes import alive_machines, nodes_away
-from .actor_calls import STOP_S, call_actor, current_topology, find_actor, running_router
-from .autoscaler import start_autoscaler, stop_autoscaler
+from ..scaling.autoscaler import start_autoscaler, stop_autoscaler
 from .change_lock import change_lock
 from .gateways import create_gateways, older_gateways, wait_for_gateways
-from .node_lifecycle import REPORT_EVERY_S, node_spec, start_node, stop_unpublished
 from .restart_rules import Status, in_order, why_not_now, why_not_serving
 from .running_config import running_config
-from .status import actor_statuses, gateway_statuses
 
 _POLL_S = 0.2
 HOLD_S = 120.0  # longer than any step between two renewals; after a crash the sink's schedule resumes by itself

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any
 
-from ...cluster.topology import Topology
+from ...cluster.placement.topology import Topology
 from ..runtime.names import AWAY, SERVING, SERVING_STATES
 
 Status = Mapping[str, Any]

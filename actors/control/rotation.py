@@ -9,11 +9,11 @@ from collections.abc import Callable, Collection
 from typing import Any
 
 from ...cluster.errors import InvalidRequest, Unavailable
+from ..lifecycle.actor_calls import call_actor, current_topology, running_router
+from ..monitoring.status import actor_statuses
 from ..router.changes import ANNOUNCED, AT_REST, SWITCHED
-from .actor_calls import call_actor, current_topology, running_router
 from .change_lock import change_lock
 from .restart import wait_while
-from .status import actor_statuses
 
 CLIENTS_S = 10.0  # for clients to reconnect; the connections of later ones are closed, and they retry their calls
 _STEPS = (AT_REST, ANNOUNCED, SWITCHED)

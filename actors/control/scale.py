@@ -23,12 +23,12 @@ import time
 from typing import Any
 
 from ...cluster.config.model import Config
-from .actor_calls import STOP_S, call_actor, running_router
-from .autoscaler import start_autoscaler
-from .bucket_mover import start_bucket_mover
-from .idle_exit import accepting_actor
-from .node_lifecycle import DRAIN_S, Progress, admit, remove_surplus, set_cache_nodes, start_nodes
-from .status import cluster_status, rebalancing_status
+from ..lifecycle.actor_calls import STOP_S, call_actor, running_router
+from ..lifecycle.idle_exit import accepting_actor
+from ..lifecycle.node_lifecycle import DRAIN_S, Progress, admit, remove_surplus, set_cache_nodes, start_nodes
+from ..monitoring.status import cluster_status, rebalancing_status
+from ..scaling.autoscaler import start_autoscaler
+from ..scaling.bucket_mover import start_bucket_mover
 
 
 def scale_cluster(

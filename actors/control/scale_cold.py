@@ -12,14 +12,14 @@ from typing import Any, Final, Literal
 from ...cluster.cold_placement import ObjectPrefix
 from ...cluster.config.model import Config
 from ...cluster.errors import InvalidRequest
-from ...cluster.topology import Topology
+from ...cluster.placement.topology import Topology
+from ..lifecycle.actor_calls import call_actor, cluster_python, current_topology, running_router
+from ..lifecycle.idle_exit import accepting_actor
+from ..lifecycle.node_lifecycle import Progress, admit, remove_surplus, start_nodes
+from ..monitoring.status import cold_rebalancing_status
 from ..router.state import NamesInUse
 from ..runtime.store_trial import try_object_store
-from .actor_calls import call_actor, cluster_python, current_topology, running_router
-from .block_mover import start_block_mover
-from .idle_exit import accepting_actor
-from .node_lifecycle import Progress, admit, remove_surplus, start_nodes
-from .status import cold_rebalancing_status
+from ..scaling.block_mover import start_block_mover
 
 DISKS: Final = "disks"
 _WAKE_S = 600.0  # includes the start of a process

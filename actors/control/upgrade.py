@@ -18,10 +18,7 @@ import ray
 
 from ...cluster.errors import InvalidRequest, TimeTierError, Unavailable
 from ...cluster.version import CLUSTER_VERSION, __version__
-from ..router.sink_jobs import ENDED
-from ..runtime.environments import Environment, own_environment
-from ..runtime.names import AUTOSCALER, BLOCK_MOVER, DASHBOARD, MOVER, ROUTER, SERVING, is_gateway
-from .actor_calls import (
+from ..lifecycle.actor_calls import (
     CALL_S,
     STOP_S,
     call_actor,
@@ -30,18 +27,21 @@ from .actor_calls import (
     running_actors,
     running_router,
 )
-from .autoscaler import start_autoscaler
-from .block_mover import start_block_mover
-from .bucket_mover import start_bucket_mover
+from ..lifecycle.node_lifecycle import node_spec, start_node
+from ..monitoring.status import STATUS_S, actor_statuses, gateway_statuses
+from ..router.sink_jobs import ENDED
+from ..runtime.environments import Environment, own_environment
+from ..runtime.names import AUTOSCALER, BLOCK_MOVER, DASHBOARD, MOVER, ROUTER, SERVING, is_gateway
+from ..scaling.autoscaler import start_autoscaler
+from ..scaling.block_mover import start_block_mover
+from ..scaling.bucket_mover import start_bucket_mover
+from ..web.dashboard import start_dashboard
 from .change_lock import change_lock
-from .dashboard import start_dashboard
 from .environment_check import check_environment
 from .gateways import start_gateway, start_stand_in, waits_for_port, wanted_gateways
 from .launch import create_router
-from .node_lifecycle import node_spec, start_node
 from .restart import HOLD_S, RollingRestart, wait_while
 from .restart_rules import Status, why_not_serving
-from .status import STATUS_S, actor_statuses, gateway_statuses
 
 Tell = Callable[[str], None]
 

@@ -18,11 +18,11 @@ from ...cluster.cold.file_system import FilesBesideStorage
 from ...cluster.cold.object_service import ObjectColdService
 from ...cluster.cold.scrubber import ScrubSettings
 from ...cluster.cold.service import ColdService
-from ...cluster.identity import has_identity
+from ...cluster.identity.folder_identity import has_identity
 from ...cluster.logs.writer import flush_log
-from ...cluster.objects.cloud import open_store
+from ...cluster.object_stores.cloud import open_store
+from ...cluster.placement.topology import Topology
 from ...cluster.service import Service
-from ...cluster.topology import Topology
 from ..router.stub import TOPOLOGY_FILE, Backoff
 from .node_actor import NodeActor, NodeSpec
 

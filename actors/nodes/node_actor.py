@@ -32,13 +32,13 @@ from typing import Any, ClassVar, TypeVar
 
 import msgspec
 
-from ...cluster.carriers.base import Address, Reply, answer_frame
+from ...cluster.carriers.base import Reply, answer_frame
 from ...cluster.carriers.direct import DirectCarrier, DirectServer, host_id
 from ...cluster.config.budget import budget_mb, queued_mb, sends_mb
 from ...cluster.config.changes import fingerprint
 from ...cluster.config.model import Config
 from ...cluster.errors import TimeTierError, Unavailable
-from ...cluster.identity import FolderGone, FolderLocked, Identity, Refused, has_identity, open_identity
+from ...cluster.identity.folder_identity import FolderGone, FolderLocked, Identity, Refused, has_identity, open_identity
 from ...cluster.logs.busiest import CALLS, Counts, Sampler
 from ...cluster.logs.node_events import StateLog, peers_of, watch_peer
 from ...cluster.logs.slow_calls import SlowCalls
@@ -55,6 +55,8 @@ from ...cluster.messages import (
     StatusRequest,
     Write,
 )
+from ...cluster.placement.address import Address
+from ...cluster.placement.topology import Topology
 from ...cluster.service import Service
 from ...cluster.support.counters import Counters
 from ...cluster.support.durable_file import make_folder_durably, write_durably
@@ -63,7 +65,6 @@ from ...cluster.support.garbage_collector import collect_rarely
 from ...cluster.support.huge_pages import keep_in_huge_pages
 from ...cluster.support.latencies import Latencies
 from ...cluster.support.process_usage import loop_times, resident_mb
-from ...cluster.topology import Topology
 from ...cluster.version import release_facts, why_too_old
 from ..router.stub import (
     TOPOLOGY_FILE,

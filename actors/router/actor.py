@@ -26,16 +26,16 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import msgspec
 import ray
 
-from ...cluster.carriers.base import Address
 from ...cluster.cold_placement import ObjectPrefix
-from ...cluster.cold_rebalancing import paused, turned_back, with_rate
 from ...cluster.config.model import Config
 from ...cluster.config.placement import NodePlace
 from ...cluster.errors import InvalidRequest, OutcomeUnknown, TimeTierError, Unavailable
-from ...cluster.identity import Refused
+from ...cluster.identity.folder_identity import Refused
 from ...cluster.logs.topology_changes import topology_changes
 from ...cluster.logs.writer import flush_log
-from ...cluster.rebalancing import Rebalancing
+from ...cluster.placement.address import Address
+from ...cluster.placement.cold_rebalancing import paused, turned_back, with_rate
+from ...cluster.placement.rebalancing import Rebalancing
 from ...cluster.support.admission import overloaded
 from ...cluster.support.counters import Counters
 from ...cluster.version import release_facts

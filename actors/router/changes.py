@@ -17,9 +17,9 @@ from msgspec.structs import replace
 from ...cluster.backup.redacted_uri import RedactedUri
 from ...cluster.cold_placement import ColdPlacement, name_of
 from ...cluster.config.model import ColdConfig, Config
-from ...cluster.identity import Refused
+from ...cluster.identity.folder_identity import Refused
 from ...cluster.keys import digest_seed
-from ...cluster.topology import Topology
+from ...cluster.placement.topology import Topology
 from .table_policies import PolicyOverride
 
 AT_REST, ANNOUNCED, SWITCHED = "", "announced", "switched"

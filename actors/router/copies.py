@@ -22,7 +22,7 @@ from typing import Any, TypeVar
 from ...cluster.config.model import Config, ZonesConfig
 from ...cluster.config.placement import NodePlace, selector
 from ...cluster.errors import OutcomeUnknown, TimeTierError, Unavailable
-from ...cluster.identity import Refused
+from ...cluster.identity.folder_identity import Refused
 from ..runtime.blocking_calls import in_thread
 from ..runtime.store_trial import try_object_store
 from .copy_files import Found

@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from ...cluster.identity import IDENTITY_FILE, Refused, has_identity
+from ...cluster.identity.folder_identity import IDENTITY_FILE, Refused, has_identity
 from ...cluster.support.durable_file import make_folder_durably, private_opener, write_durably
 from .register import Copy, Kept, Request, handle
 

@@ -13,11 +13,11 @@ from collections.abc import Callable
 
 from ...cluster.carriers.base import Carrier
 from ...cluster.errors import TimeTierError
+from ...cluster.placement.topology import Topology
 from ...cluster.scripting.drive import drive
 from ...cluster.scripting.view import View
 from ...cluster.sink.ownership import NotOwner, check_prefix, follow_folders
 from ...cluster.sink.settings import SinkSettings
-from ...cluster.topology import Topology
 
 CHECK_S = 60.0  # two GETs each time
 FOLLOW_S = 1.0  # while a node of storage group 0 is silent

@@ -19,20 +19,20 @@ from typing import Any
 
 import msgspec
 
-from ...cluster.carriers.base import Address
 from ...cluster.cold_placement import ColdPlacement, ObjectPrefix
-from ...cluster.cold_rebalancing import ColdRebalancing, finished
 from ...cluster.config.changes import name_keys
 from ...cluster.config.fields import closed_keys
 from ...cluster.config.model import Config, load_config
 from ...cluster.config.placement import NodePlace, place_nodes
 from ...cluster.errors import Corrupt, InvalidRequest, Unavailable
-from ...cluster.identity import Refused, has_identity
-from ...cluster.rebalancing import Rebalancing
-from ...cluster.static_map import load_map
-from ...cluster.static_map.map import SHIPPED_BUCKETS, StaticMap
+from ...cluster.identity.folder_identity import Refused, has_identity
+from ...cluster.placement.address import Address
+from ...cluster.placement.cold_rebalancing import ColdRebalancing, finished
+from ...cluster.placement.rebalancing import Rebalancing
+from ...cluster.placement.static_map import load_map
+from ...cluster.placement.static_map.map import SHIPPED_BUCKETS, StaticMap
+from ...cluster.placement.topology import BEGINNING, COPYING, FIRST_FORMAT, FORMAT, SCALED_FORMAT, Restoring, Topology
 from ...cluster.support.durable_file import make_folder_durably, write_durably
-from ...cluster.topology import BEGINNING, COPYING, FIRST_FORMAT, FORMAT, SCALED_FORMAT, Restoring, Topology
 from ...cluster.version import CLUSTER_VERSION, FIRST_CLUSTER_VERSION, why_too_old
 from .changes import Changes, configured_placements, successor
 from .register import NO_BALLOT, Ballot, Copy

@@ -20,12 +20,12 @@ from ...cluster.client.catalog.table_listing import written_tables
 from ...cluster.client.transport.probes import Prober
 from ...cluster.client.transport.topology_poller import TopologyPoller
 from ...cluster.errors import TimeTierError
-from ...cluster.rebalancing import Rebalancing
+from ...cluster.placement.rebalancing import Rebalancing
+from ...cluster.placement.topology import Topology
 from ...cluster.scaling.mover import Mover, finish_steps
 from ...cluster.scripting.drive import drive
 from ...cluster.scripting.view import View, settings_of
 from ...cluster.sink.overdue import overdue_tables
-from ...cluster.topology import Topology
 from ..runtime.tls import client_tls
 from .prefix_watch import PrefixWatch
 from .state import RouterState

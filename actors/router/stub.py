@@ -13,8 +13,8 @@ from typing import Any
 import msgspec
 
 from ...cluster.errors import TimeTierError, Unavailable
+from ...cluster.placement.topology import FORMAT, Topology
 from ...cluster.support import formatting
-from ...cluster.topology import FORMAT, Topology
 from ...cluster.version import check_version as check_version
 from ..runtime.blocking_calls import in_thread, ray_future
 from ..runtime.names import ROUTER

@@ -17,8 +17,8 @@ from pydantic import ValidationError
 from ...cluster.config.model import Config, TableConfig
 from ...cluster.config.tables import check_table_name
 from ...cluster.errors import InvalidRequest
-from ...cluster.identity import Refused
-from ...cluster.topology import Topology
+from ...cluster.identity.folder_identity import Refused
+from ...cluster.placement.topology import Topology
 
 MAX_TABLES = 10_000  # as the configuration allows
 

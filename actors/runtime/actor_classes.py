@@ -4,7 +4,7 @@ Ray derives a class from an actor's, and stores it with a reference to every met
 lacks one of them could then neither run that actor nor call it. Here the derived class gets a name under which it can
 be imported, and only that is stored.
 
-So neighbouring releases have to agree on just this: the module and name of each class, the arguments of its
+So neighbouring releases have to agree on just this: the stored name of each class, the arguments of its
 constructor, and the methods that they call on each other.
 """
 
@@ -18,6 +18,15 @@ import ray
 from .process_facts import process_facts
 
 _PACKAGE = __name__.rsplit(".", 2)[0] + "."
+# The stored name of a class is its module's path and its own name. It has to stay the same when the file moves.
+_STORED_PATHS = {
+    "scaling/autoscaler": "control/autoscaler",
+    "scaling/block_mover": "control/block_mover",
+    "scaling/bucket_mover": "control/bucket_mover",
+    "web/dashboard": "control/dashboard",
+    "web/gateway_actor": "control/gateway_actor",
+}
+_MODULE_PATHS = {stored: path for path, stored in _STORED_PATHS.items()}
 _classes: dict[type, tuple[Any, type]] = {}
 
 
@@ -31,6 +40,7 @@ def __getattr__(name: str) -> type:
     path, _, class_name = name.partition(":")
     if not class_name:
         raise AttributeError(name)
+    path = _MODULE_PATHS.get(path, path)
     return _derive(getattr(importlib.import_module(_PACKAGE + path.replace("/", ".")), class_name))[1]
 
 
@@ -49,6 +59,6 @@ def _derive(actor_class: type) -> tuple[Any, type]:
         subclasses: list[type] = base.__subclasses__()
         (derived,) = (one for one in subclasses if one is not type(remote))
         path = actor_class.__module__.removeprefix(_PACKAGE).replace(".", "/")
-        derived.__qualname__ = f"{path}:{actor_class.__name__}"
+        derived.__qualname__ = f"{_STORED_PATHS.get(path, path)}:{actor_class.__name__}"
         _classes.setdefault(actor_class, (remote, derived))  # another thread may have been faster
     return _classes[actor_class]

@@ -10,8 +10,8 @@ import ray
 
 from ...cluster.cold_placement import ObjectPrefix
 from ...cluster.errors import TimeTierError, Unavailable
-from ...cluster.objects.cloud import open_store
-from ...cluster.objects.probe import probe
+from ...cluster.object_stores.cloud import open_store
+from ...cluster.object_stores.probe import probe
 from .environments import pin_options
 from .ray_errors import root_cause
 from .ray_nodes import alive_machines

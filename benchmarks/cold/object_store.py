@@ -24,8 +24,8 @@ from unittest import mock
 from timetier.cluster.client.store import AsyncStore
 from timetier.cluster.config.model import Config
 from timetier.cluster.keys import bucket_of, timeline_key
-from timetier.cluster.objects import cloud
-from timetier.cluster.objects.store import ObjectStore, file_key, group_folder
+from timetier.cluster.object_stores import cloud
+from timetier.cluster.object_stores.store import ObjectStore, file_key, group_folder
 from timetier.cluster.sink.settings import SinkSettings
 
 from ..harness.command import progress

@@ -24,8 +24,8 @@ from timetier.cluster.cold.service import ColdService
 from timetier.cluster.config.model import Config
 from timetier.cluster.keys import item_key
 from timetier.cluster.messages import BlockBytes, BlockRead, ScrubNow
+from timetier.cluster.placement.topology import Topology
 from timetier.cluster.support.counters import Counters
-from timetier.cluster.topology import Topology
 
 from ..harness.command import progress
 

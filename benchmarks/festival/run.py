@@ -341,8 +341,8 @@ class Festival:
 
 
 def _derive_rules() -> None:
-    from timetier.actors.control.autoscaler import start_autoscaler, stop_autoscaler
-    from timetier.actors.control.status import cluster_status
+    from timetier.actors.monitoring.status import cluster_status
+    from timetier.actors.scaling.autoscaler import start_autoscaler, stop_autoscaler
 
     calm = cluster_status(NAMESPACE)["autoscaler"]["load"] or 0.05
     high = min(2.0 * calm, (1.0 + calm) / 2)  # on a machine that is busy with other programs twice may be impossible

@@ -20,23 +20,23 @@ from typing import Any
 
 from timetier.cluster.cache.read_lanes import limits_of
 from timetier.cluster.cache.service import CacheService
-from timetier.cluster.carriers.base import Address
 from timetier.cluster.carriers.direct import DirectCarrier, DirectServer, host_id
 from timetier.cluster.client.store import AsyncStore
 from timetier.cluster.cold.object_service import ObjectColdService
 from timetier.cluster.cold.service import ColdService
 from timetier.cluster.config.budget import budget_mb, queued_mb, sends_mb
 from timetier.cluster.config.model import Config
-from timetier.cluster.identity import open_identity
+from timetier.cluster.identity.folder_identity import open_identity
 from timetier.cluster.messages import Message, Status, StatusRequest
-from timetier.cluster.objects import cloud
+from timetier.cluster.object_stores import cloud
+from timetier.cluster.placement.address import Address
+from timetier.cluster.placement.topology import Topology
 from timetier.cluster.scripting.view import settings_of
 from timetier.cluster.storage.service import StorageService
 from timetier.cluster.support.counters import Counters
 from timetier.cluster.support.event_loop import new_event_loop
 from timetier.cluster.support.garbage_collector import collect_rarely
 from timetier.cluster.support.huge_pages import keep_in_huge_pages
-from timetier.cluster.topology import Topology
 
 from .processes import peak_memory_bytes, start_module
 

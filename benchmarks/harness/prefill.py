@@ -14,9 +14,11 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from timetier.cluster.config.model import Config
-from timetier.cluster.identity import open_identity
+from timetier.cluster.identity.folder_identity import open_identity
 from timetier.cluster.keys import item_key, priority, timeline_key
 from timetier.cluster.messages import PUT, Value
+from timetier.cluster.placement.routing import Routing
+from timetier.cluster.placement.topology import Topology
 from timetier.cluster.replica.state.rows import (
     TimelineMark,
     encode_record,
@@ -27,10 +29,8 @@ from timetier.cluster.replica.state.rows import (
     row_key,
 )
 from timetier.cluster.replica.state.trim_queue import SWEPT_KEY
-from timetier.cluster.routing import Routing
 from timetier.cluster.storage.data_folder import ENGINE_FOLDER
 from timetier.cluster.storage.rocksdb.engine import RocksEngine
-from timetier.cluster.topology import Topology
 from timetier.jobs.bench.data import Dataset
 
 _ROWS_A_BATCH = 20_000

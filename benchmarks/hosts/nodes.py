@@ -17,18 +17,18 @@ from multiprocessing.process import BaseProcess
 from pathlib import Path
 
 import msgspec
-from timetier.cluster.carriers.base import Address
 from timetier.cluster.carriers.direct import DirectCarrier, DirectServer
 from timetier.cluster.client.store import AsyncStore
 from timetier.cluster.config.budget import queued_mb, sends_mb
 from timetier.cluster.config.model import Config
-from timetier.cluster.identity import open_identity
-from timetier.cluster.rebalancing import Rebalancing
+from timetier.cluster.identity.folder_identity import open_identity
+from timetier.cluster.placement.address import Address
+from timetier.cluster.placement.rebalancing import Rebalancing
+from timetier.cluster.placement.topology import Topology
 from timetier.cluster.scripting.view import settings_of
 from timetier.cluster.storage.service import StorageService
 from timetier.cluster.support.event_loop import new_event_loop
 from timetier.cluster.support.garbage_collector import collect_rarely
-from timetier.cluster.topology import Topology
 
 from ..harness.nodes import SECRET, FixedTopology, make_service
 from ..harness.processes import WorkerError, cpu_seconds, ignoring_signals

@@ -6,9 +6,9 @@ import time
 from pathlib import Path
 
 from timetier.actors.control import launch
-from timetier.actors.control.actor_calls import current_topology
+from timetier.actors.lifecycle.actor_calls import current_topology
 from timetier.cluster.config.model import load_config
-from timetier.cluster.identity import open_identity
+from timetier.cluster.identity.folder_identity import open_identity
 from timetier.cluster.storage.data_folder import ENGINE_FOLDER
 
 from ..harness.prefill import link_engine

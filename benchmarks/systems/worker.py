@@ -107,7 +107,7 @@ class TimeTierClient:
 
     async def statuses(self, names: Iterable[str]) -> dict[str, Any]:
         """Return the status of some nodes by name, also of those that don't respond."""
-        from timetier.actors.control.status import actor_statuses
+        from timetier.actors.monitoring.status import actor_statuses
 
         return await asyncio.to_thread(actor_statuses, self._namespace, names)
 

@@ -12,8 +12,8 @@ from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 
-from ..digest_parts import comparable
 from ..keys import is_parts_table, main_table, split_timeline
+from ..timelines.digest_parts import comparable
 
 EQUAL, DIFFERS, BEHIND, UNDECIDED = "equal", "differs", "behind", "undecided"
 UNKNOWN_VERSION = -1

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from ..config.model import PricesConfig
-from ..topology import Topology
+from ..placement.topology import Topology
 from .disk_use import DiskUse, cold_groups
 from .object_requests import priced
 from .tiers import Survey, TableTiers

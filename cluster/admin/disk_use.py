@@ -10,9 +10,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 from ..messages import AskSpace, SpaceUsed
+from ..placement.topology import Topology
 from ..scripting.effects import Call, Script, reason_of
 from ..scripting.view import View
-from ..topology import Topology
 
 _CALL_TIMEOUT_S = 20.0
 _QUIET_S = 1.0

@@ -15,9 +15,7 @@ from dataclasses import dataclass, field, replace
 import google_crc32c
 
 from ..blocks.block import DecodedBlock, decode_block
-from ..erasures import Erasure
 from ..errors import Corrupt, InvalidRequest, Unavailable
-from ..heads import length_of
 from ..keys import MIN_TIMESTAMP, bucket_of, item_key, owner_text, timeline_key, timestamp_floor
 from ..messages import (
     COUNTS,
@@ -36,11 +34,13 @@ from ..messages import (
     TimelineFacts,
     WindowFacts,
 )
-from ..objects.store import STORE_REASON, group_folder
+from ..object_stores.store import STORE_REASON, group_folder
 from ..scripting.bucket_ownership import await_move
 from ..scripting.effects import Call, CallFailed, Script, reason_of
 from ..scripting.view import View
-from ..votes import PROVEN, Verdict, Votes
+from ..scripting.votes import PROVEN, Verdict, Votes
+from ..timelines.erasures import Erasure
+from ..timelines.heads import length_of
 from .explain_erasure import hidden_in_blocks, newer_rows, rounds_so_far
 from .explain_items import ColdRow, item_view
 from .explanation import (

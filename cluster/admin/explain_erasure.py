@@ -7,8 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 import msgspec
 
 from ..blocks.block import DecodedBlock
-from ..erasure_rounds import RECORD_KEY, ErasureRounds, run_timeline
-from ..erasures import is_erased
+from ..blocks.erasure_rounds import RECORD_KEY, ErasureRounds, run_timeline
 from ..keys import bucket_of, split_timeline, timestamp_floor
 from ..messages import (
     POINT,
@@ -26,6 +25,7 @@ from ..messages import (
 )
 from ..scripting.effects import Call, Script
 from ..scripting.view import View
+from ..timelines.erasures import is_erased
 from .explanation import ErasureView
 
 MAX_BLOCKS = 32  # blocks that are read at most

@@ -7,8 +7,8 @@ from typing import NamedTuple
 
 from ..keys import MAX_TIMESTAMP, MIN_TIMESTAMP, split_item_key
 from ..messages import DELETE, BlockFacts, RowFacts, TimelineFacts
+from ..placement.topology import TablePolicy
 from ..support import formatting
-from ..topology import TablePolicy
 from .explanation import (
     ABSENT,
     BOTH,

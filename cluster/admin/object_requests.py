@@ -7,9 +7,9 @@ from dataclasses import dataclass, field
 
 from ..config.model import PricesConfig
 from ..messages import Status, StatusRequest
+from ..placement.topology import Topology
 from ..scripting.effects import Call, Script, reason_of
 from ..support import formatting
-from ..topology import Topology
 from .disk_use import cold_groups
 
 MONTH_S = 30 * 86_400

@@ -15,7 +15,7 @@ from ..blocks.link import Link
 from ..errors import Corrupt, TimeTierError, Unavailable
 from ..keys import main_table
 from ..messages import DamageNews, Failure, FileList, FilePiece, FileRead, Files, KnownDamage, Message, unpack_i64
-from ..objects.store import file_key
+from ..object_stores.store import file_key
 from ..scripting.effects import Call, Script, reason_of
 from ..scripting.view import View
 

@@ -18,7 +18,6 @@ from typing import TypeVar
 
 import xxhash
 
-from ..ages import BINS, add_to, buckets_at_once, edges_of, youngest_first
 from ..errors import InvalidRequest, Unavailable
 from ..keys import is_parts_table, main_table, parts_table
 from ..messages import (
@@ -39,6 +38,7 @@ from ..messages import (
 from ..scripting.bucket_ownership import ask_group, await_move, groups_to_list
 from ..scripting.effects import Call, CallFailed, Script, Sleep, reason_of
 from ..scripting.view import View
+from ..timelines.ages import BINS, add_to, buckets_at_once, edges_of, youngest_first
 from .disk_use import DiskUse, ask_space, cold_use, disk_use, storage_groups
 from .object_requests import Requests, ask_requests
 

@@ -25,8 +25,8 @@ import numpy as np
 from ..errors import InvalidRequest
 from ..keys import bucket_of, bucket_prefix, main_table, split_timeline
 from ..messages import AskDigests, AskLives, Digests, Lives, Message, Pong, RepairTimelines, pack_i64, unpack_i64
-from ..rebalancing import Rebalancing
-from ..routing import Routing
+from ..placement.rebalancing import Rebalancing
+from ..placement.routing import Routing
 from ..scripting.bucket_ownership import served_between
 from ..scripting.effects import Call, CallFailed, Script, Sleep, reason_of
 from .compare import BEHIND, DIFFERS, EQUAL, Difference, DigestReport, conclusion, verdict

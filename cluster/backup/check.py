@@ -7,9 +7,9 @@ from contextlib import closing
 from dataclasses import dataclass, field
 
 from ..errors import Corrupt, TimeTierError
-from ..heads import MARKER, head_of
 from ..keys import is_parts_table, main_table, split_timeline
 from ..replica.state.rows import ROW_HEAD_BYTES
+from ..timelines.heads import MARKER, head_of
 from .cold_files import check_cold_file, spool_file
 from .format import REFERENCED, Manifest
 from .reader import ColdSource, links_of, read_part

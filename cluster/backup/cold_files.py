@@ -29,7 +29,7 @@ from ..messages import (
     raise_failure,
     unpack_i64,
 )
-from ..objects.markers import OWNER_REASON
+from ..object_stores.markers import OWNER_REASON
 from ..scripting.drive import drive
 from ..scripting.rate_limits import TokenBucket
 from ..scripting.view import View

@@ -30,16 +30,16 @@ from typing import NamedTuple
 import numpy as np
 
 from ..errors import ProtocolError, Unavailable
-from ..heads import MARKER
 from ..keys import bucket_of, is_parts_table, is_system, parts_timeline, split_timeline, system_timeline
 from ..messages import AskChosen, ChosenList, Dump, Dumped, TimelineState, unpack_i64
-from ..rebalancing import Rebalancing
+from ..placement.rebalancing import Rebalancing
 from ..replica.state.rows import ROW_HEAD_BYTES
 from ..scripting.bucket_ownership import ServedBuckets, query_rebalancing, served_between, served_versions
 from ..scripting.effects import Call, Script, Sleep, reason_of
 from ..scripting.view import View
 from ..sink.settings import SinkSettings
 from ..sink.storage_calls import ask_first
+from ..timelines.heads import MARKER
 
 _ATTEMPT_FACTOR = 4  # times `SinkSettings.attempts`
 _PAUSE_S = 0.05

@@ -22,12 +22,12 @@ import google_crc32c
 import msgspec
 import pyarrow as pa
 
-from ..erasures import Erasure
 from ..errors import Corrupt, InvalidRequest
 from ..keys import bucket_of, item_ids, item_key, item_keys_timestamps, split_timeline, timeline_key
 from ..messages import DELETE, PUT, TimelineState
+from ..placement.topology import TablePolicy, Topology
 from ..replica.state.rows import VERSION_BYTES, decode_row, encode_row, version_of
-from ..topology import TablePolicy, Topology
+from ..timelines.erasures import Erasure
 from .target import BackupFile
 
 FORMAT = 3  # 2 had no large values, whose heads its readers would take for values; 1 had no deleted spans

@@ -18,8 +18,8 @@ from ..blocks.link import FORMAT, RECORDS_AT, Link, decode_link, encode_link
 from ..errors import Corrupt, InvalidRequest
 from ..keys import split_item_key
 from ..messages import PUT, TimelineState
+from ..placement.routing import Routing
 from ..replica.state.rows import VERSION_BYTES, decode_row, encode_row
-from ..routing import Routing
 from .cold_files import ColdTier, RateLimiter
 from .format import ColdFile, Manifest
 from .reader import ColdSource

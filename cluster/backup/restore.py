@@ -40,7 +40,8 @@ from ..messages import (
     raise_failure,
     unpack_i64,
 )
-from ..rebalancing import Rebalancing
+from ..placement.rebalancing import Rebalancing
+from ..placement.topology import BEGINNING, COPYING, TablePolicy
 from ..replica.upkeep.restores import DIGEST_BYTES, BucketDigest
 from ..scaling.placement_log import read_rebalancing
 from ..scripting.drive import drive
@@ -49,7 +50,6 @@ from ..scripting.view import View
 from ..sink.ownership import NotOwner, claim_prefix, tokens_while_closed
 from ..sink.run_record import compare_all_next
 from ..sink.settings import SinkSettings
-from ..topology import BEGINNING, COPYING, TablePolicy
 from .cold_files import ColdTier, RateLimiter, rate_limiter
 from .format import Manifest, has_plain_groups
 from .link_rewriter import FILE_BYTES, LinkRewriter

@@ -13,9 +13,7 @@ from contextlib import closing
 
 from ..blocks.block import checksum, decode_block
 from ..blocks.link import Link, horizon_key
-from ..erasures import decode_erasures, encode_erasures, is_erased
 from ..errors import Corrupt, Unavailable
-from ..heads import Head, checksum_of
 from ..keys import (
     MAX_TIMESTAMP,
     MIN_TIMESTAMP,
@@ -31,6 +29,8 @@ from ..keys import (
 )
 from ..messages import PUT, TimelineState
 from ..replica.state.rows import VERSION_BYTES, decode_row, version_of
+from ..timelines.erasures import decode_erasures, encode_erasures, is_erased
+from ..timelines.heads import Head, checksum_of
 from .format import Manifest, buckets_in
 from .reader import ColdSource, links_of, read_part
 from .target import Target

@@ -22,12 +22,12 @@ from ..client.large.upload import large_in, write_large
 from ..client.transport.read_requests import PageResults, ReadQueries
 from ..client.transport.reads_and_writes import WriteRequest, read_pages, write
 from ..errors import InvalidRequest, TimeTierError, Unavailable, VersionConflict
-from ..heads import checksum_of, head_of, length_of
 from ..keys import item_key, owner_bytes, owner_text, split_timeline, timeline_key, timestamp_floor
 from ..messages import PUT, WIPE
-from ..packed_items import Item
 from ..scripting.drive import drive
 from ..scripting.view import View
+from ..timelines.heads import checksum_of, head_of, length_of
+from ..timelines.packed_items import Item
 from .cold_files import rate_limiter
 from .format import Manifest
 from .reader import ColdSource, require_all

@@ -25,7 +25,7 @@ import pyarrow.fs
 
 from ..cold_placement import ObjectPrefix
 from ..errors import Corrupt, InvalidRequest, Unavailable
-from ..objects.files import BucketFiles, open_files
+from ..object_stores.files import BucketFiles, open_files
 from ..support import system_calls
 from ..support.durable_file import make_folder_durably, sync_folder
 from .listing import list_folder

@@ -17,11 +17,11 @@ from typing import NamedTuple
 
 import msgspec
 
-from ..cold_rebalancing import BY_THE_MAP
-from ..erasures import Erasures
 from ..errors import ProtocolError
 from ..keys import MIN_TIMESTAMP, item_key, timeline_hash
+from ..placement.cold_rebalancing import BY_THE_MAP
 from ..support.lazy_numpy import np, npt
+from ..timelines.erasures import Erasures
 
 FORMAT = 1
 RECORDS_AT = MIN_TIMESTAMP

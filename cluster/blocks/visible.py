@@ -9,8 +9,8 @@ from __future__ import annotations
 from bisect import bisect_left
 from operator import attrgetter
 
-from ..erasures import Erasures
 from ..keys import timeline_hash
+from ..timelines.erasures import Erasures
 from .link import Block, Link
 
 _low_of = attrgetter("low")

@@ -15,7 +15,7 @@ import msgspec
 from ..errors import Corrupt, TimeTierError, Unavailable
 from ..keys import MAX_BATCH_ITEMS
 from ..messages import CORRUPT, MISPLACED, OK, QUARANTINED, UNAVAILABLE, Damage, FoundItems, Pages, pack_i64
-from ..packed_items import NO_ITEM, array_head, packed_array
+from ..timelines.packed_items import NO_ITEM, array_head, packed_array
 from .pages.native import find_items, find_newest, item_columns, newest_columns
 from .pages.page import CachedPage, PageSlice
 from .pages.page_cache import PageCache

@@ -12,10 +12,10 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Mapping, Sequence
 from random import Random
 
-from ..ages import BINS, edges_of
 from ..keys import is_internal, is_parts_table, timestamp_floor
 from ..messages import ReadAges, pack_i64
-from ..topology import TablePolicy
+from ..placement.topology import TablePolicy
+from ..timelines.ages import BINS, edges_of
 from .lookups import Lookup
 from .pages.page import CachedPage
 from .pages.page_columns import NO_PAGE

@@ -7,13 +7,13 @@ import logging
 from collections.abc import Callable, Generator, Mapping, Sequence
 from random import Random
 
-from ..ages import add_to
 from ..carriers.base import Reply
 from ..errors import InvalidRequest
 from ..keys import bucket_of, item_key
 from ..messages import AskCachedAges, AskReads, CachedAges, Message, ReadAges, pack_i64, unpack_i64, unpack_u32
-from ..packed_items import unpack_array
-from ..topology import TablePolicy
+from ..placement.topology import TablePolicy
+from ..timelines.ages import add_to
+from ..timelines.packed_items import unpack_array
 from .lookups import Lookup
 from .pages.page_cache import PageCache
 from .read_ages import ReadAgeCounter, ages_between

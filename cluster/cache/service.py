@@ -38,12 +38,12 @@ from ..messages import (
     StatusRequest,
     unpack_u32,
 )
-from ..routing import Routing
+from ..placement.routing import Routing
+from ..placement.topology import TablePolicy, Topology
 from ..scripting.drive import ScriptRun
 from ..support.admission import overloaded
 from ..support.counters import Counters
 from ..support.shared_timer import SharedTimer
-from ..topology import TablePolicy, Topology
 from .feeds import FeedRead
 from .liveness import LivenessCarrier
 from .lookups import MAX_ANSWER_BYTES, MAX_KEY_BYTES, FeedLookup, ItemLookup, Lookup, PageLookup, is_page_read

@@ -5,7 +5,7 @@ from __future__ import annotations
 from ..errors import InvalidRequest
 from ..keys import MAX_BATCH_ITEMS
 from ..messages import OK, ReadSpan, SpanPart
-from ..packed_items import array_head
+from ..timelines.packed_items import array_head
 from .lookups import NO_PAGE, damages_of, is_page_read, outcome_of, raw
 from .pages.page import CachedPage
 from .reader.requests import PartAnswer, Read

@@ -6,10 +6,9 @@ import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from typing import Any, Protocol
 
-import msgspec
-
 from ..errors import TimeTierError
 from ..messages import Message, Pong, decode, encode, failure
+from ..placement.address import Address
 
 _PONG = Pong()
 
@@ -25,20 +24,6 @@ Reply = Callable[[Message | Exception | None], None]
 Begin = Callable[[Message, Reply], bool]
 """A node's fast path, for messages that need no task: it responds by `Reply`, at once or later, and returns True.
 For any other message it does nothing and returns False, and the `Handler` takes it. Raises errors of the message."""
-
-
-class Address(msgspec.Struct, frozen=True):
-    """Address of a node.
-
-    `host`: identity of the machine (boot id), so that a Unix path is used only on the same one.
-    """
-
-    name: str
-    host: str = ""
-    unix_path: str = ""
-    tcp_host: str = ""
-    tcp_port: int = 0
-    actor: str = ""  # name of the Ray actor
 
 
 class CallError(TimeTierError):

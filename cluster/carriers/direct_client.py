@@ -19,9 +19,10 @@ import msgspec
 
 from ..errors import ProtocolError
 from ..messages import MAX_FRAME_BYTES, Message, decode, encode
+from ..placement.address import Address
 from ..support.counters import Counters
 from ..support.formatting import seconds
-from .base import Address, CallError, Then, begin_task, decode_answer, resolve
+from .base import CallError, Then, begin_task, decode_answer, resolve
 from .connection import BoundedLog, FrameConnection
 from .framing import HEADER, ONE_WAY, REPLY, REQUEST, FrameError
 from .handshake import ClientHandshake, check_secret, new_nonce

@@ -15,11 +15,12 @@ import msgspec
 
 from ..errors import InvalidRequest, ProtocolError
 from ..messages import MAX_FRAME_BYTES, Failure, Message, decode, encode, failure
+from ..placement.address import Address
 from ..support.admission import overloaded
 from ..support.counters import Counters
 from ..support.formatting import seconds
 from ..support.latencies import Latencies
-from .base import Address, Begin, Handler, encode_reply, no_fast_path
+from .base import Begin, Handler, encode_reply, no_fast_path
 from .connection import WRITE_BYTES, BoundedLog, FrameConnection, host_id
 from .framing import ONE_WAY, REPLY, REQUEST, FrameError
 from .handshake import ServerHandshake, check_secret, new_nonce

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from ..messages import Message
-from .base import Address, Carrier, is_at_work
+from ..placement.address import Address
+from .base import Carrier, is_at_work
 
 
 class CarrierLayer:

@@ -12,7 +12,6 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, islice
 from typing import Any, NamedTuple, TypeVar
 
-from ..erasures import span_key
 from ..errors import InvalidRequest, OutcomeUnknown, Rejected, TimeTierError, TooLarge
 from ..keys import (
     MAX_BATCH_BYTES,
@@ -35,6 +34,7 @@ from ..keys import (
 )
 from ..messages import APPEND, DELETE, ERASE, PUT, WIPE
 from ..support.lazy_numpy import is_numpy
+from ..timelines.erasures import span_key
 from .columns import item_columns, put_columns, timeline_keys_of
 from .times import MICROSECONDS, Time, checked_timestamp
 from .transport.read_requests import ReadQueries

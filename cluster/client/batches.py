@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any, Generic, Literal, NamedTuple, Self
 
-from ..erasures import MAX_BATCH_SPANS, span_key
 from ..errors import InvalidRequest, Rejected, TooLarge
 from ..keys import MAX_BATCH_ITEMS, MAX_CALL_BYTES, check_value
 from ..messages import APPEND, DELETE, ERASE, PUT, WIPE
-from ..packed_items import V
+from ..timelines.erasures import MAX_BATCH_SPANS, span_key
+from ..timelines.packed_items import V
 from .arguments import append_time, checked_key
 from .bounds import Bound, after_key, before_key, lies_outside
 from .times import Time

@@ -14,8 +14,8 @@ from typing import Any, Generic, Literal, NamedTuple, Self
 
 from ..errors import InvalidRequest, TooLarge
 from ..keys import MAX_BATCH_ITEMS
-from ..packed_items import V
 from ..support.formatting import seconds
+from ..timelines.packed_items import V
 from . import arguments
 from .watch_marks import NO_CLUSTER, WatchMark
 

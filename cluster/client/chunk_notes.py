@@ -10,12 +10,12 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from hashlib import blake2b
 
-from ..chunks import MIN_CHUNK_KEY_BYTES, REFERENCE, is_chunk_key
 from ..errors import TimeTierError, Unavailable
 from ..keys import item_key, timeline_key
 from ..messages import PUT
 from ..scripting.effects import Script
 from ..scripting.view import View
+from ..timelines.chunks import MIN_CHUNK_KEY_BYTES, REFERENCE, is_chunk_key
 from .transport.reads_and_writes import write
 from .transport.write_requests import PlainPuts, WriteRequest
 

@@ -10,7 +10,6 @@ from itertools import chain, islice
 from operator import itemgetter
 from typing import Any
 
-from ..heads import HEAD_BYTES, is_head
 from ..keys import (
     MAX_TIMESTAMP,
     MIN_TIMESTAMP,
@@ -21,8 +20,9 @@ from ..keys import (
     timeline_key,
 )
 from ..messages import native
-from ..packed_items import Item
 from ..support.lazy_numpy import has_numpy, np
+from ..timelines.heads import HEAD_BYTES, is_head
+from ..timelines.packed_items import Item
 
 _MOST_TIMELINES = 1 << 15  # about 10 MB when full; callers use the same owners again and again
 

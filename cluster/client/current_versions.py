@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-from ..incarnations import current
+from ..identity.incarnations import current
 from ..keys import MIN_TIMESTAMP
 from ..messages import AskVersions, Versions, unpack_i64, unpack_u32
 from ..scripting.effects import Call, Script
 from ..scripting.view import View
-from ..votes import PROVEN, Votes
+from ..scripting.votes import PROVEN, Votes
 
 TIMELINES_PER_REQUEST = 1_000
 

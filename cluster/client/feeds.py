@@ -11,9 +11,9 @@ from typing import Any, Generic, NamedTuple
 from ..errors import TimeTierError
 from ..keys import item_key, split_timeline
 from ..messages import FeedPart, Message, ReadFeed, unpack_u32
-from ..packed_items import Item, V
 from ..scripting.effects import Call, Script
 from ..scripting.view import View
+from ..timelines.packed_items import Item, V
 from .bounds import FeedPosition, feed_token
 from .transport.read_requests import ReadQueries
 from .transport.reads_and_writes import ReadBatch, fast_path_times, time_left_s

@@ -18,8 +18,8 @@ import msgspec
 from msgspec.structs import replace
 
 from ..errors import ItemExists, OutcomeUnknown, TimeTierError, Unavailable, VersionConflict
-from ..heads import is_head
 from ..keys import split_item_key
+from ..timelines.heads import is_head
 from .keyed_writes import IdempotencyKey, nothing_instead_of
 from .large.whole_values import WholeValues
 from .store_interface import TableStore

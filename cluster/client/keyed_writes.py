@@ -17,11 +17,11 @@ from uuid import UUID
 import msgspec
 
 from ..errors import InvalidRequest, OutcomeUnknown, TimeTierError, Unavailable, VersionConflict
-from ..fences import NO_ITEM_KEY
-from ..heads import HEAD_BYTES, Head, checksum_of, fingerprint
 from ..keys import MAX_VALUE_BYTES
 from ..messages import DELETE, ONLY_REPLAY
-from ..request_stamps import KEYED
+from ..timelines.fences import NO_ITEM_KEY
+from ..timelines.heads import HEAD_BYTES, Head, checksum_of, fingerprint
+from ..timelines.request_stamps import KEYED
 from .transport.batch import version_conflict
 from .transport.write_requests import PlainPuts, UnsureConflict, WriteRequest, mutations_in, timelines_in
 

@@ -7,9 +7,9 @@ from typing import NamedTuple
 from ..errors import TimeTierError
 from ..keys import encode_token, item_key
 from ..messages import OK, Message, ReadSpan, SpanPart
-from ..packed_items import Item
 from ..scripting.effects import Script
 from ..scripting.view import View
+from ..timelines.packed_items import Item
 from .transport.read_requests import ReadQueries
 from .transport.reads_and_writes import ReadBatch, read_pages
 from .types import Page

@@ -25,11 +25,11 @@ from ..carriers.base import Carrier
 from ..errors import Corrupt, InvalidRequest, TimeTierError
 from ..keys import bucket_of
 from ..messages import Failure, Message, Status
+from ..placement.topology import Topology
 from ..scripting.drive import drive
 from ..scripting.effects import CallFailed, Script
 from ..scripting.view import ClientSettings, View
 from ..support.shared_timer import SharedTimer
-from ..topology import Topology
 from . import arguments, feeds, spans
 from .catalog.drop_record import AlreadyAnswered, DropAnswer, DropRecord
 from .catalog.new_tables import similar_to_new_table

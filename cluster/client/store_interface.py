@@ -1,6 +1,6 @@
 """`TableStore`: what every store does, for applications and for its tables.
 
-It has two implementations: `AsyncStore` (`store.py`) talks to the nodes, `RemoteStore` (`../remote/`) to a gateway.
+It has two implementations: `AsyncStore` (`store.py`) talks to the nodes, `RemoteStore` (`http/client/`) to a gateway.
 """
 
 from __future__ import annotations

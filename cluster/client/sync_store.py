@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING, Any, Generic, Literal, Self, TypeVar, overload
 from uuid import UUID
 
 from ..errors import InvalidRequest, OutcomeUnknown, TimeTierError
-from ..packed_items import V
-from ..topology import TablePolicy
+from ..placement.topology import TablePolicy
+from ..timelines.packed_items import V
 from .batches import Applied, Batch
 from .bounds import Bound
 from .bulk_writes import BulkWrite

@@ -22,9 +22,9 @@ from ..keys import (
     timestamp_floor,
 )
 from ..messages import APPEND, PUT
-from ..packed_items import V
+from ..placement.topology import TablePolicy
 from ..scripting.drive import drive, run_from_thread
-from ..topology import TablePolicy
+from ..timelines.packed_items import V
 from . import arguments
 from .arguments import GroupedWrites
 from .batches import Applied, Batch, appends_of, batch_request

@@ -18,7 +18,7 @@ from types import FrameType
 from typing import Protocol
 
 from ..keys import MIN_TIMESTAMP, split_item_key, timestamp_floor
-from ..topology import TablePolicy
+from ..placement.topology import TablePolicy
 from .arguments import GroupedWrites
 from .transport.batch import describe_timeline
 from .transport.write_requests import WriteRequest

@@ -7,8 +7,8 @@ from functools import partial
 from typing import Any, Generic, NamedTuple
 
 from ..keys import encode_token, item_key
-from ..packed_items import Item as Item
-from ..packed_items import V
+from ..timelines.packed_items import Item as Item
+from ..timelines.packed_items import V
 from .columns import page_tokens
 from .times import Time
 from .transport.read_requests import PageResults

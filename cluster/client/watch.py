@@ -25,14 +25,14 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 
 from ..blocks.link import horizon_key
-from ..erasures import bound_position, span_of
 from ..errors import Unavailable
-from ..fences import NO_ITEM_KEY
-from ..heads import is_head
 from ..keys import MIN_TIMESTAMP, bucket_of, item_key, split_item_key, system_timeline, timestamp_floor
 from ..messages import DELETE, ERASE, WIPE, WatchedEntry
 from ..scripting.drive import drive
 from ..scripting.view import View
+from ..timelines.erasures import bound_position, span_of
+from ..timelines.fences import NO_ITEM_KEY
+from ..timelines.heads import is_head
 from .changes import BaseWatch
 from .changes import Change as Change
 from .changes import Kind as Kind

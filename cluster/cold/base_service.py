@@ -14,8 +14,8 @@ from ..blocks.block_cache import BlockCache
 from ..carriers.base import Reply
 from ..errors import Corrupt, InvalidRequest, Unavailable
 from ..messages import DISK_LEAVES, BlockBytes, BlockRead, Disks, FileFacts, Files, Message, pack_i64, pack_u32
+from ..placement.topology import Topology
 from ..support.counters import Counters
-from ..topology import Topology
 from .file_store import FileEntry
 
 FILE_OVERHEAD_BYTES = 1_700  # of a file: its schema, twice

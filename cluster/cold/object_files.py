@@ -9,7 +9,16 @@ from contextlib import suppress
 import google_crc32c
 
 from ..errors import Corrupt, InvalidRequest, Unavailable
-from ..objects.store import LIST_PAGE, PASSING, NoSuchKey, ObjectPart, ObjectStore, file_key, group_folder, store_error
+from ..object_stores.store import (
+    LIST_PAGE,
+    PASSING,
+    NoSuchKey,
+    ObjectPart,
+    ObjectStore,
+    file_key,
+    group_folder,
+    store_error,
+)
 from .file_layout import FileLayout
 from .file_store import FileEntry, check_name, check_range, is_name, missing
 from .repair import layout_of

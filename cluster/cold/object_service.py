@@ -52,11 +52,11 @@ from ..messages import (
     StatusRequest,
     pack_i64,
 )
-from ..objects.guarded import GuardedStore
-from ..objects.markers import answer_markers, require_owner
-from ..objects.store import ObjectStore, store_error
+from ..object_stores.guarded import GuardedStore
+from ..object_stores.markers import answer_markers, require_owner
+from ..object_stores.store import ObjectStore, store_error
+from ..placement.topology import Topology
 from ..support.counters import Counters
-from ..topology import Topology
 from .base_service import FILE_OVERHEAD_BYTES, BaseColdService, Decoding, facts_of, listing_of
 from .damage_record import NO_FILE, DamageRecord
 from .fence import check_epoch

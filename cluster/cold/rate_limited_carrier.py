@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Mapping
 
-from ..carriers.base import Address, Carrier, Then
+from ..carriers.base import Carrier, Then
 from ..messages import FilePiece, Message
+from ..placement.address import Address
 from ..scripting.rate_limits import TokenBucket
 
 

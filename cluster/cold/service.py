@@ -48,11 +48,11 @@ from ..messages import (
     Status,
     StatusRequest,
 )
+from ..placement.topology import Topology
 from ..scripting.rate_limits import TokenBucket
 from ..support.background_work import LONGEST_DELAY_S, BackgroundWork
 from ..support.counters import Counters
 from ..support.folder_size import FolderSize, folder_size
-from ..topology import Topology
 from .base_service import FILE_OVERHEAD_BYTES, BaseColdService, Decoding, facts_of, listing_of
 from .disk import Disk
 from .disk_lanes import DiskLanes

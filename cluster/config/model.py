@@ -14,10 +14,10 @@ from typing import Annotated, Any, Literal
 
 from pydantic import Field, StrictFloat, StrictInt, ValidationError, field_validator, model_validator
 
-from ..carriers.base import Address
 from ..cold_placement import ColdPlacement
 from ..errors import ConfigError
-from ..topology import FIRST_FORMAT, FORMAT, TablePolicy, Topology
+from ..placement.address import Address
+from ..placement.topology import FIRST_FORMAT, FORMAT, TablePolicy, Topology
 from ..version import CLUSTER_VERSION
 from . import defaults
 from .backups import BackupConfig

@@ -18,8 +18,8 @@ from typing import Annotated, Literal
 from pydantic import AfterValidator, Field, StrictInt, ValidationInfo, model_validator
 
 from ..keys import MAX_TABLE_BYTES, TABLE_NAME
+from ..placement.topology import TablePolicy
 from ..support.formatting import duration
-from ..topology import TablePolicy
 from .fields import Duration, Section
 
 _UNITS_PER_SECOND = {"s": 1, "ms": 1_000, "us": 1_000_000, "ns": 1_000_000_000}

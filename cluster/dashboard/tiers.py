@@ -10,10 +10,10 @@ from ..admin.costs import cost_rows, costs_of, saving_text
 from ..admin.disk_use import part_names
 from ..admin.object_requests import requests_notes, requests_table
 from ..admin.tiers import Survey, TableTiers
-from ..ages import AGES_S, edges_of
 from ..config.model import PricesConfig
+from ..placement.topology import Topology
 from ..support import formatting
-from ..topology import Topology
+from ..timelines.ages import AGES_S, edges_of
 
 AGES = (
     "up to 1 hour",

@@ -6,9 +6,9 @@ from collections.abc import Sequence
 from typing import Any
 
 from ..admin.explanation import AGREES, Explanation
-from ..heads import is_head, length_of
-from ..packed_items import Item
 from ..support import formatting
+from ..timelines.heads import is_head, length_of
+from ..timelines.packed_items import Item
 
 WIDTH = 600
 NEWEST = 10  # items that are shown

@@ -6,9 +6,9 @@ from collections.abc import Callable, Coroutine
 from typing import Any, NamedTuple
 
 from ..carriers.base import Carrier
+from ..placement.topology import TablePolicy
 from ..scripting.effects import Script
 from ..scripting.view import View
-from ..topology import TablePolicy
 
 RunOnLoop = Callable[[Coroutine[Any, Any, Any]], Any]
 """Runs a coroutine on the event loop of a store, and waits for its result. Called from other threads."""

@@ -26,8 +26,8 @@ from ..carriers.connection import host_id
 from ..cold_placement import ObjectPrefix
 from ..errors import Corrupt, Unavailable
 from ..messages import AskFilePaths, BlockBytes, BlockRead, Failure, FilePaths, FilePiece, FileRead
-from ..objects.cloud import open_store
-from ..objects.store import STORE_REASON, file_key
+from ..object_stores.cloud import open_store
+from ..object_stores.store import STORE_REASON, file_key
 from ..scripting.drive import drive
 from ..scripting.effects import Call, CallFailed, Script, Sleep, reason_of
 from ..scripting.view import View

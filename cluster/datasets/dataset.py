@@ -25,7 +25,7 @@ import pyarrow.fs as fs
 from ..blocks.block import SCHEMA, decode_block
 from ..blocks.ipc_file import head_of, message_of, tail_of
 from ..errors import InvalidRequest
-from ..topology import TablePolicy
+from ..placement.topology import TablePolicy
 from .live_blocks import Fragment, LiveBlock, visible_rows
 
 _UNITS = {1: "s", 1_000: "ms", 1_000_000: "us", 1_000_000_000: "ns"}

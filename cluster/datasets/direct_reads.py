@@ -18,8 +18,8 @@ from collections.abc import Callable
 
 from ..cold_placement import ObjectPrefix
 from ..errors import InvalidRequest, TimeTierError
-from ..objects.cloud import open_store
-from ..objects.store import NoSuchKey, ObjectStore
+from ..object_stores.cloud import open_store
+from ..object_stores.store import NoSuchKey, ObjectStore
 
 TRIAL_WAIT_S = 1.0
 REST_S = 60.0

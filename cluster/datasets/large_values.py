@@ -8,8 +8,8 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from ..errors import Corrupt
-from ..heads import HEAD_BYTES, MARKER, Head, checksum_of, head_of, length_of, part_key
 from ..keys import item_key, owner_text
+from ..timelines.heads import HEAD_BYTES, MARKER, Head, checksum_of, head_of, length_of, part_key
 
 BATCH_BYTES = 4 << 20  # of the values in a batch, unless it has only one
 

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from ..errors import Unavailable
 from ..messages import AskFilePaths, FilePaths
-from ..objects.store import file_key
+from ..object_stores.store import file_key
 from ..scripting.effects import Call, Script, reason_of
 from ..scripting.view import View
 from .live_blocks import blocks_of

@@ -20,11 +20,11 @@ import numpy as np
 import pyarrow as pa
 
 from ..blocks.link import Block, Link
-from ..erasures import Erasure
 from ..keys import MIN_TIMESTAMP, item_key, split_item_key
-from ..routing import Routing
+from ..placement.routing import Routing
 from ..scripting.effects import Script
 from ..scripting.view import View
+from ..timelines.erasures import Erasure
 from .overlays import HiddenRows, OverlaySettings, parts_of, read_overlays
 
 

@@ -19,9 +19,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from ..blocks.link import Link, decode_link
-from ..erasures import Erasures, joined
 from ..errors import ProtocolError, Unavailable
-from ..incarnations import Incarnations
+from ..identity.incarnations import Incarnations
 from ..keys import bucket_of, split_timeline, system_timeline
 from ..messages import (
     OK,
@@ -39,6 +38,7 @@ from ..messages import (
 from ..scripting.bucket_ownership import MOVE_ATTEMPTS, await_move, served_versions
 from ..scripting.effects import Call, CallFailed, Script, Sleep, reason_of
 from ..scripting.view import View
+from ..timelines.erasures import Erasures, joined
 
 
 @dataclass(frozen=True, slots=True)

@@ -23,7 +23,6 @@ import pyarrow.compute as pc
 from ..blocks.block import SCHEMA, decode_block
 from ..blocks.link import decode_link
 from ..blocks.rows import Rows, batch_of
-from ..erasures import bound_position
 from ..errors import Unavailable
 from ..keys import (
     MAX_TIMESTAMP,
@@ -43,6 +42,7 @@ from ..messages import AskItems, BucketItems, Items, Settle, pack_i64
 from ..scripting.bucket_ownership import MOVE_ATTEMPTS, await_move, served_versions
 from ..scripting.drive import drive
 from ..scripting.effects import Call, CallFailed, Script, reason_of
+from ..timelines.erasures import bound_position
 from .access import RunOnLoop, TableAccess
 from .block_source import BlockSource
 from .dataset import DatasetColumns

@@ -14,8 +14,8 @@ from typing import Any
 from ..carriers.base import Carrier
 from ..errors import TimeTierError
 from ..messages import Ping
+from ..placement.topology import Topology
 from ..support.formatting import duration
-from ..topology import Topology
 
 STATUS_PERIOD_S = 2.0
 PING_PERIOD_S = 1.0

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from ..cold_placement import name_of
+from ..placement.topology import Topology
 from ..support.formatting import count
-from ..topology import Topology
 
 
 def topology_changes(old: Topology, new: Topology) -> Iterator[str]:

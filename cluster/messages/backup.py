@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ..erasures import Erasures
+from ..timelines.erasures import Erasures
 from .base import Message, Part
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from ..erasures import Erasures
+from ..timelines.erasures import Erasures
 
 # Kinds of mutations and stored rows.
 PUT, DELETE, WIPE = 0, 1, 2  # WIPE deletes everything of the timeline that is older

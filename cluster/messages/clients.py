@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ..packed_items import Item
+from ..timelines.packed_items import Item
 from .base import Message, Part, SplitCall
 
 ONLY_REPLAY = 1 << 62  # as `if_version`: no timeline reaches it, so only a receipt can make the request succeed

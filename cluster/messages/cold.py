@@ -44,7 +44,7 @@ class FileWrite(Message):
     """A part of a new file at `offset`. The last part makes it durable under its name, if `crc` matches.
 
     `epoch`: of the run of the sink that writes it, 0 for other writers. A node rejects epochs lower than one it has
-    seen. `tokens`: in an object store, show that the sender owns the prefix (`objects/markers.py`).
+    seen. `tokens`: in an object store, show that the sender owns the prefix (`object_stores/markers.py`).
     """
 
     file: str

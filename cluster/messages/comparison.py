@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ..rebalancing import Rebalancing
+from ..placement.rebalancing import Rebalancing
 from .base import NO_LIFE, Ballot, Life, Message
 from .peers import Value
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from ..keys import MIN_TIMESTAMP
-from ..packed_items import Item
+from ..timelines.packed_items import Item
 from .base import Message
 from .clients import Damage
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from ..cold_rebalancing import BY_THE_MAP
-from ..erasures import Erasures
+from ..placement.cold_rebalancing import BY_THE_MAP
+from ..timelines.erasures import Erasures
 from .base import Ballot, Message, Part
 
 # Details of a timeline's rows to return.

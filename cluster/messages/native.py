@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from ..packed_items import Item
 from ..support.native_code import is_wanted, load_native_module
+from ..timelines.packed_items import Item
 from .base import Message
 from .clients import FoundItems, Pages
 

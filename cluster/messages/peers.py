@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from ..erasures import Erasures
+from ..timelines.erasures import Erasures
 from .base import Ballot, Life, Message, Part, SplitCall
 
 

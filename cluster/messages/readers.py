@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ..cold_rebalancing import BY_THE_MAP
+from ..placement.cold_rebalancing import BY_THE_MAP
 from .base import Ballot, Erased, Message, Part
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ..rebalancing import Rebalancing
+from ..placement.rebalancing import Rebalancing
 from .base import Ballot, Life, Message, Part
 from .peers import Entries, Fetch, State, Value
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from ..erasures import Erasures
 from ..keys import MIN_TIMESTAMP
+from ..timelines.erasures import Erasures
 from .base import Erased, Message, Part
 
 

@@ -20,7 +20,6 @@ from collections.abc import Callable, Sequence, Set
 
 import msgspec
 
-from ..bucket_set import BucketSet
 from ..errors import InvalidRequest, Unavailable
 from ..keys import bucket_of, has_right_bucket, is_system
 from ..messages import (
@@ -60,6 +59,7 @@ from ..messages import (
     pack_i64,
     unpack_i64,
 )
+from ..placement.bucket_set import BucketSet
 from ..support.admission import overloaded
 from ..support.counters import Counters
 from .paxos.acceptor import Acceptor

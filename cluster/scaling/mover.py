@@ -18,7 +18,7 @@ import msgspec
 
 from ..carriers.base import Carrier
 from ..messages import ApplyRebalancing, Arrived, AskArrived, Message, Pong
-from ..rebalancing import Rebalancing, moving_buckets
+from ..placement.rebalancing import Rebalancing, moving_buckets
 from ..scripting.drive import drive
 from ..scripting.effects import Call, Script, Sleep, reason_of
 from ..scripting.view import View

@@ -18,11 +18,11 @@ from ..client.transport.reads_and_writes import WriteRequest, read_items, write
 from ..errors import InvalidRequest, OutcomeUnknown, ProtocolError, Unavailable, VersionConflict
 from ..keys import bucket_of, item_key, timeline_key
 from ..messages import PUT
-from ..rebalancing import Rebalancing, checked_rate, moving_buckets
-from ..routing import Routing
+from ..placement.rebalancing import Rebalancing, checked_rate, moving_buckets
+from ..placement.routing import Routing
+from ..placement.static_map.map import StaticMap
 from ..scripting.effects import Script, Sleep
 from ..scripting.view import View
-from ..static_map.map import StaticMap
 
 TIMEOUT_S = 30.0
 SEAL_POLL_S = 0.02

@@ -13,7 +13,7 @@ from typing import TypeAlias, TypeVar
 import msgspec
 
 from ..errors import Unavailable
-from ..incarnations import current
+from ..identity.incarnations import current
 from ..messages import (
     OK,
     Arrived,
@@ -27,8 +27,8 @@ from ..messages import (
     pack_i64,
     unpack_i64,
 )
-from ..rebalancing import Rebalancing, moving_buckets, owners_during
-from ..routing import Routing
+from ..placement.rebalancing import Rebalancing, moving_buckets, owners_during
+from ..placement.routing import Routing
 from ..support.lazy_numpy import np, npt
 from .effects import Call, CallFailed, Script, Sleep, reason_of
 from .view import View

@@ -22,7 +22,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from ..messages import Failure, Message, Ping
-from ..topology import Topology
+from ..placement.topology import Topology
 from .effects import CallFailed
 
 _RELAPSE_FACTOR = 4.0

@@ -15,10 +15,10 @@ from struct import Struct
 from typing import TYPE_CHECKING
 
 from ..config import defaults
-from ..request_stamps import stamp_at
-from ..routing import Routing
+from ..placement.routing import Routing
+from ..placement.topology import Topology
 from ..support.adaptive_timeout import AdaptiveTimeout
-from ..topology import Topology
+from ..timelines.request_stamps import stamp_at
 from .suspicion import Suspicion
 
 if TYPE_CHECKING:

@@ -16,10 +16,10 @@ from dataclasses import dataclass
 
 from ..blocks.link import Link
 from ..errors import TimeTierError
+from ..placement.topology import TablePolicy
 from ..scripting.effects import Script
 from ..scripting.rate_limits import RateLimits, Traffic, rate_limited
 from ..scripting.view import View
-from ..topology import TablePolicy
 from .cold_calls import STORE_BLOCKS_AT_ONCE, are_leaving, fetch_blocks
 from .file_state import announce, list_files, versioned_links
 from .file_writer import FileWriter, PendingLinks

@@ -22,11 +22,11 @@ from ..blocks.link import Link, decode_link
 from ..errors import ProtocolError, Unavailable
 from ..keys import MIN_TIMESTAMP, system_timeline, timestamp_floor
 from ..messages import Scan, Scanned
+from ..placement.topology import TablePolicy
 from ..scripting.bucket_ownership import served_versions
 from ..scripting.effects import Script
 from ..scripting.view import View
 from ..support import formatting
-from ..topology import TablePolicy
 from .plan import ScannedTimeline, horizon_step, split_stale, timelines_of, wanted_horizon
 from .run import SinkRun, TableSink
 from .storage_calls import ask_first, read_links

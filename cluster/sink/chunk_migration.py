@@ -15,7 +15,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 
-from ..chunks import Chunks, Place, chunks_around, chunks_of, escaped, is_reserved
 from ..client.chunk_notes import ANNOUNCED, note_key, notes_timeline
 from ..client.large.upload import Upload, large_in
 from ..client.spans import TimelineSpan, read_span
@@ -29,6 +28,7 @@ from ..keys import decode_token, item_key
 from ..messages import DELETE, PUT
 from ..scripting.effects import Script
 from ..scripting.view import View
+from ..timelines.chunks import Chunks, Place, chunks_around, chunks_of, escaped, is_reserved
 from .chunk_search import BucketsMoving, search_chunks
 from .run import SinkRun
 from .storage_calls import current_versions

@@ -18,13 +18,13 @@ import msgspec
 
 from ..blocks.block import decode_block
 from ..blocks.link import Link
-from ..chunks import REFERENCE, is_chunk_key
 from ..client.chunk_notes import FOUND, write_notes
 from ..errors import Unavailable
-from ..incarnations import current
+from ..identity.incarnations import current
 from ..keys import MAX_VALUE_BYTES, is_parts_table, timeline_key
 from ..messages import AskChunks, FoundChunks
 from ..scripting.effects import Script
+from ..timelines.chunks import REFERENCE, is_chunk_key
 from .cold_calls import STORE_BLOCKS_AT_ONCE, fetch_blocks
 from .run import SinkRun
 from .storage_calls import ask_first, strong_links

@@ -34,15 +34,15 @@ from typing import Any
 import msgspec
 
 from ..blocks.block import decode_block
+from ..blocks.erasure_rounds import BLOCKS, ENDED, FILES, REMOVAL, ErasureRound, ErasureRounds
 from ..blocks.link import Link
 from ..client.large.manifests import MANIFEST_TIMESTAMP
 from ..datasets.overlays import HiddenRows, OverlaySettings, read_overlays
-from ..erasure_rounds import BLOCKS, ENDED, FILES, REMOVAL, ErasureRound, ErasureRounds
 from ..errors import Corrupt, TimeTierError, TooLarge, Unavailable
 from ..keys import is_parts_table
 from ..messages import DELETE, Purge, Purged
+from ..placement.topology import TablePolicy
 from ..scripting.effects import Call, Script, Sleep, reason_of
-from ..topology import TablePolicy
 from .cold_calls import STORE_BLOCKS_AT_ONCE, fetch_blocks
 from .file_state import LinkedFile, files_on_disks, linked_files, read_footers, versioned_links
 from .file_writer import FileWriter, PendingLinks

@@ -16,8 +16,8 @@ import msgspec
 from ..blocks.link import Link
 from ..blocks.rows import Rows
 from ..datasets.overlays import HiddenRows
-from ..erasures import Erasures, last_version
 from ..keys import split_item_key, timeline_hash, timestamp_floor
+from ..timelines.erasures import Erasures, last_version
 
 
 def suspect_links(facts: HiddenRows) -> list[Link]:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import math
 
+from ..blocks.erasure_rounds import POPPED_SHARE
 from ..client.large.collector import ABANDONED_S, Collector
-from ..erasure_rounds import POPPED_SHARE
 from ..errors import TimeTierError, Unavailable
 from ..keys import is_parts_table, main_table, parts_table
 from ..scripting.effects import Script

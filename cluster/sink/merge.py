@@ -19,9 +19,9 @@ from typing import NamedTuple
 from ..blocks.block import DecodedBlock
 from ..blocks.link import Block
 from ..blocks.rows import Rows
-from ..erasures import Erasures, erases_any, is_erased
 from ..keys import timeline_hash, timestamp_floor
 from ..messages import PUT
+from ..timelines.erasures import Erasures, erases_any, is_erased
 from .plan import WindowPlan
 
 

@@ -14,7 +14,7 @@ No PUT is conditional. A claim writes the first marker, reads the second, writes
 splitter of Lamport ("A fast mutual exclusion algorithm", 1987). Of claims that overlap at most one succeeds, and one
 PUT that arrives late can leave the prefix without an owner, but never gives it to a loser. It takes a second late
 request to pass it from one clone to another; even then the two never own it together. Nodes compare the markers with
-the tokens in each message that writes or removes (`objects/markers.py`).
+the tokens in each message that writes or removes (`object_stores/markers.py`).
 """
 
 from __future__ import annotations

@@ -60,11 +60,11 @@ import numpy as np
 import numpy.typing as npt
 
 from ..blocks.link import FORMAT, Block, Carried, Link
-from ..erasures import Erasures
 from ..errors import ProtocolError
 from ..keys import MAX_TIMESTAMP, MIN_TIMESTAMP, item_keys_timestamps, split_item_key, split_timeline, timeline_hash
 from ..messages import Scanned, unpack_i64, unpack_u32
-from ..topology import TablePolicy
+from ..placement.topology import TablePolicy
+from ..timelines.erasures import Erasures
 
 MAX_CARRIED = 8
 

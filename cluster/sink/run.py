@@ -9,9 +9,9 @@ from typing import TypeVar
 from ..blocks.link import Link
 from ..errors import TimeTierError, Unavailable
 from ..messages import Message
+from ..placement.topology import TablePolicy
 from ..scripting.effects import Script
 from ..scripting.view import View
-from ..topology import TablePolicy
 from .plan import CutOffs
 from .report import SinkReport
 from .run_record import Epoch

@@ -28,10 +28,10 @@ from typing import Any
 
 import msgspec
 
+from ..blocks.erasure_rounds import RECORD_KEY, ErasureRounds
+from ..blocks.erasure_rounds import run_timeline as run_timeline
 from ..client.transport.read_requests import ReadQueries
 from ..client.transport.reads_and_writes import WriteRequest, read_items, write
-from ..erasure_rounds import RECORD_KEY, ErasureRounds
-from ..erasure_rounds import run_timeline as run_timeline
 from ..errors import OutcomeUnknown, ProtocolError, TimeTierError, Unavailable, VersionConflict
 from ..messages import PUT
 from ..scripting.effects import Script

@@ -28,13 +28,13 @@ from dataclasses import replace
 
 from ..blocks.block import decode_block
 from ..blocks.link import Link, horizon_key
-from ..erasures import Erasures
 from ..errors import InvalidRequest, TimeTierError
 from ..keys import is_internal, main_table, timeline_key
 from ..messages import DELETE, PUT
 from ..scripting.effects import Script
 from ..scripting.rate_limits import Traffic, rate_limited
 from ..scripting.view import View
+from ..timelines.erasures import Erasures
 from .auto_delete import delete_idle, keep_newest
 from .bucket_scan import BucketMoved, ScannedBucket, ScanPosition, scan_bucket
 from .chunk_migration import find_chunks, migrate_chunks

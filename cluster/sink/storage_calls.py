@@ -6,7 +6,6 @@ from collections.abc import Mapping, Sequence
 from typing import TypeVar
 
 from ..blocks.link import RECORDS_AT, Link, decode_link
-from ..erasures import Erasures
 from ..errors import InvalidRequest, ProtocolError, Unavailable
 from ..keys import MIN_TIMESTAMP, is_internal, item_key, system_timeline
 from ..messages import (
@@ -26,6 +25,7 @@ from ..messages import (
 from ..scripting.bucket_ownership import MOVE_ATTEMPTS, ask_group, await_move, groups_to_list, served_versions
 from ..scripting.effects import Call, CallFailed, Script, Sleep, reason_of
 from ..scripting.view import View
+from ..timelines.erasures import Erasures
 from .settings import SinkSettings
 
 M = TypeVar("M", bound=Message)

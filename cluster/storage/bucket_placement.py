@@ -15,7 +15,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from ..errors import TimeTierError
-from ..rebalancing import GroupShare, Rebalancing, moving_buckets, share_of
+from ..placement.rebalancing import GroupShare, Rebalancing, moving_buckets, share_of
 from ..replica.paxos.member import VOTING
 from ..replica.replica import Replica
 from ..replica.state.engine import Engine

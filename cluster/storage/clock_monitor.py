@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from ..messages import AskClock, ClockReading
+from ..placement.topology import Topology
 from ..replica.replica import Replica
 from ..replica.state.engine import Engine
 from ..replica.state.rows import CLOCK_KEY
 from ..support import formatting
-from ..topology import Topology
 from .group_clock import GroupClock
 
 ALARM_US = 30_000_000  # well above the delay of messages on an overloaded machine, which looks like a wrong clock

@@ -7,12 +7,12 @@ from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any
 
 from ..carriers.base import Carrier
-from ..identity import Identity
-from ..routing import Routing
+from ..identity.folder_identity import Identity
+from ..placement.routing import Routing
+from ..placement.topology import Topology
 from ..support.background_work import BackgroundWork
 from ..support.counters import Counters
 from ..support.process_usage import cpu_wait_s
-from ..topology import Topology
 from .flusher import Flusher
 from .pending_requests import PendingRequests
 

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from ..errors import Corrupt
-from ..identity import Identity, Refused
+from ..identity.folder_identity import Identity, Refused
 from ..replica.state.rows import IDENTITY_KEY
 from ..support.durable_file import make_folder_durably
 from .rocksdb.engine import DurableEngine, EngineFailed, RocksEngine

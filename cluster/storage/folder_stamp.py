@@ -9,7 +9,7 @@ from hashlib import blake2b
 from pathlib import Path
 
 from ..errors import Unavailable
-from ..identity import LOCK_FILE
+from ..identity.folder_identity import LOCK_FILE
 
 _STATX = struct.Struct("=I76xqI164x")  # of `struct statx`: which fields are valid, and the time of birth
 _STATX_BTIME = 0x800

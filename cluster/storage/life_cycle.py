@@ -18,7 +18,7 @@ from collections import deque
 from collections.abc import Callable
 
 from ..errors import Corrupt
-from ..rebalancing import Rebalancing
+from ..placement.rebalancing import Rebalancing
 from ..replica.paxos.member import FENCED
 from ..replica.replica import Replica
 from ..scripting.drive import drive

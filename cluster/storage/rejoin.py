@@ -11,7 +11,6 @@ from dataclasses import dataclass
 from itertools import cycle
 from typing import Protocol, TypeVar
 
-from ..digest_parts import comparable
 from ..keys import bucket_of, system_timeline
 from ..messages import (
     NO_LIFE,
@@ -29,12 +28,13 @@ from ..messages import (
     pack_i64,
     unpack_i64,
 )
-from ..rebalancing import Rebalancing
+from ..placement.rebalancing import Rebalancing
 from ..replica.paxos.learning import DONE, CopyPosition
 from ..replica.queries.digests import DIGEST_BYTES
 from ..replica.queries.slices import Slices
 from ..replica.replica import Replica
 from ..scripting.effects import Call, CallFailed, Script, Sleep
+from ..timelines.digest_parts import comparable
 
 T = TypeVar("T")
 

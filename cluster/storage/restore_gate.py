@@ -14,9 +14,9 @@ from ..messages import (
     WatchChanges,
     Write,
 )
+from ..placement.topology import BEGINNING, Topology
 from ..replica.query_dispatch import QUERIES
 from ..replica.replica import Replica
-from ..topology import BEGINNING, Topology
 
 REFUSED = frozenset({Write, Settle, ReadFeed, ReadItems, ReadPages, ReadSpan, WatchChanges})
 """Rejected during a restore, like queries without `in_restore`: no data is read or changed before it is complete."""

@@ -17,14 +17,13 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from ..blocks.erasure_rounds import POPPED_SHARE
 from ..cache.service import CacheService
 from ..carriers.base import Carrier, Reply, call_fast_path, resolve
 from ..config import defaults
 from ..config.budget import IDS_PER_TIMELINE
-from ..erasure_rounds import POPPED_SHARE
 from ..errors import InvalidRequest, TimeTierError, Unavailable
-from ..heads import PART_BYTES
-from ..identity import Identity
+from ..identity.folder_identity import Identity
 from ..keys import MIN_TIMESTAMP, item_key
 from ..messages import (
     ApplyRebalancing,
@@ -62,6 +61,8 @@ from ..messages import (
     WatchChanges,
     Write,
 )
+from ..placement.routing import Routing
+from ..placement.topology import Topology
 from ..replica.paxos.member import LEARNING
 from ..replica.paxos.time_bounds import TimeBounds
 from ..replica.query_dispatch import QUERIES, ask
@@ -70,12 +71,11 @@ from ..replica.replica import Replica
 from ..replica.state import native
 from ..replica.state.quarantine import Quarantine
 from ..replica.state.settings import ReplicaSettings
-from ..routing import Routing
 from ..support.background_work import LONGEST_DELAY_S
 from ..support.counters import Counters
 from ..support.folder_size import folder_size
 from ..support.system_calls import uptime_s
-from ..topology import Topology
+from ..timelines.heads import PART_BYTES
 from .anti_entropy import AntiEntropy
 from .bucket_placement import BucketPlacement
 from .clock_monitor import ClockMonitor

@@ -23,7 +23,7 @@ import stat
 from pathlib import Path
 from typing import Protocol
 
-from ..identity import Identity, has_identity
+from ..identity.folder_identity import Identity, has_identity
 from ..replica.state.native import open_cache
 from ..replica.state.version_cache import HEADER_BYTES, CacheOwner, VersionCache
 from ..support.system_calls import reserve

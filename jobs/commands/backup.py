@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from ...cluster.backup.table_restore import TableChoice, TableRestoreReport
     from ...cluster.backup.take import BackupReport
     from ...cluster.backup.target import Target
-    from ...cluster.topology import Topology
+    from ...cluster.placement.topology import Topology
 
 
 _MB = 1_000_000

@@ -71,7 +71,7 @@ def up(
     Router and all nodes serve; an HTTP gateway that can't, as when its port is taken, is an alarm.
     """
     from ...cluster.config.model import load_config
-    from ...cluster.identity import Refused
+    from ...cluster.identity.folder_identity import Refused
     from ..supervisor import RUNS_IN_PART, Orders, supervise_in_background, supervise_in_foreground
 
     if foreground and cluster.address is not None:
@@ -166,7 +166,7 @@ def _has_nodes(namespace: str) -> bool:
     """Return whether more of the cluster runs than its Router."""
     if not is_connected():
         return False
-    from ...actors.control.actor_calls import running_actors
+    from ...actors.lifecycle.actor_calls import running_actors
 
     return len(running_actors(namespace)) > 1
 
@@ -183,7 +183,7 @@ def _create_gateways(namespace: str) -> None:
 def _with_gateways(found: dict[str, Any], timeout_s: float) -> dict[str, Any]:
     """Wait for the gateways, and return the status with them. One that can't serve is an alarm, not a failure."""
     from ...actors.control.gateways import wait_for_gateways
-    from ...actors.control.status import cluster_status
+    from ...actors.monitoring.status import cluster_status
 
     with contextlib.suppress(Unavailable):  # of the Router
         if wait_for_gateways(found["namespace"], timeout_s) or found["gateways"]:
@@ -278,7 +278,7 @@ def map_command(as_json: bool) -> None:
     Shows how evenly the map spreads buckets over any number of groups, and how many buckets move needlessly when a
     group is added. Needs no cluster.
     """
-    from ...cluster.static_map import load_map
+    from ...cluster.placement.static_map import load_map
 
     measured = load_map(131_072).measure()
     lines = [

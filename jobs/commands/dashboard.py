@@ -19,7 +19,7 @@ def dashboard_place(namespace: str, timeout_s: float = _START_S) -> dict[str, st
     """
     import ray
 
-    from ...actors.control.dashboard import start_dashboard
+    from ...actors.web.dashboard import start_dashboard
 
     try:
         found: Any = ray.get(start_dashboard(namespace).place.remote(), timeout=timeout_s)
@@ -39,8 +39,8 @@ def dashboard(rotate_token: bool, cluster: ClusterOptions) -> None:
     programs as `Authorization: Bearer TOKEN`. For other machines, set `dashboard.host` in the configuration.
     """
     cluster.enter()
-    from ...actors.control.actor_calls import call_actor, running_router
-    from ...actors.control.dashboard import start_dashboard
+    from ...actors.lifecycle.actor_calls import call_actor, running_router
+    from ...actors.web.dashboard import start_dashboard
 
     running_router(cluster.namespace, must_respond=False)  # the dashboard is needed most when the Router is not well
     found = dashboard_place(cluster.namespace)

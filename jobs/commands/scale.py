@@ -100,7 +100,7 @@ def scale(
         )
     if rate == 0 and has_groups:
         raise click.UsageError("--rate 0 lifts the limit of a move that is under way: pass it alone")
-    from ...cluster.rebalancing import checked_rate
+    from ...cluster.placement.rebalancing import checked_rate
 
     mb_per_s = checked_rate(rate or 0.0)
     cluster.enter()
@@ -108,7 +108,8 @@ def scale(
         return _scale_cache(cache_nodes, timeout_s, cluster)
     if gateways is not None:
         return _scale_gateways(gateways, timeout_s, cluster)
-    from ...actors.control import scale, scale_cold, status
+    from ...actors.control import scale, scale_cold
+    from ...actors.monitoring import status
 
     if not has_groups:
         order = next(name for name, is_wanted in orders.items() if is_wanted).replace("_", " ")
@@ -136,7 +137,8 @@ def scale(
 
 def _control_move(order: str, mb_per_s: float, timeout_s: float, cluster: ClusterOptions) -> None:
     """Pause, resume, limit or roll back the changes of groups under way. Raises InvalidRequest if there is none."""
-    from ...actors.control import scale, scale_cold, status
+    from ...actors.control import scale, scale_cold
+    from ...actors.monitoring import status
 
     if order == "status":
         return

@@ -38,7 +38,7 @@ def status(figures: bool, cluster: ClusterOptions) -> int:
         show(found, not_running_text(folder, found), as_json=cluster.as_json)
         return 1
     enter(folder, cluster.address)
-    from ...actors.control.status import cluster_status
+    from ...actors.monitoring.status import cluster_status
 
     found = cluster_status(cluster.namespace) | (local_history(folder) if cluster.address is None else {})
     show(found, status_text(found, figures=figures), as_json=cluster.as_json)

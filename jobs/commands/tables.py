@@ -17,9 +17,9 @@ if TYPE_CHECKING:
     from ...actors.client.connection import ClusterStore
     from ...cluster.client.catalog.table_drop import DroppedTable
     from ...cluster.client.catalog.table_listing import TableFacts, TableSize
+    from ...cluster.placement.topology import TablePolicy
     from ...cluster.scripting.effects import Script
     from ...cluster.scripting.view import View
-    from ...cluster.topology import TablePolicy
 
 
 _COUNTING_S = 10.0
@@ -297,9 +297,9 @@ async def _set_table(namespace: str, name: str, changes: Policy | None, *, is_em
 
 async def _older(store: ClusterStore, name: str, unit: str, kept_s: float) -> list[ItemsOlderThan]:
     """Return how much of a table is older than `kept_s` seconds, and than each greater age of `AGES_S`."""
-    from ...cluster.ages import AGES_S
     from ...cluster.client.catalog.table_listing import table_size
     from ...cluster.scripting.drive import drive
+    from ...cluster.timelines.ages import AGES_S
 
     per_second = next(count for count, name in _UNITS.items() if name == unit)
     ages = [kept_s, *(age_s for age_s in AGES_S.values() if age_s > kept_s)]

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from ...cluster.admin.costs import Costs
     from ...cluster.admin.tiers import Survey, TableTiers
     from ...cluster.config.model import PricesConfig
-    from ...cluster.topology import Topology
+    from ...cluster.placement.topology import Topology
 
 
 _BAR_CHARS = 25
@@ -90,7 +90,7 @@ async def run_tiers(
 
 def survey_json(survey: Survey, prices: PricesConfig, topology: Topology) -> dict[str, Any]:
     """Return the survey as one JSON object: figures by age, curves as cumulative shares, costs per month."""
-    from ...cluster.ages import BIN_NAMES
+    from ...cluster.timelines.ages import BIN_NAMES
 
     return {
         "asked_at_us": survey.asked_at_us,
@@ -167,7 +167,7 @@ def survey_text(survey: Survey, prices: PricesConfig, topology: Topology) -> str
 
 def _table_text(tiers: TableTiers, now_us: int) -> str:
     from ...cluster.admin.tiers import accuracy_text
-    from ...cluster.ages import BIN_NAMES
+    from ...cluster.timelines.ages import BIN_NAMES
 
     headings = ["age up to", "memory items", "bytes", "storage items", "bytes", "cold items", "raw", "encoded"]
     headings += ["reads/hour", "reads/day"]
@@ -204,7 +204,7 @@ def curves_text(data: Sequence[float], reads: Sequence[float] | None, heading: s
 
     `heading`: of the reads. None for `reads`: there were none.
     """
-    from ...cluster.ages import BIN_NAMES
+    from ...cluster.timelines.ages import BIN_NAMES
 
     bars = [""] * len(BIN_NAMES) if reads is None else map(_bar, reads)
     rows = [[name, _bar(share), bar] for name, share, bar in zip(BIN_NAMES, data, bars, strict=True)]
@@ -255,7 +255,7 @@ def costs_text(survey: Survey, prices: PricesConfig, topology: Topology) -> str:
 
 def _times_text(survey: Survey) -> str:
     """Say when each figure was measured."""
-    from ...cluster.ages import AGES_S
+    from ...cluster.timelines.ages import AGES_S
 
     ended_us = survey.asked_at_us + survey.seconds * 1e6
     took = formatting.duration(max(1, survey.seconds))

@@ -16,7 +16,7 @@ from .common import ClusterOptions, bytes_text, cluster_options, note, run_async
 
 if TYPE_CHECKING:
     from ...cluster.client.store import AsyncStore
-    from ...cluster.gateway.rights import Rights
+    from ...cluster.http.gateway.rights import Rights
 
 T = TypeVar("T")
 
@@ -85,8 +85,8 @@ def create(
     if writes and owner is not None and max_ahead is None:
         max_ahead = _MAX_AHEAD_OF_ONE_OWNER
     max_ahead_s, max_behind_s = _bound_s("--max-ahead", max_ahead), _bound_s("--max-behind", max_behind)
-    from ...cluster.gateway.rights import Rights, Verb
-    from ...cluster.gateway.tokens import create_token
+    from ...cluster.http.gateway.rights import Rights, Verb
+    from ...cluster.http.gateway.tokens import create_token
 
     expires_s = _expiry(expires)
 
@@ -117,7 +117,7 @@ def list_command(without_ray: bool, cluster: ClusterOptions) -> None:
 
     Those that have expired are listed until the next token is created.
     """
-    from ...cluster.gateway.tokens import read_tokens
+    from ...cluster.http.gateway.tokens import read_tokens
 
     _, tokens = _on_store(cluster, read_tokens, without_ray=without_ray)
     headings = ["name", "tables", "owners", "may", "created", "expires", "max ahead", "max behind"]
@@ -137,7 +137,7 @@ def revoke(name: str, subject: str | None, without_ray: bool, cluster: ClusterOp
     The tokens that it has issued end with it. While Ray's head is away, run this on a machine with a storage node, and
     pass --data-dir.
     """
-    from ...cluster.gateway.tokens import revoke_subject, revoke_token
+    from ...cluster.http.gateway.tokens import revoke_subject, revoke_token
 
     if subject is None:
         _on_store(cluster, lambda store: revoke_token(store, name), without_ray=without_ray)

@@ -27,7 +27,7 @@ import pyarrow.fs
 from ...cluster.backup.listing import list_folder
 from ...cluster.backup.redacted_uri import RedactedUri
 from ...cluster.errors import InvalidRequest
-from ...cluster.objects.files import open_files
+from ...cluster.object_stores.files import open_files
 from .table_formats import table_warning
 from .unpacking import keep_copy, open_member
 

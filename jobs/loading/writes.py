@@ -15,7 +15,7 @@ import numpy as np
 from ...cluster.client.types import AddressLike, Item, Put, PutLike
 from ...cluster.errors import OutcomeUnknown, Rejected, TimeTierError, Unavailable, WriteManyError
 from ...cluster.keys import MAX_BATCH_BYTES
-from ...cluster.topology import TablePolicy
+from ...cluster.placement.topology import TablePolicy
 from .rows import ItemBatch
 
 _BATCH_BYTES = MAX_BATCH_BYTES // 2  # leaves room for keys and framing

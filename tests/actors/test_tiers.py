@@ -18,11 +18,11 @@ from servers.prometheus_server import Prometheus, board_queries, rule_queries, s
 from servers.tls_files import TLS_PEM
 from support.waiting import until
 from timetier import Store, Table, connect
-from timetier.actors.control.dashboard import start_dashboard
 from timetier.actors.control.launch import start_cluster, stop_cluster
-from timetier.actors.control.status import cluster_status
+from timetier.actors.monitoring.status import cluster_status
 from timetier.actors.router.sink_jobs import ENDED, SUCCEEDED, RunningSink, SinkOptions, start_sink
 from timetier.actors.runtime.names import SERVING_STATES
+from timetier.actors.web.dashboard import start_dashboard
 from timetier.cluster.blocks.block import read_index
 from timetier.cluster.config.model import Config, NetworkConfig, load_config
 from timetier.jobs.commands.sink import follow_sink

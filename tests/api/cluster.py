@@ -21,8 +21,8 @@ from timetier.cluster.client.store import AsyncStore
 from timetier.cluster.config.model import StorageConfig
 from timetier.cluster.errors import TimeTierError
 from timetier.cluster.messages import BlockRead, ChosenAll, Message, PeerBatch, Status, StatusRequest
+from timetier.cluster.placement.topology import Restoring, Topology
 from timetier.cluster.storage.rocksdb.engine import RocksEngine
-from timetier.cluster.topology import Restoring, Topology
 
 from .loop import Loop
 from .model import DEFAULT_POLICY, POLICIES

@@ -10,9 +10,9 @@ from datetime import UTC, datetime, timedelta
 from fractions import Fraction
 from typing import Any, NamedTuple
 
-from timetier.cluster.heads import PART_BYTES, is_head
 from timetier.cluster.keys import decode_token, split_item_key
-from timetier.cluster.topology import TablePolicy
+from timetier.cluster.placement.topology import TablePolicy
+from timetier.cluster.timelines.heads import PART_BYTES, is_head
 
 LEAST, GREATEST = -(2**63), 2**63 - 1
 DAY_S = 86_400

@@ -11,11 +11,11 @@ from timetier.cluster.client.loop_thread import LoopThread
 from timetier.cluster.client.store import AsyncStore
 from timetier.cluster.client.sync_store import Store
 from timetier.cluster.config.model import GatewayConfig
-from timetier.cluster.gateway.connections import Connection
-from timetier.cluster.gateway.rights import VERBS, Rights
-from timetier.cluster.gateway.server import Gateway
-from timetier.cluster.gateway.verdicts import Verdicts
-from timetier.cluster.remote.store import connect
+from timetier.cluster.http.client.store import connect
+from timetier.cluster.http.gateway.connections import Connection
+from timetier.cluster.http.gateway.rights import VERBS, Rights
+from timetier.cluster.http.gateway.server import Gateway
+from timetier.cluster.http.gateway.verdicts import Verdicts
 
 from . import installed_client
 from .installed_client import Translating, twin

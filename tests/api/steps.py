@@ -9,8 +9,8 @@ from typing import Any, NamedTuple
 
 from timetier.cluster.client.batches import Batch, Operation
 from timetier.cluster.client.types import Appended, Item
-from timetier.cluster.heads import HEAD_BYTES, MARKER
 from timetier.cluster.keys import MAX_LARGE_VALUE_BYTES, encode_token, item_key
+from timetier.cluster.timelines.heads import HEAD_BYTES, MARKER
 
 from .checked import Checked
 from .cluster import Shape

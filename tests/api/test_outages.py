@@ -12,19 +12,20 @@ from typing import Any, NamedTuple
 import pytest
 from clusters.in_process import PREFIX
 from support.client_settings import client_settings
-from timetier.actors.control.availability import ABSENT
-from timetier.actors.control.status import assess
+from timetier.actors.monitoring.availability import ABSENT
+from timetier.actors.monitoring.status import assess
 from timetier.actors.router.sink_runs import alarm_of
 from timetier.cluster.client.store import AsyncStore
 from timetier.cluster.cold.file_system import SystemFiles
 from timetier.cluster.cold.service import ColdService
-from timetier.cluster.cold_rebalancing import ColdRebalancing
 from timetier.cluster.dashboard.summary import advice, headline
 from timetier.cluster.errors import TimeTierError, Unavailable
 from timetier.cluster.keys import bucket_of, timeline_key
 from timetier.cluster.messages import Message, Ping, Pong
-from timetier.cluster.objects.store import Trouble
-from timetier.cluster.rebalancing import Rebalancing, moving_buckets
+from timetier.cluster.object_stores.store import Trouble
+from timetier.cluster.placement.cold_rebalancing import ColdRebalancing
+from timetier.cluster.placement.rebalancing import Rebalancing, moving_buckets
+from timetier.cluster.placement.static_map import load_map
 from timetier.cluster.scaling.mover import Mover, MoveSettings
 from timetier.cluster.scaling.placement_log import change, to_groups
 from timetier.cluster.scripting.drive import drive
@@ -32,7 +33,6 @@ from timetier.cluster.sink.ownership import NotOwner, check_prefix
 from timetier.cluster.sink.plan import chosen_cut_offs
 from timetier.cluster.sink.script import SinkReport, TableSink, sink
 from timetier.cluster.sink.settings import SinkSettings
-from timetier.cluster.static_map import load_map
 from timetier.cluster.storage.service import StorageService
 
 from .cluster import Cluster, Shape

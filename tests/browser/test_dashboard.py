@@ -18,10 +18,10 @@ from playwright.sync_api import Browser, Locator, Page, Route, expect, sync_play
 from support.chromium import launch_chromium
 from timetier import connect
 from timetier.actors.client.connection import connect_async
-from timetier.actors.control.actor_calls import find_actor
-from timetier.actors.control.dashboard import start_dashboard
 from timetier.actors.control.launch import start_cluster, stop_cluster
+from timetier.actors.lifecycle.actor_calls import find_actor
 from timetier.actors.router.sink_jobs import SinkOptions
+from timetier.actors.web.dashboard import start_dashboard
 from timetier.cluster.config.model import Config
 from timetier.cluster.config.tables import TableConfig
 from timetier.cluster.scripting.drive import drive

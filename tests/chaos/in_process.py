@@ -15,16 +15,17 @@ from support.topologies import small_topology
 from timetier import AsyncStore
 from timetier.cluster.backup.take import take_backup
 from timetier.cluster.backup.target import Target
-from timetier.cluster.carriers.base import Address, CallError, Carrier, Then, begin_task
+from timetier.cluster.carriers.base import CallError, Carrier, Then, begin_task
 from timetier.cluster.client.loop_thread import LoopThread
 from timetier.cluster.config.defaults import ERASE_WITHIN_S
 from timetier.cluster.config.model import GatewayConfig, StorageConfig
 from timetier.cluster.config.tables import TableConfig
-from timetier.cluster.gateway.rights import VERBS, Rights
-from timetier.cluster.gateway.server import Gateway
-from timetier.cluster.gateway.tokens import create_token
+from timetier.cluster.http.gateway.rights import VERBS, Rights
+from timetier.cluster.http.gateway.server import Gateway
+from timetier.cluster.http.gateway.tokens import create_token
 from timetier.cluster.keys import main_table
 from timetier.cluster.messages import Message
+from timetier.cluster.placement.address import Address
 from timetier.cluster.scripting.drive import drive
 from timetier.cluster.sink.script import sink
 from timetier.cluster.sink.settings import SinkSettings

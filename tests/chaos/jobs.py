@@ -18,8 +18,8 @@ from timetier import Store, Unavailable
 from timetier.cluster.backup.reader import ColdSource, find_backup
 from timetier.cluster.backup.table_items import TableItems
 from timetier.cluster.backup.target import Target
-from timetier.cluster.heads import head_of
 from timetier.cluster.keys import MAX_VALUE_BYTES, split_item_key, split_timeline
+from timetier.cluster.timelines.heads import head_of
 
 from ..helpers.support.markers import files_with, marker
 from ..simulation.histories.history import Operation, Page, ReadPage, Seen, key_of, text_of

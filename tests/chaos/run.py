@@ -285,7 +285,7 @@ class _Run:
     def _grow_and_shrink(self) -> None:
         """Change the number of storage groups until the last fault is over, and let the last change end."""
         from timetier.actors.control.scale import order_bucket_mover, scale_storage
-        from timetier.actors.control.status import rebalancing_status
+        from timetier.actors.monitoring.status import rebalancing_status
         from timetier.cluster.errors import TimeTierError
 
         chance = random.Random(self._options.seed)

@@ -20,8 +20,8 @@ from typing import Any, Self
 
 from timetier.actors.runtime.processes import send_signal, start_time, wait_for_exit
 from timetier.cluster.config.model import Config
-from timetier.cluster.gateway.rights import VERBS, Rights
-from timetier.cluster.gateway.tokens import create_token
+from timetier.cluster.http.gateway.rights import VERBS, Rights
+from timetier.cluster.http.gateway.tokens import create_token
 
 from .network import ZoneNetwork
 from .settings import SECTIONS, SINK_BEFORE
@@ -106,7 +106,7 @@ class System:
 
     def status(self) -> dict[str, dict[str, Any]]:
         """Status of each node, each gateway and the Router, by name."""
-        from timetier.actors.control.status import cluster_status
+        from timetier.actors.monitoring.status import cluster_status
 
         found = cluster_status(self.namespace)
         nodes = [*found["nodes"], *found["gateways"]]

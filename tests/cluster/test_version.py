@@ -8,11 +8,11 @@ import pytest
 from timetier import ConfigError, InvalidRequest
 from timetier.actors.router import state as router_state
 from timetier.actors.router.state import RouterState
-from timetier.cluster import identity
 from timetier.cluster.config.fields import closed_keys, gated_key
 from timetier.cluster.config.model import Config, StorageConfig
 from timetier.cluster.gates import Gate, GatedFormat
-from timetier.cluster.identity import Refused, open_identity
+from timetier.cluster.identity import folder_identity as identity
+from timetier.cluster.identity.folder_identity import Refused, open_identity
 from timetier.cluster.version import CLUSTER_VERSION, check_version
 
 OWN, NEXT = CLUSTER_VERSION, CLUSTER_VERSION + 1

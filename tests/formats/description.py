@@ -31,7 +31,7 @@ CALL = "call "
 """Begins the lines of actors' methods. They may be added without a gate: a caller can see which ones an actor has."""
 
 _ACTORS = {"Router", "NodeActor", "ColdNode", "GatewayActor", "Dashboard", "Autoscaler", "BlockMover", "BucketMover"}
-_OF_HTTP = "timetier.cluster.rest"  # that interface has its own promise: it only grows
+_OF_HTTP = "timetier.cluster.http.schema"  # that interface has its own promise: it only grows
 _WITH_CODES = "timetier.cluster.messages"  # its whole numbers are kinds and outcomes
 
 

@@ -27,7 +27,7 @@ from support.waiting import wait_for
 from timetier.actors.client.connection import connect_async
 from timetier.actors.control.gateways import start_gateways
 from timetier.actors.control.launch import start_cluster, stop_cluster
-from timetier.actors.control.status import cluster_status
+from timetier.actors.monitoring.status import cluster_status
 from timetier.cluster.config.model import Config
 from timetier.cluster.keys import MAX_TIMESTAMP
 from timetier.integrations.langgraph import TimeTierSaver

@@ -11,9 +11,9 @@ from dataclasses import replace
 from random import Random
 
 from timetier.cluster.keys import timeline_hash
-from timetier.cluster.rebalancing import moving_buckets
+from timetier.cluster.placement.rebalancing import moving_buckets
+from timetier.cluster.placement.static_map import load_map
 from timetier.cluster.replica.paxos.appends import append_id
-from timetier.cluster.static_map import load_map
 
 from .plan import (
     _OPERATIONS,

@@ -7,10 +7,10 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from timetier.cluster.cold.service import ColdService
-from timetier.cluster.cold_rebalancing import paused as paused_cold
-from timetier.cluster.cold_rebalancing import resized
 from timetier.cluster.errors import TimeTierError
 from timetier.cluster.messages import DISK_SERVES, DiskReplace, DiskRetry, Message
+from timetier.cluster.placement.cold_rebalancing import paused as paused_cold
+from timetier.cluster.placement.cold_rebalancing import resized
 from timetier.cluster.scaling.placement_log import paused, to_groups
 
 from .environment.disk import SimDisk

@@ -17,7 +17,7 @@ import pytest
 from timetier.cluster.carriers import base as carriers
 from timetier.cluster.client import subscriptions
 from timetier.cluster.client.catalog import table_changes
-from timetier.cluster.cold_rebalancing import paused
+from timetier.cluster.placement.cold_rebalancing import paused
 from timetier.cluster.replica.state.journal import Journal
 from timetier.cluster.scaling.placement_log import resumed
 

@@ -26,20 +26,20 @@ from timetier.cluster.cold import service as cold_module
 from timetier.cluster.cold.object_service import ObjectColdService
 from timetier.cluster.cold.scrubber import ScrubSettings
 from timetier.cluster.cold_placement import ColdPlacement, ObjectPrefix
-from timetier.cluster.cold_rebalancing import ColdRebalancing, finished
 from timetier.cluster.config.model import StorageConfig
 from timetier.cluster.errors import InvalidRequest, TimeTierError
 from timetier.cluster.keys import bucket_of
 from timetier.cluster.messages import Message
-from timetier.cluster.rebalancing import Rebalancing
+from timetier.cluster.placement.cold_rebalancing import ColdRebalancing, finished
+from timetier.cluster.placement.rebalancing import Rebalancing
+from timetier.cluster.placement.routing import Routing
+from timetier.cluster.placement.topology import TablePolicy, Topology
 from timetier.cluster.replica.paxos.member import VOTING
 from timetier.cluster.replica.paxos.round_zero import OFFERS
 from timetier.cluster.replica.replica import Replica
-from timetier.cluster.routing import Routing
 from timetier.cluster.scripting.view import ClientSettings
 from timetier.cluster.storage import service as storage_module
 from timetier.cluster.support.counters import Counters
-from timetier.cluster.topology import TablePolicy, Topology
 from timetier.cluster.version import CLUSTER_VERSION
 
 from .checks.clocks import ClockChecks

@@ -19,10 +19,10 @@ from itertools import accumulate
 
 from msgspec import Struct, field
 
-from ...erasures import Erasure, Erasures, erases_any, is_erased, span_of
 from ...keys import MIN_TIMESTAMP, timestamp_floor
 from ...messages import ERASE, PUT, WIPE
-from ...packed_items import Item, pack_item, pack_items, unpack_items
+from ...timelines.erasures import Erasure, Erasures, erases_any, is_erased, span_of
+from ...timelines.packed_items import Item, pack_item, pack_items, unpack_items
 
 _BYTES_HEADER = 40  # header of a bytes object: 33, and on average 7 of padding to a multiple of 16
 _ITEM_OVERHEAD_BYTES = _BYTES_HEADER + 2 * 8  # the key, and two column slots

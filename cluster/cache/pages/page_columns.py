@@ -13,7 +13,7 @@ from itertools import accumulate
 
 from ...keys import MAX_ID_BYTES, MIN_ITEM_KEY_BYTES, MIN_TIMESTAMP
 from ...messages import pack_i64, pack_u32
-from ...packed_items import NO_ITEM, array_head, pack_items
+from ...timelines.packed_items import NO_ITEM, array_head, pack_items
 from .page import CachedPage, TimelineRows, is_plain
 
 BUCKET_BYTES = 4  # of a timeline key, before its name

@@ -17,8 +17,8 @@ from ...blocks.block_cache import BlockCache
 from ...errors import Corrupt, Unavailable
 from ...messages import BlockBytes, BlockRead, Failure, LinkRef, Message
 from ...messages.cold import DISK_REASON
-from ...objects.store import STORE_REASON
-from ...routing import Routing
+from ...object_stores.store import STORE_REASON
+from ...placement.routing import Routing
 from ...scripting.effects import Call, CallFailed, Script, Sleep
 from ...scripting.suspicion import Suspicion
 from ...support.counters import Counters

@@ -13,9 +13,9 @@ from dataclasses import dataclass
 
 from ...blocks.block import DecodedBlock
 from ...blocks.visible import visible_end
-from ...erasures import Erasures
 from ...keys import timestamp_floor
 from ...messages import PUT, LinkRef
+from ...timelines.erasures import Erasures
 from ..pages.page import CachedPage, TimelineRows, joined_rows, merge
 
 _CHUNK_ITEMS = 64  # additional rows taken from a block, because some may be hidden

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from ...errors import ProtocolError
-from ...incarnations import Incarnations
+from ...identity.incarnations import Incarnations
 from ...keys import PERMUTATIONS
 from ...messages import AskSame, AskVersions, Message, Same, unpack_u32
 from ...scripting.effects import Call, CallFailed, Script

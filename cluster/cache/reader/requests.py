@@ -10,7 +10,6 @@ from itertools import accumulate
 
 from msgspec import Struct, field, structs
 
-from ...erasures import Erasures
 from ...errors import ProtocolError, TimeTierError, Unavailable
 from ...keys import MIN_TIMESTAMP
 from ...messages import (
@@ -34,7 +33,8 @@ from ...messages import (
     unpack_u32,
 )
 from ...scripting.effects import Script
-from ...votes import Votes
+from ...scripting.votes import Votes
+from ...timelines.erasures import Erasures
 from ..pages.page import CachedPage, PageSlice, TimelineRows
 
 _ALL = 1 << 31  # items: more than a range can have

@@ -7,9 +7,9 @@ the responses, `strong_reader.py` decides when to ask.
 from __future__ import annotations
 
 from ...keys import PERMUTATIONS, bucket_of, priority_indices
-from ...routing import Routing
+from ...placement.routing import Routing
 from ...scripting.suspicion import Suspicion
-from ...votes import PROVEN, SHORT, Verdict
+from ...scripting.votes import PROVEN, SHORT, Verdict
 from .requests import TimelineRead
 
 

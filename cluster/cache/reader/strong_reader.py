@@ -26,14 +26,14 @@ from random import Random
 from ...blocks.block import DecodedBlock
 from ...blocks.block_cache import BlockCache
 from ...errors import Corrupt, ProtocolError, Unavailable
-from ...incarnations import Incarnations
+from ...identity.incarnations import Incarnations
 from ...keys import bucket_of, timeline_digest
 from ...messages import OK, AskVersions, Checked, Failure, Message, Settle, Settled, Versions, pack_i64, unpack_i64
-from ...routing import Routing
+from ...placement.routing import Routing
 from ...scripting.effects import Call, CallFailed, Script, Sleep
 from ...scripting.suspicion import Suspicion
+from ...scripting.votes import PROVEN, SHORT, Verdict, Votes
 from ...support.counters import Counters
-from ...votes import PROVEN, SHORT, Verdict, Votes
 from ..pages.labels import pack_label
 from ..pages.page import CachedPage
 from ..pages.page_cache import PageCache

@@ -18,11 +18,11 @@ from contextlib import suppress
 import msgspec
 
 from ...errors import TimeTierError, VersionConflict
-from ...fences import NO_ITEM_KEY, new_fence_id
 from ...keys import item_key, timeline_key
 from ...messages import DELETE, ONLY_REPLAY, PUT
 from ...scripting.effects import Script, Sleep
 from ...scripting.view import View
+from ...timelines.fences import NO_ITEM_KEY, new_fence_id
 from ..keyed_writes import IdempotencyKey
 from ..spans import TimelineSpan, read_span
 from ..transport.reads_and_writes import WriteRequest, write

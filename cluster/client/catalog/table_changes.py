@@ -22,7 +22,7 @@ from typing import Annotated, NamedTuple
 import msgspec
 
 from ...errors import InvalidRequest, Unavailable
-from ...incarnations import current
+from ...identity.incarnations import current
 from ...keys import bucket_of, bucket_prefix, split_timeline
 from ...messages import (
     IS_OPEN,

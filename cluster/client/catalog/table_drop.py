@@ -22,12 +22,12 @@ from msgspec.structs import replace
 
 from ...blocks.link import FENCE_KEY, Link, encode_link
 from ...errors import InvalidRequest, TimeTierError, Unavailable, VersionConflict
-from ...fences import new_fence_id
 from ...keys import MIN_TIMESTAMP, bucket_of, bucket_prefix, split_timeline, system_timeline, timeline_hash
 from ...messages import DELETE, IS_PURGING, PUT, AskOwners, OwnersList, unpack_i64
 from ...scripting.clocks import cluster_time
 from ...scripting.effects import Script, Sleep
 from ...scripting.view import View
+from ...timelines.fences import new_fence_id
 from ..transport.reads_and_writes import WriteRequest, write
 from ..transport.write_requests import OutdatedGuard, wipe_of
 from .drop_links import BucketLinks, note_files, read_links, without_blocks

@@ -15,14 +15,14 @@ from typing import NamedTuple, TypeVar
 
 import msgspec
 
-from ...ages import add_to, buckets_at_once
 from ...errors import Unavailable
 from ...keys import bucket_of, bucket_prefix, is_internal, main_table, parts_table
 from ...messages import Ages, AskAges, AskTables, Message, Tables, pack_i64, pack_u32, unpack_i64
+from ...placement.topology import TablePolicy
 from ...scripting.bucket_ownership import await_move, groups_in_use, groups_to_list
 from ...scripting.effects import CallFailed, Script, Sleep, reason_of
 from ...scripting.view import View
-from ...topology import TablePolicy
+from ...timelines.ages import add_to, buckets_at_once
 from .timeline_listing import ListedTimeline, list_timelines, patient_call
 
 OWNERS_LISTED = 1_000  # of each table

@@ -16,7 +16,7 @@ from typing import NamedTuple
 import msgspec
 
 from ...errors import Unavailable
-from ...incarnations import Incarnations
+from ...identity.incarnations import Incarnations
 from ...keys import MIN_TIMESTAMP, bucket_of, bucket_prefix
 from ...messages import HAS_MORE, HOLDS_ROWS, IS_OPEN, IS_PURGING, IS_UNSURE, AskOwners, Message, OwnersList, unpack_i64
 from ...scripting.bucket_ownership import MOVE_ATTEMPTS, await_move

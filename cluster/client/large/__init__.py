@@ -1,4 +1,4 @@
-"""Large values: each is a head in its item (`cluster/heads.py`), and parts in a timeline beside the item's own.
+"""Large values: each is a head in its item (`timelines/heads.py`), and parts in a timeline beside the item's own.
 
 Start with `upload.py`, which says why no head is ever left without its parts. `manifests.py` is the record that it
 shares with `collector.py`, which deletes parts. `reading.py` reads them. These four are scripts; `whole_values.py` runs

@@ -17,8 +17,6 @@ from msgspec.structs import replace
 
 from ...blocks.link import FENCE_KEY
 from ...errors import Corrupt, VersionConflict
-from ...fences import NO_ITEM_KEY, new_fence_id
-from ...heads import head_of
 from ...keys import (
     MAX_TIMESTAMP,
     bucket_of,
@@ -33,6 +31,8 @@ from ...keys import (
 from ...messages import DELETE, PUT
 from ...scripting.effects import Script, Sleep
 from ...scripting.view import View
+from ...timelines.fences import NO_ITEM_KEY, new_fence_id
+from ...timelines.heads import head_of
 from ..catalog.timeline_listing import list_timelines
 from ..spans import TimelineSpan, read_span
 from ..transport.single_calls import read_stored, write_one

@@ -13,9 +13,9 @@ from typing import NamedTuple
 
 import msgspec
 
-from ...heads import part_key
 from ...keys import MIN_TIMESTAMP, item_key
 from ...messages import DELETE, PUT
+from ...timelines.heads import part_key
 from ..transport.write_requests import WriteRequest
 
 MANIFEST_TIMESTAMP = MIN_TIMESTAMP + 1  # the least one that sinks

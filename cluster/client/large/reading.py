@@ -13,10 +13,10 @@ from typing import NamedTuple
 import xxhash
 
 from ...errors import Corrupt
-from ...heads import PART_BYTES, Head, head_of
 from ...keys import parts_timeline, split_item_key
 from ...scripting.effects import Script
 from ...scripting.view import View
+from ...timelines.heads import PART_BYTES, Head, head_of
 from ..transport.batch import describe_timeline
 from ..transport.single_calls import read_stored
 

@@ -22,8 +22,6 @@ import xxhash
 from msgspec.structs import replace
 
 from ...errors import OutcomeUnknown, Rejected, TimeTierError, TooLarge, Unavailable
-from ...fences import NO_GUARD
-from ...heads import HEAD_BYTES, PART_BYTES, UPLOAD_ID_BYTES, Head, is_head, part_key
 from ...keys import (
     MAX_BATCH_BYTES,
     MAX_LARGE_VALUE_BYTES,
@@ -34,6 +32,8 @@ from ...keys import (
 from ...messages import APPEND, PUT
 from ...scripting.effects import Script
 from ...scripting.view import View
+from ...timelines.fences import NO_GUARD
+from ...timelines.heads import HEAD_BYTES, PART_BYTES, UPLOAD_ID_BYTES, Head, is_head, part_key
 from ..transport.batch import MAX_TIMEOUT_FACTOR, describe_timeline
 from ..transport.single_calls import read_stored, read_version, write_one
 from ..transport.write_requests import OutdatedGuard, UnsureConflict, WriteRequest

@@ -12,10 +12,10 @@ from contextvars import ContextVar
 from typing import Any, TypeVar
 
 from ...errors import Corrupt, TimeTierError
-from ...heads import head_of, length_of
 from ...keys import MAX_BATCH_BYTES, MAX_VALUE_BYTES, encode_token, item_key, parts_timeline
 from ...scripting.effects import Script
 from ...scripting.view import View
+from ...timelines.heads import head_of, length_of
 from ..columns import has_head
 from ..feeds import MergedItems
 from ..transport.read_requests import ItemResults, PageResults, ReadQueries

@@ -14,7 +14,7 @@ import msgspec
 
 from ...errors import TimeTierError
 from ...messages import FoundItems, Pages, unpack_i64
-from ...packed_items import Item
+from ...timelines.packed_items import Item
 
 T = TypeVar("T")
 

@@ -34,9 +34,7 @@ from __future__ import annotations
 from collections import defaultdict, deque
 from collections.abc import Collection, Sequence
 
-from ...erasures import MAX_ERASURES
 from ...errors import Corrupt, InvalidRequest, OutcomeUnknown, TimeTierError, TooLarge, Unavailable
-from ...fences import NO_GUARD
 from ...keys import bucket_of, split_timeline
 from ...messages import (
     CONFLICT,
@@ -69,10 +67,12 @@ from ...messages import (
     pack_u32,
     unpack_i64,
 )
-from ...request_stamps import is_keyed
 from ...scripting.effects import Call, CallFailed, Script
 from ...scripting.view import View
 from ...support.formatting import instant
+from ...timelines.erasures import MAX_ERASURES
+from ...timelines.fences import NO_GUARD
+from ...timelines.request_stamps import is_keyed
 from .batch import (
     MAX_MESSAGE_BYTES,
     MAX_MESSAGE_ITEMS,

@@ -9,8 +9,8 @@ from typing import Protocol
 
 from ...carriers.base import Carrier, use_secret
 from ...errors import TimeTierError
+from ...placement.topology import Topology
 from ...scripting.view import View
-from ...topology import Topology
 
 POLL_S = 30.0
 PATIENCE_S = 10.0  # beyond POLL_S: then the request is considered lost and repeated

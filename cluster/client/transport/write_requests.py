@@ -12,8 +12,8 @@ from typing import Any, TypeVar, overload
 import msgspec
 
 from ...errors import Rejected, VersionConflict
-from ...fences import NO_GUARD
 from ...messages import PUT, WIPE, pack_i64, pack_u32
+from ...timelines.fences import NO_GUARD
 from .lanes import ListShape
 
 T = TypeVar("T")

@@ -8,8 +8,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable
 
-from ...chunks import MAX_ID_BYTES, REFERENCE, Place, chunks_around, chunks_of, is_reserved, unescaped
 from ...keys import MAX_BATCH_ITEMS, encode_token, item_key
+from ...timelines.chunks import MAX_ID_BYTES, REFERENCE, Place, chunks_around, chunks_of, is_reserved, unescaped
 from ..bounds import Bound, after_key, before_key
 from ..table import AsyncTable
 from ..times import Time

@@ -7,10 +7,10 @@ from functools import wraps
 from typing import Any, Concatenate, Generic, ParamSpec, TypeVar
 from uuid import UUID
 
-from ...chunks import chunks_at, escaped, span_above
 from ...errors import InvalidRequest
 from ...keys import check_id
-from ...packed_items import V
+from ...timelines.chunks import chunks_at, escaped, span_above
+from ...timelines.packed_items import V
 from ..batches import Applied, Batch, Operation
 from ..bounds import Bound, after_key
 from ..sync_store import Table

@@ -7,9 +7,9 @@ from itertools import islice
 from operator import attrgetter
 from typing import Any
 
-from ...chunks import REFERENCE, chunks_around
 from ...errors import BadValue, Corrupt
 from ...keys import MAX_BATCH_ITEMS
+from ...timelines.chunks import REFERENCE, chunks_around
 from ..batches import Batch
 from ..changes import BaseWatch, Change
 from ..table import AsyncTable

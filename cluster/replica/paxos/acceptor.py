@@ -22,7 +22,6 @@ from itertools import groupby
 from operator import attrgetter
 from typing import cast
 
-from ...erasures import MANY_ERASURES, without_expired
 from ...keys import bucket_of, is_system, system_timeline, timestamp_floor
 from ...messages import (
     CLOCK_TOLERANCE_US,
@@ -42,7 +41,8 @@ from ...messages import (
     Promise,
     Value,
 )
-from ...request_stamps import any_keyed, last_stamp
+from ...timelines.erasures import MANY_ERASURES, without_expired
+from ...timelines.request_stamps import any_keyed, last_stamp
 from ..state.bucket_summaries import NO_SUMMARY, horizons_in
 from ..state.core import Core
 from ..state.loops import Applied, heads_of

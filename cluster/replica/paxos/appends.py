@@ -31,7 +31,7 @@ from itertools import chain, compress, islice
 
 from ...keys import MAX_ID_BYTES, MAX_TIMESTAMP, MIN_TIMESTAMP, bucket_of, item_key, split_item_key, timestamp_floor
 from ...messages import PUT, WIPE, Ballot
-from ...request_stamps import is_keyed
+from ...timelines.request_stamps import is_keyed
 from ..state.core import Core
 from ..state.hidden_spans import LARGE_ROW_BYTES, DescendingScan
 from ..state.link_index import LinkIndex

@@ -11,10 +11,10 @@ that neither memory nor the length of a step depends on the size of a timeline. 
 
 from __future__ import annotations
 
-from ...erasures import joined
 from ...keys import bucket_of, is_system, system_timeline
 from ...messages import NO_BALLOT, Accept, Entries, Fetch, Prepare, State
-from ...request_stamps import last_stamp
+from ...timelines.erasures import joined
+from ...timelines.request_stamps import last_stamp
 from ..state.core import Core
 from ..state.held_tails import TRANSFER_TAILS
 from ..state.replica_state import MAX_ENTRY

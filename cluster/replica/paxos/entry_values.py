@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from ...erasures import MAX_ERASURES, Erasure, span_of, with_erasure
-from ...fences import NO_ITEM_KEY, is_fence
 from ...messages import (
     CONFLICT,
     DELETE,
@@ -21,7 +19,9 @@ from ...messages import (
     Ballot,
     Value,
 )
-from ...request_stamps import any_keyed, is_keyed
+from ...timelines.erasures import MAX_ERASURES, Erasure, span_of, with_erasure
+from ...timelines.fences import NO_ITEM_KEY, is_fence
+from ...timelines.request_stamps import any_keyed, is_keyed
 from ..state.core import Core
 from ..state.timeline import CATCH_UP, Proposal, Timeline, Waiter
 from .acceptor import Acceptor

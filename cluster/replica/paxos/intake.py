@@ -15,9 +15,7 @@ from typing import cast
 
 import msgspec
 
-from ...erasures import MAX_BATCH_SPANS, is_span_key, span_of
 from ...errors import InvalidRequest
-from ...fences import NO_GUARD, NO_ITEM_KEY
 from ...keys import MAX_ID_BYTES, MIN_ITEM_KEY_BYTES, bucket_of, has_right_bucket, is_system
 from ...messages import (
     APPEND,
@@ -37,7 +35,9 @@ from ...messages import (
     unpack_i64,
     unpack_u32,
 )
-from ...request_stamps import LAST_STAMP, any_keyed, is_keyed, stamp_at
+from ...timelines.erasures import MAX_BATCH_SPANS, is_span_key, span_of
+from ...timelines.fences import NO_GUARD, NO_ITEM_KEY
+from ...timelines.request_stamps import LAST_STAMP, any_keyed, is_keyed, stamp_at
 from ..state.core import Core
 from ..state.link_index import is_record
 from ..state.native import loops

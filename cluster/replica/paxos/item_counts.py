@@ -13,8 +13,8 @@ from collections.abc import Generator
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from ...erasures import Erasure, span_of
 from ...messages import ERASE, WIPE
+from ...timelines.erasures import Erasure, span_of
 from ..state.engine import Engine
 from ..state.rows import Record, decode_record, log_key
 from ..state.timeline import KeepLast, Timeline

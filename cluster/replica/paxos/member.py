@@ -15,7 +15,7 @@ import math
 from collections.abc import Callable, Sequence
 
 from ...errors import Unavailable
-from ...lives import decode_life, encode_life, follows, is_of_past
+from ...identity.lives import decode_life, encode_life, follows, is_of_past
 from ...messages import NO_LIFE, Life, PeerBatch, PeerMessage
 from ..state.core import Core
 from ..state.rows import life_key

@@ -21,9 +21,9 @@ from collections.abc import Generator
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from ...erasures import MAX_ERASURES, Erasure, span_key, span_of, with_erasure
 from ...keys import MIN_TIMESTAMP, timestamp_floor
 from ...messages import COUNTING, DELETE, ERASE, FULL, OK, PUT, UNAVAILABLE, UNCHANGED, UNKNOWN, WIPE
+from ...timelines.erasures import MAX_ERASURES, Erasure, span_key, span_of, with_erasure
 from ..state.core import Core
 from ..state.timeline import KeepLast, Timeline, Waiter
 from .answers import Answers

@@ -12,7 +12,7 @@ from typing import NamedTuple
 from ...errors import InvalidRequest
 from ...keys import MIN_TIMESTAMP, split_timeline
 from ...messages import APPEND, PUT, TOO_FAR_AHEAD, TOO_FAR_BEHIND, Write
-from ...topology import TablePolicy, Topology
+from ...placement.topology import TablePolicy, Topology
 from .appends import TIMESTAMP_BYTES
 
 

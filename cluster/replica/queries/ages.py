@@ -13,12 +13,12 @@ from itertools import islice
 
 import pyarrow as pa
 
-from ...ages import MAX_BUCKETS, add_to, bin_of, spread
 from ...blocks.link import EvictionRule, evict_up_to
-from ...erasures import is_erased
 from ...errors import InvalidRequest, Unavailable
 from ...keys import MAX_TIMESTAMP, bucket_prefix, is_parts_table, split_item_key, system_timeline, timeline_hash
 from ...messages import PUT, Ages, AskAges, BucketSizes, pack_i64, unpack_i64, unpack_u32
+from ...timelines.ages import MAX_BUCKETS, add_to, bin_of, spread
+from ...timelines.erasures import is_erased
 from ..state.core import Core
 from ..state.link_index import LinkIndex, TableLinks
 from ..state.rows import VERSION_BYTES, TimelineMark, mark_key, prefix_end, row_head_of, version_of

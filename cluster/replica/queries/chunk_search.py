@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from ...chunks import MIN_CHUNK_KEY_BYTES, REFERENCE, is_chunk_key
 from ...keys import is_internal, is_parts_table
 from ...messages import AskChunks, FoundChunks
+from ...timelines.chunks import MIN_CHUNK_KEY_BYTES, REFERENCE, is_chunk_key
 from ..state.core import Core
 from ..state.rows import ROW_HEAD_BYTES, VERSION_BYTES, prefix_end, rows_prefix
 from .slices import Slices

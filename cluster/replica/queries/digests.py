@@ -15,7 +15,6 @@ from collections.abc import Callable, Iterator, Set
 from itertools import islice
 from typing import NamedTuple
 
-from ...digest_parts import COUNT_BYTES, IDS_BYTES, ROWS_BYTES
 from ...errors import InvalidRequest
 from ...keys import (
     MIN_TIMESTAMP,
@@ -29,6 +28,7 @@ from ...keys import (
     timeline_hash,
 )
 from ...messages import DELETE, AskDigests, Digests, pack_i64, unpack_i64
+from ...timelines.digest_parts import COUNT_BYTES, IDS_BYTES, ROWS_BYTES
 from ..state.core import Core
 from ..state.held_tails import QUERY
 from ..state.link_index import NO_LINKS, LinkIndex

@@ -9,12 +9,12 @@ from __future__ import annotations
 
 import msgspec
 
-from ...ages import add_to, spread
 from ...blocks.link import Block, Link
 from ...blocks.visible import visible_blocks
 from ...errors import InvalidRequest
 from ...keys import bucket_of, split_item_key, split_timeline, system_timeline, timeline_hash, timestamp_floor
 from ...messages import Ages, AskAges, pack_i64, unpack_i64
+from ...timelines.ages import add_to, spread
 from ..state.core import Core
 from ..state.link_index import LinkIndex, TableLinks
 from ..state.timeline import Timeline

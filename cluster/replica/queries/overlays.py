@@ -21,10 +21,10 @@ from dataclasses import dataclass, field
 from itertools import islice, pairwise
 
 from ...blocks.link import EvictionRule, Link, evict_up_to
-from ...erasures import Erasures
 from ...errors import InvalidRequest, Unavailable
 from ...keys import bucket_prefix, split_item_key, split_timeline, system_timeline, timeline_hash, timestamp_floor
 from ...messages import ERASE, WIPE, AskOverlay, BucketOverlay, Erased, Overlay, pack_i64, pack_u32, unpack_u32
+from ...timelines.erasures import Erasures
 from ..state.core import Core
 from ..state.link_index import LinkIndex, TableLinks
 from ..state.rows import VERSION_BYTES, TimelineMark, decode_row, log_key, prefix_end, rows_prefix, version_of

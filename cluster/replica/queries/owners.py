@@ -20,7 +20,6 @@ import numpy.typing as npt
 
 from ...blocks.link import Link
 from ...blocks.visible import visible_blocks
-from ...bucket_set import BucketSet, Mask
 from ...errors import InvalidRequest, Unavailable
 from ...keys import MAX_TIMESTAMP, bucket_of, bucket_prefix, buckets_of, split_item_key, split_timeline, timestamp_floor
 from ...messages import (
@@ -36,6 +35,7 @@ from ...messages import (
     OwnersList,
     pack_i64,
 )
+from ...placement.bucket_set import BucketSet, Mask
 from ..state.core import Core
 from ..state.engine import Engine
 from ..state.link_index import LinkIndex

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Iterator
 from typing import TypeVar
 
-from ...erasures import is_erased
+from ...timelines.erasures import is_erased
 from ..state.core import Core
 from ..state.slice_budget import take_slice
 from ..state.timeline import Timeline

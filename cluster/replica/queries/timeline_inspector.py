@@ -10,9 +10,7 @@ from bisect import bisect_right
 from collections.abc import Iterator
 
 from ...blocks.link import Link
-from ...erasures import is_erased
 from ...errors import InvalidRequest
-from ...heads import length_of
 from ...keys import (
     MAX_TIMESTAMP,
     MIN_TIMESTAMP,
@@ -38,6 +36,8 @@ from ...messages import (
     TimelineFacts,
     WindowFacts,
 )
+from ...timelines.erasures import is_erased
+from ...timelines.heads import length_of
 from ..state.core import Core
 from ..state.link_index import LinkIndex, TableLinks
 from ..state.rows import VERSION_BYTES, decode_row, prefix_end, rows_prefix, version_of

@@ -10,8 +10,8 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from ...erasures import Erasure, Erasures, span_of, with_erasure
 from ...messages import ERASE, WIPE
+from ...timelines.erasures import Erasure, Erasures, span_of, with_erasure
 from .replica_state import ReplicaState
 from .rows import decode_record, log_entry, log_key
 from .timeline import Timeline

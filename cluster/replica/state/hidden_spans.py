@@ -18,8 +18,8 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterator, Sequence
 from itertools import groupby
 
-from ...erasures import Erasure
 from ...keys import MAX_TIMESTAMP, timestamp_floor
+from ...timelines.erasures import Erasure
 from .engine import Engine
 from .rows import (
     TIMESTAMP_BYTES,

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from ...keys import MIN_ITEM_KEY_BYTES
 from ...messages import DELETE, NO_BALLOT, PUT, Ballot, pack_i64
-from ...request_stamps import stamp_of
+from ...timelines.request_stamps import stamp_of
 from .rows import (
     AFTER_ID,
     ITEM_KEY_END,

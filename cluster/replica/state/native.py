@@ -11,8 +11,8 @@ from typing import Any
 
 import numpy as np
 
-from ...bucket_set import BucketSet
 from ...messages import NO_BALLOT, pack_i64, unpack_i64
+from ...placement.bucket_set import BucketSet
 from ...support.native_code import is_wanted, load_native_module
 from . import loops as loops_in_python
 from .timeline import Timeline

@@ -24,9 +24,9 @@ from itertools import islice
 
 import msgspec
 
-from ...fences import NO_ITEM_KEY
 from ...messages import DELETE
-from ...request_stamps import is_keyed
+from ...timelines.fences import NO_ITEM_KEY
+from ...timelines.request_stamps import is_keyed
 from .engine import Engine
 from .rows import TIMESTAMP_BYTES, VERSION_BYTES, Record, version_of
 from .settings import ReplicaSettings

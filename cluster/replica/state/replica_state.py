@@ -18,13 +18,13 @@ from itertools import compress
 from operator import attrgetter
 from typing import cast
 
-from ...bucket_set import BucketSet
 from ...errors import InvalidRequest
 from ...keys import has_right_bucket, have_right_buckets, is_system
 from ...messages import ERASE, NO_BALLOT, NO_LIFE, WIPE, Accept, Ballot, Life, Message, PeerMessage, Prepare, Value
-from ...request_stamps import any_keyed, last_stamp
+from ...placement.bucket_set import BucketSet
 from ...support.adaptive_timeout import AdaptiveTimeout
 from ...support.counters import Counters
+from ...timelines.request_stamps import any_keyed, last_stamp
 from .engine import Engine
 from .native import loops
 from .quarantine import Quarantine, is_node_failure

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator
 
-from ...request_stamps import LAST_STAMP, is_keyed, last_stamp, stamp_of
+from ...timelines.request_stamps import LAST_STAMP, is_keyed, last_stamp, stamp_of
 from .engine import Engine
 from .rows import decode_record, log_entry, log_key
 from .settings import ReplicaSettings

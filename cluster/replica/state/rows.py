@@ -29,9 +29,9 @@ from collections.abc import Callable
 
 import msgspec
 
-from ...erasures import Erasures, decode_erasures, encode_erasures
 from ...messages import DELETE, ERASE, NO_BALLOT, NO_LIFE, PUT, WIPE, Ballot, Life, Value
-from ...request_stamps import LAST_STAMP
+from ...timelines.erasures import Erasures, decode_erasures, encode_erasures
+from ...timelines.request_stamps import LAST_STAMP
 
 _U64 = struct.Struct(">Q")
 _META = struct.Struct("<11q")

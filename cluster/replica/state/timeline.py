@@ -14,10 +14,10 @@ from typing import Any, NamedTuple, cast
 
 import msgspec
 
-from ...erasures import Erasure, Erasures, is_erased, last_version, span_of, with_erasure
-from ...fences import NO_GUARD
 from ...messages import ERASE, NO_BALLOT, NO_LIFE, WIPE, Accept, Ballot, Life, Prepare, Value
-from ...request_stamps import stamp_of
+from ...timelines.erasures import Erasure, Erasures, is_erased, last_version, span_of, with_erasure
+from ...timelines.fences import NO_GUARD
+from ...timelines.request_stamps import stamp_of
 from .rows import Record, TimelineMark
 
 NOT_NOTED = -2  # of a timeline that was just loaded into memory

@@ -23,8 +23,8 @@ from itertools import islice
 import numpy as np
 
 from ...blocks.link import Link
-from ...erasures import Erasures, decode_erasures, encode_erasures
 from ...keys import MAX_TIMESTAMP, MIN_TIMESTAMP, split_timeline, timeline_hash
+from ...timelines.erasures import Erasures, decode_erasures, encode_erasures
 from .replica_state import ReplicaState
 from .rows import prefix_end
 from .sink_bounds import table_prefix_of

@@ -13,9 +13,9 @@ from itertools import chain, islice
 import msgspec
 import numpy as np
 
-from ...bucket_set import BucketSet
 from ...keys import bucket_of, bucket_prefix, is_system
 from ...messages import NO_BALLOT, EngineRows
+from ...placement.bucket_set import BucketSet
 from ..state.engine import Engine
 from ..state.receipts import POPPED, RECEIPT
 from ..state.rows import VERSION_BYTES, TimelineMark, prefix_end

@@ -1,8 +1,8 @@
 """A replica's part in moving buckets from one storage group to another during a rebalancing (*pure*).
 
-The steps of a move are decided elsewhere (`cluster/rebalancing.py`, `scaling/`). A replica may receive them in any
-order, and follows the latest. A *batch* is a set of buckets that move together. A bucket can leave a group and return
-to it later; each period in which a group serves it is a *tenure*.
+The steps of a move are decided elsewhere (`cluster/placement/rebalancing.py`, `scaling/`). A replica may receive them
+in any order, and follows the latest. A *batch* is a set of buckets that move together. A bucket can leave a group and
+return to it later; each period in which a group serves it is a *tenure*.
 
 Why a move is safe:
 
@@ -36,7 +36,6 @@ from typing import NamedTuple
 import msgspec
 import numpy as np
 
-from ...bucket_set import BucketSet
 from ...errors import InvalidRequest, Unavailable
 from ...keys import bucket_of
 from ...messages import (
@@ -58,7 +57,8 @@ from ...messages import (
     pack_i64,
     pack_u32,
 )
-from ...rebalancing import GroupShare, Rebalancing
+from ...placement.bucket_set import BucketSet
+from ...placement.rebalancing import GroupShare, Rebalancing
 from ..paxos.acceptor import Acceptor, next_piece
 from ..paxos.catch_up import CatchUp
 from ..paxos.peer_messages import weight

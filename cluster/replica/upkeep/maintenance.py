@@ -37,7 +37,7 @@ from ...keys import (
     timestamp_floor,
 )
 from ...messages import NO_BALLOT
-from ...request_stamps import last_stamp
+from ...timelines.request_stamps import last_stamp
 from ..paxos.acceptor import Acceptor
 from ..state.core import Core
 from ..state.engine import Engine

@@ -11,8 +11,8 @@ from itertools import islice
 
 import numpy as np
 
-from ...bucket_set import BucketSet
 from ...keys import bucket_of
+from ...placement.bucket_set import BucketSet
 from ..state.core import Core
 from ..state.rows import VERSION_BYTES
 from .bucket_rows import prefixes_of, walk

@@ -28,7 +28,7 @@ from itertools import groupby
 from ...errors import ProtocolError
 from ...keys import bucket_of, is_system, split_timeline, timeline_hash
 from ...messages import DELETE, PUT
-from ...request_stamps import last_stamp
+from ...timelines.request_stamps import last_stamp
 from ..state.core import Core
 from ..state.link_index import LinkIndex
 from ..state.request_ids import FEW_ENTRIES

@@ -23,7 +23,6 @@ from typing import NamedTuple
 
 import msgspec
 
-from ...erasures import Erasures, encode_erasures
 from ...errors import InvalidRequest, Unavailable
 from ...keys import (
     bucket_of,
@@ -35,7 +34,8 @@ from ...keys import (
     split_timeline,
 )
 from ...messages import NO_BALLOT, AskRestored, Restore, RestoredBuckets, TimelineState, pack_i64
-from ...request_stamps import LAST_STAMP
+from ...timelines.erasures import Erasures, encode_erasures
+from ...timelines.request_stamps import LAST_STAMP
 from ..paxos.catch_up import CatchUp
 from ..paxos.incoming import add_rows
 from ..queries.digests import NewestRows

@@ -33,7 +33,7 @@ from rocksdict import (
 )
 
 from ...errors import Corrupt
-from ...identity import Refused
+from ...identity.folder_identity import Refused
 from ...replica.state.engine import Engine
 from ...replica.state.engine import EngineFailed as EngineFailed
 from ...support.durable_file import sync_folder, write_durably

@@ -24,7 +24,7 @@ from servers.recording_proxy import recording
 from support.waiting import until
 from timetier import AsyncStore, AsyncTable, InvalidRequest, Store, Table, connect, connect_async
 from timetier.actors.control.launch import start_cluster, stop_cluster
-from timetier.actors.control.status import cluster_status
+from timetier.actors.monitoring.status import cluster_status
 from timetier.actors.runtime.local_ray import LocalRay
 from timetier.cluster.client.subscriptions import subscriptions_of
 from timetier.cluster.config.model import load_config

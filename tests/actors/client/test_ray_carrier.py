@@ -14,7 +14,7 @@ import pytest
 import ray
 from timetier.actors.client.ray_carrier import MAX_WAITING_SENDS, RayCarrier
 from timetier.actors.runtime.local_ray import LocalRay
-from timetier.cluster.carriers.base import Address, CallError, answer_frame
+from timetier.cluster.carriers.base import CallError, answer_frame
 from timetier.cluster.errors import InvalidRequest
 from timetier.cluster.messages import (
     BlockBytes,
@@ -28,6 +28,7 @@ from timetier.cluster.messages import (
     encode,
     raise_failure,
 )
+from timetier.cluster.placement.address import Address
 
 # Ray's workers need not have this folder on their path.
 ray.cloudpickle.register_pickle_by_value(sys.modules[__name__])

@@ -17,11 +17,11 @@ import pytest
 import yaml
 from on_ray.gateway_calls import ITEMS, assert_serves, new_token
 from support.waiting import until
-from timetier.actors.control.cluster_metrics import ClusterMetrics
 from timetier.actors.control.gateways import start_gateways
 from timetier.actors.control.launch import start_cluster, stop_cluster
-from timetier.actors.control.node_lifecycle import remove_surplus
-from timetier.actors.control.status import assess, cluster_status
+from timetier.actors.lifecycle.node_lifecycle import remove_surplus
+from timetier.actors.monitoring.cluster_metrics import ClusterMetrics
+from timetier.actors.monitoring.status import assess, cluster_status
 from timetier.actors.router.state import RouterState
 from timetier.actors.runtime.local_ray import LocalRay
 from timetier.actors.runtime.names import ACTOR_NAMES, gateway_name, place_of_gateway

@@ -21,11 +21,11 @@ from click.testing import CliRunner
 from timetier import InvalidRequest, Unavailable
 from timetier.actors.client.connection import ClusterStore, connect_async
 from timetier.actors.control import rebuild
-from timetier.actors.control.actor_calls import find_actor, start_actor, wait_until_gone
 from timetier.actors.control.launch import start_cluster, stop_cluster
-from timetier.actors.control.node_lifecycle import wait_until_ready
 from timetier.actors.control.rebuild import is_refused
-from timetier.actors.control.status import cluster_status
+from timetier.actors.lifecycle.actor_calls import find_actor, start_actor, wait_until_gone
+from timetier.actors.lifecycle.node_lifecycle import wait_until_ready
+from timetier.actors.monitoring.status import cluster_status
 from timetier.actors.router.sink_jobs import ENDED, FAILED, SUCCEEDED, SinkOptions, start_sink
 from timetier.actors.router.sink_jobs import _Task as as_task
 from timetier.actors.router.sink_runs import run_name

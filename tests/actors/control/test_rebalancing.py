@@ -14,11 +14,11 @@ import pytest
 import ray
 from support import waiting
 from timetier.actors.client.connection import ClusterStore, connect_async
-from timetier.actors.control.actor_calls import call_actor, find_actor, running_actors
 from timetier.actors.control.launch import start_cluster, stop_cluster
 from timetier.actors.control.scale import order_bucket_mover, scale_storage
 from timetier.actors.control.scale_cold import order_block_mover, scale_cold
-from timetier.actors.control.status import cluster_status, cold_rebalancing_status, rebalancing_status
+from timetier.actors.lifecycle.actor_calls import call_actor, find_actor, running_actors
+from timetier.actors.monitoring.status import cluster_status, cold_rebalancing_status, rebalancing_status
 from timetier.actors.runtime.names import MOVER, ROUTER
 from timetier.cluster.config.model import Config, load_config
 from timetier.cluster.errors import InvalidRequest, VersionConflict

@@ -7,10 +7,10 @@ from typing import Any
 import msgspec
 import pytest
 from timetier.actors.control.restart_rules import in_order, why_not_now
-from timetier.cluster.carriers.base import Address
 from timetier.cluster.config.model import Config
-from timetier.cluster.rebalancing import Rebalancing
-from timetier.cluster.topology import COPYING, Restoring
+from timetier.cluster.placement.address import Address
+from timetier.cluster.placement.rebalancing import Rebalancing
+from timetier.cluster.placement.topology import COPYING, Restoring
 
 SHAPE = Config().topology(cluster_id="c", namespace="n", epoch=5, addresses={}, secret="")
 TOPOLOGY = msgspec.structs.replace(SHAPE, addresses={name: Address(name, tcp_port=1) for name in SHAPE.node_names()})

@@ -12,7 +12,7 @@ import pytest
 from support.waiting import until
 from timetier.actors.control.launch import start_cluster, stop_cluster
 from timetier.actors.control.scale import scale_cluster
-from timetier.actors.control.status import cluster_status
+from timetier.actors.monitoring.status import cluster_status
 from timetier.actors.router.state import RouterState
 from timetier.cluster.config.model import Config, load_config
 from timetier.cluster.errors import InvalidRequest, Unavailable

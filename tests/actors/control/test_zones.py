@@ -18,7 +18,7 @@ from on_ray.ray_zones import HEAD, RayZones, ZoneDriver
 from support.waiting import until
 from timetier.actors.control.gateways import create_gateways, wait_for_gateways
 from timetier.actors.control.launch import start_cluster, stop_cluster
-from timetier.actors.control.status import cluster_status
+from timetier.actors.monitoring.status import cluster_status
 from timetier.actors.runtime.names import SERVING_STATES
 from timetier.cluster.config.model import (
     CacheConfig,
@@ -30,7 +30,7 @@ from timetier.cluster.config.model import (
     ZonesConfig,
 )
 from timetier.cluster.errors import Unavailable
-from timetier.cluster.identity import Refused
+from timetier.cluster.identity.folder_identity import Refused
 from timetier.jobs.commands.status import status_text
 
 pytestmark = pytest.mark.long

@@ -16,7 +16,7 @@ from timetier.actors.nodes.cold import ColdNode
 from timetier.actors.nodes.node_actor import NodeActor, NodeSpec
 from timetier.actors.router.stub import TOPOLOGY_FILE
 from timetier.cluster.cold_placement import ColdPlacement, ObjectPrefix
-from timetier.cluster.topology import Topology
+from timetier.cluster.placement.topology import Topology
 
 ON_DISKS = small_topology(cold_groups=1)
 IN_STORE = replace(ON_DISKS, cold_placements=(ColdPlacement(0, 1, ObjectPrefix("s3://b/p")),))

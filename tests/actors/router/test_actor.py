@@ -21,14 +21,14 @@ from timetier.actors.router import actor as router_module
 from timetier.actors.router.actor import Router
 from timetier.actors.router.state import MAX_RUNS, RouterState
 from timetier.actors.router.stub import RouterStub
-from timetier.cluster.carriers.base import Address
 from timetier.cluster.config.model import Config, load_config
 from timetier.cluster.config.placement import NodePlace
 from timetier.cluster.errors import ConfigError, InvalidRequest, TimeTierError, Unavailable
-from timetier.cluster.identity import Refused, open_identity
-from timetier.cluster.rebalancing import Rebalancing
-from timetier.cluster.static_map import load_map
-from timetier.cluster.topology import Topology
+from timetier.cluster.identity.folder_identity import Refused, open_identity
+from timetier.cluster.placement.address import Address
+from timetier.cluster.placement.rebalancing import Rebalancing
+from timetier.cluster.placement.static_map import load_map
+from timetier.cluster.placement.topology import Topology
 
 
 def open_state(folder: Path, config: Config | None = None) -> RouterState:

@@ -8,7 +8,7 @@ import pytest
 from timetier.actors.router.changes import ANNOUNCED, AT_REST, SWITCHED
 from timetier.actors.router.state import RouterState
 from timetier.cluster.config.model import Config
-from timetier.cluster.identity import Refused
+from timetier.cluster.identity.folder_identity import Refused
 
 
 def config(folder: Path, **values: object) -> Config:

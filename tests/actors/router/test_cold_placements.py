@@ -7,15 +7,15 @@ from typing import Any
 
 import pytest
 from timetier.actors.router.state import RouterState
-from timetier.cluster.carriers.base import Address
 from timetier.cluster.cold_placement import ColdPlacement, ObjectPrefix
-from timetier.cluster.cold_rebalancing import BY_THE_MAP, paused, turned_back
 from timetier.cluster.config.model import Config
 from timetier.cluster.config.placement import NodePlace
 from timetier.cluster.errors import InvalidRequest
-from timetier.cluster.identity import Refused
-from timetier.cluster.routing import Routing
-from timetier.cluster.topology import FIRST_FORMAT, FORMAT, SCALED_FORMAT
+from timetier.cluster.identity.folder_identity import Refused
+from timetier.cluster.placement.address import Address
+from timetier.cluster.placement.cold_rebalancing import BY_THE_MAP, paused, turned_back
+from timetier.cluster.placement.routing import Routing
+from timetier.cluster.placement.topology import FIRST_FORMAT, FORMAT, SCALED_FORMAT
 
 BUCKETS = 256
 A, B = ObjectPrefix("s3://history/a", "http://127.0.0.1:1"), ObjectPrefix("s3://history/b")

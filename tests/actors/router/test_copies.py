@@ -24,13 +24,13 @@ from timetier.actors.router.machines import Machines
 from timetier.actors.router.register import Write
 from timetier.actors.router.sink_jobs import SinkOptions
 from timetier.actors.router.state import RouterState
-from timetier.cluster.carriers.base import Address
 from timetier.cluster.config.model import Config, TableConfig, ZonesConfig
 from timetier.cluster.config.placement import NodePlace
 from timetier.cluster.errors import OutcomeUnknown, Unavailable
-from timetier.cluster.identity import open_identity
-from timetier.cluster.rebalancing import Rebalancing
-from timetier.cluster.topology import Topology
+from timetier.cluster.identity.folder_identity import open_identity
+from timetier.cluster.placement.address import Address
+from timetier.cluster.placement.rebalancing import Rebalancing
+from timetier.cluster.placement.topology import Topology
 
 pytestmark = pytest.mark.long
 

@@ -16,7 +16,7 @@ from click.testing import CliRunner, Result
 from clusters.prefix_cluster import URL, PrefixCluster, new_stores
 from support.waiting import wait_for
 from timetier.actors.client import connection
-from timetier.actors.control.alarms import alarms_of
+from timetier.actors.monitoring.alarms import alarms_of
 from timetier.actors.router import prefix_watch
 from timetier.actors.router.prefix_watch import PrefixWatch
 from timetier.cluster.carriers.base import Carrier

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from timetier.actors.router.state import RouterState
 from timetier.cluster.errors import InvalidRequest
-from timetier.cluster.topology import BEGINNING, COPYING, Restoring
+from timetier.cluster.placement.topology import BEGINNING, COPYING, Restoring
 
 
 def test_a_restarted_router_keeps_the_cluster_closed_until_the_restore_is_over(tmp_path: Path) -> None:

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from ray.exceptions import RayError
 from support.waiting import wait_for
-from timetier.actors.control.alarms import alarms_of
+from timetier.actors.monitoring.alarms import alarms_of
 from timetier.actors.router.sink_jobs import FAILED, INTERRUPTED, RUNNING, SUCCEEDED, SinkOptions
 from timetier.actors.router.sink_runs import ORPHAN_SILENT_S, SILENT_S, SinkRuns, alarm_of, run_name
 from timetier.actors.router.state import RouterState

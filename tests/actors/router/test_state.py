@@ -10,16 +10,16 @@ from pathlib import Path
 import msgspec
 import pytest
 from timetier.actors.router.state import RouterState
-from timetier.cluster.carriers.base import Address
 from timetier.cluster.config.model import Config, load_config
 from timetier.cluster.config.placement import NodePlace
 from timetier.cluster.errors import ConfigError, InvalidRequest
-from timetier.cluster.identity import Refused
-from timetier.cluster.rebalancing import Rebalancing, moving_buckets
-from timetier.cluster.routing import Routing
+from timetier.cluster.identity.folder_identity import Refused
+from timetier.cluster.placement.address import Address
+from timetier.cluster.placement.rebalancing import Rebalancing, moving_buckets
+from timetier.cluster.placement.routing import Routing
+from timetier.cluster.placement.static_map import load_map
+from timetier.cluster.placement.topology import FIRST_FORMAT, FORMAT, SCALED_FORMAT
 from timetier.cluster.scaling.placement_log import to_groups, turned_back
-from timetier.cluster.static_map import load_map
-from timetier.cluster.topology import FIRST_FORMAT, FORMAT, SCALED_FORMAT
 
 BUCKETS = 512
 MAP = load_map(BUCKETS)

@@ -11,7 +11,7 @@ from timetier.actors.router.state import RouterState
 from timetier.actors.router.table_policies import PolicyOverride, apply_to, changes_after_drop, surviving_overrides
 from timetier.cluster.config.model import Config, load_config
 from timetier.cluster.errors import InvalidRequest
-from timetier.cluster.identity import Refused
+from timetier.cluster.identity.folder_identity import Refused
 
 DAY = 86_400_000_000
 

@@ -12,8 +12,8 @@ from timetier.actors.nodes.node_actor import socket_path
 from timetier.actors.router.state import RouterState
 from timetier.actors.router.stub import decode_topology_file, encode_topology_file
 from timetier.actors.runtime.local_ray import LocalRay, find_local_ray, remark_on_copy, stop_local_ray
-from timetier.cluster.carriers.base import Address
 from timetier.cluster.errors import Unavailable
+from timetier.cluster.placement.address import Address
 
 
 @pytest.mark.parametrize("copied", [["ray"], ["ray/head.json", "ray/token"]])

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import ray
 from timetier.actors.router.actor import Router
-from timetier.actors.runtime import environments
+from timetier.actors.runtime import actor_classes, environments
 from timetier.actors.runtime.actor_classes import remote_class
 from timetier.actors.runtime.environments import Environment, note_environment, read_record
 
@@ -48,3 +48,22 @@ def test_ray_stores_only_the_name_of_an_actors_class() -> None:
     stored = pickler.dumps(derived)
     assert b"hello" not in stored
     assert pickle.loads(stored) is derived
+
+
+@pytest.mark.parametrize(
+    "stored",
+    [
+        "control/autoscaler:Autoscaler",
+        "control/block_mover:BlockMover",
+        "control/bucket_mover:BucketMover",
+        "control/dashboard:Dashboard",
+        "control/gateway_actor:GatewayActor",
+        "nodes/cache:CacheNode",
+        "nodes/cold:ColdNode",
+        "nodes/storage:StorageNode",
+        "router/actor:Router",
+        "router/copy_files:CopyFiles",
+    ],
+)
+def test_actors_keep_the_names_by_which_earlier_releases_know_them(stored):
+    assert getattr(actor_classes, stored).__qualname__ == stored

@@ -7,14 +7,14 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from timetier.actors.control.cluster_metrics import ClusterMetrics
+from timetier.actors.monitoring.cluster_metrics import ClusterMetrics
 from timetier.actors.runtime.metric_texts import METRICS, describe
 from timetier.actors.runtime.metrics import LatencyExporter
 from timetier.actors.runtime.tls import certificate_ends_at
 from timetier.cluster.admin.tiers import Survey, TableTiers
-from timetier.cluster.ages import BINS
 from timetier.cluster.config.model import NetworkConfig
 from timetier.cluster.support.latencies import Latencies
+from timetier.cluster.timelines.ages import BINS
 
 ROOT = Path(__file__).parents[3]
 AUTHORITY_PEM = """\

@@ -28,7 +28,7 @@ from servers.recording_proxy import PROXY_VARIABLES, recording
 from support.waiting import until
 from timetier.actors import ray_head
 from timetier.actors.control import launch
-from timetier.actors.control.actor_calls import start_actor
+from timetier.actors.lifecycle.actor_calls import start_actor
 from timetier.actors.router.sink_jobs import start_program
 from timetier.actors.runtime import local_ray as local
 from timetier.actors.runtime import ray_internals

@@ -14,7 +14,7 @@ import pytest
 import ray
 from support.waiting import until
 from timetier.actors.control import launch
-from timetier.actors.control.actor_calls import start_actor
+from timetier.actors.lifecycle.actor_calls import start_actor
 from timetier.actors.nodes import router_watch
 from timetier.actors.router.stub import RouterStub
 from timetier.actors.runtime.processes import send_signal, start_time

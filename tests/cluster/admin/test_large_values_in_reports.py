@@ -14,11 +14,11 @@ from timetier.cluster.client.catalog.table_listing import table_size, written_ta
 from timetier.cluster.client.large.explanation import explain_with_parts
 from timetier.cluster.dashboard.timeline import newest
 from timetier.cluster.errors import InvalidRequest
-from timetier.cluster.heads import Head
 from timetier.cluster.keys import parts_timeline, timeline_key
 from timetier.cluster.logs.busiest import Busiest
-from timetier.cluster.packed_items import Item
 from timetier.cluster.replica.state.rows import prefix_end, rows_prefix
+from timetier.cluster.timelines.heads import Head
+from timetier.cluster.timelines.packed_items import Item
 from timetier.jobs.commands.explain import explanation_text
 
 

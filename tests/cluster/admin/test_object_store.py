@@ -16,7 +16,7 @@ from clusters.storage_cluster import DAY_US, topology
 from clusters.three_tiers import NOW_US, POLICY, SINK, ThreeTiers
 from fakes.memory_objects import MemoryObjects
 from timetier.actors.control.rebuild import check_cold_node
-from timetier.actors.control.status import assess
+from timetier.actors.monitoring.status import assess
 from timetier.cluster.admin.costs import costs_of
 from timetier.cluster.admin.explanation import DAMAGED, INTACT, LIVE, MISSING, NO_ANSWER, PRESENT, UNKNOWN
 from timetier.cluster.admin.object_requests import MONTH_S
@@ -35,7 +35,7 @@ from timetier.cluster.dashboard.rendering import Renderer
 from timetier.cluster.dashboard.tiers import tiers as tiers_page
 from timetier.cluster.dashboard.timeline import timeline
 from timetier.cluster.errors import Corrupt, InvalidRequest
-from timetier.cluster.objects.store import ObjectInfo
+from timetier.cluster.object_stores.store import ObjectInfo
 from timetier.cluster.scripting.drive import drive
 from timetier.cluster.scripting.effects import Script
 from timetier.cluster.sink.block_moves import move_blocks

@@ -16,15 +16,15 @@ from clusters.three_tiers import NOW_US, POLICY, ThreeTiers
 from support.waiting import wait_for
 from timetier.cluster.admin import tiers as surveys
 from timetier.cluster.admin.tiers import FIRST_SAMPLE, Survey, TableTiers, accuracy_text, sample_order, survey
-from timetier.cluster.ages import BIN_NAMES
 from timetier.cluster.client.sync_store import mark_reads_as_own
 from timetier.cluster.config.model import PricesConfig
 from timetier.cluster.errors import InvalidRequest, Unavailable
 from timetier.cluster.keys import bucket_of, timeline_key
 from timetier.cluster.messages import Ages, AskAges, Failure, pack_u32
+from timetier.cluster.placement.topology import TablePolicy
 from timetier.cluster.replica.queries import ages
 from timetier.cluster.scripting.drive import drive
-from timetier.cluster.topology import TablePolicy
+from timetier.cluster.timelines.ages import BIN_NAMES
 from timetier.jobs.commands.tiers import survey_json, survey_text
 
 pytestmark = pytest.mark.long

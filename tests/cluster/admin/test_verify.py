@@ -25,7 +25,7 @@ from timetier.cluster.messages import (
     pack_i64,
     unpack_i64,
 )
-from timetier.cluster.routing import Routing
+from timetier.cluster.placement.routing import Routing
 from timetier.cluster.scripting.effects import Call, CallFailed, Sleep
 
 BUCKETS = 64

@@ -20,8 +20,8 @@ from timetier.cluster.client.transport.reads_and_writes import WriteRequest, wri
 from timetier.cluster.config.model import StorageConfig
 from timetier.cluster.keys import item_key, split_timeline, system_timeline, timeline_hash, timeline_key
 from timetier.cluster.messages import DELETE, PUT, pack_i64
+from timetier.cluster.placement.routing import Routing
 from timetier.cluster.replica.state.rows import log_key, mark_key, prefix_end, rows_prefix, version_of
-from timetier.cluster.routing import Routing
 from timetier.cluster.scripting.drive import drive
 from timetier.cluster.scripting.view import View
 from timetier.cluster.storage.rocksdb.engine import RocksEngine

@@ -55,10 +55,10 @@ from timetier.cluster.messages import (
     failure,
     pack_i64,
 )
+from timetier.cluster.placement.topology import Topology
 from timetier.cluster.scripting.effects import Sleep
 from timetier.cluster.scripting.view import View
 from timetier.cluster.sink.settings import SinkSettings
-from timetier.cluster.topology import Topology
 
 pytestmark = pytest.mark.long
 

@@ -22,7 +22,7 @@ from timetier.cluster.backup.take import BackupReport, BackupSettings, take_back
 from timetier.cluster.backup.target import Target
 from timetier.cluster.errors import InvalidRequest, Unavailable
 from timetier.cluster.keys import item_key
-from timetier.cluster.objects.store import store_error
+from timetier.cluster.object_stores.store import store_error
 
 pytestmark = pytest.mark.long
 OTHER = "s3://bucket/other"

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pyarrow as pa
 from timetier.cluster.backup.format import decode_part, encode_part
-from timetier.cluster.erasures import Erasure
 from timetier.cluster.keys import item_key, timeline_key, timestamp_floor
 from timetier.cluster.messages import PUT, TimelineState
 from timetier.cluster.replica.state.rows import encode_row
+from timetier.cluster.timelines.erasures import Erasure
 
 STATE = TimelineState(
     timeline_key(b"t", b"alice", 64),

@@ -33,12 +33,12 @@ from timetier.cluster.client.store import AsyncStore
 from timetier.cluster.client.transport.single_calls import write_one
 from timetier.cluster.client.transport.write_requests import WriteRequest, wipe_of
 from timetier.cluster.errors import Corrupt, InvalidRequest, Unavailable
-from timetier.cluster.heads import HEAD_BYTES, MARKER, head_of
 from timetier.cluster.keys import bucket_of, item_key, parts_timeline, split_item_key
 from timetier.cluster.messages import PUT, Dump, Dumped, Message
 from timetier.cluster.scripting.drive import drive
 from timetier.cluster.sink.script import sink
 from timetier.cluster.sink.settings import SinkSettings
+from timetier.cluster.timelines.heads import HEAD_BYTES, MARKER, head_of
 
 pytestmark = pytest.mark.long
 

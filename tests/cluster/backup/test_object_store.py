@@ -40,7 +40,7 @@ from timetier.cluster.backup.target import Target
 from timetier.cluster.cold_placement import ColdPlacement, ObjectPrefix
 from timetier.cluster.errors import InvalidRequest, Unavailable
 from timetier.cluster.keys import item_key
-from timetier.cluster.topology import Topology
+from timetier.cluster.placement.topology import Topology
 from timetier.jobs.command_line import commands
 from timetier.jobs.commands.common import run_command
 

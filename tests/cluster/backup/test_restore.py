@@ -18,11 +18,11 @@ from timetier.cluster.backup.take import BackupReport, BackupSettings, take_back
 from timetier.cluster.backup.target import Target
 from timetier.cluster.errors import VersionConflict
 from timetier.cluster.keys import item_key
+from timetier.cluster.placement.topology import BEGINNING
 from timetier.cluster.scripting.drive import drive
 from timetier.cluster.sink.report import SinkReport
 from timetier.cluster.sink.run_record import read_record
 from timetier.cluster.sink.script import sink
-from timetier.cluster.topology import BEGINNING
 
 OWNERS = [b"owner-%d" % number for number in range(9)]
 SMALL_PARTS = BackupSettings(part_bytes=1 << 14)

@@ -40,10 +40,10 @@ from timetier.cluster.messages import (
     pack_u32,
     unpack_i64,
 )
+from timetier.cluster.placement.topology import BEGINNING, COPYING, TablePolicy
 from timetier.cluster.replica.state.rows import encode_row
 from timetier.cluster.sink.run_record import run_timeline
 from timetier.cluster.sink.settings import SinkSettings
-from timetier.cluster.topology import BEGINNING, COPYING, TablePolicy
 
 pytestmark = pytest.mark.long
 

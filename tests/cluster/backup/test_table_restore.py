@@ -19,8 +19,8 @@ from timetier.cluster.backup.take import BackupSettings, take_backup
 from timetier.cluster.backup.target import Target
 from timetier.cluster.errors import Corrupt, InvalidRequest, Unavailable
 from timetier.cluster.keys import item_key
+from timetier.cluster.placement.topology import TablePolicy
 from timetier.cluster.sink.settings import SinkSettings
-from timetier.cluster.topology import TablePolicy
 
 pytestmark = pytest.mark.long
 OWNERS = [b"alice", b"bob", b"carol", b"dave", b"erin", b"\xff\x00"]

@@ -23,8 +23,8 @@ from clusters.sync_tiers import SMALL_BLOCKS, tiers_in_thread
 from timetier.cluster.blocks.block import FileBuilder, decode_block, read_index
 from timetier.cluster.blocks.link import Link, encode_link
 from timetier.cluster.blocks.rows import Rows as BlockRows
-from timetier.cluster.heads import HEAD_BYTES, MARKER
 from timetier.cluster.keys import item_key
+from timetier.cluster.timelines.heads import HEAD_BYTES, MARKER
 
 PAGE = Path(__file__).parents[3] / "docs" / "internals" / "cold-format.md"
 STEP = POLICY.window // 10

@@ -23,7 +23,6 @@ from timetier.cluster.client.transport.reads_and_writes import WriteRequest, wri
 from timetier.cluster.cold.disk_markers import MARKER_FILE
 from timetier.cluster.cold.file_system import SystemFiles, _SystemFile
 from timetier.cluster.cold.service import ColdService
-from timetier.cluster.cold_rebalancing import BY_THE_MAP
 from timetier.cluster.keys import bucket_of, item_key, timeline_key
 from timetier.cluster.messages import (
     DELETE,
@@ -40,7 +39,8 @@ from timetier.cluster.messages import (
     pack_u32,
     unpack_i64,
 )
-from timetier.cluster.routing import Routing
+from timetier.cluster.placement.cold_rebalancing import BY_THE_MAP
+from timetier.cluster.placement.routing import Routing
 from timetier.cluster.scripting.drive import drive
 from timetier.cluster.scripting.suspicion import Suspicion
 from timetier.cluster.scripting.view import View

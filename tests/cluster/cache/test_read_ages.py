@@ -5,11 +5,11 @@ from __future__ import annotations
 from random import Random
 
 import pytest
-from timetier.cluster.ages import BIN_NAMES, BINS, bin_of, edges_of, spread
 from timetier.cluster.cache.read_ages import EVERY, EXACT_READS, MAX_ITEMS, MAX_TABLES, ReadAgeCounter
 from timetier.cluster.keys import MAX_TIMESTAMP, MIN_TIMESTAMP, item_key, timeline_key
 from timetier.cluster.messages import unpack_i64
-from timetier.cluster.topology import TablePolicy
+from timetier.cluster.placement.topology import TablePolicy
+from timetier.cluster.timelines.ages import BIN_NAMES, BINS, bin_of, edges_of, spread
 
 NOW_US = 1_700_000_000_000_000
 MINUTE_US = 60_000_000

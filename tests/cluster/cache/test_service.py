@@ -49,8 +49,8 @@ from timetier.cluster.messages import (
     unpack_i64,
     unpack_u32,
 )
-from timetier.cluster.packed_items import Item
-from timetier.cluster.routing import Routing
+from timetier.cluster.placement.routing import Routing
+from timetier.cluster.timelines.packed_items import Item
 
 T = key_of("alice")
 

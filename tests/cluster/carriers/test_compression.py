@@ -16,7 +16,6 @@ from fakes.direct_node import NODE, SECRET, Node, connect, figure, greeted, is_c
 from servers.tls_files import TLS_PEM
 from support.waiting import wait_for
 from timetier.actors.runtime.tls import client_tls, server_tls
-from timetier.cluster.carriers.base import Address
 from timetier.cluster.carriers.compression import (
     COMPRESSED,
     MAX_RATIO,
@@ -32,6 +31,7 @@ from timetier.cluster.carriers.framing import HEADER, ONE_WAY, REPLY, REQUEST, F
 from timetier.cluster.carriers.handshake import ClientHandshake, ServerHandshake, new_nonce
 from timetier.cluster.config.model import NetworkConfig
 from timetier.cluster.messages import MAX_FRAME_BYTES, BlockBytes, FileList, FileRemove, Ping, Pong, decode, encode
+from timetier.cluster.placement.address import Address
 from timetier.cluster.support.counters import Counters
 
 TCP = {"tcp_host": "127.0.0.1"}

@@ -13,7 +13,7 @@ from fakes.direct_node import NODE, PING, SECRET, Node, connect, figure, greeted
 from support.waiting import wait_for
 from timetier.cluster.carriers import connection as connection_module
 from timetier.cluster.carriers import direct_server as server_module
-from timetier.cluster.carriers.base import Address, CallError
+from timetier.cluster.carriers.base import CallError
 from timetier.cluster.carriers.direct import DirectCarrier, host_id
 from timetier.cluster.carriers.framing import HEADER, ONE_WAY, REPLY, REQUEST, FrameError
 from timetier.cluster.carriers.handshake import ClientHandshake, ServerHandshake
@@ -28,6 +28,7 @@ from timetier.cluster.messages import (
     Pong,
     encode,
 )
+from timetier.cluster.placement.address import Address
 
 pytestmark = pytest.mark.usefixtures("each_loop")
 

@@ -18,7 +18,7 @@ from fakes.direct_node import NODE, SECRET, Node, connect, figure, is_closed, ra
 from servers.tls_files import NAMED_PEM, TLS_PEM
 from support.waiting import wait_for
 from timetier.actors.runtime.tls import client_tls, server_tls
-from timetier.cluster.carriers.base import Address, CallError
+from timetier.cluster.carriers.base import CallError
 from timetier.cluster.carriers.direct import DirectCarrier, DirectServer, NodeTls, host_id
 from timetier.cluster.config.model import NetworkConfig
 from timetier.cluster.errors import InvalidRequest, VersionConflict
@@ -31,6 +31,7 @@ from timetier.cluster.messages import (
     Pong,
     raise_failure,
 )
+from timetier.cluster.placement.address import Address
 
 pytestmark = pytest.mark.usefixtures("each_loop")
 

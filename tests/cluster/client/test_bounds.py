@@ -16,7 +16,7 @@ from timetier.cluster.client.sync_store import Table
 from timetier.cluster.client.watch import Change
 from timetier.cluster.errors import InvalidRequest, VersionConflict
 from timetier.cluster.keys import MAX_TIMESTAMP, MIN_TIMESTAMP
-from timetier.cluster.topology import TablePolicy
+from timetier.cluster.placement.topology import TablePolicy
 
 NS = 1_000_000_000
 LAST_ID = b"\xff" * 255

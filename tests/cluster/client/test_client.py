@@ -31,8 +31,8 @@ from timetier.cluster.errors import (
 )
 from timetier.cluster.keys import timeline_key
 from timetier.cluster.messages import Failure, Message, Pong, ReadItems, ReadPages, Status, Write
+from timetier.cluster.placement.topology import Topology
 from timetier.cluster.scripting.view import ClientSettings
-from timetier.cluster.topology import Topology
 
 FAST = ClientSettings(timeout_s=5.0, attempt_timeout_s=0.2, back_off_s=0.001, back_off_max_s=0.01)
 HASTY = ClientSettings(timeout_s=0.3, attempt_timeout_s=0.1, back_off_s=0.001, back_off_max_s=0.01)

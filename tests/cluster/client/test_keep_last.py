@@ -17,7 +17,6 @@ from fakes.client_model import PATIENT, FixedSource
 from support.waiting import wait_for
 from timetier.cluster.client.store import AsyncStore
 from timetier.cluster.client.table import AsyncTable
-from timetier.cluster.erasures import span_key
 from timetier.cluster.errors import Corrupt, VersionConflict
 from timetier.cluster.keys import MAX_TIMESTAMP, MIN_TIMESTAMP, item_key, timeline_key
 from timetier.cluster.messages import (
@@ -37,6 +36,7 @@ from timetier.cluster.messages import (
 from timetier.cluster.replica.paxos import shortening
 from timetier.cluster.storage.anti_entropy import AntiEntropy
 from timetier.cluster.storage.count_reads import CountReads
+from timetier.cluster.timelines.erasures import span_key
 
 
 def another_client(tiers: ThreeTiers, name: str) -> AsyncTable:

@@ -30,8 +30,8 @@ from timetier.cluster.errors import (
     VersionConflict,
     WriteManyError,
 )
+from timetier.cluster.http.schema.idempotency_header import parse_key
 from timetier.cluster.keys import MAX_VALUE_BYTES, bucket_of
-from timetier.cluster.rest.idempotency_header import parse_key
 from timetier.cluster.scripting.view import ClientSettings
 
 KEPT = 8  # request_id_entries, log_keep_entries

@@ -12,7 +12,7 @@ from clusters.storage_cluster import topology
 from clusters.three_tiers import NOW_US, SINK, ThreeTiers
 from timetier.cluster.admin.tiers import survey
 from timetier.cluster.errors import Unavailable
-from timetier.cluster.rebalancing import Rebalancing
+from timetier.cluster.placement.rebalancing import Rebalancing
 from timetier.cluster.sink.overdue import overdue_tables
 from timetier.cluster.sink.storage_calls import tables_in_use
 

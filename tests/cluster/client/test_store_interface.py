@@ -10,7 +10,7 @@ from timetier.cluster.client.store import AsyncStore
 from timetier.cluster.client.store_interface import TableStore
 from timetier.cluster.client.table import AsyncTable
 from timetier.cluster.client.values.typed_table import TypedTable
-from timetier.cluster.remote.store import RemoteStore
+from timetier.cluster.http.client.store import RemoteStore
 
 
 @pytest.mark.parametrize("store", [AsyncStore, RemoteStore])

@@ -26,12 +26,12 @@ from timetier.cluster.cold.scrubber import ScrubSettings
 from timetier.cluster.cold.service import ColdService
 from timetier.cluster.errors import Corrupt
 from timetier.cluster.messages import Pong, ScrubNow
+from timetier.cluster.placement.topology import Topology
 from timetier.cluster.scripting.drive import drive
 from timetier.cluster.scripting.view import ClientSettings, View
 from timetier.cluster.sink.plan import chosen_cut_offs
 from timetier.cluster.sink.script import SinkReport, TableSink, sink
 from timetier.cluster.sink.settings import SinkSettings
-from timetier.cluster.topology import Topology
 
 OWNERS = [f"owner-{number:02}" for number in range(20)]
 WINDOWS = 3

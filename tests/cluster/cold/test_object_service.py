@@ -45,8 +45,8 @@ from timetier.cluster.messages import (
     StatusRequest,
     unpack_i64,
 )
-from timetier.cluster.objects.cloud import open_store
-from timetier.cluster.objects.store import STORE_REASON, ObjectStore, store_error
+from timetier.cluster.object_stores.cloud import open_store
+from timetier.cluster.object_stores.store import STORE_REASON, ObjectStore, store_error
 from timetier.cluster.support.counters import Counters
 
 FILE, KEY = "a.arrow", "group-0/a.arrow"

@@ -29,7 +29,7 @@ from timetier.cluster.config.model import (
 )
 from timetier.cluster.config.placement import NodePlace, place_nodes
 from timetier.cluster.errors import ConfigError
-from timetier.cluster.topology import TablePolicy
+from timetier.cluster.placement.topology import TablePolicy
 
 DAY_S = 86_400
 SECTIONS = [

@@ -13,7 +13,7 @@ from timetier.cluster.dashboard.timeline import newest
 from timetier.cluster.keys import timeline_key
 from timetier.cluster.logs.busiest import Busiest
 from timetier.cluster.logs.lines import Event
-from timetier.cluster.packed_items import Item
+from timetier.cluster.timelines.packed_items import Item
 
 NASTY = "<script>alert(1)</script>\x1b[31m\u202e\"'&"
 

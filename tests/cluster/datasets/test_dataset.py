@@ -23,8 +23,8 @@ from timetier.cluster.datasets.dataset import open_dataset
 from timetier.cluster.datasets.overlays import OverlaySettings
 from timetier.cluster.datasets.table_data import LiveData, dataset_of, live_data_of
 from timetier.cluster.errors import Corrupt, InvalidRequest, Unavailable
+from timetier.cluster.placement.topology import TablePolicy
 from timetier.cluster.scripting.drive import run_from_thread
-from timetier.cluster.topology import TablePolicy
 
 STEP = POLICY.window // 10
 OWNERS = [f"owner-{number}" for number in range(12)]

@@ -21,12 +21,12 @@ from timetier.cluster.datasets import large_values
 from timetier.cluster.datasets.dataset import DatasetColumns
 from timetier.cluster.datasets.whole_table import Selection, TableScan
 from timetier.cluster.errors import Corrupt, Unavailable
-from timetier.cluster.heads import HEAD_BYTES, MARKER, head_of
 from timetier.cluster.keys import timeline_key
 from timetier.cluster.messages import DELETE
+from timetier.cluster.placement.topology import TablePolicy
 from timetier.cluster.scripting.drive import drive
 from timetier.cluster.scripting.effects import Script
-from timetier.cluster.topology import TablePolicy
+from timetier.cluster.timelines.heads import HEAD_BYTES, MARKER, head_of
 
 pytestmark = pytest.mark.long
 

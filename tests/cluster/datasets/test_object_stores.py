@@ -20,20 +20,20 @@ from servers.minio_server import ENVIRONMENT, Minio
 from timetier.cluster.client.loop_thread import LoopThread
 from timetier.cluster.client.table import access_to
 from timetier.cluster.cold_placement import ObjectPrefix
-from timetier.cluster.cold_rebalancing import finished
 from timetier.cluster.datasets import direct_reads, whole_table
 from timetier.cluster.datasets.block_source import BlockSource
 from timetier.cluster.datasets.dataset import DatasetColumns, open_dataset
 from timetier.cluster.datasets.overlays import OverlaySettings
 from timetier.cluster.datasets.table_data import LiveData, live_data_of
 from timetier.cluster.errors import Corrupt, Unavailable
-from timetier.cluster.objects import guarded
-from timetier.cluster.objects.cloud import open_store
-from timetier.cluster.objects.store import STORE_REASON, file_key
+from timetier.cluster.object_stores import guarded
+from timetier.cluster.object_stores.cloud import open_store
+from timetier.cluster.object_stores.store import STORE_REASON, file_key
+from timetier.cluster.placement.cold_rebalancing import finished
+from timetier.cluster.placement.topology import Topology
 from timetier.cluster.scripting.drive import drive
 from timetier.cluster.sink.block_moves import move_blocks
 from timetier.cluster.sink.settings import SinkSettings
-from timetier.cluster.topology import Topology
 
 STEP = POLICY.window // 10
 OWNERS = [f"owner-{number}" for number in range(6)]

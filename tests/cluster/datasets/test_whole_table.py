@@ -32,8 +32,8 @@ from timetier.cluster.datasets.whole_table import Selection, TableScan
 from timetier.cluster.errors import InvalidRequest, Unavailable
 from timetier.cluster.keys import MAX_TIMESTAMP, MIN_TIMESTAMP, bucket_of, item_key, timeline_key
 from timetier.cluster.messages import AskItems, AskOwners, Message
+from timetier.cluster.placement.topology import TablePolicy
 from timetier.cluster.scripting.drive import run_from_thread
-from timetier.cluster.topology import TablePolicy
 
 pytestmark = pytest.mark.filterwarnings("ignore:timestamp=:UserWarning")  # these lie in 1970
 

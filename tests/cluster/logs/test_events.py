@@ -9,16 +9,17 @@ from typing import Any
 import pytest
 from support import virtual_time
 from support.topologies import small_topology
-from timetier.cluster.carriers.base import Address, CallError
+from timetier.cluster.carriers.base import CallError
 from timetier.cluster.carriers.direct import DirectCarrier, DirectServer
-from timetier.cluster.cold_rebalancing import ColdRebalancing
 from timetier.cluster.keys import timeline_key
 from timetier.cluster.logs import slow_calls
 from timetier.cluster.logs.node_events import FIRST_CONTACT_S, StateLog, peers_of, watch_peer
 from timetier.cluster.logs.slow_calls import SlowCalls
 from timetier.cluster.logs.topology_changes import topology_changes
 from timetier.cluster.messages import Message, Pong, ReadItems, Write
-from timetier.cluster.rebalancing import Rebalancing
+from timetier.cluster.placement.address import Address
+from timetier.cluster.placement.cold_rebalancing import ColdRebalancing
+from timetier.cluster.placement.rebalancing import Rebalancing
 from timetier.cluster.support.latencies import Latencies
 
 

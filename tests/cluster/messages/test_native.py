@@ -18,7 +18,7 @@ from timetier.cluster.client.types import Put
 from timetier.cluster.errors import InvalidRequest
 from timetier.cluster.keys import MAX_TIMESTAMP, MIN_TIMESTAMP
 from timetier.cluster.messages import Damage, FoundItems, Message, Pages, Ping, native, pack_i64
-from timetier.cluster.packed_items import Item
+from timetier.cluster.timelines.packed_items import Item
 
 pytestmark = pytest.mark.native
 

@@ -6,7 +6,6 @@ import pytest
 from fakes.counting_engine import CountingEngine
 from groups import replica_group
 from groups.replica_group import ReplicaGroup, key_of
-from timetier.cluster.erasures import Erasure
 from timetier.cluster.keys import priority, timestamp_floor
 from timetier.cluster.messages import OK, Fetch, State
 from timetier.cluster.replica.paxos import catch_up
@@ -16,6 +15,7 @@ from timetier.cluster.replica.state.rows import rows_prefix
 from timetier.cluster.replica.state.settings import ReplicaSettings
 from timetier.cluster.replica.state.sink_bounds import table_prefix_of
 from timetier.cluster.replica.upkeep import maintenance
+from timetier.cluster.timelines.erasures import Erasure
 
 ALICE = key_of("alice")
 FIRST, SECOND, _ = priority(ALICE, 3)

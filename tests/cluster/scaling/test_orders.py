@@ -9,10 +9,10 @@ import pytest
 from msgspec.structs import replace
 from support.topologies import small_topology
 from timetier.cluster.errors import InvalidRequest
-from timetier.cluster.rebalancing import Rebalancing, moving_buckets, owners_during
-from timetier.cluster.routing import Routing
+from timetier.cluster.placement.rebalancing import Rebalancing, moving_buckets, owners_during
+from timetier.cluster.placement.routing import Routing
+from timetier.cluster.placement.static_map import load_map
 from timetier.cluster.scaling.placement_log import to_groups
-from timetier.cluster.static_map import load_map
 
 BUCKETS = 1_024
 MAP = load_map(BUCKETS)

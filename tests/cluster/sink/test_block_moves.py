@@ -12,9 +12,9 @@ import msgspec
 import pytest
 from fakes.cold_model import view_of
 from fakes.sink_world import SETTINGS, Crashed, SinkWorld, UnsyncedFiles, crash_after
-from timetier.cluster.cold_rebalancing import ColdRebalancing
 from timetier.cluster.keys import bucket_of, is_system
 from timetier.cluster.messages import DISK_LEAVES, AskDisks, Disks, Failure, FileWrite, FileWritten
+from timetier.cluster.placement.cold_rebalancing import ColdRebalancing
 from timetier.cluster.scripting.drive import drive
 from timetier.cluster.scripting.effects import Script, Sleep
 from timetier.cluster.scripting.rate_limits import RECHECK_S

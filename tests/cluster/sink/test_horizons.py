@@ -15,7 +15,7 @@ from fakes.sink_world import SinkWorld, with_world
 from timetier.cluster.blocks.link import horizon_key
 from timetier.cluster.keys import system_timeline
 from timetier.cluster.messages import PUT, Message, Versions
-from timetier.cluster.topology import TablePolicy
+from timetier.cluster.placement.topology import TablePolicy
 
 HORIZON = NOW_US - POLICY.retention
 OWNERS = [f"owner-{number}" for number in range(40)]

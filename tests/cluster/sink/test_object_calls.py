@@ -14,14 +14,14 @@ from fakes.cold_model import view_of
 from fakes.object_world import PREFIX, ObjectWorld
 from fakes.sink_world import SETTINGS, Stepper
 from timetier.cluster.cold_placement import ObjectPrefix
-from timetier.cluster.cold_rebalancing import finished
 from timetier.cluster.keys import item_key
-from timetier.cluster.objects.store import ObjectInfo, Trouble, store_error
+from timetier.cluster.object_stores.store import ObjectInfo, Trouble, store_error
+from timetier.cluster.placement.cold_rebalancing import finished
+from timetier.cluster.placement.topology import TablePolicy
 from timetier.cluster.scripting.drive import drive
 from timetier.cluster.sink import run_record
 from timetier.cluster.sink.block_moves import MoveReport, move_blocks
 from timetier.cluster.sink.plan import CutOffs
-from timetier.cluster.topology import TablePolicy
 
 GRACE_S = 600.0
 GRACE = replace(SETTINGS, orphan_grace_s=GRACE_S)

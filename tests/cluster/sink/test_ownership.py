@@ -15,8 +15,8 @@ from fakes.memory_objects import MemoryObjects
 from timetier.cluster.errors import Unavailable
 from timetier.cluster.keys import item_key
 from timetier.cluster.messages import Failure, FileRemove
-from timetier.cluster.objects.markers import MARKER_KEYS, require_owner
-from timetier.cluster.objects.store import store_error
+from timetier.cluster.object_stores.markers import MARKER_KEYS, require_owner
+from timetier.cluster.object_stores.store import store_error
 from timetier.cluster.scripting.drive import drive
 from timetier.cluster.sink.ownership import MAX_TOKENS, NotOwner, check_prefix, follow_folders
 from timetier.cluster.sink.plan import CutOffs

@@ -16,6 +16,7 @@ from timetier.cluster.blocks.link import Block, Link, decode_link, encode_link
 from timetier.cluster.errors import ProtocolError
 from timetier.cluster.keys import MAX_TIMESTAMP, MIN_TIMESTAMP, item_key, split_item_key, timeline_hash, timeline_key
 from timetier.cluster.messages import DELETE, PUT, WIPE, Scanned, pack_i64, pack_u32
+from timetier.cluster.placement.topology import TablePolicy
 from timetier.cluster.sink import plan as sinking
 from timetier.cluster.sink.merge import merge_window
 from timetier.cluster.sink.plan import (
@@ -30,7 +31,6 @@ from timetier.cluster.sink.plan import (
     timelines_of,
     windows_of,
 )
-from timetier.cluster.topology import TablePolicy
 
 OWNERS = [b"a", b"b"]
 # One bucket, whatever the owners hash to.

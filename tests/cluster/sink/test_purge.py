@@ -16,8 +16,8 @@ from support.markers import files_with
 from support.waiting import wait_for
 from timetier.cluster.keys import item_key
 from timetier.cluster.messages import FileWritten, Message, Purge, Purged
-from timetier.cluster.objects.store import store_error
-from timetier.cluster.rebalancing import Rebalancing
+from timetier.cluster.object_stores.store import store_error
+from timetier.cluster.placement.rebalancing import Rebalancing
 from timetier.cluster.scripting.drive import drive
 from timetier.cluster.scripting.effects import Script, Sleep
 from timetier.cluster.sink import erasure

@@ -9,7 +9,7 @@ import pytest
 from fakes.cold_model import BUCKETS, TABLE
 from fakes.sink_world import SETTINGS, SinkWorld, with_world
 from timetier.cluster.keys import bucket_of, item_key, system_timeline, timeline_key
-from timetier.cluster.topology import TablePolicy
+from timetier.cluster.placement.topology import TablePolicy
 
 
 def test_retention_expires_by_a_written_horizon_and_frees_whole_blocks(tmp_path: Path) -> None:

@@ -16,13 +16,13 @@ from timetier.cluster.config.model import SinkConfig
 from timetier.cluster.errors import InvalidRequest
 from timetier.cluster.keys import bucket_of, split_item_key, split_timeline, system_timeline, timeline_key
 from timetier.cluster.messages import PUT, FileWrite, Message, Scan, Scanned, pack_i64, unpack_i64
+from timetier.cluster.placement.topology import Topology
 from timetier.cluster.scripting.drive import drive
 from timetier.cluster.scripting.effects import Script, Sleep
 from timetier.cluster.scripting.rate_limits import NO_LIMITS
 from timetier.cluster.sink import file_writer as writer
 from timetier.cluster.sink.script import SinkProgress, SinkReport, TableSink, sink
 from timetier.cluster.sink.settings import SinkSettings, settings_of
-from timetier.cluster.topology import Topology
 
 
 def test_a_run_sinks_what_is_old_evicts_it_and_everything_is_still_found(tmp_path: Path) -> None:

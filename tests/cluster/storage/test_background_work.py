@@ -11,7 +11,7 @@ from clusters.scripted_cluster import ScriptedCluster
 from support.waiting import wait_for
 from timetier.cluster.keys import item_key
 from timetier.cluster.messages import AskAccepted, AskMoving, AskRows, CopyEntries, Failure, Scan, pack_u32
-from timetier.cluster.routing import Routing
+from timetier.cluster.placement.routing import Routing
 from timetier.cluster.scaling.placement_log import change, to_groups, with_rate
 from timetier.cluster.scripting.drive import drive
 from timetier.cluster.support.throttle import Throttle

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from fakes.small_disk import small_disk
 from timetier.cluster.errors import Corrupt, TimeTierError
-from timetier.cluster.identity import Refused
+from timetier.cluster.identity.folder_identity import Refused
 from timetier.cluster.storage.rocksdb.engine import (
     VERSION_FILE,
     EngineDamaged,

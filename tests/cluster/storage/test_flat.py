@@ -14,10 +14,10 @@ from groups.replica_group import write_message
 from support.waiting import wait_for
 from timetier.cluster.blocks.link import FORMAT, RECORDS_AT, Block, Link, encode_link
 from timetier.cluster.config.model import StorageConfig
-from timetier.cluster.erasures import span_key
 from timetier.cluster.keys import bucket_of, item_key, system_timeline, timeline_hash, timeline_key
 from timetier.cluster.messages import DELETE, ERASE, OK, PUT, WIPE, Written, pack_i64
 from timetier.cluster.replica.state.core import Core
+from timetier.cluster.timelines.erasures import span_key
 
 ITEMS = 12
 NOW = 1_700_000_000_000_000

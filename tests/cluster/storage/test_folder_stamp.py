@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 from timetier.cluster.errors import Unavailable
-from timetier.cluster.identity import LOCK_FILE, open_identity
+from timetier.cluster.identity.folder_identity import LOCK_FILE, open_identity
 from timetier.cluster.storage import folder_stamp as module
 from timetier.cluster.storage.folder_stamp import folder_stamp
 

@@ -12,7 +12,7 @@ from clusters.storage_cluster import BUCKETS, DAY_US, POLICY
 from clusters.sync_tiers import OpenTiers, open_tiers
 from support import fast_forward
 from support.waiting import wait_for
-from timetier.actors.control.alarms import alarms_of, count_by_kind, state_of
+from timetier.actors.monitoring.alarms import alarms_of, count_by_kind, state_of
 from timetier.cluster.blocks.link import Link
 from timetier.cluster.errors import Unavailable, WriteManyError
 from timetier.cluster.keys import bucket_of, priority, system_timeline, timeline_key
@@ -44,6 +44,7 @@ from timetier.cluster.messages import (
     pack_u32,
     unpack_i64,
 )
+from timetier.cluster.placement.topology import TablePolicy
 from timetier.cluster.replica.paxos import acceptor
 from timetier.cluster.replica.paxos.acceptor import Acceptor
 from timetier.cluster.replica.paxos.appends import Appends
@@ -72,7 +73,6 @@ from timetier.cluster.replica.upkeep import restores
 from timetier.cluster.replica.upkeep.handover import Handover
 from timetier.cluster.replica.upkeep.maintenance import Maintenance
 from timetier.cluster.storage.rocksdb.engine import EngineFailed
-from timetier.cluster.topology import TablePolicy
 
 pytestmark = pytest.mark.long
 

@@ -13,7 +13,7 @@ from support.read_answers import keys_of, values_of
 from support.waiting import wait_for
 from timetier.cluster.blocks.link import FENCE_KEY
 from timetier.cluster.errors import Corrupt, InvalidRequest
-from timetier.cluster.identity import Refused
+from timetier.cluster.identity.folder_identity import Refused
 from timetier.cluster.keys import item_key, priority, system_timeline, timeline_key
 from timetier.cluster.messages import (
     NO_BALLOT,

@@ -11,7 +11,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 from fakes.small_disk import small_disk
-from timetier.cluster.identity import Identity, open_identity
+from timetier.cluster.identity.folder_identity import Identity, open_identity
 from timetier.cluster.storage import version_memory as version_home
 from timetier.cluster.storage.version_memory import (
     PrivateVersions,

@@ -14,11 +14,11 @@ from timetier.cluster.carriers.base import Handler
 from timetier.cluster.client.store import AsyncStore
 from timetier.cluster.keys import timeline_key
 from timetier.cluster.messages import Message, PeerBatch, SingleMessage
+from timetier.cluster.placement.topology import TablePolicy
 from timetier.cluster.scripting.drive import drive
 from timetier.cluster.scripting.effects import Script
 from timetier.cluster.sink.plan import chosen_cut_offs
 from timetier.cluster.sink.script import SinkReport, TableSink, sink
-from timetier.cluster.topology import TablePolicy
 
 from clusters.in_process import InProcessCluster, Node
 from clusters.storage_cluster import DAY_US, topology

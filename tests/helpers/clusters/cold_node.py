@@ -7,8 +7,8 @@ from typing import Any
 
 from fakes.memory_network import MemoryNetwork
 from timetier.cluster.cold.service import ColdService
+from timetier.cluster.placement.topology import Topology
 from timetier.cluster.support.counters import Counters
-from timetier.cluster.topology import Topology
 
 
 async def start_cold_node(

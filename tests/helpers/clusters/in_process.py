@@ -18,12 +18,12 @@ from timetier.cluster.cold.service import ColdService
 from timetier.cluster.cold_placement import ColdPlacement, ObjectPrefix
 from timetier.cluster.config.defaults import ERASE_WITHIN_S
 from timetier.cluster.config.model import StorageConfig
-from timetier.cluster.identity import FolderGone, Identity, open_identity
-from timetier.cluster.objects.store import ObjectStore
+from timetier.cluster.identity.folder_identity import FolderGone, Identity, open_identity
+from timetier.cluster.object_stores.store import ObjectStore
+from timetier.cluster.placement.topology import Topology
 from timetier.cluster.storage.service import StorageService
 from timetier.cluster.storage.version_memory import VersionMemory
 from timetier.cluster.support.counters import Counters
-from timetier.cluster.topology import Topology
 
 Node = StorageService | ColdService | ObjectColdService | CacheService
 PREFIX = ObjectPrefix("memory://history/test")  # no client opens it: datasets would ask a real cloud for s3://

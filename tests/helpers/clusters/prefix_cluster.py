@@ -14,13 +14,13 @@ from typing import Any, Self
 from fakes.memory_objects import MemoryObjects
 from support.waiting import TIMEOUT_S
 from timetier.cluster.cold_placement import ObjectPrefix
-from timetier.cluster.cold_rebalancing import finished
 from timetier.cluster.messages import AskChosen, ChosenList
+from timetier.cluster.placement.cold_rebalancing import finished
+from timetier.cluster.placement.topology import Topology
 from timetier.cluster.scripting.drive import drive
 from timetier.cluster.scripting.view import View
 from timetier.cluster.sink.block_moves import move_blocks
 from timetier.cluster.sink.ownership import claim_prefix
-from timetier.cluster.topology import Topology
 
 from clusters.scripted_cluster import SINK, ScriptedCluster
 

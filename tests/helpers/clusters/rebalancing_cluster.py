@@ -11,13 +11,13 @@ import msgspec
 from fakes.memory_network import MemoryCarrier
 from support.client_settings import client_settings
 from timetier.cluster.messages import Message
-from timetier.cluster.rebalancing import Rebalancing, moving_buckets
-from timetier.cluster.routing import Routing
+from timetier.cluster.placement.rebalancing import Rebalancing, moving_buckets
+from timetier.cluster.placement.routing import Routing
+from timetier.cluster.placement.topology import Topology
 from timetier.cluster.scaling.mover import Mover, MoveSettings
 from timetier.cluster.scaling.placement_log import change, to_groups
 from timetier.cluster.scripting.drive import drive
 from timetier.cluster.scripting.view import View
-from timetier.cluster.topology import Topology
 
 from clusters.scripted_cluster import ScriptedCluster
 

@@ -18,9 +18,9 @@ from timetier.cluster.client.transport.reads_and_writes import WriteRequest, rea
 from timetier.cluster.client.types import to_pages
 from timetier.cluster.config.defaults import ERASE_WITHIN_S
 from timetier.cluster.config.model import load_config
-from timetier.cluster.erasures import span_key
 from timetier.cluster.keys import split_timeline, timeline_key, timestamp_floor
 from timetier.cluster.messages import DELETE, ERASE, PUT, WIPE
+from timetier.cluster.placement.topology import TablePolicy
 from timetier.cluster.scripting.drive import drive
 from timetier.cluster.scripting.view import View
 from timetier.cluster.sink.plan import CutOffs
@@ -28,7 +28,7 @@ from timetier.cluster.sink.report import SinkReport
 from timetier.cluster.sink.run import TableSink
 from timetier.cluster.sink.script import sink
 from timetier.cluster.sink.settings import SinkSettings
-from timetier.cluster.topology import TablePolicy
+from timetier.cluster.timelines.erasures import span_key
 
 from clusters.in_process import InProcessCluster
 from clusters.storage_cluster import topology

@@ -12,8 +12,8 @@ from timetier.cluster.cold.service import ColdService
 from timetier.cluster.config.defaults import ERASE_WITHIN_S
 from timetier.cluster.config.model import StorageConfig
 from timetier.cluster.messages import PUT, Write, Written, pack_i64, pack_u32, unpack_i64
+from timetier.cluster.placement.topology import TablePolicy, Topology
 from timetier.cluster.storage.service import StorageService
-from timetier.cluster.topology import TablePolicy, Topology
 
 from clusters.in_process import InProcessCluster, small_config
 

@@ -25,13 +25,13 @@ from timetier.cluster.client.store import AsyncStore
 from timetier.cluster.client.sync_store import Store, Table
 from timetier.cluster.cold.service import ColdService
 from timetier.cluster.cold_placement import ObjectPrefix
-from timetier.cluster.objects.store import ObjectStore
+from timetier.cluster.object_stores.store import ObjectStore
+from timetier.cluster.placement.topology import TablePolicy
 from timetier.cluster.scripting.drive import drive
 from timetier.cluster.scripting.view import View
 from timetier.cluster.sink.plan import chosen_cut_offs
 from timetier.cluster.sink.script import SinkReport, TableSink, sink
 from timetier.cluster.sink.settings import SinkSettings
-from timetier.cluster.topology import TablePolicy
 
 from clusters.in_process import PREFIX
 from clusters.storage_cluster import StorageCluster

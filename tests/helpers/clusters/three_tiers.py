@@ -13,11 +13,11 @@ from timetier.cluster.client.store import AsyncStore
 from timetier.cluster.client.table import AsyncTable
 from timetier.cluster.cold.service import ColdService
 from timetier.cluster.messages import AskChosen, ChosenList
+from timetier.cluster.placement.topology import TablePolicy, Topology
 from timetier.cluster.scripting.drive import drive
 from timetier.cluster.sink.plan import chosen_cut_offs
 from timetier.cluster.sink.script import SinkReport, TableSink, sink
 from timetier.cluster.sink.settings import SinkSettings
-from timetier.cluster.topology import TablePolicy, Topology
 
 from clusters.storage_cluster import DAY_US, StorageCluster, topology
 

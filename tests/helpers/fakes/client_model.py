@@ -44,8 +44,8 @@ from timetier.cluster.messages import (
     unpack_i64,
     unpack_u32,
 )
-from timetier.cluster.packed_items import Item
-from timetier.cluster.topology import TablePolicy, Topology
+from timetier.cluster.placement.topology import TablePolicy, Topology
+from timetier.cluster.timelines.packed_items import Item
 
 from fakes.memory_network import MemoryNetwork
 

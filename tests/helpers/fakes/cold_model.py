@@ -61,11 +61,11 @@ from timetier.cluster.messages import (
     unpack_i64,
     unpack_u32,
 )
-from timetier.cluster.packed_items import Item
-from timetier.cluster.routing import Routing
+from timetier.cluster.placement.routing import Routing
+from timetier.cluster.placement.topology import TablePolicy, Topology
 from timetier.cluster.scripting.view import View
 from timetier.cluster.sink.storage_calls import is_record
-from timetier.cluster.topology import TablePolicy, Topology
+from timetier.cluster.timelines.packed_items import Item
 
 POLICY = TablePolicy(per_second=1, cold_after=100, window=50)
 TABLE = b"t"

@@ -7,7 +7,6 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from typing import Any
 
-from timetier.cluster.carriers.base import Address
 from timetier.cluster.carriers.direct import DirectCarrier, DirectServer, host_id
 from timetier.cluster.carriers.handshake import ClientHandshake
 from timetier.cluster.errors import VersionConflict
@@ -21,6 +20,7 @@ from timetier.cluster.messages import (
     Pong,
     encode,
 )
+from timetier.cluster.placement.address import Address
 
 SECRET = b"0123456789abcdef0123456789abcdef"
 NODE = "storage-0-0"

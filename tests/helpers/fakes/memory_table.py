@@ -13,7 +13,7 @@ import pyarrow.csv
 import pyarrow.ipc
 import pyarrow.parquet
 from timetier.cluster.client.types import AddressLike, Item, PutLike
-from timetier.cluster.topology import TablePolicy
+from timetier.cluster.placement.topology import TablePolicy
 from timetier.jobs.loading.load import LoadReport, load_file
 from timetier.jobs.loading.rows import Columns
 

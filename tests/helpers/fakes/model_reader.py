@@ -13,7 +13,7 @@ from timetier.cluster.cache.reader.settings import ReaderSettings
 from timetier.cluster.cache.reader.strong_reader import StrongReader
 from timetier.cluster.keys import item_key
 from timetier.cluster.messages import Message
-from timetier.cluster.routing import Routing
+from timetier.cluster.placement.routing import Routing
 
 from fakes.storage_model import ModelGroup, key_of, topology
 

@@ -16,12 +16,12 @@ from timetier.cluster.cold.object_service import ObjectColdService
 from timetier.cluster.cold.service import ColdService
 from timetier.cluster.cold_placement import ColdPlacement, ObjectPrefix
 from timetier.cluster.messages import AskFolderStamp, FolderStamp, Message
-from timetier.cluster.objects.cloud import open_store
-from timetier.cluster.objects.store import ObjectStore
+from timetier.cluster.object_stores.cloud import open_store
+from timetier.cluster.object_stores.store import ObjectStore
+from timetier.cluster.placement.topology import Topology
 from timetier.cluster.scripting.effects import Script
 from timetier.cluster.sink.report import SinkReport
 from timetier.cluster.support.counters import Counters
-from timetier.cluster.topology import Topology
 
 from fakes.memory_objects import MemoryObjects
 from fakes.sink_world import SinkWorld, UnsyncedFiles

@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 
 from simulation.environment.loop import WORLD, SimLoop
 from timetier.cluster.cache.service import CacheService
-from timetier.cluster.carriers.base import Address, CallError, Then
+from timetier.cluster.carriers.base import CallError, Then
 from timetier.cluster.messages import (
     AskSame,
     AskVersions,
@@ -24,6 +24,7 @@ from timetier.cluster.messages import (
     decode,
     encode,
 )
+from timetier.cluster.placement.address import Address
 
 from fakes.storage_model import ModelGroup, topology
 

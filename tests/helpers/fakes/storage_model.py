@@ -60,8 +60,8 @@ from timetier.cluster.messages import (
     unpack_i64,
     unpack_u32,
 )
+from timetier.cluster.placement.topology import Topology
 from timetier.cluster.scripting.effects import Call, CallFailed, Script, Sleep
-from timetier.cluster.topology import Topology
 
 BUCKETS = 128
 DIGEST_SEED = digest_seed("00")  # of `topology`

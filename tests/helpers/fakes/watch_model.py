@@ -18,7 +18,7 @@ from timetier.cluster.messages import (
     Write,
     unpack_i64,
 )
-from timetier.cluster.topology import Topology
+from timetier.cluster.placement.topology import Topology
 
 from fakes.client_model import ModelStore, _Timeline
 

@@ -21,11 +21,11 @@ from timetier.cluster.messages import (
     pack_i64,
     unpack_i64,
 )
-from timetier.cluster.rebalancing import GroupShare, Rebalancing, moving_buckets, share_of
+from timetier.cluster.placement.rebalancing import GroupShare, Rebalancing, moving_buckets, share_of
+from timetier.cluster.placement.static_map import load_map
 from timetier.cluster.replica.replica import Replica
 from timetier.cluster.replica.upkeep.handover import PLACEMENT_KEY, stored_growth
 from timetier.cluster.scripting.effects import CallFailed, Script, Sleep
-from timetier.cluster.static_map import load_map
 from timetier.cluster.storage.bucket_copies import BucketCopy
 
 from groups.replica_group import ReplicaGroup, write_message

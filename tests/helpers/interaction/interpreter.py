@@ -70,7 +70,7 @@ from timetier.cluster.messages import (
 )
 from timetier.cluster.replica.query_dispatch import ask
 from timetier.cluster.replica.state.settings import ReplicaSettings
-from timetier.cluster.votes import OPEN, PROVEN, Votes
+from timetier.cluster.scripting.votes import OPEN, PROVEN, Votes
 
 from interaction.answers import answer_text, version_and_open
 from interaction.calls import ManualScriptRunner

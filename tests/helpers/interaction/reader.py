@@ -32,10 +32,10 @@ from timetier.cluster.messages import (
     unpack_i64,
     unpack_u32,
 )
+from timetier.cluster.placement.routing import Routing
+from timetier.cluster.placement.topology import Topology
 from timetier.cluster.replica.queries.slices import in_one_slice
-from timetier.cluster.routing import Routing
 from timetier.cluster.scripting.effects import Script
-from timetier.cluster.topology import Topology
 
 from interaction.calls import ManualScriptRunner
 from interaction.group import ManualGroup

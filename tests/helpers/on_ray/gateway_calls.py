@@ -8,8 +8,8 @@ import urllib.error
 import urllib.request
 
 from timetier.actors.client.connection import connect_async
-from timetier.cluster.gateway.rights import VERBS, Rights
-from timetier.cluster.gateway.tokens import create_token
+from timetier.cluster.http.gateway.rights import VERBS, Rights
+from timetier.cluster.http.gateway.tokens import create_token
 
 ITEMS = "/v1/tables/moments/owners/over-http/items"
 

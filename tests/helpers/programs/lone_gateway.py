@@ -11,10 +11,10 @@ from pathlib import Path
 
 from timetier.benchmarks.harness.nodes import open_store
 from timetier.cluster.config.model import Config
-from timetier.cluster.gateway import limits, quotas
-from timetier.cluster.gateway.rights import VERBS, Rights
-from timetier.cluster.gateway.server import Gateway
-from timetier.cluster.gateway.tokens import create_token
+from timetier.cluster.http.gateway import limits, quotas
+from timetier.cluster.http.gateway.rights import VERBS, Rights
+from timetier.cluster.http.gateway.server import Gateway
+from timetier.cluster.http.gateway.tokens import create_token
 from timetier.cluster.support.event_loop import new_event_loop
 
 

@@ -14,14 +14,15 @@ from __future__ import annotations
 import shutil
 from pathlib import Path
 
-from timetier.cluster import identity, version
+from timetier.cluster import version
+from timetier.cluster.identity import folder_identity
 
 ROOT = Path(__file__).parents[3]
 _MAJOR, _MINOR, _ = version.__version__.split(".")
 
 RELEASE = f"{_MAJOR}.{int(_MINOR) + 1}.0"
 CLUSTER_VERSION = version.CLUSTER_VERSION + 1
-FOLDER_FORMAT = identity.FORMATS.newest + 1
+FOLDER_FORMAT = folder_identity.FORMATS.newest + 1
 
 _IMPORTS = "from __future__ import annotations\n"
 
@@ -44,7 +45,7 @@ def write(folder: Path, *, has_gates: bool = True, with_tests: bool = False) -> 
 
 def _edits(since: int) -> dict[str, dict[str, str]]:
     """Return, by file, what replaces which text. In a replacement, `<old>` stands for that text."""
-    formats = dict(identity.FORMATS.numbers)
+    formats = dict(folder_identity.FORMATS.numbers)
     return {
         "version.py": {
             f'"{version.__version__}"': f'"{RELEASE}"',
@@ -79,7 +80,7 @@ def _edits(since: int) -> dict[str, dict[str, str]]:
             _IMPORTS: "<old>from ..gates import Gate\nfrom .fields import gated_key\n",
             "    disk_reserve_mb:": f'    motto: str = gated_key(Gate({since}), default="", description="")\n<old>',
         },
-        "identity.py": {f"GatedFormat({formats})": f"GatedFormat({formats | {since: FOLDER_FORMAT}})"},
+        "identity/folder_identity.py": {f"GatedFormat({formats})": f"GatedFormat({formats | {since: FOLDER_FORMAT}})"},
         "storage/data_folder.py": {
             "(IDENTITY_KEY, self._row()": f'<old> + (b"!" if identity.format >= {FOLDER_FORMAT} else b"")',
             "        found = engine.get(IDENTITY_KEY)\n": '<old>        found = found and found.removesuffix(b"!")\n',

@@ -17,10 +17,10 @@ from fakes.client_model import PATIENT, FixedSource
 from support.waiting import TIMEOUT_S
 from timetier.cluster.client.store import AsyncStore
 from timetier.cluster.config.model import GatewayConfig
-from timetier.cluster.gateway.rights import VERBS, Rights
-from timetier.cluster.gateway.server import Gateway
-from timetier.cluster.gateway.tokens import create_token
-from timetier.cluster.topology import TablePolicy
+from timetier.cluster.http.gateway.rights import VERBS, Rights
+from timetier.cluster.http.gateway.server import Gateway
+from timetier.cluster.http.gateway.tokens import create_token
+from timetier.cluster.placement.topology import TablePolicy
 
 T = TypeVar("T")
 

@@ -1,6 +1,6 @@
 """Writes large values in chunks, step by step, as `LargeValues` of earlier releases did.
 
-It uses nothing of `cluster/chunks.py`, so that a change of the form there fails the tests.
+It uses nothing of `cluster/timelines/chunks.py`, so that a change of the form there fails the tests.
 """
 
 from __future__ import annotations

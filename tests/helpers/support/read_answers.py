@@ -8,7 +8,7 @@ from typing import TypeVar
 from timetier.cluster.cache.reader.requests import ItemAnswer
 from timetier.cluster.keys import item_key
 from timetier.cluster.messages import Message, decode, encode
-from timetier.cluster.packed_items import Item, unpack_items
+from timetier.cluster.timelines.packed_items import Item, unpack_items
 
 M = TypeVar("M", bound=Message)
 

@@ -17,17 +17,17 @@ import yaml
 from servers.tls_files import NAMED_PEM, TLS_PEM
 from support.waiting import until
 from timetier.actors.client.connection import connect_async
-from timetier.actors.control.actor_calls import call_actor, current_topology, running_router
 from timetier.actors.control.change_lock import change_lock
 from timetier.actors.control.launch import start_cluster, stop_cluster
 from timetier.actors.control.restart import restart_cluster
-from timetier.actors.control.status import cluster_status
+from timetier.actors.lifecycle.actor_calls import call_actor, current_topology, running_router
+from timetier.actors.monitoring.status import cluster_status
 from timetier.cluster.carriers.base import CallError
 from timetier.cluster.carriers.direct import DirectCarrier, host_id
 from timetier.cluster.config.model import Config, load_config
 from timetier.cluster.errors import ConfigError
 from timetier.cluster.messages import Ping
-from timetier.cluster.topology import Topology
+from timetier.cluster.placement.topology import Topology
 from timetier.jobs.command_line import commands
 from timetier.jobs.commands.common import run_command
 
@@ -191,7 +191,7 @@ def test_a_rotation_survives_a_crash_and_a_silent_node_and_then_the_old_secret_o
     old = current_topology(router)
     assert opened_by(old, old.secret) == old.node_names()
     silent, in_force = nodes("pid")["cold-0-2"], nodes("config")
-    monkeypatch.setattr("timetier.actors.control.status.actor_statuses.__defaults__", (None, 2.0))
+    monkeypatch.setattr("timetier.actors.monitoring.status.actor_statuses.__defaults__", (None, 2.0))
     monkeypatch.setattr("timetier.actors.control.rotation.CLIENTS_S", 1.0)  # the silent node's connections stay
     with Traffic("rotation") as traffic:
         call_actor(router, "rotate_secret", "")  # a rotation that got this far

@@ -25,11 +25,11 @@ from support.waiting import until
 from timetier.actors.control.launch import stop_cluster
 from timetier.actors.runtime.local_ray import LocalRay, find_local_ray, stop_local_ray
 from timetier.actors.runtime.processes import process_family
-from timetier.cluster import static_map
 from timetier.cluster.client.catalog.timeline_listing import find_idle
 from timetier.cluster.config.model import LOCAL_CONFIG
+from timetier.cluster.placement import static_map
+from timetier.cluster.placement.static_map import load_map
 from timetier.cluster.scripting.view import View
-from timetier.cluster.static_map import load_map
 from timetier.cluster.storage.rocksdb.engine import RocksEngine
 from timetier.jobs.command_line import commands
 from timetier.jobs.commands.common import run_command

@@ -16,7 +16,7 @@ from fakes.cold_model import cold_file
 from support.waiting import until
 from timetier.actors.client.connection import connect_async
 from timetier.actors.control.launch import start_cluster, stop_cluster
-from timetier.actors.control.status import cluster_status
+from timetier.actors.monitoring.status import cluster_status
 from timetier.cluster.blocks.block import checksum
 from timetier.cluster.cold.disk_markers import MARKER_FILE
 from timetier.cluster.config.model import Config, load_config

@@ -18,7 +18,7 @@ from support.page_examples import MINUTE_US, PAGE, fill
 from timetier.cluster.blocks.block import checksum
 from timetier.cluster.cold_placement import ObjectPrefix
 from timetier.cluster.datasets import overlays
-from timetier.cluster.objects.cloud import open_store
+from timetier.cluster.object_stores.cloud import open_store
 from timetier.jobs.command_line import commands
 from timetier.jobs.commands.common import ClusterOptions, run_command
 

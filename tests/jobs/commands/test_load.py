@@ -13,7 +13,7 @@ import pytest
 from fakes import client_model
 from timetier.cluster.client.sync_store import Store
 from timetier.cluster.messages import ReadItems
-from timetier.cluster.topology import TablePolicy
+from timetier.cluster.placement.topology import TablePolicy
 from timetier.jobs.command_line import commands
 from timetier.jobs.commands.common import ClusterOptions, run_command
 

@@ -14,9 +14,9 @@ import pytest
 import ray
 from support.waiting import until
 from timetier import connect
-from timetier.actors.control import logs as cluster_logs
-from timetier.actors.control.actor_calls import find_actor, wait_until_gone
 from timetier.actors.control.launch import start_cluster, stop_cluster
+from timetier.actors.lifecycle.actor_calls import find_actor, wait_until_gone
+from timetier.actors.monitoring import logs as cluster_logs
 from timetier.actors.runtime.local_ray import LocalRay
 from timetier.cluster.config.model import load_config
 from timetier.cluster.logs.lines import Event

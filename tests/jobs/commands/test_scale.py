@@ -20,15 +20,15 @@ from servers.faulty_proxy import Proxy
 from servers.minio_server import Minio
 from support import waiting
 from timetier.actors.client.connection import connect_async
-from timetier.actors.control.actor_calls import call_actor, current_topology, running_actors, running_router
 from timetier.actors.control.launch import start_cluster, stop_cluster
 from timetier.actors.control.running_config import cold_tier_remarks
 from timetier.actors.control.scale_cold import DISKS, _goal
-from timetier.actors.control.status import cold_rebalancing_status
+from timetier.actors.lifecycle.actor_calls import call_actor, current_topology, running_actors, running_router
+from timetier.actors.monitoring.status import cold_rebalancing_status
 from timetier.cluster.cold_placement import ObjectPrefix
 from timetier.cluster.config.model import Config
 from timetier.cluster.errors import ConfigError
-from timetier.cluster.identity import Refused
+from timetier.cluster.identity.folder_identity import Refused
 from timetier.cluster.keys import MAX_TIMESTAMP
 from timetier.jobs.command_line import commands
 from timetier.jobs.commands.common import run_command

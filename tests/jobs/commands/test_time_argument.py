@@ -15,7 +15,7 @@ import pytest
 from clusters.sync_tiers import TiersInThread, tiers_in_thread
 from timetier.actors.router.sink_jobs import SinkOptions
 from timetier.cluster.keys import MAX_TIMESTAMP
-from timetier.cluster.topology import TablePolicy
+from timetier.cluster.placement.topology import TablePolicy
 from timetier.jobs import sink as sink_job
 from timetier.jobs.command_line import commands
 from timetier.jobs.commands.common import ClusterOptions, run_command

@@ -29,7 +29,8 @@ COMMAND_S = 900
 NODES = {"cache-0-0", *(f"{tier}-0-{number}" for tier in ("cold", "storage") for number in range(3))}
 ACTORS = {*NODES, "router", "autoscaler", "dashboard", "gateway-0"}
 IDLE_MOVER = """
-from timetier.actors.control import actor_calls, bucket_mover
+from timetier.actors.lifecycle import actor_calls
+from timetier.actors.scaling import bucket_mover
 
 actor_calls.running_router("timetier")
 actor_calls.call_actor(bucket_mover.start_bucket_mover("timetier"), "expect", "an order", 3600)

@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING
 
 from timetier.cluster.blocks.block import DecodedBlock
 from timetier.cluster.blocks.link import RECORDS_AT, Block, Link, horizon_key
-from timetier.cluster.erasures import Erasure, Erasures, is_erased, span_of, with_erasure
 from timetier.cluster.keys import (
     MIN_TIMESTAMP,
     bucket_of,
@@ -19,6 +18,7 @@ from timetier.cluster.keys import (
 )
 from timetier.cluster.messages import ERASE, WIPE
 from timetier.cluster.replica.state.rows import VERSION_BYTES, decode_row, rows_prefix
+from timetier.cluster.timelines.erasures import Erasure, Erasures, is_erased, span_of, with_erasure
 
 from ...helpers.fakes.memory_engine import Batch
 from ..plan import TABLE

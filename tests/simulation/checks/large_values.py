@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from timetier.cluster.heads import head_of
 from timetier.cluster.keys import parts_timeline, timeline_key
+from timetier.cluster.timelines.heads import head_of
 
 from ..plan import BUCKETS, TABLE
 from .truth import Report, Truth

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from timetier.cluster.errors import TimeTierError
 from timetier.cluster.messages import FileRemove, FileWrite, Message
-from timetier.cluster.objects.store import group_folder
+from timetier.cluster.object_stores.store import group_folder
 
 from ..environment.loop import Life
 from ..environment.object_store import Request, StoreConditions, Stored

@@ -13,6 +13,7 @@ from timetier.cluster.blocks.block import DecodedBlock, checksum, decode_block
 from timetier.cluster.blocks.link import Block, Link, decode_link
 from timetier.cluster.cache.pages.page import CachedPage
 from timetier.cluster.errors import TimeTierError
+from timetier.cluster.identity.lives import decode_life
 from timetier.cluster.keys import (
     bucket_of,
     is_system,
@@ -22,7 +23,6 @@ from timetier.cluster.keys import (
     timeline_hash,
     timestamp_floor,
 )
-from timetier.cluster.lives import decode_life
 from timetier.cluster.messages import (
     ERASE,
     PUT,
@@ -36,8 +36,7 @@ from timetier.cluster.messages import (
     Promise,
     unpack_u32,
 )
-from timetier.cluster.objects.store import file_key
-from timetier.cluster.packed_items import unpack_items
+from timetier.cluster.object_stores.store import file_key
 from timetier.cluster.replica.state.rows import (
     TimelineMark,
     decode_record,
@@ -53,6 +52,7 @@ from timetier.cluster.replica.state.rows import (
 )
 from timetier.cluster.replica.state.timeline import Timeline
 from timetier.cluster.sink.run_record import run_timeline
+from timetier.cluster.timelines.packed_items import unpack_items
 
 from ...helpers.fakes.memory_engine import Batch
 from ...helpers.groups.single_accepts import singles

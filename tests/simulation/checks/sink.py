@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING
 from timetier.cluster.blocks.block import DecodedBlock, checksum
 from timetier.cluster.blocks.link import Block, Link
 from timetier.cluster.cold.fence import EPOCH_FILE
-from timetier.cluster.erasures import Erasure, last_version
 from timetier.cluster.keys import timeline_key
 from timetier.cluster.sink.run_record import decode_record, run_timeline
+from timetier.cluster.timelines.erasures import Erasure, last_version
 
 from ..plan import BUCKETS
 from ..trace import show_timeline

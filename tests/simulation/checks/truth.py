@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from timetier.cluster.erasures import Erasure, span_of
 from timetier.cluster.messages import ERASE, PUT, WIPE, Life
+from timetier.cluster.timelines.erasures import Erasure, span_of
 
 from ..trace import show_key, show_timeline
 

@@ -7,12 +7,12 @@ from collections.abc import Callable
 from timetier.cluster.client.catalog.drop_links import notes_timeline
 from timetier.cluster.client.restore_record import restore_record_timeline
 from timetier.cluster.keys import system_timeline, timeline_key
+from timetier.cluster.placement.static_map import load_map
 from timetier.cluster.replica.state.rows import TimelineMark, log_key, mark_key, prefix_end
 from timetier.cluster.replica.state.version_cache import DIGEST_BYTES, DIRTY, Ints
 from timetier.cluster.replica.state.version_tracker import VersionTracker
 from timetier.cluster.scaling.placement_log import log_timeline
 from timetier.cluster.sink.run_record import run_timeline
-from timetier.cluster.static_map import load_map
 
 from ..environment.disk import SimDisk, SimEngine
 from ..environment.version_memory import clean_entries

@@ -16,7 +16,7 @@ from random import Random
 from typing import Any, NamedTuple
 
 from timetier.cluster.errors import Corrupt
-from timetier.cluster.identity import _FIELDS, Identity, Refused, first_fields
+from timetier.cluster.identity.folder_identity import _FIELDS, Identity, Refused, first_fields
 from timetier.cluster.replica.state.rows import prefix_end
 from timetier.cluster.replica.state.staging import AREA_BYTES, REDIRECT, STAGED
 from timetier.cluster.storage.rocksdb.engine import EngineDamaged, EngineFailed, indicates_damage

@@ -26,7 +26,7 @@ from timetier.cluster.keys import (
     timeline_key,
     timestamp_floor,
 )
-from timetier.cluster.rebalancing import Rebalancing
+from timetier.cluster.placement.rebalancing import Rebalancing
 from timetier.cluster.scaling.mover import Mover, MoveSettings, finish_steps, move_buckets
 from timetier.cluster.scaling.placement_log import change, read_rebalancing
 from timetier.cluster.scripting.drive import drive

@@ -11,7 +11,6 @@ from random import Random
 from typing import Any
 
 import pytest
-from timetier.cluster import heads
 from timetier.cluster.client.batches import Batch
 from timetier.cluster.client.large import reading, upload, whole_values
 from timetier.cluster.client.large.collector import Collector
@@ -22,6 +21,7 @@ from timetier.cluster.keys import item_key
 from timetier.cluster.scripting.drive import drive
 from timetier.cluster.scripting.effects import Script, Sleep
 from timetier.cluster.sink import large_values
+from timetier.cluster.timelines import heads
 
 from ..checks.large_values import OWNER, PARTS, TIMELINE, WHOLE
 from ..plan import BASE_US, TABLE, stream

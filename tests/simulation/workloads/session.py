@@ -6,7 +6,6 @@ from collections.abc import Callable, Coroutine, Sequence
 from typing import Any
 
 from timetier.cluster.client.batches import Batch
-from timetier.cluster.erasures import span_key
 from timetier.cluster.errors import (
     InvalidRequest,
     ItemExists,
@@ -16,7 +15,6 @@ from timetier.cluster.errors import (
     VersionConflict,
     WriteManyError,
 )
-from timetier.cluster.fences import NO_ITEM_KEY
 from timetier.cluster.keys import (
     MIN_TIMESTAMP,
     decode_token,
@@ -26,6 +24,8 @@ from timetier.cluster.keys import (
     timestamp_floor,
 )
 from timetier.cluster.messages import DELETE, ERASE, PUT, WIPE
+from timetier.cluster.timelines.erasures import span_key
+from timetier.cluster.timelines.fences import NO_ITEM_KEY
 
 from ..histories.history import (
     Arguments,

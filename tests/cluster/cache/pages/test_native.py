@@ -13,7 +13,7 @@ from timetier.cluster.cache.pages.page import CachedPage, TimelineRows
 from timetier.cluster.cache.pages.page_columns import NO_PAGE
 from timetier.cluster.keys import MIN_TIMESTAMP, PERMUTATIONS, item_key
 from timetier.cluster.messages import DELETE, PUT
-from timetier.cluster.packed_items import NO_ITEM
+from timetier.cluster.timelines.packed_items import NO_ITEM
 
 pytestmark = pytest.mark.native
 

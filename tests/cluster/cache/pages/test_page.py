@@ -10,10 +10,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 from support.read_answers import keys_of, values_of
 from timetier.cluster.cache.pages.page import CachedPage, TimelineRows, merge
-from timetier.cluster.erasures import Erasure, Erasures, span_key, with_erasure
 from timetier.cluster.keys import MIN_TIMESTAMP, item_key, timestamp_floor
 from timetier.cluster.messages import DELETE, ERASE, PUT, WIPE
-from timetier.cluster.packed_items import unpack_items
+from timetier.cluster.timelines.erasures import Erasure, Erasures, span_key, with_erasure
+from timetier.cluster.timelines.packed_items import unpack_items
 
 ALL_BYTES = 1 << 40
 

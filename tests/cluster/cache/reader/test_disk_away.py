@@ -18,12 +18,12 @@ from timetier.cluster.cache.reader.settings import ReaderSettings
 from timetier.cluster.cold_placement import ColdPlacement, ObjectPrefix
 from timetier.cluster.errors import Corrupt, Unavailable
 from timetier.cluster.messages import BlockBytes, Failure, LinkRef, Message
-from timetier.cluster.objects.store import STORE_REASON
-from timetier.cluster.routing import Routing
+from timetier.cluster.object_stores.store import STORE_REASON
+from timetier.cluster.placement.routing import Routing
+from timetier.cluster.placement.topology import Topology
 from timetier.cluster.scripting.effects import Call, CallFailed, Sleep
 from timetier.cluster.scripting.suspicion import Suspicion
 from timetier.cluster.support.counters import Counters
-from timetier.cluster.topology import Topology
 
 DATA = cold_file("a")
 ENTRY = read_index(DATA).blocks[0]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from timetier.cluster.cache.reader.requests import TimelineRead, take_versions
 from timetier.cluster.messages import Versions, pack_i64
-from timetier.cluster.votes import PROVEN, SHORT, Votes
+from timetier.cluster.scripting.votes import PROVEN, SHORT, Votes
 
 OLD, NEW = 10, 20
 

@@ -19,7 +19,7 @@ from timetier.cluster.cache.reader import page_proofs
 from timetier.cluster.cache.reader.requests import PageAnswer
 from timetier.cluster.keys import item_key
 from timetier.cluster.messages import AskSame, Same, pack_u32, unpack_i64
-from timetier.cluster.packed_items import unpack_items
+from timetier.cluster.timelines.packed_items import unpack_items
 
 FEW, MANY = 1 << 30, 0
 

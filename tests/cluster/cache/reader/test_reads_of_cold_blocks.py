@@ -12,11 +12,11 @@ from support.read_answers import item_of, values_of
 from timetier.cluster.cache.pages.page import TimelineRows, merge
 from timetier.cluster.cache.reader import merged_range as hot_cold
 from timetier.cluster.cache.reader.requests import ItemAnswer, PageAnswer, StepResult
-from timetier.cluster.carriers.base import Address
 from timetier.cluster.errors import Corrupt, Unavailable
 from timetier.cluster.keys import item_key
 from timetier.cluster.messages import PUT, AskVersions, BlockRead, Check, Failure
-from timetier.cluster.routing import Routing
+from timetier.cluster.placement.address import Address
+from timetier.cluster.placement.routing import Routing
 
 
 def sunk(bench: ModelReader, items: int = 10) -> None:

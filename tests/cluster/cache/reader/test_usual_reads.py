@@ -11,7 +11,7 @@ from timetier.cluster.cache.reader.answer_builder import AnswerBuilder, plain_an
 from timetier.cluster.cache.reader.requests import Read, RowAnswer, TimelineRead
 from timetier.cluster.keys import MIN_TIMESTAMP, item_key, timeline_key
 from timetier.cluster.messages import DELETE, POINT, PUT
-from timetier.cluster.votes import Votes
+from timetier.cluster.scripting.votes import Votes
 
 TIMELINE = timeline_key(b"t", b"alice", 16)
 READS = [(item_key(7), 0), (item_key(2), 0), (b"", 2), (b"", 9), (item_key(7), 1)]  # key and limit

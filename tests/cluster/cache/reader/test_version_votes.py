@@ -6,7 +6,7 @@ import itertools
 
 import pytest
 from timetier.cluster.messages import Ballot
-from timetier.cluster.votes import OPEN, PROVEN, SHORT, Votes
+from timetier.cluster.scripting.votes import OPEN, PROVEN, SHORT, Votes
 
 A: Ballot = (0, (0, 1, 1))
 B: Ballot = (1, (1, 1, 1))

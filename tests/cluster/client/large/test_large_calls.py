@@ -10,12 +10,12 @@ from timetier import Batch, Corrupt, ItemExists, TooLarge, VersionConflict
 from timetier.cluster.client import columns
 from timetier.cluster.client.large.reading import read_value
 from timetier.cluster.client.transport.write_requests import WriteRequest, wipe_of
-from timetier.cluster.heads import Head, head_of
 from timetier.cluster.keys import MAX_TIMESTAMP, MIN_TIMESTAMP, item_key, parts_timeline
 from timetier.cluster.messages import PUT
-from timetier.cluster.packed_items import Item
 from timetier.cluster.support.background_work import BackgroundWork
 from timetier.cluster.support.counters import Counters
+from timetier.cluster.timelines.heads import Head, head_of
+from timetier.cluster.timelines.packed_items import Item
 
 A, B, C = large("a"), large("b", 2 * MIB), large("c")
 LOOKALIKE = Head(bytes(12), 0, 0, 5, bytes(16)).encode()

@@ -15,11 +15,11 @@ from timetier.cluster.client.transport.reads_and_writes import WriteRequest, rea
 from timetier.cluster.errors import Unavailable
 from timetier.cluster.keys import item_key, timeline_key
 from timetier.cluster.messages import OK, PUT, Failure, FoundItems, Message, Written, decode, encode, failure, pack_i64
-from timetier.cluster.packed_items import Item
 from timetier.cluster.replica.paxos.member import LEARNING
 from timetier.cluster.scripting.effects import Call, CallFailed, Script, Sleep
 from timetier.cluster.scripting.view import View
 from timetier.cluster.support.admission import RETRY_AFTER_S, overloaded
+from timetier.cluster.timelines.packed_items import Item
 
 ALICE = timeline_key(b"moments", b"alice", 1024)
 BUSY = failure(overloaded("it has too much to do"))

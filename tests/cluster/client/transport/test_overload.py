@@ -43,9 +43,9 @@ from timetier.cluster.messages import (
     pack_i64,
     pack_u32,
 )
+from timetier.cluster.placement.topology import Topology
 from timetier.cluster.scripting.drive import drive
 from timetier.cluster.scripting.view import View
-from timetier.cluster.topology import Topology
 
 MIB = 1 << 20
 BUCKETS = 64

@@ -48,9 +48,9 @@ from timetier.cluster.messages import (
     unpack_i64,
     unpack_u32,
 )
-from timetier.cluster.packed_items import Item
 from timetier.cluster.scripting.effects import Call, CallFailed, Script, Sleep
 from timetier.cluster.scripting.view import View
+from timetier.cluster.timelines.packed_items import Item
 
 ALICE = timeline_key(b"moments", b"alice", 1024)
 Answer = Callable[[Call], Message | CallFailed]

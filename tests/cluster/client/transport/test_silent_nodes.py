@@ -8,12 +8,12 @@ import msgspec
 import pytest
 from fakes.client_model import FixedSource, ModelStore, make_topology
 from support import virtual_time
-from timetier.cluster.carriers.base import Address
 from timetier.cluster.client.store import AsyncStore
 from timetier.cluster.keys import timeline_key
 from timetier.cluster.messages import Message, Ping, ReadItems, ReadPages, Write
+from timetier.cluster.placement.address import Address
+from timetier.cluster.placement.topology import Topology
 from timetier.cluster.scripting.view import ClientSettings
-from timetier.cluster.topology import Topology
 
 ALICE = timeline_key(b"moments", b"alice", 1024)
 SETTINGS = ClientSettings(timeout_s=5.0, attempt_timeout_s=0.5, quiet_s=0.05)

@@ -12,11 +12,11 @@ import pytest
 from fakes.client_model import FixedSource, ModelStore, make_topology
 from support import virtual_time
 from support.waiting import wait_for
-from timetier.cluster.carriers.base import Address
 from timetier.cluster.client.store import AsyncStore
 from timetier.cluster.errors import Unavailable
 from timetier.cluster.keys import timeline_key
 from timetier.cluster.messages import Message, Ping, Write, failure
+from timetier.cluster.placement.address import Address
 from timetier.cluster.scripting.suspicion import Suspicion
 from timetier.cluster.scripting.view import ClientSettings, View
 

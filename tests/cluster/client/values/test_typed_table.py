@@ -20,7 +20,7 @@ from timetier import AsyncTable, BadValue, Batch, Change, Corrupt, FeedItem, Inv
 from timetier.actors.client.pickled_tables import reduce_table
 from timetier.cluster.client.values.encodings import encoding_of
 from timetier.cluster.client.values.typed_table import TypedTable
-from timetier.cluster.packed_items import unpack_array
+from timetier.cluster.timelines.packed_items import unpack_array
 
 pytestmark = pytest.mark.long
 

@@ -10,7 +10,6 @@ from groups.replica_group import write_message
 from groups.scripted_group import ALICE, FIRST, SECOND, SYSTEM, THIRD, ScriptedGroup, rid
 from hypothesis import given
 from hypothesis import strategies as st
-from timetier.cluster.erasures import span_key
 from timetier.cluster.keys import item_key, split_item_key, timestamp_floor
 from timetier.cluster.messages import (
     APPEND,
@@ -30,6 +29,7 @@ from timetier.cluster.replica.paxos.member import VOTING
 from timetier.cluster.replica.state.hidden_spans import DescendingScan
 from timetier.cluster.replica.state.settings import ReplicaSettings
 from timetier.cluster.replica.upkeep.maintenance import Maintenance
+from timetier.cluster.timelines.erasures import span_key
 
 LATER = 10**15
 

@@ -7,7 +7,7 @@ from dataclasses import replace
 from groups.scripted_group import ALICE, FIRST, THIRD, ScriptedGroup
 from timetier.cluster.messages import OK, STALE, BeginRestore, Restore, TimelineState
 from timetier.cluster.replica.state.settings import ReplicaSettings
-from timetier.cluster.request_stamps import stamp_at
+from timetier.cluster.timelines.request_stamps import stamp_at
 
 SETTINGS = ReplicaSettings(request_id_entries=3, log_keep_entries=6)
 

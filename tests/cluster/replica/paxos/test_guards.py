@@ -7,9 +7,9 @@ import pytest
 from clusters.clocked_cluster import play
 from clusters.large_values import timeline_of
 from timetier.cluster.client.transport.write_requests import OutdatedGuard, WriteRequest
-from timetier.cluster.fences import new_fence_id
 from timetier.cluster.keys import item_key
 from timetier.cluster.messages import PUT
+from timetier.cluster.timelines.fences import new_fence_id
 
 
 def test_a_guard_is_outdated_by_a_fence_or_a_short_log_and_by_nothing_else(tmp_path):

@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 from groups.append_requests import MICROSECONDS, appending
 from groups.scripted_group import FIRST, SECOND, ScriptedGroup, rid
-from timetier.cluster.erasures import MAX_BATCH_SPANS, span_key
 from timetier.cluster.keys import item_key, timestamp_floor
 from timetier.cluster.messages import (
     APPEND,
@@ -22,6 +21,7 @@ from timetier.cluster.messages import (
     Written,
 )
 from timetier.cluster.replica.paxos import entry_values
+from timetier.cluster.timelines.erasures import MAX_BATCH_SPANS, span_key
 
 
 def request(number: int, *mutations: tuple[int, bytes], since: int = -1) -> Write:

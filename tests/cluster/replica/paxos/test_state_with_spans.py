@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from groups.replica_group import ReplicaGroup, key_of, write_message
-from timetier.cluster.erasures import Erasure, span_key
 from timetier.cluster.keys import priority, timestamp_floor
 from timetier.cluster.messages import ERASE, OK
+from timetier.cluster.timelines.erasures import Erasure, span_key
 
 ALICE = key_of("alice")
 FIRST, _, THIRD = priority(ALICE, 3)

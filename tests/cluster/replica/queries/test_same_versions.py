@@ -27,9 +27,8 @@ from groups.scripted_group import (
 )
 from support.waiting import wait_for
 from timetier.cluster.blocks.link import RECORDS_AT
-from timetier.cluster.bucket_set import BucketSet
 from timetier.cluster.errors import InvalidRequest, Unavailable
-from timetier.cluster.identity import Identity
+from timetier.cluster.identity.folder_identity import Identity
 from timetier.cluster.keys import digest_seed, item_key, timeline_digest
 from timetier.cluster.messages import (
     DELTA,
@@ -54,6 +53,7 @@ from timetier.cluster.messages import (
     unpack_i64,
     unpack_u32,
 )
+from timetier.cluster.placement.bucket_set import BucketSet
 from timetier.cluster.replica.query_dispatch import ask
 from timetier.cluster.replica.state.bucket_summaries import BucketSummaries
 from timetier.cluster.replica.state.settings import ReplicaSettings

@@ -7,7 +7,6 @@ from collections.abc import Iterator
 
 import pytest
 from groups.replica_group import ReplicaGroup, key_of
-from timetier.cluster.ages import BINS
 from timetier.cluster.errors import InvalidRequest, Unavailable
 from timetier.cluster.keys import bucket_of, item_key, priority, system_timeline
 from timetier.cluster.messages import (
@@ -26,6 +25,7 @@ from timetier.cluster.replica.queries import timeline_inspector
 from timetier.cluster.replica.queries.slices import Slices, in_one_slice
 from timetier.cluster.replica.query_dispatch import slices as slices_of
 from timetier.cluster.replica.state.settings import ReplicaSettings
+from timetier.cluster.timelines.ages import BINS
 
 SLICE_ROWS = 20
 WINDOW = 100

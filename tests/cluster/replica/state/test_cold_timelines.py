@@ -12,13 +12,13 @@ from fakes.counting_engine import CountedReads
 from fakes.memory_engine import MemoryEngine
 from groups.replica_group import ReplicaGroup, key_of, write_message
 from groups.scripted_group import ALICE, ScriptedGroup, open_accept
-from timetier.cluster.erasures import span_key
 from timetier.cluster.keys import item_key, priority
 from timetier.cluster.messages import ERASE, NO_BALLOT, OK, Prepare, Write, Written, pack_i64, pack_u32, unpack_i64
 from timetier.cluster.replica.state.request_ids import FEW_ENTRIES
 from timetier.cluster.replica.state.rows import TimelineMark, is_plain_mark, mark_key
 from timetier.cluster.replica.state.settings import ReplicaSettings
-from timetier.cluster.request_stamps import LAST_STAMP, stamp_at
+from timetier.cluster.timelines.erasures import span_key
+from timetier.cluster.timelines.request_stamps import LAST_STAMP, stamp_at
 
 FIRST = 0
 NAMES = [key for key in (key_of(f"owner-{number}") for number in range(400)) if priority(key, 3)[0] == FIRST][:40]

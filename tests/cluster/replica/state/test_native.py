@@ -9,9 +9,8 @@ from typing import Any
 
 import numpy as np
 import pytest
-from timetier.cluster.bucket_set import BucketSet
-from timetier.cluster.erasures import Erasure
 from timetier.cluster.messages import DELETE, NO_BALLOT, PUT, Ballot
+from timetier.cluster.placement.bucket_set import BucketSet
 from timetier.cluster.replica.state import loops, native
 from timetier.cluster.replica.state.loops import heads_of
 from timetier.cluster.replica.state.native import NativeVersionCache
@@ -26,7 +25,8 @@ from timetier.cluster.replica.state.timeline import (
     WaitingMessage,
 )
 from timetier.cluster.replica.state.version_cache import HEADER_BYTES, ROW_BYTES, CacheOwner, VersionCache
-from timetier.cluster.request_stamps import LAST_STAMP, stamp_at
+from timetier.cluster.timelines.erasures import Erasure
+from timetier.cluster.timelines.request_stamps import LAST_STAMP, stamp_at
 
 pytestmark = pytest.mark.native
 

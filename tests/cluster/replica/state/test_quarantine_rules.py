@@ -8,7 +8,6 @@ from typing import Any
 import pytest
 from fakes.memory_engine import MemoryEngine
 from groups.replica_group import BUCKETS, key_of
-from timetier.cluster.erasures import span_key
 from timetier.cluster.errors import Unavailable
 from timetier.cluster.keys import bucket_of, item_key, system_timeline
 from timetier.cluster.messages import ERASE, NO_BALLOT, PUT, Value
@@ -19,6 +18,7 @@ from timetier.cluster.replica.state.settings import ReplicaSettings
 from timetier.cluster.replica.state.timeline import Timeline
 from timetier.cluster.replica.state.version_cache import DIRTY
 from timetier.cluster.support.counters import Counters
+from timetier.cluster.timelines.erasures import span_key
 
 ALICE, BOB = key_of("alice"), key_of("bob")
 BALLOT = (1, (1, 1, 1))

@@ -8,7 +8,6 @@ import pytest
 from groups.append_requests import appending, merged
 from groups.replica_group import key_of, write_message
 from groups.scripted_group import ALICE, FIRST, SECOND, THIRD, ScriptedGroup, open_accept, rid
-from timetier.cluster.fences import NO_ITEM_KEY
 from timetier.cluster.keys import priority
 from timetier.cluster.messages import (
     DELETE,
@@ -23,7 +22,8 @@ from timetier.cluster.messages import (
     unpack_i64,
 )
 from timetier.cluster.replica.state.settings import ReplicaSettings
-from timetier.cluster.request_stamps import KEYED
+from timetier.cluster.timelines.fences import NO_ITEM_KEY
+from timetier.cluster.timelines.request_stamps import KEYED
 
 SETTINGS = ReplicaSettings(request_id_entries=3, log_keep_entries=3, transfer_bytes=1_500, slice_rows=4)
 HOUR_S = 3_600

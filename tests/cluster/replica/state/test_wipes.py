@@ -10,11 +10,11 @@ import pytest
 from groups.cold_links import ALICE, BUCKET, FIRST, SECOND, SMALL, SYSTEM, THIRD, commit, link_of, rid
 from groups.replica_group import BUCKETS, ReplicaGroup, key_of, write_message
 from timetier.cluster.blocks.link import Carried, Link
-from timetier.cluster.erasures import Erasure
 from timetier.cluster.keys import timeline_hash, timestamp_floor
 from timetier.cluster.messages import DELETE, OK, PUT, WIPE, Scan, Scanned, pack_i64, pack_u32, unpack_i64, unpack_u32
 from timetier.cluster.replica.queries.slices import in_one_slice
 from timetier.cluster.replica.state.settings import ReplicaSettings
+from timetier.cluster.timelines.erasures import Erasure
 
 PLACE = ALICE[:4] + b"\x01t"
 OTHER = next(key for key in (key_of(f"other-{n}") for n in range(10_000)) if key[:4] == ALICE[:4])

@@ -17,10 +17,10 @@ from groups.replica_group import write_message
 from timetier.cluster.errors import Unavailable
 from timetier.cluster.keys import bucket_prefix, priority
 from timetier.cluster.messages import Accept, AskVersions, PeerBatch, PeerMessage, Versions, decode, unpack_i64
-from timetier.cluster.rebalancing import GroupShare, Rebalancing, moving_buckets, share_of
+from timetier.cluster.placement.rebalancing import GroupShare, Rebalancing, moving_buckets, share_of
+from timetier.cluster.placement.static_map import load_map
 from timetier.cluster.replica.state.version_cache import DIRTY
 from timetier.cluster.replica.upkeep.moved_cleanup import ROWS_PER_SLICE
-from timetier.cluster.static_map import load_map
 from timetier.cluster.storage.catch_up import catch_up
 from timetier.cluster.storage.rejoin import Rejoin, RejoinProgress
 

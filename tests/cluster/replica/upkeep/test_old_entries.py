@@ -16,7 +16,6 @@ from groups.replica_group import ReplicaGroup, key_of, write_message
 from groups.scripted_group import ALICE, BUCKET, FIRST, SECOND, SYSTEM, THIRD, ScriptedGroup, open_accept, rid
 from support.client_settings import client_settings
 from timetier.cluster.admin.compare import DIFFERS, EQUAL, DigestReport, verdict
-from timetier.cluster.erasures import Erasure, span_key
 from timetier.cluster.keys import MIN_TIMESTAMP, item_key
 from timetier.cluster.messages import (
     DELETE,
@@ -50,8 +49,9 @@ from timetier.cluster.replica.state.rows import (
 )
 from timetier.cluster.replica.state.settings import ReplicaSettings
 from timetier.cluster.replica.state.trim_queue import SWEPT_KEY
-from timetier.cluster.request_stamps import LAST_STAMP, stamp_at, stamp_of
 from timetier.cluster.scripting.view import View
+from timetier.cluster.timelines.erasures import Erasure, span_key
+from timetier.cluster.timelines.request_stamps import LAST_STAMP, stamp_at, stamp_of
 
 KEEP_S = 2.0
 SETTINGS = ReplicaSettings(log_keep_s=KEEP_S, slice_rows=3)

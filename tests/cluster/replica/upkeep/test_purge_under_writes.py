@@ -10,7 +10,6 @@ import pytest
 from groups.replica_group import key_of, write_message
 from groups.scripted_group import ALICE, FIRST, SECOND, SYSTEM, THIRD, ScriptedGroup, link_message, rid
 from support.play_script import play_script
-from timetier.cluster.erasures import span_key
 from timetier.cluster.keys import item_key, timestamp_floor
 from timetier.cluster.messages import (
     ERASE,
@@ -30,6 +29,7 @@ from timetier.cluster.replica.state.settings import ReplicaSettings
 from timetier.cluster.replica.upkeep import maintenance
 from timetier.cluster.scripting.effects import Call, Sleep
 from timetier.cluster.storage.rejoin import Rejoin, RejoinProgress
+from timetier.cluster.timelines.erasures import span_key
 
 SETTINGS = ReplicaSettings(log_keep_s=600.0, slice_rows=3)
 CLEAR, SHORTEN = (WIPE, b""), (ERASE, span_key(timestamp_floor(1), timestamp_floor(9)))

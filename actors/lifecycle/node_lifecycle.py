@@ -1,0 +1,314 @@
+"""Start node actors and wait until they serve; drain and stop those that leave the cluster. All functions block.
+
+These steps are shared by `launch.py`, `scale.py` and the actors that resize a running cluster. Each is idempotent.
+"""
+
+from __future__ import annotations
+
+import logging
+import secrets
+import time
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import replace
+from typing import Any
+
+import ray
+
+from ...cluster.config.model import Config, ZonesConfig
+from ...cluster.config.placement import NodePlace, selector
+from ...cluster.errors import ConfigError, TimeTierError, Unavailable
+from ...cluster.placement.topology import Topology
+from ..nodes.node_actor import NodeSpec
+from ..router.stub import check_version
+from ..runtime.names import ROUTER, SERVING_STATES, is_gateway
+from ..runtime.ray_nodes import alive_machines, nodes_away
+from .actor_calls import (
+    CALL_S,
+    CONCURRENT_CALLS,
+    call_actor,
+    current_topology,
+    find_actor,
+    root_cause,
+    running_actors,
+    running_router,
+    start_actor,
+    stop_actors,
+    wait_until_gone,
+)
+
+Progress = Callable[[int, int, str], None]
+"""Called with the number of ready nodes, the number of all nodes, and a text: an event or, regularly, what is awaited.
+"""
+
+REPORT_EVERY_S = 10.0  # to `Progress`, while nothing happens
+DRAIN_S = 10.0  # a node that still gets requests then is stopped anyway: its callers try the next one
+_QUIET_S = 0.5
+_DRAIN_POLL_S = 0.1
+_ASK_S = 2.0
+_ADMIT_S = 120.0  # longer than the removal of nodes can take
+_RESTART_POLL_S = 0.2
+
+logger = logging.getLogger(__name__)
+
+
+# ---------------------------------------------------------------- starting
+
+
+def admit(router: Any, method: str, count: int, *more: Any) -> tuple[str, Topology, dict[str, NodePlace]]:
+    """Call one of the Router's `admit_` methods. Return configuration, topology, and the places of all nodes.
+
+    Raises ConfigError if there is no room for them, InvalidRequest for an impossible number.
+    """
+    config = call_actor(router, "config")
+    zones = Config.from_json(config).zones
+    machines = [] if zones is None else alive_machines(zones)
+    places = call_actor(router, method, count, machines, *more, timeout_s=_ADMIT_S)
+    return config, current_topology(router), places
+
+
+def start_nodes(
+    namespace: str,
+    config: str,
+    topology: Topology,
+    names: Iterable[str],
+    places: Mapping[str, NodePlace],
+    deadline: float,
+    progress: Progress | None = None,
+) -> None:
+    """Start nodes of a running cluster unless they run, and wait until all of them serve.
+
+    Raises Unavailable, with the names and reasons of all nodes that do not.
+    """
+    zones = Config.from_json(config).zones
+    nodes = {name: start_node(node_spec(name, namespace, config), zones, places.get(name)) for name in names}
+    away = {name: why for name, why in nodes_away(zones, places).items() if name in nodes}
+    wait_until_ready(nodes, away, topology.cluster_id, deadline, progress or (lambda done, total, what: None))
+
+
+def node_spec(name: str, namespace: str, config: str) -> NodeSpec:
+    """Return the spec of a node's actor, without its zone."""
+    _, group, number = name.split("-")
+    return NodeSpec(name, int(group), int(number), namespace, config)
+
+
+def start_node(spec: NodeSpec, zones: ZonesConfig | None, place: NodePlace | None, cpus: int = 0) -> Any:
+    """Create the actor of a node, and return its handle immediately.
+
+    Ray starts the actor on a Ray node of its place as soon as there is one that has `cpus` processors to reserve for
+    it, and restarts it only there.
+    """
+    return start_actor(
+        _node_class(spec.name),
+        spec.name,
+        spec.namespace,
+        replace(spec, zone="" if place is None else place.zone),
+        max_concurrency=CONCURRENT_CALLS,
+        label_selector=selector(zones, place) if zones is not None and place is not None else {},
+        num_cpus=cpus,
+    )
+
+
+def _node_class(name: str) -> type:
+    """Return the actor class of a node. Only its own tier is imported: the autoscaler needs no RocksDB, for example."""
+    if name.startswith("storage-"):
+        from ..nodes.storage import StorageNode
+
+        return StorageNode
+    if name.startswith("cache-"):
+        from ..nodes.cache import CacheNode
+
+        return CacheNode
+    from ..nodes.cold import ColdNode
+
+    return ColdNode
+
+
+def wait_until_ready(
+    nodes: dict[str, Any], away: dict[str, str], cluster_id: str, deadline: float, progress: Progress
+) -> None:
+    """Wait until all nodes serve, except those in `away`.
+
+    Raises Unavailable, with the names and reasons of all nodes that do not serve.
+    """
+    patience_s = max(1.0, deadline - time.monotonic())
+    waiting = {handle.settled.remote(patience_s): name for name, handle in nodes.items() if name not in away}
+    failed = dict(away)
+    ready = 0
+    while waiting:
+        left_s = max(0.1, deadline + 1.0 - time.monotonic())
+        done, _ = ray.wait(list(waiting), timeout=min(left_s, REPORT_EVERY_S))
+        if not done and left_s > REPORT_EVERY_S:
+            progress(ready, len(nodes), f"waiting for {', '.join(sorted(waiting.values()))}, up to {left_s:.0f} s")
+            continue
+        if not done:
+            failed.update(dict.fromkeys(waiting.values(), "it did not respond in time"))
+            break
+        name = waiting.pop(done[0])
+        if _is_restarting(done[0]) and time.monotonic() < deadline:
+            time.sleep(_RESTART_POLL_S)
+            waiting[nodes[name].settled.remote(max(1.0, deadline - time.monotonic()))] = name
+            continue
+        reason = _why_not_ready(done[0], cluster_id)
+        if reason is None:
+            ready += 1
+        else:
+            failed[name] = reason
+        progress(ready, len(nodes), f"{name} is ready" if reason is None else f"{name}: {reason}")
+    if failed:
+        by_reason: dict[str, list[str]] = {}
+        for name, reason in sorted(failed.items()):
+            by_reason.setdefault(reason, []).append(name)
+        reasons = "; ".join(f"{', '.join(names)}: {reason}" for reason, names in by_reason.items())
+        raise Unavailable(f"{len(failed)} of {len(nodes)} nodes do not serve: {reasons}")
+
+
+def _is_restarting(answer: Any) -> bool:
+    """Return whether a call failed because Ray is restarting the actor, such as on a machine that has come back."""
+    try:
+        ray.get(answer)
+    except ray.exceptions.ActorUnavailableError:
+        return True
+    except ray.exceptions.RayError:
+        pass  # `_why_not_ready` reports it
+    return False
+
+
+def _why_not_ready(answer: Any, cluster_id: str) -> str | None:
+    try:
+        found = ray.get(answer)
+        check_version(found)
+    except ray.exceptions.RayError as error:
+        return root_cause(error)
+    except ConfigError as error:
+        return error.message
+    if found["state"] not in SERVING_STATES:
+        return f"{found['state']}: {found['reason']}"
+    if found["cluster_id"] != cluster_id:
+        return (
+            f"it holds data of cluster {found['cluster_id']}, but the Router belongs to cluster {cluster_id}: run "
+            "`timetier down` and remove the folder `router`, so that it is recovered, or choose an empty data folder"
+        )
+    return None
+
+
+# ---------------------------------------------------------------- the number of cache nodes
+
+
+def set_cache_nodes(
+    namespace: str, count: int, deadline: float, progress: Progress | None = None, *, cpus: int = 0
+) -> dict[str, list[str]]:
+    """Start or stop cache nodes until each storage group has `count`. Return the names `added` and `removed`.
+
+    `cpus`: processors that Ray must have free for each added node, and keeps free for it. Raises the errors of
+    `scale_cluster`; nodes that were started keep running then, see `stop_unpublished`.
+    """
+    router = running_router(namespace)
+    config = call_actor(router, "config")
+    topology = current_topology(router)
+    zones = Config.from_json(config).zones
+    machines = [] if zones is None else alive_machines(zones)
+    places = call_actor(router, "admit_cache_nodes", count, machines)
+    wanted = [(g, n) for g in range(topology.storage_groups) for n in range(count)]
+    before = set(running_actors(namespace))
+    nodes = {}
+    for group, number in wanted:
+        name = topology.cache_node(group, number)
+        spec = node_spec(name, namespace, config)
+        nodes[name] = start_node(spec, zones, places.get(name), cpus if number >= topology.cache_nodes else 0)
+    away = {name: why for name, why in nodes_away(zones, places).items() if name in nodes}
+    wait_until_ready(nodes, away, topology.cluster_id, deadline, progress or (lambda done, total, what: None))
+    call_actor(router, "publish_cache_nodes", count, topology.storage_groups)
+    return {"added": sorted(nodes.keys() - before), "removed": stop_unpublished(namespace, deadline)}
+
+
+def stop_unpublished(namespace: str, deadline: float) -> list[str]:
+    """Stop the cache nodes that the published number does not include. Return their names.
+
+    Nodes of groups that are being added or removed are left alone. Raises Unavailable when one does not end.
+    """
+    router = running_router(namespace)
+    topology = current_topology(router)
+    nodes = [name.split("-") for name in running_actors(namespace) if name.startswith("cache-")]
+    surplus = sorted(
+        topology.cache_node(int(group), int(number))
+        for _, group, number in nodes
+        if int(number) >= topology.cache_nodes and int(group) < topology.storage_groups
+    )
+    _drain(namespace, surplus, deadline)
+    _stop_nodes(namespace, surplus)
+    call_actor(router, "forget_absent")
+    return surplus
+
+
+# ---------------------------------------------------------------- removing
+
+
+def remove_surplus(namespace: str) -> list[str]:
+    """Stop the nodes of groups that no longer belong to the cluster. Return their names.
+
+    Their folders are renamed to end in `.removed-` and the time; storage nodes delete the data in them.
+
+    Raises Unavailable when one does not end.
+    """
+    router = find_actor(ROUTER, namespace)
+    if router is None:
+        return []
+    removal = secrets.token_hex(8)
+    call_actor(router, "begin_removal", removal)  # before the topology is read
+    try:
+        return _stop_surplus(namespace, router)
+    finally:
+        call_actor(router, "end_removal", removal)
+
+
+def _stop_surplus(namespace: str, router: Any) -> list[str]:
+    topology = current_topology(router)
+    hot = range(topology.storage_groups)
+    groups = {"storage": hot, "cache": hot, "cold": topology.all_cold_groups}
+    # By group only: surplus cache nodes of other groups may be starting, see `set_cache_nodes`.
+    nodes = [name for name in running_actors(namespace) if _group_of(name) >= 0]
+    surplus = [name for name in nodes if _group_of(name) not in groups.get(name.partition("-")[0], ())]
+    _drain(namespace, [name for name in surplus if name.startswith("cache-")], time.monotonic() + DRAIN_S)
+    _stop_nodes(namespace, surplus, "retire")
+    call_actor(router, "forget_absent")
+    return surplus
+
+
+def _group_of(name: str) -> int:
+    """Return the number of the group that a node belongs to, -1 for another actor."""
+    parts = name.split("-")
+    return int(parts[1]) if len(parts) == 3 and not is_gateway(name) else -1
+
+
+def _drain(namespace: str, names: list[str], deadline: float) -> None:
+    """Wait until the nodes have received no requests for `_QUIET_S`, but at most `DRAIN_S`."""
+    deadline = min(deadline, time.monotonic() + DRAIN_S)
+    handles = {name: found for name in names if (found := find_actor(name, namespace)) is not None}
+    seen: dict[str, float] = {}
+    quiet_since = time.monotonic()
+    while handles and time.monotonic() < min(deadline, quiet_since + _QUIET_S):
+        time.sleep(_DRAIN_POLL_S)
+        present = {name: _request_count(handle) for name, handle in handles.items()}
+        if present != seen:
+            seen, quiet_since = present, time.monotonic()
+
+
+def _request_count(node: Any) -> float:
+    """Return the number of reads that a cache node was asked for so far; -1 if it does not respond."""
+    try:
+        status = ray.get(node.status.remote(), timeout=_ASK_S)
+    except ray.exceptions.RayError as error:
+        logger.info("a node that is being removed does not respond: %s", error)
+        return -1.0
+    return float(status["figures"].get("requests", 0))
+
+
+def _stop_nodes(namespace: str, names: list[str], method: str = "stop") -> None:
+    """Stop nodes by calling `method`, and wait until they are gone. Raises Unavailable when one does not end."""
+    stop_actors(namespace, names, method)
+    try:
+        wait_until_gone(namespace, names, time.monotonic() + CALL_S)
+    except TimeTierError as error:
+        raise Unavailable(
+            f"{error.message}: they get no more requests; run `timetier scale` again to stop them"
+        ) from None

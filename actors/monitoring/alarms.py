@@ -1,0 +1,324 @@
+"""Derive the state and the alarms of a cluster from the status of its actors. Does not use Ray.
+
+A node that responds may still block work: a replica with a full disk votes but accepts no writes, and a full cold disk
+keeps everything from sinking. What a group can do is decided in `availability.py`; here it is put into words.
+
+To add an alarm, write a rule like `_low_priority` and list it in `_RULES`, by severity. `timetier status`, the
+dashboard and the metric `timetier_alarms` then show it. A problem that a node can describe by itself needs no rule:
+its service lists the text under `alarms` in its `status()`. An alarm about something other than a node or one of
+`KINDS` needs a new kind. The operator's advice is in `cluster/dashboard/summary.py`, and Prometheus's alerts are in
+`configs/alerts.yaml`. docs/operate/running.md lists the alarms.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
+
+from ...cluster.placement.topology import Topology
+from ..runtime.names import SERVING, SERVING_STATES, STARTING
+from .availability import (
+    COLD_ROOM_BYTES,
+    Group,
+    Status,
+    groups_of,
+    lost_by,
+    takes_files,
+    takes_writes,
+    trouble_of,
+    unreadable_disks,
+    usable_disks,
+    works,
+)
+
+_NICENESS_REMEDY = "start Ray without `nice`, and with RAY_worker_niceness=0 in its environment, on every machine"
+KINDS = (
+    "storage group",
+    "cold group",
+    "object store",
+    "sink",
+    "backup",
+    "move",
+    "router",
+    "autoscaler",
+    "gateway",
+    "processor",
+    "installation",
+    "node",
+)
+"""Kinds of alarms, for the metric. The actor of an alarm begins with its kind, or else it is a node."""
+
+
+def state_of(router: Status, nodes: Sequence[Status], topology: Topology | None = None) -> str:
+    """Return the state of a running cluster: `serving` or `degraded`. `topology`: None if nobody can tell it.
+
+    It is `serving` if every actor serves and every group that has data accepts reads and writes. During a restore
+    groups that serve no requests are ignored: this is intended, and reported separately.
+    """
+    good = nodes and all(map(works, (router, *nodes)))
+    lost = {lost_by(group) for group in groups_of(nodes, topology)}
+    is_blocked = not router.get("restoring") and lost & {"calls", "writes", "cold reads"}
+    return SERVING if good and not is_blocked else "degraded"
+
+
+def alarms_of(
+    router: Status,
+    nodes: Iterable[Status],
+    autoscaler: Status | None = None,
+    topology: Topology | None = None,
+    gateways: Sequence[Status] = (),
+) -> list[dict[str, str]]:
+    """Return the alarms, each with `actor` (such as a node or a group) and `alarm`, the most severe first."""
+    listed = list(nodes)
+    reports = _Reports(router, listed, autoscaler, topology, groups_of(listed, topology), gateways)
+    return [{"actor": actor, "alarm": alarm} for rule in _RULES for actor, alarm in rule(reports)]
+
+
+def count_by_kind(alarms: Iterable[Mapping[str, str]]) -> dict[str, int]:
+    """Return the number of alarms of each of `KINDS`."""
+    counts = dict.fromkeys(KINDS, 0)
+    for alarm in alarms:
+        counts[next((kind for kind in KINDS if alarm["actor"].startswith(kind)), "node")] += 1
+    return counts
+
+
+# ---------------------------------------------------------------- rules
+
+
+class _Reports(NamedTuple):
+    """The status of each actor. `autoscaler`: None if the cluster has none."""
+
+    router: Status
+    nodes: list[Status]
+    autoscaler: Status | None
+    topology: Topology | None
+    groups: list[Group]
+    gateways: Sequence[Status]
+
+
+_Alarms = Iterator[tuple[str, str]]
+"""What a rule yields: the actor that an alarm is about, and its text."""
+
+
+def _blocked_groups(reports: _Reports) -> _Alarms:
+    for group in reports.groups:
+        if why := _why_blocked(group):
+            yield group.name, why
+
+
+def _full_cold_groups(reports: _Reports) -> _Alarms:
+    for group in reports.groups:
+        if _holds_up_the_sink(group):
+            yield group.name, _why_nothing_sinks(group)
+
+
+def _object_stores(reports: _Reports) -> _Alarms:
+    """Yield the trouble of each store, whatever the number of its nodes, and what else these say about it."""
+    for url, groups in _by_store(reports).items():
+        said = [alarm for group in groups for node in group.nodes for alarm in node.get("alarms", ())]
+        reasons = _store_reasons(groups)
+        alarms = [
+            _why_store_fails(groups, _sink_waits(reports, url)),
+            _why_foreign(reports, url),
+            *(a for a in said if a not in reasons.values()),
+        ]
+        for alarm in dict.fromkeys(filter(None, alarms)):
+            yield f"object store {url}", alarm
+
+
+def _jobs(reports: _Reports) -> _Alarms:
+    """The Router words these alarms, see `router/sink_runs.py`."""
+    stores = _by_store(reports)
+    explained = [url for url, groups in stores.items() if _store_reasons(groups) or _why_foreign(reports, url)]
+    for job in ("backup",) if any(_sink_waits(reports, url) for url in explained) else ("sink", "backup"):
+        if alarm := reports.router.get(job, {}).get("alarm", ""):
+            yield job, alarm
+
+
+def _paused_moves(reports: _Reports) -> _Alarms:
+    if reports.topology is None:
+        return
+    storage, cold = reports.topology.growth, reports.topology.cold_growth
+    if storage is not None and storage.is_under_way and storage.paused:
+        before = storage.high if storage.back else storage.low
+        yield "move", f"the change from {before} to {storage.goal} storage groups is paused"
+    if cold is not None and cold.is_under_way and cold.paused:
+        yield "move", f"the change {reports.topology.cold_change} is paused"
+
+
+def _router(reports: _Reports) -> _Alarms:
+    if reports.router.get("state", SERVING) not in SERVING_STATES:
+        yield reports.router["node"], _describe(reports.router)
+    for part in ("copies",) if reports.topology else ("copies", "prefix"):  # see `_why_foreign`
+        if alarm := reports.router.get(part, {}).get("alarm", ""):
+            yield reports.router["node"], alarm
+
+
+def _autoscaler(reports: _Reports) -> _Alarms:
+    autoscaler = reports.autoscaler
+    if autoscaler is not None and (autoscaler["state"] not in SERVING_STATES or autoscaler["alarm"]):
+        yield autoscaler["node"], autoscaler.get("alarm") or _describe(autoscaler)
+
+
+def _gateways(reports: _Reports) -> _Alarms:
+    for gateway in reports.gateways:
+        if not works(gateway) and gateway["reason"] != STARTING:  # the reason changes when it meets an obstacle
+            yield gateway["node"], _describe(gateway)
+
+
+def _single_nodes(reports: _Reports) -> _Alarms:
+    """Yield the alarms that nodes report, and nodes that don't work unless their group's alarm says so already."""
+    explained = {node["node"] for group in reports.groups if _why_blocked(group) for node in group.nodes}
+    holding_up = filter(_holds_up_the_sink, reports.groups)
+    explained |= {node["node"] for group in holding_up for node in group.nodes if not works(node)}
+    empty = {(group.tier, str(group.number)) for group in reports.groups if not group.has_data}
+    for node in reports.nodes:
+        tier, number, _ = node["node"].split("-")
+        if _is_starting(node) and (tier.replace("cache", "storage"), number) in empty:
+            continue  # the group is being added
+        own = () if "object_store" in node else node.get("alarms", ())  # see `_object_stores`
+        if node["node"] not in explained and (not node.get("takes_writes", True) or (not own and not works(node))):
+            yield node["node"], _describe(node)
+        for alarm in (*own, *node.get("quarantine", ())):
+            yield node["node"], alarm
+
+
+def _low_priority(reports: _Reports) -> _Alarms:
+    niced = {node["node"]: f"niceness {node['niceness']}" for node in reports.nodes if node.get("niceness", 0) > 0}
+    if niced:
+        problem = f"any busy program starves nodes that run at a low priority ({_by_reason(niced)})"
+        yield "processor", f"{problem}: {_NICENESS_REMEDY}"
+
+
+def _without_c_modules(reports: _Reports) -> _Alarms:
+    if slow := [node["node"] for node in reports.nodes if node.get("native") is False]:
+        yield "installation", f"the modules in C are missing or turned off, so these are slower: {', '.join(slow)}"
+
+
+_RULES = (
+    _blocked_groups,
+    _object_stores,
+    _router,
+    _gateways,
+    _full_cold_groups,
+    _jobs,
+    _autoscaler,
+    _single_nodes,
+    _paused_moves,
+    _low_priority,
+    _without_c_modules,
+)
+
+
+# ---------------------------------------------------------------- reasons
+
+
+def _is_starting(node: Status) -> bool:
+    """Return whether a node is on its way to work. Ray counts no `restarts` before an actor's first process runs."""
+    return node["state"] in (STARTING, "joining") or (node["state"] == "unreachable" and "restarts" not in node)
+
+
+def _why_blocked(group: Group) -> str:
+    """Return why a group that has data serves no requests or accepts no writes; "" if it does both."""
+    lost, size = lost_by(group), len(group.nodes)
+    if lost == "cold reads" and group.culprit == group.name:
+        disks = unreadable_disks(group)
+        reasons = _by_reason({node["node"]: _describe_cold(node, disks) for node in group.nodes})
+        if any(map(usable_disks, group.nodes)):
+            return f"some of its items can't be read, because their disk serves on no node: {reasons}"
+        return f"its items can't be read, and nothing can sink to it: {reasons}"
+    if lost not in ("calls", "writes"):
+        return ""
+    reasons = _by_reason({node["node"]: _describe(node) for node in group.nodes if not takes_writes(node)})
+    if lost == "writes":
+        writing = sum(map(takes_writes, group.nodes))
+        return f"accepts no writes: {writing} of {size} replicas do, and it needs {group.majority}: {reasons}"
+    voting = sum(map(works, group.nodes))
+    return f"serves no requests: {voting} of {size} replicas vote, and it needs {group.majority}: {reasons}"
+
+
+def _holds_up_the_sink(group: Group) -> bool:
+    """Return whether a cold group on disks can be read, but takes no files."""
+    return group.tier == "cold" and not group.url and group.gets_data and not lost_by(group) and not takes_files(group)
+
+
+def _why_nothing_sinks(group: Group) -> str:
+    away = {node["node"]: _describe_cold(node, set()) for node in group.nodes if not usable_disks(node)}
+    if away:
+        return f"nothing can sink, because a file needs all nodes of the group: {_by_reason(away)}"
+    wrong = {
+        node["node"]: _describe_cold(node, unfit)
+        for node in group.nodes
+        if (unfit := {disk["disk"] for disk in node.get("disks", ())} - usable_disks(node, COLD_ROOM_BYTES))
+    }
+    return f"nothing can sink, because no disk has room on all nodes of the group: {_by_reason(wrong)}"
+
+
+def _by_store(reports: _Reports) -> dict[str, list[Group]]:
+    urls = dict.fromkeys(group.url for group in reports.groups if group.url)
+    return {url: [group for group in reports.groups if group.url == url] for url in urls}
+
+
+def _store_reasons(groups: Iterable[Group]) -> dict[str, str]:
+    """Return the latest trouble of each node that has some with its object store."""
+    nodes = [node for group in groups for node in group.nodes]
+    return {node["node"]: reason for node in nodes if (reason := node.get("object_store", {}).get("reason"))}
+
+
+def _sink_waits(reports: _Reports, url: str) -> bool:
+    """Return whether the sink's last run failed because of this store, see `give_up` in `sink/object_calls.py`."""
+    return f"the sink waits for {url}: " in reports.router.get("sink", {}).get("alarm", "")
+
+
+def _why_store_fails(groups: Sequence[Group], sink_waits: bool) -> str:
+    """Return what the trouble of an object store means, and its reason; "" if there is none."""
+    reasons = _store_reasons(groups)
+    if not reasons:
+        return ""
+    working = [(group, nodes) for group in groups if (nodes := list(filter(works, group.nodes)))]
+    lost = {lost_by(group) for group, _ in working}
+    words = {"cold reads": "its items can't be read", "slow cold reads": "reads of its items are slow"}
+    effects = [text for fails, text in words.items() if fails in lost][:1]
+    if sink_waits or any(
+        group.gets_data and all("fails" in (trouble_of(node, "get"), trouble_of(node, "put")) for node in nodes)
+        for group, nodes in working
+    ):
+        effects.append("the sink waits")
+    if len(reasons) < sum(len(nodes) for _, nodes in working):
+        return f"{', and '.join(effects) or 'some nodes have trouble with it'}: {_by_reason(reasons)}"
+    return f"{', and '.join(effects) or 'requests are slow or fail'}: {'; '.join(dict.fromkeys(reasons.values()))}"
+
+
+def _why_foreign(reports: _Reports, url: str) -> str:
+    """Return why the cluster does not own the prefix that its new blocks belong to, if that is `url`."""
+    goal = reports.topology.goal_prefix if reports.topology else None
+    return str(reports.router.get("prefix", {}).get("alarm", "")) if goal and goal.url == url else ""
+
+
+def _describe_cold(node: Status, disks: set[int]) -> str:
+    """Describe these disks of a cold node; or else the node, if it does not work or has none of them."""
+    if not works(node):
+        return _describe(node)
+    described = [_describe_disk(disk) for disk in node.get("disks", ()) if disk["disk"] in disks]
+    return ", ".join(described or node.get("alarms", ())) or _describe(node)
+
+
+def _describe_disk(disk: Mapping[str, Any]) -> str:
+    if disk["state"] == "serving":
+        return f"disk {disk['disk']} has {disk['free_bytes'] >> 20} MiB free"
+    return f"disk {disk['disk']} is {disk['state']}"
+
+
+def _describe(node: Status) -> str:
+    reason = node.get("reason") or "no reason given"
+    if works(node) or reason == node["state"]:
+        return str(reason)
+    return f"{node['state']}: {reason}"
+
+
+def _by_reason(reasons: Mapping[str, str]) -> str:
+    """Group nodes by reason: `a, b: reason; c: another one`."""
+    nodes: dict[str, list[str]] = {}
+    for node, reason in reasons.items():
+        nodes.setdefault(reason, []).append(node)
+    return "; ".join(f"{', '.join(names)}: {reason}" for reason, names in nodes.items())

@@ -1,0 +1,184 @@
+"""Which calls a cluster can serve, by what its buckets need and what its nodes report. Does not use Ray.
+
+| call | needs |
+|---|---|
+| read | a majority of the bucket's storage group votes |
+| write | a majority of it also has room |
+| read of an item that has sunk | also one node of the cold group with the disk of its file |
+| sink | one disk with room on all nodes of the cold group |
+| both, in an object store | one node of the cold group that the store answers |
+| connect | the Router |
+
+No call needs a cache node, since storage nodes serve reads too, nor a group that has no data.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
+
+from ...cluster.config.defaults import SINK_FILE_MB
+from ...cluster.placement.rebalancing import moving_buckets
+from ...cluster.placement.routing import Routing
+from ...cluster.placement.topology import Topology
+from ..runtime.names import SERVING, SERVING_STATES
+
+Status = Mapping[str, Any]
+"""Status of an actor: `node`, `state`, `reason` and metrics."""
+
+COLD_ROOM_BYTES = SINK_FILE_MB << 20  # default size of a file of the sink
+ABSENT = {"state": "absent", "reason": "the actor is not running"}
+FAILURES = ("calls", "writes", "timelines", "cold reads", "slow cold reads", "connections")  # see `outages_of`
+_IN_QUARANTINE = " is in quarantine"  # follows the timeline or bucket in a replica's alarm
+
+
+class Group(NamedTuple):
+    """A storage or cold group, with all of its nodes.
+
+    `has_data`: it owns buckets, or may have blocks. `gets_data`: new items or files go there. `url`: of its
+    prefix in an object store; "" for disks.
+    """
+
+    tier: str
+    number: int
+    nodes: list[Status]
+    has_data: bool
+    gets_data: bool
+    url: str = ""
+
+    @property
+    def name(self) -> str:
+        return f"{self.tier} group {self.number}"
+
+    @property
+    def culprit(self) -> str:
+        """What is to blame if calls fail: the object store as long as a node works, else the group."""
+        return f"object store {self.url}" if self.url and any(map(works, self.nodes)) else self.name
+
+    @property
+    def majority(self) -> int:
+        return len(self.nodes) // 2 + 1
+
+
+def groups_of(nodes: Iterable[Status], topology: Topology | None) -> list[Group]:
+    """Return the storage groups, then the cold groups. Without a topology: those of `nodes`, as if all had data."""
+    known = {node["node"]: node for node in nodes}
+    owners = None if topology is None else _owning_groups(topology, known.values())
+    members: dict[tuple[str, int], list[Status]] = {}
+    for name in known if topology is None else dict.fromkeys([*topology.node_names(), *known]):
+        tier, number, _ = name.split("-")
+        members.setdefault((tier, int(number)), []).append(known.get(name, {"node": name, **ABSENT}))
+    groups = []
+    for (tier, index), own in members.items():
+        if tier == "storage":
+            owns = owners is None or index in owners
+            groups.append(Group(tier, index, own, owns, owns))
+        elif tier == "cold":
+            holds = topology is None or index in topology.used_cold_groups
+            gets = topology is None or index in topology.goal_cold_groups
+            groups.append(Group(tier, index, own, holds, gets, _url_of(index, own, topology)))
+    return sorted(groups, key=lambda group: (group.tier == "cold", group.number))
+
+
+def _url_of(group: int, nodes: Iterable[Status], topology: Topology | None) -> str:
+    if topology is not None and (prefix := topology.prefix_of(group)) is not None:
+        return prefix.url
+    return next((node["object_store"]["url"] for node in nodes if "object_store" in node), "")
+
+
+def _owning_groups(topology: Topology, nodes: Iterable[Status]) -> set[int]:
+    """Return the storage groups that own buckets, and those that a sealed batch waits for."""
+    growth = topology.growth
+    if growth is None:
+        return set(range(topology.storage_groups))
+    routing = Routing(topology)
+    owners = set(routing.storage_owners(0, topology.buckets).tolist())
+    # Only the replicas know: the Router is not told that a batch is sealed.
+    if growth.sealed or any(node.get("growth", {}).get("is_sealed") for node in nodes):
+        batch = moving_buckets(routing.static_map, growth.low, growth.high)[growth.span]
+        owners.update(routing.static_map.owners(growth.goal)[batch].tolist())
+    return owners
+
+
+# ---------------------------------------------------------------- nodes
+
+
+def works(node: Status) -> bool:
+    """Return whether an actor serves, or as a replica votes."""
+    return node["state"] in SERVING_STATES
+
+
+def takes_writes(node: Status) -> bool:
+    """Return whether a storage replica accepts writes."""
+    return works(node) and bool(node.get("takes_writes", True))
+
+
+def trouble_of(node: Status, request: str) -> str:
+    """Return whether a kind of request to a node's object store "fails" or is "slow"; "" if neither."""
+    return str(node.get("object_store", {}).get("troubled", {}).get(request, ""))
+
+
+def usable_disks(node: Status, room_bytes: int = 0) -> set[int]:
+    """Return the disks of a cold node that serve all their files, and have this much room for others.
+
+    The copies of a file are on the disks of the same number. An object store that can be read counts as disk 0.
+    """
+    if not works(node):
+        return set()
+    if not node.get("disks"):
+        return set() if trouble_of(node, "get") == "fails" else {0}
+    return {disk["disk"] for disk in node["disks"] if disk["state"] == SERVING and disk["free_bytes"] >= room_bytes}
+
+
+# ---------------------------------------------------------------- groups
+
+
+def unreadable_disks(group: Group) -> set[int]:
+    """Return the disks that no node of a cold group can read."""
+    disks = {disk["disk"] for node in group.nodes for disk in node.get("disks", ())} or {0}
+    return disks.difference(*map(usable_disks, group.nodes))
+
+
+def takes_files(group: Group) -> bool:
+    """Return whether some disk has room for a file on all nodes of a cold group, which each store a copy."""
+    return bool(set.intersection(*(usable_disks(node, COLD_ROOM_BYTES) for node in group.nodes)))
+
+
+def lost_by(group: Group) -> str:
+    """Return what fails because of a group, as `fails` of `outages_of`; "" if nothing does."""
+    if not group.has_data:
+        return ""
+    if group.tier == "cold":
+        if unreadable_disks(group):
+            return "cold reads"
+        return "slow cold reads" if all(trouble_of(node, "get") for node in group.nodes if works(node)) else ""
+    voting = [node for node in group.nodes if works(node)]
+    if len(voting) < group.majority:
+        return "calls"
+    if sum(map(takes_writes, voting)) < group.majority:
+        return "writes"
+    shut_out = Counter(what for node in voting for what in _in_quarantine(node))
+    return "timelines" if len(voting) - max(shut_out.values(), default=0) < group.majority else ""
+
+
+def _in_quarantine(node: Status) -> Iterator[str]:
+    return (alarm.partition(_IN_QUARANTINE)[0] for alarm in node.get("quarantine", ()) if _IN_QUARANTINE in alarm)
+
+
+def outages_of(router: Status, nodes: Sequence[Status], topology: Topology | None = None) -> list[dict[str, Any]]:
+    """Return what can't be done. `fails`: what; `actors`: because of which groups, object stores, or the Router.
+
+    `fails` is `calls` (reads and writes), `writes`, `timelines` (calls for those in quarantine), `cold reads`, `slow
+    cold reads` (some time out) or `connections`. `everywhere`: no group of the tier that has data is spared.
+    """
+    groups = [group for group in groups_of(nodes, topology) if group.has_data]
+    outages: list[dict[str, Any]] = []
+    for fails in FAILURES:
+        if blocked := [group for group in groups if lost_by(group) == fails]:
+            everywhere = len(blocked) == sum(group.tier == blocked[0].tier for group in groups)
+            actors = list(dict.fromkeys(group.culprit for group in blocked))
+            outages.append({"fails": fails, "actors": actors, "everywhere": everywhere})
+    if not works(router):
+        outages.append({"fails": "connections", "actors": [router["node"]], "everywhere": True})
+    return outages

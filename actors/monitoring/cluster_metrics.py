@@ -1,0 +1,60 @@
+"""Metrics of the cluster as a whole: the dashboard collects them every ten seconds, for Prometheus."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from ...cluster.admin.tiers import Survey, TableTiers
+from ...cluster.timelines.ages import AGES_S
+from ..runtime.metrics import TaggedGauges
+from ..runtime.names import SERVING_STATES
+from .alarms import count_by_kind
+from .availability import FAILURES
+
+
+class ClusterMetrics(TaggedGauges):
+    """Which nodes serve, alarms, unfinished moves between groups, and the ages of data in each tier."""
+
+    def set_status(
+        self, status: Mapping[str, Any], rebalancing: Mapping[str, Any], cold_rebalancing: Mapping[str, Any]
+    ) -> None:
+        """Export a `cluster_status`, and the progress of the last rebalancing of each tier ({} for none)."""
+        actors = [status["router"], *status["nodes"], *status.get("gateways", ())]
+        names = [(str(actor["node"]), float(actor["state"] in SERVING_STATES)) for actor in actors]
+        self.put("serves", [({"tier": name.partition("-")[0], "node": name}, serves) for name, serves in names])
+        self.put("alarms", [({"kind": kind}, count) for kind, count in count_by_kind(status["alarms"]).items()])
+        failing = {outage["fails"]: len(outage["actors"]) for outage in status.get("outages", ())}
+        self.put("outages", [({"fails": fails}, failing.get(fails, 0)) for fails in FAILURES])
+        left = {"storage": _buckets_left(rebalancing), "cold": _buckets_left(cold_rebalancing)}
+        self.put("buckets_to_move", [({"tier": tier}, count) for tier, count in left.items() if count is not None])
+
+    def set_survey(self, survey: Survey) -> None:
+        """Export a new measurement of the tiers."""
+        bounds = [*(str(age_s) for age_s in AGES_S.values()), "+Inf"]
+        values = []
+        for tier in ("memory", "storage", "cold"):
+            total = 0
+            for at, le in enumerate(bounds):
+                total += sum(_bytes_of(tiers, tier)[at] for tiers in survey.tables)
+                values.append(({"tier": tier, "le": le}, total))
+        self.put("tier_bytes_bucket", values)
+
+    def drop_status(self) -> None:
+        """Drop the status, since the current one is unknown: missing values raise an alert, stale ones would not."""
+        for name in ("serves", "alarms", "outages", "buckets_to_move"):
+            self.values.pop(name, None)
+
+
+def _bytes_of(tiers: TableTiers, tier: str) -> list[int]:
+    return {"memory": tiers.memory_bytes, "storage": tiers.storage_bytes, "cold": tiers.cold_bytes}[tier]
+
+
+def _buckets_left(rebalancing: Mapping[str, Any]) -> int | None:
+    """Return how many buckets have yet to move; None while that is unknown."""
+    if rebalancing.get("state", "none") in ("none", "done"):
+        return 0
+    if "buckets_left" in rebalancing:  # of the cold tier
+        left: int | None = rebalancing["buckets_left"]
+        return left
+    return rebalancing["buckets"] - rebalancing["buckets_moved"] if "buckets" in rebalancing else None

@@ -1,0 +1,165 @@
+"""The actor that moves blocks between cold groups. It exists only while there is something to move.
+
+It copies in runs of `cluster/sink/block_moves.py`. A run of the sink interrupts such a run; the actor then waits for
+the sink and continues. Ray restarts the actor when it dies, and so does `timetier up` if blocks are left to move.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import secrets
+import time
+from typing import Any
+
+import ray
+
+from ...cluster.errors import TimeTierError
+from ...cluster.logs.writer import flush_log
+from ...cluster.placement.cold_rebalancing import ColdRebalancing, describe_cold
+from ...cluster.scripting.drive import drive
+from ...cluster.sink.block_moves import MoveReport, move_blocks
+from ...cluster.sink.settings import settings_of
+from ...cluster.support.formatting import size
+from ..client.connection import ClusterStore, connect_async
+from ..lifecycle.actor_calls import start_actor
+from ..lifecycle.node_lifecycle import remove_surplus
+from ..router.sink_jobs import ENDED
+from ..router.sink_runs import SILENT_S
+from ..runtime.actor_log import start_actor_log
+from ..runtime.names import BLOCK_MOVER
+from ..runtime.processes import become_session_leader
+from ..runtime.ray_errors import root_cause
+
+_NICENESS = 10  # as for the sink: readers come first
+_FIRST_PAUSE_S = 0.5
+_LONGEST_PAUSE_S = 30.0
+
+logger = logging.getLogger(__name__)
+
+
+class BlockMover:
+    """The actor `block-mover` in the cluster's namespace."""
+
+    def __init__(self, namespace: str) -> None:
+        become_session_leader()
+        os.nice(_NICENESS)
+        self._namespace = namespace
+        self._growth: ColdRebalancing | None = None
+        self._report = MoveReport()
+        self._moved_bytes = 0  # by earlier runs of this process
+        self._reason = "starting"
+        self._wake = asyncio.Event()
+        self._is_exiting = False
+        self._task = asyncio.get_running_loop().create_task(self._run())
+
+    async def status(self) -> dict[str, Any]:
+        """Return the progress, ready for JSON."""
+        if self._growth is None:
+            return {"state": "starting", "reason": self._reason}
+        report = self._report
+        return {
+            **describe_cold(self._growth),
+            "buckets_left": None if report.buckets_left < 0 else report.buckets_left,
+            "moved_bytes": self._moved_bytes + report.moved_bytes,
+            "old_files": report.old_files,
+            "reason": self._reason,
+        }
+
+    async def wake(self) -> bool:
+        """Reread the state of the rebalancing, which has changed. Return False if this actor is exiting."""
+        self._wake.set()
+        return not self._is_exiting
+
+    async def stop(self) -> None:
+        """Stop the background task."""
+        self._task.cancel()
+
+    async def _run(self) -> None:
+        pause_s = _FIRST_PAUSE_S
+        while True:
+            self._wake.clear()
+            try:
+                async with await connect_async(namespace=self._namespace) as store:
+                    start_actor_log(store.config.data_dir, BLOCK_MOVER)
+                    while await self._move(store):
+                        pause_s = _FIRST_PAUSE_S if self._report.moved_bytes else min(2 * pause_s, _LONGEST_PAUSE_S)
+                        self._moved_bytes += self._report.moved_bytes
+                        self._report.moved_bytes = 0
+                        await self._pause(pause_s)
+                await asyncio.to_thread(remove_surplus, self._namespace)
+                if self._wake.is_set():
+                    continue  # another change has begun meanwhile
+                self._is_exiting = True
+                break
+            except TimeTierError as error:
+                self._reason = error.message
+                logger.warning("can't move blocks, will retry: %s", self._reason)
+            except Exception as error:  # of any kind: the next attempt may succeed
+                self._reason = root_cause(error)
+                logger.exception("can't move blocks, will retry")
+            pause_s = min(2 * pause_s, _LONGEST_PAUSE_S)
+            await self._pause(pause_s)
+        logger.info("ends: nothing is left to move")
+        flush_log()
+        ray.kill(ray.get_runtime_context().current_actor, no_restart=True)
+
+    async def _pause(self, pause_s: float) -> None:
+        try:
+            async with asyncio.timeout(pause_s):
+                await self._wake.wait()
+        except TimeoutError:
+            return
+        self._wake.clear()
+
+    async def _move(self, store: ClusterStore) -> bool:
+        """Do one run. Return whether there may be more to do. Raises TimeTierError."""
+        topology = await store.router_topology()
+        self._growth = growth = topology.cold_growth
+        if growth is None or not growth.is_under_way:
+            return False
+        if growth.paused:
+            self._reason = "paused"
+            return True
+        if store.view.routing.topology.epoch < topology.epoch:
+            return True  # the store's view is about to be updated
+        sink = _active_sink(await store.router_call("runs"), time.time())
+        if sink:
+            self._reason = f"waiting for the end of the sink run {sink}"
+            return True
+        self._reason = ""
+        script = move_blocks(
+            store.view,
+            run=f"move-{secrets.token_hex(4)}",
+            now_us=time.time_ns() // 1_000,
+            settings=settings_of(store.config.sink),
+            progress=self._set_progress,
+        )
+        self._report = report = await drive(script, store.carrier)
+        self._reason = report.interrupted_by or "; ".join(report.errors[:1])
+        if report.moved_bytes:
+            logger.info("has moved %s of blocks", size(report.moved_bytes))
+        if self._reason:
+            logger.warning("its run has ended early, and is repeated: %s", self._reason)
+        self._reason = self._reason or report.waits_for
+        if not self._reason and report.old_files:
+            self._reason = f"{report.old_files} old files are kept for readers that began before they were replaced"
+        return not (report.is_done and await store.router_call("finish_cold", growth.version))
+
+    def _set_progress(self, report: MoveReport) -> None:
+        self._report = report
+
+
+def _active_sink(runs: list[dict[str, Any]], now_s: float) -> str:
+    """Return the name of the active sink run, "" if there is none. `runs`: as the Router lists them."""
+    for run in reversed(runs):
+        last_report_at = max(run.get("reported_at", 0.0), run.get("started_at", 0.0))
+        if run["state"] not in ENDED and now_s < last_report_at + SILENT_S:
+            return str(run["run"])
+    return ""
+
+
+def start_block_mover(namespace: str) -> Any:
+    """Start the actor unless it runs, and return its handle immediately."""
+    return start_actor(BlockMover, BLOCK_MOVER, namespace, namespace, max_concurrency=100)

@@ -1,0 +1,5 @@
+"""The actors that serve HTTP: gateways for applications, and the dashboard for operators.
+
+`gateway_actor.py` runs `cluster/http/gateway/`. `dashboard.py` collects what the pages of `cluster/dashboard/` show,
+`dashboard_site.py` serves them, and `dashboard_access.py` decides who may read them.
+"""

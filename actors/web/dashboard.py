@@ -1,0 +1,419 @@
+"""The actor that serves the dashboard: web pages for operators (`cluster/dashboard/`).
+
+Every ten seconds it asks for what `timetier status` shows, and keeps the last day of it in memory. Pages are built from
+that, so viewing them causes no calls to nodes, except for the measurement of tiers (`freshness.py`), the last events
+and the look-up of a timeline. The actor also exports the state of the cluster as metrics. The cluster does not need it;
+Ray restarts it when it dies.
+
+Only its token and the list of backups are on disk, in the folder `dashboard` beside the Router's.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import os
+import time
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+from typing import Any
+
+import ray
+from aiohttp import web
+
+from ...cluster.admin.disk_use import ask_space
+from ...cluster.admin.tiers import Survey, survey
+from ...cluster.client.large.explanation import explain_with_parts
+from ...cluster.client.transport.read_requests import ReadQueries
+from ...cluster.client.transport.reads_and_writes import read_pages
+from ...cluster.config.model import Config
+from ...cluster.dashboard import pages
+from ...cluster.dashboard.activity import activity
+from ...cluster.dashboard.backups import BackupLog
+from ...cluster.dashboard.charts import clock
+from ...cluster.dashboard.freshness import SurveySchedule, is_outdated
+from ...cluster.dashboard.history import SPANS_S, History, NodeLoad, node_loads
+from ...cluster.dashboard.jobs import jobs, next_sink
+from ...cluster.dashboard.summary import advice, headline
+from ...cluster.dashboard.tiers import tiers, totals
+from ...cluster.dashboard.timeline import NEWEST, newest, timeline
+from ...cluster.errors import InvalidRequest, TimeTierError, Unavailable
+from ...cluster.keys import timeline_key
+from ...cluster.logs.busiest import Busiest, Counts
+from ...cluster.logs.lines import Event
+from ...cluster.logs.writer import hide
+from ...cluster.scripting.drive import drive
+from ...cluster.support.durable_file import make_folder_durably, write_durably
+from ..client.connection import ClusterStore, connect_async
+from ..lifecycle.actor_calls import find_actor, start_actor
+from ..monitoring.cluster_metrics import ClusterMetrics
+from ..monitoring.logs import last_events
+from ..monitoring.status import cluster_status, cold_rebalancing_status, rebalancing_status
+from ..router.sink_jobs import dashboard_url
+from ..router.stub import Backoff
+from ..runtime.actor_log import start_actor_log
+from ..runtime.metrics import export_metrics
+from ..runtime.names import DASHBOARD, ROUTER, STARTING
+from ..runtime.processes import become_session_leader
+from ..runtime.ray_errors import root_cause
+from ..runtime.ray_nodes import ON_THE_HEAD
+from .dashboard_access import Access, load_token, replace_token
+from .dashboard_site import DashboardSite
+
+POLL_S = 10.0
+_STATUS_TIMEOUT_S = 5.0
+_STALE_S = 3 * POLL_S  # a status of this age is stale
+_DISKS_EVERY_S = 60.0
+_LOOK_UP_S = 15.0
+_NEWEST_S = 5.0
+_EVENTS = 50
+_AGES_EVERY_S = 3_600.0  # for the metrics
+_AGES_RETRY_S = 300.0
+_AGES_ERROR = 0.25  # relative error; a few buckets are then enough, however much data there is
+_LONGEST_NAME = 1_024
+_NICENESS = 5  # the data path comes first
+
+logger = logging.getLogger(__name__)
+
+
+class Dashboard:
+    """The actor `dashboard` in the cluster's namespace."""
+
+    def __init__(self, namespace: str) -> None:
+        become_session_leader()
+        os.nice(_NICENESS)
+        self._namespace = namespace
+        self._history = History()
+        router = {"node": ROUTER, "state": "starting"}  # until the first poll
+        self._status: dict[str, Any] = {"state": "starting", "router": router, "nodes": [], "alarms": []}
+        self._status_at_s = 0.0
+        self._logs: dict[str, str] = {}  # address, by node
+        self._loads: dict[str, NodeLoad] = {}
+        self._busiest = Busiest()
+        self._events: list[Event] = []
+        self._events_problem = ""
+        self._events_due_s = 0.0
+        self._reading_events = asyncio.Lock()
+        self._token_file: Path
+        self._backups = BackupLog()
+        self._backups_file: Path
+        self._saving = asyncio.Lock()
+        self._rebalancing: dict[str, Any] = {}
+        self._cold_rebalancing: dict[str, Any] = {}
+        self._problem = ""
+        self._survey: Survey | None = None
+        self._survey_problem = ""
+        self._survey_times = SurveySchedule()
+        self._on_disk: dict[str, int] = {}  # bytes by node
+        self._on_disk_at_s = 0.0
+        self._surveying: asyncio.Task[None] | None = None
+        self._looking_up = asyncio.Semaphore(2)
+        self._ray = ""
+        self._site: DashboardSite | None = None
+        self._store: ClusterStore
+        self._place: asyncio.Future[str] = asyncio.get_running_loop().create_future()  # the address
+        self._metrics = ClusterMetrics()
+        work = (self._run(), self._measure_ages(), self._measure_disks(), export_metrics([self._metrics]))
+        self._tasks = [asyncio.get_running_loop().create_task(each) for each in work]
+
+    async def place(self) -> dict[str, str]:
+        """Return `address`, `token` and `login`, an address that logs in once. Waits until the server listens."""
+        address = await asyncio.shield(self._place)
+        assert self._site is not None
+        access = self._site.access
+        return {"address": address, "token": access.token, "login": f"{address}?login={access.new_code()}"}
+
+    async def rotate_token(self) -> dict[str, str]:
+        """Replace the token, which ends all sessions and addresses that log in; return `place`. Raises Unavailable."""
+        await asyncio.shield(self._place)
+        assert self._site is not None
+        async with self._saving:
+            try:
+                token = await asyncio.to_thread(replace_token, self._token_file)
+            except OSError as error:
+                raise Unavailable(
+                    f"can't write {self._token_file} ({error.strerror}): the token is as before"
+                ) from None
+            hide(token)
+            self._site.access = Access(token)
+        logger.info("the token was replaced, and all sessions have ended")
+        return await self.place()
+
+    async def report_backup(self, report: dict[str, Any]) -> None:
+        """Record a progress report of a backup, see `BackupLog.take`. Raises InvalidRequest."""
+        await asyncio.shield(self._place)
+        try:
+            has_changed = self._backups.take(report, time.time())
+        except ValueError as error:
+            raise InvalidRequest(str(error)) from None
+        if has_changed:
+            async with self._saving:
+                await asyncio.to_thread(self._save_backups, self._backups.to_json())
+
+    async def stop(self) -> None:
+        """Stop the background tasks and the web server."""
+        for task in self._tasks:
+            task.cancel()
+        if self._site is not None:
+            await self._site.stop()
+
+    # ------------------------------------------------------------ polling
+
+    async def _run(self) -> None:
+        backoff = Backoff()
+        while not self._place.done():
+            try:
+                self._store = await connect_async(namespace=self._namespace)
+                start_actor_log(Path(self._store.config.data_dir), DASHBOARD)
+                await asyncio.to_thread(self._read_backups, self._store.config)
+                place = await self._serve(self._store.config)
+                await self._poll_status()  # so that the first page that anybody sees is complete
+                self._place.set_result(place)
+            except (TimeTierError, OSError) as error:
+                logger.warning("the dashboard can't start yet: %s", error)
+                await asyncio.sleep(backoff.next_s())
+        while True:
+            is_soon_over = any(one["reason"] == STARTING for one in self._status.get("gateways", ()))  # as after `up`
+            await asyncio.sleep(1.0 if is_soon_over else POLL_S)
+            await self._poll_status()
+
+    async def _serve(self, config: Config) -> str:
+        self._token_file = Path(config.data_dir) / DASHBOARD / "token"
+        token = await asyncio.to_thread(load_token, self._token_file)
+        hide(token)
+        self._site = DashboardSite(
+            token,
+            {
+                "/": ("overview.html", self._overview),
+                "/tiers": ("tiers.html", self._tiers),
+                "/memory": ("memory.html", self._memory),
+                "/activity": ("activity.html", self._activity),
+                "/jobs": ("jobs.html", self._jobs),
+                "/nodes": ("nodes.html", self._nodes),
+                "/timeline": ("timeline.html", self._timeline),
+            },
+        )
+        host = config.dashboard.host
+        port = await self._site.start(host, config.dashboard.port)
+        shown = "127.0.0.1" if host in ("0.0.0.0", "::") else host
+        return f"http://{f'[{shown}]' if ':' in shown else shown}:{port}/"
+
+    def _read_backups(self, config: Config) -> None:
+        self._backups_file = Path(config.data_dir) / DASHBOARD / "backups.json"
+        try:
+            self._backups = BackupLog(self._backups_file.read_text(errors="replace"))
+        except FileNotFoundError:
+            pass  # none was taken yet
+        except OSError as error:
+            logger.warning("can't read the list of backups: %s", error)
+
+    def _save_backups(self, text: str) -> None:
+        try:
+            make_folder_durably(self._backups_file.parent)
+            write_durably(self._backups_file, text.encode())
+        except OSError as error:
+            logger.warning("can't save the list of backups: %s", error)
+
+    async def _poll_status(self) -> None:
+        """Ask the cluster for its status, and add it to the history."""
+        try:
+            found = await asyncio.to_thread(cluster_status, self._namespace, patience_s=_STATUS_TIMEOUT_S)
+            topology = self._store.view.routing.topology
+            if topology.growth is not None:
+                self._rebalancing = await asyncio.to_thread(rebalancing_status, self._namespace)
+            if topology.cold_growth is not None:
+                self._cold_rebalancing = await asyncio.to_thread(cold_rebalancing_status, self._namespace)
+            self._loads = node_loads(pages.actors_of(self._status), pages.actors_of(found))
+            self._status, self._status_at_s, self._problem = found, time.time(), ""
+            self._history.add(self._status_at_s, found["nodes"])
+            self._metrics.set_status(found, self._rebalancing, self._cold_rebalancing)
+            await asyncio.to_thread(self._find_logs, pages.actors_of(found))
+            self._busiest.add(time.monotonic(), await asyncio.to_thread(self._take_samples, found["nodes"]))
+        except Exception as error:  # of any kind: pages show it, with the last known status
+            self._problem = root_cause(error)
+            self._metrics.drop_status()
+            logger.warning("can't get the cluster's status: %s", self._problem)
+
+    async def _measure_ages(self) -> None:
+        """Measure roughly how old the data in each tier is, once an hour."""
+        await asyncio.shield(self._place)
+        while True:
+            pause_s = _AGES_EVERY_S
+            try:
+                script = survey(self._store.view, now_us=time.time_ns() // 1_000, error=_AGES_ERROR)
+                self._metrics.set_survey(await drive(script, self._store.carrier))
+            except TimeTierError as error:
+                logger.info("the ages of data can't be measured at the moment: %s", error.message)
+                pause_s = _AGES_RETRY_S
+            await asyncio.sleep(pause_s)
+
+    async def _measure_disks(self) -> None:
+        await asyncio.shield(self._place)
+        while True:
+            began_s = time.time()
+            spaces = await drive(ask_space(self._store.view), self._store.carrier)
+            self._on_disk, self._on_disk_at_s = {node: space.nbytes for node, space in spaces.items()}, began_s
+            await asyncio.sleep(_DISKS_EVERY_S)
+
+    def _find_logs(self, nodes: Iterable[Mapping[str, Any]]) -> None:
+        """Find the page of each actor in the Ray dashboard; it has the log."""
+        self._ray = self._ray or dashboard_url() or ""
+        for node in nodes:
+            if self._ray and node.get("actor_id"):
+                self._logs[node["node"]] = f"{self._ray}/#/actors/{node['actor_id']}"
+
+    def _take_samples(self, nodes: Iterable[Mapping[str, Any]]) -> list[Counts]:
+        """Take the counts of timelines from the nodes that clients call, as far as they answer."""
+        names = [node["node"] for node in nodes if node.get("tier") in ("cache", "storage")]
+        pending = [actor.take_sample.remote() for name in names if (actor := find_actor(name, self._namespace))]
+        taken = []
+        deadline = time.monotonic() + _STATUS_TIMEOUT_S
+        for answer in pending:
+            with contextlib.suppress(ray.exceptions.RayError):  # the status tells
+                taken.append(ray.get(answer, timeout=max(0.05, deadline - time.monotonic())))
+        return taken
+
+    # ------------------------------------------------------------ pages
+
+    def _frame(self, request: web.Request, content: dict[str, Any]) -> dict[str, Any]:
+        """Return the content of a page together with the parts that all pages share."""
+        found, summary = self._status, headline(self._status)
+        is_stale = bool(self._problem) and time.time() - self._status_at_s > _STALE_S
+        if not self._status_at_s:
+            summary = "The dashboard is starting."
+        elif is_stale:
+            summary = f"The cluster has not answered since {clock(self._status_at_s)} UTC. Then it was: {summary}"
+        states = {node["node"]: node["state"] for node in (*found["nodes"], *found.get("gateways", ()))}
+        return {
+            "namespace": self._namespace,
+            "page": request.path.lstrip("/") or "./",
+            "span": self._span(request),
+            "headline": summary,
+            "versions": found.get("versions"),
+            "is_well": found["state"] == "serving" and not found["alarms"] and not is_stale,
+            "alarms": [
+                {
+                    **alarm,
+                    "advice": advice(alarm["actor"], found),
+                    "is_node": alarm["actor"] in states,
+                }
+                for alarm in found["alarms"]
+            ],
+            "as_of": clock(self._status_at_s) if self._status_at_s else "",
+            "problem": self._problem,
+            "refresh_s": POLL_S,
+            **content,
+        }
+
+    async def _overview(self, request: web.Request) -> dict[str, Any]:
+        self._refresh_survey()
+        now_s = time.time()
+        data = totals(self._survey, self._store.config.prices, self._store.view.routing.topology, now_s)
+        details = {"data": data, "waits": self._survey_problem, "next": next_sink(self._status["router"], now_s)}
+        return self._frame(
+            request, {**pages.overview(self._status, self._history, self._span(request), now_s), **details}
+        )
+
+    async def _memory(self, request: web.Request) -> dict[str, Any]:
+        return self._frame(request, pages.memory(self._status, self._history, self._span(request), time.time()))
+
+    async def _activity(self, request: web.Request) -> dict[str, Any]:
+        async with self._reading_events:  # once for all who look
+            if time.monotonic() >= self._events_due_s:
+                try:
+                    self._events = await asyncio.to_thread(last_events, Path(self._store.config.data_dir), _EVENTS)
+                    self._events_problem = ""
+                except (TimeTierError, OSError, ray.exceptions.RayError) as error:
+                    self._events_problem = f"The logs can't be read at the moment: {root_cause(error)}"
+                self._events_due_s = time.monotonic() + POLL_S / 2
+        events = {"events": self._events, "events_problem": self._events_problem}
+        return self._frame(request, {**activity(self._status["nodes"], self._busiest), **events})
+
+    async def _jobs(self, request: web.Request) -> dict[str, Any]:
+        now_s = time.time()
+        backups = self._backups.latest(now_s)
+        return self._frame(request, jobs(self._status, backups, self._rebalancing, self._cold_rebalancing, now_s))
+
+    async def _nodes(self, request: web.Request) -> dict[str, Any]:
+        logs = dict(self._logs)
+        content = pages.nodes(self._status, logs, self._on_disk, self._loads)
+        measured_s = max(1.0, time.time() - self._on_disk_at_s) if self._on_disk else 0.0
+        return self._frame(request, {**content, "measured_s": measured_s})
+
+    async def _tiers(self, request: web.Request) -> dict[str, Any]:
+        self._refresh_survey()
+        content = tiers(self._survey, self._store.config.prices, self._store.view.routing.topology, time.time())
+        router = self._status["router"]
+        runs = [run for run in router.get("runs", []) if run.get("ended_at")]
+        sink = {"next": next_sink(router, time.time()), "last_run": runs[-1] if runs else None}
+        return self._frame(request, {**content, **sink, "waits": self._survey_problem})
+
+    def _refresh_survey(self) -> None:
+        """Start measuring the tiers, unless the last measurement is recent."""
+        is_idle = self._surveying is None or self._surveying.done()
+        if is_idle and self._survey_times.is_due(time.monotonic(), outdated=self._is_outdated()):
+            self._surveying = asyncio.create_task(self._measure())
+
+    def _is_outdated(self) -> bool:
+        if self._survey is None:
+            return True
+        ended_s = max((run.get("ended_at") or 0.0 for run in self._status["router"].get("runs", [])), default=0.0)
+        is_newer = self._on_disk_at_s * 1e6 > self._survey.disks_at_us
+        return is_outdated(self._survey, ended_s, self._on_disk if is_newer else {})
+
+    async def _measure(self) -> None:
+        began_s = time.monotonic()
+        try:
+            script = survey(self._store.view, now_us=time.time_ns() // 1_000)
+            self._survey, self._survey_problem = await drive(script, self._store.carrier), ""
+        except TimeTierError as error:
+            self._survey_problem = f"The tiers can't be measured at the moment: {error.message}"
+        finally:
+            self._survey_times.note(began_s, time.monotonic())
+
+    async def _timeline(self, request: web.Request) -> dict[str, Any]:
+        table, owner = (request.query.get(name, "")[:_LONGEST_NAME] for name in ("table", "owner"))
+        known = {*self._store.config.tables, *(found.table for found in (self._survey.tables if self._survey else ()))}
+        content: dict[str, Any] = {"table": table, "owner": owner, "tables": sorted(known)}
+        content["next"] = next_sink(self._status["router"], time.time())
+        if table and owner:
+            try:
+                content |= await self._look_up(table, owner)
+            except TimeTierError as error:
+                content["error"] = error.message
+        return self._frame(request, {**content, "refresh_s": 0})
+
+    async def _look_up(self, table: str, owner: str) -> dict[str, Any]:
+        now_us = time.time_ns() // 1_000
+        try:
+            async with asyncio.timeout(_LOOK_UP_S), self._looking_up:
+                script = explain_with_parts(self._store.view, table, owner.encode(), None, None, now_us=now_us)
+                found = await drive(script, self._store.carrier)
+        except TimeoutError:
+            raise Unavailable(f"no answer within {_LOOK_UP_S:.0f} s") from None
+        return timeline(found, now_us) | await self._newest(table, owner, found.per_second)
+
+    async def _newest(self, table: str, owner: str, per_second: int) -> dict[str, Any]:
+        """Read the newest items. If that fails, the rest of the page may tell why."""
+        view = self._store.view
+        queries = ReadQueries(
+            [timeline_key(table.encode(), owner.encode(), view.routing.topology.buckets)], [b""], [NEWEST]
+        )
+        try:
+            async with self._looking_up:
+                read = await drive(read_pages(view, queries, _NEWEST_S, own=True), self._store.carrier)
+        except TimeTierError as error:
+            return {"newest_problem": error.message}
+        if read.errors:
+            return {"newest_problem": read.errors[0].message}
+        return {"newest": newest(read.items[0], per_second)}
+
+    def _span(self, request: web.Request) -> str:
+        wanted = request.query.get("span", "")
+        return wanted if wanted in SPANS_S else self._history.first_span()
+
+
+def start_dashboard(namespace: str) -> Any:
+    """Start the actor on Ray's head unless it runs, and return its handle immediately."""
+    return start_actor(Dashboard, DASHBOARD, namespace, namespace, max_concurrency=1_000, resources=ON_THE_HEAD)

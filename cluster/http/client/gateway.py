@@ -1,0 +1,275 @@
+"""Calls to a gateway: the token, a pool of connections, retries, and what a failure says about a write.
+
+An attempt is *lost* if it was sent and no gateway's response came back: the connection broke, or a proxy answered.
+And one that a gateway has refused may have been applied by another, since proxies resend requests. So all attempts of
+a write have one `Idempotency-Key`, and once one was sent the call can't end as `Unavailable`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import random
+import re
+import ssl
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from io import BytesIO
+from typing import Literal, NamedTuple, TypeVar, cast
+
+import h11
+import msgspec
+
+from ...client.keyed_writes import IdempotencyKey
+from ...config.defaults import CLIENT_TIMEOUT_S
+from ...errors import (
+    Corrupt,
+    InvalidRequest,
+    ItemExists,
+    OutcomeUnknown,
+    Rejected,
+    TimeTierError,
+    TooLarge,
+    Unavailable,
+    VersionConflict,
+    WriteManyError,
+)
+from ..schema.errors import Problem, error_of
+from ..schema.idempotency_header import KEY_HEADER, format_key
+from ..schema.large_json import Document
+from ..schema.types import PYTHON_AGENT, VERSION_HEADER, WRITTEN_HEADER
+from .connection import Address, Connection, length_of_body
+
+T = TypeVar("T")
+
+CALLS = 64  # at a time, each on a connection; further ones wait
+RETRY_S = CLIENT_TIMEOUT_S  # from the start of a call
+CONNECT_S = 10.0
+RESPONSE_S = 120.0  # a gateway reports outages itself, so this only ends the wait for one that hangs
+_SLOWEST_BYTES_PER_S = 50_000  # a large request gets more time
+_FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.02, 1.0
+
+
+class RawItem(NamedTuple):
+    """The result of the route whose body is a value, and whose headers have the rest."""
+
+    value: bytes
+    timeline_version: int
+    version: int
+    written_us: int
+
+
+class IncompleteItem(Unavailable):
+    """A raw value lacks its headers, or its end: so a gateway reports errors after the status. It is not retried."""
+
+
+class _Lost(Unavailable):
+    """An attempt that was sent, and has no response of a gateway. It leaves `call` as another error."""
+
+
+class _NotSent(Unavailable):
+    """An attempt that got no connection. It leaves `call` as another error."""
+
+
+class GatewayClient:
+    """Talks to the gateways behind one address, on one event loop."""
+
+    def __init__(self, address: Address, token: object) -> None:
+        """Raises InvalidRequest."""
+        if not isinstance(token, str) or not re.fullmatch("[!-~]+", token.strip()):
+            raise InvalidRequest(f"the gateway at {address.url} needs token=, the text from `timetier token create`")
+        self.address = address
+        self.closing = False
+        self._headers = {
+            "Host": address.authority,
+            "Authorization": f"Bearer {token.strip()}",
+            "Content-Type": "application/json",
+            "User-Agent": PYTHON_AGENT,
+        }
+        self._slots = asyncio.Semaphore(CALLS)
+        self._open: set[Connection] = set()
+        self._idle: list[Connection] = []
+
+    async def call(
+        self,
+        method: str,
+        path: str,
+        result: type[T],
+        body: object = None,
+        *,
+        effect: Literal["read", "write", "drop"] = "read",
+        if_version: int = -1,
+        if_absent: bool = False,
+        key: IdempotencyKey | None = None,
+    ) -> T:
+        """Make a call, with retries for up to `RETRY_S`. A "drop" is a write without a time limit.
+
+        `key`: of a write; None for a new one.
+        """
+        data = b"" if body is None else body if isinstance(body, bytes) else Document(body)
+        headers = {} if if_version < 0 else {"If-Match": f'"{if_version}"'}
+        if isinstance(body, bytes):
+            headers["Content-Type"] = "application/octet-stream"
+        if if_absent:
+            headers["If-None-Match"] = "*"
+        if effect != "read":
+            headers[KEY_HEADER] = os.urandom(16).hex() if key is None else format_key(key)
+        wait_s = None if effect == "drop" else RESPONSE_S + length_of_body(data) / _SLOWEST_BYTES_PER_S
+        now = asyncio.get_running_loop().time
+        deadline, pause_s, lost, is_in_doubt = now() + RETRY_S, _FIRST_PAUSE_S, 0, False
+        error: TimeTierError
+        async with self._slots:
+            while True:
+                try:
+                    return await self.attempt(method, path, result, headers, data, wait_s)
+                except (Unavailable, OutcomeUnknown, Rejected, Corrupt) as failure:
+                    error = failure
+                except WriteManyError as failure:
+                    first = failure.results[0]
+                    if not isinstance(first, TimeTierError) or not all(
+                        type(one) is type(first) and getattr(one, "retry_after_s", None) for one in failure.results
+                    ):
+                        raise
+                    error = first  # overload: all items have met the same
+                is_lost = isinstance(error, _Lost)
+                lost += is_lost
+                was_refused = isinstance(error, Unavailable | OutcomeUnknown) and not isinstance(error, _NotSent)
+                is_in_doubt |= is_lost or (was_refused and effect != "read")
+                hint_s = error.fields.get("retry_after_s")
+                if hint_s is None or self.closing:
+                    break
+                # However long the first lost attempt took, a new connection gets its chance.
+                if now() + max(hint_s, pause_s) > deadline and not (is_lost and lost == 1):
+                    break
+                await asyncio.sleep(max(hint_s, pause_s) * random.uniform(1.0, 1.25))
+                pause_s = min(2 * pause_s, _LONGEST_PAUSE_S)
+        if is_in_doubt and effect != "read" and not isinstance(error, VersionConflict | ItemExists | OutcomeUnknown):
+            raise OutcomeUnknown(f"{error.message}. The write may or may not have been applied: read before you retry")
+        if isinstance(error, _Lost | _NotSent):
+            error = Unavailable(error.message, **error.fields)
+        raise error if key is None else key.error_for(error)
+
+    async def attempt(
+        self,
+        method: str,
+        path: str,
+        result: type[T],
+        headers: dict[str, str],
+        body: bytes | Document,
+        wait_s: float | None,
+    ) -> T:
+        """Send a request once. An error that is worth a retry has `retry_after_s`."""
+        try:
+            connection = await self._connection()
+        except Unavailable as error:
+            raise _NotSent(error.message, **error.fields) from None
+        received = BytesIO()  # gives its bytes without a copy
+        try:
+            async with asyncio.timeout(wait_s) as limit:
+                response = await connection.request(method, self.address.prefix + path, self._headers | headers, body)
+                async for chunk in connection.chunks():
+                    received.write(chunk)
+                    limit.reschedule(wait_s and asyncio.get_running_loop().time() + wait_s)  # slow is not dead
+        except BaseException as error:
+            self._close(connection)
+            if isinstance(error, OSError):
+                if result is RawItem and received.tell() and not self.closing:
+                    raise IncompleteItem(self._trouble("has not sent the whole value", error)) from None
+                raise _Lost(self._trouble("has not responded", error), retry_after_s=0.0) from None
+            raise
+        self._idle.append(connection)
+        if response.status_code == 200:
+            with suppress(msgspec.DecodeError, ValueError, KeyError):
+                if result is RawItem:
+                    found = dict(response.headers)
+                    facts = [found[name.lower().encode()] for name in ("ETag", VERSION_HEADER, WRITTEN_HEADER)]
+                    return cast(T, RawItem(received.getvalue(), *[int(fact.strip(b'W/"')) for fact in facts]))
+                return msgspec.json.decode(received.getvalue(), type=result)
+            if result is RawItem:
+                raise IncompleteItem(
+                    f"{self.address.url} responds without the headers of an item: a proxy may remove them"
+                )
+        raise self._error(response, received.getvalue(), length_of_body(body))
+
+    @asynccontextmanager
+    async def stream(self, path: str, body: bytes) -> AsyncIterator[AsyncIterator[bytes]]:
+        """Post a request whose response has no end, and give its chunks. Those raise OSError after a break."""
+        connection = await self._connection()
+        try:
+            try:
+                async with asyncio.timeout(RESPONSE_S):
+                    response = await connection.request("POST", self.address.prefix + path, self._headers, body)
+                    if response.status_code != 200:
+                        text = b"".join([chunk async for chunk in connection.chunks()])
+                        raise self._error(response, text, len(body))
+            except OSError as error:
+                raise Unavailable(self._trouble("has not responded", error)) from None
+            yield connection.chunks()
+        finally:
+            self._close(connection)
+
+    def close(self) -> None:
+        """Break all connections, and refuse further calls."""
+        self.closing = True
+        self._idle.clear()
+        for connection in list(self._open):
+            self._close(connection)
+
+    async def _connection(self) -> Connection:
+        """Return an idle connection or a new one. After an error nothing was sent."""
+        while self._idle:
+            if (connection := self._idle.pop()).begin_again():
+                return connection
+            self._close(connection)
+        try:
+            if not self.closing:
+                async with asyncio.timeout(CONNECT_S):
+                    connection = await Connection.open(self.address)
+                self._open.add(connection)
+        except ssl.SSLCertVerificationError as error:
+            raise InvalidRequest(
+                f"the certificate of {self.address.url} is not trusted ({error.verify_message}): use the host name "
+                "that it has, and pass a private authority as ca_file="
+            ) from None
+        except OSError as error:
+            raise Unavailable(self._trouble("can't be reached", error), retry_after_s=0.0) from None
+        if self.closing:
+            self.close()
+            raise Unavailable("the store is closed: connect again")
+        return connection
+
+    def _close(self, connection: Connection) -> None:
+        self._open.discard(connection)
+        connection.close()
+
+    def _trouble(self, what: str, error: OSError) -> str:
+        if self.closing:
+            return "the store was closed during the call"
+        return f"the gateway at {self.address.url} {what}: {str(error) or type(error).__name__}"
+
+    def _error(self, response: h11.Response, body: bytes, sent_bytes: int) -> TimeTierError:
+        """Return the error of a response. One of a proxy is not quoted: it may show the request's headers."""
+        status = response.status_code
+        with suppress(msgspec.DecodeError, UnicodeDecodeError):
+            problem = msgspec.json.decode(body, type=Problem)
+            if problem.code == "internal":
+                return _Lost(problem.message)
+            error = error_of(problem)
+            if type(error) is not TimeTierError:  # other servers have JSON with `code` and `message`, too
+                return error
+        message = f"{self.address.url} responds with status {status}"
+        after = dict(response.headers).get(b"retry-after", b"")
+        hint_s = float(after) if after.isdigit() else 0.0
+        if status in (408, 429):
+            return Unavailable(f"{message}: a proxy refuses the request", retry_after_s=hint_s)
+        if status == 413:
+            return TooLarge(
+                f"{message}: a proxy refuses a body of {sent_bytes:,} bytes. Raise its limit (nginx: "
+                "client_max_body_size), or pass less in one call",
+                by_proxy=True,
+            )
+        if status >= 500:
+            return _Lost(f"{message}: the gateway has failed, or a proxy can't reach it", retry_after_s=hint_s)
+        if status < 300:
+            return _Lost(f"{message}, but not as a TimeTier gateway does")
+        return InvalidRequest(f"{message}, not as a TimeTier gateway does: check the URL (redirects are not followed)")

@@ -1,0 +1,88 @@
+"""Sends in several requests what a proxy refuses as too large. Its limit is unknown, so a refused part is halved.
+
+The writes of one timeline are atomic, and stay together. A write under the caller's idempotency key stays whole: the
+store knows a repetition by all that its request writes, so it would apply the parts even if another attempt, by another
+way, was applied whole. For the same reason `GatewayClient.call` reports no refusal after an attempt that is in doubt.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any
+
+from ...client.bulk_writes import is_refused_by_proxy
+from ...client.feeds import FeedQuery, MergedItems, merge_parts
+from ...client.keyed_writes import Outcomes
+from ...client.transport.write_requests import WriteRequest
+from ...errors import Corrupt, OutcomeUnknown, Rejected, TimeTierError, TooLarge, Unavailable
+
+_ATOMIC = "What a request writes to one timeline is atomic, and is not split"
+
+
+async def write_in_parts(
+    requests: Sequence[WriteRequest], write: Callable[[Sequence[WriteRequest]], Awaitable[Outcomes]], *, is_keyed: bool
+) -> Outcomes:
+    """Return the version or the error of each request. Raises an error only if nothing was written."""
+    outcomes: Outcomes = []
+    parts = [requests]  # the next one is last
+    while parts:
+        part = parts.pop()
+        try:
+            outcomes += await write(part)
+        except (Unavailable, OutcomeUnknown) as error:  # each further part would wait as long
+            outcomes += [error] * len(part)
+            unsent = Unavailable(f"not sent, as an earlier part of the call has failed with {type(error).__name__}")
+            return outcomes + [unsent] * (len(requests) - len(outcomes))
+        except Rejected as error:
+            if not is_refused_by_proxy(error):
+                if not outcomes:
+                    raise
+                return outcomes + [error] * (len(requests) - len(outcomes))
+            if len(requests) == 1:
+                raise _because(error, _ATOMIC) from None
+            if is_keyed:
+                raise _because(error, "A call with an idempotency key is not split") from None
+            if len(part) == 1:
+                outcomes.append(_because(error, _ATOMIC))
+            else:
+                parts += part[len(part) // 2 :], part[: len(part) // 2]
+    return outcomes
+
+
+async def read_in_parts(count: int, read: Callable[[slice], Awaitable[Sequence[Any]]], convert: Any) -> list[Any]:
+    """Return `count` results. `read` asks for a slice of them, of which its response may have only the first."""
+    found: list[Any] = []
+    most = count
+    while len(found) < count:
+        most = min(most, count - len(found))
+        try:
+            part = await read(slice(len(found), len(found) + most))
+        except Corrupt as error:
+            part = error.results or [error]
+        except TooLarge as error:
+            if most == 1 or not is_refused_by_proxy(error):
+                raise
+            most = (most + 1) // 2
+            continue
+        found += [one if one is None or isinstance(one, Corrupt) else convert(one) for one in part]
+    for one in found:
+        if isinstance(one, Corrupt):
+            raise one if count == 1 else Corrupt(one.message, **one.fields, results=found)
+    return found
+
+
+async def read_feed_in_parts(query: FeedQuery, read: Callable[[FeedQuery], Awaitable[MergedItems]]) -> MergedItems:
+    """Return a feed, if need be merged from those of fewer timelines."""
+    half = len(query.timelines) // 2
+    try:
+        return await read(query)
+    except TooLarge as error:
+        if not half or not is_refused_by_proxy(error):
+            raise
+    first = await read_feed_in_parts(query._replace(timelines=query.timelines[:half]), read)
+    rows, more = await read_feed_in_parts(query._replace(timelines=query.timelines[half:]), read)
+    return merge_parts([first, MergedItems([(half + index, item) for index, item in rows], more)], query)
+
+
+def _because(error: TimeTierError, reason: str) -> TooLarge:
+    return TooLarge(f"{error.message}. {reason}", **error.fields)

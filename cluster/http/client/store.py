@@ -1,0 +1,574 @@
+"""`RemoteStore`: the operations of a `TableStore` as calls of a gateway's public routes."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any, NoReturn, TypeVar
+from urllib.parse import quote, urlencode
+from uuid import UUID
+
+import msgspec
+from msgspec import UNSET, UnsetType
+
+from ...client import arguments
+from ...client.bounds import FeedPosition, feed_token
+from ...client.bulk_writes import is_refused_by_proxy
+from ...client.catalog.owner_pages import OwnerFacts, OwnersPage
+from ...client.catalog.table_changes import ChangedOwner, ChangesPage, bad_cursor
+from ...client.catalog.table_drop import DroppedTable
+from ...client.catalog.table_listing import TableFacts
+from ...client.changes import BaseWatch
+from ...client.feeds import FeedQuery, MergedItems
+from ...client.keyed_writes import IdempotencyKey
+from ...client.spans import TimelineSpan
+from ...client.store import AsyncStore
+from ...client.store_interface import TableStore, check_loop
+from ...client.table import AsyncTable
+from ...client.timestamp_units import Warned, other_unit, pass_on
+from ...client.transport.read_requests import ItemResults, PageResults, ReadQueries, ReadResults
+from ...client.transport.write_requests import WriteRequest
+from ...client.types import IssuedToken, Item, Page
+from ...client.values.typed_table import with_values
+from ...client.watch_marks import WatchMark
+from ...errors import (
+    Forbidden,
+    InvalidRequest,
+    OutcomeUnknown,
+    Rejected,
+    TimeTierError,
+    TooLarge,
+    Unavailable,
+    WriteManyError,
+)
+from ...keys import (
+    MAX_TIMESTAMP,
+    encode_token,
+    item_key,
+    owner_bytes,
+    split_item_key,
+    split_timeline,
+    timestamp_floor,
+)
+from ...messages import APPEND, DELETE, ERASE, PUT, WIPE
+from ...placement.topology import TablePolicy
+from ...timelines.erasures import span_of
+from ..schema import types
+from ..schema.errors import NoItem
+from ..schema.large_json import Deferred
+from ..schema.names import joined, split
+from .connection import Address
+from .gateway import CONNECT_S, GatewayClient, IncompleteItem, RawItem
+from .splitting import read_feed_in_parts, read_in_parts, write_in_parts
+from .watch import RemoteWatch
+
+T = TypeVar("T")
+
+REFRESH_S = 5.0  # how often the policies of the tables are read again
+_TIMESTAMP_BYTES = 8
+_AT_ONCE_BYTES = 16 << 10  # larger values of a batch are encoded while they are sent
+
+
+async def connect(url: str, token: str | None, ca_file: str | None) -> RemoteStore:
+    """Connect to a gateway, in one attempt: a wrong address should not take long to show."""
+    gateway = GatewayClient(await asyncio.to_thread(Address.of, url, ca_file), token)
+    try:
+        return RemoteStore(gateway, await _token_facts(gateway))
+    except BaseException as error:
+        gateway.close()
+        if isinstance(error, Unavailable):
+            raise Unavailable(error.message, retry_after_s=error.retry_after_s or None) from None
+        raise
+
+
+async def _token_facts(gateway: GatewayClient) -> types.TokenFacts:
+    return await gateway.attempt("GET", "/v1/token", types.TokenFacts, {}, b"", 2 * CONNECT_S)
+
+
+@AsyncStore.register  # applications know only that name, and may pass it to `isinstance`
+class RemoteStore(TableStore):
+    """A store over HTTP. It knows no nodes, and refuses the calls that need them."""
+
+    buckets = 1  # timeline keys are only names here
+    keys_every_write = True
+
+    def __init__(self, gateway: GatewayClient, facts: types.TokenFacts) -> None:
+        self.warned = Warned()
+        self.is_abandoned = self._closed = False
+        self._gateway = gateway
+        self._facts = facts
+        self._loop = asyncio.get_running_loop()
+        self._refreshing = self._loop.create_task(self._refresh())
+
+    def __reduce__(self) -> NoReturn:
+        raise InvalidRequest(
+            "a store of a gateway and its tables can't be pickled, as that would copy the token: call "
+            "timetier.connect() in the other process"
+        )
+
+    @property
+    def place(self) -> NoReturn:
+        """See `sync_store.opener_of`."""
+        self.__reduce__()
+
+    @property
+    def cluster_id(self) -> str:
+        return self._facts.cluster_id
+
+    def require_direct(self, call: str) -> NoReturn:
+        raise InvalidRequest(f"a gateway does not offer {call}(): connect through Ray, by timetier.connect()")
+
+    @property
+    def view(self) -> NoReturn:
+        self.require_direct("view")
+
+    @property
+    def carrier(self) -> NoReturn:
+        self.require_direct("carrier")
+
+    async def ray_dataset(self, data: object, parallelism: int) -> NoReturn:
+        self.require_direct("ray_dataset")
+
+    def table(self, name: str, *, values: object = "bytes") -> AsyncTable[Any]:
+        if self._closed:
+            raise InvalidRequest("the store is closed: connect again")
+        raw, facts = arguments.table_bytes(name), self._facts
+        if name not in facts.tables and "*" not in facts.tables:
+            raise Forbidden(f"the token {facts.name!r} is not for table {name!r}, only for {', '.join(facts.tables)}")
+        policy = facts.policies.get(name, facts.default_policy)
+        if policy is None:
+            known = ", ".join(sorted(facts.policies)) or "none"
+            raise InvalidRequest(f"table={name!r} is not configured; known tables: {known}")
+        return with_values(AsyncTable(self, name, raw, _policy(policy)), values)
+
+    async def tables(self) -> list[TableFacts]:
+        found = (await self._call("GET", "/v1/tables", types.Tables)).tables
+        return [
+            TableFacts(t.name, policy, t.configured, t.owners, t.items, t.nbytes, t.exact)
+            for t in found
+            for policy in [None if t.policy is None else _policy(t.policy)]
+        ]
+
+    async def drop_table(
+        self,
+        name: str,
+        *,
+        progress: Callable[[int, int], None] | None = None,
+        idempotency_key: str | UUID | None = None,
+    ) -> DroppedTable:
+        path, key = _path(arguments.table_bytes(name)), IdempotencyKey.of(idempotency_key)
+        dropped = await self._call("DELETE", path, types.DroppedTable, effect="drop", key=key)
+        if progress is not None:
+            progress(1, 1)  # a gateway reports only the end
+        with suppress(TimeTierError):
+            self._facts = await _token_facts(self._gateway)
+        return DroppedTable(dropped.timelines, None if dropped.expired_before is None else int(dropped.expired_before))
+
+    async def issue_token(
+        self,
+        subject: str,
+        *,
+        verbs: Iterable[str],
+        tables: Iterable[str] | None = None,
+        owners: Iterable[str | bytes] | None = None,
+        prefix: str | bytes | None = None,
+        all_owners: bool = False,
+        expires_in_s: float = 3600,
+        max_ahead_s: float | None = 300,
+        max_behind_s: float | None = 300,
+        author_field: str | None = None,
+    ) -> IssuedToken:
+        fields: dict[str, object] = {"subject": subject, "verbs": _listed("verbs", verbs), "all_owners": all_owners}
+        fields |= {"expires_in_s": expires_in_s, "max_ahead_s": max_ahead_s, "max_behind_s": max_behind_s}
+        if tables is not None:
+            fields["tables"] = _listed("tables", tables)
+        if owners is not None:
+            fields["owners"] = [{"owner_base64": owner_bytes(owner)} for owner in _listed("owners", owners)]
+        if prefix is not None:
+            fields["prefix_base64" if isinstance(prefix, bytes) else "prefix"] = prefix
+        if author_field is not None:
+            fields["author_field"] = author_field
+        issued = await self._call("POST", "/v1/tokens", types.IssuedToken, _checked_json(fields, types.IssueBody))
+        return IssuedToken(issued.token, issued.expires)
+
+    async def revoke_subject(self, subject: str) -> None:
+        body = _checked_json({"subject": subject}, types.RevokeBody)
+        await self._call("POST", "/v1/tokens/-/revoke", types.RevokedSubject, body, effect="write")
+
+    async def status(self, *, timeout_s: float = 2.0) -> NoReturn:
+        self.require_direct("status")
+
+    async def sink_outlook(self) -> NoReturn:
+        self.require_direct("sink_outlook")
+
+    async def close(self) -> None:
+        if self._closed:
+            return
+        if not self._loop.is_closed():
+            self._check_open()
+            self._closed = True
+            self._gateway.close()
+            self._refreshing.cancel()
+            await asyncio.wait([self._refreshing])
+        self._closed = True
+
+    async def _refresh(self) -> None:
+        try:
+            while True:
+                await asyncio.sleep(REFRESH_S)
+                with suppress(TimeTierError):  # calls report it
+                    self._facts = await _token_facts(self._gateway)
+        except asyncio.CancelledError:  # also if the loop ends, and nobody has closed the store
+            self._gateway.close()
+            raise
+
+    def _check_open(self) -> None:
+        if self._closed:
+            raise InvalidRequest("the store is closed: connect again")
+        check_loop(self._loop)
+
+    def _call(self, method: str, path: str, result: type[T], body: object = None, **options: Any) -> Awaitable[T]:
+        self._check_open()
+        return self._gateway.call(method, path, result, body, **options)
+
+    # ------------------------------------------------------------ writes
+
+    async def write_one(self, request: WriteRequest, key: IdempotencyKey | None = None) -> int:
+        if request.by_item:
+            query = {"unchanged_since": request.if_version, "any_unit": self._any_unit([request])}
+            path = _path_of_item(request.timeline, request.keys[0], **query)
+            method, value = ("PUT", request.values[0]) if request.kinds[0] == PUT else ("DELETE", None)
+            written = await self._call(method, path, types.Written, value, effect="write", key=key)
+            self._pass_on(request, written.warnings)
+            return written.version
+        if _is_one_value(request):
+            return await self._write_raw(request, key)
+        if len(request.kinds) > 1 and set(request.kinds) not in ({PUT}, {APPEND}, {DELETE}):
+            return await self._apply(request, key)
+        if request.kinds[0] not in (WIPE, ERASE):
+            (outcome,) = await self.write_all([request], key)
+            if isinstance(outcome, TimeTierError):
+                raise outcome
+            return outcome
+        path = _path_of(request.timeline, "")
+        if request.kinds[0] == ERASE and (any(span := span_of(request.keys[0])) or request.keep_last):
+            bounds = {"after": _after(span[0]), "before": _before(span[1]), "any_unit": "true"}  # table has warned
+            path = _path_of(request.timeline, "/items", **bounds, keep_last=request.keep_last or UNSET)
+            if request.keep_last and key is None:
+                # Under a key, even a request that finds nothing to delete would take a version.
+                with suppress(Rejected):
+                    dry_run = self._call("DELETE", f"{path}&dry_run=true", types.Written, if_version=request.if_version)
+                    return (await dry_run).version
+        written = await self._call(
+            "DELETE", path, types.Written, effect="write", if_version=request.if_version, key=key
+        )
+        return written.version
+
+    async def put_if_absent_once(self, request: WriteRequest, key: IdempotencyKey) -> int:
+        path = _path_of_item(request.timeline, request.keys[0], any_unit=self._any_unit([request]))
+        written = await self._call(
+            "PUT", path, types.Written, request.values[0], effect="write", if_absent=True, key=key
+        )
+        self._pass_on(request, written.warnings)
+        return written.version
+
+    async def pop_once(self, request: WriteRequest, key: IdempotencyKey) -> Item[Any] | None:
+        timestamp, item_id = split_item_key(request.keys[0])
+        path = _path_of(request.timeline, f"/items/{timestamp}/pop", id=item_id)
+        popped = await self._call("POST", path, types.Popped, effect="write", key=key)
+        return None if popped.item is None else _item(popped.item)
+
+    async def _write_raw(self, request: WriteRequest, key: IdempotencyKey | None) -> int:
+        """Put or append one value as a raw body, which the gateway passes on while it arrives."""
+        timeline, (place,), (value,) = request.timeline, request.keys, request.values
+        any_unit = self._any_unit([request])
+        result: Any
+        if request.kinds[0] == PUT:
+            method, path, result = "PUT", _path_of_item(timeline, place, any_unit=any_unit), types.Written
+        else:
+            query = {"timestamp": _append_time(place), "keep_last": request.keep_last or UNSET, "any_unit": any_unit}
+            method, path, result = "POST", _path_of(timeline, "/items", **query), types.Appended
+        written = await self._call(method, path, result, value, effect="write", if_version=request.if_version, key=key)
+        if isinstance(written, types.Appended):
+            request.appended = [item_key(int(written.timestamp), _id(written))]
+        self._pass_on(request, written.warnings)
+        return int(written.version)
+
+    async def _apply(self, request: WriteRequest, key: IdempotencyKey | None) -> int:
+        body = types.BatchBody(list(map(_operation, request.kinds, request.keys, request.values)))
+        path = _path_of(request.timeline, "/batch", any_unit="true")
+        applied = await self._call(
+            "POST", path, types.Applied, body, effect="write", if_version=request.if_version, key=key
+        )
+        request.appended = [item_key(int(one.timestamp), _id(one)) for one in applied.appended]
+        self._pass_on(request, applied.warnings)
+        return applied.version
+
+    async def write_all(
+        self, requests: Sequence[WriteRequest], key: IdempotencyKey | None = None
+    ) -> list[int | TimeTierError]:
+        """The requests are those of one call of a table, so they differ only in their timelines and items."""
+        return await write_in_parts(requests, partial(self._write_batch, key=key), is_keyed=key is not None)
+
+    async def _write_batch(
+        self, requests: Sequence[WriteRequest], key: IdempotencyKey | None
+    ) -> list[int | TimeTierError]:
+        first = requests[0]
+        kind, body = first.kinds[0], _body_of(requests)
+        route = {PUT: "/put", APPEND: "/append", DELETE: "/delete"}[kind]
+        path = _path(split_timeline(first.timeline)[1], route, any_unit=self._any_unit(requests))
+        result: Any = types.AppendedMany if kind == APPEND else types.Versions
+        try:
+            written = await self._call("POST", path, result, body, effect="write", if_version=first.if_version, key=key)
+            each = iter(written.items if kind == APPEND else written.versions)
+            self._pass_on(first, written.warnings)
+        except WriteManyError as error:
+            each = iter(error.results)
+            if error.written:
+                self._pass_on(first, error.fields.get("warnings", UNSET))
+        except TooLarge as error:
+            if len(requests) > 1 or not (_is_one_value(first) and is_refused_by_proxy(error)):
+                raise
+            return [await self._write_raw(first, key)]  # it may fit without base64, and is the same write to the store
+        return [_outcome(request, [next(each) for _ in request.keys]) for request in requests]
+
+    def _any_unit(self, requests: Sequence[WriteRequest]) -> str | UnsetType:
+        """Return the parameter `any_unit` for requests of one kind: as through Ray, Python warns and then writes.
+
+        It is sent only where it is needed, since gateways of earlier releases don't know it on these routes.
+        """
+        table = split_timeline(requests[0].timeline)[1].decode()
+        policy = self._facts.policies.get(table, self._facts.default_policy)
+        if policy is None or table not in self.warned.tables or requests[0].kinds[0] == DELETE:
+            return UNSET
+        keys = (key for request in requests for key in request.keys if len(key) >= _TIMESTAMP_BYTES)
+        return "true" if any(other_unit(split_item_key(key)[0], policy.per_second) for key in keys) else UNSET
+
+    def _pass_on(self, request: WriteRequest, warnings: types.Warnings) -> None:
+        for warning in warnings or ():
+            if warning.code != types.FUTURE_APPEND:  # the table gives that one itself, with a remedy in Python
+                pass_on(self.warned, split_timeline(request.timeline)[1], warning.code, warning.message)
+
+    # ------------------------------------------------------------ reads
+
+    async def read_item(self, timeline: bytes, key: bytes) -> ItemResults:
+        try:
+            item, version = await self.read_with_version(timeline, key)
+        except IncompleteItem:  # for JSON the gateway reads the whole value first, so it can name the error
+            return await self.read_all_items(ReadQueries([timeline], [key]))
+        return ReadResults([version], [item])
+
+    async def read_with_version(self, timeline: bytes, key: bytes, *, heads: bool = False) -> tuple[Item | None, int]:
+        try:
+            raw = await self._call("GET", _path_of_item(timeline, key), RawItem)
+        except NoItem as error:
+            return None, error.fields["version"]
+        timestamp, item_id = split_item_key(key)
+        return Item(timestamp, raw.value, item_id, raw.version, raw.written_us), raw.timeline_version
+
+    async def read_all_items(self, queries: ReadQueries) -> ItemResults:
+        """The results have no `versions`."""
+        keys = list(map(_key, queries.timelines, queries.keys))
+        path = _path(split_timeline(queries.timelines[0])[1], "/get")
+
+        async def read(part: slice) -> list[types.Item | None]:
+            return (await self._call("POST", path, types.Items, types.KeysBody(keys[part]))).items
+
+        return ReadResults([], await read_in_parts(len(keys), read, _item))
+
+    async def read_all_pages(self, queries: ReadQueries) -> PageResults:
+        pairs = zip(queries.timelines, queries.keys, strict=True)
+        owners = [types.PageOf(*_owner(timeline), _before(key)) for timeline, key in pairs]
+        path = _path(split_timeline(queries.timelines[0])[1], "/timelines")
+
+        async def read(part: slice) -> list[types.Page]:
+            body = types.TimelinesBody(owners[part], queries.limits[0])
+            return (await self._call("POST", path, types.Pages, body)).pages
+
+        items, versions, tokens = zip(*await read_in_parts(len(owners), read, _page), strict=True)
+        return ReadResults(list(versions), list(items), bytes(map(bool, tokens)))
+
+    async def read_page(self, timeline: bytes, bound: bytes, limit: int) -> Page:
+        return await self.read_span(TimelineSpan(timeline, b"", bound), limit)
+
+    async def read_span(self, span: TimelineSpan, limit: int) -> Page:
+        options = {"limit": limit, "oldest_first": "true" if span.oldest else UNSET}
+        path = _path_of(span.timeline, "/items", after=_after(span.after), before=_before(span.before), **options)
+        return _page(await self._call("GET", path, types.Page))
+
+    async def count_span(self, span: TimelineSpan) -> int:
+        path = _path_of(span.timeline, "/count", after=_after(span.after), before=_before(span.before))
+        return (await self._call("GET", path, types.Count)).count
+
+    async def read_feed(self, query: FeedQuery) -> MergedItems:
+        return await read_feed_in_parts(query, self._read_feed)
+
+    async def _read_feed(self, query: FeedQuery) -> MergedItems:
+        places = {split_timeline(timeline)[2]: index for index, timeline in enumerate(query.timelines)}
+        bounds = _position(query.position, _before), _position(query.end, _after)
+        body = types.FeedBody([types.Owner(*split(owner)) for owner in places], query.limit, *bounds)
+        feed = await self._call("POST", _path(split_timeline(query.timelines[0])[1], "/feed"), types.Feed, body)
+        rows = [(places[joined("owner", one.owner, one.owner_base64)], _item(one)) for one in feed.items]
+        return MergedItems(rows, feed.next is not None)
+
+    async def list_owners(self, table: bytes, prefix: bytes, after: str | None, limit: int) -> OwnersPage:
+        if after is not None and not (isinstance(after, str) and after.isascii() and len(after) < 1_000):
+            raise InvalidRequest(f"after={after!r} is not a page token: pass the `next` of a page of owners")
+        path = _path(table, "/owners", prefix=prefix, after=UNSET if after is None else after, limit=limit)
+        page = await self._call("GET", path, types.OwnersPage)
+        found = [
+            OwnerFacts(joined("owner", o.owner, o.owner_base64), int(o.newest), o.items, o.exact) for o in page.owners
+        ]
+        return OwnersPage(found, page.next)
+
+    async def list_changes(self, table: bytes, cursor: str | None) -> ChangesPage:
+        if cursor is not None and not (isinstance(cursor, str) and cursor.isascii()):
+            raise bad_cursor(cursor)
+        path = _path(table, "/changes", cursor=UNSET if cursor is None else cursor)
+        page = await self._call("GET", path, types.ChangesPage)
+        changed = [ChangedOwner(joined("owner", o.owner, o.owner_base64), o.version) for o in page.changed]
+        return ChangesPage(changed, page.cursor, page.more, page.restart)
+
+    def open_watch(
+        self,
+        table: str,
+        timelines: Mapping[bytes, str | bytes],
+        starts: Mapping[bytes, WatchMark | None],
+        timeout_s: float | None,
+        *,
+        restart_limit: int | None = None,
+    ) -> BaseWatch:
+        if self._closed:
+            raise InvalidRequest("the store is closed: connect again")
+        return RemoteWatch(self._gateway, table, timelines, starts, timeout_s, restart_limit)
+
+
+def _is_one_value(request: WriteRequest) -> bool:
+    return len(request.kinds) == 1 and request.kinds[0] in (PUT, APPEND)
+
+
+def _body_of(requests: Sequence[WriteRequest]) -> object:
+    """Return the body of a batch."""
+    rows = [(one.timeline, *item) for one in requests for item in zip(one.keys, one.values, strict=True)]
+    if requests[0].kinds[0] == DELETE:
+        return types.KeysBody([_key(timeline, key) for timeline, key, _ in rows])
+    if requests[0].kinds[0] == PUT:
+        return types.PutBody([_key(timeline, key, types.PutItem, **_value(value)) for timeline, key, value in rows])
+    items = [
+        types.AppendItem(*_owner(timeline), timestamp=_append_time(key), **_value(value))
+        for timeline, key, value in rows
+    ]
+    return types.AppendBody(items, requests[0].keep_last or UNSET)
+
+
+def _value(value: bytes) -> dict[str, Any]:
+    """Return the field of a value. It goes as base64: escapes could make text six times as long."""
+    return {"value_base64": value} if len(value) <= _AT_ONCE_BYTES else {"value": Deferred(value)}
+
+
+def _append_time(key: bytes) -> str | UnsetType:
+    return _before(key) if len(key) == _TIMESTAMP_BYTES else UNSET
+
+
+def _operation(kind: int, key: bytes, value: bytes) -> types.Operation:
+    if kind == APPEND:
+        return types.AppendOperation(_append_time(key), **_value(value))
+    if kind == ERASE:
+        low, high = span_of(key)
+        return types.DeleteRangeOperation(_after(low), _before(high))
+    if kind == WIPE:
+        return types.ClearOperation()
+    timestamp, item_id = split_item_key(key)
+    if kind == PUT:
+        return types.PutOperation(str(timestamp), id_base64=item_id, **_value(value))
+    return types.DeleteOperation(str(timestamp), id_base64=item_id)
+
+
+def _outcome(request: WriteRequest, results: list[Any]) -> int | TimeTierError:
+    """Return the outcome of a request from those of its items, and note the keys of appended ones."""
+    first: int | TimeTierError | types.Appended = results[0]
+    is_applied = isinstance(first, OutcomeUnknown) and "version" in first.fields  # see `arguments.appended_items`
+    if not isinstance(first, types.Appended) and not is_applied:
+        return first
+    request.appended = [
+        item_key(int(one.timestamp), _id(one)) if isinstance(one, types.Appended) else b"" for one in results
+    ]
+    return int(results[0].version)
+
+
+def _path(table: bytes, rest: str = "", **query: object) -> str:
+    given = urlencode({name: value for name, value in query.items() if value is not UNSET}, quote_via=quote)
+    return f"/v1/tables/{table.decode()}{rest}?{given}".removesuffix("?")
+
+
+def _path_of(timeline: bytes, rest: str, **query: object) -> str:
+    """Return a path of one timeline. The owner goes into the query: proxies rewrite `%2F` and `..` in paths."""
+    _, table, owner = split_timeline(timeline)
+    return _path(table, f"/owners/-{rest}", owner=owner, **query)
+
+
+def _path_of_item(timeline: bytes, key: bytes, **query: object) -> str:
+    timestamp, item_id = split_item_key(key)
+    return _path_of(timeline, f"/items/{timestamp}", id=item_id, **query)
+
+
+def _owner(timeline: bytes) -> tuple[types.Text, types.Base64]:
+    return split(split_timeline(timeline)[2])
+
+
+def _key(timeline: bytes, key: bytes, kind: Any = types.Key, **more: bytes) -> Any:
+    timestamp, item_id = split_item_key(key)
+    return kind(*_owner(timeline), timestamp=str(timestamp), id_base64=item_id or UNSET, **more)
+
+
+def _before(key: bytes) -> str | UnsetType:
+    """Invert `bounds.before_key`."""
+    if not key:
+        return UNSET
+    return str(split_item_key(key)[0]) if len(key) == _TIMESTAMP_BYTES else encode_token(key)
+
+
+def _after(key: bytes) -> str | UnsetType:
+    """Invert `bounds.after_key`."""
+    if key == timestamp_floor(MAX_TIMESTAMP + 1):
+        return str(MAX_TIMESTAMP)
+    return str(split_item_key(key)[0] - 1) if len(key) == _TIMESTAMP_BYTES else _before(key[:-1])
+
+
+def _position(position: FeedPosition, bound: Callable[[bytes], str | UnsetType]) -> str | UnsetType:
+    return feed_token(*position) if position.owner else bound(position.key)
+
+
+def _id(one: types.Item | types.Appended) -> bytes:
+    return joined("id", one.id, one.id_base64, b"")
+
+
+def _item(one: types.Item) -> Item:
+    return Item(int(one.timestamp), joined("value", one.value, one.value_base64), _id(one), one.version, one.written_us)
+
+
+def _page(page: types.Page) -> Page:
+    return Page(list(map(_item, page.items)), page.version, page.next)
+
+
+def _listed(name: str, values: Iterable[T]) -> list[T]:
+    """Return an argument as a list. One name must not be taken for its letters."""
+    if isinstance(values, str | bytes) or not isinstance(values, Iterable):
+        raise InvalidRequest(f"{name}={values!r}: pass a list")
+    return list(values)
+
+
+def _checked_json(fields: dict[str, object], kind: type[msgspec.Struct]) -> bytes:
+    """Return arguments as a body. Unchecked, a bound of NaN would become null, which lifts it."""
+    try:
+        return msgspec.json.encode(msgspec.convert(fields, kind))
+    except (msgspec.ValidationError, UnicodeEncodeError) as error:
+        raise InvalidRequest(f"an argument is invalid: {error}".replace("`$.", "`")) from None
+
+
+def _policy(policy: types.Policy) -> TablePolicy:
+    spans = int(policy.cold_after), int(policy.window), int(policy.retention)
+    bounds = int(policy.max_ahead), int(policy.max_behind)
+    return TablePolicy(policy.per_second, *spans, policy.keep_last, int(policy.idle_after), *bounds)

@@ -1,0 +1,181 @@
+"""`Api`: a request's way from its URL to a response: route, token, limits, rights, body, handler.
+
+It matches the raw path itself: aiohttp's router decodes a path as text, and names are any bytes.
+"""
+
+from __future__ import annotations
+
+import logging
+import re
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from aiohttp import web
+
+from ...errors import InvalidRequest, OutcomeUnknown, TimeTierError, TooLarge, Unavailable, WriteManyError
+from ..schema.errors import NoRoute, WrongMethod, code_of
+from ..schema.idempotency_header import KEY_HEADER, parse_key
+from ..schema.names import time_of
+from ..schema.types import PYTHON_AGENT
+from .bodies import read_body
+from .events import come_again, is_event_source
+from .health import PATHS, Health
+from .requests import Request, Route, parsed_query, query_fields, unquoted, version_of
+from .responses import error_response, json_response
+from .routes import ROUTES
+from .scoped import open_table
+from .table_limit import TableLimit
+from .verdicts import Verdicts
+from .wording import in_http_terms
+
+if TYPE_CHECKING:
+    from ...client.store import AsyncStore
+    from .limits import Call
+
+_log = logging.getLogger(__name__)
+
+_TABLE, _OWNER, _TIMESTAMP = 3, 5, 7  # places in a path that is split at its slashes
+_SCHEME_AND_HOST = re.compile(r"^https?://[^/]*", re.IGNORECASE)
+
+
+class Api:
+    """Answers requests from one store."""
+
+    def __init__(self, store: AsyncStore, max_tables: int) -> None:
+        self.store = store
+        store.warned.is_silent = True  # warnings are for the callers, not for this process: see `time_checks.py`
+        self.verdicts = Verdicts(store)
+        self.health = Health(store)
+        self._table_limit = TableLimit(store, max_tables)
+        self._routes: dict[tuple[object, ...], dict[str, Route]] = {}
+        for route in ROUTES:
+            methods = self._routes.setdefault(_shape(f"/v1{route.path}".split("/")), {})
+            methods[route.method] = route
+            if route.method == "GET" and not route.stream:
+                methods["HEAD"] = route
+
+    async def close(self) -> None:
+        await self.verdicts.close()
+        await self.health.close()
+        await self._table_limit.close()
+
+    async def handle(self, call: Call) -> web.StreamResponse:
+        """Return the response to a request, also if it fails."""
+        path, _, query = call.request.raw_path.partition("?")
+        if path[:1] != "/":  # the absolute form, which some proxies send
+            path = _SCHEME_AND_HOST.sub("", path)
+        parts = path.split("/")
+        route = self._routes.get(_shape(parts), {}).get(call.request.method)
+        if route is None and path in PATHS and call.request.method in ("GET", "HEAD"):
+            call.route = path[1:]
+            return await self.health.respond(path)
+        request, may_be_applied = None, False
+        try:
+            request = await self._checked(call, route, parts, query)
+            may_be_applied = request.route.changes_data
+            result = await request.route.handler(request)
+            if request.warnings:
+                result.warnings = request.warnings
+            return result if isinstance(result, web.StreamResponse) else json_response(result)
+        except Exception as error:
+            if isinstance(error, TimeTierError) and code_of(error)[0] != "internal":
+                _drop_frames(error)
+                if route is not None and route.takes_key:  # another attempt may have got further
+                    with suppress(KeyError, InvalidRequest):
+                        error = parse_key(call.request.headers[KEY_HEADER], "").error_for(error)
+                if isinstance(error, Unavailable) and route and route.stream and is_event_source(call.request):
+                    return come_again(error)
+                if isinstance(error, WriteManyError) and request is not None and request.warnings:
+                    error.fields["warnings"] = request.warnings
+                if call.request.headers.get("User-Agent") != PYTHON_AGENT:
+                    error = in_http_terms(error, has_if_match="If-Match" in call.request.headers)
+                return error_response(error)
+            _log.exception("the gateway failed in %s", call.route)  # not the URL: it may hold a token
+            failed = f"the gateway failed with {type(error).__name__}; its log has the cause"
+            if may_be_applied:
+                return error_response(OutcomeUnknown(f"{failed}. The write may or may not have been applied"))
+            return error_response(TimeTierError(failed))
+
+    async def _checked(self, call: Call, route: Route | None, parts: list[str], query: str) -> Request:
+        """Parse and check a request. Without a valid token, nothing else is said about it."""
+        http, headers = call.request, call.request.headers
+        scheme, _, token = headers.get("Authorization", "").partition(" ")
+        token = token.strip() if scheme.lower() == "bearer" else ""
+        if route is not None:
+            call.route = route.name
+            if route.stream and not scheme and "access_token" in query_fields(route.query):
+                token = http.query.get("access_token", "")
+        rights = await self.verdicts.check(token)
+        await call.admit(rights)
+        if route is None:
+            allow = ", ".join(self._routes.get(_shape(parts), ()))
+            if not allow:
+                raise NoRoute("there is no such path: /v1/openapi.json lists all. In a name, write / as %2F")
+            raise WrongMethod(f"this path takes {allow}, not {http.method}", allow=allow)
+
+        request = Request(call, route, self.store, self.verdicts, rights)
+        request.query = parsed_query(query, route.query) if query else route.query()
+        if route.verb == "issue":
+            rights.require(None, "issue")
+            if parts[3:4] not in ([], ["-"]):  # a name there would seem to select another parent
+                raise NoRoute("there is no such path: write /v1/tokens/-/revoke, which is for the caller's own token")
+        elif route.verb is not None and len(parts) > _TABLE:
+            self._locate(request, parts)
+            rights.require(request.table_name, route.verb, (request.owner,) if len(parts) > _OWNER else ())
+            if len(parts) > _TABLE + 1:  # a table that is no longer configured can still be dropped
+                request.table = open_table(self.store, rights, request.table_name)
+
+        # A condition that is ignored would let a write through that its sender meant to prevent.
+        request.if_version = version_of(headers.getall("If-Match")) if "If-Match" in headers else None
+        if request.if_version is not None and not route.writes:
+            raise InvalidRequest("If-Match: only writes of timelines take it")
+        unknown = "If-None-Match" in headers and (route.method != "PUT" or headers.getall("If-None-Match") != ["*"])
+        if route.changes_data and (unknown or "If-Unmodified-Since" in headers):
+            raise InvalidRequest("the only conditions are If-Match with a version, and `If-None-Match: *` for PUT")
+        if "Content-Range" in headers and route.changes_data:
+            raise InvalidRequest("Content-Range: a value can't be written in parts. Send all of it in one request")
+        has_key = route.takes_key and KEY_HEADER in headers
+        request.key = parse_key(headers[KEY_HEADER], rights.key_scope) if has_key else None
+
+        if route.changes_data and hasattr(request, "table"):  # a deletion leaves rows, too
+            await self._table_limit.admit(request.table_name)
+        if route.body is not None:
+            request.body = await read_body(call, route.body)
+            await self.verdicts.confirm(rights)  # the sender may have taken its time
+        elif route.changes_data and http.body_exists:
+            await _require_empty_body(call)
+            await self.verdicts.confirm(rights)
+        return request
+
+    @staticmethod
+    def _locate(request: Request, parts: list[str]) -> None:
+        """Read the parameters of the path."""
+        request.table_name = unquoted(parts[_TABLE]).decode(errors="replace")
+        if len(parts) > _OWNER:
+            named = request.query.owner
+            request.owner = unquoted(parts[_OWNER])
+            if isinstance(named, bytes):
+                if request.owner != b"-":
+                    raise InvalidRequest("with `owner` in the query, the path needs `-` in the owner's place")
+                request.owner = named
+        if len(parts) > _TIMESTAMP:
+            request.timestamp = time_of(unquoted(parts[_TIMESTAMP]).decode(errors="replace"))
+
+
+async def _require_empty_body(call: Call) -> None:
+    """Refuse a body as from `curl -X DELETE -d before=...`. Some clients send an empty one in chunks."""
+    with suppress(TooLarge):
+        call.expect_body(0)
+        await call.receive()
+        return
+    raise InvalidRequest("this route takes no body: pass its parameters in the query")
+
+
+def _drop_frames(error: TimeTierError) -> None:
+    """Free the body now: frames that refer to their own error would keep it until the garbage collector comes."""
+    error.__traceback__ = error.__context__ = error.__cause__ = None
+
+
+def _shape(parts: list[str]) -> tuple[object, ...]:
+    """Return what the paths of one route have in common: their length and their fixed segments."""
+    return len(parts), *parts[1:2], *parts[::2]

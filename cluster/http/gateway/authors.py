@@ -1,0 +1,42 @@
+"""The check that a value names the subject of the token that writes it as its author (*pure*)."""
+
+from __future__ import annotations
+
+from functools import lru_cache
+
+import msgspec
+
+from ...errors import Forbidden, TooLarge
+from ...keys import MAX_VALUE_BYTES
+from .rights import DerivedRights, Rights
+
+
+class _Author:
+    """A type that msgspec leaves to a hook, which so sees each repetition of a field. Parsers differ in which wins."""
+
+
+def check_author(rights: Rights, value: object) -> None:
+    """Raise Forbidden or TooLarge unless the token may write this value: bytes, or a body that is still arriving."""
+    if not isinstance(rights, DerivedRights) or not rights.author_field:
+        return
+    if not isinstance(value, bytes) or len(value) > MAX_VALUE_BYTES:
+        message = f"a token with an `author_field` writes values of at most {MAX_VALUE_BYTES} bytes"
+        raise TooLarge(message, limit=MAX_VALUE_BYTES)
+    subject = rights.subject
+
+    def require_subject(_: type, found: object) -> _Author:
+        if found != subject:
+            raise ValueError("another author")
+        return _Author()
+
+    try:
+        msgspec.json.decode(value.decode(), type=_object_with(rights.author_field), dec_hook=require_subject)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        raise Forbidden(
+            f"{rights.title} may write only JSON objects whose field {rights.author_field!r} is {subject!r}"
+        ) from None
+
+
+@lru_cache(maxsize=256)
+def _object_with(field: str) -> type[msgspec.Struct]:
+    return msgspec.defstruct("Authored", [("author", _Author)], rename={"author": field})

@@ -1,0 +1,137 @@
+"""The bodies of requests. Most are read at once; those with large values, piece by piece.
+
+A raw value goes to the store while it arrives. The values of a batch are held whole, though never their JSON: its last
+item may be invalid or forbidden, and the owner of a value may come after it. Bytes count as they come: a length
+that is only announced takes nothing from other tokens.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Awaitable, Callable
+from typing import Any, NamedTuple, TypeVar
+
+from msgspec import UNSET
+
+from ...client.arguments import append_time, timeline_of
+from ...errors import TooLarge
+from ...keys import MAX_BATCH_ITEMS, MAX_CALL_BYTES, MAX_LARGE_VALUE_BYTES, MAX_VALUE_BYTES
+from ...timelines.heads import PART_BYTES
+from ..schema import json_values, types
+from ..schema.large_json import MAX_DOCUMENT_BYTES, MAX_FRAME_BYTES, PIECE_BYTES, DocumentReader
+from ..schema.names import joined
+from .limits import FREE_BYTES, TRANSFER_BYTES, Call, check_json
+from .requests import Request, parsed_body
+
+T = TypeVar("T")
+
+_WITH_VALUES = (types.PutBody, types.AppendBody, types.BatchBody)
+_ELEMENT_BYTES = 1 << 10  # memory of an item, a key or an owner of a batch, with its result
+
+
+class _LongBody(NamedTuple):
+    """A body that is too long to be read at once. `begun`: what had to be read to know that."""
+
+    call: Call
+    begun: bytearray
+
+    async def read(self, size: int) -> bytes:
+        """Return the next `size` bytes; fewer only at the end."""
+        buffer = self.begun
+        while len(buffer) < size and (piece := await self.call.receive()):
+            buffer.extend(piece)
+        data = bytes(memoryview(buffer)[:size])
+        del buffer[:size]
+        return data
+
+
+async def read_body(call: Call, kind: Any) -> Any:
+    """Return the body of a route as a `kind`. A raw one is for `write_value`. Raises InvalidRequest or TooLarge."""
+    if kind is bytes:
+        call.expect_body(MAX_LARGE_VALUE_BYTES)
+        return await _read_short(call, MAX_VALUE_BYTES)
+    call.expect_body(MAX_DOCUMENT_BYTES if kind in _WITH_VALUES else MAX_FRAME_BYTES)
+    body = await _read_short(call, MAX_FRAME_BYTES)
+    if not isinstance(body, bytes):
+        return await _read_batch(body, kind)
+    await call.keep(_parsed_bytes(body))
+    parsed = _parsed(body, kind)
+    if len(body) > FREE_BYTES and kind in _WITH_VALUES:
+        for one in _with_values(parsed):
+            if one.value is not UNSET and one.value_base64 is UNSET:  # as text, it may take four times as much
+                one.value, one.value_base64 = UNSET, one.value.encode()
+    return parsed
+
+
+async def write_value(request: Request, at: int | str | None, write: Callable[[bytes], Awaitable[T]]) -> T:
+    """Call `write` with the raw body, which it must put or append for the request's owner at the time `at`."""
+    body, store = request.body, request.store
+    if isinstance(body, bytes):
+        return await write(body)
+    timeline = timeline_of(request.table_name.encode(), request.owner, store.buckets)
+    key = append_time(at, request.table.policy.per_second)
+    await request.call.announce(TRANSFER_BYTES)
+    await _receive(request.call, body.begun, PART_BYTES)
+    await request.call.hold_large(TRANSFER_BYTES)
+    request.call.keep_only(0)
+    async with store.whole_values.streamed(timeline, key, lambda: body.read(PART_BYTES)) as value:
+        await request.verdicts.confirm(request.rights)  # the sender may have taken its time
+        return await write(value)
+
+
+async def _read_short(call: Call, most: int) -> bytes | _LongBody:
+    body = bytearray()
+    if (call.request.content_length or 0) <= most and await _receive(call, body, most):
+        return bytes(body)
+    return _LongBody(call, body)
+
+
+async def _receive(call: Call, body: bytearray, most: int) -> bool:
+    """Add to a body until it has more than `most` bytes. Return whether it has ended before."""
+    while len(body) <= most:
+        if not (piece := await call.receive()):
+            return True
+        body += piece
+        if len(body) > FREE_BYTES:
+            await call.keep(len(body))
+    return False
+
+
+async def _read_batch(body: _LongBody, kind: Any) -> Any:
+    most = MAX_CALL_BYTES + MAX_FRAME_BYTES
+    call, reader, held = body.call, DocumentReader(os.urandom(16)), 0
+    await call.announce(min(call.request.content_length or most, most) + PART_BYTES)
+    await _receive(call, body.begun, PIECE_BYTES)
+    while piece := await body.read(PIECE_BYTES):
+        if (more := reader.size + PART_BYTES - held) > 0:  # with room for the pieces on their way
+            await call.hold_large(more)
+            held += more
+        reader.feed(piece)
+        await asyncio.sleep(0)  # the piece may have been there already
+    call.keep_only(_parsed_bytes(frame := reader.frame()))
+    batch = _parsed(frame, kind)
+    for one in _with_values(batch):
+        if one.value_json is not UNSET:  # the reader has also taken the fields named `value` out of that
+            message = f"a body with `value_json` has at most {MAX_FRAME_BYTES} bytes: split the call"
+            raise TooLarge(message, limit=MAX_FRAME_BYTES)
+        one.value, one.value_base64 = UNSET, reader.value_for(joined("value", one.value, one.value_base64))
+    return batch
+
+
+def _with_values(batch: Any) -> list[Any]:
+    elements = batch.operations if isinstance(batch, types.BatchBody) else batch.items
+    return [one for one in elements if hasattr(one, "value")]
+
+
+def _parsed_bytes(data: bytes) -> int:
+    """Return the memory of a call with this JSON: parsed, as requests to the store, and with their results."""
+    return 2 * len(data) + _ELEMENT_BYTES * min(data.count(b"{"), MAX_BATCH_ITEMS)
+
+
+def _parsed(data: bytes, kind: Any) -> Any:
+    if kind in _WITH_VALUES and json_values.FIELD in data:
+        json_values.check_item_count(data)
+    else:
+        check_json(data)
+    return parsed_body(data, kind)

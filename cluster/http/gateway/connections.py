@@ -1,0 +1,316 @@
+"""The gateway's connections: accepting them, bounding their number, and ending those that are idle or too slow.
+
+Time is counted in ticks of a second, which the event loop gives: a gateway that was held up blames no client for it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import asyncio.sslproto
+import contextlib
+import logging
+import resource
+import socket
+import sys
+from collections import OrderedDict
+from typing import TYPE_CHECKING, Any, Protocol
+
+from aiohttp import EMPTY_PAYLOAD, StreamReader, web
+from aiohttp.http import RawRequestMessage
+from aiohttp.http_exceptions import LineTooLong
+
+from ...errors import InvalidRequest, TimeTierError, TooLarge
+from ..schema.errors import SlowRequest
+from .responses import error_response
+
+if TYPE_CHECKING:
+    from .tls import Certificate
+
+TICK_S = 1.0
+PATIENCE = 20  # ticks for a TLS handshake and the headers; also the most that a body can save up
+BYTES_PER_TICK = 8 << 10  # the least speed of a body
+MAX_HEAD_BYTES = 64 << 10  # URL and headers together
+MAX_HEADER_BYTES = 16 << 10
+SLICE_BYTES = 32 << 10  # of one write
+_READ_BYTES = 64 << 10  # of one read
+_OWN_BYTES = SLICE_BYTES + (8 << 10)  # of buffers, which each connection may have
+_SMALL_READ_BYTES = 1 << 10
+_HEAD_COPIES = 5  # a URL or a header is kept as bytes, as text, and in parts
+_HEADER_BYTES = 300  # memory of a header, apart from its text
+_OTHER_FILES = 512  # for Ray, the store's client, and connections that are being closed
+_ACCEPTS = 32  # in one turn of the event loop
+_TCP_NOTSENT_LOWAT = 0x201 if sys.platform == "darwin" else 25  # conda's Python has no name for it
+
+_log = logging.getLogger(__name__)
+
+
+def allowed_connections(wanted: int) -> int:
+    """Raise the process's limit of open files, and return for how many connections it suffices."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    needed = wanted + _OTHER_FILES
+    if soft == resource.RLIM_INFINITY or soft >= needed:
+        return wanted
+    with contextlib.suppress(OSError, ValueError):
+        resource.setrlimit(resource.RLIMIT_NOFILE, (needed if hard < 0 else min(needed, hard), hard))
+    soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    allowed = min(wanted, max(soft - _OTHER_FILES, soft // 2))
+    if allowed < wanted:
+        _log.warning("takes %d connections, not %d: raise the limit of open files to %d", allowed, wanted, needed)
+    return allowed
+
+
+def _head_too_large() -> TooLarge:
+    limits = f"{MAX_HEAD_BYTES} bytes, or one header exceeds {MAX_HEADER_BYTES}"
+    return TooLarge(f"URL and headers exceed {limits}: send many owners by POST", limit=MAX_HEAD_BYTES)
+
+
+class Call(Protocol):
+    """What a connection knows of its current request; `limits.py` has the class."""
+
+    request: web.BaseRequest
+    stream: web.StreamResponse | None
+    is_receiving: bool
+
+    def end_stream(self) -> None: ...
+
+    def abandon(self) -> None: ...
+
+
+class Connection(web.RequestHandler):
+    """aiohttp's protocol for one socket, with deadlines, and with errors and logs that quote nothing of a request."""
+
+    def __init__(self, listener: Listener, sock: socket.socket) -> None:
+        super().__init__(
+            listener.server,
+            loop=asyncio.get_running_loop(),
+            access_log=None,  # type: ignore[arg-type]
+            max_line_size=MAX_HEAD_BYTES,
+            max_field_size=MAX_HEADER_BYTES,
+            read_bufsize=32 << 10,
+            auto_decompress=False,
+        )
+        self._max_msg_queue_size, self._msg_queue_resume_size = 2, 1  # pipelined requests wait in the kernel
+        self._listener = listener
+        self._socket = sock
+        self._last_body: StreamReader = EMPTY_PAYLOAD
+        self.call: Call | None = None
+        self.patience: float = PATIENCE  # ticks left
+        self.head_bytes = 0  # of a request whose headers are incomplete
+        self._request: web.BaseRequest | None = None  # aiohttp keeps the last one, and its response, until the next
+        self._response_bytes = 0
+
+    def connection_made(self, transport: Any) -> None:
+        super().connection_made(transport)
+        transport.set_write_buffer_limits(1, 0)  # the kernel has a buffer already
+        if self._listener.certificate.context is None:
+            transport.max_size = _READ_BYTES
+        else:
+            transport.set_read_buffer_limits(SLICE_BYTES)
+            beneath = transport._ssl_protocol._transport
+            beneath.set_write_buffer_limits(1, 0)
+
+    @property
+    def buffered_bytes(self) -> int:
+        """The memory that no call accounts for: headers, what has come and is not read, and short responses."""
+        requests = [(message, body) for message, body in self._messages if isinstance(message, RawRequestMessage)]
+        if (request := self._request if self.call is None else self.call.request) is not None:
+            requests.append((request._message, request.content))
+        size = self._response_bytes + _HEAD_COPIES * self.head_bytes + len(self._message_tail)
+        if self._buffer_paused:
+            size += _READ_BYTES  # the parser keeps the rest of the last read
+        for message, body in requests:
+            text = len(message.path) + sum([len(name) + len(value) for name, value in message.raw_headers])
+            size += _HEAD_COPIES * text + _HEADER_BYTES * len(message.raw_headers)
+            size += 0 if body is EMPTY_PAYLOAD else body._size
+        return size + (0 if self.transport is None else self.transport.get_write_buffer_size())
+
+    def data_received(self, data: bytes) -> None:
+        count, is_head = self._request_count, self._last_body.is_eof()
+        if len(data) + self.head_bytes > _SMALL_READ_BYTES or not is_head:
+            self._listener.note_growth(self, len(data) * (_HEAD_COPIES if is_head else 1))
+        try:
+            super().data_received(data)
+        except ValueError:  # from the parser of URLs
+            self._refuse(InvalidRequest("the URL is malformed"))
+        if self._request_count > count:
+            if not self._last_body.is_eof():  # the parser has failed, and does not tell the body's reader
+                self._last_body.set_exception(web.RequestPayloadError())
+            self._last_body, self.head_bytes = self._messages[-1][1], 0
+        elif is_head and data:
+            if count and not self.head_bytes and self.call is None:  # no longer idle
+                self.patience = PATIENCE
+            self.head_bytes += len(data)
+            self.patience = min(self.patience, PATIENCE)
+            if self.head_bytes > MAX_HEAD_BYTES:
+                self._refuse(_head_too_large())
+
+    def resume_writing(self) -> None:
+        super().resume_writing()
+        self.patience = max(self.patience, PATIENCE)
+
+    def connection_lost(self, exc: BaseException | None) -> None:
+        super().connection_lost(exc)
+        self._listener.forget(self)
+        self._request, self._last_body = None, EMPTY_PAYLOAD  # both refer back to this
+        self._messages.clear()
+        if self.call is not None:
+            self.call.abandon()
+
+    def handle_error(
+        self, request: web.BaseRequest, status: int = 500, exc: BaseException | None = None, message: str | None = None
+    ) -> web.StreamResponse:
+        if status >= 500:
+            _log.error("a request failed with %s", type(exc).__name__)
+            raise ConnectionError  # no response: nothing is known about the outcome
+        invalid = InvalidRequest("this is not valid HTTP/1.1, or it has too many headers")
+        response = error_response(_head_too_large() if isinstance(exc, LineTooLong) else invalid)
+        response.force_close()
+        return response
+
+    def log_exception(self, *args: Any, **kw: Any) -> None:
+        """Log nothing: anybody can cause these, and they quote the request with its token."""
+
+    def occupy(self) -> bool:
+        """Keep the connection until `release`. Return false if it is gone already."""
+        return self._listener.spare.pop(self, False)
+
+    def release(self, request: web.BaseRequest, response_bytes: int) -> None:
+        """End a call, whose response of so many bytes is still to be sent."""
+        self._request, self._response_bytes = request if self.transport else None, response_bytes
+        if 2 * response_bytes > SLICE_BYTES:
+            self._listener.note_growth(self, 2 * response_bytes)
+        self.call, self.patience = None, PATIENCE if self.head_bytes else self._listener.idle
+        if self in self._listener.connections:
+            self._listener.spare[self] = True
+            self._listener.spare.move_to_end(self)
+
+    def cut(self, how: int = socket.SHUT_RDWR) -> None:
+        """End the connection in any state, also within a handshake. With `SHUT_RD`, what was written is still sent."""
+        with contextlib.suppress(OSError):
+            self._socket.shutdown(how)
+
+    def abort(self) -> None:
+        """End the connection, and drop what is not sent yet."""
+        if self.transport is not None:
+            self.transport.abort()
+
+    def tick(self) -> None:
+        call = self.call
+        if call is not None and not call.is_receiving and not self.writing_paused:
+            self.patience = PATIENCE  # it is the store's turn
+            return
+        self.patience -= 1
+        if self.patience >= 0 or (call is not None and call.stream is not None):
+            return
+        if call is not None and call.is_receiving:
+            call.request.content.set_exception(SlowRequest("the body came too slowly: send it again"))
+        elif self.head_bytes:
+            self._refuse(SlowRequest("the headers came too slowly: send the request again"))
+        else:
+            self.cut()
+
+    def _refuse(self, error: TimeTierError) -> None:
+        """Respond to a request that aiohttp has not seen whole, and close."""
+        if self.transport is not None and self.call is None:
+            response = error_response(error)
+            assert isinstance(response, web.Response) and isinstance(response.body, bytes)
+            headers = {**response.headers, "Content-Length": len(response.body), "Connection": "close"}
+            lines = "".join(f"{name}: {value}\r\n" for name, value in headers.items())
+            self.transport.write(
+                f"HTTP/1.1 {response.status} {response.reason}\r\n{lines}\r\n".encode() + response.body
+            )
+        self.head_bytes = 0
+        self.force_close()
+
+
+class Listener:
+    """Accepts connections. Beyond `limit`, each ends the one that has been `spare` longest: without an admitted call.
+
+    The limits on calls leave an eighth spare, so neither idle nor slow clients can keep others out.
+    `room`: for what all connections buffer beyond `_OWN_BYTES` each.
+    """
+
+    def __init__(
+        self, server: web.Server, address: tuple[str, int], limit: int, certificate: Certificate, idle: int, room: int
+    ) -> None:
+        self.idle = idle  # ticks between two requests
+        self.server = server
+        self.connections: set[Connection] = set()
+        self.spare: OrderedDict[Connection, bool] = OrderedDict()
+        self.displaced = 0
+        self._limit = limit
+        self._room = room
+        self._grown: set[Connection] = set()  # those that may have more than their own
+        self._growth = 0  # at most, since they were last measured
+        self.certificate = certificate
+        self._loop = asyncio.get_running_loop()
+        self._openings: set[asyncio.Task[None]] = set()
+        family = socket.AF_INET6 if ":" in address[0] else socket.AF_INET
+        self._socket = socket.create_server(address, family=family, backlog=4_096)
+        self._socket.setblocking(False)
+        self.port: int = self._socket.getsockname()[1]
+        if certificate.context is not None:
+            asyncio.sslproto.SSLProtocol.max_size = 16 << 10  # a buffer of each connection; else 256 KiB
+        self.resume()
+
+    def resume(self) -> None:
+        if self._socket.fileno() >= 0:
+            self._loop.add_reader(self._socket, self._accept)
+
+    def close(self) -> None:
+        if self._socket.fileno() >= 0:
+            self._accept()  # closing resets those that wait, whose clients could not tell what became of their writes
+            self._loop.remove_reader(self._socket)
+            self._socket.close()
+
+    def forget(self, connection: Connection) -> None:
+        self.connections.discard(connection)
+        self.spare.pop(connection, None)
+        self._grown.discard(connection)
+
+    def note_growth(self, connection: Connection, size: int) -> None:
+        """Keep the buffers within their room, by ending the connections that have most."""
+        if connection in self.connections:
+            self._grown.add(connection)
+        self._growth += size
+        if self._growth < self._room // 4:
+            return
+        sizes = {one: more for one in self._grown if (more := one.buffered_bytes - _OWN_BYTES) > 0}
+        self._grown, self._growth = {*sizes, connection} & self.connections, 0
+        excess = sum(sizes.values()) - self._room * 3 // 4
+        for one in sorted(sizes, key=lambda one: (one in self.spare, sizes[one]), reverse=True):
+            if excess <= 0:
+                break
+            excess -= sizes[one]
+            one.abort()
+            self.forget(one)
+            self.displaced += 1
+
+    def _accept(self) -> None:
+        for _ in range(_ACCEPTS):
+            try:
+                sock, _address = self._socket.accept()
+            except (BlockingIOError, ConnectionError):
+                return
+            except OSError:  # no file or memory is left: until the next tick
+                self._loop.remove_reader(self._socket)
+                return
+            if len(self.connections) >= self._limit and self.spare:
+                oldest = next(iter(self.spare))
+                oldest.cut()
+                self.forget(oldest)
+                self.displaced += 1
+            connection = Connection(self, sock)
+            self.connections.add(connection)
+            self.spare[connection] = True
+            opening = self._loop.create_task(self._open(connection, sock))
+            self._openings.add(opening)
+            opening.add_done_callback(self._openings.discard)
+
+    async def _open(self, connection: Connection, sock: socket.socket) -> None:
+        with contextlib.suppress(OSError):  # else the kernel hides a slow reader's progress for MBs
+            sock.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, 128 << 10)
+        try:
+            await self._loop.connect_accepted_socket(lambda: connection, sock, ssl=self.certificate.context)
+        except OSError:  # a failed handshake
+            self.forget(connection)

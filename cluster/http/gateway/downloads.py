@@ -1,0 +1,94 @@
+"""The value of one item as a raw body: all of it or a `Range`, and a large one while its parts are read."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import AsyncGenerator
+
+import xxhash
+from aiohttp import web
+
+from ...client.types import Item
+from ...errors import Corrupt, Unavailable
+from ...timelines.heads import PART_BYTES, Head, head_of, length_of
+from ..schema import types
+from ..schema.errors import BadRange
+from .limits import TRANSFER_BYTES
+from .requests import Request
+from .responses import VALUE_HEADERS, PiecewiseResponse
+
+_one_range = re.compile(r"bytes=([0-9]{0,100})-([0-9]{0,100})", re.IGNORECASE).fullmatch
+_strong_etag = re.compile(r'"([0-9]{1,19})"').fullmatch
+
+
+async def value_response(request: Request, timeline: bytes, item: Item, version: int) -> web.StreamResponse | None:
+    """Return the response for a stored item, read at a `version` of its timeline; None if it has changed since."""
+    http, length = request.call.request, length_of(item.value)
+    facts = {types.VERSION_HEADER: str(item.version), types.WRITTEN_HEADER: str(item.written_us)}
+    headers = {**VALUE_HEADERS, "ETag": f'"{version}"', **facts}
+    status, span = 200, range(length)
+    if "Range" in http.headers and http.method == "GET":
+        etag = http.headers.get("If-Range", headers["ETag"])
+        # Writes of other items change the ETag, too, but must not make a download begin anew.
+        is_same = (known := _strong_etag(etag)) is not None and item.version <= int(known[1]) <= version
+        if is_same and (asked := byte_range(http.headers["Range"], length)):
+            status, span = 206, asked
+            headers |= {"ETag": etag, "Content-Range": f"bytes {span[0]}-{span[-1]}/{length}"}
+    head = head_of(item.value)
+    if head is None:
+        return web.Response(status=status, body=item.value[span.start : span.stop], headers=headers)
+    download = _Download(request, timeline, item, head, span)
+    if http.method == "GET":
+        await request.call.hold_large(TRANSFER_BYTES)
+        if not await download.read_next():  # before the headers, so that an error has a status
+            return None
+    return PiecewiseResponse(download.pieces(), status, headers, length=len(span))
+
+
+def byte_range(header: str, length: int) -> range | None:
+    """Return the bytes that a header `Range` asks for; None if it is to be ignored, as HTTP allows. Raises BadRange.
+
+    >>> [byte_range(header, 10) for header in ("bytes=2-3", "bytes=8-99", "bytes=-3", "bytes=0-1,4-5")]
+    [range(2, 4), range(8, 10), range(7, 10), None]
+    """
+    found = _one_range(header)
+    first, last = found.groups() if found else ("", "")
+    if not (first or last) or (first and last and int(last) < int(first)):
+        return None
+    if not first and int(last):
+        return range(length)[-int(last) :] or None
+    if not first or int(first) >= length:
+        raise BadRange(f"Range: the value has {length} bytes, and none of them is in this range", limit=length)
+    return range(length)[int(first) : int(last) + 1 if last else None]
+
+
+class _Download:
+    """A span of a large value, of which one part is in memory at a time."""
+
+    def __init__(self, request: Request, timeline: bytes, item: Item, head: Head, span: range) -> None:
+        self._request, self._timeline, self._item, self._head = request, timeline, item, head
+        self._unread = span
+        self._piece = b""
+        self._checksum = xxhash.xxh3_128() if len(span) == head.length else None
+
+    async def read_next(self) -> bool:
+        """Read the next part. Return False if the item has changed, and its parts are gone."""
+        span = self._unread[: PART_BYTES - self._unread.start % PART_BYTES]
+        piece = await self._request.store.whole_values.read_range(self._timeline, self._item, span)
+        if piece is None:
+            return False
+        self._piece, self._unread = piece, self._unread[len(span) :]
+        if self._checksum is not None:
+            self._checksum.update(piece)
+            if not self._unread and self._checksum.digest() != self._head.checksum:
+                raise Corrupt("the parts of a large value don't match its checksum")
+        return True
+
+    async def pieces(self) -> AsyncGenerator[bytes, None]:
+        """Yield the part that was read, and then all others."""
+        yield self._piece
+        while self._unread:
+            await self._request.verdicts.confirm(self._request.rights)  # the reader may take its time
+            if not await self.read_next():
+                raise Unavailable("the item was replaced or deleted during the download")
+            yield self._piece

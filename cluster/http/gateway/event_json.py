@@ -1,0 +1,111 @@
+"""The JSON of changes, in pieces that are encoded once for all streams that send them at about the same time."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Hashable, Iterator, Sequence
+
+import msgspec
+
+from ...client.changes import Change
+from ...keys import owner_bytes
+from ...timelines.heads import is_head
+from ..schema import events, json_values
+from ..schema.large_json import PIECE_BYTES
+from ..schema.names import split
+
+CHANGE_BYTES = 500  # memory of a change, apart from its value
+_RUN_BYTES = 64 << 10
+_RECENT_BYTES = 16 << 20
+_encode = msgspec.json.Encoder().encode  # JSON has no line breaks, so no value can end its event
+
+
+class RecentPieces:
+    """The pieces that were encoded last: one viewer is often done with a piece before the next one needs it."""
+
+    def __init__(self) -> None:
+        self._pieces: dict[Hashable, bytes] = {}
+        self._size = 0
+
+    def get(self, key: Hashable, key_bytes: int, encode: Callable[[], bytes]) -> bytes:
+        piece = self._pieces.get(key)
+        if piece is None:
+            if self._size > _RECENT_BYTES:
+                self.clear()
+            piece = self._pieces[key] = encode()
+            self._size += key_bytes + len(piece)
+        return piece
+
+    def clear(self) -> None:
+        self._pieces.clear()
+        self._size = 0
+
+
+def runs_of(changes: tuple[Change, ...]) -> Iterator[tuple[tuple[Change, ...], int]]:
+    """Yield the changes that are encoded together, with their memory. One with a large value is alone."""
+    start = size = 0
+    for end, change in enumerate(changes, 1):
+        size += len(change.value) + CHANGE_BYTES
+        if size >= _RUN_BYTES or end == len(changes) or is_head(change.value) or is_head(changes[end].value):
+            yield changes[start:end], size
+            start, size = end, 0
+
+
+def encode_run(changes: Sequence[Change], as_json: bool) -> bytes:
+    """Return changes as a part of a list. `as_json`: with `value_json` where a value is JSON."""
+    found = list(map(_change, changes))
+    if as_json:
+        json_values.embed(found)
+    return _encode(found)[1:-1]
+
+
+class LargeValue:
+    """A large value that streams share. The one with the `lock` reads it. `spans`: of its pieces, once it is `set`."""
+
+    def __init__(self) -> None:
+        self.lock = asyncio.Lock()
+        self.spans: list[range] = []
+        self._raw = b""
+        self._is_text = True
+
+    async def set(self, raw: bytes) -> None:
+        spans = list(_between_characters(raw))
+        try:
+            for span in spans:
+                raw[span.start : span.stop].decode()
+                await asyncio.sleep(0)
+        except UnicodeDecodeError:
+            self._is_text = False
+            spans = [range(at, at + PIECE_BYTES) for at in range(0, len(raw), PIECE_BYTES)]
+        self._raw, self.spans = raw, spans
+
+    def opening(self, change: Change) -> bytes:
+        """Return the JSON of a change up to the first piece of this value. After the last come a quote and a brace."""
+        found = _change(change)
+        found.value = found.value_base64 = msgspec.UNSET
+        return _encode(found)[:-1] + (b',"value":"' if self._is_text else b',"value_base64":"')
+
+    def encode(self, span: range) -> bytes:
+        piece = self._raw[span.start : span.stop]
+        return _encode(piece.decode() if self._is_text else piece)[1:-1]
+
+
+def _between_characters(raw: bytes) -> Iterator[range]:
+    """Yield the spans of pieces that split no character of UTF-8."""
+    start = 0
+    while start < len(raw):
+        stop = start + PIECE_BYTES
+        for _ in range(3):
+            if stop < len(raw) and 0x80 <= raw[stop] < 0xC0:  # it continues a character
+                stop -= 1
+        yield range(start, stop)
+        start = stop
+
+
+def _change(one: Change) -> events.Change:
+    names = *split(owner_bytes(one.owner)), *split(one.id), *split(one.value)
+    found = events.Change(one.kind, one.version, one.is_last, str(one.timestamp), one.written_us, *names)
+    if one.end is not None:
+        found.end_timestamp = str(one.end[0])
+        found.end_id, found.end_id_base64 = split(one.end[1])
+    return found

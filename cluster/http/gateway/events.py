@@ -1,0 +1,323 @@
+"""The handlers of `watch`: they send an `AsyncWatch` as server-sent events (see `schema/events.py`).
+
+A stream keeps nothing that its client could not bring to another gateway. It takes changes only as fast as they are
+read. What several streams send is in memory once, and counts once: entries (`backlogs.py`), their changes, large
+values, and the pieces of their JSON (`event_json.py`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import random
+from collections.abc import Callable, Hashable
+from functools import partial
+
+import msgspec
+from aiohttp import web
+from msgspec import UNSET, UnsetType
+
+from ...client.arguments import timeline_of
+from ...client.changes import Change, watched_timelines
+from ...client.large.whole_values import PAGE_BYTES
+from ...client.types import Item
+from ...client.watch import OUTAGE_PAUSE_S, STEPS_PER_TURN, AsyncWatch
+from ...client.watch_marks import NO_CLUSTER, starts_of
+from ...errors import Corrupt, InvalidRequest, TimeTierError, TooLarge, Unauthorized, Unavailable
+from ...keys import owner_bytes
+from ...timelines.heads import is_head, length_of
+from ..schema import events
+from ..schema.errors import problem_of
+from ..schema.names import joined, split
+from .backlogs import Backlog
+from .event_json import CHANGE_BYTES, LargeValue, encode_run, runs_of
+from .requests import Request
+
+_HEADERS = {
+    "Content-Type": "text/event-stream",
+    "Cache-Control": "no-store, no-transform",  # a proxy that compresses would hold events back
+    "X-Accel-Buffering": "no",  # and so would nginx
+    "X-Content-Type-Options": "nosniff",
+}
+_SHORT_BYTES = 8 << 10  # a stream may have a copy of so much, which its connection accounts for
+_DROPPED = b"]\nevent: %b\n\n" % events.DROPPED.encode()
+_encode = msgspec.json.Encoder().encode  # JSON has no line breaks, so no value can end its event
+
+
+async def get_watch(request: Request) -> web.StreamResponse:
+    """Follow the changes of timelines, as server-sent events that `EventSource` resumes.
+
+    First comes a `start` event. Each unnamed event is a list of changes. A `problem` event, an error, is the last.
+    Ignore events with other names, which may stand behind their data.
+    """
+    owners = list(dict.fromkeys(request.allowed(request.query.owner)))
+    if len(owners) > (limit := events.MAX_OWNERS_WITH_IDS):
+        raise TooLarge(f"GET watches at most {limit} owners: use POST", limit=limit)
+    after = request.call.request.headers.get("Last-Event-ID") or request.query.lastEventId or request.query.after
+    marks = [None] * len(owners) if after is UNSET else events.marks_in(after, owners)
+    starts: dict[str | bytes, int | str | None] = dict(zip(owners, marks, strict=True))
+    return await _Stream(request, starts, events.checksum(owners), request.query.restart_limit).send()
+
+
+async def post_watch(request: Request) -> web.StreamResponse:
+    """Follow up to 10,000 timelines. The events are those of GET, without ids: resume with each owner's mark."""
+    if "Last-Event-ID" in request.call.request.headers:
+        raise InvalidRequest("Last-Event-ID is for GET: pass each owner's mark as its `after`")
+    marks: dict[str | bytes, int | str | None] = {}
+    owners = request.allowed([joined("owner", one.owner, one.owner_base64) for one in request.body.owners])
+    for owner, one in zip(owners, request.body.owners, strict=True):
+        after = None if one.after is UNSET else one.after
+        if marks.setdefault(owner, after) != after:
+            raise InvalidRequest(f"owner {owner!r} is named twice, with different `after`: pass one")
+    restart_limit = request.body.restart_limit
+    request.body = None  # the request lives as long as its stream
+    stream = _Stream(request, marks, None, restart_limit)
+    del marks, owners
+    return await stream.send()
+
+
+def is_event_source(request: web.BaseRequest) -> bool:
+    """Return whether a request for a stream may be an EventSource's, which never returns after any status but 200."""
+    return request.method == "GET" and request.headers.get("Accept") == "text/event-stream"
+
+
+def come_again(error: Unavailable) -> web.Response:
+    """Return a refusal that an EventSource retries: a stream that ends at once, with the error as a comment."""
+    body = _retry(error.retry_after_s or 0.0) + b": %b\n" % _encode(problem_of(error))
+    return web.Response(body=body, headers=_HEADERS)
+
+
+def _retry(at_least_s: float) -> bytes:
+    """Return the line that sets the pause before a new connection. It varies, as a gateway's streams end together."""
+    return b"retry: %d\n" % (1_000 * max(at_least_s, 0.5) * random.uniform(1.0, 3.0))
+
+
+class _Stream:
+    """One response. `checksum`: of the owners; None if events have no ids."""
+
+    def __init__(
+        self,
+        request: Request,
+        marks: dict[str | bytes, int | str | None],
+        checksum: str | None,
+        restart_limit: int | UnsetType,
+    ) -> None:
+        self._request = request
+        store, table = request.store, request.table_name
+        timelines = watched_timelines(table.encode(), store.buckets, marks)
+        starts = starts_of(table.encode(), store.buckets, timelines, marks)
+        limit = None if restart_limit is UNSET else restart_limit
+        self._backlog = backlog = Backlog(request)
+        self._watch = AsyncWatch(store, timelines, starts, events.HEARTBEAT_S, backlog.read_page, None, limit, backlog)
+        self._as_json = request.query.values == "json"
+        self._unsent = b""  # short parts of the current event
+        self._is_within_event = self._has_token_ended = False
+        self._events = 0
+        self._owners = len(marks)
+        self._checksum = checksum
+        self._cluster = request.store.view.routing.topology.cluster_id
+
+    async def send(self) -> web.StreamResponse:
+        request = self._request
+        await request.call.reserve_stream(self._owners)
+        async with contextlib.aclosing(self._watch):
+            await self._watch.begin()  # before the headers, so that its error has a status
+            start = self._start()
+            request.call.keep_only(len(start) if len(start) > _SHORT_BYTES else 0)
+            self._response: web.StreamResponse = await request.call.open_stream(_HEADERS)
+            forget = request.verdicts.on_end(request.rights, self._end_for_token)
+            try:
+                await self._add(start)
+                del start
+                request.call.keep_only(0)
+                await self._finish(self._event_end())
+                while await self._send_next():
+                    pass
+            except (ConnectionError, Unavailable):  # without a `problem`, the client resumes
+                pass
+            except Unauthorized:
+                self._has_token_ended = True
+            finally:
+                forget()
+                if self._has_token_ended:
+                    await self._tell_of_token()
+        return self._response
+
+    def _end_for_token(self) -> None:
+        if not self._has_token_ended:
+            self._has_token_ended = True
+            self._request.call.end_stream()
+
+    async def _tell_of_token(self) -> None:
+        """Send the `problem` of a token that has ended. A reader that is behind learns it at its next connection."""
+        request = self._request
+        with contextlib.suppress(ConnectionError, Unavailable):
+            try:
+                await request.verdicts.confirm(request.rights)
+            except Unauthorized as error:
+                last = _DROPPED * self._is_within_event + _problem(error)
+                await request.call.request.writer.write(last, drain=False)  # type: ignore[call-arg]
+
+    def _start(self) -> bytes:
+        """Return the first event. With its id, a stream that breaks before any change resumes where it began."""
+        marks = self._watch.marks.items()
+        owners = [events.Watched(*split(owner_bytes(owner)), mark) for owner, mark in marks]
+        return _retry(0.0) + _named(events.START, events.Start(self._cluster, owners))
+
+    def _event_end(self) -> bytes:
+        if self._checksum is None:
+            return b"\n\n"
+        marks = list(self._watch.marks.values())
+        return b"\nid: %b\n\n" % events.event_id(marks, self._cluster, self._checksum).encode()
+
+    async def _send_next(self) -> bool:
+        """Send an event or a heartbeat. Return whether the stream goes on."""
+        try:
+            if not await self._watch.wait():
+                return False
+        except TimeoutError:
+            await self._finish(b":\n")
+        except Unavailable:  # in a restart, which a new connection would have to begin anew
+            await asyncio.sleep(OUTAGE_PAUSE_S)
+            await self._finish(b":\n")
+        except TooLarge:  # the replicas are full, maybe of others' watches: without a `problem`, the client resumes
+            await asyncio.sleep(OUTAGE_PAUSE_S)
+            return False
+        except TimeTierError as error:
+            await self._finish(_problem(error))
+            return False
+        else:
+            return await self._send_ready()
+        return True
+
+    async def _send_ready(self) -> bool:
+        """Send the changes that are ready. Return whether the stream goes on."""
+        call, room = self._request.call, self._request.call.limits.bytes
+        while changes := self._take_event():
+            shared = None
+            if (size := CHANGE_BYTES * len(changes)) > _SHORT_BYTES:  # their values count in the backlog
+                shared = room.join(call, changes) or call.share(changes, changes, size)
+                changes = shared.content
+            try:
+                await self._send_event(changes)
+            except Corrupt as error:
+                await self._finish(_DROPPED + _problem(error))
+                return False
+            if shared is not None:
+                room.leave(call, shared)
+        self._backlog.note_sent()
+        self._events += 1
+        if self._events % STEPS_PER_TURN == 0:
+            await asyncio.sleep(0)
+        return True
+
+    def _take_event(self) -> tuple[Change, ...]:
+        """Take the changes that are ready: whole versions, or a part of a restart, whose pages can stand for 64 GiB."""
+        changes, large_bytes = [], 0
+        for change in iter(self._watch.take, None):
+            changes.append(change)
+            if is_head(change.value) and (large_bytes := large_bytes + length_of(change.value)) >= PAGE_BYTES:
+                if self._watch.marks[change.owner].endswith(f"@{NO_CLUSTER}"):
+                    break
+                large_bytes = 0
+        return tuple(changes)
+
+    async def _send_event(self, changes: tuple[Change, ...]) -> None:
+        """Send one event, in pieces: the JSON of a version can have over 1 GB."""
+        for number, (run, size) in enumerate(runs_of(changes)):
+            self._unsent += b"," if number else b"data: ["
+            if not is_head(run[0].value):
+                await self._add_shared((run, self._as_json), size, partial(encode_run, run, self._as_json))
+            elif not await self._add_large(run[0]):
+                await self._finish(_DROPPED)
+                return
+        await self._finish(b"]" + self._event_end())
+
+    async def _add_large(self, change: Change) -> bool:
+        """Send a change with its whole value. If the parts of that are gone, begin a restart and return False."""
+        request = self._request
+        timeline = timeline_of(request.table_name.encode(), change.owner, request.store.buckets)
+        await self._flush()
+        try:
+            value = await self._whole_value(timeline, change)
+            if value is None:
+                self._watch.restart(timeline)
+                return False
+            self._unsent += value.opening(change)
+            for span in value.spans:
+                await self._add_shared((timeline, change.value, span), CHANGE_BYTES, partial(value.encode, span))
+            self._unsent += b'"}'
+            return True
+        finally:
+            request.call.release_large()
+
+    async def _whole_value(self, timeline: bytes, change: Change) -> LargeValue | None:
+        """Read a large value, unless another stream has it. An outage or a lack of room only means waiting."""
+        call, stored = self._request.call, Item(change.timestamp, change.value, change.id, 0, 0)
+        room, key = call.limits.large, (timeline, change.value)
+        while True:
+            try:
+                while (shared := room.join(call, key)) is None:
+                    await call.wait_for(room, length_of(change.value), events.HEARTBEAT_S, key)
+                shared.content = value = shared.content or LargeValue()
+                async with asyncio.timeout(events.HEARTBEAT_S):
+                    await value.lock.acquire()
+                try:
+                    if not value.spans:
+                        found = await self._request.store.whole_values.join([(timeline, stored)])
+                        if not found:
+                            return None
+                        await value.set(found[0].value)
+                    return value
+                finally:
+                    value.lock.release()
+            except (Unavailable, TimeoutError):
+                self._unsent += b" "  # the heartbeat within an event
+                await self._flush()
+                await asyncio.sleep(OUTAGE_PAUSE_S)
+
+    async def _add_shared(self, key: Hashable, key_bytes: int, encode: Callable[[], bytes]) -> None:
+        """Add a piece to the event, and encode it only if no other stream has just done so."""
+        call, room = self._request.call, self._request.call.limits.bytes
+        shared = room.join(call, key)
+        if shared is None:
+            piece = call.limits.recent_pieces.get(key, key_bytes, encode)
+            if len(piece) <= _SHORT_BYTES:
+                await self._add(piece)
+                return
+            shared = call.share(key, piece, key_bytes + len(piece))
+        await self._add(shared.content)
+        await asyncio.sleep(0)  # sending to a fast reader never waits
+        room.leave(call, shared)
+
+    async def _add(self, data: bytes) -> None:
+        """Add to the current event. Short parts are sent together."""
+        if len(self._unsent) + len(data) > _SHORT_BYTES:
+            await self._flush()
+        if len(data) > _SHORT_BYTES:
+            await self._write(data, is_end=False)
+        else:
+            self._unsent += data
+
+    async def _flush(self) -> None:
+        data, self._unsent = self._unsent, b""
+        if data:
+            await self._write(data, is_end=False)
+
+    async def _finish(self, end: bytes) -> None:
+        """End the current event. That is less than a slice, so that a `problem` never follows half an id."""
+        data, self._unsent = self._unsent + end, b""
+        await self._write(data, is_end=True)
+
+    async def _write(self, data: bytes, *, is_end: bool) -> None:
+        await self._request.verdicts.confirm(self._request.rights)  # the previous write may have waited for long
+        self._is_within_event = not is_end
+        await self._request.call.send(self._response, data)
+
+
+def _problem(error: TimeTierError) -> bytes:
+    return _named(events.PROBLEM, problem_of(error)) + b"\n\n"
+
+
+def _named(name: str, data: object) -> bytes:
+    return b"event: %b\ndata: %b" % (name.encode(), _encode(data))

@@ -1,0 +1,506 @@
+"""The handlers of all routes but those of events. Their docstrings appear in the OpenAPI document."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import time
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from functools import partial
+from typing import Any
+
+from aiohttp import web
+from msgspec import UNSET, UnsetType
+
+from ...client.arguments import checked_if_version, checked_limit, item_address, item_queries, page_queries, timeline_of
+from ...client.batches import Batch, Operation
+from ...client.bounds import Bound, after_key, before_key, feed_token
+from ...client.columns import has_head
+from ...client.large.whole_values import joined_bytes
+from ...client.spans import TimelineSpan, version_if_short
+from ...client.transport.read_requests import ReadQueries
+from ...client.transport.write_requests import WriteRequest
+from ...client.types import Item, Page, to_pages
+from ...errors import Corrupt, InvalidRequest, TooLarge, VersionConflict, WriteManyError
+from ...keys import MAX_BATCH_BYTES, MAX_BATCH_ITEMS, MAX_VALUE_BYTES, item_key, owner_bytes
+from ...messages import DELETE, PUT
+from ...scripting.drive import drive
+from ...timelines.heads import length_of
+from ..schema import json_values, results, types
+from ..schema.errors import NoItem
+from ..schema.names import joined, split, time_of
+from . import scoped
+from .authors import check_author
+from .bodies import write_value
+from .counted_reads import ITEM_BYTES, Reading, bytes_of, counted_table, page_bytes, scanning
+from .downloads import value_response
+from .limits import FREE_BYTES
+from .requests import Request
+from .rights import DerivedRights
+from .time_checks import check_appended, check_span, check_times
+
+# Sizes are known only after a read, so batches are read in pieces that can't exceed 32 MiB: a row has at most 1 MiB,
+# and a node's page 4 MiB. A response ends before the part that would take it beyond MAX_BATCH_BYTES.
+_PIECE_ITEMS, _PAGE_ITEMS = 32, 4
+_LIST_BYTES = 1 << 10  # memory of an owner in a list, while it is gathered
+
+
+async def get_token(request: Request) -> types.TokenFacts:
+    """Describe the token: what it may do, and the policies of its tables."""
+    rights, topology = request.rights, request.store.view.routing.topology
+    policies = {name: results.policy(policy) for name, policy in topology.tables.items() if rights.has_table(name)}
+    default = None if topology.default_table is None else results.policy(topology.default_table)
+    facts = rights.name, list(rights.tables), list[str](rights.verbs), rights.expires, topology.cluster_id
+    now_us = time.time_ns() // 1_000
+    owners = *split(rights.owner), *split(rights.prefix)
+    found = types.TokenFacts(*facts, policies, default, now_us, *owners, rights.max_ahead_s, rights.max_behind_s)
+    if isinstance(rights, DerivedRights):
+        found.subject, found.author_field = rights.subject, rights.author_field or UNSET
+        found.owners = [types.Owner(*split(owner)) for owner in rights.owners] or UNSET
+    return found
+
+
+async def list_tables(request: Request) -> types.Tables:
+    """List the token's tables, with their policies and rough sizes."""
+    async with scanning(request.call):
+        found = await scoped.list_tables(request.store, request.rights)
+    return types.Tables(
+        [types.TableFacts(one.name, results.policy(one.policy) if one.policy else None, *one[2:]) for one in found]
+    )
+
+
+async def drop_table(request: Request) -> types.DroppedTable:
+    """Delete all items of a table. After an error it is partly deleted: repeat the call."""
+    timelines, expired_before = await scoped.drop_table(request.store, request.rights, request.table_name, request.key)
+    return types.DroppedTable(timelines, None if expired_before is None else str(expired_before))
+
+
+async def list_owners(request: Request) -> types.OwnersPage:
+    """List the owners that have items, in a fixed order."""
+    query = request.query
+    after = None if query.after is UNSET else query.after
+    async with scanning(request.call, checked_limit(query.limit) * _LIST_BYTES):
+        page = await scoped.list_owners(
+            request.table, request.rights, prefix=query.prefix, after=after, limit=query.limit
+        )
+    owners = [types.OwnerFacts(str(o.newest), o.items, o.exact, *split(owner_bytes(o.owner))) for o in page.owners]
+    return types.OwnersPage(owners, page.next)
+
+
+async def list_changes(request: Request) -> types.ChangesPage:
+    """List the owners whose timelines have changed, each at least once. The token must be for all owners."""
+    if not request.rights.has_all_owners:
+        raise request.rights.refusal("a whole table")
+    async with scanning(request.call, MAX_BATCH_ITEMS * _LIST_BYTES):
+        page = await request.table.changes(None if request.query.cursor is UNSET else request.query.cursor)
+    changed = [types.ChangedOwner(version, *split(owner_bytes(owner))) for owner, version in page.changed]
+    return types.ChangesPage(changed, page.cursor, page.more, page.restart)
+
+
+# ------------------------------------------------------------ one timeline
+
+
+async def get_item(request: Request) -> web.StreamResponse:
+    """Read the value of one item, or a `Range` of its bytes."""
+    # Not `table.get`, which drops the timeline's version: a client needs that for If-Match.
+    store, address = request.store, (request.owner, request.timestamp, request.query.id)
+    table, buckets = request.table_name.encode(), store.view.routing.topology.buckets
+    timeline, key = item_address(table, buckets, address, request.table.policy.per_second)
+    while True:
+        async with Reading(request.call, MAX_VALUE_BYTES):
+            item, version = await store.read_with_version(timeline, key, heads=True)
+            if item is not None and len(item.value) > FREE_BYTES:
+                await request.call.keep(len(item.value))
+        if item is None:
+            raise NoItem("there is no item with this timestamp and id", version=version)
+        if (response := await value_response(request, timeline, item, version)) is not None:
+            return response
+        request.call.release_large()
+
+
+async def get_page(request: Request) -> types.Page:
+    """Read a page of a timeline, newest first."""
+    query = request.query
+    before, after = _span(query)
+    page = await counted_table(request).timeline(
+        request.owner, limit=query.limit, before=before, after=after, oldest_first=query.oldest_first
+    )
+    result = results.page(page)
+    await _format_values(request, result.items)
+    return result
+
+
+async def count_items(request: Request) -> types.Count:
+    """Count the items of a timeline, or of a span of it."""
+    before, after = _span(request.query)
+    async with scanning(request.call):
+        return types.Count(await request.table.count(request.owner, before=before, after=after))
+
+
+async def put_item(request: Request) -> types.Written:
+    """Write the body as one item, replacing any with the same timestamp and id.
+
+    `If-None-Match: *` needs the right to read, too.
+    """
+    check_author(request.rights, request.body)
+    await check_times(request, [(request.owner, request.timestamp)])
+    return await write_value(request, request.timestamp, partial(_put, request))
+
+
+async def _put(request: Request, value: bytes) -> types.Written:
+    item, item_id, table = (request.owner, request.timestamp, value), request.query.id, request.table
+    if "If-None-Match" in request.call.request.headers:
+        if request.query.unchanged_since is not UNSET:
+            raise InvalidRequest("If-None-Match with unchanged_since: pass one of them")
+        request.rights.require(request.table_name, "read")
+        async with Reading(request.call, MAX_VALUE_BYTES):
+            return types.Written(
+                await table.put(
+                    *item, id=item_id, if_version=request.if_version, if_absent=True, idempotency_key=request.key
+                )
+            )
+    if request.query.unchanged_since is not UNSET:
+        return await _write_if_unchanged(request, PUT, value)
+    return types.Written(await table.put(*item, id=item_id, if_version=request.if_version, idempotency_key=request.key))
+
+
+async def append_item(request: Request) -> types.Appended:
+    """Write the body as one item after all others of the timeline. `keep_last` needs the right to delete, too."""
+    at, keep = _time(request.query.timestamp), _keep_last(request, request.query.keep_last)
+    table, if_version = request.table, request.if_version
+    check_author(request.rights, request.body)
+    await check_times(request, [(request.owner, at)])
+    append = partial(
+        table.append, request.owner, timestamp=at, if_version=if_version, keep_last=keep, idempotency_key=request.key
+    )
+    found = await write_value(request, at, append)
+    check_appended(request, [(request.owner, at)], [found])
+    return results.appended(found)
+
+
+async def delete_item(request: Request) -> types.Written:
+    """Delete one item, if it exists."""
+    if request.query.unchanged_since is not UNSET:
+        return await _write_if_unchanged(request, DELETE, b"")
+    key = request.owner, request.timestamp
+    return types.Written(
+        await request.table.delete(
+            *key, id=request.query.id, if_version=request.if_version, idempotency_key=request.key
+        )
+    )
+
+
+async def pop_item(request: Request) -> types.Popped:
+    """Delete one item and return it. It needs the right to read, too."""
+    request.rights.require(request.table_name, "read")
+    table = counted_table(request)
+    item = await table.pop(request.owner, request.timestamp, id=request.query.id, idempotency_key=request.key)
+    result = types.Popped(item and results.item(item))
+    await _format_values(request, [result.item])
+    return result
+
+
+async def _write_if_unchanged(request: Request, kind: int, value: bytes) -> types.Written:
+    if request.if_version is not None:
+        raise InvalidRequest("If-Match with unchanged_since: pass one of them")
+    table, address = request.table, (request.owner, request.timestamp, request.query.id)
+    timeline, key = item_address(table.name.encode(), request.store.buckets, address, table.policy.per_second)
+    version = checked_if_version(request.query.unchanged_since)
+    write = WriteRequest(timeline, bytes((kind,)), [key], [value], version, by_item=True)
+    return types.Written(await table.store.write_one(write, request.key))
+
+
+async def delete_range(request: Request) -> types.Written:
+    """Delete all items of a span, atomically. It needs `before`, `after` or `keep_last`."""
+    (before, after), keep = _span(request.query), request.query.keep_last or None
+    check_span(request, before, after)
+    if request.query.dry_run:
+        return await _dry_run(request, before, after, keep or 0)
+    return types.Written(
+        await request.table.delete_range(
+            request.owner,
+            before=before,
+            after=after,
+            keep_last=keep,
+            if_version=request.if_version,
+            idempotency_key=request.key,
+        )
+    )
+
+
+async def _dry_run(request: Request, before: Bound | None, after: Bound | None, keep: int) -> types.Written:
+    """Answer for a deletion that has nothing to delete. It reads, so the token needs that right."""
+    request.rights.require(request.table_name, "read")
+    store, per_second = request.store, request.table.policy.per_second
+    timeline = timeline_of(request.table_name.encode(), request.owner, store.buckets)
+    span = TimelineSpan(timeline, after_key(after, per_second), before_key(before, per_second))
+    if span.before and span.after >= span.before:
+        raise InvalidRequest("there is nothing between `after` and `before`")
+    async with scanning(request.call):
+        version = await drive(version_if_short(store.view, span, keep, store.view.settings.timeout_s), store.carrier)
+    if version is None or request.if_version not in (None, version):
+        raise VersionConflict("without dry_run this request may delete items, or find another version")
+    return types.Written(version)
+
+
+async def delete_timeline(request: Request) -> types.Written:
+    """Delete all items of a timeline, atomically."""
+    return types.Written(
+        await request.table.delete_timeline(request.owner, if_version=request.if_version, idempotency_key=request.key)
+    )
+
+
+async def apply_batch(request: Request) -> types.Applied:
+    """Apply operations to a timeline, in their order and atomically.
+
+    Puts need the right to write, and deletions the right to delete.
+    """
+    operations = request.body.operations
+    batch = Batch([_operation(request, one) for one in operations])
+    puts = [(request.owner, _time(one.timestamp)) for one in operations if isinstance(one, types.PutOperation)]
+    appends = [(request.owner, _time(one.timestamp)) for one in operations if isinstance(one, types.AppendOperation)]
+    await check_times(request, puts + appends)
+    version, appended = await request.table.apply(
+        request.owner, batch, if_version=request.if_version, idempotency_key=request.key
+    )
+    check_appended(request, appends, appended)
+    return types.Applied(version, list(map(results.appended, appended)))
+
+
+def _operation(request: Request, one: types.Operation) -> Operation:
+    if isinstance(one, types.PutOperation):
+        request.rights.require(request.table_name, "write")
+        return Operation("put", time_of(one.timestamp), _value(request, one), _id(one))
+    if isinstance(one, types.AppendOperation):
+        return Operation("append", _time(one.timestamp), _value(request, one))
+    request.rights.require(request.table_name, "delete")
+    if isinstance(one, types.DeleteOperation):
+        return Operation("delete", time_of(one.timestamp), id=_id(one))
+    if isinstance(one, types.ClearOperation):
+        return Operation("clear")
+    before, after = _time(one.before), _time(one.after)
+    check_span(request, before, after)
+    return Operation("delete_range", after=after, before=before)
+
+
+# ------------------------------------------------------------ many timelines
+
+
+async def put_many(request: Request) -> types.Versions:
+    """Write many items. Those of one timeline are written atomically; timelines succeed or fail independently."""
+    items = request.body.items
+    puts = [
+        (o, time_of(i.timestamp), _value(request, i), _id(i))
+        for o, i in zip(_owners(request, items), items, strict=True)
+    ]
+    await check_times(request, [put[:2] for put in puts])
+    return types.Versions(
+        await request.table.put_many(puts, if_version=request.if_version, idempotency_key=request.key)
+    )
+
+
+async def append_many(request: Request) -> types.AppendedMany:
+    """Append many items, in their order. `keep_last` needs the right to delete, too."""
+    items, keep = request.body.items, _keep_last(request, request.body.keep_last)
+    appends = [(o, _value(request, i), _time(i.timestamp)) for o, i in zip(_owners(request, items), items, strict=True)]
+    times = [(owner, at) for owner, _, at in appends]
+    await check_times(request, times)
+    try:
+        found = await request.table.append_many(
+            appends, if_version=request.if_version, keep_last=keep, idempotency_key=request.key
+        )
+    except WriteManyError as error:
+        check_appended(request, times, error.results)
+        raise
+    check_appended(request, times, found)
+    return types.AppendedMany(list(map(results.appended, found)))
+
+
+async def delete_many(request: Request) -> types.Versions:
+    """Delete many items. Those of one timeline are deleted atomically."""
+    return types.Versions(
+        await request.table.delete_many(_keys(request), if_version=request.if_version, idempotency_key=request.key)
+    )
+
+
+async def get_many(request: Request) -> types.Items:
+    """Read many items."""
+    store, table = request.store, request.table
+    keys = item_queries(table.name.encode(), store.buckets, _keys(request), table.policy.per_second)
+
+    async def read(queries: ReadQueries) -> list[Item | None]:
+        return (await store.read_all_items(queries, heads=True)).items
+
+    found = await _read_many(request, keys, _PIECE_ITEMS, read)
+    result = types.Items([item and results.item(item) for item in found], len(found) < len(keys))
+    await _format_values(request, result.items)
+    return result
+
+
+async def get_pages(request: Request) -> types.Pages:
+    """Read the newest page of each of many timelines."""
+    store, table, owners = request.store, request.table, _owners(request, request.body.owners)
+    limit = checked_limit(request.body.limit)
+    pages = page_queries(table.name.encode(), store.buckets, owners, limit)
+    pages.keys = [before_key(_time(one.before), table.policy.per_second) for one in request.body.owners]
+
+    async def read(queries: ReadQueries) -> list[Page]:
+        return to_pages(await store.read_all_pages(queries, heads=True))
+
+    found = await _read_many(request, pages, _PIECE_ITEMS // min(limit, _PAGE_ITEMS), read)
+    result = types.Pages(list(map(results.page, found)), len(found) < len(owners))
+    await _format_values(request, (item for page in result.pages for item in page.items))
+    return result
+
+
+async def get_feed(request: Request) -> types.Feed:
+    """Read the newest items of many timelines, merged, newest first."""
+    return await _feed(request, request.allowed(request.query.owner), request.query)
+
+
+async def post_feed(request: Request) -> types.Feed:
+    """Read a feed of more owners than fit into a URL."""
+    return await _feed(request, _owners(request, request.body.owners), request.body)
+
+
+async def _feed(request: Request, owners: Sequence[bytes], asked: types.FeedQuery | types.FeedBody) -> types.Feed:
+    await request.call.keep(len(owners) * _LIST_BYTES)
+    table = counted_table(request)
+    feed: Any = await table.feed(owners, limit=asked.limit, before=_time(asked.before), after=_time(asked.after))
+    items = [
+        types.FeedItem(
+            str(timestamp), version, written_us, *split(item_id), *results.value_fields(value), *split(owner)
+        )
+        for owner, timestamp, value, item_id, version, written_us in feed.items
+    ]
+    await _format_values(request, items)
+    first = feed.items[0] if items else None
+    return types.Feed(items, feed.next, first and feed_token(item_key(first.timestamp, first.id), first.owner))
+
+
+async def _format_values(request: Request, items: Iterable[types.Item | None]) -> None:
+    """Give the items of a result `value_json`, if the request asks for that."""
+    if request.query.values == "json":
+        items, size = list(items), 0
+        texts = sum([sys.getsizeof(item.value) for item in items if item is not None])
+        if texts > MAX_VALUE_BYTES and not request.route.changes_data:  # they stay while others run
+            request.call.keep_only(request.call.kept + texts)
+        for item in items:
+            if item is not None and isinstance(item.value, str):
+                size += len(item.value)
+                json_values.embed([item])
+            if size >= MAX_VALUE_BYTES:  # let other requests run
+                size = 0
+                await asyncio.sleep(0)
+
+
+_ReadStored = Callable[[ReadQueries], Awaitable[Sequence[Any]]]
+
+
+async def _read_many(request: Request, queries: ReadQueries, size: int, read: _ReadStored) -> list[Any]:
+    """Return the first items or pages, as many as a response takes. Raises Corrupt with these `results`."""
+    found: list[Any] = []
+    while queries and not found:
+        request.call.release_large()
+        found = await _with_whole_values(request, queries, await _read_in_pieces(request, queries, size, read))
+    for one in found:
+        if isinstance(one, Corrupt):
+            raise one if len(queries) == 1 else Corrupt(one.message, **one.fields, results=found)
+    return found
+
+
+async def _read_in_pieces(request: Request, queries: ReadQueries, size: int, read: _ReadStored) -> list[Any]:
+    """Return results as they are stored, `size` at a time, as long as their whole values fit into a response."""
+    found: list[Any] = []
+    call, room, kept = request.call, MAX_BATCH_BYTES, request.call.kept
+    each = page_bytes(queries.limits[0] if queries.limits else 1)
+    while room > 0 and len(found) < len(queries):
+        asked = queries[len(found) : len(found) + size]
+        async with Reading(call, len(asked) * each):
+            try:
+                piece = await read(asked)
+            except Corrupt as error:
+                piece = error.results or [error]
+            for one in piece:
+                items = _items_in(one)
+                length = length_of if has_head(items) else len
+                room -= sum([length(item.value) + len(item.id) + ITEM_BYTES for item in items])
+                if room >= 0 or not found:
+                    found.append(one)
+                    kept += bytes_of(items) * 4 // 3  # their JSON, as a rule
+            await call.keep(kept)
+    return found
+
+
+async def _with_whole_values(request: Request, queries: ReadQueries, found: list[Any]) -> list[Any]:
+    """Join stored results. The list ends before one that has changed since, and whose parts are gone."""
+    large = {index: items for index, items in enumerate(map(_items_in, found)) if has_head(items)}
+    if large:
+        await request.call.hold_values(sum(map(joined_bytes, large.values())))
+    values = request.store.whole_values
+    for index in large:
+        timeline, stored = queries.timelines[index], found[index]
+        try:
+            if isinstance(stored, Page):
+                found[index] = await values.join_page(timeline, stored)
+            else:
+                found[index] = next(iter(await values.join([(timeline, stored)])), None)
+        except Corrupt as error:
+            found[index] = error
+        if found[index] is None:
+            return found[:index]
+    return found
+
+
+def _items_in(result: object) -> list[Item]:
+    return result.items if isinstance(result, Page) else [result] if isinstance(result, Item) else []
+
+
+# ------------------------------------------------------------ arguments
+
+
+def _owners(request: Request, parts: Sequence[types.Owner]) -> Sequence[bytes]:
+    """Return the owners of a body's list, if the token is for all of them."""
+    if len(parts) > MAX_BATCH_ITEMS:
+        raise TooLarge(f"a call takes at most {MAX_BATCH_ITEMS} items or owners", limit=MAX_BATCH_ITEMS)
+    return request.allowed([joined("owner", one.owner, one.owner_base64) for one in parts])
+
+
+def _keys(request: Request) -> list[tuple[bytes, int | str, bytes]]:
+    keys = request.body.keys
+    return [(owner, time_of(key.timestamp), _id(key)) for owner, key in zip(_owners(request, keys), keys, strict=True)]
+
+
+def _id(key: types.Key | types.PutOperation | types.DeleteOperation) -> bytes:
+    return joined("id", key.id, key.id_base64, b"")
+
+
+def _value(
+    request: Request, item: types.PutItem | types.AppendItem | types.PutOperation | types.AppendOperation
+) -> bytes:
+    value = json_values.value_of(item)
+    check_author(request.rights, value)
+    return value
+
+
+def _time(text: str | UnsetType) -> int | str | None:
+    return None if text is UNSET else time_of(text)
+
+
+def _span(query: types.SpanQuery) -> tuple[Bound | None, Bound | None]:
+    return _bound("before", query.before, query.before_id), _bound("after", query.after, query.after_id)
+
+
+def _bound(name: str, text: str | UnsetType, item_id: bytes | UnsetType) -> Bound | None:
+    if item_id is UNSET:
+        return _time(text)
+    if text is UNSET:
+        raise InvalidRequest(f"`{name}_id` needs the item's timestamp as `{name}`")
+    return time_of(text), item_id
+
+
+def _keep_last(request: Request, keep_last: int | UnsetType) -> int | None:
+    if keep_last is UNSET:
+        return None
+    request.rights.require(request.table_name, "delete")
+    return keep_last

@@ -1,0 +1,83 @@
+"""The handlers that issue derived tokens and revoke their subjects. Their docstrings appear in the OpenAPI document."""
+
+from __future__ import annotations
+
+import time
+
+from msgspec import UNSET
+
+from ...client.arguments import table_bytes
+from ...errors import InvalidRequest
+from ...keys import owner_bytes, owner_text
+from ..schema import types
+from ..schema.names import joined
+from .derived_tokens import sign
+from .requests import Request
+from .rights import ALL_TABLES, DerivedRights, Rights, check_subject
+
+
+async def issue_token(request: Request) -> types.IssuedToken:
+    """Issue a short-lived token for an end user, with at most the rights and the time of the caller's."""
+    parent = request.rights
+    asked: types.IssueBody = request.body
+    check_subject(asked.subject)
+    if (asked.author_field or "").endswith("\n"):  # which the `$` of its pattern lets through
+        raise InvalidRequest("`author_field` ends with a line break")
+    tables = parent.tables if asked.tables is UNSET else tuple(dict.fromkeys(asked.tables))
+    verbs = tuple(dict.fromkeys(asked.verbs))
+    for table in tables:
+        if table != ALL_TABLES:
+            table_bytes(table)
+        for verb in verbs:
+            parent.require(table, verb)
+    owners, prefix = _owners_within(parent, asked)
+    issued_at = await request.verdicts.revocations_of(parent).read_version()
+    expires = time.time() + asked.expires_in_s
+    if parent.expires is not None:
+        expires = min(expires, parent.expires)
+    rights = DerivedRights(
+        name=parent.name,
+        subject=asked.subject,
+        issued_at=issued_at,
+        tables=tables,
+        verbs=verbs,
+        owners=owners,
+        prefix=prefix,
+        expires=expires,
+        max_ahead_s=_narrower(asked.max_ahead_s, parent.max_ahead_s),
+        max_behind_s=_narrower(asked.max_behind_s, parent.max_behind_s),
+        author_field=asked.author_field or "",
+    )
+    return types.IssuedToken(sign(rights, parent), expires)
+
+
+async def revoke_subject(request: Request) -> types.RevokedSubject:
+    """End, within 5 s, all tokens that the caller's token has issued to a subject so far."""
+    subject = request.body.subject
+    check_subject(subject)
+    await request.verdicts.refresh_revocations(request.rights)
+    await request.verdicts.revocations_of(request.rights).revoke(subject, request.key)
+    return types.RevokedSubject(subject)
+
+
+def _owners_within(parent: Rights, asked: types.IssueBody) -> tuple[tuple[bytes, ...], bytes]:
+    """Return the owners and the prefix of a new token. A field that was forgotten or is empty must not mean all."""
+    has_prefix = asked.prefix is not UNSET or asked.prefix_base64 is not UNSET
+    if (asked.owners is not UNSET) + has_prefix + asked.all_owners != 1:
+        raise InvalidRequest("pass exactly one of `owners`, `prefix` and `all_owners`")
+    if asked.all_owners:
+        return parent.named_owners, parent.prefix
+    if asked.owners is not UNSET:
+        owners = tuple(dict.fromkeys(owner_bytes(joined("owner", one.owner, one.owner_base64)) for one in asked.owners))
+        parent.require(None, "issue", owners)
+        return owners, b""
+    prefix = joined("prefix", asked.prefix, asked.prefix_base64)
+    if not prefix:
+        raise InvalidRequest("`prefix` is empty: for all owners pass `all_owners`")
+    if parent.owner or not parent.has_owner(owner_bytes(prefix)):
+        raise parent.refusal(f"those that begin with {owner_text(prefix)}")
+    return (), prefix
+
+
+def _narrower(*bounds: float | None) -> float | None:
+    return min((bound for bound in bounds if bound is not None), default=None)

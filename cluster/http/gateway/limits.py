@@ -1,0 +1,316 @@
+"""What requests may take of a gateway: `Limits` has its quotas, and `Call` is what one request holds of them.
+
+Memory is split into parts that add up to `MEMORY_FACTOR` times `max_queued_mb`, so that large values, restarts and
+reads never take the room of each other or of small writes. `quotas.py` shares each part among the tokens.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import sys
+import time
+from collections.abc import Awaitable, Hashable, Mapping
+from typing import TYPE_CHECKING, Any, TypeVar, cast
+
+from aiohttp import HttpVersion11, web
+from aiohttp.http import HttpProcessingError
+
+from ...errors import InvalidRequest, TooLarge, Unavailable
+from ...keys import MAX_BATCH_ITEMS
+from ...timelines.heads import PART_BYTES
+from ..schema.errors import RateLimited
+from .connections import BYTES_PER_TICK, PATIENCE, SLICE_BYTES, Connection
+from .event_json import RecentPieces
+from .quotas import Quota, Shared
+
+if TYPE_CHECKING:
+    from ...config.gateway import GatewayConfig
+    from .rights import Rights
+
+T = TypeVar("T")
+
+MEMORY_FACTOR = 4
+FREE_BYTES = 32 << 10  # a call that has no more is never refused for it: the limit on connections bounds these
+SCANS = 16  # of one token at a time
+STALL = 3  # ticks without progress, after which a client counts as stalled
+TRANSFER_BYTES = 4 * PART_BYTES  # what a raw body holds of a large value, in either direction
+_ENCODING_BYTES = 2 << 20  # a piece of a large value, with its JSON
+ROOM_WAIT_S = 30.0  # longer than a stalled client keeps its room, and shorter than proxies wait
+MAX_JSON_DEPTH = 16
+MAX_WATCHED = 100_000  # owners of all streams of a zone: what one replica takes. A token gets a third in each zone
+_BRACKETS = bytes.maketrans(b"{}", b"[]"), bytes(set(range(256)) - set(b"[]{}"))
+
+
+def check_json(data: bytes) -> None:
+    """Refuse JSON that is nested too deeply, or has far more parts than any call: parsed, `{}` takes 30 times more."""
+    if b"\\" in data:
+        data = data.replace(b"\\\\", b"").replace(b'\\"', b"")
+    is_large = data.count(b'"') > 40 * MAX_BATCH_ITEMS
+    brackets = b"" if is_large else b"".join(data.split(b'"')[::2]).translate(*_BRACKETS)
+    if is_large or len(brackets) > 4 * MAX_BATCH_ITEMS:
+        raise TooLarge(f"the body has more than {MAX_BATCH_ITEMS} items: split the call", limit=MAX_BATCH_ITEMS)
+    for _ in range(MAX_JSON_DEPTH):
+        brackets = brackets.replace(b"[]", b"")  # the innermost level
+    if b"[]" in brackets or b"[" * MAX_JSON_DEPTH in brackets:
+        raise InvalidRequest(f"the body's JSON is nested more than {MAX_JSON_DEPTH} levels deep")
+
+
+class Limits:
+    """The quotas of one gateway that takes so many `connections`."""
+
+    def __init__(self, config: GatewayConfig, connections: int) -> None:
+        self.calls = Quota("calls in flight", connections * 3 // 8, connections // 4)
+        self.streams = Quota("open streams", connections // 2, connections * 3 // 8)
+        watched = MAX_WATCHED // max(config.count, 1)
+        self.watched = Quota("watched owners", watched, watched // 3)
+        self.scans = Quota("scans in progress", 4 * SCANS, SCANS)
+        eighth = config.max_queued_mb << 17
+        self.bytes = Quota("bytes of bodies in flight", 8 * eighth, 4 * eighth)
+        self.reading = Quota("bytes of reads in progress", 6 * eighth, 4 * eighth)
+        self.restarts = Quota("bytes of restarts", 2 * eighth, eighth)
+        self.large = Quota("bytes of large values", 12 * eighth, 10 * eighth)  # by default, the largest batch fits
+        self.connection_bytes = 4 * eighth
+        # A token's long bodies wait here for each other, rather than fail half way. It takes nothing from others.
+        self.announced = Quota("bytes of large values", sys.maxsize, 10 * eighth)
+        self.recent_pieces = RecentPieces()
+        self.is_draining = False
+        self._rate = config.token_requests_per_s
+        self._paid_at: dict[Hashable, float] = {}  # when each token's bucket is full again
+
+    def count(self, token: Hashable, now: float) -> None:
+        """Count a request against its token's rate."""
+        paid_at = max(self._paid_at.get(token, now), now)
+        if (early_s := paid_at - now - (1 - 1 / self._rate)) > 1e-6:
+            raise RateLimited(f"a token may send {self._rate} requests a second to a gateway", retry_after_s=early_s)
+        self._paid_at[token] = paid_at + 1 / self._rate
+
+    def forget_idle(self, now: float) -> None:
+        self._paid_at = {token: at for token, at in self._paid_at.items() if at > now}
+
+    def tick(self) -> None:
+        for quota in (self.calls, self.streams, self.watched, self.bytes, self.restarts, self.large, self.announced):
+            quota.tick()  # not the reads in progress: only the store can end them
+        self.forget_idle(time.monotonic())
+        self.recent_pieces.clear()
+
+
+class Call:
+    """One request. Set `route`, check the token, `admit` it, and only then read the body or open a stream.
+
+    Methods that take room raise Unavailable if there is none, or if the call has been evicted.
+    """
+
+    __slots__ = (
+        *("_body_limit", "_cors", "_quotas", "_received", "_refusal", "_waiting", "account", "connection", "family"),
+        *("is_receiving", "is_sending", "kept", "limits", "request", "route", "stream", "task"),
+    )
+
+    def __init__(self, request: web.BaseRequest, limits: Limits, cors: Mapping[str, str]) -> None:
+        self.request = request
+        self.limits = limits
+        self.route = "other"
+        self.family: Hashable = None
+        self.account: Hashable = None
+        self.stream: web.StreamResponse | None = None
+        self.task: asyncio.Task[object] | None = None  # of a stream, until it is told to end
+        self.is_receiving = self.is_sending = False
+        self.kept = 0  # what it has of `limits.bytes` for its body and its result
+        self.connection = connection = cast("Connection", request.protocol)
+        connection.call, connection.patience = self, PATIENCE
+        self._cors = cors
+        self._body_limit = self._received = 0
+        self._quotas = {limits.calls}  # those of which it may hold something
+        self._waiting: asyncio.Task[object] | None = None  # while it waits for its body, or for room
+        self._refusal = ""  # why it was evicted
+
+    async def admit(self, rights: Rights) -> None:
+        """Count the request for a valid token."""
+        self.family, self.account = rights.family, rights.account
+        self.limits.count(self.account, time.monotonic())
+        if not self.limits.calls.try_take(self, 1):
+            await self.hold(self.limits.calls, 1)
+        if not self.connection.occupy():
+            raise Unavailable("the connection was closed")
+
+    def expect_body(self, limit: int) -> None:
+        """Check what the headers say of a body that may have `limit` bytes. Raises TooLarge or InvalidRequest."""
+        for name, plain in (("Content-Encoding", "identity"), ("Transfer-Encoding", "chunked")):
+            if self.request.headers.get(name, plain).lower() != plain:
+                raise InvalidRequest(f"{name}: send the body uncompressed")
+        self._body_limit = limit
+        self._check_size(self.request.content_length or 0)
+
+    async def receive(self) -> bytes:
+        """Return the next bytes of the body, none at its end. The caller accounts for them. Errors: as above."""
+        request, connection, piece = self.request, self.connection, b""
+        self.is_receiving = True
+        try:
+            is_waiting = not self._received and request.headers.get("Expect", "").lower() == "100-continue"
+            if is_waiting and request.version >= HttpVersion11 and connection.transport is not None:
+                connection.transport.write(b"HTTP/1.1 100 Continue\r\n\r\n")
+            while not (piece or request.content.at_eof()):
+                piece = request.content.read_nowait() or await self._unless_evicted(request.content.readany())
+        except (OSError, RuntimeError, HttpProcessingError, web.RequestPayloadError):
+            raise InvalidRequest("the body is incomplete, or its chunks are malformed") from None
+        finally:
+            self.is_receiving = False
+        self._received += len(piece)
+        self._check_size(self._received)
+        connection.patience = min(PATIENCE, connection.patience + len(piece) / BYTES_PER_TICK)
+        return piece
+
+    def _check_size(self, size: int) -> None:
+        if size > self._body_limit:
+            raise TooLarge(f"the body is larger than {self._body_limit} bytes: send less", limit=self._body_limit)
+
+    async def send(self, response: web.StreamResponse, data: bytes) -> None:
+        """Send data as fast as it is read, so that the transport copies one slice at most. Raises ConnectionError."""
+        view = memoryview(data)
+        for at in range(0, len(data), SLICE_BYTES):
+            await response.write(view[at : at + SLICE_BYTES])
+            if self.connection.writing_paused:
+                await self.request.writer.drain()
+
+    # ------------------------------------------------------------ room
+
+    def take(self, quota: Quota, amount: int) -> None:
+        """Take more of a quota, without waiting."""
+        self._begin_to_use(quota)
+        quota.take(self, amount)
+
+    async def hold(self, quota: Quota, amount: int) -> None:
+        """Take more of a quota. If the store is at work for those who have too much of it, wait for that."""
+        try:
+            self.take(quota, amount)
+            return
+        except Unavailable:
+            if not quota.is_owed(self, amount):
+                raise
+        await self.wait_for(quota, amount, ROOM_WAIT_S)
+
+    async def wait_for(self, quota: Quota, amount: int, timeout_s: float | None, key: Hashable = None) -> None:
+        """Take more of a quota, in turn: see `Quota.wait`."""
+        self._begin_to_use(quota)
+        if key is not None or not quota.try_take(self, amount):
+            await self._unless_evicted(quota.wait(self, amount, timeout_s, key))
+
+    async def keep(self, size: int) -> None:
+        """Hold at least so many bytes for body and result."""
+        if size > FREE_BYTES and size > self.kept:
+            await self.hold(self.limits.bytes, size - self.kept)
+            self.kept = size
+
+    def keep_only(self, size: int) -> None:
+        """Hold just so many bytes for body and result, without waiting."""
+        if size > self.kept:
+            self.take(self.limits.bytes, size - self.kept)
+        else:
+            self.limits.bytes.give(self, self.kept - size)
+        self.kept = size
+
+    def share(self, key: Hashable, content: Any, size: int) -> Shared:
+        """Hold bytes for something that others may `join`."""
+        self.take(self.limits.bytes, size)
+        return self.limits.bytes.offer(self, key, content, size)
+
+    async def announce(self, size: int) -> None:
+        """Wait until the token's other long bodies leave room for this one."""
+        await self.wait_for(self.limits.announced, size, ROOM_WAIT_S)
+
+    async def hold_large(self, size: int) -> None:
+        """Hold more bytes for large values. A call that has some does not queue: two could wait for each other."""
+        if self in self.limits.large.held:
+            await self.hold(self.limits.large, size)
+        else:
+            await self.wait_for(self.limits.large, size, ROOM_WAIT_S)
+
+    async def hold_values(self, size: int) -> None:
+        """Hold more bytes for large values that are sent as JSON."""
+        await self.hold_large(size if self in self.limits.large.held else size + _ENCODING_BYTES)
+
+    def release_large(self) -> None:
+        self.limits.large.release(self)
+
+    def release(self) -> None:
+        """Give back everything."""
+        self.kept = 0
+        for quota in self._quotas:
+            quota.release(self)
+
+    def _begin_to_use(self, quota: Quota) -> None:
+        self._quotas.add(quota)
+        if self._refusal:
+            raise RateLimited(self._refusal, retry_after_s=1.0)
+
+    # ------------------------------------------------------------ giving way
+
+    @property
+    def is_evictable(self) -> bool:
+        """Whether it can be ended now. It can't while the store is at work for it."""
+        return self.is_sending or self._waiting is not None
+
+    @property
+    def is_stalled(self) -> bool:
+        """Whether its client has neither sent nor read for a while."""
+        return self.connection.patience < PATIENCE - STALL and (self.is_sending or self.is_receiving)
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether it is a stream that waits for its reader. It loses nothing by an eviction, as it can resume."""
+        return self.stream is not None and self.connection.writing_paused
+
+    def evict(self, error: Unavailable) -> None:
+        """End the call, and give back everything. It gets the error, unless its response has begun."""
+        if not self._refusal:
+            self._refusal = error.message
+            if self.stream is not None:
+                self.end_stream()
+            elif self.is_sending:
+                self.connection.abort()
+            elif self._waiting is not None:
+                self._waiting.cancel()
+        self.release()
+
+    def abandon(self) -> None:
+        """Stop waiting for a client that has gone."""
+        self.end_stream()
+        if self._waiting is not None and not self.is_receiving:
+            self.evict(Unavailable("the connection was closed"))
+
+    async def _unless_evicted(self, waiting: Awaitable[T]) -> T:
+        task = self._waiting = asyncio.current_task()
+        try:
+            return await waiting
+        except asyncio.CancelledError:
+            if not self._refusal or self.stream is not None or task is None or task.uncancel():
+                raise
+        finally:
+            self._waiting = None
+        raise RateLimited(self._refusal, retry_after_s=1.0)
+
+    # ------------------------------------------------------------ streams
+
+    async def reserve_stream(self, owners: int) -> None:
+        """Count a stream, before anything is spent on it."""
+        await self.hold(self.limits.streams, 1)
+        await self.hold(self.limits.watched, owners)
+        self._quotas |= {self.limits.bytes, self.limits.large}  # it may join what others hold
+
+    async def open_stream(self, headers: Mapping[str, str]) -> web.StreamResponse:
+        """Send the headers of a stream. The task is cancelled when the client goes or the gateway drains."""
+        if self.limits.is_draining or not self.connection.connected or self._refusal:
+            raise Unavailable(self._refusal or "the gateway is stopping: connect again", retry_after_s=1.0)
+        self.limits.calls.release(self)
+        self.stream, self.task = web.StreamResponse(headers={**headers, **self._cors}), asyncio.current_task()
+        self.is_sending = True
+        with contextlib.suppress(ConnectionError):  # then `end_stream` follows
+            await self.stream.prepare(self.request)
+        return self.stream
+
+    def end_stream(self) -> None:
+        if self.task is not None:
+            self.task.cancel()
+            self.task = None
+            if self.connection.writing_paused:  # else what waits to be sent would stay, and could still be read
+                self.connection.abort()

@@ -1,0 +1,310 @@
+"""`Quota`: an amount of something, which any number of tokens share fairly.
+
+A request holds for its *account* (a token, or a subject), which belongs to a *family* (a stored token, with all that it
+has issued). No account gets more than a fixed share. When the total is used up, a request takes its room from a family
+that has more than its own, or else from an account of its own family that has more: max-min fairness, on two levels.
+Nothing is kept of an account that neither holds nor waits.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict
+from collections.abc import Hashable
+from typing import Any, Protocol
+
+from ...errors import Unavailable
+from ..schema.errors import RateLimited
+
+ROTATE_AFTER = 10  # ticks that a queue stands still before an account that has nothing takes room from its equals
+_TRIES_PER_TICK = 16
+
+
+class Holder(Protocol):
+    """What a quota knows of a request; `limits.Call` describes it."""
+
+    family: Hashable
+    account: Hashable
+    is_receiving: bool
+
+    @property
+    def is_evictable(self) -> bool: ...
+
+    @property
+    def is_stalled(self) -> bool: ...
+
+    @property
+    def is_behind(self) -> bool: ...
+
+    def evict(self, error: Unavailable) -> None: ...
+
+
+class Shared:
+    """Something that several requests use and that counts once: for its `payer`, and in the end for the slowest."""
+
+    __slots__ = ("content", "key", "payer", "size", "users")
+
+    def __init__(self, key: Hashable, content: Any, size: int, payer: Holder) -> None:
+        self.key, self.content, self.size, self.payer = key, content, size, payer
+        self.users: dict[Holder, None] = {}
+
+
+_Waiters = OrderedDict[Holder, tuple[int, Hashable, asyncio.Future[None]]]
+
+
+class Quota:
+    """A request that is alone may exceed `share` or `total`, or a large call would never fit."""
+
+    def __init__(self, what: str, total: int, share: int) -> None:
+        self._what, self._total, self._share = what, total, share
+        self.used = 0
+        self.held: dict[Holder, int] = {}
+        self._accounts: dict[Hashable, int] = {}
+        self._families: dict[Hashable, int] = {}
+        self._shared: dict[Hashable, Shared] = {}
+        self._uses: dict[Holder, set[Shared]] = {}
+        self._queue: OrderedDict[Hashable, OrderedDict[Hashable, _Waiters]] = OrderedDict()  # by family and account
+        self._still = 0  # ticks since the queue has moved
+        self._next: set[asyncio.Future[None]] = set()  # the first of each account, at the last tick
+        self._is_evicting = False
+
+    @property
+    def is_awaited(self) -> bool:
+        return bool(self._queue)
+
+    def has_to_spare(self, holder: Holder, amount: int) -> bool:
+        """Return whether half of the room would stay free: the rule for what could also be fetched later."""
+        account = self._accounts.get(holder.account, 0)
+        return 2 * (self.used + amount) <= self._total and 2 * (account + amount) <= self._share
+
+    def is_owed(self, holder: Holder, amount: int) -> bool:
+        """Return whether others would still have more if a holder got this amount."""
+        return not self._exceeds_share(holder, amount) and bool(self._richer(holder, amount))
+
+    def try_take(self, holder: Holder, amount: int) -> bool:
+        """Take an amount if it is free, and nobody waits."""
+        account = self._accounts.get(holder.account, 0) + amount
+        if account > self._share or self.used + amount > self._total or self._queue:
+            return False
+        self.add(holder, amount)
+        return True
+
+    def take(self, holder: Holder, amount: int) -> None:
+        """Take an amount now, from others if need be. Raises RateLimited beyond the share, or else Unavailable."""
+        if self.try_take(holder, amount):
+            return
+        try:
+            if not self._make_room(holder, amount, amount):
+                raise self._refusal(holder, amount)
+            self.add(holder, amount)
+        finally:
+            self._grant()
+
+    def add(self, holder: Holder, amount: int) -> None:
+        """Count an amount, whether there is room or not."""
+        if amount:
+            held, accounts, families = self.held, self._accounts, self._families
+            self.used += amount
+            if now := held.pop(holder, 0) + amount:
+                held[holder] = now
+            if now := accounts.pop(holder.account, 0) + amount:
+                accounts[holder.account] = now
+            if now := families.pop(holder.family, 0) + amount:
+                families[holder.family] = now
+
+    def give(self, holder: Holder, amount: int) -> None:
+        """Give back an amount, unless an eviction has done that."""
+        self.add(holder, -min(amount, self.held.get(holder, 0)))
+        self._grant()
+
+    def release(self, holder: Holder) -> None:
+        """Give back all that a holder has."""
+        if holder in self._uses:
+            for shared in self._uses.pop(holder):
+                self._remove_user(shared, holder)
+        if holder in self.held:
+            self.add(holder, -self.held[holder])
+        if self._queue:
+            self._grant()
+
+    def _exceeds_share(self, holder: Holder, amount: int) -> bool:
+        held = self._accounts.get(holder.account, 0)
+        return held + amount > self._share and held > self.held.get(holder, 0)
+
+    def _exceeds_total(self, holder: Holder, amount: int) -> bool:
+        return self.used + amount > self._total and self.used > self.held.get(holder, 0)
+
+    def _fits(self, holder: Holder, amount: int) -> bool:
+        return not (self._exceeds_share(holder, amount) or self._exceeds_total(holder, amount))
+
+    def _refusal(self, holder: Holder, amount: int) -> Unavailable:
+        if self._exceeds_share(holder, amount):
+            return RateLimited(f"a token may have {self._share} {self._what} at a gateway", retry_after_s=1.0)
+        return Unavailable(f"the gateway is at its limit of {self._total} {self._what}", retry_after_s=1.0)
+
+    # ------------------------------------------------------------ what several use
+
+    def join(self, holder: Holder, key: Hashable) -> Shared | None:
+        """Use what is shared under a key, if there is any, until `leave` or `release`."""
+        shared = self._shared.get(key)
+        if shared is not None:
+            shared.users[holder] = None
+            self._uses.setdefault(holder, set()).add(shared)
+        return shared
+
+    def offer(self, holder: Holder, key: Hashable, content: Any, size: int) -> Shared:
+        """Share something under a new key, and use it. The holder has taken its `size`."""
+        shared = self._shared[key] = Shared(key, content, size, holder)
+        self.join(holder, key)
+        return shared
+
+    def leave(self, holder: Holder, shared: Shared) -> None:
+        if holder in shared.users:
+            self._uses[holder].remove(shared)
+            self._remove_user(shared, holder)
+            self._grant()
+
+    def _remove_user(self, shared: Shared, holder: Holder) -> None:
+        del shared.users[holder]
+        if shared.payer is holder:
+            self.add(holder, -shared.size)
+            if shared.users:
+                shared.payer = next(reversed(shared.users))
+                self.add(shared.payer, shared.size)
+            else:
+                del self._shared[shared.key]
+
+    # ------------------------------------------------------------ taking from others
+
+    def _make_room(self, holder: Holder, amount: int, claim: int) -> bool:
+        """Evict others until an amount fits, and return whether it does. `claim`: what it counts as, beside theirs."""
+        self._is_evicting = True  # the room is not for the queue
+        try:
+            while not self._fits(holder, amount):
+                if not (
+                    self._evict_own(holder, amount)
+                    or self._evict_richer(holder, amount, claim)
+                    or self._evict_later(holder)
+                ):
+                    return False
+            return True
+        finally:
+            self._is_evicting = False
+
+    def _evict_own(self, holder: Holder, amount: int) -> bool:
+        """Many browsers may have one token: those that don't read give way to the others."""
+        held, wanted = self.held, self.held.get(holder, 0) + amount
+        own = [one for one in held if one.account == holder.account and one is not holder]
+        slow = [one for one in own if one.is_stalled or (held[one] > wanted and one.is_behind)]
+        for one in sorted(slow, key=held.__getitem__, reverse=True):
+            if not self._fits(holder, amount):
+                self._evict(one)
+        return bool(slow)
+
+    def _evict_richer(self, holder: Holder, amount: int, claim: int) -> bool:
+        if self._exceeds_share(holder, amount):
+            return False
+        richer = [one for one in self._richer(holder, claim) if one.is_evictable]
+        richer.sort(key=self._rank)
+        for one in reversed(richer):
+            if self._fits(holder, amount):
+                break
+            if self._has_more(one, holder, claim):
+                self._evict(one)
+        return bool(richer)
+
+    def _rank(self, one: Holder) -> tuple[int, int, bool, int]:
+        """The highest goes first. Of an account's bodies that is the shortest, or none would ever be complete."""
+        held = -self.held[one] if one.is_receiving else self.held[one]
+        return self._families[one.family], self._accounts[one.account], one.is_stalled, held
+
+    def _evict_later(self, holder: Holder) -> bool:
+        """Evict a body of the holder's own account that has not come as far."""
+        held, own = self.held, self.held.get(holder, 0)
+        later = [one for one in held if one.account == holder.account and one.is_receiving and held[one] < own]
+        if later:
+            self._evict(min(later, key=held.__getitem__))
+        return bool(later)
+
+    def _evict(self, holder: Holder) -> None:
+        message = f"the gateway is short of {self._what}, and this request had to give way to others"
+        holder.evict(RateLimited(message, retry_after_s=1.0))
+
+    def _richer(self, holder: Holder, claim: int) -> list[Holder]:
+        return [one for one in self.held if self._has_more(one, holder, claim)]
+
+    def _has_more(self, one: Holder, holder: Holder, claim: int) -> bool:
+        if one.family != holder.family:
+            return self._families.get(one.family, 0) > self._families.get(holder.family, 0) + claim
+        return self._accounts.get(one.account, 0) > self._accounts.get(holder.account, 0) + claim
+
+    # ------------------------------------------------------------ waiting
+
+    async def wait(self, holder: Holder, amount: int, timeout_s: float | None, key: Hashable = None) -> None:
+        """Take an amount when its turn has come. Raises the error of `take` if there is no room after `timeout_s`.
+
+        Families take turns, and so do the accounts of each; small amounts can't starve a large one. With a `key`, the
+        amount is shared, without content. The caller releases the holder in the end, also if this is cancelled.
+        """
+        granted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        accounts = self._queue.setdefault(holder.family, OrderedDict())
+        accounts.setdefault(holder.account, OrderedDict())[holder] = amount, key, granted
+        self._grant()
+        try:
+            async with asyncio.timeout(timeout_s):
+                await granted
+        except TimeoutError:
+            if granted.cancelled():
+                raise self._refusal(holder, amount) from None
+        finally:
+            if granted.cancelled():
+                self._dequeue(holder)
+                self._grant()
+
+    def tick(self) -> None:
+        """Make room for those who were next at the last tick, too. Not sooner: most holders are done in a moment."""
+        self._still = self._still + 1 if self._queue else 0
+        firsts = [next(iter(waiters.items())) for accounts in self._queue.values() for waiters in accounts.values()]
+        firsts.sort(key=lambda one: (self._families.get(one[0].family, 0), self._accounts.get(one[0].account, 0)))
+        overdue, self._next = self._next, {granted for _, (_, _, granted) in firsts}
+        for holder, (amount, key, granted) in firsts[:_TRIES_PER_TICK]:
+            is_starving = self._still >= ROTATE_AFTER and holder.account not in self._accounts
+            if granted.done() or granted not in overdue:
+                continue
+            if key in self._shared or self._make_room(holder, amount, 0 if is_starving else amount):
+                self._serve(holder, amount, key, granted)
+        self._grant()
+
+    def _grant(self) -> None:
+        while self._queue and not self._is_evicting and self._serve_next():
+            pass
+
+    def _serve_next(self) -> bool:
+        for accounts in self._queue.values():
+            for waiters in accounts.values():
+                holder, (amount, key, granted) = next(iter(waiters.items()))
+                if granted.done() or key in self._shared or self._fits(holder, amount):
+                    self._serve(holder, amount, key, granted)
+                    return True
+                if not self._exceeds_share(holder, amount):
+                    return False
+        return False
+
+    def _serve(self, holder: Holder, amount: int, key: Hashable, granted: asyncio.Future[None]) -> None:
+        self._queue.move_to_end(holder.family)
+        self._queue[holder.family].move_to_end(holder.account)
+        self._dequeue(holder)
+        if not granted.done():
+            self._still = 0
+            granted.set_result(None)
+            if self.join(holder, key) is None:
+                self.add(holder, amount)
+                if key is not None:
+                    self.offer(holder, key, None, amount)
+
+    def _dequeue(self, holder: Holder) -> None:
+        accounts = self._queue.get(holder.family)
+        if accounts and (waiters := accounts.get(holder.account)) and waiters.pop(holder, None) and not waiters:
+            del accounts[holder.account]
+            if not accounts:
+                del self._queue[holder.family]

@@ -1,0 +1,164 @@
+"""`Route`, a row of the table of routes, and `Request`, what its handler gets; the parsing of URLs and headers."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import KW_ONLY, dataclass
+from functools import cache
+from typing import TYPE_CHECKING, Any
+from urllib.parse import unquote_to_bytes
+
+import msgspec
+import msgspec.inspect
+
+from ...errors import InvalidRequest
+from ..schema import types
+
+if TYPE_CHECKING:
+    from ...client.keyed_writes import IdempotencyKey
+    from ...client.store import AsyncStore
+    from ...client.table import AsyncTable
+    from .limits import Call
+    from .rights import Rights, Verb
+    from .verdicts import Verdicts
+
+_has_stray_percent = re.compile(r"%(?![0-9A-Fa-f]{2})").search
+ETAG_PATTERN = r'^(?:(?:W/)?"([0-9]{1,19})"|([0-9]{1,19}))$'  # proxies that compress add the W/
+_etag = re.compile(ETAG_PATTERN).fullmatch
+
+
+@dataclass(slots=True)
+class Route:
+    """`path`: below /v1. `name`: the operation's id. `verb`: the right that it needs; None: any token will do.
+
+    `handler` returns a `result`, or a response; its docstring describes the operation. `result`, `body`: JSON types, or
+    `bytes` for a raw value. `writes`: it takes If-Match. `stream`: it responds with server-sent
+    events, and takes the token as `access_token` if its `query` has that field. `revokes`: it writes a revocation.
+    """
+
+    method: str
+    path: str
+    name: str
+    verb: Verb | None
+    handler: Callable[[Request], Awaitable[Any]]
+    result: Any
+    _: KW_ONLY
+    query: type[msgspec.Struct] = types.NoQuery
+    body: Any = None
+    writes: bool = False
+    stream: bool = False
+    revokes: bool = False
+
+    @property
+    def changes_data(self) -> bool:
+        return self.verb in ("write", "append", "delete") or self.revokes
+
+    @property
+    def takes_key(self) -> bool:
+        """Whether it takes an Idempotency-Key."""
+        return self.changes_data
+
+
+class Request:
+    """A valid request whose token has the route's verb for the table and the owner in the path.
+
+    `query`, `body`: of the route's types. `table_name`, `table`, `owner`, `timestamp`: only if the path has them.
+    `warnings`: what the handler adds here goes into the response.
+    """
+
+    __slots__ = (
+        "body",
+        "call",
+        "if_version",
+        "key",
+        "owner",
+        "query",
+        "rights",
+        "route",
+        "store",
+        "table",
+        "table_name",
+        "timestamp",
+        "verdicts",
+        "warnings",
+    )
+    query: Any
+    body: Any
+    table_name: str
+    table: AsyncTable
+    owner: bytes
+    timestamp: int | str
+    if_version: int | None
+    key: IdempotencyKey | None
+
+    def __init__(self, call: Call, route: Route, store: AsyncStore, verdicts: Verdicts, rights: Rights) -> None:
+        self.call = call
+        self.route = route
+        self.store = store
+        self.verdicts = verdicts
+        self.rights = rights
+        self.warnings: list[types.WriteWarning] = []
+
+    def allowed(self, owners: Sequence[bytes]) -> Sequence[bytes]:
+        """Return the owners that a query or body names. Raises Forbidden unless the token is for all of them."""
+        assert self.route.verb is not None
+        self.rights.require(self.table_name, self.route.verb, owners)
+        return owners
+
+
+def unquoted(text: str) -> bytes:
+    """Return the bytes of a part of a URL."""
+    raw = text.encode(errors="surrogateescape")
+    if "%" not in text:
+        return raw
+    if _has_stray_percent(text):
+        raise InvalidRequest("the URL has a % without two hexadecimal digits: write it as %25")
+    return unquote_to_bytes(raw)
+
+
+def parsed_query(text: str, kind: type[msgspec.Struct]) -> Any:
+    """Return a raw query as a `kind`. As in forms, `+` is a space. Raises InvalidRequest."""
+    found: dict[str, Any] = {}
+    fields = query_fields(kind)
+    for pair in text.replace("+", " ").split("&"):
+        if not pair:
+            continue
+        name, _, quoted = pair.partition("=")
+        shape, value = fields.get(name), unquoted(quoted)
+        if shape is list:
+            found.setdefault(name, []).append(value)
+        elif shape is None:  # without its name, which may be a misplaced token
+            raise InvalidRequest(f"the query has an unknown parameter; this route takes: {', '.join(fields) or 'none'}")
+        elif name in found:
+            raise InvalidRequest(f"the query has `{name}` twice")
+        else:
+            found[name] = value if shape is bytes else value.decode(errors="replace")
+    try:
+        return msgspec.convert(found, kind, strict=False)
+    except msgspec.ValidationError as error:
+        raise InvalidRequest(f"the query is invalid: {error}") from None
+
+
+@cache
+def query_fields(kind: type[msgspec.Struct]) -> dict[str, type]:
+    """Return how each parameter is read: as `bytes`, as a `list` of bytes, or from a `str`."""
+    shapes: dict[type, type] = {msgspec.inspect.BytesType: bytes, msgspec.inspect.ListType: list}
+    info: Any = msgspec.inspect.type_info(kind)
+    return {one.name: shapes.get(type(getattr(one.type, "type", one.type)), str) for one in info.fields}
+
+
+def parsed_body(data: bytes, kind: Any) -> Any:
+    """Return JSON as a `kind`, whatever the content type says: `curl -d` calls everything a form."""
+    try:
+        return msgspec.json.decode(data, type=kind)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+        raise InvalidRequest(f"the body is invalid: {error}") from None
+
+
+def version_of(if_match: list[str]) -> int:
+    """Return the version in the If-Match headers. Raises InvalidRequest."""
+    found = _etag(",".join(if_match).strip())
+    if found is None:
+        raise InvalidRequest('If-Match: pass one version as the ETag has it, such as "7"; "0" means never written')
+    return int(found[1] or found[2])

@@ -1,0 +1,79 @@
+"""Responses with JSON, a stored value or an error. No browser runs or guesses at them, and no cache keeps them."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import AsyncGenerator, Iterable, Mapping
+from typing import Any
+
+from aiohttp import web
+
+from ...errors import TimeTierError, Unauthorized, Unavailable, WriteManyError
+from ..schema.errors import BadRange, WrongMethod, code_of, problem_of
+from ..schema.large_json import Document
+
+_INERT = {"X-Content-Type-Options": "nosniff", "Cache-Control": "no-store"}
+_JSON = {"Content-Type": "application/json", **_INERT}
+VALUE_HEADERS = {
+    "Accept-Ranges": "bytes",
+    "Content-Type": "application/octet-stream",
+    "Content-Disposition": "attachment",
+    "Content-Security-Policy": "sandbox",
+    **_INERT,
+}
+
+
+class PiecewiseResponse(web.StreamResponse):
+    """A response whose body is made while it is sent. If `pieces` raises an error, the connection is cut.
+
+    `length`: of the body, if that is known. `held_bytes`: what it keeps in memory, apart from large values.
+    """
+
+    def __init__(
+        self,
+        pieces: AsyncGenerator[bytes, None],
+        status: int,
+        headers: Mapping[str, str],
+        *,
+        length: int | None = None,
+        held_bytes: int = 0,
+    ) -> None:
+        super().__init__(status=status, headers=headers)
+        self.pieces = pieces
+        self.held_bytes = held_bytes
+        self.content_length = length
+
+
+async def one_by_one(pieces: Iterable[bytes]) -> AsyncGenerator[bytes, None]:
+    """Yield pieces, and let other tasks run between them: sending to a fast reader never waits."""
+    for piece in pieces:
+        yield piece
+        await asyncio.sleep(0)
+
+
+def json_response(result: Any) -> web.StreamResponse:
+    """Return a result. If it has a timeline's `version`, that is the ETag."""
+    version = getattr(result, "version", None)
+    return _json(result, 200, _JSON if version is None else {**_JSON, "ETag": f'"{version}"'})
+
+
+def error_response(error: TimeTierError) -> web.StreamResponse:
+    headers, wait_s = dict(_JSON), error.fields.get("retry_after_s")
+    if wait_s or isinstance(error, Unavailable) or (isinstance(error, WriteManyError) and error.unavailable):
+        headers["Retry-After"] = str(math.ceil(wait_s or 1))
+    elif isinstance(error, Unauthorized):
+        headers["WWW-Authenticate"] = "Bearer"
+    elif isinstance(error, WrongMethod):
+        headers["Allow"] = error.allow
+    elif isinstance(error, BadRange):
+        headers["Content-Range"] = f"bytes */{error.fields['limit']}"
+    return _json(problem_of(error), code_of(error)[1], headers)
+
+
+def _json(content: object, status: int, headers: dict[str, str]) -> web.StreamResponse:
+    document = Document(content)
+    if not document.values:
+        return web.Response(status=status, body=document.frame, headers=headers)
+    held_bytes = 3 * len(document.frame)  # whole, in parts, and the part that is being sent
+    return PiecewiseResponse(one_by_one(document.pieces()), status, headers, held_bytes=held_bytes)

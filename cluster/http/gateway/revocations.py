@@ -1,0 +1,144 @@
+"""The subjects that one parent token has revoked: a log in an internal timeline, and `Revocations`, a copy of it.
+
+A derived token carries the version that the log had when it was issued, and is revoked by any later row of its subject.
+So no clock decides, and a subject can sign in again at once.
+
+The write that removes the oldest rows also appends a *floor*: tokens from before that version are refused, whatever
+their subject. They have expired by then, unless a clock is wrong or the log was full. So removal revives nothing.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import time
+from collections import deque
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from ...client.spans import TimelineSpan, read_span
+from ...client.transport.write_requests import WriteRequest
+from ...keys import item_key, timeline_key, timestamp_floor
+from ...messages import APPEND, ERASE, WIPE
+from ...scripting.drive import drive
+from ...timelines.erasures import span_key
+from ..schema.types import MAX_TOKEN_LIFE_S
+
+if TYPE_CHECKING:
+    from ...client.keyed_writes import IdempotencyKey
+    from ...client.store import AsyncStore
+    from ...client.types import Item
+
+MAX_ROWS = 100_000  # each gateway that serves the parent's users has them in memory
+KEPT_S = MAX_TOKEN_LIFE_S + 3_600
+_SEGMENT_ROWS, _SEGMENT_S = 1_000, 3_600
+_PAGE = 1_000
+_CLOSED = 1 << 62  # a floor above all versions
+_INSTANT = timestamp_floor(0)  # of all rows: their ids alone order them
+
+
+class _Row(msgspec.Struct, tag_field="format", tag=1, omit_defaults=True, forbid_unknown_fields=True):
+    """Either the hash of a revoked `subject`, or a `floor`."""
+
+    subject: bytes = b""
+    floor: int = 0
+
+
+@dataclass(slots=True)
+class _Segment:
+    """Consecutive rows that are removed together. `end`, `version`: the key after the last one, and its version."""
+
+    subjects: list[bytes]
+    first_s: float
+    last_s: float = 0.0
+    end: bytes = b""
+    version: int = 0
+
+
+class Revocations:
+    """The log of the parent with this `digest`, as far as `catch_up` has read it. Errors: those of reads and writes."""
+
+    def __init__(self, store: AsyncStore, digest: bytes) -> None:
+        self._store = store
+        self._timeline = timeline_key(b"_timetier", b"revoked-" + digest[:16].hex().encode(), store.buckets)
+        self._revoked_at: dict[bytes, int] = {}  # by the hash of a subject: the version of its last row
+        self._segments: deque[_Segment] = deque()
+        self._floor = 0
+        self._end = b""
+        self._is_trimming = False
+
+    def has_revoked(self, subject: str, issued_at: int) -> bool:
+        """Return whether a token is revoked that was issued at this version of the log."""
+        return issued_at < max(self._floor, self._revoked_at.get(_hash_of(subject), 0))
+
+    async def read_version(self) -> int:
+        """Return the version of the log itself: by that of a copy, an earlier revocation could end a new token."""
+        return (await self._store.read_page(self._timeline, b"", 1)).version
+
+    async def catch_up(self) -> None:
+        """Read the new rows. Oldest first: if some are removed meanwhile, their floor is still to come."""
+        view = self._store.view
+        while True:
+            span = TimelineSpan(self._timeline, self._end, b"", oldest=True)
+            page = await drive(read_span(view, span, _PAGE, view.settings.timeout_s), self._store.carrier)
+            for item in page.items:
+                self._add(item)
+            if page.next is None:
+                return
+
+    async def revoke(self, subject: str, key: IdempotencyKey | None = None) -> None:
+        """End the tokens that a subject has now. First remove the rows that this copy shows to be due."""
+        if not self._is_trimming:
+            self._is_trimming = True
+            try:
+                await self._trim()
+            finally:
+                self._is_trimming = False
+        row = msgspec.msgpack.encode(_Row(subject=_hash_of(subject)))
+        await self._store.write_one(WriteRequest(self._timeline, bytes((APPEND,)), [_INSTANT], [row]), key)
+
+    async def remove_all(self) -> None:
+        """Empty the log of a parent that has ended. A floor stays, for gateways that have not yet heard of that."""
+        if await self.read_version():
+            await self._remove(WIPE, b"", _CLOSED)
+
+    async def _trim(self) -> None:
+        rows, last = sum(len(segment.subjects) for segment in self._segments), None
+        for segment in self._segments:
+            if rows < MAX_ROWS and segment.last_s > time.time() - KEPT_S:
+                break
+            rows, last = rows - len(segment.subjects), segment
+        if last is not None:
+            await self._remove(ERASE, span_key(b"", last.end), max(last.version, self._floor))
+
+    async def _remove(self, kind: int, key: bytes, floor: int) -> None:
+        row = msgspec.msgpack.encode(_Row(floor=floor))
+        await self._store.write_one(WriteRequest(self._timeline, bytes((kind, APPEND)), [key, _INSTANT], [b"", row]))
+        self._raise_floor(floor)
+
+    def _add(self, item: Item) -> None:
+        try:
+            row = msgspec.msgpack.decode(item.value, type=_Row)
+        except msgspec.DecodeError:  # of a later release: it may revoke anybody
+            row = _Row(floor=item.version)
+        written_s = item.written_us / 1e6
+        segment = self._segments[-1] if self._segments else None
+        if segment is None or len(segment.subjects) >= _SEGMENT_ROWS or written_s > segment.first_s + _SEGMENT_S:
+            self._segments.append(segment := _Segment([], written_s))
+        segment.subjects.append(row.subject)
+        segment.last_s = max(segment.last_s, written_s)
+        self._end = segment.end = item_key(item.timestamp, item.id) + b"\x00"
+        self._revoked_at[row.subject] = segment.version = item.version
+        self._raise_floor(row.floor)
+
+    def _raise_floor(self, floor: int) -> None:
+        self._floor = max(self._floor, floor)
+        while self._segments and self._segments[0].version <= self._floor:
+            for subject in self._segments.popleft().subjects:
+                if self._revoked_at.get(subject, 0) <= self._floor:
+                    self._revoked_at.pop(subject, None)
+
+
+def _hash_of(subject: str) -> bytes:
+    return hashlib.sha256(subject.encode()).digest()[:16]

@@ -1,0 +1,92 @@
+"""The calls whose results or errors would name other tables or owners, held to a token's `Rights`."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, cast
+
+from ...client.arguments import checked_limit, table_bytes, timeline_of
+from ...client.catalog.owner_pages import OwnerFacts, OwnersPage, cursor_of, prefix_bytes, token_of
+from ...client.catalog.table_drop import DroppedTable
+from ...client.catalog.table_listing import TableFacts
+from ...client.catalog.table_listing import list_tables as list_named_tables
+from ...errors import InvalidRequest
+from ...keys import owner_bytes, owner_text
+from ...scripting.drive import drive
+from .rights import ALL_TABLES, Rights
+
+if TYPE_CHECKING:
+    from ...client.store import AsyncStore
+    from ...client.table import AsyncTable
+
+
+def open_table(store: AsyncStore, rights: Rights, name: str) -> AsyncTable:
+    """Return `store.table(name)`, after `rights.require`. The store's own error lists all tables."""
+    if ALL_TABLES not in rights.tables and store.view.routing.topology.policy(name) is None:
+        raise InvalidRequest(f"table={name!r} is not configured")
+    return store.table(name)
+
+
+async def list_tables(store: AsyncStore, rights: Rights) -> list[TableFacts]:
+    """Return the token's tables. Sizes tell of all owners: a token for some of them gets zeros, not `exact`."""
+    rights.require(None, "list")
+    if rights.has_all_owners:
+        if ALL_TABLES in rights.tables:
+            return await store.tables()
+        return await drive(list_named_tables(store.view, rights.tables), store.carrier)
+    topology = store.view.routing.topology  # not the data: that a table has any would tell of other owners
+    names = sorted(filter(rights.has_table, {*topology.tables, *rights.tables} - {ALL_TABLES}))
+    facts = [TableFacts(name, topology.policy(name), name in topology.tables, 0, 0, 0, False) for name in names]
+    return [one for one in facts if one.policy is not None]
+
+
+async def drop_table(store: AsyncStore, rights: Rights, name: str, key: str | None = None) -> DroppedTable:
+    """Drop a table, which takes the right to delete for all its owners."""
+    rights.require(name, "delete")
+    if not rights.has_all_owners:
+        raise rights.refusal("a whole table")
+    try:
+        return await store.drop_table(name, idempotency_key=key)
+    except InvalidRequest as error:
+        missing = f"there is no table {name!r}"
+        if ALL_TABLES not in rights.tables and error.message.startswith(missing):  # it goes on with similar names
+            raise InvalidRequest(missing) from None
+        raise
+
+
+async def list_owners(
+    table: AsyncTable, rights: Rights, *, prefix: str | bytes = "", after: str | None = None, limit: int = 1_000
+) -> OwnersPage:
+    """Return a page of those of the token's owners that begin with `prefix`. The owners are bytes."""
+    rights.require(table.name, "list")
+    wanted = prefix_bytes(prefix)
+    if rights.has_all_owners:
+        return await table.owners(prefix=wanted, after=after, limit=limit)
+    if named := [owner for owner in rights.named_owners if owner.startswith(wanted)]:
+        return await _list_named(table, named, after, checked_limit(limit))
+    if not (rights.prefix.startswith(wanted) or rights.has_owner(wanted)):
+        raise rights.refusal(f"those that begin with {owner_text(wanted)}")
+    raw, buckets = table_bytes(table.name), table.store.view.routing.topology.buckets
+    while True:
+        page = await table.owners(prefix=max(wanted, rights.prefix, key=len), after=after, limit=limit)
+        found = [one for one in page.owners if rights.has_owner(owner_bytes(one.owner))]
+        after = page.next
+        if found or after is None:
+            break
+    # The store's page token may show the bucket and the length of another's name: go on behind the last own one.
+    after = after and token_of(timeline_of(raw, found[-1].owner, buckets) + b"\x00", raw)
+    return OwnersPage(found, after)
+
+
+async def _list_named(table: AsyncTable, owners: list[bytes], after: str | None, limit: int) -> OwnersPage:
+    """Look only at the place of each owner: any number of others may begin with its name."""
+    raw, buckets = table_bytes(table.name), table.store.buckets
+    start = cursor_of(after, raw, buckets)
+    found: list[OwnerFacts] = []
+    for timeline, owner in sorted((timeline_of(raw, owner, buckets), owner) for owner in owners):
+        if len(found) == limit:
+            return OwnersPage(found, token_of(timeline, raw))
+        # From the place of an owner without items, the listing would go on through the whole table.
+        if timeline >= start and (await cast("AsyncStore", table.store).read_page(timeline, b"", 1, heads=True)).items:
+            page = await table.owners(prefix=owner, after=token_of(timeline, raw), limit=1)
+            found += [one for one in page.owners if one.owner == owner]
+    return OwnersPage(found, None)

@@ -1,0 +1,129 @@
+"""`TableLimit`: gateways create no table beyond `gateway.max_tables`. Each table costs every node memory and scans.
+
+A table exists from its first item on, so there is no entry that could count it. Instead a gateway *reserves* the name
+before it first writes to a table that is not configured: by a conditional write to one internal timeline, whose log
+orders the reservations of all gateways. Tables with data and reserved names count. A table with data always gets its
+reservation, so a cluster that is over the limit keeps working. A reservation without data is removed by a later one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+from typing import TYPE_CHECKING
+
+from ...client.catalog.table_listing import table_names
+from ...client.transport.write_requests import WriteRequest
+from ...errors import OutcomeUnknown, TimeTierError, TooLarge, Unavailable, VersionConflict
+from ...keys import MAX_BATCH_ITEMS, decode_token, item_key, timeline_key
+from ...messages import DELETE, PUT
+from ...scripting.drive import drive
+
+if TYPE_CHECKING:
+    from ...client.store import AsyncStore
+
+# This owner has the bucket of the tokens in any cluster, so writes depend on no further storage group.
+TABLE, OWNER = b"_timetier", b"tables-97686"
+RESERVED_S = 60.0  # a name stays reserved so long without data: its first write may be under way
+FRESH_S = 5.0  # older copies of the reservations and of the list of tables are read again
+_PAGE = 1_000
+
+
+class TableLimit:
+    """One gateway's copy of the reservations. A write to a table that is among them waits for nothing."""
+
+    def __init__(self, store: AsyncStore, limit: int) -> None:
+        self._store, self._limit = store, limit
+        self._lock = asyncio.Lock()  # for all that follows
+        self._reserved: dict[str, float] = {}  # since when, in seconds since 1970
+        self._version = -1
+        self._with_data: set[str] = set()
+        self._read_at = self._listed_at = -math.inf
+        self._renewal: asyncio.Task[None] | None = None
+
+    async def admit(self, name: str) -> None:
+        """Return once a table may be written. Raises TooLarge or Unavailable."""
+        view = self._store.view
+        if name in view.routing.topology.tables:
+            return
+        now = view.now()
+        if name not in self._reserved:
+            async with self._lock:
+                await self._reserve(name, now)
+        elif now - self._read_at > FRESH_S and (self._renewal is None or self._renewal.done()):
+            self._renewal = asyncio.create_task(self._renew())
+
+    async def close(self) -> None:
+        if self._renewal is not None:
+            self._renewal.cancel()
+            await asyncio.gather(self._renewal, return_exceptions=True)
+
+    @property
+    def _timeline(self) -> bytes:
+        return timeline_key(TABLE, OWNER, self._store.buckets)
+
+    async def _reserve(self, name: str, asked_at: float) -> None:
+        """Reserve a name. Requests that have waited together share the reads that began after they came."""
+        if name not in self._reserved and self._read_at <= asked_at:
+            await self._read()
+        while name not in self._reserved:
+            # While a storage group is away, the reservations alone still bound the number.
+            with contextlib.suppress(Unavailable):
+                await self._list_since(asked_at - FRESH_S)
+            if not self._has_room(name):
+                await self._list_since(asked_at)
+            if not self._has_room(name):
+                raise TooLarge(
+                    f"table {name!r} would be new, and the cluster may have {self._limit} that are not configured: "
+                    "drop one, configure this one, or raise gateway.max_tables",
+                    limit=self._limit,
+                )
+            try:
+                await self._write(name, self._unused())
+            except VersionConflict:  # another gateway has reserved a name
+                await self._read()
+            except OutcomeUnknown as error:  # of the reservation; the caller's write was not sent
+                raise Unavailable(f"the name of table {name!r} can't be reserved", retry_after_s=1.0) from error
+
+    def _has_room(self, name: str) -> bool:
+        counted = self._with_data | (self._reserved.keys() - self._unused())
+        return name in self._with_data or len(counted - self._store.view.routing.topology.tables.keys()) < self._limit
+
+    def _unused(self) -> list[str]:
+        """Return names that had been reserved for long when a listing found no data, as many as a write can remove."""
+        view = self._store.view
+        old = view.wall_s() - (view.now() - self._listed_at) - RESERVED_S
+        unused = [name for name, since in self._reserved.items() if since < old and name not in self._with_data]
+        return unused[: MAX_BATCH_ITEMS - 1]
+
+    async def _write(self, name: str, unused: list[str]) -> None:
+        keys = [item_key(0, one.encode()) for one in (name, *unused)]
+        kinds = bytes([PUT] + [DELETE] * len(unused))
+        request = WriteRequest(self._timeline, kinds, keys, [b""] * len(keys), self._version)
+        self._version = await self._store.write_one(request)
+        self._reserved[name] = self._store.view.wall_s()
+        for one in unused:
+            del self._reserved[one]
+
+    async def _list_since(self, since: float) -> None:
+        if self._listed_at <= since:
+            began = self._store.view.now()
+            self._with_data = await drive(table_names(self._store.view), self._store.carrier)
+            self._listed_at = began
+
+    async def _renew(self) -> None:
+        async with self._lock:
+            with contextlib.suppress(TimeTierError):
+                await self._read()
+
+    async def _read(self) -> None:
+        began = self._store.view.now()
+        first = page = await self._store.read_page(self._timeline, b"", 1)
+        if first.version != self._version:
+            items = list(page.items)
+            while page.next is not None:
+                page = await self._store.read_page(self._timeline, decode_token(page.next), _PAGE)
+                items += page.items
+            self._version, self._reserved = first.version, {one.id.decode(): one.written_us / 1e6 for one in items}
+        self._read_at = began

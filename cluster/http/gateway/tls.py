@@ -1,0 +1,54 @@
+"""The gateway's certificate: its files are checked at the start, and read again when they have been renewed."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import ssl
+from typing import TYPE_CHECKING
+
+from ...errors import ConfigError
+
+if TYPE_CHECKING:
+    from ...config.gateway import GatewayConfig
+
+_log = logging.getLogger(__name__)
+
+
+def server_context(config: GatewayConfig) -> ssl.SSLContext | None:
+    """Return the context for accepting connections, or None without TLS. Raises ConfigError."""
+    if config.tls_cert is None:
+        return None
+    context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
+    try:
+        context.load_cert_chain(config.tls_cert, config.tls_key, password=b"")  # else OpenSSL asks at the terminal
+    except OSError as error:  # includes ssl.SSLError
+        raise ConfigError(
+            f"gateway.tls_cert={config.tls_cert}, gateway.tls_key={config.tls_key} can't be used ({error.strerror}): "
+            "name readable PEM files with a certificate and its key, without a password"
+        ) from None
+    return context
+
+
+class Certificate:
+    """`context` follows the files, as long as they are valid. Raises ConfigError."""
+
+    def __init__(self, config: GatewayConfig) -> None:
+        self._config = config
+        self._stamps = self._read_stamps()
+        self.context = server_context(config)
+
+    def refresh(self) -> None:
+        if (stamps := self._read_stamps()) != self._stamps:
+            self._stamps = stamps
+            try:
+                self.context = server_context(self._config)
+                _log.info("uses the renewed certificate")
+            except ConfigError as error:  # also between the replacement of one file and that of the other
+                _log.warning("keeps its former certificate: %s", error)
+
+    def _read_stamps(self) -> list[tuple[int, int, int]]:
+        with contextlib.suppress(OSError):
+            found = [path.stat() for path in (self._config.tls_cert, self._config.tls_key) if path is not None]
+            return [(one.st_ino, one.st_ctime_ns, one.st_size) for one in found]
+        return []

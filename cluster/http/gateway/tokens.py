@@ -1,0 +1,167 @@
+"""The tokens of a cluster: one internal timeline with an item for each, which holds its `Rights` and its hash.
+
+So they are replicated and moved like all data, and need no Router. No policy applies to an internal table: it does not
+sink, expire, get listed or dropped. Backups leave it out, so a restore can't revive a revoked token: it brings none.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+import secrets
+import time
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from ...client import arguments
+from ...client.times import MICROSECONDS
+from ...client.transport.read_requests import ReadQueries
+from ...client.transport.reads_and_writes import read_pages
+from ...client.types import Item, Page, to_pages
+from ...errors import InvalidRequest, TooLarge, Unavailable, VersionConflict
+from ...keys import decode_token, owner_bytes, timeline_key
+from ...scripting.drive import drive
+from .revocations import Revocations
+from .rights import ALL_TABLES, Rights, check_subject
+
+if TYPE_CHECKING:
+    from ...client.store import AsyncStore
+
+MAX_TOKENS = 10_000  # each gateway has all of them in memory
+MAX_TABLES = 32  # of one token
+TOKEN = re.compile(r"tt_[A-Za-z0-9_-]{43}")
+_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.@:-]{0,63}")
+_TABLE, _OWNER = b"_timetier", b"tokens"
+_PAGE = 1_000
+_ATTEMPTS = 50  # each conflict means that another call has succeeded
+
+
+def digest_of(token: str) -> bytes:
+    """Return the hash of a token. It needs no salt and no slowness: a token has 256 random bits."""
+    return hashlib.sha256(token.encode()).digest()
+
+
+async def create_token(store: AsyncStore, rights: Rights) -> str:
+    """Store a new token with these rights and return it. It also removes the tokens that have expired.
+
+    Raises InvalidRequest, also if the name is taken, TooLarge, and the errors of a write.
+    """
+    _check(store, rights)
+    token = "tt_" + secrets.token_urlsafe(32)
+    key = secrets.token_bytes(32) if "issue" in rights.verbs else b""
+    stored = msgspec.structs.replace(rights, digest=digest_of(token), created=time.time(), signing_key=key)
+    value = msgspec.json.encode(stored)
+    for _ in range(_ATTEMPTS):
+        version, items = await _read_all(store)
+        expired = [item for item in items if (one := _decoded(item)) and one.has_expired(stored.created)]
+        names = {item.id for item in items} - {item.id for item in expired}
+        if rights.name.encode() in names:
+            raise InvalidRequest(f"there is a token {rights.name!r} already: choose another name, or revoke it first")
+        if len(names) >= MAX_TOKENS:
+            raise TooLarge(f"there are {MAX_TOKENS} tokens, which is the limit: revoke some", limit=MAX_TOKENS)
+        buckets = store.view.routing.topology.buckets
+        try:
+            if expired:
+                for parent in map(_decoded, expired):
+                    if parent is not None and parent.signing_key:
+                        await Revocations(store, parent.digest).remove_all()
+                keys = [(_OWNER, 0, item.id) for item in expired]
+                (request,) = arguments.delete_requests(_TABLE, buckets, keys, MICROSECONDS).conditional(version)
+                version = await store.write_one(request)
+            put = arguments.put_request(_TABLE, buckets, (_OWNER, 0, value, rights.name), version, MICROSECONDS)
+            await store.write_one(put)
+        except VersionConflict:
+            continue
+        return token
+    raise Unavailable("other calls keep changing the tokens: try again")
+
+
+async def revoke_token(store: AsyncStore, name: str) -> None:
+    """Remove the token of this name. Raises InvalidRequest if there is none, and the errors of a write."""
+    rights = _decoded(await _find(store, name))
+    buckets = store.view.routing.topology.buckets
+    if rights is not None and rights.signing_key:
+        # As an expired token it is refused, and the next `create_token` removes its log if this call breaks off.
+        ended = msgspec.json.encode(msgspec.structs.replace(rights, expires=0.0))
+        await store.write_one(arguments.put_request(_TABLE, buckets, (_OWNER, 0, ended, name), None, MICROSECONDS))
+        await Revocations(store, rights.digest).remove_all()
+    await store.write_one(arguments.delete_request(_TABLE, buckets, (_OWNER, 0, name), None, MICROSECONDS))
+
+
+async def revoke_subject(store: AsyncStore, name: str, subject: str) -> None:
+    """End the tokens that the token of this name has issued to a subject. Errors: see `revoke_token`."""
+    check_subject(subject)
+    parent = _decoded(await _find(store, name))
+    if parent is None or not parent.signing_key:
+        raise InvalidRequest(f"token {name!r} has no subjects: it was created without --issue")
+    revocations = Revocations(store, parent.digest)
+    await revocations.catch_up()
+    await revocations.revoke(subject)
+
+
+async def read_tokens(store: AsyncStore) -> tuple[int, list[Rights]]:
+    """Return a version of the timeline, and all tokens by name, as of that version or later. Raises Unavailable."""
+    version, items = await _read_all(store)
+    return version, [rights for rights in map(_decoded, reversed(items)) if rights]
+
+
+async def read_version(store: AsyncStore) -> int:
+    """Return the version of the timeline. Raises Unavailable."""
+    return (await _read_page(store, b"", 1)).version
+
+
+async def _find(store: AsyncStore, name: str) -> Item:
+    _check_name(name)
+    for item in (await _read_all(store))[1]:
+        if item.id == name.encode():
+            return item
+    raise InvalidRequest(f"there is no token {name!r}: `timetier token list` shows those that exist")
+
+
+def _check_name(name: str) -> None:
+    if name.startswith("ttd_") and not _NAME.fullmatch(name):
+        raise InvalidRequest("that is a derived token: pass the name of its parent, and --subject")
+    if TOKEN.search(name):
+        raise InvalidRequest("that is a token: pass its name, which `timetier token list` shows")
+    if not _NAME.fullmatch(name):
+        raise InvalidRequest(f"name={name!r}: use 1 to 64 of A-Z a-z 0-9 _ . @ : - and begin with a letter or digit")
+
+
+def _check(store: AsyncStore, rights: Rights) -> None:
+    _check_name(rights.name)
+    if not rights.has_all_owners:
+        owner_bytes(rights.owner or rights.prefix)
+    if len(rights.tables) > MAX_TABLES:
+        raise TooLarge(f"a token is for at most {MAX_TABLES} tables, or for all: '{ALL_TABLES}'", limit=MAX_TABLES)
+    for table in rights.tables:
+        if table != ALL_TABLES:
+            arguments.table_bytes(table)
+            store.view.routing.policy(table)
+
+
+def _decoded(item: Item) -> Rights | None:
+    """Return a stored token; None if a later release wrote it and this one can't tell what it allows."""
+    try:
+        return msgspec.json.decode(item.value, type=Rights)
+    except msgspec.DecodeError:
+        return None
+
+
+async def _read_all(store: AsyncStore) -> tuple[int, list[Item]]:
+    first = page = await _read_page(store, b"", _PAGE)
+    items = list(page.items)
+    while page.next is not None:
+        page = await _read_page(store, decode_token(page.next), _PAGE)
+        items += page.items
+    return first.version, items
+
+
+async def _read_page(store: AsyncStore, bound: bytes, limit: int) -> Page:
+    """Read a page past the store's lanes, in which the requests of a busy gateway wait."""
+    view = store.view
+    queries = ReadQueries([timeline_key(_TABLE, _OWNER, view.routing.topology.buckets)], [bound], [limit])
+    pages = await drive(read_pages(view, queries, view.settings.timeout_s, own=True), store.carrier)
+    if pages.errors:
+        raise pages.errors[0]
+    return to_pages(pages)[0]

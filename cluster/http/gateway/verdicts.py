@@ -1,0 +1,218 @@
+"""`Verdicts`: which tokens a gateway accepts at this moment.
+
+It keeps a copy of all tokens, whose age counts from the start of the read that confirmed it. Once the copy is a second
+old, the next request has it confirmed in the background: by one small read, unless the tokens have changed. A copy that
+is too old to trust makes requests wait for a read, and fail if that fails.
+
+An unknown token may have been created just now, so it waits for a read that began after it came. All share one read at
+a time, with a gap between two, and nothing is remembered of unknown tokens: a flood costs neither memory nor storage.
+
+A derived token needs its parent, and the copy of that parent's revocations, which is kept fresh in the same way.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import time
+from collections import OrderedDict
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, NamedTuple
+
+from ...errors import TimeTierError, Unauthorized, Unavailable
+from .derived_tokens import looks_derived, verify
+from .revocations import Revocations
+from .rights import DerivedRights, Rights
+from .tokens import TOKEN, digest_of, read_tokens, read_version
+
+if TYPE_CHECKING:
+    from ...client.store import AsyncStore
+
+_log = logging.getLogger(__name__)
+
+TRUST_S = 4.0  # users are promised 5
+RENEW_S = 1.0
+GAP_S = 0.05  # between the starts of two reads
+MAX_WAITING = 4_000  # for a read: requests with unknown tokens, and as many with known ones
+VERIFIED_CHARACTERS = 2 << 20  # of the derived tokens whose signatures are remembered: some 6,000
+_REFUSED = "the token is unknown, revoked or expired: `timetier token create` makes one"
+_REVOKED = "the token is unknown or revoked: ask its issuer for a new one"
+_EXPIRED = "the token has expired: ask its issuer for a new one"
+
+
+class _Freshness:
+    """The age of a copy of `what`, and the shared calls of `update` that renew it."""
+
+    def __init__(self, what: str, update: Callable[[], Awaitable[None]], now: Callable[[], float]) -> None:
+        self._what = what
+        self._update = update
+        self._now = now
+        self._as_of = self._began = -math.inf  # start of the last read that succeeded, and of the last read
+        self._waiting = {True: 0, False: 0}  # by whether their token is known
+        self._is_failing = False
+        self.reading: asyncio.Task[bool] | None = None
+
+    async def refresh(self) -> None:
+        now = self._now()
+        if now - self._as_of > RENEW_S:
+            self.current_read()
+            await self.read_since(now - TRUST_S, is_known=True)
+
+    async def read_since(self, since: float, *, is_known: bool) -> None:
+        """Wait until the copy is confirmed by a read that began after `since`, however long that takes."""
+        while self._as_of <= since:
+            if self._waiting[is_known] >= MAX_WAITING:
+                raise Unavailable("too many requests wait for the check of their tokens", retry_after_s=1.0)
+            self._waiting[is_known] += 1
+            try:
+                is_read = await asyncio.shield(self.current_read())
+            finally:
+                self._waiting[is_known] -= 1
+            if not is_read:  # without the cause, which names nodes: the caller may be anybody
+                raise Unavailable("the token can't be checked, since the store does not answer", retry_after_s=1.0)
+
+    def current_read(self) -> asyncio.Task[bool]:
+        if self.reading is None or self.reading.done():
+            self.reading = asyncio.create_task(self._read())
+        return self.reading
+
+    async def _read(self) -> bool:
+        """Bring the copy up to date. Returns whether that succeeded."""
+        await asyncio.sleep(max(0.0, self._began + GAP_S - self._now()))
+        self._began = self._now()
+        try:
+            await self._update()
+        except TimeTierError as error:
+            if not self._is_failing:
+                _log.warning("%s can't be read, so requests are refused until they can: %s", self._what, error)
+            self._is_failing = True
+            return False
+        self._as_of, self._is_failing = self._began, False
+        return True
+
+
+class _Family(NamedTuple):
+    revocations: Revocations
+    freshness: _Freshness
+
+
+class Verdicts:
+    """The tokens of the cluster of `store`, for its event loop. It reads nothing while nobody asks."""
+
+    def __init__(self, store: AsyncStore, now: Callable[[], float] = time.monotonic) -> None:
+        self._store = store
+        self._now = now
+        self._known: dict[bytes, Rights] = {}  # by digest
+        self._parents: dict[str, Rights] = {}  # those of them that may issue, by name
+        self._version = -1
+        self._freshness = _Freshness("the tokens", self._update, now)
+        self._families: dict[bytes, _Family] = {}  # by the parent's digest
+        self._verified: OrderedDict[str, DerivedRights] = OrderedDict()  # oldest first
+        self._verified_characters = 0
+        self._listeners: dict[Rights, set[Callable[[], object]]] = {}
+        self._telling: asyncio.Task[None] | None = None
+
+    async def check(self, token: str) -> Rights:
+        """Return the rights of a token. Raises Unauthorized, or Unavailable if the tokens can't be read."""
+        if not TOKEN.fullmatch(token):
+            derived = self._verified.get(token) or await self._verify(token)
+            await self.confirm(derived)
+            return derived
+        digest = digest_of(token)
+        if digest in self._known:
+            await self._freshness.refresh()
+        else:
+            await self._freshness.read_since(self._now(), is_known=False)
+        rights = self._known.get(digest)
+        if rights is None or rights.has_expired(time.time()):
+            raise Unauthorized(_REFUSED)
+        return rights
+
+    async def confirm(self, rights: Rights) -> None:
+        """Check a token again: after a slow body, before events are sent. Raises like `check`, and rarely waits."""
+        await self._freshness.refresh()
+        if isinstance(rights, DerivedRights) and rights.family in self._known:
+            await self.refresh_revocations(rights)
+        if why := self._why_ended(rights):
+            raise Unauthorized(why)
+
+    def revocations_of(self, rights: Rights) -> Revocations:
+        """Return this gateway's copy of the revocations in a token's family."""
+        return self._family(rights).revocations
+
+    async def refresh_revocations(self, rights: Rights) -> None:
+        """Wait until that copy can be trusted. Raises Unavailable."""
+        await self._family(rights).freshness.refresh()
+
+    def on_end(self, rights: Rights, callback: Callable[[], object]) -> Callable[[], None]:
+        """Call `callback` once, when the token is found revoked or expired. Returns a function that cancels this.
+
+        It is for idle streams, and can't tell while the tokens can't be read: `confirm` guards what is sent.
+        """
+        callbacks = self._listeners.setdefault(rights, set())
+        callbacks.add(callback)
+        if self._telling is None or self._telling.done():
+            self._telling = asyncio.create_task(self._tell_listeners())
+        return lambda: callbacks.discard(callback)
+
+    async def close(self) -> None:
+        """End the work in the background. Call it after the last request."""
+        reads = [family.freshness.reading for family in self._families.values()]
+        tasks = [task for task in (self._telling, self._freshness.reading, *reads) if task is not None]
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    async def _verify(self, token: str) -> DerivedRights:
+        """Check the signature of a derived token, and remember it for its next requests."""
+        if not looks_derived(token):
+            raise Unauthorized(_REFUSED if token else "no token: send the header `Authorization: Bearer TOKEN`")
+        if (rights := verify(token, self._parents)) is None:  # its parent may be new
+            await self._freshness.read_since(self._now(), is_known=False)
+            if (rights := verify(token, self._parents)) is None:
+                raise Unauthorized(_REVOKED)
+        if token not in self._verified:
+            self._verified[token] = rights
+            self._verified_characters += len(token)
+        while self._verified_characters > VERIFIED_CHARACTERS:
+            self._verified_characters -= len(self._verified.popitem(last=False)[0])
+        return rights
+
+    def _why_ended(self, rights: Rights) -> str:
+        """Return why the copies refuse a token; "" if they don't."""
+        stored, now_s = self._known.get(rights.family), time.time()
+        is_gone = stored is None or stored.has_expired(now_s)
+        if not isinstance(rights, DerivedRights):
+            return _REFUSED if is_gone else ""
+        if rights.has_expired(now_s):
+            return _EXPIRED
+        return _REVOKED if is_gone or self.revocations_of(rights).has_revoked(rights.subject, rights.issued_at) else ""
+
+    def _family(self, rights: Rights) -> _Family:
+        if rights.family not in self._families:
+            revocations = Revocations(self._store, rights.family)
+            freshness = _Freshness(f"the revocations of token {rights.name!r}", revocations.catch_up, self._now)
+            self._families[rights.family] = _Family(revocations, freshness)
+        return self._families[rights.family]
+
+    async def _update(self) -> None:
+        if await read_version(self._store) != self._version:
+            self._version, tokens = await read_tokens(self._store)
+            self._known = {rights.digest: rights for rights in tokens}
+            self._parents = {rights.name: rights for rights in tokens if rights.signing_key}
+        for digest, (_, freshness) in list(self._families.items()):
+            if digest not in self._known and (freshness.reading is None or freshness.reading.done()):
+                del self._families[digest]
+
+    async def _tell_listeners(self) -> None:
+        while self._listeners:
+            copies = {self._family(rights).freshness for rights in self._listeners if isinstance(rights, DerivedRights)}
+            reads = [freshness.current_read() for freshness in (self._freshness, *copies)]
+            await asyncio.wait(reads, timeout=RENEW_S)  # tokens expire during a slow read, too
+            for rights, callbacks in list(self._listeners.items()):
+                if not callbacks or self._why_ended(rights):
+                    del self._listeners[rights]
+                    while callbacks:
+                        asyncio.get_running_loop().call_soon(callbacks.pop())
+            await asyncio.sleep(RENEW_S)

@@ -1,0 +1,152 @@
+"""Errors over HTTP: the code and status of each, its JSON, and the way back to the Python error (*pure*).
+
+After a status of 4xx or 503 a write was not applied (a table may be partly dropped). After any other it may have been.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Annotated, Any
+
+from msgspec import UNSET, Meta, Struct, UnsetType
+
+from ...errors import (
+    Corrupt,
+    Forbidden,
+    InvalidRequest,
+    ItemExists,
+    OutcomeUnknown,
+    Rejected,
+    TimeTierError,
+    TooLarge,
+    Unauthorized,
+    Unavailable,
+    VersionConflict,
+    WriteManyError,
+)
+from . import results, types
+
+_MESSAGE_CHARS = 2_000  # a message may quote the request
+
+
+class NoItem(Rejected):
+    """There is no item with this timestamp and id."""
+
+
+class NoRoute(InvalidRequest):
+    """The gateway has no such path."""
+
+
+class WrongMethod(InvalidRequest):
+    """The path does not take this method. `allow`: those that it takes."""
+
+    allow: str = ""
+
+
+class BadRange(InvalidRequest):
+    """The value has no byte in the `Range`. `limit`: its length."""
+
+
+class RateLimited(Unavailable):
+    """The token is over one of its limits. Surely not applied: retry later."""
+
+
+class SlowRequest(Unavailable):
+    """The request did not arrive in time. Surely not applied."""
+
+
+CODES: dict[type[TimeTierError], tuple[str, int]] = {
+    InvalidRequest: ("invalid_request", 400),
+    Rejected: ("rejected", 400),
+    Unauthorized: ("unauthorized", 401),
+    Forbidden: ("forbidden", 403),
+    NoItem: ("no_item", 404),
+    NoRoute: ("no_route", 404),
+    WrongMethod: ("wrong_method", 405),
+    SlowRequest: ("slow_request", 408),
+    VersionConflict: ("version_conflict", 412),
+    ItemExists: ("item_exists", 412),
+    TooLarge: ("too_large", 413),
+    BadRange: ("bad_range", 416),
+    RateLimited: ("rate_limited", 429),
+    WriteManyError: ("write_many", 500),
+    Corrupt: ("corrupt", 500),
+    TimeTierError: ("internal", 500),
+    Unavailable: ("unavailable", 503),
+    OutcomeUnknown: ("outcome_unknown", 504),
+}
+_KINDS = {code: kind for kind, (code, _) in CODES.items()}
+_FIELDS = ("retry_after_s", "version", "limit", "file", "offset", "warnings")
+
+
+class Problem(Struct):
+    """An error. `version`: one that the timeline has reached. `limit`: the one that was exceeded.
+
+    `file`, `offset`: a damaged block. `results`: of a batch, the outcome of each of its parts.
+    `warnings`: of a batch that was written in part.
+    """
+
+    code: Annotated[str, Meta(extra_json_schema={"enum": list(_KINDS)})]
+    message: str
+    retry_after_s: float | UnsetType = UNSET
+    version: int | UnsetType = UNSET
+    limit: int | UnsetType = UNSET
+    file: str | UnsetType = UNSET
+    offset: int | UnsetType = UNSET
+    results: list[Outcome] | UnsetType = UNSET
+    warnings: types.Warnings = UNSET
+
+
+class Outcome(Struct):
+    """One part of a batch that failed in part. It has one of these fields, or none for an item that does not exist."""
+
+    error: Problem | UnsetType = UNSET
+    version: int | UnsetType = UNSET
+    appended: types.Appended | UnsetType = UNSET
+    item: types.Item | UnsetType = UNSET
+    page: types.Page | UnsetType = UNSET
+
+
+def code_of(error: TimeTierError) -> tuple[str, int]:
+    """Return the code and the status of an error."""
+    return next(CODES[kind] for kind in type(error).__mro__ if kind in CODES)
+
+
+def problem_of(error: TimeTierError) -> Problem:
+    """Return the JSON type of an error."""
+    fields = {name: value for name in _FIELDS if (value := error.fields.get(name)) is not None}
+    if error.fields.get("results"):
+        fields["results"] = list(map(_outcome_of, error.fields["results"]))
+    message = error.message[:_MESSAGE_CHARS].encode(errors="backslashreplace").decode()
+    return Problem(code_of(error)[0], message, **fields)
+
+
+def error_of(problem: Problem, result_of: Callable[[Any], Any] = lambda result: result) -> TimeTierError:
+    """Return the Python error. `result_of` converts each `types.Appended`, `Item` or `Page` among its `results`."""
+    fields = {name: value for name in _FIELDS if (value := getattr(problem, name)) is not UNSET}
+    if problem.results is not UNSET:
+        fields["results"] = [_result(outcome, result_of) for outcome in problem.results]
+    return _KINDS.get(problem.code, TimeTierError)(problem.message, **fields)
+
+
+def _outcome_of(result: Any) -> Outcome:
+    if result is None:
+        return Outcome()
+    if isinstance(result, TimeTierError):
+        return Outcome(error=problem_of(result))
+    if isinstance(result, int):
+        return Outcome(version=result)
+    if hasattr(result, "items"):
+        return Outcome(page=results.page(result))
+    if hasattr(result, "value"):
+        return Outcome(item=results.item(result))
+    return Outcome(appended=results.appended(result))
+
+
+def _result(outcome: Outcome, result_of: Callable[[Any], Any]) -> Any:
+    if outcome.error is not UNSET:
+        return error_of(outcome.error)
+    if outcome.version is not UNSET:
+        return outcome.version
+    found = outcome.appended or outcome.item or outcome.page
+    return result_of(found) if found else None

@@ -1,0 +1,302 @@
+"""Identity of a node's data folder: whose data it holds, and how often it was opened.
+
+A replica's votes are promises, so it may vote only if the folder surely is its own and complete.
+`IDENTITY` (JSON, with a checksum) names the cluster, the node, the incarnation and the boot:
+
+- `incarnation` changes after a loss of data. `boot` is durably incremented at every start, before anything is sent, so
+  that no two lives of a replica ever use one ballot. A random `token` beside it distinguishes two starts with the same
+  boot number: one of the folder, one of a copy of it. `past` lists the earlier lives, by which a peer recognizes
+  whether a folder is the one that it saw last, or an older copy.
+- `learning` means that the data was lost: the replica must not vote before it has copied everything from its peers.
+  With incarnation 0 it has not even begun to copy, and the contents of the folder are ignored.
+- `formatted` means that the Router knows of the folder. A folder that was formatted but not yet acknowledged holds
+  no promise, because a replica votes only afterwards; so if such a folder is lost, it may be formatted again. A
+  replica whose acknowledged folder is lost could break promises that it has forgotten: it is refused, or starts
+  as a learner.
+
+A lock on `LOCK` keeps two processes from opening one folder. The kernel releases it when its holder ends, however it
+ends.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import json
+import os
+import secrets
+import threading
+import zlib
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+from ..errors import TimeTierError
+from ..gates import GatedFormat
+from ..support.durable_file import TEMPORARY_SUFFIX, make_folder_durably, write_durably
+from ..version import FIRST_CLUSTER_VERSION
+from .lives import PAST_LIVES
+
+# 2 had no deleted spans (`erasures.py`), 3 no timelines without a log (`upkeep/old_entries.py`), 4 neither receipts
+# (`state/receipts.py`) nor large values (`heads.py`), 5 no offers (`paxos/round_zero.py`).
+# A folder has the format of its cluster's version, at least.
+FORMATS = GatedFormat({1: 5, 2: 6})
+OLDEST_FORMAT = 2
+TOKEN_BITS = 20
+IDENTITY_FILE = "IDENTITY"
+LOCK_FILE = "LOCK"
+
+_FIELDS: dict[str, type] = {
+    "format": int,
+    "cluster_id": str,
+    "node": str,
+    "incarnation": int,
+    "boot": int,
+    "token": int,
+    "past": list,
+    "formatted": bool,
+    "learning": bool,
+}
+
+
+class Refused(TimeTierError):
+    """A data folder must not be used as it is; the message says why and how to fix it."""
+
+
+class FolderLocked(Refused):
+    """Another process has the folder open. It may be about to exit: retry for a few seconds."""
+
+
+class FolderGone(Refused):
+    """The folder was removed while it was being opened. Check again what is there."""
+
+
+class Identity:
+    """An open data folder. Holds its lock until `close`.
+
+    `cluster_id`, `node`: its owner. `incarnation`, `boot`, `token`, `past`, `learning`: see the module.
+    `formatted`: the Router knows of it. `fresh`: it was formatted by this start.
+    `format`: the newest in which anything may be stored here. Releases that don't know it refuse the folder.
+    """
+
+    _random_bits: Callable[[int], int] = staticmethod(secrets.randbits)
+
+    def __init__(self, folder: Path, lock: int, fields: dict[str, Any], *, fresh: bool) -> None:
+        self.folder = folder
+        self.format: int = max(fields["format"], FORMATS.at(FIRST_CLUSTER_VERSION))
+        self.cluster_id: str = fields["cluster_id"]
+        self.node: str = fields["node"]
+        self.incarnation: int = fields["incarnation"]
+        self.boot: int = fields["boot"]
+        self.token: int = fields["token"]
+        self.past: list[int] = fields["past"]
+        self.formatted: bool = fields["formatted"]
+        self.learning: bool = fields["learning"]
+        self.fresh = fresh
+        self._lock: int | None = lock
+        self._changing = threading.Lock()  # the node's actor and its service change it from different threads
+
+    @property
+    def life_number(self) -> int:
+        """Number of this life in its incarnation: it grows with `boot`, and differs from that of any copy."""
+        return self.boot << TOKEN_BITS | self.token
+
+    @property
+    def cluster_version(self) -> int:
+        """The cluster version that has brought the folder's format."""
+        return max(since for since, number in FORMATS.numbers.items() if number <= self.format)
+
+    def begin_life(self) -> None:
+        """Begin the next life, durably. Raises OSError."""
+        with self._change():
+            self._next_life()
+
+    def lose_data(self) -> None:
+        """Mark the folder's contents durably as lost, for all later lives too. Raises OSError."""
+        with self._change():
+            self.incarnation, self.learning = 0, True
+
+    def begin_incarnation(self, incarnation: int) -> None:
+        """Begin the first life of a new incarnation that no peer has seen, durably, as a learner. Raises OSError."""
+        with self._change():
+            self.incarnation, self.boot, self.learning = incarnation, 0, True
+            self._next_life()
+
+    def end_learning(self) -> None:
+        """Record durably that everything was copied and verified: the replica may vote. Raises OSError."""
+        with self._change():
+            self.learning = False
+
+    def mark_formatted(self) -> None:
+        """Record durably that the Router knows of this folder. Raises OSError."""
+        with self._change():
+            self.formatted = True
+
+    def raise_format(self, cluster_version: int) -> None:
+        """Give the folder the format of this cluster version durably, unless it has a later one. Raises OSError."""
+        if FORMATS.at(cluster_version) > self.format:
+            with self._change():
+                self.format = FORMATS.at(cluster_version)
+
+    def close(self) -> None:
+        """Release the folder."""
+        if self._lock is not None:
+            os.close(self._lock)
+            self._lock = None
+
+    def _next_life(self) -> None:
+        self.past = [*self.past, self.life_number][-PAST_LIVES:] if self.boot else []
+        self.boot += 1
+        self.token = self._random_bits(TOKEN_BITS)
+
+    @contextmanager
+    def _change(self) -> Iterator[None]:
+        """Make the changes of the block durable. An OSError undoes them, in memory and on disk.
+
+        A life that never began would otherwise take the place of a real one in `past`, by which the peers recognize
+        this folder.
+        """
+        with self._changing:
+            before = self._fields()
+            yield
+            if self._fields() == before:
+                return
+            try:
+                self._save()
+            except OSError:
+                for name, value in before.items():
+                    setattr(self, name, value)
+                raise
+
+    def _save(self) -> None:
+        body = self._fields()
+        text = json.dumps({**body, "crc": _checksum(body)}, indent=1) + "\n"
+        write_durably(self.folder / IDENTITY_FILE, text.encode())
+
+    def _fields(self) -> dict[str, Any]:
+        return {name: getattr(self, name) for name in _FIELDS}
+
+
+def has_identity(folder: Path) -> bool:
+    """Return whether `folder` has been formatted. Raises OSError if the disk fails."""
+    try:
+        (folder / IDENTITY_FILE).lstat()
+    except (FileNotFoundError, NotADirectoryError):
+        return False
+    return True
+
+
+def open_identity(folder: Path, cluster_id: str, node: str, *, may_format: bool, may_learn: bool = False) -> Identity:
+    """Open the data folder of `node` for one life: increment its boot number durably.
+
+    An empty or missing folder is formatted (incarnation 1, boot 1) if `may_format`; else, if `may_learn`, it becomes
+    that of a learner (incarnation 0). Raises FolderLocked while another process has it open, Refused if the folder
+    is not usable for this node, FolderGone if it is removed meanwhile, OSError if the disk fails.
+    """
+    if not (may_format or may_learn) and not has_identity(folder) and _is_empty(folder):
+        raise Refused(
+            f"data folder {folder} is empty, but {node} has been formatted before: it must not vote, since it could "
+            "break promises that it has lost. Restore the folder, or mount the disk that holds it"
+        )
+    make_folder_durably(folder)
+    try:
+        lock = _lock_folder(folder)
+        try:
+            identity = _read_or_format(folder, lock, cluster_id, node, learning=not may_format)
+            identity.begin_life()
+        except BaseException:
+            os.close(lock)
+            raise
+    except FileNotFoundError:
+        raise FolderGone(f"data folder {folder} was removed while it was being opened") from None
+    return identity
+
+
+def first_fields(cluster_id: str, node: str, *, learning: bool) -> dict[str, Any]:
+    """Return the identity of a new folder. `learning`: its data was lost, and is fetched from the peers."""
+    return {
+        "format": FORMATS.at(FIRST_CLUSTER_VERSION),
+        "cluster_id": cluster_id,
+        "node": node,
+        "incarnation": 0 if learning else 1,
+        "boot": 0,
+        "token": 0,
+        "past": [],
+        "formatted": False,
+        "learning": learning,
+    }
+
+
+def _read_or_format(folder: Path, lock: int, cluster_id: str, node: str, *, learning: bool) -> Identity:
+    if has_identity(folder):
+        fields = _read(folder / IDENTITY_FILE)
+        for name, mine in (("cluster_id", cluster_id), ("node", node)):
+            if fields[name] != mine:
+                raise Refused(
+                    f"data folder {folder} belongs to another {name.replace('_id', '')}: its {name} is "
+                    f"{fields[name]}, not {mine}. Configure the right data folder"
+                )
+        return Identity(folder, lock, fields, fresh=False)
+    if not _is_empty(folder):
+        raise Refused(
+            f"data folder {folder} holds files but no {IDENTITY_FILE}: it is not a folder of {node}, or it is damaged. "
+            "Restore the file from a copy, or choose an empty folder"
+        )
+    return Identity(folder, lock, first_fields(cluster_id, node, learning=learning), fresh=True)
+
+
+def _read(path: Path) -> dict[str, Any]:
+    try:
+        body = json.loads(path.read_bytes())
+    except ValueError as error:
+        raise Refused(f"{path} is damaged ({error}): restore it from a copy") from None
+    if not isinstance(body, dict):
+        raise Refused(f"{path} is damaged (no JSON object): restore it from a copy")
+    version, newest = body.get("format"), FORMATS.newest
+    if isinstance(version, int) and not OLDEST_FORMAT <= version <= newest:
+        other = "a newer" if version > newest else "an earlier"
+        raise Refused(
+            f"{path} has format {version}, but this version reads formats {OLDEST_FORMAT} to {newest}: use {other} "
+            "TimeTier"
+        )
+    crc = body.pop("crc", None)
+    wrong = [name for name, kind in _FIELDS.items() if type(body.get(name)) is not kind]
+    if wrong or crc != _checksum(body):
+        detail = f"fields {', '.join(wrong)}" if wrong else "wrong checksum"
+        raise Refused(f"{path} is damaged ({detail}): restore it from a copy")
+    return {name: body[name] for name in _FIELDS}
+
+
+def is_in_use(folder: Path) -> bool:
+    """Return whether a running node has this folder open. Raises OSError."""
+    with (folder / LOCK_FILE).open("rb") as lock:
+        try:
+            fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return True
+    return False
+
+
+def _checksum(body: dict[str, Any]) -> int:
+    return zlib.crc32(json.dumps(body, sort_keys=True).encode())
+
+
+def _lock_folder(folder: Path) -> int:
+    descriptor = os.open(folder / LOCK_FILE, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        os.close(descriptor)
+        raise FolderLocked(f"data folder {folder} is open in another process: stop that one first") from None
+    except OSError:
+        os.close(descriptor)
+        raise
+    return descriptor
+
+
+def _is_empty(folder: Path) -> bool:
+    """Return whether nothing was ever stored: a lock file and an unfinished identity file don't count."""
+    if not folder.exists():
+        return True
+    ignored = {LOCK_FILE, IDENTITY_FILE + TEMPORARY_SUFFIX}
+    return all(path.name in ignored for path in folder.iterdir())

@@ -1,0 +1,241 @@
+"""The cluster's topology: epoch, groups, nodes, tables. Pure data, distributed by the Router."""
+
+from __future__ import annotations
+
+import msgspec
+
+from ..cold_placement import ColdPlacement, ObjectPrefix, lowest_free, name_of
+from ..errors import InvalidRequest
+from ..keys import digest_seed, is_internal, is_parts_table, main_table
+from ..version import FIRST_CLUSTER_VERSION
+from .address import Address
+from .cold_rebalancing import ColdRebalancing, resized
+from .rebalancing import Rebalancing
+
+FORMAT = 3  # of this document and of the data folders; a node rejects a greater one
+SCALED_FORMAT = 2  # of a cluster without `cold_placements`: its cold groups are on disks, and numbered from 0
+FIRST_FORMAT = 1  # of a cluster whose numbers of groups have never changed: earlier versions can serve it
+
+
+BEGINNING, COPYING = "beginning", "copying"
+
+
+class Restoring(msgspec.Struct, frozen=True):
+    """A restore from a backup, in progress.
+
+    `restore`: its name. `phase`: `BEGINNING` until every storage replica was found empty, then `COPYING`.
+    """
+
+    restore: str
+    phase: str
+
+
+class TablePolicy(msgspec.Struct, frozen=True):
+    """Policy of one table. Durations are in units of its timestamps (`per_second` of them make a second).
+
+    `cold_after`, `window`: units. `retention`: units, or 0 for no limit. `keep_last`: items of each timeline, or 0 for
+    no limit. `idle_after`: units without a write after which a timeline is deleted, or 0 for never.
+    `max_ahead`, `max_behind`: units by which the time of a written item may differ from now, or 0 for no limit.
+    """
+
+    per_second: int
+    cold_after: int
+    window: int
+    retention: int = 0
+    keep_last: int = 0
+    idle_after: int = 0
+    max_ahead: int = 0
+    max_behind: int = 0
+
+    def for_parts(self) -> TablePolicy:
+        """Return the policy of this table's parts table.
+
+        Parts sink when items do, but only the collector deletes them. Their windows are short, since the sink holds a
+        window in memory, and rewrites all of it to remove one value.
+        """
+        return TablePolicy(self.per_second, self.cold_after, window=1)
+
+
+class Topology(msgspec.Struct, frozen=True):
+    """One version of the cluster's topology. `epoch` grows with each change.
+
+    Node names are `storage-G-R`, `cache-G-N` and `cold-G-R` (group, replica or number).
+    `default_table`: policy of tables that are not listed, or None if only listed ones exist.
+    `secret`: shared by all members, hex; used for the direct carrier's challenge and response.
+    `other_secret`: accepted by nodes too, while the secret is rotated. `seed`: see `digest_seed`.
+    `config`: the configuration in force, see `Config.for_nodes`; a node applies it when it starts.
+    `restoring`: while it is set, reads and writes are rejected.
+    `growth`: the last state of a change of the number of storage groups; while it lasts, `storage_groups` counts the
+    groups that are to be removed, and those that are being filled. Likewise `cold_growth` and `cold_groups`.
+    `cold_placements`: the numbers of the cold groups, and where they store; () for groups on disks from 0 up.
+    `map_checksum`: of the static map that the cluster was created with; `static_map`: that map, b"" if it is
+    the one that ships with the package (too large to be sent around).
+    `cluster_version`: decides which gates are open; see `version.py`.
+    """
+
+    cluster_id: str
+    namespace: str
+    epoch: int
+    buckets: int
+    storage_groups: int
+    storage_replicas: int
+    cold_groups: int
+    cold_replicas: int
+    cold_disks: int
+    cache_nodes: int  # per storage group
+    tables: dict[str, TablePolicy]
+    default_table: TablePolicy | None
+    addresses: dict[str, Address]
+    secret: str
+    map_checksum: str = ""
+    static_map: bytes = b""
+    format: int = FIRST_FORMAT
+    restoring: Restoring | None = None
+    growth: Rebalancing | None = None
+    cold_growth: ColdRebalancing | None = None
+    other_secret: str = ""
+    seed: int | None = None
+    config: str = ""
+    cold_placements: tuple[ColdPlacement, ...] = ()
+    cluster_version: int = FIRST_CLUSTER_VERSION
+
+    @property
+    def digest_seed(self) -> int:
+        """The seed of timeline digests. It outlasts a rotation of the secret, since version caches are built on it."""
+        return digest_seed(self.secret) if self.seed is None else self.seed
+
+    @property
+    def first_cold_groups(self) -> int:
+        """The number of cold groups that places blocks whose links name no group."""
+        return self.cold_groups if self.cold_growth is None else self.cold_growth.first
+
+    @property
+    def placements(self) -> tuple[ColdPlacement, ...]:
+        """The placements of all cold groups, by their numbers: one, or two during a move to another store."""
+        return self.cold_placements or (ColdPlacement(0, self.cold_groups),)
+
+    @property
+    def all_cold_groups(self) -> list[int]:
+        """The cold groups that have nodes, in increasing order."""
+        return [group for placement in self.placements for group in placement.numbers]
+
+    @property
+    def used_cold_groups(self) -> list[int]:
+        """The cold groups that may have files, in increasing order: the nodes of others are only starting."""
+        growth = self.cold_growth
+        return self.all_cold_groups if growth is None else sorted({*growth.before_groups, *growth.goal_groups})
+
+    @property
+    def goal_cold_groups(self) -> range:
+        """The cold groups that get new blocks, and that all others move to."""
+        return range(self.cold_groups) if self.cold_growth is None else self.cold_growth.goal_groups
+
+    @property
+    def goal_prefix(self) -> ObjectPrefix | None:
+        """Where new blocks are stored; None: on disks."""
+        return self.prefix_of(self.goal_cold_groups.start)
+
+    def is_leaving(self, group: int) -> bool:
+        """Return whether a cold group takes no new files: it is to be removed, or blocks were not ordered there yet."""
+        return self.cold_growth is not None and group not in self.cold_growth.goal_groups
+
+    def prefix_of(self, group: int) -> ObjectPrefix | None:
+        """Return the prefix in an object store under which a cold group stores; None for disks, or no such group."""
+        return next((placement.prefix for placement in self.cold_placements if group in placement.numbers), None)
+
+    @property
+    def cold_change(self) -> str:
+        """What `cold_growth` changes, for a message: "from 1 to 2 cold groups", "from disks to s3://bucket/prefix"."""
+        growth = self._cold_state
+        if growth.before_start == growth.goal_start:
+            return f"from {growth.before} to {growth.goal} cold groups"
+        return f"from {name_of(self.prefix_of(growth.before_start))} to {name_of(self.goal_prefix)}"
+
+    @property
+    def cold_shape(self) -> tuple[int, int, str]:
+        """The values that place cold blocks: clusters in which they are equal can share files and links."""
+        return self.cold_groups, self.first_cold_groups, self.map_checksum
+
+    def storage_node(self, group: int, replica: int) -> str:
+        return f"storage-{group}-{replica}"
+
+    def cold_node(self, group: int, replica: int) -> str:
+        return f"cold-{group}-{replica}"
+
+    def cold_nodes(self, group: int) -> list[str]:
+        return [self.cold_node(group, replica) for replica in range(self.cold_replicas)]
+
+    def cache_node(self, group: int, number: int) -> str:
+        return f"cache-{group}-{number}"
+
+    def node_names(self) -> list[str]:
+        """Return the names of all nodes of this topology, whether or not they run."""
+        return [
+            *[self.storage_node(g, r) for g in range(self.storage_groups) for r in range(self.storage_replicas)],
+            *[self.cache_node(g, n) for g in range(self.storage_groups) for n in range(self.cache_nodes)],
+            *[node for group in self.all_cold_groups for node in self.cold_nodes(group)],
+        ]
+
+    def policy(self, table: str) -> TablePolicy | None:
+        """Return the policy of a table, or None if there is no such table."""
+        policy = None if is_internal(table) else self.tables.get(main_table(table), self.default_table)
+        return policy.for_parts() if policy is not None and is_parts_table(table) else policy
+
+    # ------------------------------------------------------------ changes of the cold tier, as the Router makes them
+
+    def admitting_cold(self, groups: int, prefix: ObjectPrefix | None) -> Topology:
+        """Return this topology with the nodes of `groups` cold groups under `prefix`, to which nothing moves yet.
+
+        They replace others that were admitted, but have got no order. Raises InvalidRequest.
+        """
+        growth = self._cold_state
+        used = self._used_placements(growth)
+        start = next((start for start, placement in used.items() if placement.prefix == prefix), None)
+        if start is None:
+            for other in used.values():
+                if prefix is not None and other.prefix is not None and prefix.overlaps(other.prefix):
+                    raise InvalidRequest(
+                        f"{prefix.url} overlaps {other.prefix.url}, where the cold blocks are: choose another prefix, "
+                        "or change cold.endpoint and cold.region with `timetier restart --config`"
+                    )
+            start = lowest_free(self.used_cold_groups, groups)
+        if growth.is_under_way:
+            resized(growth, growth.goal, groups, 0.0, start)  # raises InvalidRequest for a third goal
+        used[start] = ColdPlacement(start, max(groups, used[start].groups if start in used else 0), prefix)
+        return self._placed(growth, used)
+
+    def moving_cold(self, groups: int, prefix: ObjectPrefix | None, mb_per_s: float = 0.0) -> ColdRebalancing:
+        """Return the state in which all blocks move to groups that were admitted. Raises InvalidRequest."""
+        for placement in self.placements:
+            if placement.prefix == prefix:
+                return resized(self.cold_growth, self.cold_groups, groups, mb_per_s, placement.start)
+        raise InvalidRequest(f"the nodes of cold groups on {name_of(prefix)} have not been started")
+
+    def with_cold_growth(self, growth: ColdRebalancing) -> Topology:
+        """Return this topology with another state of the change, and only the groups that it needs.
+
+        Raises InvalidRequest if they were not admitted.
+        """
+        if not {*growth.before_groups, *growth.goal_groups} <= set(self.all_cold_groups):
+            raise InvalidRequest(f"the nodes of {max(growth.before, growth.goal)} cold groups have not been started")
+        return self._placed(growth, self._used_placements(growth))
+
+    @property
+    def _cold_state(self) -> ColdRebalancing:
+        return self.cold_growth or ColdRebalancing(0, self.cold_groups, self.cold_groups, self.cold_groups)
+
+    def _used_placements(self, growth: ColdRebalancing) -> dict[int, ColdPlacement]:
+        ranges = sorted((growth.before_groups, growth.goal_groups), key=len)  # of two with one start, the larger counts
+        return {one.start: ColdPlacement(one.start, len(one), self.prefix_of(one.start)) for one in ranges}
+
+    def _placed(self, growth: ColdRebalancing, by_start: dict[int, ColdPlacement]) -> Topology:
+        """Return this topology with these placements. What equals that of a new cluster is left out."""
+        placements = tuple(by_start[start] for start in sorted(by_start))
+        groups = sum(placement.groups for placement in placements)
+        as_created = growth.before_groups == growth.goal_groups == range(growth.first) == range(groups)
+        return msgspec.structs.replace(
+            self,
+            cold_groups=groups,
+            cold_growth=None if as_created else growth,
+            cold_placements=() if placements == (ColdPlacement(0, groups),) else placements,
+        )

@@ -1,0 +1,102 @@
+"""The earlier form of a large value: a short item that refers to *chunks*, which are items too (*pure*).
+
+Only clients of earlier releases write it. `LargeValues` reads it, and the sink converts it (`sink/chunk_migration.py`).
+
+Chunks have the timeline and the timestamp of their item, sort right above it, and never change. Chunk 0 is empty and is
+written first. A writer *commits*, by writing the reference, on condition of a version at which chunk 0 still existed.
+
+The id of a chunk is that of its item, filled up with zero bytes, then `timetier:` and in hex: the length of the item's
+id, a random number of the upload, the number of chunks with data, and the chunk's own number.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import NamedTuple
+
+from .. import keys
+from .packed_items import Item
+
+MAX_ID_BYTES = 224  # of an item with chunks
+MIN_CHUNK_KEY_BYTES = keys.MIN_ITEM_KEY_BYTES + keys.MAX_ID_BYTES
+REFERENCE = b"\x00timetier:large\x00"  # begins the value of a large item; alone, it reserves the place of an append
+
+_ESCAPE = REFERENCE + b"="
+_TAG = re.compile(rb"timetier:([0-9a-f]{2})([0-9a-f]{16})([0-9a-f]{2})([0-9a-f]{2})")
+_UPLOAD = re.compile(REFERENCE + rb"([0-9a-f]{16})([0-9a-f]{2})")
+_LOOKALIKE = re.compile(rb"(?:%b)*+%b(?:[0-9a-f]{18})?" % (_ESCAPE, REFERENCE))
+
+Place = tuple[int, bytes]  # timestamp and id
+
+
+class Chunks(NamedTuple):
+    """The chunks of one upload of the item at `timestamp` and `id`. `size`: how many have data."""
+
+    timestamp: int
+    id: bytes
+    upload: bytes
+    size: int
+
+    @property
+    def places(self) -> list[Place]:
+        """Where the chunks are, beginning with the empty one."""
+        return [(self.timestamp, self.prefix + b"%02x" % number) for number in range(self.size + 1)]
+
+    @property
+    def span(self) -> tuple[Place, Place]:
+        """Bounds with nothing but these chunks between them."""
+        return (self.timestamp, self.prefix), (self.timestamp, self.prefix + b"g")
+
+    @property
+    def prefix(self) -> bytes:
+        """What the ids of the chunks begin with."""
+        return self.id.ljust(MAX_ID_BYTES, b"\x00") + b"timetier:%02x%s%02x" % (len(self.id), self.upload, self.size)
+
+
+def chunks_of(item: Item | None) -> Chunks | None:
+    """Return the chunks that an item refers to, if it does."""
+    found = None if item is None else _UPLOAD.fullmatch(item.value)
+    return None if item is None or found is None else Chunks(item.timestamp, item.id, found[1], int(found[2], 16))
+
+
+def chunks_around(item: Item) -> Chunks | None:
+    """Return the chunks of which an item is one, if it is."""
+    return chunks_at(item.timestamp, item.id)
+
+
+def chunks_at(timestamp: int, id: bytes) -> Chunks | None:
+    """Return the chunks of which one belongs at this place, if any does."""
+    found = _TAG.fullmatch(id, MAX_ID_BYTES)
+    if found is None:
+        return None
+    chunks = Chunks(timestamp, id[: int(found[1], 16)], found[2], int(found[3], 16))
+    return chunks if id.startswith(chunks.prefix) and found[4] <= found[3] else None
+
+
+def is_chunk_key(key: bytes) -> bool:
+    """Return whether an item key is that of a chunk."""
+    return len(key) >= MIN_CHUNK_KEY_BYTES and chunks_at(*keys.split_item_key(key)) is not None
+
+
+def is_reserved(item: Item) -> bool:
+    """Return whether an item only holds the place of a large append."""
+    return item.value == REFERENCE and b"~" in item.id
+
+
+def span_above(after: bytes) -> list[tuple[Place, Place]]:
+    """Return the bounds around all chunks of the item that a result of `after_key` names, if it names one."""
+    if not keys.follows_item_key(after):  # of a time
+        return []
+    timestamp, id = keys.split_item_key(after[:-1])
+    filled = id.ljust(MAX_ID_BYTES, b"\x00")
+    return [((timestamp, filled + b"timetier:"), (timestamp, filled + b"timetier;"))] if len(id) <= MAX_ID_BYTES else []
+
+
+def escaped(value: bytes) -> bytes:
+    """Return what to store of a value, so that it is not mistaken for a reference or a reserved place."""
+    return _ESCAPE + value if _LOOKALIKE.fullmatch(value) else value
+
+
+def unescaped(stored: bytes) -> bytes:
+    """Undo `escaped`."""
+    return stored.removeprefix(_ESCAPE) if _LOOKALIKE.fullmatch(stored) else stored

@@ -1,0 +1,59 @@
+"""Errors come back from their JSON as they were."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+import pytest
+from timetier.cluster import errors
+from timetier.cluster.client.types import Appended, Item, Page
+from timetier.cluster.errors import Corrupt, OutcomeUnknown, TimeTierError, Unavailable, WriteManyError
+from timetier.cluster.http.schema import types
+from timetier.cluster.http.schema.errors import CODES, Problem, code_of, error_of, problem_of
+
+
+def sent(error: TimeTierError) -> Any:
+    return error_of(msgspec.json.decode(msgspec.json.encode(problem_of(error)), type=Problem))
+
+
+@pytest.mark.parametrize("kind", CODES)
+def test_every_error_keeps_its_class_message_and_fields(kind: type[TimeTierError]) -> None:
+    examples = {"retry_after_s": 0.25, "version": 0, "limit": 255, "file": "a.arrow", "offset": 0}
+    fields = {name: examples[name] for name in kind._defaults.keys() - {"results", "allow"}}
+    back = sent(kind("é\0", **fields))
+    assert (type(back), back.message, back.fields) == (kind, "é\0", fields)
+
+
+def test_every_error_of_a_call_has_a_code_of_its_own() -> None:
+    kinds = {kind for kind in vars(errors).values() if isinstance(kind, type) and issubclass(kind, TimeTierError)}
+    assert kinds - set(CODES) == {errors.BadValue, errors.ConfigError, errors.ProtocolError}
+    assert len({code for code, _ in CODES.values()}) == len(CODES)
+    assert code_of(Unavailable("")) == ("unavailable", 503)
+    assert code_of(OutcomeUnknown("")) == ("outcome_unknown", 504)
+
+
+def test_a_batch_of_writes_keeps_each_outcome() -> None:
+    back = sent(WriteManyError.of([0, Unavailable("busy", retry_after_s=2.0), OutcomeUnknown("late"), 7]))
+    assert (back.written, back.unavailable, back.unknown) == (2, 1, 1)
+    assert (back.results[0], back.results[1].retry_after_s, back.results[3]) == (0, 2.0, 7)
+    back = sent(WriteManyError("", results=[Appended(-5, b"\xff", 3)]))
+    assert back.results == [types.Appended("-5", 3, id_base64=b"\xff")]
+
+
+def test_damage_keeps_the_other_results() -> None:
+    item, damage = Item(1, b"\xff", b"a", 2, 3), Corrupt("damaged", file="f", offset=8)
+    back = sent(Corrupt("damaged", results=[item, None, Page([item], 2, "n"), Page([], 0, None), damage]))
+    wire = types.Item("1", 2, 3, id="a", value_base64=b"\xff")
+    assert back.results[:4] == [wire, None, types.Page([wire], 2, "n"), types.Page([], 0, None)]
+    assert (type(back.results[4]), back.results[4].fields) == (Corrupt, damage.fields)
+
+
+def test_a_message_is_short_and_utf8_whatever_it_quotes() -> None:
+    message = sent(errors.InvalidRequest("\udcff" + "x" * 1_000_000)).message
+    assert message.startswith("\\udcffx")
+    assert len(message) < 3_000
+
+
+def test_an_unknown_code_promises_nothing() -> None:
+    assert type(error_of(Problem("of_a_later_release", "?"))) is TimeTierError

@@ -1,0 +1,124 @@
+"""Where the client's credentials and certificates come from."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import ssl
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from servers.cloud_stores import BUCKET, Cloud, cloud_store, use_dummy_credentials
+from timetier.cluster.backup.target import Target
+from timetier.cluster.errors import ConfigError, Unavailable
+from timetier.cluster.object_stores import client
+from timetier.cluster.object_stores.aws_credentials import aws_options
+from timetier.cluster.object_stores.cloud import open_store
+
+KEYS = json.dumps({"AccessKeyId": "LENT", "SecretAccessKey": "s", "Token": "t", "Expiration": "2999-01-01T00:00:00Z"})
+
+
+@pytest.fixture
+def keyless(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[Cloud]:
+    """A store for a client without keys. A second mock stands for the machine's role, which must not be asked."""
+    use_dummy_credentials(monkeypatch, tmp_path)
+    with cloud_store() as cloud, cloud_store() as metadata:
+        monkeypatch.setenv("AWS_METADATA_ENDPOINT", metadata.endpoint)
+        monkeypatch.delenv("AWS_ACCESS_KEY_ID")
+        monkeypatch.delenv("AWS_SECRET_ACCESS_KEY")
+        yield cloud
+        assert not metadata.seen
+
+
+def put(cloud: Cloud) -> str:
+    """Write an object, and return the signature of the request."""
+    asyncio.run(open_store(f"s3://{BUCKET}/p", cloud.endpoint, "test-1").put("a", b"a"))
+    return cloud.seen[-1][1]
+
+
+@pytest.mark.parametrize("token", ["", "TOKEN", "TOKEN_FILE"])
+def test_a_container_has_its_own_role(
+    keyless: Cloud, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, token: str
+) -> None:
+    monkeypatch.setenv("AWS_CONTAINER_CREDENTIALS_FULL_URI", f"{keyless.endpoint}/{BUCKET}/keys")
+    (tmp_path / "token").write_text("word")
+    if token:
+        value = "word" if token == "TOKEN" else str(tmp_path / "token")
+        monkeypatch.setenv(f"AWS_CONTAINER_AUTHORIZATION_{token}", value)
+    keyless.objects["keys"] = KEYS.encode()
+    assert "Credential=LENT/" in put(keyless)
+    assert keyless.seen[0] == (f"/{BUCKET}/keys", token and "word")
+
+
+@pytest.mark.parametrize(("scheme", "words"), [("http", "has provided none"), ("ftp", "must be https")])
+def test_a_container_without_a_role_is_named(
+    keyless: Cloud, monkeypatch: pytest.MonkeyPatch, scheme: str, words: str
+) -> None:
+    monkeypatch.setenv("AWS_CONTAINER_CREDENTIALS_FULL_URI", keyless.endpoint.replace("http", scheme))
+    with pytest.raises(Unavailable, match=f"AWS_CONTAINER_CREDENTIALS_FULL_URI {words}"):
+        put(keyless)
+
+
+@pytest.mark.parametrize(
+    ("setting", "words"),
+    [("credential_process = aws 'of mine'", "credential_process"), ("sso_account_id = 1", "sso login")],
+)
+def test_a_program_provides_the_keys_of_a_profile(
+    keyless: Cloud, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, setting: str, words: str
+) -> None:
+    (tmp_path / "config").write_text(f"[default]\n{setting}\n")
+    monkeypatch.setenv("AWS_CONFIG_FILE", str(tmp_path / "config"))
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
+    (tmp_path / "aws").touch(0o700)
+    (tmp_path / "aws").write_text(f"#!/bin/sh\necho '{KEYS}'\n")
+    assert "Credential=LENT/" in put(keyless)
+    (tmp_path / "aws").write_text("#!/bin/sh\nexit 1\n")
+    with pytest.raises(Unavailable, match=words):
+        put(keyless)
+
+
+def private_tls(folder: Path) -> tuple[ssl.SSLContext, Path]:
+    """Return the context of a server, and the certificate that it has signed itself."""
+    (folder / "trusted").mkdir()
+    (folder / "config").write_text("[req]\ndistinguished_name=name\n[name]\n")
+    certificate, key = folder / "trusted" / "own.pem", folder / "key"
+    new = "openssl req -x509 -config config -newkey rsa:2048 -nodes -subj /CN=s3 -addext subjectAltName=IP:127.0.0.1"
+    subprocess.run([*new.split(), "-keyout", key, "-out", certificate], cwd=folder, check=True, capture_output=True)
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain(certificate, key)
+    return tls, certificate
+
+
+@pytest.mark.usefixtures("keyless")
+def test_a_profile_may_have_a_web_identity(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    tls, certificate = private_tls(tmp_path)
+    (tmp_path / "token").write_text("word")
+    settings = f"role_arn = mine\nweb_identity_token_file = {tmp_path}/token\nca_bundle = {certificate}"
+    (tmp_path / "profile").write_text(f"[default]\n{settings}\n")
+    monkeypatch.setenv("AWS_CONFIG_FILE", str(tmp_path / "profile"))
+    keys = "".join(f"<{tag}>{text}</{tag}>" for tag, text in json.loads(KEYS.replace("Token", "SessionToken")).items())
+    result = "AssumeRoleWithWebIdentityResult"
+    with cloud_store(tls=tls) as cloud, cloud_store(tls=tls) as sts:
+        sts.refusal = 200, f"<Response><{result}><Credentials>{keys}</Credentials></{result}></Response>"
+        monkeypatch.setattr(client, "aws_options", lambda keys: aws_options(keys) | {"endpoint_url_sts": sts.endpoint})
+        assert "Credential=LENT/" in put(cloud)
+
+
+def test_a_private_authority_is_trusted_once_it_is_named(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    use_dummy_credentials(monkeypatch, tmp_path)
+    tls, certificate = private_tls(tmp_path)
+    with cloud_store(tls=tls) as cloud:
+        with pytest.raises(Unavailable, match=r"is not trusted .*AWS_CA_BUNDLE"):
+            put(cloud)
+        uri = f"s3://{BUCKET}?endpoint={cloud.endpoint}&region=test-1"
+        for option in (f"ca_file_path={certificate}", f"ca_dir_path={certificate.parent}", "verify_certificates=false"):
+            assert Target.of(f"{uri}&tls_{option}").find() == {}
+        monkeypatch.setenv("AWS_CA_BUNDLE", str(certificate))
+        put(cloud)
+        assert Target.of(uri).size("p/a") == 1
+        monkeypatch.setenv("AWS_CA_BUNDLE", str(tmp_path / "key"))
+        with pytest.raises(ConfigError, match=r"AWS_CA_BUNDLE .* no readable certificates"):
+            put(cloud)
