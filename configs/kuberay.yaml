@@ -1,6 +1,6 @@
 # TimeTier on Kubernetes with KubeRay 1.5.1 or later: three zones with a Pod each, and the head in a Pod of its own.
 # Reads and writes go on when any one Pod is lost. If the head loses its volumes, too, all Pods restart; no data are
-# lost. docs/operate/machines.md tells how such a cluster is operated.
+# lost. docs/guide/machines.md tells how such a cluster is operated.
 #
 # 1. Build an image with Ray and TimeTier, from a checkout of TimeTier. The compiler is for its C modules.
 #        FROM rayproject/ray:2.61.0-py311
@@ -13,7 +13,7 @@
 #        kubectl exec svc/timetier-head-svc -- timetier status
 #
 # A changed image or template applies to new Pods only. A new release of TimeTier rolls Pod by Pod: see
-# docs/operate/upgrades.md. For another Ray or Python run `timetier down` in the head, then delete its Pod and those of
+# docs/guide/upgrades.md. For another Ray or Python run `timetier down` in the head, then delete its Pod and those of
 # all zones, since all need the same versions. Volumes stay.
 apiVersion: ray.io/v1
 kind: RayCluster

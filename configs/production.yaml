@@ -1,4 +1,4 @@
-# Three zones with a machine each, so that the loss of any one machine or zone stops nothing. docs/operate/machines.md leads
+# Three zones with a machine each, so that the loss of any one machine or zone stops nothing. docs/guide/machines.md leads
 # from empty machines to this cluster. A zone is a failure domain in one city (a data centre, a room, a rack with power
 # of its own), about a millisecond from the others: each write waits for the nearest other zone.
 #
@@ -33,14 +33,14 @@ sink:                         # moves old items to the cold tier
   cron: "30 3 * * *"          # <- daily, at an hour with little load
   time_zone: UTC              # <- such as Europe/Berlin
 
-backup:                       # see docs/operate/backup.md
+backup:                       # see docs/reference/backup.md
   uri: null                   # a place outside the cluster, such as s3://bucket/timetier; null = no backups
   every: 24h                  # time between the starts of two backups
   keep: 7                     # older ones are removed
 
 network:
   tcp_host: auto              # nodes listen and are reached at the address that Ray has for their machine
-  tls_cert: null              # <- PEM files on every machine, if others can read the network: see docs/operate/security.md
+  tls_cert: null              # <- PEM files on every machine, if others can read the network: see docs/reference/security.md
   tls_key: null
   tls_ca: null
   tls_name: null              # DNS name in all certificates; null = each contains its node's address

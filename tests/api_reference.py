@@ -1,4 +1,4 @@
-"""Writes `docs/use/api.md` from the signatures and docstrings of the public API: `python -m tests.api_reference`."""
+"""Writes `docs/reference/api.md` from the signatures and docstrings of the public API: `python -m tests.api_reference`."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import timetier
 from timetier.actors.temporary import temporary_cluster
 from timetier.cluster.client.sync_store import Watch
 
-PAGE = Path(__file__).parent.parent / "docs" / "use" / "api.md"
+PAGE = Path(__file__).parent.parent / "docs" / "reference" / "api.md"
 
 FUNCTIONS: list[Callable[..., Any]] = [timetier.connect, timetier.connect_async, timetier.TableSink, temporary_cluster]
 CLASSES: list[type] = [timetier.Store, timetier.Table, timetier.Batch, Watch]
@@ -28,7 +28,8 @@ _INTRODUCTION = """\
 <!-- Written from the docstrings by `python -m tests.api_reference`. Edit those, not this page. -->
 
 [Connecting](#connecting) · [Store](#store) · [Table](#table) · [Batch](#batch) · [Watch](#watch) ·
-[Data types](#data-types) · [Errors](#errors). For an introduction with examples, see [Applications](applications.md).
+[Data types](#data-types) · [Errors](#errors). For an introduction with examples, see
+[Applications](../guide/applications.md).
 
 Each call is shown once, in its synchronous form. `AsyncStore` and `AsyncTable`, which `connect_async` gives you, have
 the same calls with the same arguments. Await them, except for `table`, `watch`, `mark` and `iterate`. `run`, `begin`

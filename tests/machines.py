@@ -1,4 +1,4 @@
-"""Runs every command of `docs/operate/machines.md` on four machines that live in this one.
+"""Runs every command of `docs/guide/machines.md` on four machines that live in this one.
 
     python -m tests.machines                        (from the root of the repository; needs root, `ip` and `curl`)
     python -m tests.machines partition head-reboot  (the start, and only these events; see --help)
@@ -46,7 +46,7 @@ from .simulation.histories.linearizability import check_history
 T = TypeVar("T")
 
 ROOT = Path(__file__).parent.parent
-PAGE = ROOT / "docs" / "operate" / "machines.md"
+PAGE = ROOT / "docs" / "guide" / "machines.md"
 HEAD, ZONE_A, ZONE_B, ZONE_C = MACHINES = ("10.0.0.1", "10.0.0.2", "10.0.0.3", "10.0.0.4")  # as the page calls them
 _START = "Start a cluster"
 _INSTALLS = re.compile(r"^(sudo install|python3 -m venv|\S*pip install) ")

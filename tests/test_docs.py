@@ -49,7 +49,7 @@ def test_links_lead_somewhere(page: Path) -> None:
 def test_the_files_that_a_page_names_exist(page: Path) -> None:
     """A page may leave out the beginning of a path."""
     named = re.findall(r"`([a-z_][a-z_0-9/]*(?:\.py|\.c|/))`", prose(page))
-    if page.parent.name in ("use", "operate"):
+    if page.parent.name in ("guide", "reference"):
         named = [name for name in named if not name.endswith("/")]  # there these are folders of data
     assert [name for name in named if not any(path.endswith(f"/{name}") for path in sources())] == []
 

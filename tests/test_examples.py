@@ -72,12 +72,12 @@ def example(name: str) -> ModuleType:
 
 def test_the_examples_of_the_page_give_what_it_says(store: timetier.Store) -> None:
     """The first test: Ray prints messages about actors that others kill, also among these examples."""
-    code = examples(page=ROOT / "docs" / "use" / "applications.md")
+    code = examples(page=ROOT / "docs" / "guide" / "applications.md")
     run_examples(code, store=store, posts=store.table("posts"), timetier=timetier)
 
 
 def test_the_page_names_every_kind_of_change() -> None:
-    page = (ROOT / "docs" / "use" / "applications.md").read_text()
+    page = (ROOT / "docs" / "guide" / "applications.md").read_text()
     assert [kind for kind in get_args(Kind) if f"| `{kind}` |" not in page] == []
 
 

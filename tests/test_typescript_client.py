@@ -19,7 +19,7 @@ CLIENT = "clients/typescript"
 
 
 def block_of_the_page(language: str) -> str:
-    (block,) = re.findall(rf"```{language}\n(.*?)```", (ROOT / "docs/use/typescript.md").read_text(), re.DOTALL)
+    (block,) = re.findall(rf"```{language}\n(.*?)```", (ROOT / "docs/reference/typescript.md").read_text(), re.DOTALL)
     return str(block)
 
 

@@ -87,7 +87,7 @@ def test_the_runner_of_the_agents_sdk_remembers_earlier_turns(ways: Ways, way: s
 
 
 def test_the_examples_of_the_page_run(ways: Ways, monkeypatch: pytest.MonkeyPatch) -> None:
-    page = (Path(__file__).parents[2] / "docs/use/integrations.md").read_text()
+    page = (Path(__file__).parents[2] / "docs/guide/integrations.md").read_text()
     agent = Agent(name="a", model=ScriptedModel([[assistant_message("hi")]]))
     builder = review(None).builder  # type: ignore[arg-type]
     with timetier.connect(**ways["http"]) as store:

@@ -210,7 +210,7 @@ def test_the_image_has_the_stated_ray_and_a_compiler_before_timetier_is_installe
 
 
 def test_ray_has_the_settings_of_the_page_on_machines_and_its_control_store_on_a_volume(manifest: Manifest) -> None:
-    page = (CONFIGS.parent / "docs" / "operate" / "machines.md").read_text()
+    page = (CONFIGS.parent / "docs" / "guide" / "machines.md").read_text()
     settings = dict(re.findall(r"\b(RAY_[a-z_]+)=(\S+)", page))
     head = environment(manifest.head)
     store = Path(head["RAY_gcs_storage_path"])

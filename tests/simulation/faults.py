@@ -301,7 +301,7 @@ class Faults:
     def _old_folder(self, fault: Fault) -> None:
         """Copy a folder, let the node live another life on it, and restore the copy.
 
-        Only that other life, recorded by the peers, reveals the old folder (see docs/use/guarantees.md).
+        Only that other life, recorded by the peers, reveals the old folder (see docs/reference/guarantees.md).
         """
         saved = self._world.nodes[fault.node].disk.copy_folder()
 

@@ -60,7 +60,7 @@ class RayZones:
     `Wrap`; not used for the head. `labels`: further labels of a zone's Ray node; a `zone` among them replaces its name
     there, for several machines in one zone. `num_cpus`: of each. `health_check_s`: interval of Ray's health checks
     (Ray's own default: 3 s); a node is declared dead after five failures, and has ten seconds to answer each check.
-    `durable_head`: with the fault tolerance that `docs/operate/machines.md` sets up.
+    `durable_head`: with the fault tolerance that `docs/guide/machines.md` sets up.
     """
 
     def __init__(

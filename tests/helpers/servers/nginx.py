@@ -14,7 +14,7 @@ from support.waiting import until
 
 from servers.tls_files import TLS_PEM
 
-PAGE = Path(__file__).parents[3] / "docs" / "use" / "proxy.md"
+PAGE = Path(__file__).parents[3] / "docs" / "reference" / "proxy.md"
 
 
 @contextmanager

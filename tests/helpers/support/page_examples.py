@@ -8,7 +8,7 @@ from pathlib import Path
 
 from timetier.cluster.client.sync_store import Table
 
-PAGE = Path(__file__).parents[3] / "docs" / "use" / "cold-data.md"
+PAGE = Path(__file__).parents[3] / "docs" / "reference" / "cold-data.md"
 MINUTE_US = 60_000_000
 
 

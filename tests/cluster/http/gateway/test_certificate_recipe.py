@@ -8,7 +8,7 @@ import ssl
 import subprocess
 from pathlib import Path
 
-MANUAL = Path(__file__).parents[4] / "docs/operate/security.md"
+MANUAL = Path(__file__).parents[4] / "docs/reference/security.md"
 
 
 def test_its_certificate_is_trusted(tmp_path: Path) -> None:
