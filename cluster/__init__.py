@@ -4,7 +4,7 @@ Read `keys.py` first (how timelines and items are named), then `placement/` (whi
 `version.py` and `gates.py` say which releases work together, and `service.py` is the interface of every node.
 The folders, from the bottom up:
 
-- `timelines/`, `placement/`, `identity/`, `blocks/`: the model that all parts share;
+- `timelines/`, `placement/`, `identity/`, `blocks/`, `status/`: the model that all parts share;
 - `support/`, `config/`, `messages/`, `carriers/`, `scripting/`, `logs/`, `object_stores/`: what nodes build on;
 - `replica/` (the protocol) in `storage/` (its node), `cache/`, `cold/`: the three tiers;
 - `client/`, `datasets/`, `http/`: what applications call;

@@ -191,7 +191,7 @@ def test_a_storage_node_imports_only_what_it_needs() -> None:
     assert folders <= {
         *("blocks", "cache", "replica", "storage"),
         *("carriers", "config", "logs", "messages", "object_stores", "scripting", "support"),
-        *("identity", "placement", "timelines"),
+        *("identity", "placement", "status", "timelines"),
     }
 
 
