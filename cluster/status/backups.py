@@ -1,0 +1,45 @@
+"""What a backup reports while it runs, and what the Router and the dashboard keep. Times are seconds since 1970."""
+
+from typing import NotRequired, TypedDict
+
+EMPTY = "empty"  # the state of a scheduled backup that was skipped, because the cluster has never held data
+REPORT_PERIOD_S = 5.0  # how often a running backup sends an update
+
+
+class BackupFacts(TypedDict):
+    """The state and the progress of a backup."""
+
+    name: str
+    place: str  # the URI of the destination, without credentials
+    state: str  # see `job_states.py`, or `EMPTY`
+    error: str  # why the backup failed, or the warnings of a backup that succeeded
+    done: NotRequired[int]  # buckets
+    total: NotRequired[int]
+    items: NotRequired[int]
+    bytes: NotRequired[int]
+
+
+class BackupUpdate(BackupFacts):
+    """What the process that takes a backup sends to the Router and to the dashboard."""
+
+    run: str  # the Router's name for a scheduled backup; "" for a manual backup
+    began_at: float
+
+
+class LoggedBackup(BackupFacts):
+    """A backup in the dashboard's history. The times are by the dashboard's clock."""
+
+    started_at: float
+    told_at: float  # when the last update arrived
+    ended_at: float | None
+
+
+class BackupStatus(TypedDict):
+    """The field `backup` of the Router's status."""
+
+    schedule: str  # "" if there is none
+    place: str
+    next_at: float | None
+    last_at: float | None  # the start of the last complete backup
+    running: str  # the name of the running backup, or ""
+    alarm: str  # "" if there is none
