@@ -55,10 +55,12 @@ def leases_in(files: Iterable[str]) -> list[SeenLease]:
     for file in files:
         if match := _FILE.fullmatch(file):
             series.setdefault(match.groups()[:3], {})[file] = int(match[4])
-    return [
-        SeenLease(kind, cluster, min(times.values()) and max(times.values()), list(times))
-        for (kind, cluster, _), times in series.items()
-    ]
+    leases = []
+    for (kind, cluster, _), until_by_file in series.items():
+        has_ended = 0 in until_by_file.values()
+        until_s = 0 if has_ended else max(until_by_file.values())
+        leases.append(SeenLease(kind, cluster, until_s, list(until_by_file)))
+    return leases
 
 
 class Lease:
