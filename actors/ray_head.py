@@ -52,7 +52,7 @@ def main() -> None:
         ray_internals.skip_other_commands()
     import ray.util
 
-    ray_internals.check(ray_internals.Start.RAY)
+    ray_internals.check(ray_internals.StartupPhase.RAY)
     if "--bare" in sys.argv:
         sys.argv = [*(part for part in sys.argv if part != "--bare"), *_BARE]
         ray_internals.skip_client_server()

@@ -30,8 +30,8 @@ from ..router.stub import RouterStub, check_version, decode_topology
 from ..runtime.blocking_calls import in_thread
 from ..runtime.forks import inherits_ray
 from ..runtime.names import CHANGE_LOCK
-from ..runtime.ray_holds import RayHolds
-from ..runtime.ray_session import RayLocation, get_actor, holds, keep_ray, ray_location
+from ..runtime.ray_refcount import RayRefCount
+from ..runtime.ray_session import RayLocation, get_actor, keep_ray, ray_location, refcount
 from ..runtime.tls import client_tls
 from .cluster_search import find_cluster
 from .pickled_tables import reduce_table
@@ -166,19 +166,19 @@ def _reset_after_fork() -> None:
 os.register_at_fork(after_in_child=_reset_after_fork)
 
 
-class _Hold:
+class _RayReference:
     """Keeps this process connected to Ray while one store is open."""
 
-    def __init__(self, of: RayHolds) -> None:
-        self._holds = of
-        self._hold = of.take()
+    def __init__(self, refcount: RayRefCount) -> None:
+        self._refcount = refcount
+        self._reference = refcount.acquire()
 
     async def release(self, *, leave: bool, wait_s: float = _LEAVE_S) -> None:
         """Give up the hold. `leave`: if it is the last one, leave Ray, and wait up to `wait_s` seconds for that."""
-        if self._holds.drop(self._hold, leave=leave):
+        if self._refcount.release(self._reference, leave=leave):
             # RuntimeError: no thread can be started while the process exits, and then Ray disconnects by itself.
             with contextlib.suppress(TimeoutError, RuntimeError):
-                await asyncio.wait_for(in_thread(self._holds.settle), wait_s)
+                await asyncio.wait_for(in_thread(self._refcount.disconnect_if_unused), wait_s)
 
 
 class ClusterStore(AsyncStore):
@@ -194,14 +194,14 @@ class ClusterStore(AsyncStore):
         stub: ReconnectingStub,
         config: Config,
         ray: RayLocation,
-        hold: _Hold,
+        reference: _RayReference,
     ) -> None:
         source = RouterSource(stub, topology, self._reconfigure)
         super().__init__(carrier, topology, source, settings=settings_of(config.client))
         self.config = config
         self.place = ClusterLocation(ray, topology.namespace, topology.cluster_id)
         self._stub = stub
-        self._hold = hold
+        self._reference = reference
 
     def _reconfigure(self, config: Config) -> None:
         """Follow a replaced configuration. The limits of batches and queues stay as they were."""
@@ -216,7 +216,7 @@ class ClusterStore(AsyncStore):
     async def _release(self) -> None:
         self._stub.close()
         # A program that only drops its store, or exits, has not asked to leave Ray.
-        await self._hold.release(leave=not self.is_abandoned)
+        await self._reference.release(leave=not self.is_abandoned)
 
     async def _unset_policy(self, name: str, *, keep_unit: bool) -> None:
         await self.router_call("unset_table", name, keep_unit)
@@ -314,15 +314,15 @@ async def connect_async(
 
 
 async def _open(place: RayLocation | None, namespace: str, carrier: Literal["auto", "direct", "ray"]) -> ClusterStore:
-    hold = _Hold(holds())
+    reference = _RayReference(refcount())
     try:
-        return await _open_held(place, namespace, carrier, hold)
+        return await _open_held(place, namespace, carrier, reference)
     except BaseException as error:
-        await hold.release(leave=True, wait_s=_LEAVE_S if isinstance(error, Exception) else 0)
+        await reference.release(leave=True, wait_s=_LEAVE_S if isinstance(error, Exception) else 0)
         raise
 
 
-async def _open_held(place: RayLocation | None, namespace: str, carrier: str, hold: _Hold) -> ClusterStore:
+async def _open_held(place: RayLocation | None, namespace: str, carrier: str, reference: _RayReference) -> ClusterStore:
     await in_thread(_find_cluster, place, namespace)  # takes seconds, and must not block the event loop
     stub = ReconnectingStub(namespace)
     hello = await stub.call("hello", timeout_s=_FIRST_CALL_S)
@@ -341,11 +341,11 @@ async def _open_held(place: RayLocation | None, namespace: str, carrier: str, ho
     else:
         secret, network = bytes.fromhex(topology.secret), config.network
         chosen = DirectCarrier(secret, host_id=host_id(), tls=client_tls(network), compress=network.compresses)
-    return ClusterStore(chosen, topology, stub, config, ray, hold)
+    return ClusterStore(chosen, topology, stub, config, ray, reference)
 
 
 def _find_cluster(place: RayLocation | None, namespace: str) -> None:
-    with holds().during():
+    with refcount().held():
         find_cluster(place, namespace)
 
 

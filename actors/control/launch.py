@@ -76,7 +76,7 @@ def start_cluster(
     deadline = time.monotonic() + timeout_s
     report = progress or (lambda done, total, what: None)
     connect_ray(address, data_dir=folder)
-    ray_internals.check(ray_internals.Start.CLUSTER)
+    ray_internals.check(ray_internals.StartupPhase.CLUSTER)
     revive_stranded(cluster_namespace)
     router = _start_router(cluster_namespace, folder, config, deadline, report)
     running_config = call_actor(router, "config")

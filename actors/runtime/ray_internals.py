@@ -1,6 +1,6 @@
 """Everything that TimeTier uses of Ray beyond its public API. Each function says why no public way will do.
 
-Any release of Ray may change these parts. So each name is declared as a `Private`, and `check` refuses a Ray that lacks
+Any release of Ray may change these parts. So each name is declared as a `PrivateName`, and `check` refuses a Ray that lacks
 one. `tests/actors/runtime/test_ray_internals.py` shows that each use still has its effect, and that no other file has
 such names. To allow a new release of Ray, raise the bound in `pyproject.toml` and run `.ci/run`.
 
@@ -30,7 +30,7 @@ Wrapper = Callable[[Callable[..., Any]], Callable[..., Any]]
 """Takes a function of Ray, and returns the one to call in its place."""
 
 
-class Start(enum.Enum):
+class StartupPhase(enum.Enum):
     """When a name is checked. Each process checks only its own, since Ray's modules are slow to import."""
 
     CONNECTION = enum.auto()  # a process connects to Ray
@@ -39,17 +39,19 @@ class Start(enum.Enum):
     DASHBOARD = enum.auto()  # that starts Ray's dashboard
 
 
-DECLARED: list[Private] = []
+DECLARED: list[PrivateName] = []
 
 
-class Private:
+class PrivateName:
     """A private name in a module of Ray.
 
     `has`: the attributes or protobuf fields of it that are used. `equals`: its value, where this file has a copy.
     """
 
-    def __init__(self, start: Start, module: str, path: str, *, has: tuple[str, ...] = (), equals: str = "") -> None:
-        self.start = start
+    def __init__(
+        self, phase: StartupPhase, module: str, path: str, *, has: tuple[str, ...] = (), equals: str = ""
+    ) -> None:
+        self.phase = phase
         self.name = f"{module}.{path}"
         *self._parents, self.attribute = path.split(".")
         self._module, self._has, self._equals = module, has, equals
@@ -95,10 +97,10 @@ class Private:
             self.replace(before)
 
 
-def check(start: Start) -> None:
-    """Raise ConfigError unless the installed Ray has every name that is needed from this start on. Imports Ray."""
+def check(phase: StartupPhase) -> None:
+    """Raise ConfigError unless the installed Ray has every name that is needed from this phase on. Imports Ray."""
     for private in DECLARED:
-        if private.start is start:
+        if private.phase is phase:
             private.check()
 
 
@@ -114,12 +116,14 @@ def _unsupported(problem: str) -> ConfigError:
 
 # ---------------------------------------------------------------- in the process of `ray start`
 
-_TPU_METADATA = Private(Start.RAY, "ray._private.accelerators.tpu", "_get_tpu_metadata")
-_GET_NODE = Private(Start.RAY, "ray._private.services", "get_node")
-_START_PROCESS = Private(Start.RAY, "ray._private.services", "start_ray_process")
-_DASHBOARD_PROCESS = Private(Start.RAY, "ray._private.ray_constants", "PROCESS_TYPE_DASHBOARD")
-_START_CLIENT_SERVER = Private(Start.RAY, "ray._private.node", "Node.start_ray_client_server")
-_REPORT_USAGE = Private(Start.DASHBOARD, "ray.dashboard.modules.usage_stats.usage_stats_head", "UsageStatsHead.run")
+_TPU_METADATA = PrivateName(StartupPhase.RAY, "ray._private.accelerators.tpu", "_get_tpu_metadata")
+_GET_NODE = PrivateName(StartupPhase.RAY, "ray._private.services", "get_node")
+_START_PROCESS = PrivateName(StartupPhase.RAY, "ray._private.services", "start_ray_process")
+_DASHBOARD_PROCESS = PrivateName(StartupPhase.RAY, "ray._private.ray_constants", "PROCESS_TYPE_DASHBOARD")
+_START_CLIENT_SERVER = PrivateName(StartupPhase.RAY, "ray._private.node", "Node.start_ray_client_server")
+_REPORT_USAGE = PrivateName(
+    StartupPhase.DASHBOARD, "ray.dashboard.modules.usage_stats.usage_stats_head", "UsageStatsHead.run"
+)
 _OTHER_COMMANDS = ("ray.serve.scripts", "ray.util.state.state_cli", "ray.dashboard.modules.job.cli")
 _AGENT = "--dashboard_agent_command="
 _LISTEN_PORT = "--dashboard_agent_listen_port="
@@ -197,17 +201,21 @@ def skip_usage_reports() -> None:
 
 # ---------------------------------------------------------------- in every process that connects, the user's too
 
-_READ_SETTINGS = Private(Start.CONNECTION, "ray._raylet", "Config.initialize")
-_TOKEN_LOADER = Private(Start.CONNECTION, "ray._raylet", "AuthenticationTokenLoader", has=("instance", "reset_cache"))
-_NO_SIGNAL_HANDLER = Private(Start.CONNECTION, "ray._private.ray_constants", "RAY_DISABLE_FAILURE_SIGNAL_HANDLER")
-_PRINT_WARNINGS = Private(Start.CONNECTION, "ray._private.worker", "listen_error_messages")
-_FIND_OWN_IP = Private(Start.CONNECTION, "ray._private.services", "node_ip_address_from_perspective")
-_AUTO_INIT = Private(Start.CONNECTION, "ray._private.auto_init_hook", "auto_init_ray")
-_INIT = Private(Start.CONNECTION, "ray", "init")  # to call it is public, to replace it is not
-_OWN_NODE = Private(Start.CONNECTION, "ray._private.worker", "_global_node")
-_RAYLET_SOCKET = Private(Start.CONNECTION, "ray._private.node", "Node.raylet_socket_name")
-_CLIENT = Private(Start.CONNECTION, "ray.util.client", "ray", has=("get_context", "is_connected"))
-_CLIENT_HANDLE = Private(Start.CONNECTION, "ray.util.client.common", "ClientActorHandle")
+_READ_SETTINGS = PrivateName(StartupPhase.CONNECTION, "ray._raylet", "Config.initialize")
+_TOKEN_LOADER = PrivateName(
+    StartupPhase.CONNECTION, "ray._raylet", "AuthenticationTokenLoader", has=("instance", "reset_cache")
+)
+_NO_SIGNAL_HANDLER = PrivateName(
+    StartupPhase.CONNECTION, "ray._private.ray_constants", "RAY_DISABLE_FAILURE_SIGNAL_HANDLER"
+)
+_PRINT_WARNINGS = PrivateName(StartupPhase.CONNECTION, "ray._private.worker", "listen_error_messages")
+_FIND_OWN_IP = PrivateName(StartupPhase.CONNECTION, "ray._private.services", "node_ip_address_from_perspective")
+_AUTO_INIT = PrivateName(StartupPhase.CONNECTION, "ray._private.auto_init_hook", "auto_init_ray")
+_INIT = PrivateName(StartupPhase.CONNECTION, "ray", "init")  # to call it is public, to replace it is not
+_OWN_NODE = PrivateName(StartupPhase.CONNECTION, "ray._private.worker", "_global_node")
+_RAYLET_SOCKET = PrivateName(StartupPhase.CONNECTION, "ray._private.node", "Node.raylet_socket_name")
+_CLIENT = PrivateName(StartupPhase.CONNECTION, "ray.util.client", "ray", has=("get_context", "is_connected"))
+_CLIENT_HANDLE = PrivateName(StartupPhase.CONNECTION, "ray.util.client.common", "ClientActorHandle")
 
 
 def reload_settings() -> None:
@@ -307,14 +315,16 @@ _SUPERVISOR_PREFIX = "_ray_internal_job_actor_"
 _JOB_VARIABLE = "RAY_JOB_CONFIG_JSON_ENV_VAR"
 _JOB_ID_KEY = "job_submission_id"
 _JOBS = "ray.dashboard.modules.job.common"
-Private(Start.CLUSTER, _JOBS, "SUPERVISOR_ACTOR_RAY_NAMESPACE", equals=_SUPERVISORS)
-Private(Start.CLUSTER, _JOBS, "JOB_ACTOR_NAME_TEMPLATE", equals=_SUPERVISOR_PREFIX + "{job_id}")
-Private(Start.CLUSTER, _JOBS, "JOB_ID_METADATA_KEY", equals=_JOB_ID_KEY)
-Private(Start.CLUSTER, "ray._private.runtime_env.constants", "RAY_JOB_CONFIG_JSON_ENV_VAR", equals=_JOB_VARIABLE)
-_JOB_REQUEST = Private(Start.CLUSTER, "ray.dashboard.modules.dashboard_sdk", "SubmissionClient._do_request")
-_STORED_VALUE = Private(Start.CLUSTER, "ray.experimental.internal_kv", "_internal_kv_get")
-_DASHBOARD_KEY = Private(Start.CLUSTER, "ray._private.ray_constants", "DASHBOARD_ADDRESS")
-_DASHBOARD_NAMESPACE = Private(Start.CLUSTER, "ray._private.ray_constants", "KV_NAMESPACE_DASHBOARD")
+PrivateName(StartupPhase.CLUSTER, _JOBS, "SUPERVISOR_ACTOR_RAY_NAMESPACE", equals=_SUPERVISORS)
+PrivateName(StartupPhase.CLUSTER, _JOBS, "JOB_ACTOR_NAME_TEMPLATE", equals=_SUPERVISOR_PREFIX + "{job_id}")
+PrivateName(StartupPhase.CLUSTER, _JOBS, "JOB_ID_METADATA_KEY", equals=_JOB_ID_KEY)
+PrivateName(
+    StartupPhase.CLUSTER, "ray._private.runtime_env.constants", "RAY_JOB_CONFIG_JSON_ENV_VAR", equals=_JOB_VARIABLE
+)
+_JOB_REQUEST = PrivateName(StartupPhase.CLUSTER, "ray.dashboard.modules.dashboard_sdk", "SubmissionClient._do_request")
+_STORED_VALUE = PrivateName(StartupPhase.CLUSTER, "ray.experimental.internal_kv", "_internal_kv_get")
+_DASHBOARD_KEY = PrivateName(StartupPhase.CLUSTER, "ray._private.ray_constants", "DASHBOARD_ADDRESS")
+_DASHBOARD_NAMESPACE = PrivateName(StartupPhase.CLUSTER, "ray._private.ray_constants", "KV_NAMESPACE_DASHBOARD")
 
 
 def dashboard_address() -> str:
@@ -362,7 +372,7 @@ def own_submission_id() -> str | None:
 
 HEAD_RESOURCE = "node:__internal_head__"
 """Only the head has this resource. No default label marks it, and its node id changes when it restarts."""
-Private(Start.CLUSTER, "ray._common.constants", "HEAD_NODE_RESOURCE_NAME", equals=HEAD_RESOURCE)
+PrivateName(StartupPhase.CLUSTER, "ray._common.constants", "HEAD_NODE_RESOURCE_NAME", equals=HEAD_RESOURCE)
 
 RAY_DATA_NAMESPACES = {
     "ActorLocationTracker",
@@ -377,17 +387,19 @@ RAY_DATA_NAMESPACES = {
 """Of the actors that Ray Data starts once and never ends. Nothing public tells them from those of a user."""
 
 # The public `ray.util.state` asks the dashboard, which a Ray need not have, and which by default only the head reaches.
-_TABLES = Private(Start.CLUSTER, "ray._private.state", "state._connect_and_get_accessor")
-Private(Start.CLUSTER, "ray._raylet", "GlobalStateAccessor", has=("get_actor_table", "get_worker_info"))
+_TABLES = PrivateName(StartupPhase.CLUSTER, "ray._private.state", "state._connect_and_get_accessor")
+PrivateName(StartupPhase.CLUSTER, "ray._raylet", "GlobalStateAccessor", has=("get_actor_table", "get_worker_info"))
 _ROWS = "ray.core.generated.gcs_pb2"
-_ACTOR_ROW = Private(Start.CLUSTER, _ROWS, "ActorTableData", has=("name", "ray_namespace", "num_restarts", "address"))
-_WORKER_ROW = Private(
-    Start.CLUSTER, _ROWS, "WorkerTableData", has=("is_alive", "end_time_ms", "exit_type", "exit_detail")
+_ACTOR_ROW = PrivateName(
+    StartupPhase.CLUSTER, _ROWS, "ActorTableData", has=("name", "ray_namespace", "num_restarts", "address")
 )
-_EXIT_TYPE = Private(Start.CLUSTER, "ray.core.generated.common_pb2", "WorkerExitType")
-_CHANNEL = Private(Start.CLUSTER, "ray._private.gcs_utils", "create_gcs_channel")
-_END_REPORT = Private(
-    Start.CLUSTER, "ray.core.generated.gcs_service_pb2", "ReportWorkerFailureRequest", has=("worker_failure",)
+_WORKER_ROW = PrivateName(
+    StartupPhase.CLUSTER, _ROWS, "WorkerTableData", has=("is_alive", "end_time_ms", "exit_type", "exit_detail")
+)
+_EXIT_TYPE = PrivateName(StartupPhase.CLUSTER, "ray.core.generated.common_pb2", "WorkerExitType")
+_CHANNEL = PrivateName(StartupPhase.CLUSTER, "ray._private.gcs_utils", "create_gcs_channel")
+_END_REPORT = PrivateName(
+    StartupPhase.CLUSTER, "ray.core.generated.gcs_service_pb2", "ReportWorkerFailureRequest", has=("worker_failure",)
 )
 _REPORT_END = "/ray.rpc.WorkerInfoGcsService/ReportWorkerFailure"
 _REPORT_S = 30.0

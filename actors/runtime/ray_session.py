@@ -22,7 +22,7 @@ from .forks import inherits_ray, note_left_ray
 from .local_ray import apply_settings, find_local_ray, remark_on_copy, settings_of_local_ray, use_local_ray
 from .proxies import proxy_exceptions
 from .ray_guest import RayUseDetector, preserve_process_state, quiet_start
-from .ray_holds import RayHolds
+from .ray_refcount import RayRefCount
 from .relay import Relay
 
 DATA_DIR_VARIABLE = "TIMETIER_DATA"
@@ -122,7 +122,7 @@ class _ConnectionState:
         self.find_again: Callable[[], RayLocation] | None = None
         self.names: set[str] = set()
         self.borrowed: _Borrowed | None = None
-        self.holds = RayHolds(lambda: _leave(), self.lock)  # it is defined below
+        self.refcount = RayRefCount(lambda: _leave(), self.lock)  # it is defined below
 
 
 _state = _ConnectionState()
@@ -168,9 +168,9 @@ def borrow_ray(place: RayLocation | None) -> None:
             _begin_borrowing(address, () if place is None else place.settings or ())
 
 
-def holds() -> RayHolds:
+def refcount() -> RayRefCount:
     """Return the holds on this process's connection to Ray."""
-    return _state.holds
+    return _state.refcount
 
 
 def keep_ray() -> None:
@@ -239,7 +239,7 @@ def _connect(address: str | None, folder: Path) -> None:
     if address is None and not os.environ.get("RAY_ADDRESS") and not is_connected():
         address = locate_local_ray(folder).address
         use_local_ray(folder)
-    ray_internals.check(ray_internals.Start.CONNECTION)
+    ray_internals.check(ray_internals.StartupPhase.CONNECTION)
     if is_connected():
         if address is not None and not is_own_ray(address):
             raise _already_connected(address, address_of_ray())
@@ -389,7 +389,7 @@ def get_actor(name: str, namespace: str) -> Any:
 
     Blocks. Raises ValueError if there is no such actor, or this process is not connected.
     """
-    with _state.holds.during():
+    with _state.refcount.held():
         return _get_actor(name, namespace)
 
 

@@ -11,7 +11,7 @@ import google_crc32c
 from ..errors import Corrupt, InvalidRequest, Unavailable
 from ..object_stores.store import (
     LIST_PAGE,
-    PASSING,
+    TRANSIENT,
     NoSuchKey,
     ObjectPart,
     ObjectStore,
@@ -127,7 +127,7 @@ class ObjectFiles:
             try:
                 await self._store.put(self._key(file), data)
             except Unavailable as error:
-                if error.fields.get("trouble") not in PASSING:
+                if error.fields.get("trouble") not in TRANSIENT:
                     raise
                 failure = error  # perhaps only the answer was lost
                 self.puts_in_doubt += 1

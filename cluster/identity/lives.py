@@ -17,10 +17,10 @@ def follows(batch: PeerBatch, known: Life) -> bool:
     """Return whether a batch is from the known life of its sender, or from a later one of the same folder."""
     if batch.life <= known:
         return batch.life == known
-    return batch.life[1] > known[1] or is_of_past(known[2], batch.past)
+    return batch.life[1] > known[1] or is_earlier_boot(known[2], batch.past)
 
 
-def is_of_past(boot: int, past: Sequence[int]) -> bool:
+def is_earlier_boot(boot: int, past: Sequence[int]) -> bool:
     """Return whether `boot` is in `past`, the last lives of a folder; True also if it is too old to be listed."""
     return boot in past or (len(past) >= PAST_LIVES and boot < past[0])
 

@@ -21,7 +21,7 @@ from typing import Any, TypeVar
 from ..errors import Unavailable
 from ..support.admission import overloaded
 from ..support.counters import Counters
-from .store import LIST_PAGE, PASSING, NoSuchKey, ObjectInfo, ObjectPart, ObjectStore, store_error
+from .store import LIST_PAGE, TRANSIENT, NoSuchKey, ObjectInfo, ObjectPart, ObjectStore, store_error
 
 KINDS = ("get", "put", "list", "remove")
 MAX_REQUESTS = 256  # of one kind under way
@@ -173,7 +173,7 @@ class GuardedStore:
 
     def _may_pass(self, error: BaseException | None) -> bool:
         """Return whether a request that ended so is worth sending again at once."""
-        is_passing = isinstance(error, Unavailable) and error.fields.get("trouble") in PASSING
+        is_passing = isinstance(error, Unavailable) and error.fields.get("trouble") in TRANSIENT
         return is_passing and self.trouble is None
 
     async def _send(self, kind: str, key: str, request: Callable[[], Awaitable[T]], nbytes: int = 0) -> T:

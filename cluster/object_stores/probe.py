@@ -9,7 +9,7 @@ from contextlib import suppress
 from typing import TypeVar
 
 from ..errors import ConfigError, Unavailable
-from .store import PASSING, NoSuchKey, ObjectStore
+from .store import TRANSIENT, NoSuchKey, ObjectStore
 
 FOLDER = "probe"
 _DATA = b"TimeTier tries its rights with this object. It may be removed.\n"
@@ -52,7 +52,7 @@ async def probe(store: ObjectStore, url: str) -> None:
             if trouble == "denied":
                 right = _RIGHTS[url.partition("://")[0]][verb]
                 raise ConfigError(f"the right to {verb} is missing: grant {right} for {url} ({error})") from None
-            if trouble not in PASSING:
+            if trouble not in TRANSIENT:
                 raise ConfigError(error.message) from None
             if attempts == 1 or trouble == "slow":
                 raise

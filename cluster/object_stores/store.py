@@ -17,7 +17,7 @@ STORE_REASON = "object store"
 LIST_PAGE = 1_000
 
 Trouble = Literal["denied", "credentials", "no bucket", "throttled", "slow", "away", "failed"]
-PASSING = ("throttled", "slow", "away")  # troubles that may end without anybody's help
+TRANSIENT = ("throttled", "slow", "away")  # troubles that may end without anybody's help
 
 
 class NoSuchKey(Exception):

@@ -111,7 +111,7 @@ def open_member(open_archive: Callable[[], Any], directory: zipfile.ZipFile, mem
         raise OSError(str(error)) from None
 
 
-class _Shared(RawIOBase):
+class _FileCursor(RawIOBase):
     """Reads an open file at a position of its own, so that several readers can share it."""
 
     def __init__(self, file: IO[bytes]) -> None:
@@ -143,4 +143,4 @@ def keep_copy(stream: Any) -> Callable[[], BufferedReader]:
     kept = tempfile.TemporaryFile()  # noqa: SIM115 - it lives as long as the returned function
     shutil.copyfileobj(stream, kept, _BUFFER_BYTES)
     kept.flush()
-    return lambda: BufferedReader(_Shared(kept), _BUFFER_BYTES)
+    return lambda: BufferedReader(_FileCursor(kept), _BUFFER_BYTES)

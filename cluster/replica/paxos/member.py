@@ -15,7 +15,7 @@ import math
 from collections.abc import Callable, Sequence
 
 from ...errors import Unavailable
-from ...identity.lives import decode_life, encode_life, follows, is_of_past
+from ...identity.lives import decode_life, encode_life, follows, is_earlier_boot
 from ...messages import NO_LIFE, Life, PeerBatch, PeerMessage
 from ..state.core import Core
 from ..state.rows import life_key
@@ -106,7 +106,7 @@ class Member:
         mine = self.core.life
         if (incarnation, boot) > mine[1:]:
             return True
-        return incarnation == mine[1] and boot != mine[2] and not is_of_past(boot, self.past)
+        return incarnation == mine[1] and boot != mine[2] and not is_earlier_boot(boot, self.past)
 
     def _note_life(self, life: Life) -> None:
         """Record the greatest life of a peer. Nothing is sent to any peer before the record is durable."""

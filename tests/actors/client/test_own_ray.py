@@ -116,7 +116,7 @@ from timetier.actors.client.cluster_search import find_cluster
 from timetier.actors.runtime.ray_session import get_actor
 from timetier.cluster.errors import Unavailable
 
-hold = connecting.holds().take()  # as a store does
+reference = connecting.refcount().acquire()  # as a store does
 find_cluster(None, "shop")
 print(get_actor("router", "shop").pid.remote().future().result(), flush=True)
 for line in sys.stdin:
@@ -125,8 +125,8 @@ for line in sys.stdin:
     except Unavailable:
         print("unavailable", flush=True)
 connecting._state.borrowed.program_use.is_seen = False  # the calls above stand for those of a store
-assert connecting.holds().drop(hold, leave=True)
-connecting.holds().settle()
+assert connecting.refcount().release(reference, leave=True)
+connecting.refcount().disconnect_if_unused()
 assert not connecting.is_connected()
 """
 

@@ -33,7 +33,7 @@ from timetier.actors.router.sink_jobs import start_program
 from timetier.actors.runtime import local_ray as local
 from timetier.actors.runtime import ray_internals
 from timetier.actors.runtime.process_facts import process_facts
-from timetier.actors.runtime.ray_internals import DECLARED, SUPPORTED, Private, Start, Worker, check
+from timetier.actors.runtime.ray_internals import DECLARED, SUPPORTED, PrivateName, StartupPhase, Worker, check
 from timetier.actors.runtime.ray_nodes import ON_THE_HEAD
 from timetier.actors.runtime.ray_session import connect_ray
 from timetier.cluster.errors import ConfigError
@@ -151,14 +151,14 @@ def test_every_requirement_of_ray_has_the_supported_versions() -> None:
     assert {each.partition("]")[2] for listed in lists for each in listed if each.startswith("ray[")} == {SUPPORTED}
 
 
-@pytest.mark.parametrize("start", Start)
-def test_the_installed_ray_passes_and_one_that_lacks_a_name_does_not(start: Start) -> None:
-    check(start)
-    for private in (each for each in DECLARED if each.start is start):
+@pytest.mark.parametrize("phase", StartupPhase)
+def test_the_installed_ray_passes_and_one_that_lacks_a_name_does_not(phase: StartupPhase) -> None:
+    check(phase)
+    for private in (each for each in DECLARED if each.phase is phase):
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(private, "owner", object)
             with pytest.raises(ConfigError, match=re.escape(f"Ray {ray.__version__}: {private.name} is missing")):
-                check(start)
+                check(phase)
             with pytest.raises(ConfigError, match="pip install"):
                 private.replace(None)
 
@@ -166,9 +166,12 @@ def test_the_installed_ray_passes_and_one_that_lacks_a_name_does_not(start: Star
 def test_a_lost_module_or_field_and_another_value_are_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ray_internals, "DECLARED", [])
     for private, problem in (
-        (Private(Start.RAY, "ray.gone", "name"), "No module named"),
-        (Private(Start.RAY, "ray.core.generated.gcs_pb2", "ActorTableData", has=("name", "gone")), "gone is missing"),
-        (Private(Start.RAY, "ray", "__name__", equals="beam"), "is 'ray', not 'beam'"),
+        (PrivateName(StartupPhase.RAY, "ray.gone", "name"), "No module named"),
+        (
+            PrivateName(StartupPhase.RAY, "ray.core.generated.gcs_pb2", "ActorTableData", has=("name", "gone")),
+            "gone is missing",
+        ),
+        (PrivateName(StartupPhase.RAY, "ray", "__name__", equals="beam"), "is 'ray', not 'beam'"),
     ):
         with pytest.raises(ConfigError, match=problem):
             private.check()
@@ -176,8 +179,8 @@ def test_a_lost_module_or_field_and_another_value_are_noticed(monkeypatch: pytes
 
 def test_each_start_makes_its_check(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(ray_internals, "DECLARED", [])
-    for start in Start:
-        Private(start, "ray", f"for_{start.name}")
+    for phase in StartupPhase:
+        PrivateName(phase, "ray", f"for_{phase.name}")
     monkeypatch.setattr(sys, "argv", ["ray", "--version"])
     monkeypatch.setattr(launch, "connect_ray", Mock())
     monkeypatch.setattr(ray, "init", lambda *_, **__: pytest.fail("it went on without a check"))
@@ -197,7 +200,7 @@ def restored() -> Iterator[None]:
     """Undo the patches that are meant to last as long as their process."""
     with contextlib.ExitStack() as stack:
         for private in DECLARED:
-            if private.start in (Start.RAY, Start.DASHBOARD):
+            if private.phase in (StartupPhase.RAY, StartupPhase.DASHBOARD):
                 stack.enter_context(private.replaced(private.get()))
         yield
 

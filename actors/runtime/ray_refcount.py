@@ -8,40 +8,40 @@ import threading
 from collections.abc import Callable, Iterator
 
 
-class RayHolds:
+class RayRefCount:
     """The holds on the connection. `leave`: disconnects, and blocks. `lock`: held while connecting or disconnecting."""
 
     def __init__(self, leave: Callable[[], None], lock: threading.RLock) -> None:
         self._leave = leave
         self._lock = lock
         self._pid = os.getpid()
-        self._holders: set[object] = set()
+        self._references: set[object] = set()
         self._wants_to_leave = False
 
-    def take(self) -> object:
-        """Return the hold of a store. Does not block: the connection may be ending, so connect within `during`."""
-        hold = object()
-        self._holders.add(hold)
-        return hold
+    def acquire(self) -> object:
+        """Return the hold of a store. Does not block: the connection may be ending, so connect within `borrowed`."""
+        reference = object()
+        self._references.add(reference)
+        return reference
 
-    def drop(self, hold: object, *, leave: bool) -> bool:
-        """Release a hold. `leave`: whether it may end the connection. Return whether to `settle`. Does not block."""
+    def release(self, reference: object, *, leave: bool) -> bool:
+        """Release a hold. `leave`: whether it may end the connection. Return whether to `disconnect_if_unused`. Does not block."""
         self._wants_to_leave = leave
-        self._holders.discard(hold)
+        self._references.discard(reference)
         return self._is_due()
 
     @contextlib.contextmanager
-    def during(self) -> Iterator[None]:
+    def held(self) -> Iterator[None]:
         """Keep the connection for a call into Ray, which may outlast the store that has made it. Blocks."""
         with self._lock:
-            hold = self.take()
+            reference = self.acquire()
         try:
             yield
         finally:
-            self._holders.discard(hold)
-            self.settle()
+            self._references.discard(reference)
+            self.disconnect_if_unused()
 
-    def settle(self) -> None:
+    def disconnect_if_unused(self) -> None:
         """End the connection if the last store was closed, and no call is under way. Blocks."""
         if self._is_due():
             with self._lock:
@@ -50,4 +50,4 @@ class RayHolds:
                     self._leave()
 
     def _is_due(self) -> bool:
-        return self._wants_to_leave and not self._holders and os.getpid() == self._pid
+        return self._wants_to_leave and not self._references and os.getpid() == self._pid
