@@ -34,7 +34,7 @@ _CHUNKED_BYTES = 1 << 20  # a longer value may have been stored in chunks
 
 
 class Saved(msgspec.Struct):
-    """A checkpoint with all its values: it needs no other checkpoint to stay."""
+    """A self-contained checkpoint: it has all its values, so deleting other checkpoints does not affect it."""
 
     thread: str
     namespace: str

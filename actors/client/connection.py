@@ -174,7 +174,7 @@ class _RayReference:
         self._reference = refcount.acquire()
 
     async def release(self, *, leave: bool, wait_s: float = _LEAVE_S) -> None:
-        """Give up the hold. `leave`: if it is the last one, leave Ray, and wait up to `wait_s` seconds for that."""
+        """Release the reference. With `leave`, the last reference disconnects, waiting up to `wait_s` seconds."""
         if self._refcount.release(self._reference, leave=leave):
             # RuntimeError: no thread can be started while the process exits, and then Ray disconnects by itself.
             with contextlib.suppress(TimeoutError, RuntimeError):

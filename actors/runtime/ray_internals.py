@@ -1,8 +1,8 @@
 """Everything that TimeTier uses of Ray beyond its public API. Each function says why no public way will do.
 
-Any release of Ray may change these parts. So each name is declared as a `PrivateName`, and `check` refuses a Ray that lacks
-one. `tests/actors/runtime/test_ray_internals.py` shows that each use still has its effect, and that no other file has
-such names. To allow a new release of Ray, raise the bound in `pyproject.toml` and run `.ci/run`.
+Any release of Ray may change these parts. So each name is declared as a `PrivateName`, and `check` refuses a Ray that
+lacks one. `tests/actors/runtime/test_ray_internals.py` shows that each use still has its effect, and that no other file
+has such names. To allow a new release of Ray, raise the bound in `pyproject.toml` and run `.ci/run`.
 
 This module must not import Ray at the top, see `local_ray.py`.
 """
@@ -36,7 +36,7 @@ class StartupPhase(enum.Enum):
     CONNECTION = enum.auto()  # a process connects to Ray
     CLUSTER = enum.auto()  # the actors of a cluster are started
     RAY = enum.auto()  # `ray_head.py` starts a Ray node
-    DASHBOARD = enum.auto()  # that starts Ray's dashboard
+    DASHBOARD = enum.auto()  # that node starts Ray's dashboard
 
 
 DECLARED: list[PrivateName] = []

@@ -9,7 +9,10 @@ from collections.abc import Callable, Iterator
 
 
 class RayRefCount:
-    """The holds on the connection. `leave`: disconnects, and blocks. `lock`: held while connecting or disconnecting."""
+    """Counts the open stores and the running calls that use the connection.
+
+    `leave` is the blocking function that disconnects. `lock` is held while connecting or disconnecting.
+    """
 
     def __init__(self, leave: Callable[[], None], lock: threading.RLock) -> None:
         self._leave = leave
@@ -19,13 +22,19 @@ class RayRefCount:
         self._wants_to_leave = False
 
     def acquire(self) -> object:
-        """Return the hold of a store. Does not block: the connection may be ending, so connect within `borrowed`."""
+        """Add a reference for a store and return it, without blocking.
+
+        Another thread may be disconnecting at this moment, so the caller must connect inside `held`.
+        """
         reference = object()
         self._references.add(reference)
         return reference
 
     def release(self, reference: object, *, leave: bool) -> bool:
-        """Release a hold. `leave`: whether it may end the connection. Return whether to `disconnect_if_unused`. Does not block."""
+        """Remove a reference, without blocking. Return whether the caller should call `disconnect_if_unused`.
+
+        With `leave=False` the connection stays open even if this was the last reference.
+        """
         self._wants_to_leave = leave
         self._references.discard(reference)
         return self._is_due()

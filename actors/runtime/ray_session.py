@@ -157,7 +157,7 @@ def connect_ray(address: str | None = None, *, data_dir: Path | None = None) -> 
 
 
 def borrow_ray(place: RayLocation | None) -> None:
-    """Like `connect_ray`, for a store: the program's settings are preserved, and the last hold disconnects."""
+    """Like `connect_ray`, for a store: the program's settings are preserved, and the last store disconnects."""
     address = None if place is None else place.address
     with _state.lock:
         if inherits_ray():
@@ -169,7 +169,7 @@ def borrow_ray(place: RayLocation | None) -> None:
 
 
 def refcount() -> RayRefCount:
-    """Return the holds on this process's connection to Ray."""
+    """Return the reference count of this process's connection to Ray."""
     return _state.refcount
 
 
