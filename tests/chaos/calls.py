@@ -15,7 +15,7 @@ from typing import Any, TypeVar, cast
 import timetier
 from timetier.cluster.client.values.typed_table import TypedTable
 
-from ..api_reference import CLASSES, members_of
+from ..reference.api import CLASSES, members_of
 
 T = TypeVar("T")
 

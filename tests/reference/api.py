@@ -1,18 +1,19 @@
-"""Writes `docs/reference/api.md` from the signatures and docstrings of the public API: `python -m tests.api_reference`."""
+"""The page of the Python API, from its signatures and docstrings."""
 
 from __future__ import annotations
 
 import inspect
 import textwrap
 from collections.abc import Callable, Iterator
-from pathlib import Path
 from typing import Any
 
 import timetier
 from timetier.actors.temporary import temporary_cluster
 from timetier.cluster.client.sync_store import Watch
 
-PAGE = Path(__file__).parent.parent / "docs" / "reference" / "api.md"
+from .markup import FOLDER, document
+
+PAGE = FOLDER / "api.md"
 
 FUNCTIONS: list[Callable[..., Any]] = [timetier.connect, timetier.connect_async, timetier.TableSink, temporary_cluster]
 CLASSES: list[type] = [timetier.Store, timetier.Table, timetier.Batch, Watch]
@@ -25,7 +26,7 @@ _WIDTH = 100  # of a list of fields
 _INTRODUCTION = """\
 # API reference
 
-<!-- Written from the docstrings by `python -m tests.api_reference`. Edit those, not this page. -->
+<!-- Written from the docstrings by `python -m tests.reference`. Edit those, not this page. -->
 
 [Connecting](#connecting) · [Store](#store) · [Table](#table) · [Batch](#batch) · [Watch](#watch) ·
 [Data types](#data-types) · [Errors](#errors). For an introduction with examples, see
@@ -64,7 +65,7 @@ def page() -> str:
     for kind in errors:
         parts += [f"### {kind.__name__}", _code(f"class {kind.__name__}({kind.__mro__[1].__name__})")]
         parts += [_markdown(description_of(kind)), *_properties(kind, "")]
-    return "\n\n".join(parts) + "\n"
+    return document(parts)
 
 
 def description_of(thing: Any) -> str:
@@ -135,7 +136,3 @@ def _paragraphs(docstring: str) -> Iterator[str]:
 
 def _code(text: str) -> str:
     return f"```python\n{text}\n```"
-
-
-if __name__ == "__main__":
-    PAGE.write_text(page(), encoding="utf-8")

@@ -1,9 +1,17 @@
-"""The API reference is up to date, and explains every public call and argument."""
+"""The generated pages are up to date, and explain every public call, argument and configuration key."""
 
 from __future__ import annotations
 
+import re
+from types import ModuleType
+
+import pytest
 import timetier
-from api_reference import CLASSES, FUNCTIONS, PAGE, arguments_of, description_of, members_of, methods_of, page
+import yaml
+from reference import api, commands, configuration, routes
+from reference.api import CLASSES, FUNCTIONS, arguments_of, description_of, members_of, methods_of, page
+from timetier.cluster.config.changes import _FIXED, changed_keys
+from timetier.cluster.config.model import Config, load_config
 
 USED_BY_TABLES = {"view", "carrier", "ray_dataset", "read_all_items", "read_all_pages", "read_item", "read_page"}
 USED_BY_TABLES |= {
@@ -17,8 +25,29 @@ USED_BY_TABLES |= {
 USED_BY_TABLES |= {"read_span", "count_span", "read_feed", "list_owners", "open_watch", "require_direct", "cluster_id"}
 
 
-def test_the_page_is_up_to_date() -> None:
-    assert PAGE.read_text(encoding="utf-8") == page(), "run `python -m tests.api_reference`"
+@pytest.mark.parametrize("module", [api, commands, configuration, routes], ids=lambda module: module.PAGE.name)
+def test_the_page_is_up_to_date(module: ModuleType) -> None:
+    assert module.PAGE.read_text(encoding="utf-8") == module.page(), "run `python -m tests.reference`"
+
+
+def test_the_page_names_the_keys_that_a_rolling_restart_refuses() -> None:
+    refused = {key for when in ("scale", "down and up", "never") for key in configuration.APPLIES[when].split()}
+    assert refused == _FIXED.keys()
+
+
+def test_the_defaults_on_the_page_are_those_of_the_built_in_configuration() -> None:
+    shown = {
+        section.partition("\n")[0]: {
+            key: yaml.safe_load(default) for key, default in re.findall(r"\n\| `(\w+)` \|[^|]*\| `(.*?)`", section)
+        }
+        for section in configuration.page().split("\n## ")[2:]
+    }
+    built_in = load_config(None)
+    top = shown.pop("Top-level keys")
+    values = top | shown | {"default_table": shown["tables"], "tables": built_in.tables, "zones": None}
+    config = Config.model_validate(values)
+    assert changed_keys(config, built_in) == []
+    assert config.model_dump(exclude_unset=True) == config.model_dump(), "the page lacks a key"
 
 
 def test_the_page_has_every_public_name() -> None:

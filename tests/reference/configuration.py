@@ -1,0 +1,175 @@
+"""The page of configuration keys, from the models. `configs/local.yaml` says which keys are for tuning."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from types import NoneType, UnionType
+from typing import Annotated, Any, Literal, Union, get_args, get_origin
+
+from pydantic import BaseModel
+from pydantic.fields import FieldInfo
+from timetier.cluster.config.changes import _duration, _is_duration
+from timetier.cluster.config.fields import MAX_DURATION_S
+from timetier.cluster.config.model import LOCAL_CONFIG, CacheRange, Config
+
+from .markup import FOLDER, document, either, escaped, paragraph, sentence, span, table
+
+PAGE = FOLDER / "configuration.md"
+
+APPLIES = {
+    "at once": "tables default_table backup prices dashboard cache.nodes sink.every sink.cron sink.time_zone "
+    "client.timeout_s client.attempt_timeout_s",
+    "next run": "sink",
+    "new clients": "client",
+    "node restart": "storage cache cold network erase_within",
+    "gateway restart": "gateway",
+    "new nodes": "zones",
+    "scale": "storage.groups cold.groups cold.url",
+    "down and up": "data_dir zones.label zones.host_label",
+    "never": "namespace buckets storage.replicas cold.replicas cold.disks",
+}
+"""When a change of each key or section takes effect. The entry of a key overrides that of its section."""
+
+_TYPES = {int: "integer", float: "number", bool: "boolean", str: "string", Path: "path", NoneType: "`null`"}
+_INTRODUCTION = """\
+# Configuration
+
+<!-- Written from cluster/config/ by `python -m tests.reference`. Edit the models, not this page. -->
+
+This page lists every key of the configuration file. [Deployment](../guide/deployment.md) shows how to write and apply
+such a file. The file is YAML, and needs only the keys that you change:
+
+```yaml
+cache:
+  budget_mb: 1024
+tables:
+  chats: {cold_after: 7d, retention: 365d}
+default_table: {}   # allow other tables too, with the default policy
+```
+
+- An unknown key is an error.
+- A duration is a number with a unit, such as `90s`, `15m`, `36h`, `30d` or `4y`, or a plain number of seconds. A year
+  has 365 days, and the longest duration is `250y`.
+- Sizes are in MiB, unless the description of a key names another unit.
+- A relative path starts at the folder of the configuration file.
+
+Without `--config`, a new cluster uses [local.yaml](../../configs/local.yaml). That file has the defaults below, but
+also sets `default_table`, and lists the table `commits` for the sample data.
+
+## When a change applies
+
+`timetier restart --config FILE` applies a file to a running cluster, by a [rolling restart](changes.md). The column
+"applies" of each key says when the new value takes effect:
+
+| applies | the new value takes effect |
+|---|---|
+| at once | before the first node restarts |
+| next run | with the next run of the sink, the job that moves old items to the cold tier |
+| new clients | in each client that connects afterwards |
+| node restart | in each node, when the command restarts that node |
+| gateway restart | in each HTTP gateway, when the command restarts that gateway |
+| new nodes | when nodes are added. Existing nodes stay in their zones |
+| scale | only through [`timetier scale`](commands.md#timetier-scale) |
+| down and up | only after `timetier down` and `up --config FILE`, as does turning TLS between nodes on or off |
+| never | only in a new cluster. But `cold.disks` may change while all cold groups are in an object store |
+
+The command refuses a change of the last three kinds before it restarts anything. It also refuses another
+`timestamp_unit` for a table that has data."""
+_NOTES = {
+    "tables": "By default no table is listed. Each table has the keys below, as in `tables: {chats: {retention: 1y}}`.",
+    "default_table": "The default is `null`. The keys are the same as those of a table in [`tables`](#tables).",
+    "zones": "The default is `null`.",
+}
+
+
+def page() -> str:
+    """Return the text of the page."""
+    sections = {name: model for name, field in Config.model_fields.items() if (model := _section(field))}
+    top = {name: field for name, field in Config.model_fields.items() if name not in sections}
+    parts = [_INTRODUCTION, "## Top-level keys", _keys("", top)]
+    for section, model in sections.items():
+        parts += [f"## {section}", paragraph(f"{_meaning(Config.model_fields[section])} {_NOTES.get(section, '')}")]
+        if section == "default_table":
+            continue
+        advanced = {name: model.model_fields[name] for name in _advanced_keys(section)}
+        usual = {name: field for name, field in model.model_fields.items() if name not in advanced}
+        parts.append(_keys(f"{section}.", usual))
+        if advanced:
+            parts += ["These keys are for tuning. Most clusters never set them.", _keys(f"{section}.", advanced)]
+    return document(parts)
+
+
+def _section(field: FieldInfo) -> type[BaseModel] | None:
+    kinds = (field.annotation, *get_args(field.annotation))
+    return next((kind for kind in kinds if isinstance(kind, type) and issubclass(kind, BaseModel)), None)
+
+
+def _advanced_keys(section: str) -> list[str]:
+    (lines,) = re.findall(rf"^{section}:.*\n((?: .*\n)*)", LOCAL_CONFIG.read_text(), re.MULTILINE)
+    return re.findall(r"^  (\w+):", lines.partition("# advanced")[2], re.MULTILINE)
+
+
+def _keys(prefix: str, fields: dict[str, FieldInfo]) -> str:
+    rows = [
+        (f"`{name}`", _type(field.annotation, field.metadata), _default(field), _meaning(field), _when(prefix + name))
+        for name, field in fields.items()
+    ]
+    return table(["key", "type", "default", "meaning", "applies"], rows)
+
+
+def _when(key: str) -> str:
+    times = {name: when for when, names in APPLIES.items() for name in names.split()}
+    return times.get(key) or times[key.partition(".")[0]]
+
+
+def _meaning(field: FieldInfo) -> str:
+    assert field.description
+    return sentence(re.sub(r"\b(null|true|false|0|0\.0\.0\.0) = ", r"`\1` = ", escaped(field.description)))
+
+
+def _default(field: FieldInfo) -> str:
+    if field.is_required():
+        return "required"
+    value = field.get_default(call_default_factory=True)
+    if value is not None and any(map(_is_duration, (field.annotation, *field.metadata))):
+        value = _duration(value)
+    return f"`{value if isinstance(value, str | Path) else json.dumps(value).removesuffix('.0')}`"
+
+
+def _type(kind: Any, constraints: Sequence[Any]) -> str:
+    origin, arguments = get_origin(kind), get_args(kind)
+    if origin is Annotated:
+        return _type(arguments[0], [*arguments[1:], *constraints])
+    if origin in (Union, UnionType):
+        return either(_type(one, constraints) for one in arguments)
+    if origin is Literal:
+        return either(f"`{one}`" for one in arguments)
+    if origin in (list, tuple):
+        return f"list of {_type(arguments[0], ())}s"
+    if kind is CacheRange:
+        return "`{min, max}`"
+    return _number(kind, constraints) if kind in (int, float) else _TYPES[kind]
+
+
+def _number(kind: type, constraints: Sequence[Any]) -> str:
+    low = max([*_bounds(constraints, "ge"), *_bounds(constraints, "gt")], default=None)
+    high = min(_bounds(constraints, "le"), default=None)
+    above = low in _bounds(constraints, "gt")
+    if any(map(_is_duration, constraints)):
+        limits = [f"{'above' if above else 'at least'} {_duration(low or 0)}"] if low or above else []
+        limits += [f"at most {_duration(high)}"] if high and high < MAX_DURATION_S else []
+        name, bounds = "duration", ", ".join(limits)
+    else:
+        name, bounds = _TYPES[kind], span(low, high, above=above)
+    return f"{name} ({bounds})" if bounds else name
+
+
+def _bounds(constraints: Sequence[Any], name: str) -> Iterator[float]:
+    for constraint in constraints:
+        if isinstance(constraint, FieldInfo):
+            yield from _bounds(constraint.metadata, name)
+        elif getattr(constraint, name, None) is not None:
+            yield getattr(constraint, name)
