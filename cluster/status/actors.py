@@ -1,0 +1,71 @@
+"""The fields that all actors have in their status."""
+
+from typing import Required, TypedDict
+
+
+class ReleaseFacts(TypedDict, total=False):
+    """The release that a process runs. `cluster/version.py` explains cluster versions."""
+
+    version: str  # such as "0.4.1"
+    newest_cluster_version: int  # the newest that the release supports; releases before 0.3 don't report it
+    cluster_version: int | None  # the version in force, if the process knows it
+
+
+class ProcessFacts(ReleaseFacts, total=False):
+    """An actor's process and machine."""
+
+    machine: str  # the host name
+    python: str  # the path of the interpreter
+    actor_id: str  # in Ray
+    uptime_s: float
+    cpu_s: float  # processor time of all threads
+    cpus: int | None  # of the machine
+    load_average: float  # of the machine, over the last minute
+
+
+class ActorProcess(ProcessFacts, total=False):
+    """The result of the method `process_facts`, which every actor has."""
+
+    ray_node: str  # the id of its Ray node
+    reserved_cpus: int  # processors that Ray keeps free for it
+
+
+class ProcessEnd(TypedDict):
+    """When and why the previous process of an actor ended."""
+
+    at: float | None  # None if Ray has no record
+    cause: str  # a key of `REASONS` in `actors/monitoring/node_ends.py`
+    reason: str  # the cause as a sentence
+
+
+class Restarts(TypedDict, total=False):
+    """What Ray has recorded about an actor. Both fields are missing until the actor's first process runs."""
+
+    restarts: int
+    last_end: ProcessEnd | None  # None before the first restart
+
+
+class NamedProcess(ProcessFacts):
+    """The facts of a process, with the name of its actor."""
+
+    node: str  # such as "router", "storage-0-2" or "gateway-0"
+
+
+class ActorStatus(NamedProcess, Restarts, total=False):
+    """The status of any actor.
+
+    Only `node`, `state` and `reason` are always present, here and in the derived types. If an actor does not respond,
+    the caller makes up a status of these three fields.
+    """
+
+    state: Required[str]  # see `actors/runtime/names.py`, and `STATES` in `cluster/dashboard/summary.py`
+    reason: Required[str]  # what keeps it from doing all its work, or ""
+    pid: int
+    figures: dict[str, float]  # counters and gauges, by name
+
+    # Only nodes and gateways have these.
+    tier: str  # "cache", "storage", "cold" or "gateway"
+    zone: str  # "" in a cluster without zones
+    host: str  # the machine that it must run on; "" for any machine of the zone
+    config: str  # a fingerprint of the configuration that it runs with
+    rss_mb: int  # resident memory

@@ -1,0 +1,129 @@
+"""The status of a node: what the service of its tier reports, and what the actor around the service adds."""
+
+from typing import Required, TypedDict, TypeGuard
+
+from .actors import ActorStatus, ReleaseFacts
+from .cold import DiskStatus, FileChecks, ObjectStoreStatus
+from .storage import CatchUpStatus, HandoverStatus, RejoinStatus, SpaceStatus, VersionCacheStatus
+
+
+class ServiceStatus(TypedDict, total=False):
+    """The fields that the services of several tiers share."""
+
+    state: Required[str]
+    reason: Required[str]
+    alarms: list[str]  # problems that need attention, even if the node serves
+    native: bool  # the modules in C are in use
+    name: str  # an actor reports this as `node` instead
+    counters: dict[str, float]  # an actor reports these in `figures` instead
+
+
+class CacheStatus(ServiceStatus, total=False):
+    """The service of a cache node."""
+
+    group: int  # the storage group that it serves
+    epoch: int  # of its topology
+    suspected: list[str]  # nodes that don't respond to its reads
+
+
+class StorageStatus(ServiceStatus, total=False):
+    """The service of a storage node."""
+
+    incarnation: int  # see `cluster/identity/`, also for `boot` and `lives`
+    boot: int
+    catch_up: CatchUpStatus
+    takes_writes: bool  # False while its disk is full, and during a restore
+    quarantine: list[str]  # alarms about the timelines and buckets in quarantine
+    space: SpaceStatus
+    rejoin: RejoinStatus  # only while it copies lost data
+    growth: HandoverStatus  # only if the number of storage groups has ever changed
+
+    # Only while its database is open.
+    engine_bytes: int
+    timelines_in_memory: int
+    queued_requests: int
+    chores: int  # pending background work, such as deleting rows that have sunk
+    followed_timelines: int  # timelines that clients watch
+    versions: VersionCacheStatus
+    lives: dict[str, list[int]]  # the last known incarnation and boot, by number of the replica
+
+
+class ColdStatus(ServiceStatus, FileChecks, total=False):
+    """The service of a cold node."""
+
+    tier: str
+    files: int
+    bytes: int
+    disks: list[DiskStatus]  # empty with an object store
+    repair_queue: int
+    reads: int  # of blocks
+    crc_failures: int
+
+    # Only with an object store.
+    object_store: ObjectStoreStatus
+    listed_at: float  # when `files` and `bytes` were counted
+
+
+class LoopTimes(TypedDict):
+    """How busy a node's event loop has been since its start."""
+
+    computed_s: float
+    waited_s: float  # ready to run, but waiting for a processor
+
+
+class NodeAddress(TypedDict):
+    """An `Address` as plain data."""
+
+    name: str
+    host: str
+    unix_path: str
+    tcp_host: str
+    tcp_port: int
+    actor: str
+
+
+class LatencyHistogram(TypedDict):
+    """The calls of one kind since a node's start."""
+
+    errors: int
+    bins: list[int]  # calls by duration, see `cluster/support/latencies.py`
+
+
+class SlowCall(TypedDict):
+    """One of the slowest recent calls of a node."""
+
+    time_us: int  # when it ended
+    seconds: float
+    call: str  # "read" or "write"
+    table: str  # with `owner`, the first of its timelines
+    owner: str
+    timelines: int
+    failed: bool
+
+
+class NodeStatus(ActorStatus, CacheStatus, StorageStatus, ColdStatus, total=False):
+    """A node of any tier. It has the fields of its own tier's service once that service has started.
+
+    Every node reports `epoch`, and every node with a data folder reports `incarnation` and `boot`.
+    """
+
+    niceness: int
+    budget_mb: int  # the memory that its configuration allows
+    loop: LoopTimes
+    address: NodeAddress
+    former_connections: int  # connections that were made with the cluster's previous secret
+    latencies: dict[str, LatencyHistogram]  # of "reads" and of "writes"
+    slow_calls: list[SlowCall]
+
+
+class StartOutcome(ReleaseFacts):
+    """The result of `NodeActor.settled`: the state that a starting node has reached."""
+
+    state: str
+    reason: str
+    cluster_id: str  # "" until the node has a topology
+
+
+def is_node_status(actor: ActorStatus) -> TypeGuard[NodeStatus]:
+    """Return whether this is the status of a node. It goes by the name, since a silent node reports no `tier`."""
+    return actor["node"].startswith(("cache-", "storage-", "cold-"))

@@ -1,0 +1,57 @@
+"""The parts of a storage node's status."""
+
+from typing import NotRequired, TypedDict
+
+
+class CatchUpStatus(TypedDict):
+    """The progress of anti-entropy, in which a replica compares its timelines with those of its peers."""
+
+    rounds: int  # rounds that reached every peer
+    behind: int  # timelines in which the replica was behind in the last round
+    is_caught_up: bool  # the last round reached enough peers to form a majority with this replica
+    reason: NotRequired[str]  # why the comparison with a peer failed
+
+
+class RejoinStatus(TypedDict):
+    """The progress of a replica that copies its lost data from its peers."""
+
+    phase: str  # "asking", "fencing", "copying" or "verifying"
+    peer: int  # the replica that it copies from, or -1
+    timelines: int
+    bytes: int
+    buckets_done: int  # in this phase, with this peer
+    buckets: int
+    verified: int
+    mended: int  # timelines that were copied again because their digests differed
+    reason: str  # what it waits for, or ""
+
+
+class SpaceStatus(TypedDict):
+    """How far compactions have removed deleted data from the database's files."""
+
+    waiting_bytes: int  # deleted, but not yet compacted away
+    erased_until_us: int  # data that was deleted before this time has left the files
+    waits_for: str  # what delays the next compaction or purge, or ""
+
+
+class VersionCacheStatus(TypedDict):
+    """The cache of the timelines' versions."""
+
+    entries: int
+    capacity: int
+    warm: int  # entries that survived the last restart
+    asked: int  # look-ups
+    hit_rate: float | None  # None before the first look-up
+    where: str  # the path of its file, or "private memory"
+
+
+class HandoverStatus(TypedDict):
+    """One replica's view of a change of the number of storage groups."""
+
+    version: int  # of the `Rebalancing` that the replica knows
+    buckets_moved: int
+    buckets: int  # all that change their group
+    buckets_missing: int  # buckets that this replica has yet to copy
+    is_sealed: bool  # the former owners have stopped serving the current batch of buckets
+    is_emptied: bool  # this replica owns no bucket
+    reason: str  # what it waits for, or ""
