@@ -7,7 +7,7 @@ To add an alarm, write a rule like `_low_priority` and list it in `_RULES`, by s
 dashboard and the metric `timetier_alarms` then show it. A problem that a node can describe by itself needs no rule:
 its service lists the text under `alarms` in its `status()`. An alarm about something other than a node or one of
 `KINDS` needs a new kind. The operator's advice is in `cluster/dashboard/summary.py`, and Prometheus's alerts are in
-`configs/alerts.yaml`. docs/reference/running.md lists the alarms.
+`configs/alerts.yaml`. docs/reference/alarms.md lists the alarms.
 """
 
 from __future__ import annotations

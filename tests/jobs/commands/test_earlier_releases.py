@@ -1,4 +1,4 @@
-"""A running cluster of each release before 0.3 is upgraded as docs/guide/upgrades.md says."""
+"""A running cluster of each release before 0.3 is upgraded as docs/reference/releases.md says."""
 
 from __future__ import annotations
 

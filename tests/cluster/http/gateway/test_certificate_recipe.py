@@ -12,7 +12,7 @@ MANUAL = Path(__file__).parents[4] / "docs/reference/security.md"
 
 
 def test_its_certificate_is_trusted(tmp_path: Path) -> None:
-    (recipe,) = re.findall(r"```\n(umask 077\nopenssl.*?)```", MANUAL.read_text(), re.DOTALL)
+    (recipe,) = re.findall(r"```sh\n(umask 077\nopenssl.*?)```", MANUAL.read_text(), re.DOTALL)
     subprocess.run(["sh", "-ec", recipe], cwd=tmp_path, check=True, capture_output=True)
     server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     server.load_cert_chain(tmp_path / "node.pem", tmp_path / "node.key")
