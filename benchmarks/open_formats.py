@@ -111,7 +111,8 @@ def compare(reads: dict[str, Read], expected: pa.Table) -> dict[str, dict[str, A
 
 def sink_all(rows: int) -> dict[str, Any]:
     """Sink until `rows` rows have sunk; return the reports of the runs, added up."""
-    from timetier.actors.router.sink_jobs import SUCCEEDED, SinkOptions
+    from timetier.actors.router.sink_jobs import SinkOptions
+    from timetier.cluster.status.job_states import SUCCEEDED
     from timetier.jobs.commands.sink import follow_sink
 
     total: dict[str, Any] = {"rows": 0, "blocks": 0, "files": 0, "cold_bytes": 0, "raw_bytes": 0, "runs": 0}

@@ -12,7 +12,6 @@ import click
 
 from ..actors.client.backup_reports import BackupReports
 from ..actors.client.connection import ClusterStore, connect_async
-from ..actors.router.backup_runs import EMPTY
 from ..cluster.backup.check import check_backup
 from ..cluster.backup.prune import prune_backups
 from ..cluster.backup.reader import complete_backups, read_manifest
@@ -24,8 +23,9 @@ from ..cluster.errors import Corrupt, InvalidRequest, Rejected, TimeTierError, U
 from ..cluster.scripting.drive import drive
 from ..cluster.sink.settings import SinkSettings
 from ..cluster.sink.storage_calls import tables_in_use
+from ..cluster.status.backups import EMPTY
 
-_NICENESS = 10  # as the sink's
+_NICENESS = 10  # a backup must not take processor time from readers
 _MB = 1_000_000
 
 
@@ -44,7 +44,8 @@ async def run_backup(
     """Back up a cluster, prune, and report it. Return None if a scheduled `run` has found nothing to back up.
 
     `uri`: None for the configured one, which also brings its `keep` and `mb_per_s`. `name`: None for the current time.
-    `take_over`: see `claim_folder`. A cluster that is not the writer takes no scheduled backup, and never prunes.
+    `take_over`: see `claim_folder`. If another copy of the cluster has claimed the folder, a scheduled backup fails,
+    and a manual backup prunes nothing.
     """
     config, topology = store.config.backup, store.view.routing.topology
     if uri is None:
@@ -91,7 +92,7 @@ async def run_backup(
 async def _is_new(store: ClusterStore, target: Target) -> bool:
     """Return whether the cluster has neither data nor a backup.
 
-    It may be waiting for a restore from this very folder, where its empty backup would become the latest.
+    Such a cluster may be about to be restored from this folder. Its empty backup must not become the latest there.
     """
     if await drive(tables_in_use(store.view, SinkSettings(), any_will_do=True), store.carrier):
         return False

@@ -365,7 +365,8 @@ def _read_timelines(table: Table, owners: list[bytes]) -> Expected:
 def _sink(cut_off: int, report: DemoReport, advance: Progress) -> None:
     import asyncio
 
-    from ..actors.router.sink_jobs import SUCCEEDED, SinkOptions
+    from ..actors.router.sink_jobs import SinkOptions
+    from ..cluster.status.job_states import SUCCEEDED
     from .sample import SAMPLE_TABLE
 
     options = SinkOptions(before=cut_off, by_event_time=True, table=SAMPLE_TABLE)

@@ -16,7 +16,6 @@ import uuid
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 import click
 
@@ -37,6 +36,8 @@ from ..cluster.sink.plan import CutOffs, chosen_cut_offs, wait_limit_of
 from ..cluster.sink.script import SinkProgress, SinkReport, TableSink, sink
 from ..cluster.sink.settings import SinkSettings, settings_of
 from ..cluster.sink.storage_calls import strong_links, tables_in_use
+from ..cluster.status.job_states import FAILED, RUNNING, SUCCEEDED
+from ..cluster.status.sink_runs import SinkRun
 from ..cluster.support import formatting
 from ..cluster.version import why_too_old
 from .time_argument import TIME
@@ -149,7 +150,7 @@ async def run_sink(
 
 
 async def review_damage(store: AsyncStore, report: SinkReport) -> None:
-    """Have the nodes of object stores remember the files that a run has missed, and forget those it has unlinked."""
+    """Update the known damage in object stores: add files that the run found missing, drop files that it unlinked."""
     if not any(placement.prefix for placement in store.view.routing.topology.placements):
         return
     known = await drive(known_damage(store.view), store.carrier)
@@ -167,9 +168,9 @@ async def _report_periodically(store: ClusterStore, run: str, last: list[SinkPro
         await asyncio.sleep(_REPORT_PERIOD_S)
 
 
-def _progress(run: str, last: list[SinkProgress]) -> dict[str, Any]:
+def _progress(run: str, last: list[SinkProgress]) -> SinkRun:
     """Make the progress report of an active run, and clear `last`."""
-    fields: dict[str, Any] = {"run": run, "state": "running"}
+    fields: SinkRun = {"run": run, "state": RUNNING}
     if last:
         progress = last[-1]
         last.clear()
@@ -202,7 +203,7 @@ def _give_way(run: str, other: str, purge: bool) -> bool:
     return False
 
 
-async def _report(store: ClusterStore, report: dict[str, Any]) -> None:
+async def _report(store: ClusterStore, report: SinkRun) -> None:
     try:
         await store.router_report(report)
     except Unavailable as error:  # a run works without the Router
@@ -210,10 +211,10 @@ async def _report(store: ClusterStore, report: dict[str, Any]) -> None:
 
 
 async def time_of_run(store: AsyncStore) -> int:
-    """Return the storage nodes' time in microseconds. By a clock that is behind, nothing would sink or expire."""
+    """Return the storage nodes' time in microseconds. A slow local clock would delay sinking and expiry."""
     try:
         now_us = (await drive(cluster_time(store.view), store.carrier)).now_us
-    except Unavailable:  # the run waits for the nodes or reports them, and deletes by no later time than theirs
+    except Unavailable:  # safe, because the run itself never deletes by a time later than the nodes' time
         return time.time_ns() // 1_000
     if (error_us := abs(time.time_ns() // 1_000 - now_us)) > CLOCK_TOLERANCE_US:
         logger.warning("this machine's clock is off by %s: synchronize it", formatting.duration(error_us / 1e6))
@@ -231,7 +232,7 @@ async def _run(
     purge: bool,
 ) -> bool:
     async with await connect_async(namespace=namespace) as store:
-        if reason := why_too_old(store.view.routing.topology.cluster_version):  # a job submitted from outside may be
+        if reason := why_too_old(store.view.routing.topology.cluster_version):  # a user may submit an old release
             raise ConfigError(reason)
         if other := await _other_run(store, run, take_over):
             return _give_way(run, other, purge)
@@ -248,9 +249,9 @@ async def _run(
         _log_end(run, report)
         print(report.to_json(), flush=True)
         errors = [error[:_REPORTED_ERROR_CHARS] for error in report.errors[:_REPORTED_ERRORS]]
-        state = "failed" if errors else "succeeded"
+        state = FAILED if errors else SUCCEEDED
         waits = [reason[:_REPORTED_ERROR_CHARS] for reason in report.erasure_waits_for[:_REPORTED_ERRORS]]
-        fields = {"errors": errors, "erasure_waits_for": waits, "run": run, "state": state}
+        fields: SinkRun = {"errors": errors, "erasure_waits_for": waits, "run": run, "state": state}
         await _report(store, {**report.to_dict(), **fields})
         for error in report.errors:
             print(error, file=sys.stderr)

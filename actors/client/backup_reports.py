@@ -9,8 +9,9 @@ from types import TracebackType
 from typing import Any
 
 from ...cluster.backup.take import BackupProgress, BackupReport
-from ...cluster.dashboard.backups import FAILED, INTERRUPTED, REPORT_PERIOD_S, RUNNING, SUCCEEDED
 from ...cluster.errors import TimeTierError
+from ...cluster.status.backups import REPORT_PERIOD_S, BackupUpdate
+from ...cluster.status.job_states import FAILED, INTERRUPTED, RUNNING, SUCCEEDED
 from ..runtime.blocking_calls import in_thread, ray_future
 from ..runtime.names import DASHBOARD, ROUTER
 from ..runtime.ray_session import get_actor, is_ray_client
@@ -25,13 +26,12 @@ logger = logging.getLogger(__name__)
 class BackupReports:
     """Context manager that reports every few seconds, and the outcome at the end. `place`: to show to operators.
 
-    `run`: the Router's name for a scheduled backup. If the Router has given that one up, the block is cancelled.
+    `run`: the Router's name for a scheduled backup. If the Router has replaced that run, the task is cancelled.
     """
 
     def __init__(self, namespace: str, name: str, place: str, run: str = "") -> None:
         self._namespace = namespace
-        self._report: dict[str, Any] = {"name": name, "place": place, "state": RUNNING, "error": ""}
-        self._report |= {"run": run, "began_at": time.time()}
+        self._report = BackupUpdate(name=name, place=place, state=RUNNING, error="", run=run, began_at=time.time())
         self._outcome = SUCCEEDED
         self._task: asyncio.Task[None] | None = None
 
@@ -73,13 +73,13 @@ class BackupReports:
         while True:
             if await self._send(ROUTER) is False and backup is not None:
                 backup.cancel()
-            if "done" in self._report or not self._report["run"]:  # else it may still be skipped
+            if "done" in self._report or not self._report["run"]:  # a scheduled backup may be skipped until it begins
                 await self._send(DASHBOARD)
             await asyncio.sleep(REPORT_PERIOD_S)
 
     async def _send(self, name: str) -> Any:
         """Return the response of the actor, None if there is none."""
-        report = dict(self._report)
+        report = self._report.copy()
         try:
             async with asyncio.timeout(_TIMEOUT_S):
                 actor = await in_thread(get_actor, name, self._namespace)

@@ -25,6 +25,8 @@ from ...cluster.config.model import Config, SinkConfig
 from ...cluster.errors import ConfigError, InvalidRequest, TimeTierError, Unavailable
 from ...cluster.placement.topology import Topology
 from ...cluster.scripting.view import settings_of
+from ...cluster.status.router import RouterStatus
+from ...cluster.status.sink_runs import SinkRun, SinkStatus
 from ...cluster.support import formatting
 from ..router.stub import RouterStub, check_version, decode_topology
 from ..runtime.blocking_calls import in_thread
@@ -228,7 +230,7 @@ class ClusterStore(AsyncStore):
             "automatically, or call timetier.connect_async() in the other process"
         )
 
-    async def router_report(self, report: dict[str, Any]) -> None:
+    async def router_report(self, report: SinkRun) -> None:
         """Report the progress of a sink run to the Router: `run` (id), `state` and figures. Raises Unavailable."""
         await self._stub.call("report_run", report)
 
@@ -261,10 +263,11 @@ class ClusterStore(AsyncStore):
         return outlook_of(status, self.config.sink)
 
 
-def outlook_of(status: dict[str, Any], config: SinkConfig) -> SinkOutlook:
+def outlook_of(status: RouterStatus, config: SinkConfig) -> SinkOutlook:
     """Return the outlook of the sink from the Router's status."""
-    sink, runs = status.get("sink", {}), status.get("runs", [])
-    last = runs[-1] if runs else {}
+    sink = status.get("sink", SinkStatus(schedule="", next_at=None, alarm=""))
+    runs = status.get("runs", [])
+    last = runs[-1] if runs else SinkRun(run="", state="")
     failed = [run for run in runs if run.get("errors")]
     error = str(failed[-1]["errors"][0]).strip() if failed else ""
     waits = ""
@@ -276,12 +279,12 @@ def outlook_of(status: dict[str, Any], config: SinkConfig) -> SinkOutlook:
     return SinkOutlook(
         schedule=sink.get("schedule") or "by hand only: `timetier sink`",
         next_at_us=_us(sink.get("next_at")),
-        last_run=str(last.get("run", "")),
-        last_state=str(last.get("state", "")),
+        last_run=last["run"],
+        last_state=last["state"],
         last_ended_us=_us(last.get("ended_at")),
         last_error=f"{failed[-1]['run']}: {error}" if failed else "",
         waits=waits,
-        reason=str(sink.get("alarm", "")),
+        reason=sink.get("alarm", ""),
     )
 
 

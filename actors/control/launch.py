@@ -31,9 +31,10 @@ from ..lifecycle.actor_calls import (
 from ..lifecycle.node_lifecycle import REPORT_EVERY_S, Progress, node_spec, start_node, wait_until_ready
 from ..monitoring.node_ends import revive_stranded
 from ..monitoring.status import STATUS_S, actor_statuses, cluster_status
-from ..router.actor import RETRY_S, Router
+from ..router.actor import Router
 from ..router.copies import Copies
 from ..router.sink_jobs import stop_sink_jobs
+from ..router.startup import RETRY_S
 from ..router.storage_access import StorageAccess
 from ..router.stub import check_version
 from ..runtime import ray_internals

@@ -22,7 +22,7 @@ from ...cluster.placement.topology import Topology
 from ..lifecycle.actor_calls import STOP_S, call_actor, current_topology, find_actor, running_router
 from ..lifecycle.node_lifecycle import REPORT_EVERY_S, node_spec, start_node, stop_unpublished
 from ..monitoring.status import actor_statuses, gateway_statuses
-from ..router.changes import successor
+from ..router.state.changes import successor
 from ..runtime.names import AUTOSCALER, AWAY, DASHBOARD, FINAL_STATES, SERVING_STATES
 from ..runtime.ray_nodes import alive_machines, nodes_away
 from ..scaling.autoscaler import start_autoscaler, stop_autoscaler

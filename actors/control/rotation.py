@@ -11,7 +11,7 @@ from typing import Any
 from ...cluster.errors import InvalidRequest, Unavailable
 from ..lifecycle.actor_calls import call_actor, current_topology, running_router
 from ..monitoring.status import actor_statuses
-from ..router.changes import ANNOUNCED, AT_REST, SWITCHED
+from ..router.state.changes import ANNOUNCED, AT_REST, SWITCHED
 from .change_lock import change_lock
 from .restart import wait_while
 

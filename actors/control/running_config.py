@@ -12,7 +12,7 @@ from ...cluster.config.model import Config, TableConfig
 from ...cluster.errors import ConfigError, TimeTierError, Unavailable
 from ..lifecycle.actor_calls import call_actor, cluster_python, current_topology, running_router
 from ..monitoring.status import actor_statuses, gateway_statuses
-from ..router.changes import successor
+from ..router.state.changes import successor
 from ..runtime.store_trial import try_object_store
 from .gateways import gateway_count, older_gateways
 

@@ -17,6 +17,7 @@ from typing import Any
 import ray
 
 from ...cluster.errors import InvalidRequest, TimeTierError, Unavailable
+from ...cluster.status.job_states import ENDED
 from ...cluster.version import CLUSTER_VERSION, __version__
 from ..lifecycle.actor_calls import (
     CALL_S,
@@ -29,7 +30,6 @@ from ..lifecycle.actor_calls import (
 )
 from ..lifecycle.node_lifecycle import node_spec, start_node
 from ..monitoring.status import STATUS_S, actor_statuses, gateway_statuses
-from ..router.sink_jobs import ENDED
 from ..runtime.environments import Environment, own_environment
 from ..runtime.names import AUTOSCALER, BLOCK_MOVER, DASHBOARD, MOVER, ROUTER, SERVING, is_gateway
 from ..scaling.autoscaler import start_autoscaler

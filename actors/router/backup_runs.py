@@ -1,65 +1,65 @@
-"""The Router's management of backups: it starts them on schedule, one at a time, and raises an alarm for their age.
+"""The Router's rules for backups: when one is due, how a failure is retried, and when the last backup is too old.
 
-A backup is a Ray job (`jobs/backup.py`), so the Router never touches the destination. Every backup, also one by hand,
-reports here. What the Router knows is in a small file beside its state. Nothing depends on it but the time of the next
-run: without it a backup is taken at once.
+`scheduler.py` starts and polls the runs. A scheduled backup is a Ray job (`jobs/backup.py`), so the Router never
+touches the destination. Scheduled and manual backups both report here.
+
+The record is a small file beside the Router's state, and is not copied to other machines. If the file is lost, the
+next backup starts at once.
 """
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
 import logging
 import secrets
 import sys
 import time
 from collections.abc import Callable
-from typing import Any
 
 import msgspec
 
 from ...cluster.backup.redacted_uri import RedactedUri
 from ...cluster.config.schedule import LATE_S, Schedule
-from ...cluster.errors import Unavailable
+from ...cluster.status.backups import EMPTY, BackupStatus, BackupUpdate
+from ...cluster.status.job_states import ENDED, FAILED, INTERRUPTED, RUNNING, SUCCEEDED
 from ...cluster.support import formatting
 from ...cluster.support.counters import Counters
 from ...cluster.support.durable_file import write_durably
-from .sink_jobs import ENDED, FAILED, INTERRUPTED, JOB, RUNNING, SUCCEEDED, RunningSink, find_job, start_program
-from .state import RouterState
+from .scheduler import POLL_S, JobScheduler, Outcome, Poll
+from .sink_jobs import JOB, JobHandle, find_job, start_program
+from .state.router_state import RouterState
 
-EMPTY = "empty"  # reported instead of a backup of a cluster that has never held anything
-SILENT_S = 300.0  # after this long without a report a backup counts as ended, unless Ray knows better
-RETRIES_S = (300.0, 1_800.0, 7_200.0)  # pauses after failures in a row; after more it waits for its schedule
-_STARTING_S = 120.0  # longest wait for the nodes after a start
-_IDLE_POLLS = 5
+SILENT_S = 300.0  # a backup counts as ended after this long without a report, if Ray can't give its state
+RETRIES_S = (300.0, 1_800.0, 7_200.0)  # pauses after consecutive failures; after the last, only the schedule applies
+_STARTING_S = 120.0  # how long a backup that is due waits for the nodes of a starting cluster
+_IDLE_POLLS = 5  # between checks of the schedule, while no destination is configured
 _REASON_CHARS = 300
 
 logger = logging.getLogger(__name__)
 
 
 class _Record(msgspec.Struct):
-    """What is known of the backups in `place`. Times are seconds since 1970."""
+    """What the Router knows about the backups in the destination `place`. Times are seconds since 1970."""
 
     place: str = ""
-    since: float = 0.0  # when there was last nothing to back up, or the place was configured
+    since: float = 0.0  # when the place was configured, or the cluster was last found empty
     scheduled_at: float = 0.0  # start of the last scheduled run
-    extra_at: float | None = None  # when a run is due beside the schedule
+    extra_at: float | None = None  # when an additional run is due, such as a retry
     last_at: float | None = None  # start of the last complete backup
-    run: str = ""  # the one that has not ended
+    run: str = ""  # the active scheduled run
     kind: str = ""
-    has_reported: bool = False  # its outcome
+    has_reported: bool = False  # that run has sent its final report
     failures: int = 0
     problem: str = ""
 
 
-def start_backup(namespace: str, run: str) -> RunningSink:
+def start_backup(namespace: str, run: str) -> JobHandle:
     """Start the program of a scheduled backup. It reads the URI from the configuration, which keeps it out of logs."""
     arguments = [sys.executable, "-P", "-m", "timetier.jobs.backup", "--namespace", namespace, "--run", run]
     return start_program(arguments, namespace, run)
 
 
 class BackupRuns:
-    """Starts, follows and records the backups of one cluster. All methods run on one event loop."""
+    """The backups of one cluster, and their `JobPolicy`. All methods run on one event loop."""
 
     def __init__(
         self,
@@ -67,19 +67,18 @@ class BackupRuns:
         state: RouterState,
         counters: Counters,
         *,
-        start: Callable[[str, str], RunningSink] = start_backup,
-        find: Callable[[str], RunningSink] = find_job,
+        start: Callable[[str, str], JobHandle] = start_backup,
+        find: Callable[[str], JobHandle] = find_job,
         wall_s: Callable[[], float] = time.time,
-        poll_s: float = 1.0,
+        poll_s: float = POLL_S,
     ) -> None:
-        """The named arguments: see `SinkRuns`."""
+        """The keyword arguments are those of `SinkRuns`."""
         self._namespace = namespace
         self._state = state
         self._counters = counters
         self._start = start
         self._find = find
         self._wall_s = wall_s
-        self._poll_s = poll_s
         self._path = state.config.data_dir / "router" / "backups.json"
         try:
             self._record = msgspec.json.decode(self._path.read_bytes(), type=_Record)
@@ -87,37 +86,25 @@ class BackupRuns:
             self._record = _Record()
         self._began = self._heard_at = wall_s()
         self._other, self._other_heard_at = "", 0.0  # a backup that this Router has not started
-        self._found: RunningSink | None = None
-        self._starting = asyncio.Lock()
-        self._task: asyncio.Task[None] | None = None
+        self._scheduler = JobScheduler("backup", self, wall_s, poll_s)
 
     def begin(self) -> None:
-        """Follow the run that was active before a restart of the Router, and start others on schedule."""
-        if self._record.run and self._record.kind in (JOB, ""):  # "": the Router ended while it was starting it
-            self._found = self._find(self._record.run)
-        self._task = asyncio.get_running_loop().create_task(self._work())
+        """Start runs on schedule, and follow the run that was active before a restart of the Router."""
+        self._scheduler.set_planner(self._scheduler.start_when_due())
+        if run := self._record.run:
+            # Without a kind, the former Router ended while it was starting the run, which may exist as a job.
+            self._scheduler.follow(run, self._find(run) if self._record.kind in (JOB, "") else None)
 
     def stop(self) -> None:
-        """Stop following and starting runs; an active one continues."""
-        if self._task is not None:
-            self._task.cancel()
+        """Stop following and starting runs; an active run continues."""
+        self._scheduler.stop()
 
     async def interrupt(self) -> None:
-        """End the active run, and start no other. It is repeated when the cluster is up again."""
-        async with self._starting:
-            self.stop()
-            found = self._found
-            if self._record.run:
-                self._end(INTERRUPTED)
-        if found is not None:
-            with contextlib.suppress(Unavailable):  # `stop_sink_jobs` tries again
-                await asyncio.to_thread(found.stop)
+        """End the active run, and start no other. The run is repeated when the cluster is up again."""
+        await self._scheduler.interrupt()
 
-    def report(self, report: dict[str, Any]) -> bool:
-        """Record a report of a backup. Return False if it is a scheduled one that has been given up, and must end.
-
-        `report`: `name`, `place`, `state`, `error`, `began_at` once it is complete, and `run` if it was scheduled.
-        """
+    def report(self, report: BackupUpdate) -> bool:
+        """Record a report of a backup. Return False if another scheduled run has replaced it, so that it must end."""
         record, now = self._current(), self._wall_s()
         run, state = report.get("run", ""), report["state"]
         is_current = bool(run) and run == record.run
@@ -135,7 +122,7 @@ class BackupRuns:
             self._save()
         return True
 
-    def _note_outcome(self, report: dict[str, Any], *, is_scheduled: bool) -> None:
+    def _note_outcome(self, report: BackupUpdate, *, is_scheduled: bool) -> None:
         record, state, reason = self._record, report["state"], _reason(report.get("error", ""))
         if state == SUCCEEDED:
             record.last_at = max(record.last_at or 0.0, report["began_at"])
@@ -145,84 +132,98 @@ class BackupRuns:
         if state in (SUCCEEDED, EMPTY):
             record.failures, record.extra_at = 0, None
             record.problem = reason and f"backup {report['name']} is complete, but {reason}"
-        elif state == FAILED and is_scheduled:  # of one by hand its user knows
+        elif state == FAILED and is_scheduled:  # a manual backup reports its failure to its user
             self._fail(reason)
 
-    def status(self) -> dict[str, Any]:
-        """Return `schedule` ("" = none), `place`, `next_at`, `last_at`, `running` (a name), and `alarm` ("" = none)."""
+    def status(self) -> BackupStatus:
+        """Return the schedule, the last backup and the alarm, for the Router's status."""
         record, schedule = self._current(), self._schedule()
         return {
             "schedule": "" if schedule is None else str(schedule),
             "place": record.place,
-            "next_at": self._next_at(),
+            "next_at": self.due_at(self._wall_s()),
             "last_at": record.last_at,
             "running": record.run.removeprefix("backup-") or self._other_running(),
             "alarm": self._alarm(),
         }
 
-    # ------------------------------------------------------------ running
+    # ------------------------------------------------------------ the schedule
 
-    async def _work(self) -> None:
-        while True:
-            record = self._current()
-            if record.place or self._counters.read().get("backup_alarm"):
-                self._counters.set("backup_alarm", 1 if self._alarm() else 0)
-            if record.last_at is not None:
-                self._counters.set("backup_succeeded_at", record.last_at)
-            if record.run:
-                await self._poll()
-            elif self._is_due():
-                await self._start_run()
-            await asyncio.sleep(self._poll_s * (1 if record.place else _IDLE_POLLS))
+    def export_metrics(self) -> None:
+        """Export the alarm and the time of the last backup as metrics."""
+        record = self._current()
+        if record.place or self._counters.read().get("backup_alarm"):
+            self._counters.set("backup_alarm", 1 if self._alarm() else 0)
+        if record.last_at is not None:
+            self._counters.set("backup_succeeded_at", record.last_at)
 
-    def _is_due(self) -> bool:
-        next_at, now = self._next_at(), self._wall_s()
-        if next_at is None or next_at > now:
+    def due_at(self, now: float) -> float | None:
+        """See `JobPolicy`."""
+        schedule, record = self._schedule(), self._current()
+        if schedule is None:
+            return None
+        planned = schedule.next_after(now, record.scheduled_at)
+        return planned if record.extra_at is None else min(planned, record.extra_at)
+
+    def polls_between_checks(self) -> int:
+        """See `JobPolicy`."""
+        return 1 if self._record.place else _IDLE_POLLS
+
+    def may_start(self, due_at: float) -> bool:
+        """See `JobPolicy`. A backup waits for another backup, for a restore, and for nodes that are starting."""
+        if self._record.run:
             return False
-        topology = self._state.topology()
+        topology, now = self._state.topology(), self._wall_s()
         is_starting = len(topology.addresses) < len(topology.node_names()) and now < self._began + _STARTING_S
         if is_starting or topology.restoring is not None or self._other_running():
-            self._record.extra_at = next_at  # it stays due, also beyond the hour of a cron expression
+            self._record.extra_at = due_at  # keeps the run due, even when a cron schedule would skip it as too late
             return False
         return True
 
-    async def _start_run(self) -> None:
-        async with self._starting:
-            record, now = self._record, self._wall_s()
-            record.run = time.strftime("backup-%Y%m%dT%H%M%SZ-", time.gmtime(now)) + secrets.token_hex(2)
+    async def start_scheduled(self, now: float) -> None:
+        """See `JobPolicy`."""
+        async with self._scheduler.starting:
+            record = self._record
+            run = record.run = time.strftime("backup-%Y%m%dT%H%M%SZ-", time.gmtime(now)) + secrets.token_hex(2)
             record.kind, record.has_reported, record.scheduled_at, record.extra_at = "", False, now, None
             self._heard_at = now
             self._save()
-            logger.info("starting the scheduled %s", record.run)
+            logger.info("starting the scheduled %s", run)
             try:
-                self._found = await asyncio.to_thread(self._start, self._namespace, record.run)
-            except Exception as error:  # after any error: try again later
-                logger.warning("the scheduled backup did not start: %s", error)
-                self._end(FAILED, "Ray did not start it; `timetier logs router` has the reason")
-                return
-            self._record.kind = self._found.kind
+                kind = await self._scheduler.launch(run, lambda: self._start(self._namespace, run))
+            except Exception:
+                self.record_end(run, Outcome(FAILED, "Ray did not start it; `timetier logs router` has the reason"))
+                raise
+            self._record.kind = kind
             self._save()
 
-    async def _poll(self) -> None:
-        record, state = self._record, ""
-        if self._found is not None:
-            with contextlib.suppress(Exception):  # the query has failed, which does not mean that the run has
-                state, output = await asyncio.to_thread(self._found.state)
-        if state == FAILED and not record.has_reported:
-            logger.warning("%s ended without a report: %s", record.run, self._name().clear(output))
-        if state in ENDED:
-            self._end(state, "its process ended early; `timetier logs router` has its last output")
-        elif not state and (record.has_reported or self._wall_s() - self._heard_at > SILENT_S):
-            self._end(INTERRUPTED)
+    # ------------------------------------------------------------ following
 
-    def _end(self, state: str, reason: str = "") -> None:
+    def outcome(self, run: str, poll: Poll) -> Outcome | None:
+        """See `JobPolicy`. If Ray does not give the state, a run ends with its final report or after a long silence."""
+        has_reported = self._record.has_reported
+        if poll.state == FAILED and not has_reported:
+            logger.warning("%s ended without a report: %s", run, self._uri().clear(poll.output))
+        if poll.state in ENDED:
+            return Outcome(poll.state, "its process ended early; `timetier logs router` has its last output")
+        if not poll.state and (has_reported or self._wall_s() - self._heard_at > SILENT_S):
+            return Outcome(INTERRUPTED)
+        return None
+
+    def record_end(self, run: str, outcome: Outcome) -> None:
+        """See `JobPolicy`. `outcome` matters only if the run has sent no final report."""
         record = self._record
-        if state == INTERRUPTED and not record.has_reported:
+        if outcome.state == INTERRUPTED and not record.has_reported:
             record.extra_at = self._wall_s()
-        elif state == FAILED and not record.has_reported:
-            self._fail(reason)
-        record.run, self._found = "", None
+        elif outcome.state == FAILED and not record.has_reported:
+            self._fail(outcome.reason)
+        record.run = ""
         self._save()
+
+    def record_interruption(self) -> None:
+        """See `JobPolicy`."""
+        if self._record.run:
+            self.record_end(self._record.run, Outcome(INTERRUPTED))
 
     def _fail(self, reason: str) -> None:
         record = self._record
@@ -232,9 +233,9 @@ class BackupRuns:
         record.problem = f"backup {record.run.removeprefix('backup-')} failed{times}: {reason}"
         logger.warning("%s", record.problem)
 
-    # ------------------------------------------------------------ what is known
+    # ------------------------------------------------------------ the record and the alarm
 
-    def _name(self) -> RedactedUri:
+    def _uri(self) -> RedactedUri:
         return RedactedUri(self._state.config.backup.uri or "")
 
     def _schedule(self) -> Schedule | None:
@@ -243,19 +244,12 @@ class BackupRuns:
 
     def _current(self) -> _Record:
         """Return the record of the configured place. A new place gets a backup at once, which shows that it works."""
-        place, old = self._name().shown, self._record
+        place, old = self._uri().shown, self._record
         if place != old.place:
             now = self._wall_s()
             self._record = _Record(place, now, now, now, run=old.run, kind=old.kind, has_reported=bool(old.run))
             self._save()
         return self._record
-
-    def _next_at(self) -> float | None:
-        schedule, record = self._schedule(), self._record
-        if schedule is None:
-            return None
-        planned = schedule.next_after(self._wall_s(), record.scheduled_at)
-        return planned if record.extra_at is None else min(planned, record.extra_at)
 
     def _other_running(self) -> str:
         return self._other if self._wall_s() - self._other_heard_at < SILENT_S else ""

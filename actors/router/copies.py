@@ -1,7 +1,8 @@
-"""Keeps the Router's state on the machines of storage group 0, and recovers it from there, by `register.py`.
+"""Keeps the Router's state on the machines of storage group 0, and recovers it from there.
 
-That group exists for as long as the cluster, with the same replicas in the same places, so the keepers never change.
-Without zones nodes have no place, and all keepers are on the Router's machine.
+`register.py` has the protocol. There is one *keeper* (a Paxos acceptor) for each replica of storage group 0. That group
+exists for as long as the cluster, with the same replicas in the same places, so the keepers never change.
+Without zones, nodes have no place, and all keepers are on the Router's machine.
 
 - A change that others rely on is made by `commit`: on a draft, which becomes the state once a majority has it.
 - Addresses, the progress of a move and the record of the sink change often, must not wait for a majority, and decide
@@ -23,21 +24,23 @@ from ...cluster.config.model import Config, ZonesConfig
 from ...cluster.config.placement import NodePlace, selector
 from ...cluster.errors import OutcomeUnknown, TimeTierError, Unavailable
 from ...cluster.identity.folder_identity import Refused
+from ...cluster.status.router import CopiesStatus
 from ..runtime.blocking_calls import in_thread
 from ..runtime.store_trial import try_object_store
 from .copy_files import Found
 from .machines import Machines
 from .register import Answers, Copy, Kept, NoMajority, Read, Step, Write, is_quorum, newest, run_round
-from .state import Damaged, RouterState, cluster_of
+from .state.file import Damaged, cluster_of
+from .state.router_state import RouterState
 
 T = TypeVar("T")
 
-ANSWER_S = 20.0  # for each step; a slow machine needs that long to start an actor
+ANSWER_S = 20.0  # time-out of each step; a slow machine needs that long to start an actor
 COPY_AFTER_S = 1.0  # changes that need no majority are collected for this long
-CHECK_S = 10.0  # between two looks for keepers that lack the state
-_GRACE_S = 0.25  # for the last keepers, once enough have answered
-_LONG_GRACE_S = 3.0  # the same while no caller waits
-_ROUNDS = 4  # for one change, while another Router has higher ballots
+CHECK_S = 10.0  # interval of the check for keepers that lack the state
+_GRACE_S = 0.25  # how long to wait for the remaining keepers, once a quorum has answered
+_LONG_GRACE_S = 3.0  # the same in the background, where no caller waits
+_ROUNDS = 4  # attempts at one change, if another Router keeps using higher ballots
 
 logger = logging.getLogger(__name__)
 
@@ -58,13 +61,13 @@ class Copies:
         self._is_unsure = False  # some keepers may have a change that the state lacks
         self._calls: dict[tuple[str, str], asyncio.Future[Any]] = {}  # unanswered, by machine and keeper
         self._where: dict[str, str] = {}
-        self._why: dict[str, str] = {}  # keepers did not answer the last time
+        self._why: dict[str, str] = {}  # by keeper: why it did not answer the last request
         self._without_map: set[str] = set()
         self._current: list[str] = []
         self._alarm = ""
 
-    def status(self) -> dict[str, Any]:
-        """Return the storage nodes whose machines had the `current` state at the last look, and `alarm` ("" = none)."""
+    def status(self) -> CopiesStatus:
+        """Return which keepers had the current state at the last check, and the alarm."""
         return {"current": sorted(self._current), "alarm": self._alarm}
 
     # ------------------------------------------------------------ starting
@@ -74,7 +77,7 @@ class Copies:
     ) -> RouterState:
         """Open the Router's state, recover it, or create that of a new cluster; see `RouterState.open`.
 
-        Also raises Unavailable, if that takes machines which are away: call again.
+        Also raises Unavailable if machines that are needed can't be reached. The caller should then retry.
         """
         is_restarted = await in_thread(self._machines.is_router_restarted)
         self._wanted = None if is_restarted else config  # it may have been replaced since `timetier up` passed it
@@ -93,16 +96,16 @@ class Copies:
                 await _try_store_of_new_cluster(config)
                 state = RouterState.open(self._data_dir, namespace, config, machines, ray_session)
         self._state = state
-        state.on_save = self._is_behind.set
+        state.store.on_save = self._is_behind.set
         try:
             await self.copy()
         except Unavailable as error:
-            if not state.is_saved:
+            if not state.store.is_saved:
                 raise Unavailable(f"the Router has lost its state, and can't recover it yet: {error.message}") from None
             logger.warning("%s", self._alarm)
-        if (wanted := self._wanted) is not None and not state.has_config(wanted):
+        if (wanted := self._wanted) is not None and not state.settings.has_config(wanted):
             try:
-                await self.commit(lambda draft: draft.configure(wanted, machines))
+                await self.commit(lambda draft: draft.settings.configure(wanted, machines))
             except (Unavailable, OutcomeUnknown) as error:
                 remedy = "to start with the stored one, run `timetier down`, then `timetier up` without --config"
                 raise Unavailable(f"the configuration has changed ({remedy}): {error.message}") from None
@@ -110,7 +113,7 @@ class Copies:
         return state
 
     async def _scan(self, config: Config | None) -> Found:
-        """Look at each machine that may hold data. Raises Unavailable if it finds no copy, and one does not answer."""
+        """Search the machines for data. Raises Unavailable if no copy is found and some machine does not answer."""
         zones, own = None if config is None else config.zones, self._machines.own
         alive = await in_thread(self._machines.alive)
         asked = {own, *(machine for machine, labels in alive.items() if zones is None or zones.label in labels)}
@@ -153,7 +156,7 @@ class Copies:
             if not self._is_unsure:
                 draft = self._state.draft()
                 result = change(draft)
-                if self._state.install_if_equal(draft):
+                if self._state.store.install_if_equal(draft.store):
                     return result
             return await self._change(change, _GRACE_S)
 
@@ -171,7 +174,7 @@ class Copies:
         self.is_confirmed = True
 
     async def flush(self) -> None:
-        """Copy what was saved on the Router's disk only, now if a majority is there, else later."""
+        """Copy the changes that are only on the Router's disk. Without a majority, leave them to `keep_current`."""
         if self._is_behind.is_set() and not self._alarm:
             with contextlib.suppress(TimeTierError):
                 await self.copy()
@@ -191,15 +194,15 @@ class Copies:
                 await on_copied()
             except Unavailable:
                 pass  # the status has the alarm
-            except Exception:  # of any kind: the next attempt may succeed
+            except Exception:  # whatever the error, the next attempt may succeed
                 logger.exception("can't copy the Router's state, will retry")
 
     async def _check(self) -> None:
-        """Run a round if a keeper differs. Reading first spares their disks while nothing changes, or nothing can."""
+        """Run a round if a keeper is out of date. Reading first avoids disk writes that are needless or must fail."""
         keepers = self._keepers()
         await self._locate()
         answers = await self._ask(Step(Read(), keepers, lambda some: is_quorum(some, len(keepers))), _LONG_GRACE_S)
-        ballot = self._state.ballot
+        ballot = self._state.store.ballot
         self._current = [name for name, kept in answers.items() if kept.copy and kept.copy.ballot == ballot]
         if not is_quorum(answers, len(keepers)):
             raise Unavailable(self._fail(answers))
@@ -223,7 +226,7 @@ class Copies:
         rounds = 0
         while True:
             rounds += 1
-            self._number = max(self._number, self._state.ballot[0]) + 1
+            self._number = max(self._number, self._state.store.ballot[0]) + 1
             try:
                 return await self._round(change, grace_s)
             except NoMajority as failure:
@@ -243,8 +246,8 @@ class Copies:
             draft = state.draft(found)
             made.append((draft, change(draft)))
             self._is_behind.clear()
-            self._is_unsure = self._is_unsure or draft.encode() != state.encode()
-            return draft.encode()
+            self._is_unsure = self._is_unsure or draft.store.encode() != state.store.encode()
+            return draft.store.encode()
 
         script = run_round(self._keepers(), ballot, changed)
         step = next(script)
@@ -260,7 +263,7 @@ class Copies:
         self._alarm, self._is_unsure = "", False
         draft, result = made[0]
         zones = state.config.zones
-        state.install(draft, ballot)
+        state.store.install(draft.store, ballot)
         if state.config.zones != zones:
             self._is_behind.set()
         return result
@@ -268,8 +271,8 @@ class Copies:
     def _take_newer(self, found: Copy | None) -> None:
         """Without a majority, a newer copy is still better to start nodes with than a file that is known to be old."""
         state = self._state
-        if not self.is_confirmed and state.is_saved and found is not None and found.ballot > state.ballot:
-            state.install(state.draft(found), found.ballot)
+        if not self.is_confirmed and state.store.is_saved and found is not None and found.ballot > state.store.ballot:
+            state.store.install(state.store.draft(found), found.ballot)
 
     def _fail(self, answers: Answers) -> str:
         """Raise the alarm, and return it."""
@@ -296,7 +299,7 @@ class Copies:
         zones = self._state.config.zones
         alive = {} if zones is None else await in_thread(self._machines.alive)
         matches = self._matches(zones, alive)
-        if self._wanted is not None and not any(matches.values()):  # all machines have got other labels, or none
+        if self._wanted is not None and not any(matches.values()):  # the machines' labels have changed
             matches = self._matches(self._wanted.zones, alive)
         self._where = {name: found[0] for name, found in matches.items() if len(found) == 1}
         for name in matches.keys() - self._where.keys():
@@ -306,7 +309,7 @@ class Copies:
     def _matches(self, zones: ZonesConfig | None, alive: Mapping[str, Mapping[str, str]]) -> dict[str, list[str]]:
         if zones is None:
             return {name: [self._machines.own] for name in self._keepers()}
-        wanted = {name: selector(zones, self._state.places[name]).items() for name in self._keepers()}
+        wanted = {name: selector(zones, self._state.nodes.places[name]).items() for name in self._keepers()}
         return {name: [one for one, labels in alive.items() if wanted[name] <= labels.items()] for name in wanted}
 
     async def _ask(self, step: Step, grace_s: float) -> Answers:
@@ -314,7 +317,7 @@ class Copies:
         calls = {}
         for name in step.keepers:
             if name in self._where:
-                static_map = state.encoded_map() if is_write and name in self._without_map else b""
+                static_map = state.store.static_map.to_bytes() if is_write and name in self._without_map else b""
                 calls[name] = self._call(
                     self._where[name], name, "ask", name, state.cluster_id, step.request, static_map
                 )
@@ -324,7 +327,7 @@ class Copies:
         return answers
 
     async def _call(self, machine: str, keeper: str, method: str, *arguments: Any) -> Any:
-        """Call `CopyFiles`, after the previous call has ended: a machine that hangs holds one thread per keeper."""
+        """Call `CopyFiles` after the previous call has ended, so that a hung keeper blocks only one thread."""
         key = machine, keeper
         while (earlier := self._calls.get(key)) is not None:
             await asyncio.wait([earlier])

@@ -1,8 +1,8 @@
 """The copies of the Router's state on one machine: `DATA/router-copies/storage-0-R.copy`, with the static map.
 
-They lie beside the folders of the storage nodes, not in them, and need no running node: the state says which nodes to
-start, and a node's folder that is wiped or put back takes no promise with it. They hold the cluster's secret, so only
-their owner may read them. This module does not use Ray.
+The copies need no running node, because the state says which nodes to start. They lie outside the folders of the
+storage nodes, so that wiping or restoring a node's folder loses no Paxos promise. They hold the cluster's secret, so
+only their owner may read them. This module does not use Ray.
 """
 
 from __future__ import annotations

@@ -28,7 +28,7 @@ class Machines:
         self._starting = threading.Lock()
 
     def is_router_restarted(self) -> bool:
-        """Return whether Ray has started this Router, after another one ended, and not `timetier up`."""
+        """Return whether Ray has restarted this Router. If not, a command such as `timetier up` has started it."""
         return bool(ray.get_runtime_context().was_current_actor_reconstructed)
 
     def alive(self) -> dict[str, dict[str, str]]:

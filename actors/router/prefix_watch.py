@@ -1,7 +1,9 @@
-"""The Router's part in the ownership of prefixes (`cluster/sink/ownership.py`): the alarm, and replaced machines.
+"""Raises an alarm if the cluster does not own its prefixes in object stores; see `cluster/sink/ownership.py`.
 
-Safety does not depend on it: each run of the sink checks for itself. But no run may come between the replacements of
-two machines, so the stamp of a new folder is recorded as soon as its node has started.
+Safety does not depend on this check, because each run of the sink makes its own.
+
+The watch also records the stamp of a new data folder as soon as its node has started. That can't be left to the sink,
+because a second machine may be replaced before the next run.
 """
 
 from __future__ import annotations
@@ -79,7 +81,7 @@ class PrefixWatch:
     async def _keep_alarm(self) -> None:
         while True:
             await asyncio.sleep(CHECK_S if self._reasons else CHECK_S / 6)  # a restarted Router knows of no alarm
-            with contextlib.suppress(TimeTierError):  # other alarms tell what is away
+            with contextlib.suppress(TimeTierError):  # unreachable nodes and stores have their own alarms
                 await self.check()
 
     async def _keep_stamps(self) -> None:

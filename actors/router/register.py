@@ -1,4 +1,4 @@
-"""A value that a majority of *keepers* hold: the protocol by which the Router's state outlives its disk. Pure.
+"""The protocol that replicates the Router's state to a majority of *keepers*, which are Paxos acceptors. Pure.
 
 It is Paxos for one replaceable value, without a leader, so any number of Routers may run at once. Each change is a
 *round* of three steps under a new ballot:
@@ -7,9 +7,10 @@ It is Paxos for one replaceable value, without a leader, so any number of Router
 2. `Read`: the copy with the highest ballot is the value to be changed.
 3. `Write`: the new value counts once a majority has it.
 
-A keeper may lose its disk, and with it its promises. So one without a copy does not count in the first two steps, and
-only gets the copy of a ballot that it has promised since. For the same reason promising and reading are two steps:
-between them there is an instant at which all who count hold the promise, so whoever refills a keeper later meets it.
+A keeper may lose its disk, and with it its promises. So a keeper without a copy does not count towards the majority of
+the first two steps, and accepts only the copy of a ballot that it has promised since the loss. For the same reason,
+promising and reading are separate steps. Between them there is an instant at which the whole quorum holds the promise,
+so any round that later refills a keeper finds that promise.
 """
 
 from __future__ import annotations

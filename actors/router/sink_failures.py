@@ -1,4 +1,4 @@
-"""Why a run of the sink failed, in a line for its alarm: without the texts of Ray, and without JSON."""
+"""Reduces the output of a failed sink run, or an error of Ray's job server, to one readable line for an alarm."""
 
 from __future__ import annotations
 

@@ -1,6 +1,8 @@
 """Run the sink, or a backup, in the Ray cluster: as a Ray job if there is a dashboard, else as a Ray task.
 
 Ray's job server is part of its dashboard. All functions block, so an actor calls them in a thread.
+
+Ray pickles `SinkOptions` and `_run_program` by the name of this module, so other releases need them to stay here.
 """
 
 from __future__ import annotations
@@ -13,24 +15,23 @@ import subprocess
 import sys
 import time
 from dataclasses import asdict, dataclass
-from typing import Any, Protocol
+from typing import Protocol, cast
 
 import ray
 
 from ...cluster.errors import Unavailable
+from ...cluster.status.job_states import FAILED, INTERRUPTED, PENDING, RUNNING, SUCCEEDED
+from ...cluster.status.sink_runs import SinkRunOptions
 from ..runtime.ray_errors import root_cause
 from ..runtime.ray_internals import dashboard_address, job_client, running_jobs
 from .sink_failures import job_server_problem, lacks_agent, with_reason
 
-PENDING, RUNNING, SUCCEEDED, FAILED = "pending", "running", "succeeded", "failed"
-INTERRUPTED = "interrupted"  # by a stop of the cluster or of its job; a task also by the end of the Router
-ENDED = frozenset({SUCCEEDED, FAILED, INTERRUPTED})
 JOB, TASK = "job", "task"
 
 _LOG_TAIL_BYTES = 2_000
 _CONNECT_S = 2.0
 _POLL_S = 0.05
-_AGENT_S = 40.0  # for Ray's agent to start. Each attempt takes 10 s, and `timetier sink` waits a minute.
+_AGENT_S = 40.0  # time for Ray's job agent to start. Each attempt takes 10 s, and `timetier sink` waits a minute.
 # Errors of Ray's job client. OSError covers those of `requests`, whose ConnectionError is not Python's.
 _CLIENT_ERRORS = (RuntimeError, ValueError, OSError, ray.exceptions.RayError)
 
@@ -53,9 +54,9 @@ class SinkOptions:
     check_files: bool = False
     purge: bool = False
 
-    def non_default(self) -> dict[str, Any]:
+    def non_default(self) -> SinkRunOptions:
         """Return the options that differ from the defaults, as a JSON object."""
-        return {name: value for name, value in asdict(self).items() if value not in (None, False)}
+        return cast(SinkRunOptions, {name: value for name, value in asdict(self).items() if value not in (None, False)})
 
     def arguments(self, namespace: str, run: str) -> list[str]:
         """Return the command line of the run with this name, including the program."""
@@ -76,7 +77,7 @@ class SinkOptions:
         return arguments
 
 
-class RunningSink(Protocol):
+class JobHandle(Protocol):
     """A run that was started. `kind`: `job` or `task`."""
 
     kind: str
@@ -88,12 +89,12 @@ class RunningSink(Protocol):
         """Ask Ray to end the run, without waiting for that. Raises Unavailable."""
 
 
-def start_sink(namespace: str, options: SinkOptions, run: str) -> RunningSink:
+def start_sink(namespace: str, options: SinkOptions, run: str) -> JobHandle:
     """Start a run in the connected Ray cluster. `run`: its name, and the id of the Ray job. Raises Unavailable."""
     return start_program(options.arguments(namespace, run), namespace, run)
 
 
-def start_program(arguments: list[str], namespace: str, run: str) -> RunningSink:
+def start_program(arguments: list[str], namespace: str, run: str) -> JobHandle:
     """Start the program of a run, whose name begins with `sink-` or `backup-`. Raises Unavailable."""
     dashboard = dashboard_url()
     if not dashboard:
@@ -107,7 +108,7 @@ def _work_of(run: str) -> str:
     return "backup" if run.startswith("backup-") else "sink"
 
 
-def find_job(run: str) -> RunningSink:
+def find_job(run: str) -> JobHandle:
     """Return the Ray job with this id, which may have been started earlier."""
     return _Job(run)
 

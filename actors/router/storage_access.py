@@ -28,7 +28,7 @@ from ...cluster.scripting.view import View, settings_of
 from ...cluster.sink.overdue import overdue_tables
 from ..runtime.tls import client_tls
 from .prefix_watch import PrefixWatch
-from .state import RouterState
+from .state.router_state import RouterState
 from .stub import decode_topology
 
 RETRY_S = 1.0
@@ -37,7 +37,7 @@ logger = logging.getLogger(__name__)
 
 
 class StorageAccess:
-    """Runs scripts against the storage nodes, on the Router's event loop. `poll`: the method `Router.topology`."""
+    """Runs scripts against the storage nodes, on the Router's event loop. `poll`: see `Router.topology`."""
 
     def __init__(self, state: RouterState, poll: Callable[[int, float], Awaitable[bytes | None]]) -> None:
         self._state = state

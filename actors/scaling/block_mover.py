@@ -21,11 +21,11 @@ from ...cluster.placement.cold_rebalancing import ColdRebalancing, describe_cold
 from ...cluster.scripting.drive import drive
 from ...cluster.sink.block_moves import MoveReport, move_blocks
 from ...cluster.sink.settings import settings_of
+from ...cluster.status.job_states import ENDED
 from ...cluster.support.formatting import size
 from ..client.connection import ClusterStore, connect_async
 from ..lifecycle.actor_calls import start_actor
 from ..lifecycle.node_lifecycle import remove_surplus
-from ..router.sink_jobs import ENDED
 from ..router.sink_runs import SILENT_S
 from ..runtime.actor_log import start_actor_log
 from ..runtime.names import BLOCK_MOVER

@@ -116,7 +116,8 @@ class TimeTierClient:
 
 
 async def _sink(table: str, before: int) -> None:
-    from timetier.actors.router.sink_jobs import SUCCEEDED, SinkOptions  # imports Ray, which is connected by now
+    from timetier.actors.router.sink_jobs import SinkOptions  # imports Ray, which is connected by now
+    from timetier.cluster.status.job_states import SUCCEEDED
 
     options = SinkOptions(before=before, by_event_time=True, table=table)
     found = await follow_sink(NAMESPACE, options, lambda done, total: None)

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, cast
 
-RUNNING, SUCCEEDED, FAILED, INTERRUPTED = "running", "succeeded", "failed", "interrupted"
-REPORT_PERIOD_S = 5.0  # how often the program that takes a backup reports
+from ..status.backups import BackupFacts, LoggedBackup
+from ..status.job_states import FAILED, INTERRUPTED, RUNNING, SUCCEEDED
+
 _SILENT_S = 60.0
 _KEPT = 10
 _LONGEST_TEXT = 1_000
@@ -30,7 +31,7 @@ class BackupLog:
         """`text`: what `to_json` has returned earlier; anything else counts as no backups."""
         try:
             found = json.loads(text or "[]")
-            self._backups = [{**_checked(one), "told_at": float(one["told_at"]), **_times(one)} for one in found]
+            self._backups = [_loaded(one) for one in found]
         except (ValueError, KeyError, TypeError, AttributeError):
             self._backups = []
 
@@ -38,8 +39,8 @@ class BackupLog:
         """Return the backups as text."""
         return json.dumps(self._backups)
 
-    def take(self, report: Mapping[str, Any], now_s: float) -> bool:
-        """Record a report of a backup: `name`, `place`, `state` and figures. Return whether its state has changed.
+    def take(self, report: Mapping[str, object], now_s: float) -> bool:
+        """Record a `BackupUpdate` from another process. Return whether the backup's state has changed.
 
         Raises ValueError if it is malformed.
         """
@@ -50,30 +51,35 @@ class BackupLog:
             self._backups.remove(backup)  # it is repeated under the same name
             backup = None
         if backup is None:
-            backup = {"started_at": now_s, "state": ""}
+            backup = cast(LoggedBackup, {"started_at": now_s, "state": ""})  # completed below
             self._backups = [*self._backups, backup][-_KEPT:]
-        has_changed = bool(checked["state"] != backup["state"])
-        backup.update(checked, told_at=now_s, ended_at=None if checked["state"] == RUNNING else now_s)
+        has_changed = checked["state"] != backup["state"]
+        backup.update({**checked, "told_at": now_s, "ended_at": None if checked["state"] == RUNNING else now_s})
         return has_changed
 
-    def latest(self, now_s: float) -> list[dict[str, Any]]:
-        """Return the backups, the last one first. One whose program is silent for a minute has been interrupted."""
+    def latest(self, now_s: float) -> list[LoggedBackup]:
+        """Return the backups, newest first. A backup that has not reported for a minute is shown as interrupted."""
         return [
             {**one, "state": INTERRUPTED, "ended_at": one["told_at"]}
             if one["state"] == RUNNING and now_s - one["told_at"] > _SILENT_S
-            else dict(one)
+            else one.copy()
             for one in reversed(self._backups)
         ]
 
 
-def _times(stored: Mapping[str, Any]) -> dict[str, float | None]:
+def _loaded(stored: Mapping[str, Any]) -> LoggedBackup:
     ended = stored["ended_at"]
-    return {"started_at": float(stored["started_at"]), "ended_at": None if ended is None else float(ended)}
+    return {
+        **_checked(stored),
+        "told_at": float(stored["told_at"]),
+        "started_at": float(stored["started_at"]),
+        "ended_at": None if ended is None else float(ended),
+    }
 
 
-def _checked(report: Mapping[str, Any]) -> dict[str, Any]:
+def _checked(report: Mapping[str, object]) -> BackupFacts:
     """Return the known fields of a report. Raises ValueError if one has another type, or there is no name or state."""
-    checked: dict[str, Any] = {}
+    checked: dict[str, object] = {}
     for name, kind in _FIELDS.items():
         value = report.get(name, kind())
         if not isinstance(value, kind):
@@ -81,4 +87,4 @@ def _checked(report: Mapping[str, Any]) -> dict[str, Any]:
         checked[name] = value[:_LONGEST_TEXT] if isinstance(value, str) else value
     if not checked["name"] or checked["state"] not in (RUNNING, SUCCEEDED, FAILED, INTERRUPTED):
         raise ValueError("a report of a backup needs `name`, and `state`: running, succeeded, failed or interrupted")
-    return checked
+    return cast(BackupFacts, checked)

@@ -5,7 +5,9 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable
 from dataclasses import asdict, dataclass, field
-from typing import Any
+from typing import cast
+
+from ..status.sink_runs import SinkFigures
 
 MAX_ERRORS = 100
 _KIB = 1_024
@@ -14,65 +16,45 @@ _UNITS = ("KiB", "MiB", "GiB", "TiB")
 
 @dataclass(slots=True)
 class SinkReport:
-    """What a run did.
-
-    `epoch`: 0 if it could not take one. `fenced`: the later run that made it stop, "" for none. `rows`: rows that left
-    the storage tier, tombstones included. `raw_bytes`, `cold_bytes`: size of the rows in the linked blocks, before and
-    after encoding. `fenced_buckets`: buckets whose links had changed since the scan. `skipped_timelines`: timelines
-    without a strong snapshot. `shortened_timelines`: those that had more items than the table's `keep_last`.
-    `idle_timelines`: those that were deleted by its `idle_after`. `deleted_parts`: of large values that no item
-    has any more, or that were never finished.
-    `converted_values`, `removed_chunked_values`: large values in the chunks of earlier releases that are now one item,
-    or that had been replaced, deleted or abandoned.
-    `waiting_windows`, `waiting_rows`: too few to sink yet. `orphans_removed`: files of crashed runs that no link ever
-    named. `removed_files`, `removed_bytes`: those, and files whose last block was
-    replaced or expired. `waiting_files`: files of the latter kind that are not yet old enough to be removed.
-    `rewritten_files`, `rewritten_bytes`: files whose last live blocks this run has rewritten, and those blocks.
-    `block_sizes`, `file_sizes`: number written, by upper bound of the size. `missing_copies`: of files that links name,
-    found by a comparison of all files (`check_files`). `calls`: messages sent; `waited_s`: pauses for the rate
-    limits; `step_seconds`: time spent in each step.
-
-    `erased_before`: no cold file has a value that was deleted, replaced or had expired before this time, in seconds
-    since 1970; 0 if unknown. `erasure_overdue_s`: by how much its age exceeds `erase_within`.
-    `erasure_waits_for`: why the round of erasure has not ended. `purged`: a purge has erased all such values, on
-    storage nodes too.
-    """
+    """What a run did. `SinkFigures` has the same fields as plain data."""
 
     run: str
-    epoch: int = 0
-    fenced: str = ""
-    rows: int = 0
-    raw_bytes: int = 0
-    cold_bytes: int = 0
+    epoch: int = 0  # 0 if the run could not take an epoch
+    fenced: str = ""  # the later run that made this run stop, or ""
+    rows: int = 0  # rows that left the storage tier, tombstones included
+    raw_bytes: int = 0  # size of the rows in the linked blocks, before encoding
+    cold_bytes: int = 0  # their size after encoding
     blocks: int = 0
     files: int = 0
     buckets: int = 0
-    fenced_buckets: int = 0
-    skipped_timelines: int = 0
-    shortened_timelines: int = 0
-    idle_timelines: int = 0
-    deleted_parts: int = 0
-    converted_values: int = 0
-    removed_chunked_values: int = 0
-    waiting_windows: int = 0
-    waiting_rows: int = 0
-    orphans_removed: int = 0
-    removed_files: int = 0
+    fenced_buckets: int = 0  # buckets whose links had changed since the scan
+    skipped_timelines: int = 0  # timelines without a strong snapshot
+    shortened_timelines: int = 0  # timelines that had more items than the table's `keep_last`
+    idle_timelines: int = 0  # timelines that were deleted by the table's `idle_after`
+    deleted_parts: int = 0  # parts of large values that no item refers to, or whose upload never finished
+    converted_values: int = 0  # large values that an earlier release stored in chunks, and that are now one item
+    removed_chunked_values: int = 0  # such values that had been replaced, deleted or abandoned
+    waiting_windows: int = 0  # windows with too few rows to sink yet
+    waiting_rows: int = 0  # the rows in these windows
+    orphans_removed: int = 0  # files of crashed runs that no link ever named
+    removed_files: int = 0  # orphans, and files whose last block was replaced or had expired
     removed_bytes: int = 0
-    waiting_files: int = 0
-    rewritten_files: int = 0
-    rewritten_bytes: int = 0
-    missing_copies: int = 0
+    waiting_files: int = 0  # files whose last block is gone, but that are not yet old enough to be removed
+    rewritten_files: int = 0  # files whose last live blocks this run has rewritten
+    rewritten_bytes: int = 0  # size of these blocks
+    missing_copies: int = 0  # missing copies of linked files, found by a comparison of all files (`check_files`)
+    # No cold file has a value that was deleted, replaced or had expired before this time. Seconds since 1970; 0 if the
+    # time is unknown.
     erased_before: float = 0.0
-    erasure_overdue_s: float = 0.0
-    erasure_waits_for: list[str] = field(default_factory=list)
-    purged: bool = False
-    block_sizes: dict[str, int] = field(default_factory=dict)
-    file_sizes: dict[str, int] = field(default_factory=dict)
-    calls: int = 0
-    waited_s: float = 0.0
+    erasure_overdue_s: float = 0.0  # by how much the age of `erased_before` exceeds `erase_within`
+    erasure_waits_for: list[str] = field(default_factory=list)  # why the round of erasure has not ended
+    purged: bool = False  # a purge has erased all such values, on storage nodes too
+    block_sizes: dict[str, int] = field(default_factory=dict)  # number written, by upper bound of the size
+    file_sizes: dict[str, int] = field(default_factory=dict)  # likewise
+    calls: int = 0  # messages sent
+    waited_s: float = 0.0  # pauses for the rate limits
     seconds: float = 0.0
-    step_seconds: dict[str, float] = field(default_factory=dict)
+    step_seconds: dict[str, float] = field(default_factory=dict)  # time spent in each step
     errors: list[str] = field(default_factory=list)
 
     def add_error(self, text: str) -> None:
@@ -86,13 +68,13 @@ class SinkReport:
         """Return the fields as one JSON object."""
         return json.dumps(self.to_dict())
 
-    def to_dict(self) -> dict[str, Any]:
+    def to_dict(self) -> SinkFigures:
         """Return the fields, with sizes in order and seconds rounded to milliseconds."""
         fields = asdict(self)
         for name in ("block_sizes", "file_sizes"):
             fields[name] = {label: fields[name][label] for label in sorted(fields[name], key=_label_bytes)}
         fields["step_seconds"] = {step: round(spent, 3) for step, spent in self.step_seconds.items()}
-        return fields
+        return cast(SinkFigures, fields)
 
 
 @dataclass(frozen=True, slots=True)

@@ -66,7 +66,7 @@ class RouterStatus(ActorStatus, total=False):
     former_version: str | None  # the release that `timetier upgrade --undo` would return to
     epoch: int  # of the topology
     cache_nodes: int  # per storage group
-    gateways: int | None  # per zone, as set by `timetier scale`; None if the configuration decides
+    gateways: int  # per zone
     nodes: int
     registered: int  # nodes whose address is known
     folders: dict[str, str]  # the state of each node's data folder

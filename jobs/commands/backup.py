@@ -125,7 +125,7 @@ def backup(
 
     with progress("backing up buckets") as advance:
         report = run_async(run())
-    assert report is not None, "only a scheduled one is skipped"
+    assert report is not None, "only a scheduled backup is skipped"
     for warning in report.warnings:
         note(f"timetier: {warning}")
     show(_report_json(report), _backup_text(report), as_json=cluster.as_json)
@@ -291,7 +291,7 @@ def _absolute(uri: str) -> str:
 
 
 def _cold_source(cold_from: str | None, topology: Topology | None) -> Target | None:
-    """Return the place that --cold-from names; if it names no server, on that of the cluster's cold tier."""
+    """Return the place that --cold-from names. A URI without a server uses the server of the cluster's cold tier."""
     from ...cluster.backup.target import Target
 
     known = [one.prefix for one in topology.placements if one.prefix is not None] if topology else []
@@ -335,7 +335,7 @@ async def _backup_in_use(
         with ExitStack() as stack:
             if not await asyncio.to_thread(stack.enter_context, kept_for_restore(target, manifest.name, cluster_id)):
                 note(f"timetier: {target.uri} can't be written, so nothing keeps this backup from being pruned")
-            await asyncio.to_thread(read_manifest, target, manifest.name)  # it may have been pruned until now
+            await asyncio.to_thread(read_manifest, target, manifest.name)  # it may have been pruned before the lease
             yield store, manifest
 
 

@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Any
+from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING, cast
 
 import click
 
 from ...cluster.errors import Unavailable
+from ...cluster.status.job_states import ENDED, INTERRUPTED, SUCCEEDED
+from ...cluster.status.sink_runs import RunState, SinkResult, SinkRun, StartedRun
 from ...cluster.support import formatting
 from ..time_argument import TIME
 from .common import ClusterOptions, cluster_options, confirm_units, note, progress, run_async, show, yes_option
+
+if TYPE_CHECKING:
+    from ...actors.router.sink_jobs import SinkOptions
 
 _POLL_S = 0.25
 _ROUTER_WAIT_S = 60.0  # maximum time without a response of the Router
@@ -78,7 +83,7 @@ def sink(
     if isinstance(before, int):
         unit_warnings = run_async(_unit_warnings(cluster, table, before))
         confirm_units(unit_warnings, "sink all the same?", yes=yes, as_json=cluster.as_json)
-    from ...actors.router.sink_jobs import INTERRUPTED, SUCCEEDED, SinkOptions
+    from ...actors.router.sink_jobs import SinkOptions
 
     options = None if follow else SinkOptions(before, by_event_time, table, take_over, check_files, purge=purge)
     try:
@@ -105,7 +110,9 @@ async def _unit_warnings(cluster: ClusterOptions, table: str | None, before: int
         return await unit_warnings_of_run(store, table, before)
 
 
-async def follow_sink(namespace: str, options: Any, advance: Callable[[int, int | None], None]) -> dict[str, Any]:
+async def follow_sink(
+    namespace: str, options: SinkOptions | None, advance: Callable[[int, int | None], None]
+) -> SinkResult:
     """Start a run, wait until it ends, and return its report with its `kind` and `id`.
 
     `options`: None to follow the current run instead. Raises Unavailable when another run is active, or there is none
@@ -113,7 +120,6 @@ async def follow_sink(namespace: str, options: Any, advance: Callable[[int, int 
     """
     import asyncio
 
-    from ...actors.router.sink_jobs import ENDED
     from ...actors.router.stub import RouterStub, check_version
 
     router = RouterStub(namespace)
@@ -122,7 +128,7 @@ async def follow_sink(namespace: str, options: Any, advance: Callable[[int, int 
         running = [run for run in await router.call("runs") if run["state"] not in ENDED]
         if not running:
             raise Unavailable("no sink is running: start one with `timetier sink`")
-        started = {"kind": running[-1].get("kind", ""), "id": running[-1]["run"]}
+        started: StartedRun = {"kind": running[-1].get("kind", ""), "id": running[-1]["run"]}
     else:
         started = await router.call("start_sink", options, timeout_s=60.0)
     if started["kind"] == "task":
@@ -131,7 +137,7 @@ async def follow_sink(namespace: str, options: Any, advance: Callable[[int, int 
     answered_at = loop.time()
     while True:
         try:
-            state = await router.call("sink_state", started["id"])
+            state: RunState = await router.call("sink_state", started["id"])
             report = _report_of(await router.call("runs"), started["id"])
             answered_at = loop.time()
         except Unavailable:
@@ -142,11 +148,11 @@ async def follow_sink(namespace: str, options: Any, advance: Callable[[int, int 
         if report:
             advance(int(report.get("done", 0)), report.get("total"))
         if state["state"] in ENDED:
-            return {**started, **report, "state": state["state"], "reason": state["reason"]}
+            return cast(SinkResult, {**started, **(report or {}), "state": state["state"], "reason": state["reason"]})
         await asyncio.sleep(_POLL_S)
 
 
-def report_text(found: dict[str, Any]) -> str:
+def report_text(found: SinkResult) -> str:
     """Format the report of a run that has ended: what it moved, what else it did, and its errors."""
     lines = [f"{found['id']}: {found['state']}"]
     has_report = "blocks" in found  # else it crashed before it sent one
@@ -158,10 +164,11 @@ def report_text(found: dict[str, Any]) -> str:
         lines.append(f"selected: {selection}")
     if has_report:
         lines += _moved_lines(found)
+    counts = cast(Mapping[str, int], found)  # to look up fields by name
     for name, label in _COUNT_LABELS.items():
-        if found.get(name):
-            size = f" ({formatting.size(found[_BYTES_OF[name]])})" if name in _BYTES_OF else ""
-            lines.append(f"{label}: {found[name]:,}{size}")
+        if counts.get(name):
+            size = f" ({formatting.size(counts[_BYTES_OF[name]])})" if name in _BYTES_OF else ""
+            lines.append(f"{label}: {counts[name]:,}{size}")
     if found.get("waited_s"):
         lines.append(f"paused by rate limits: {found['waited_s']:,.1f} s")
     if found.get("fenced"):
@@ -169,7 +176,7 @@ def report_text(found: dict[str, Any]) -> str:
     return "\n".join([*lines, *_erasure_lines(found), *(f"error: {error}" for error in found.get("errors") or ())])
 
 
-def _selection_text(found: dict[str, Any]) -> str:
+def _selection_text(found: SinkResult) -> str:
     """Describe the options that selected the items of a run; "" if it followed the policies of all tables."""
     parts = [f"table {found['table']}"] if found.get("table") else []
     parts += [f"items before {found['before']}"] if "before" in found else []
@@ -177,7 +184,7 @@ def _selection_text(found: dict[str, Any]) -> str:
     return ", ".join(parts)
 
 
-def _moved_lines(found: dict[str, Any]) -> list[str]:
+def _moved_lines(found: SinkResult) -> list[str]:
     """Say what a run moved, or why it moved nothing."""
     lines = [f"{formatting.count(found['rows'], 'row')} left the storage tier"]
     if found["blocks"]:
@@ -193,7 +200,7 @@ def _moved_lines(found: dict[str, Any]) -> list[str]:
     return lines
 
 
-def _erasure_lines(found: dict[str, Any]) -> list[str]:
+def _erasure_lines(found: SinkResult) -> list[str]:
     """Say up to when deleted values are erased, and what delays that."""
     lines = []
     if found.get("purged"):
@@ -205,6 +212,6 @@ def _erasure_lines(found: dict[str, Any]) -> list[str]:
     return lines + [f"erasure waits: {reason}" for reason in found.get("erasure_waits_for") or ()]
 
 
-def _report_of(runs: list[dict[str, Any]], started_id: str) -> dict[str, Any]:
-    """Return the last report that the run has sent to the Router, {} if none."""
-    return next((run for run in reversed(runs) if run["run"] == started_id), {})
+def _report_of(runs: list[SinkRun], started_id: str) -> SinkRun | None:
+    """Return the last report that the run has sent to the Router, or None."""
+    return next((run for run in reversed(runs) if run["run"] == started_id), None)

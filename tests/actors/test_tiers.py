@@ -20,11 +20,12 @@ from support.waiting import until
 from timetier import Store, Table, connect
 from timetier.actors.control.launch import start_cluster, stop_cluster
 from timetier.actors.monitoring.status import cluster_status
-from timetier.actors.router.sink_jobs import ENDED, SUCCEEDED, RunningSink, SinkOptions, start_sink
+from timetier.actors.router.sink_jobs import JobHandle, SinkOptions, start_sink
 from timetier.actors.runtime.names import SERVING_STATES
 from timetier.actors.web.dashboard import start_dashboard
 from timetier.cluster.blocks.block import read_index
 from timetier.cluster.config.model import Config, NetworkConfig, load_config
+from timetier.cluster.status.job_states import ENDED, SUCCEEDED
 from timetier.jobs.commands.sink import follow_sink
 
 NAMESPACE = "test-tiers"
@@ -167,7 +168,7 @@ def test_two_sinks_at_once_and_killed_actors_lose_nothing(table: Table) -> None:
     model: Model = {}
     fill(table, "both-", model)
     options = SinkOptions(before=25, by_event_time=True, table=TABLE, take_over=True)
-    runs: list[RunningSink] = [start_sink(NAMESPACE, options, f"sink-{name}") for name in ("first", "second")]
+    runs: list[JobHandle] = [start_sink(NAMESPACE, options, f"sink-{name}") for name in ("first", "second")]
     victims = [random.Random(seed).choice(["storage-0-0", "storage-0-1", "storage-0-2"]), "cold-0-2"]
     pids = {name: node["pid"] for name, node in nodes().items()}
     until(lambda: any(run.state()[0] not in ("pending",) for run in runs), "a run to begin")

@@ -14,7 +14,7 @@ from clusters.in_process import PREFIX
 from support.client_settings import client_settings
 from timetier.actors.monitoring.availability import ABSENT
 from timetier.actors.monitoring.status import assess
-from timetier.actors.router.sink_runs import alarm_of
+from timetier.actors.router.sink_alarms import alarm_of
 from timetier.cluster.client.store import AsyncStore
 from timetier.cluster.cold.file_system import SystemFiles
 from timetier.cluster.cold.service import ColdService

@@ -211,7 +211,7 @@ class System:
         from timetier.jobs.commands.sink import follow_sink
 
         options = SinkOptions(before=SINK_BEFORE, by_event_time=True, take_over=True, purge=purge)
-        return asyncio.run(follow_sink(self.namespace, options, lambda done, total: None))
+        return dict(asyncio.run(follow_sink(self.namespace, options, lambda done, total: None)))
 
     def backup(self, folder: Path, name: str) -> None:
         """Take a backup and prune older ones, as `timetier backup` does."""

@@ -6,8 +6,8 @@ import json
 
 import pytest
 from timetier import ConfigError, InvalidRequest
-from timetier.actors.router import state as router_state
-from timetier.actors.router.state import RouterState
+from timetier.actors.router.state import router_state, settings
+from timetier.actors.router.state.router_state import RouterState
 from timetier.cluster.config.fields import closed_keys, gated_key
 from timetier.cluster.config.model import Config, StorageConfig
 from timetier.cluster.gates import Gate, GatedFormat
@@ -59,19 +59,20 @@ def test_a_new_key_is_stored_only_when_it_is_set_and_clients_ignore_it():
 
 def test_the_router_takes_a_new_key_only_after_the_finish_and_then_refuses_the_earlier_release(tmp_path, monkeypatch):
     with pytest.raises(InvalidRequest, match="run `timetier upgrade` first"):
-        RouterState.open(tmp_path, "timetier", Config(data_dir=tmp_path)).raise_cluster_version(NEXT)
+        RouterState.open(tmp_path, "timetier", Config(data_dir=tmp_path)).settings.raise_cluster_version(NEXT)
     with_motto = NextConfig(data_dir=tmp_path, storage=NextStorage(motto="on"))
-    monkeypatch.setattr(router_state, "CLUSTER_VERSION", NEXT)
+    for module in (router_state, settings):
+        monkeypatch.setattr(module, "CLUSTER_VERSION", NEXT)
     state = RouterState.open(tmp_path, "timetier", None, ray_session="another")
     assert state.topology().cluster_version == OWN, "a start of the later release finishes nothing"
     with pytest.raises(InvalidRequest, match=r"storage\.motto: .*`timetier upgrade --finish`"):
-        state.replace_config(with_motto, [], is_proven=True)
+        state.settings.replace_config(with_motto, [], is_proven=True)
 
     epoch = state.epoch
     for version in (NEXT, NEXT, OWN):
-        state.raise_cluster_version(version)
+        state.settings.raise_cluster_version(version)
     assert (state.topology().cluster_version, state.epoch) == (NEXT, epoch + 1)
-    state.replace_config(with_motto, [], is_proven=True)
+    state.settings.replace_config(with_motto, [], is_proven=True)
     monkeypatch.undo()
     with pytest.raises(Refused, match="use a newer TimeTier"):
         RouterState.open(tmp_path, "timetier", None)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from typing import Any
 from unittest.mock import AsyncMock
 
 import msgspec
@@ -65,21 +66,21 @@ def test_files_can_be_named_after_any_ray_job(run: str, name: str) -> None:
 
 
 def test_a_report_for_people_says_what_moved_and_why_nothing_did() -> None:
-    ended = {"id": "sink-1", "run": "sink-1", "state": "succeeded", "started_at": 1.5, "done": 9, "total": 9}
+    ended: Any = {"id": "sink-1", "run": "sink-1", "state": "succeeded", "started_at": 1.5, "done": 9, "total": 9}
     figures = SinkReport("sink-1", rows=1_200, raw_bytes=64_000, cold_bytes=9_000, blocks=3, files=1, seconds=2.0)
     assert report_text({**ended, **figures.to_dict()}).splitlines() == [
         "sink-1: succeeded after 2.0 s",
         "1,200 rows left the storage tier",
         "wrote 3 blocks in 1 cold file: 64 kB of data, 9 kB encoded",
     ]
-    nothing = {**ended, **SinkReport("sink-1").to_dict()}
+    nothing: Any = {**ended, **SinkReport("sink-1").to_dict()}
     assert "older than the table's cold_after" in report_text(nothing)
     assert "cold_after" not in report_text({**nothing, "before": 5}), "who names a cut-off goes by no rule"
     assert report_text({**ended, "state": "failed", "errors": ["killed"]}) == "sink-1: failed\nerror: killed"
 
 
 def test_a_report_for_people_has_words_and_units_instead_of_field_names() -> None:
-    options = {"by": "hand", "table": "t", "before": "2024-01-15", "by_event_time": True}
+    options: Any = {"by": "hand", "table": "t", "before": "2024-01-15", "by_event_time": True}
     figures = SinkReport(
         "sink-1",
         epoch=7,
@@ -113,7 +114,7 @@ def test_the_program_explains_its_options() -> None:
 
 
 def test_the_report_claims_erasure_only_after_a_purge() -> None:
-    report = {**SinkReport("a", erased_before=86_400.0).to_dict(), "id": "a", "state": "succeeded"}
+    report: Any = {**SinkReport("a", erased_before=86_400.0).to_dict(), "id": "a", "state": "succeeded"}
     assert "cold files are erased up to 1970-01-02" in report_text(report)
     assert "no file of the cluster" not in report_text(report)
     assert "no file of the cluster" in report_text({**report, "purged": True})

@@ -26,7 +26,7 @@ from support.waiting import until
 from timetier import Put, Store, connect
 from timetier.actors.client.journal_actor import JournalActor
 from timetier.actors.control.launch import start_cluster, stop_cluster
-from timetier.actors.router.sink_jobs import SUCCEEDED, SinkOptions
+from timetier.actors.router.sink_jobs import SinkOptions
 from timetier.benchmarks import whole_table
 from timetier.benchmarks.open_formats import compare, in_order, readers, rows_of_file, sample_of
 from timetier.cluster.client.table import access_to
@@ -37,6 +37,7 @@ from timetier.cluster.datasets.table_data import live_data_of
 from timetier.cluster.errors import InvalidRequest, Unavailable
 from timetier.cluster.keys import timeline_key
 from timetier.cluster.scripting.drive import drive
+from timetier.cluster.status.job_states import SUCCEEDED
 from timetier.jobs.commands.sink import follow_sink
 from timetier.jobs.loading.load import load_file
 from timetier.jobs.sample import SAMPLE_COLUMNS, SAMPLE_TABLE

@@ -22,7 +22,7 @@ from timetier.actors.control.launch import start_cluster, stop_cluster
 from timetier.actors.lifecycle.node_lifecycle import remove_surplus
 from timetier.actors.monitoring.cluster_metrics import ClusterMetrics
 from timetier.actors.monitoring.status import assess, cluster_status
-from timetier.actors.router.state import RouterState
+from timetier.actors.router.state.router_state import RouterState
 from timetier.actors.runtime.local_ray import LocalRay
 from timetier.actors.runtime.names import ACTOR_NAMES, gateway_name, place_of_gateway
 from timetier.cluster.config.model import Config, GatewayConfig
@@ -157,9 +157,12 @@ def test_a_write_under_way_is_finished_before_the_cluster_ends(cluster: Cluster)
 
 def test_the_number_is_kept_until_the_configured_one_changes(tmp_path: Path) -> None:
     config = Config(namespace="ns", data_dir=tmp_path, buckets=64)
-    RouterState.open(tmp_path, "ns", config).set_gateways(0)
-    assert RouterState.open(tmp_path, "ns", config.model_copy(update={"erase_within": 99.0})).gateways == 0
-    assert RouterState.open(tmp_path, "ns", config.model_copy(update={"gateway": GatewayConfig(count=3)})).gateways == 3
+    RouterState.open(tmp_path, "ns", config).scaling.set_gateways(0)
+    assert RouterState.open(tmp_path, "ns", config.model_copy(update={"erase_within": 99.0})).scaling.gateways == 0
+    assert (
+        RouterState.open(tmp_path, "ns", config.model_copy(update={"gateway": GatewayConfig(count=3)})).scaling.gateways
+        == 3
+    )
 
 
 @pytest.mark.parametrize("zone", ["", "a", "eu-west-1", "0", "Room_1.b"])

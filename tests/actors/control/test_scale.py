@@ -13,7 +13,7 @@ from support.waiting import until
 from timetier.actors.control.launch import start_cluster, stop_cluster
 from timetier.actors.control.scale import scale_cluster
 from timetier.actors.monitoring.status import cluster_status
-from timetier.actors.router.state import RouterState
+from timetier.actors.router.state.router_state import RouterState
 from timetier.cluster.config.model import Config, load_config
 from timetier.cluster.errors import InvalidRequest, Unavailable
 
@@ -109,7 +109,7 @@ def test_without_a_cluster_the_error_says_what_to_do(ray_session: None) -> None:
 def test_another_configured_number_replaces_the_scaled_one_and_the_same_one_does_not(tmp_path: Path) -> None:
     config = load_config(None, data_dir=tmp_path)
     state = RouterState.open(tmp_path, "n", config)
-    assert state.publish_cache_nodes(3)
+    assert state.scaling.publish_cache_nodes(3)
     assert RouterState.open(tmp_path, "n", None).topology().cache_nodes == 3
     unrelated = config.model_copy(update={"client": config.client.model_copy(update={"timeout_s": 7.0})})
     assert RouterState.open(tmp_path, "n", unrelated).topology().cache_nodes == 3
@@ -130,8 +130,8 @@ def test_a_number_that_follows_the_load_stays_within_its_bounds(tmp_path: Path) 
     assert state.topology().cache_nodes == 2
     for count in (1, 5):
         with pytest.raises(InvalidRequest, match=f"cache_nodes={count}: pass 2 to 4, the configured bounds"):
-            state.publish_cache_nodes(count)
-    assert state.publish_cache_nodes(4)
+            state.scaling.publish_cache_nodes(count)
+    assert state.scaling.publish_cache_nodes(4)
     assert RouterState.open(tmp_path, "n", None).topology().cache_nodes == 4
     assert reopened({"min": 1, "max": 3}).topology().cache_nodes == 3
     assert reopened({"min": 1, "max": 8}).topology().cache_nodes == 3

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import importlib
 import json
 import os
 import signal
@@ -17,9 +18,10 @@ import ray
 from fakes.small_disk import small_disk
 from support.waiting import wait_for
 from timetier.actors.nodes.cold import are_mounted
-from timetier.actors.router import actor as router_module
+from timetier.actors.router import long_polls, removals, startup
 from timetier.actors.router.actor import Router
-from timetier.actors.router.state import MAX_RUNS, RouterState
+from timetier.actors.router.state.router_state import RouterState
+from timetier.actors.router.state.sink_history import MAX_RUNS
 from timetier.actors.router.stub import RouterStub
 from timetier.cluster.config.model import Config, load_config
 from timetier.cluster.config.placement import NodePlace
@@ -40,17 +42,17 @@ def test_a_restarted_router_knows_what_it_knew(tmp_path: Path) -> None:
     address = Address(
         "storage-0-1", host="h", unix_path="/run/x", tcp_host="127.0.0.1", tcp_port=7, actor="storage-0-1"
     )
-    assert first.register(address)
-    assert first.may_format("storage-0-1")
-    first.formatted("storage-0-1")
-    first.report_run({"run": "r1", "state": "done", "items": 12})
+    assert first.nodes.register(address)
+    assert first.nodes.may_format("storage-0-1")
+    first.nodes.formatted("storage-0-1")
+    first.sink.report_run({"run": "r1", "state": "done", "items": 12})
 
     again = open_state(tmp_path)
     assert again.topology() == first.topology()
     assert again.topology().addresses == {"storage-0-1": address}
     assert len(bytes.fromhex(again.topology().secret)) == 32
-    assert again.folders == {"storage-0-1": "formatted"}
-    assert again.runs[0]["items"] == 12
+    assert again.nodes.folders == {"storage-0-1": "formatted"}
+    assert again.sink.runs[0]["items"] == 12
     assert again.config == first.config
 
 
@@ -62,10 +64,10 @@ def test_the_secret_is_readable_by_its_owner_only(tmp_path: Path) -> None:
 def test_the_epoch_grows_only_when_an_address_changed(tmp_path: Path) -> None:
     state = open_state(tmp_path)
     before = state.epoch
-    assert state.register(Address("cache-0-0", tcp_port=1))
-    assert not state.register(Address("cache-0-0", tcp_port=1))
+    assert state.nodes.register(Address("cache-0-0", tcp_port=1))
+    assert not state.nodes.register(Address("cache-0-0", tcp_port=1))
     assert state.epoch == before + 1
-    assert state.register(Address("cache-0-0", tcp_port=2))
+    assert state.nodes.register(Address("cache-0-0", tcp_port=2))
     assert state.epoch == before + 2
 
 
@@ -77,26 +79,26 @@ def test_an_epoch_that_somebody_has_seen_is_never_reused(tmp_path: Path) -> None
 
 def test_a_node_may_format_until_it_has_reported_that_it_did(tmp_path: Path) -> None:
     state = open_state(tmp_path)
-    assert state.may_format("cold-0-2")
-    assert open_state(tmp_path).may_format("cold-0-2")
-    state.formatted("cold-0-2")
-    assert not state.may_format("cold-0-2")
-    assert not open_state(tmp_path).may_format("cold-0-2")
+    assert state.nodes.may_format("cold-0-2")
+    assert open_state(tmp_path).nodes.may_format("cold-0-2")
+    state.nodes.formatted("cold-0-2")
+    assert not state.nodes.may_format("cold-0-2")
+    assert not open_state(tmp_path).nodes.may_format("cold-0-2")
 
 
 def test_a_cold_node_that_was_lost_may_begin_again_once(tmp_path: Path) -> None:
     state = open_state(tmp_path)
-    state.may_format("cold-0-1")
-    state.lose("cold-0-1")
-    assert not state.is_lost("cold-0-1"), "it was never formatted, so it may format anyhow"
-    state.formatted("cold-0-1")
-    state.lose("cold-0-1")
-    assert open_state(tmp_path).is_lost("cold-0-1")
-    assert not state.may_format("cold-0-1"), "it begins as one that copies, not as a fresh one"
-    state.formatted("cold-0-1")
-    assert not open_state(tmp_path).is_lost("cold-0-1")
+    state.nodes.may_format("cold-0-1")
+    state.nodes.lose("cold-0-1")
+    assert not state.nodes.is_lost("cold-0-1"), "it was never formatted, so it may format anyhow"
+    state.nodes.formatted("cold-0-1")
+    state.nodes.lose("cold-0-1")
+    assert open_state(tmp_path).nodes.is_lost("cold-0-1")
+    assert not state.nodes.may_format("cold-0-1"), "it begins as one that copies, not as a fresh one"
+    state.nodes.formatted("cold-0-1")
+    assert not open_state(tmp_path).nodes.is_lost("cold-0-1")
     with pytest.raises(InvalidRequest, match="not a cold node"):
-        state.lose("storage-0-1")
+        state.nodes.lose("storage-0-1")
 
 
 def test_only_a_mounted_file_system_proves_that_an_empty_folder_is_no_unmounted_disk(tmp_path: Path) -> None:
@@ -108,7 +110,11 @@ def test_only_a_mounted_file_system_proves_that_an_empty_folder_is_no_unmounted_
 @pytest.mark.parametrize("node", ["storage-0-3", "cache-1-0", "nobody", ""])
 def test_nodes_outside_the_shape_are_refused(tmp_path: Path, node: str) -> None:
     state = open_state(tmp_path)
-    for ask in (lambda: state.may_format(node), lambda: state.formatted(node), lambda: state.register(Address(node))):
+    for ask in (
+        lambda: state.nodes.may_format(node),
+        lambda: state.nodes.formatted(node),
+        lambda: state.nodes.register(Address(node)),
+    ):
         with pytest.raises(InvalidRequest, match="no node"):
             ask()
 
@@ -177,7 +183,7 @@ def test_a_cluster_begins_only_where_all_its_nodes_have_a_place(tmp_path: Path) 
         RouterState.open(tmp_path, "ns", config, [NodePlace("a"), NodePlace("b")])
     assert not (tmp_path / "router").exists(), "so the configuration can still be another one"
     state = RouterState.open(tmp_path, "ns", config, [NodePlace("a"), NodePlace("b"), NodePlace("c")])
-    assert {node: place.zone for node, place in state.places.items() if node.startswith("storage")} == {
+    assert {node: place.zone for node, place in state.nodes.places.items() if node.startswith("storage")} == {
         "storage-0-0": "a",
         "storage-0-1": "b",
         "storage-0-2": "c",
@@ -188,28 +194,28 @@ def test_a_node_stays_where_it_was_placed_across_restarts_and_changes(tmp_path: 
     config = zoned(tmp_path, names=["a", "b", "c"], host_label="host")
     machines = [NodePlace(zone, f"{zone}2") for zone in "abc"]
     first = RouterState.open(tmp_path, "ns", config, machines)
-    assert first.places["storage-0-1"] == NodePlace("b", "b2")
-    assert open_state(tmp_path).places == first.places
+    assert first.nodes.places["storage-0-1"] == NodePlace("b", "b2")
+    assert open_state(tmp_path).nodes.places == first.nodes.places
     more = [*machines, *(NodePlace(zone, f"{zone}1") for zone in "abcd")]
     renamed = zoned(tmp_path, names=["d", "c", "b", "a"], label="data-centre", host_label="host")
-    assert RouterState.open(tmp_path, "ns", renamed, more).places == first.places
+    assert RouterState.open(tmp_path, "ns", renamed, more).nodes.places == first.nodes.places
     caches = renamed.model_copy(update={"cache": renamed.cache.model_copy(update={"nodes": 2})})
-    grown = RouterState.open(tmp_path, "ns", caches, more).places
-    assert grown == {**first.places, "cache-0-1": NodePlace("c")}
+    grown = RouterState.open(tmp_path, "ns", caches, more).nodes.places
+    assert grown == {**first.nodes.places, "cache-0-1": NodePlace("c")}
     fewer = RouterState.open(tmp_path, "ns", zoned(tmp_path, names=list("abc")), [])
-    assert fewer.places == first.places
-    assert RouterState.open(tmp_path, "ns", caches, []).places == grown, "without a machine: it has its place"
+    assert fewer.nodes.places == first.nodes.places
+    assert RouterState.open(tmp_path, "ns", caches, []).nodes.places == grown, "without a machine: it has its place"
 
 
 def test_reports_of_runs_are_bounded_and_checked(tmp_path: Path) -> None:
     state = open_state(tmp_path)
     for number in range(MAX_RUNS + 5):
-        state.report_run({"run": f"r{number}", "state": "running", "done": 1})
-        state.report_run({"run": f"r{number}", "state": "done", "done": 2})
-    runs = open_state(tmp_path).runs
+        state.sink.report_run({"run": f"r{number}", "state": "running", "done": 1})
+        state.sink.report_run({"run": f"r{number}", "state": "done", "done": 2})
+    runs = open_state(tmp_path).sink.runs
     assert [run["run"] for run in runs] == [f"r{number}" for number in range(5, MAX_RUNS + 5)]
     assert all(run["done"] == 2 for run in runs)
-    bad: list[dict[str, Any]] = [
+    bad: list[Any] = [
         {},
         {"run": 1, "state": "x"},
         {"run": "r", "state": "s", "x": "y" * 20_000},
@@ -217,7 +223,7 @@ def test_reports_of_runs_are_bounded_and_checked(tmp_path: Path) -> None:
     ]
     for report in bad:
         with pytest.raises(InvalidRequest):
-            state.report_run(report)
+            state.sink.report_run(report)
 
 
 # ---------------------------------------------------------------- the actor
@@ -303,34 +309,34 @@ def test_what_a_full_disk_refused_is_not_taken_for_done_and_is_done_when_there_i
     """Else a node would vote on the word that its folder is noted as formatted, and a restarted Router not know."""
     with small_disk(tmp_path / "data", 1 << 20) as disk:
         state = open_state(disk.folder)
-        assert state.may_format("storage-0-1")
+        assert state.nodes.may_format("storage-0-1")
         before = state.topology()
         with disk.refusing():
             for _ in range(2):
                 with pytest.raises(Unavailable, match="free some space") as refused:
-                    state.formatted("storage-0-1")
+                    state.nodes.formatted("storage-0-1")
                 assert refused.value.retry_after_s
                 with pytest.raises(Unavailable):
-                    state.register(Address("cache-0-0", tcp_port=1))
+                    state.nodes.register(Address("cache-0-0", tcp_port=1))
                 with pytest.raises(Unavailable):
                     state.lift_epoch(41)
                 with pytest.raises(Unavailable):
-                    state.report_run({"run": "r", "state": "running"})
+                    state.sink.report_run({"run": "r", "state": "running"})
             assert state.topology() == before, "and it goes on telling what it knows"
-            assert state.folders == open_state(disk.folder).folders == {"storage-0-1": "granted"}
+            assert state.nodes.folders == open_state(disk.folder).nodes.folders == {"storage-0-1": "granted"}
         assert open_state(disk.folder).topology() == before
-        state.formatted("storage-0-1")
-        assert state.register(Address("cache-0-0", tcp_port=1))
+        state.nodes.formatted("storage-0-1")
+        assert state.nodes.register(Address("cache-0-0", tcp_port=1))
         assert open_state(disk.folder).topology() == state.topology()
-        assert open_state(disk.folder).folders == {"storage-0-1": "formatted"}
+        assert open_state(disk.folder).nodes.folders == {"storage-0-1": "formatted"}
 
 
 def test_moved_buckets_are_told_first_to_those_who_can_not_wait(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def body() -> None:
-        monkeypatch.setattr(router_module, "ray_session", lambda: "session")  # no Ray is needed
-        monkeypatch.setattr(router_module, "SPREAD_S", 1e9)
+        monkeypatch.setattr(startup, "ray_session", lambda: "session")  # no Ray is needed
+        monkeypatch.setattr(long_polls, "SPREAD_S", 1e9)
         router = Router("ns", str(tmp_path), None)
         epoch = (await router.status())["epoch"]
         node, client = (asyncio.create_task(router.topology(epoch, 30.0, can_wait)) for can_wait in (True, False))
@@ -352,8 +358,8 @@ def test_a_router_with_too_many_long_polls_answers_everything_else(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def body() -> None:
-        monkeypatch.setattr(router_module, "MAX_POLLS", 3)
-        monkeypatch.setattr(router_module, "ray_session", lambda: "session")  # no Ray is needed
+        monkeypatch.setattr(long_polls, "MAX_POLLS", 3)
+        monkeypatch.setattr(startup, "ray_session", lambda: "session")  # no Ray is needed
         router = Router("ns", str(tmp_path), None)
         epoch = msgspec.msgpack.decode(await router.topology(-1, 1.0), type=Topology).epoch  # type: ignore[arg-type]
         polls = [asyncio.create_task(router.topology(epoch, 30.0)) for _ in range(3)]
@@ -378,7 +384,7 @@ def test_no_group_is_admitted_while_nodes_of_a_removed_one_still_end(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def body() -> None:
-        monkeypatch.setattr(router_module, "ray_session", lambda: "session")  # no Ray is needed
+        monkeypatch.setattr(startup, "ray_session", lambda: "session")  # no Ray is needed
         router = Router("ns", str(tmp_path), None)
         await router.begin_removal("one")
         await router.begin_removal("two")
@@ -391,9 +397,22 @@ def test_no_group_is_admitted_while_nodes_of_a_removed_one_still_end(
         assert msgspec.msgpack.decode(await router.topology(-1, 1.0), type=Topology).storage_groups == 1  # type: ignore[arg-type]
         await router.end_removal("two")
         await asyncio.gather(*admissions)
-        monkeypatch.setattr(router_module, "REMOVAL_S", 0.01)
+        monkeypatch.setattr(removals, "REMOVAL_S", 0.01)
         await router.begin_removal("whoever did this has died")
         await router.admit_storage_groups(3, [])
         await router.stop()
 
     asyncio.run(body())
+
+
+def test_what_ray_pickles_stays_where_other_releases_look_for_it() -> None:
+    pickled = {
+        "copies": ["Copies"],
+        "copy_files": ["Found"],
+        "sink_jobs": ["SinkOptions", "_run_program"],
+        "state": ["NamesInUse"],
+        "storage_access": ["StorageAccess"],
+    }
+    for file, names in pickled.items():
+        module = importlib.import_module(f"timetier.actors.router.{file}")
+        assert {getattr(module, name).__module__ for name in names} == {module.__name__}

@@ -9,11 +9,13 @@ from typing import Any
 
 import pytest
 from support import virtual_time
-from timetier.actors.router.backup_runs import EMPTY, RETRIES_S, SILENT_S, BackupRuns
-from timetier.actors.router.sink_jobs import FAILED, INTERRUPTED, JOB, RUNNING, SUCCEEDED, TASK
-from timetier.actors.router.state import RouterState
+from timetier.actors.router.backup_runs import RETRIES_S, SILENT_S, BackupRuns
+from timetier.actors.router.sink_jobs import JOB, TASK
+from timetier.actors.router.state.router_state import RouterState
 from timetier.cluster.config.model import load_config
 from timetier.cluster.errors import ConfigError
+from timetier.cluster.status.backups import EMPTY, BackupUpdate
+from timetier.cluster.status.job_states import FAILED, INTERRUPTED, RUNNING, SUCCEEDED
 from timetier.cluster.support.counters import Counters
 
 PLACE = "s3://bucket/folder"
@@ -40,12 +42,15 @@ class World:
         self.state = RouterState.open(folder / "data", "n", load_config(folder / "c.yaml"))
         self.kind = kind
         self.jobs: dict[str, Job] = {}
+        self.refusal: Exception | None = None
         self.counters = Counters()
         self.now = asyncio.get_running_loop().time
         self.runs = self.begin()
 
     def begin(self) -> BackupRuns:
         def start(namespace: str, run: str) -> Job:
+            if self.refusal is not None:
+                raise self.refusal
             return self.jobs.setdefault(run, Job(self.kind))
 
         find = self.jobs.__getitem__
@@ -55,7 +60,7 @@ class World:
 
     def report(self, state: str, run: str | None = None, error: str = "") -> bool:
         run = list(self.jobs)[-1] if run is None else run
-        report = {"name": "x", "place": PLACE, "state": state, "run": run, "began_at": self.now(), "error": error}
+        report = BackupUpdate(name="x", place=PLACE, state=state, run=run, began_at=self.now(), error=error)
         return self.runs.report(report)
 
     def end(self, state: str, error: str = "") -> None:
@@ -147,6 +152,43 @@ def test_failures_are_retried_a_few_times_and_worded(tmp_path: Path, caplog: pyt
     virtual_time.run(body())
     assert "Traceback of Ray" in caplog.text
     assert "word1" not in caplog.text
+
+
+def test_a_backup_that_ray_does_not_start_is_retried(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    async def body() -> None:
+        world = World(tmp_path)
+        world.refusal = OSError("the head is away")
+        await asyncio.sleep(STARTED_S)
+        assert "Ray did not start it" in world.alarm()
+        world.refusal = None
+        await asyncio.sleep(RETRIES_S[0] - STARTED_S)
+        assert not world.jobs
+        await asyncio.sleep(STARTED_S)
+        assert len(world.jobs) == 1
+        world.runs.stop()
+
+    virtual_time.run(body())
+    assert "the scheduled backup did not start: the head is away" in caplog.text
+
+
+def test_a_stop_of_the_cluster_ends_a_run_that_is_being_submitted(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def slow_call(function: Any, *arguments: Any) -> Any:
+        await asyncio.sleep(2 * STARTED_S)
+        return function(*arguments)
+
+    async def body() -> None:
+        world = World(tmp_path)
+        await asyncio.sleep(STARTED_S)
+        assert world.runs.status()["running"] and not world.jobs
+        await world.runs.interrupt()
+        await asyncio.sleep(2 * HOUR_S)
+        assert [job.now for job in world.jobs.values()] == [INTERRUPTED]
+        assert not world.runs.status()["running"]
+
+    monkeypatch.setattr(asyncio, "to_thread", slow_call)
+    virtual_time.run(body())
 
 
 def test_max_age_counts_backups_by_hand_and_not_the_time_without_data(tmp_path: Path) -> None:

@@ -5,8 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from timetier.actors.router.changes import ANNOUNCED, AT_REST, SWITCHED
-from timetier.actors.router.state import RouterState
+from timetier.actors.router.state.router_state import RouterState
+from timetier.actors.router.state.settings.changes import ANNOUNCED, AT_REST, SWITCHED
 from timetier.cluster.config.model import Config
 from timetier.cluster.identity.folder_identity import Refused
 
@@ -20,7 +20,7 @@ def test_each_step_of_a_rotation_is_taken_once_and_survives_a_crash(tmp_path: Pa
     seen = []
     for step in (AT_REST, ANNOUNCED, SWITCHED):
         for _ in range(2):
-            RouterState.open(tmp_path, "ns", None).rotate_secret(step)
+            RouterState.open(tmp_path, "ns", None).settings.rotate_secret(step)
         found = RouterState.open(tmp_path, "ns", None).topology()
         assert found.digest_seed == first.digest_seed
         seen.append((found.secret, found.other_secret))
@@ -31,7 +31,7 @@ def test_each_step_of_a_rotation_is_taken_once_and_survives_a_crash(tmp_path: Pa
 
 def test_a_new_ray_session_ends_a_rotation_and_both_its_secrets(tmp_path: Path) -> None:
     state = RouterState.open(tmp_path, "ns", config(tmp_path), (), "one")
-    state.rotate_secret(AT_REST)
+    state.settings.rotate_secret(AT_REST)
     before, after = state.topology(), RouterState.open(tmp_path, "ns", None, (), "two").topology()
     assert not {after.secret, after.other_secret} & {before.secret, before.other_secret}
 
@@ -39,11 +39,11 @@ def test_a_new_ray_session_ends_a_rotation_and_both_its_secrets(tmp_path: Path) 
 def test_undo_leads_to_the_last_configuration_that_all_nodes_ran(tmp_path: Path) -> None:
     good = config(tmp_path)
     state = RouterState.open(tmp_path, "ns", good)
-    state.replace_config(config(tmp_path, erase_within=10), [], is_proven=True)
-    state.replace_config(config(tmp_path, erase_within=20), [], is_proven=False)
-    assert state.changes.former_config == good.to_json()
+    state.settings.replace_config(config(tmp_path, erase_within=10), [], is_proven=True)
+    state.settings.replace_config(config(tmp_path, erase_within=20), [], is_proven=False)
+    assert state.settings.changes.former_config == good.to_json()
     assert Config.from_json(state.topology().config).erase_within == 20
-    assert RouterState.open(tmp_path, "ns", config(tmp_path, erase_within=30)).changes.former_config == ""
+    assert RouterState.open(tmp_path, "ns", config(tmp_path, erase_within=30)).settings.changes.former_config == ""
 
 
 def test_a_refusal_at_the_start_names_the_key(tmp_path: Path) -> None:

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from timetier.actors.router.state import RouterState
+from timetier.actors.router.state.router_state import RouterState
 from timetier.cluster.cold_placement import ColdPlacement, ObjectPrefix
 from timetier.cluster.config.model import Config
 from timetier.cluster.config.placement import NodePlace
@@ -30,14 +30,14 @@ def opened(folder: Path, zones: dict[str, Any] | None = None, **cold: Any) -> Ro
 
 
 def begin(state: RouterState, groups: int, prefix: ObjectPrefix | None) -> None:
-    state.admit_cold_groups(groups, MACHINES, prefix)
-    state.change_cold(lambda last: state.topology().moving_cold(groups, prefix))
+    state.scaling.admit_cold_groups(groups, MACHINES, prefix)
+    state.scaling.change_cold(lambda last: state.topology().moving_cold(groups, prefix))
 
 
 def finish(state: RouterState) -> tuple[ColdPlacement, ...]:
     growth = state.topology().cold_growth
     assert growth is not None
-    assert state.finish_cold(growth.version)
+    assert state.scaling.finish_cold(growth.version)
     return state.topology().placements
 
 
@@ -54,12 +54,12 @@ def test_a_new_cluster_stores_where_it_is_configured_to(tmp_path: Path) -> None:
 
 def test_both_stores_have_nodes_during_a_move_and_after_a_restart(tmp_path: Path) -> None:
     state = opened(tmp_path)
-    state.admit_cold_groups(2, [], A)
+    state.scaling.admit_cold_groups(2, [], A)
     admitted = state.topology()
     assert (admitted.all_cold_groups, admitted.used_cold_groups, admitted.format) == ([0, 1, 2], [0], FORMAT)
     assert [admitted.is_leaving(group) for group in range(3)] == [False, True, True]
     begin(state, 2, A)
-    state.change_cold(lambda last: paused(last, True))
+    state.scaling.change_cold(lambda last: paused(last, True))
     moving = opened(tmp_path).topology()
     assert moving == state.topology()
     assert moving.cold_change == "from disks to s3://history/a"
@@ -76,7 +76,7 @@ def test_back_on_disks_the_cluster_is_as_it_was_created(is_turned_back: bool, tm
     state = opened(tmp_path)
     begin(state, 1, A)
     if is_turned_back:
-        state.change_cold(turned_back)
+        state.scaling.change_cold(turned_back)
     else:
         finish(state)
         begin(state, 1, None)
@@ -102,27 +102,27 @@ def test_a_third_goal_and_an_overlapping_prefix_are_refused(tmp_path: Path) -> N
     state = opened(tmp_path, **IN_A)
     for url in (A.url, "s3://history", "s3://history/a/group-0"):
         with pytest.raises(InvalidRequest, match="overlaps s3://history/a,"):
-            state.admit_cold_groups(1, [], ObjectPrefix(url, "http://127.0.0.1:2"))
+            state.scaling.admit_cold_groups(1, [], ObjectPrefix(url, "http://127.0.0.1:2"))
     with pytest.raises(InvalidRequest, match="have not been started"):
         state.topology().moving_cold(1, B)
     begin(state, 1, ObjectPrefix("s3://history/ab"))
     before = state.topology()
     for groups, prefix in ((1, None), (1, B), (2, A)):
         with pytest.raises(InvalidRequest, match="to another store: wait"):
-            state.admit_cold_groups(groups, [], prefix)
+            state.scaling.admit_cold_groups(groups, [], prefix)
     assert state.topology() == before
 
 
 def test_a_number_goes_to_another_store_only_when_its_nodes_are_gone(tmp_path: Path) -> None:
     state = opened(tmp_path)
-    state.admit_cold_groups(1, [], A)
-    state.register(Address("cold-1-0", actor="cold-1-0"))
+    state.scaling.admit_cold_groups(1, [], A)
+    state.nodes.register(Address("cold-1-0", actor="cold-1-0"))
     for _ in ("admitted", "withdrawn"):
         for groups, prefix in ((1, B), (2, None)):
             with pytest.raises(InvalidRequest, match="former nodes of cold group 1 still run"):
-                state.admit_cold_groups(groups, [], prefix)
-        state.admit_cold_groups(1, [], None)
-    state.forget_absent()
+                state.scaling.admit_cold_groups(groups, [], prefix)
+        state.scaling.admit_cold_groups(1, [], None)
+    state.nodes.forget_absent()
     assert move(state, 1, B) == (ColdPlacement(1, 1, B),)
 
 
@@ -151,13 +151,15 @@ def test_the_server_may_get_another_address_and_disks_may_be_prepared(tmp_path: 
 
 def test_nodes_of_an_object_store_have_a_zone_each_and_no_machine(tmp_path: Path) -> None:
     def places(group: int) -> list[NodePlace]:
-        return sorted((state.places[node] for node in state.topology().cold_nodes(group)), key=lambda one: one.zone)
+        return sorted(
+            (state.nodes.places[node] for node in state.topology().cold_nodes(group)), key=lambda one: one.zone
+        )
 
     state = opened(tmp_path, ZONES, **IN_A)
     anywhere = [NodePlace(zone) for zone in "xyz"]
     assert places(0) == anywhere
     with pytest.raises(InvalidRequest, match="needs no refill"):
-        state.lose("cold-0-0")
+        state.nodes.lose("cold-0-0")
     move(state, 1, B)
     move(state, 1, None)
     assert places(0) == [NodePlace(zone, f"{zone}0") for zone in "xyz"]

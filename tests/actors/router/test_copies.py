@@ -15,15 +15,15 @@ from typing import Any
 import msgspec
 import pytest
 from support.waiting import wait_for
-from timetier.actors.router import actor as router_module
 from timetier.actors.router import copies as copies_module
+from timetier.actors.router import startup
 from timetier.actors.router.actor import Router
 from timetier.actors.router.copies import Copies
 from timetier.actors.router.copy_files import FOLDER, CopyFiles
 from timetier.actors.router.machines import Machines
 from timetier.actors.router.register import Write
 from timetier.actors.router.sink_jobs import SinkOptions
-from timetier.actors.router.state import RouterState
+from timetier.actors.router.state.router_state import RouterState
 from timetier.cluster.config.model import Config, TableConfig, ZonesConfig
 from timetier.cluster.config.placement import NodePlace
 from timetier.cluster.errors import OutcomeUnknown, Unavailable
@@ -76,11 +76,11 @@ class Folders(Machines):
 
     async def kill(self) -> None:
         for router in self.routers:
-            for task in router._background:
+            for task in router._startup._tasks.running:
                 task.cancel()
-            await asyncio.gather(*router._background, return_exceptions=True)
-            assert router._copies is not None
-            await asyncio.gather(*router._copies._calls.values(), return_exceptions=True)
+            await asyncio.gather(*router._startup._tasks.running, return_exceptions=True)
+            assert router._startup._copies is not None
+            await asyncio.gather(*router._startup._copies._calls.values(), return_exceptions=True)
         self.routers.clear()
 
     async def lose(self, path: str) -> None:
@@ -91,8 +91,8 @@ class Folders(Machines):
 @pytest.fixture
 def machines(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Folders:
     made = Folders(tmp_path)
-    monkeypatch.setattr(router_module, "ray_session", lambda: made.session)
-    monkeypatch.setattr(router_module, "RETRY_S", 0.02)
+    monkeypatch.setattr(startup, "ray_session", lambda: made.session)
+    monkeypatch.setattr(startup, "RETRY_S", 0.02)
     monkeypatch.setattr(copies_module, "_GRACE_S", 15.0)  # a slow disk must not change who has a copy
     return made
 
@@ -128,8 +128,8 @@ async def register(router: Router, port: int) -> int:
 async def until_copied(router: Router, count: int = 3) -> None:
     async def is_copied() -> bool:
         found = (await router.status()).get("copies")
-        assert router._copies is not None
-        is_busy = router._copies._is_behind.is_set() or router._copies._one_round.locked()
+        assert router._startup._copies is not None
+        is_busy = router._startup._copies._is_behind.is_set() or router._startup._copies._one_round.locked()
         return found is not None and len(found["current"]) == count and not is_busy
 
     await wait_for(is_copied, "the copies to be current")
@@ -352,7 +352,7 @@ async def test_a_damaged_file_is_replaced(machines: Folders, lazy: None, damaged
     router = await machines.start()
     assert list(await router.set_tables()) == ["chats"]
     assert len((await router.status())["copies"]["current"]) == 3
-    assert list(RouterState.open(machines.folder / "a", "ns", None).set_tables) == ["chats"]
+    assert list(RouterState.open(machines.folder / "a", "ns", None).tables.overrides) == ["chats"]
 
 
 @on_a_loop

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from timetier.actors.router.state import RouterState
+from timetier.actors.router.state.router_state import RouterState
 from timetier.cluster.errors import InvalidRequest
 from timetier.cluster.placement.topology import BEGINNING, COPYING, Restoring
 

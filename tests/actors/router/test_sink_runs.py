@@ -7,20 +7,23 @@ import re
 import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import Any
+from typing import Any, get_type_hints
 
 import pytest
 from ray.exceptions import RayError
 from support.waiting import wait_for
 from timetier.actors.monitoring.alarms import alarms_of
-from timetier.actors.router.sink_jobs import FAILED, INTERRUPTED, RUNNING, SUCCEEDED, SinkOptions
-from timetier.actors.router.sink_runs import ORPHAN_SILENT_S, SILENT_S, SinkRuns, alarm_of, run_name
-from timetier.actors.router.state import RouterState
+from timetier.actors.router.sink_alarms import alarm_of
+from timetier.actors.router.sink_jobs import SinkOptions
+from timetier.actors.router.sink_runs import ORPHAN_SILENT_S, SILENT_S, SinkRuns, run_name
+from timetier.actors.router.state.router_state import RouterState
 from timetier.actors.runtime.ray_errors import root_cause
 from timetier.cluster.config.model import Config, SinkConfig, TableConfig, load_config
 from timetier.cluster.config.schedule import Schedule
 from timetier.cluster.errors import InvalidRequest, Unavailable
 from timetier.cluster.sink.report import SinkReport
+from timetier.cluster.status.job_states import FAILED, INTERRUPTED, RUNNING, SUCCEEDED
+from timetier.cluster.status.sink_runs import SinkFigures, SinkRun, SinkRunOptions
 from timetier.cluster.support.counters import Counters
 
 
@@ -94,10 +97,10 @@ class Book:
         self.waits.append(waited_s)
         return self.overdue
 
-    def entry(self, run: str) -> dict[str, Any]:
-        return next(entry for entry in self.state.runs if entry["run"] == run)
+    def entry(self, run: str) -> SinkRun:
+        return next(entry for entry in self.state.sink.runs if entry["run"] == run)
 
-    async def ended(self, run: str) -> dict[str, Any]:
+    async def ended(self, run: str) -> SinkRun:
         await wait_for(lambda: self.entry(run)["state"] not in (RUNNING, "pending"))
         return self.entry(run)
 
@@ -126,7 +129,7 @@ def test_a_run_is_named_by_its_time_followed_and_remembered_with_its_figures(tmp
         assert (await book.runs.state(run))["state"] == RUNNING, "its process has not ended yet"
         book.jobs.states[run] = (SUCCEEDED, "")
         await wait_for(lambda: book.runs.under_way() is None)
-        entry = RouterState.open(tmp_path, "ns", None).runs[-1]
+        entry = RouterState.open(tmp_path, "ns", None).sink.runs[-1]
         assert entry["by"] == "hand"
         assert entry["table"] == "t"
         assert (entry["rows"], entry["blocks"], entry["done"], entry["kind"]) == (7, 2, 3, "job")
@@ -170,7 +173,7 @@ def test_a_run_that_crashes_is_noted_as_failed_and_raises_an_alarm_until_one_suc
             book.jobs.states[run] = (FAILED, "Traceback\n  line\nMemoryError: too much")
             assert (await book.ended(run))["state"] == FAILED
             book.now += 60
-        entry = book.state.runs[-1]
+        entry = book.state.sink.runs[-1]
         assert (entry["errors"], entry["log"]) == (
             ["MemoryError: too much"],
             "Traceback\n  line\nMemoryError: too much",
@@ -202,7 +205,7 @@ def test_what_somebody_has_mistyped_starts_no_run_and_raises_no_alarm(tmp_path: 
         ):
             with pytest.raises(InvalidRequest, match=told):
                 await book.runs.start(options, "hand")
-        assert (book.state.runs, book.runs.status()["alarm"]) == ([], "")
+        assert (book.state.sink.runs, book.runs.status()["alarm"]) == ([], "")
         book.runs.stop()
 
     in_loop(body)
@@ -251,7 +254,7 @@ def test_no_run_begins_and_no_alarm_is_raised_while_the_cluster_is_being_restore
         book.state.set_restoring("night", "beginning")
         with pytest.raises(Unavailable, match="being restored"):
             await book.runs.start(SinkOptions(), "schedule")
-        assert (book.state.runs, book.runs.status()["alarm"]) == ([], "")
+        assert (book.state.sink.runs, book.runs.status()["alarm"]) == ([], "")
         book.state.set_restoring("night", "")
         await book.runs.start(SinkOptions(), "schedule")
         book.runs.stop()
@@ -278,9 +281,9 @@ def test_a_task_whose_router_is_gone_soon_counts_as_interrupted_unless_it_report
     async def body() -> None:
         first = Book(tmp_path)
         first.runs.stop()
-        first.state.report_run({"run": "r", "state": RUNNING, "kind": "task", "started_at": first.now})
+        first.state.sink.report_run({"run": "r", "state": RUNNING, "kind": "task", "started_at": first.now})
         second = Book(tmp_path)
-        second.state.runs[-1]["reported_at"] = second.now
+        second.state.sink.runs[-1]["reported_at"] = second.now
         second.now = time.time() + ORPHAN_SILENT_S - 10
         second.runs.report({"run": "r", "state": RUNNING})
         await asyncio.sleep(0.02)
@@ -374,7 +377,7 @@ def test_a_run_that_is_due_while_another_is_at_work_follows_it_at_once(tmp_path:
         await asyncio.sleep(0.1)
         assert book.runs.status()["next_at"] < book.now, "it stays due"
         book.jobs.states[long] = (SUCCEEDED, "")
-        await wait_for(lambda: book.state.runs[-1]["by"] == "schedule")
+        await wait_for(lambda: book.state.sink.runs[-1]["by"] == "schedule")
         book.runs.stop()
 
     in_loop(body)
@@ -383,7 +386,7 @@ def test_a_run_that_is_due_while_another_is_at_work_follows_it_at_once(tmp_path:
 def test_a_replaced_schedule_is_followed_and_a_restart_holds_its_runs(tmp_path: Path) -> None:
     async def body() -> None:
         book = Book(tmp_path)
-        book.state.replace_config(configured(tmp_path, every=3_600.0), [], is_proven=True)
+        book.state.settings.replace_config(configured(tmp_path, every=3_600.0), [], is_proven=True)
         book.runs.follow_schedule()
         assert await wait_for(lambda: book.runs.status()["next_at"]) == book.now + 3_600
         assert book.runs.hold(600) == ""
@@ -446,7 +449,7 @@ def test_a_cluster_that_is_restarted_more_often_than_the_sink_is_due_comes_to_it
 
 
 def test_a_schedule_that_starts_nothing_any_more_raises_an_alarm() -> None:
-    last = {"run": "r", "state": SUCCEEDED}
+    last: SinkRun = {"run": "r", "state": SUCCEEDED}
     hourly = Schedule(every_s=3_600.0)
     assert alarm_of([last], hourly, 1_000.0, 5_000.0) == ""
     assert alarm_of([last], hourly, 1_000.0, 50_000.0) == "a run is overdue: every 1h"
@@ -563,3 +566,14 @@ def test_names_of_runs_are_fit_for_files_and_jobs() -> None:
     names = {run_name(1_700_000_000.0) for _ in range(50)}
     assert len(names) > 40
     assert all(len(name) <= 40 and set(name) <= set("abcdefghijklmnopqrstuvwxyz0123456789-") for name in names)
+
+
+def test_the_declared_fields_of_a_run_are_those_that_it_reports() -> None:
+    assert get_type_hints(SinkFigures) == get_type_hints(SinkReport)
+    assert get_type_hints(SinkRunOptions).keys() == get_type_hints(SinkOptions).keys()
+
+
+def test_a_field_that_only_another_release_knows_survives_a_restart(tmp_path: Path) -> None:
+    report: Any = {"run": "r", "state": SUCCEEDED, "new_figure": 7}
+    RouterState.open(tmp_path, "ns", None).sink.report_run(report)
+    assert RouterState.open(tmp_path, "ns", None).sink.runs[0].get("new_figure") == 7

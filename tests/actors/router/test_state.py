@@ -9,7 +9,7 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from timetier.actors.router.state import RouterState
+from timetier.actors.router.state.router_state import RouterState
 from timetier.cluster.config.model import Config, load_config
 from timetier.cluster.config.placement import NodePlace
 from timetier.cluster.errors import ConfigError, InvalidRequest
@@ -67,24 +67,24 @@ def state(tmp_path: Path) -> RouterState:
 
 def test_an_admitted_group_owns_nothing_until_buckets_move(state: RouterState, tmp_path: Path) -> None:
     epoch = state.epoch
-    assert state.admit_storage_groups(2, []) == {}
+    assert state.scaling.admit_storage_groups(2, []) == {}
     topology = state.topology()
     assert (topology.storage_groups, topology.epoch) == (2, epoch + 1)
     assert topology.growth is not None
     assert not topology.growth.is_under_way
     assert len(Routing(topology).buckets_of_storage_group(1)) == 0
-    assert state.register(Address("storage-1-0", host="h", unix_path="/x"))
-    assert state.may_format("storage-1-2")
+    assert state.nodes.register(Address("storage-1-0", host="h", unix_path="/x"))
+    assert state.nodes.may_format("storage-1-2")
     assert open_state(tmp_path).topology() == state.topology()
 
 
 def test_admitting_what_is_there_changes_nothing(state: RouterState) -> None:
     before = state.topology()
-    state.admit_storage_groups(1, [])
+    state.scaling.admit_storage_groups(1, [])
     assert state.topology() == before
-    state.admit_storage_groups(2, [])
+    state.scaling.admit_storage_groups(2, [])
     admitted = state.topology()
-    state.admit_storage_groups(2, [])
+    state.scaling.admit_storage_groups(2, [])
     assert state.topology() == admitted
 
 
@@ -95,20 +95,20 @@ def test_groups_without_any_bucket_can_be_replaced_or_taken_back(
     """The user may have asked for more nodes than can start."""
     present = 1
     if grew_before:
-        state.admit_storage_groups(2, [])
+        state.scaling.admit_storage_groups(2, [])
         for growth in growing():
-            state.publish_growth(growth)
+            state.scaling.publish_growth(growth)
         present = 2
     before = state.topology()
     for count in (present + 1, present + 3, present + 2):
-        state.admit_storage_groups(count, [])
+        state.scaling.admit_storage_groups(count, [])
         state = open_state(tmp_path)
         topology = state.topology()
         assert topology.storage_groups == count
         assert topology.growth is not None
         assert (topology.growth.low, topology.growth.high) == (present, count)
         assert len(Routing(topology).buckets_of_storage_group(1)) == MOVING * grew_before
-    state.admit_storage_groups(1, [])
+    state.scaling.admit_storage_groups(1, [])
     after = open_state(tmp_path).topology()
     assert (after.storage_groups, after.growth) == (before.storage_groups, before.growth)
 
@@ -117,17 +117,17 @@ def test_a_number_of_groups_that_cannot_be_is_refused(state: RouterState) -> Non
     before = state.topology()
     for count in (0, -1, MAP.max_groups + 1):
         with pytest.raises(InvalidRequest):
-            state.admit_storage_groups(count, [])
+            state.scaling.admit_storage_groups(count, [])
     assert state.topology() == before
 
 
 def test_no_group_is_added_beyond_those_of_a_change_that_lasts(state: RouterState) -> None:
-    state.admit_storage_groups(2, [])
-    state.publish_growth(growing()[1])
+    state.scaling.admit_storage_groups(2, [])
+    state.scaling.publish_growth(growing()[1])
     with pytest.raises(InvalidRequest, match="between 1 and 2 storage groups"):
-        state.admit_storage_groups(3, [])
-    state.publish_growth(growing()[-1])
-    state.admit_storage_groups(3, [])
+        state.scaling.admit_storage_groups(3, [])
+    state.scaling.publish_growth(growing()[-1])
+    state.scaling.admit_storage_groups(3, [])
     topology = state.topology()
     assert topology.storage_groups == 3
     sizes = [len(Routing(topology).buckets_of_storage_group(group)) for group in range(3)]
@@ -137,12 +137,12 @@ def test_no_group_is_added_beyond_those_of_a_change_that_lasts(state: RouterStat
 @pytest.mark.parametrize("order", list(itertools.permutations(range(4))))
 def test_the_latest_published_state_counts_in_any_order(tmp_path: Path, order: tuple[int, ...]) -> None:
     state = open_state(tmp_path, config_in(tmp_path))
-    state.admit_storage_groups(2, [])
+    state.scaling.admit_storage_groups(2, [])
     states = growing()
     latest = -1
     for number in order:
         epoch = state.epoch
-        assert state.publish_growth(states[number]) == (number > latest)
+        assert state.scaling.publish_growth(states[number]) == (number > latest)
         assert state.epoch == epoch + (number > latest)
         latest = max(latest, number)
         assert state.topology().growth == states[latest]
@@ -150,32 +150,32 @@ def test_the_latest_published_state_counts_in_any_order(tmp_path: Path, order: t
 
 
 def test_the_end_of_a_shrink_removes_the_emptied_group_and_its_addresses(state: RouterState, tmp_path: Path) -> None:
-    state.admit_storage_groups(2, [])
+    state.scaling.admit_storage_groups(2, [])
     for growth in growing():
-        state.publish_growth(growth)
+        state.scaling.publish_growth(growth)
     for name in ("storage-0-0", "storage-1-0", "cache-1-0"):
-        state.register(Address(name, host="h", unix_path=f"/{name}"))
+        state.nodes.register(Address(name, host="h", unix_path=f"/{name}"))
     begun, done = shrinking(state.topology().growth.version + 1)  # type: ignore[union-attr]
-    state.publish_growth(begun)
+    state.scaling.publish_growth(begun)
     assert state.topology().storage_groups == 2, "it serves until it is empty"
-    state.publish_growth(done)
+    state.scaling.publish_growth(done)
     topology = state.topology()
     assert not [name for name in topology.node_names() if name.startswith(("storage-1", "cache-1"))]
     assert "storage-1-0" in topology.addresses, "calls in flight can complete"
-    assert state.forget_absent()
+    assert state.nodes.forget_absent()
     assert list(state.topology().addresses) == ["storage-0-0"]
     with pytest.raises(InvalidRequest, match="storage-1-0"):
-        state.register(Address("storage-1-0", host="h", unix_path="/x"))
+        state.nodes.register(Address("storage-1-0", host="h", unix_path="/x"))
     assert open_state(tmp_path).topology() == state.topology()
 
 
 def test_groups_that_grew_in_vain_are_removed_after_a_roll_back(state: RouterState) -> None:
-    state.admit_storage_groups(2, [])
+    state.scaling.admit_storage_groups(2, [])
     begun = to_groups(Routing(state.topology()), 2)(None)
-    state.publish_growth(begun)
+    state.scaling.publish_growth(begun)
     back = turned_back(begun)
-    state.publish_growth(back)
-    state.publish_growth(msgspec.structs.replace(back, version=back.version + 1, done=True))
+    state.scaling.publish_growth(back)
+    state.scaling.publish_growth(msgspec.structs.replace(back, version=back.version + 1, done=True))
     assert state.topology().storage_groups == 1
 
 
@@ -183,13 +183,13 @@ def test_groups_that_grew_in_vain_are_removed_after_a_roll_back(state: RouterSta
 
 
 def test_the_format_stays_the_first_one_until_the_number_of_groups_changes(state: RouterState, tmp_path: Path) -> None:
-    state.register(Address("storage-0-0", host="h", unix_path="/x"))
-    state.publish_cache_nodes(2)
+    state.nodes.register(Address("storage-0-0", host="h", unix_path="/x"))
+    state.scaling.publish_cache_nodes(2)
     assert (stored_format(tmp_path), state.topology().format) == (FIRST_FORMAT, FIRST_FORMAT)
-    state.admit_storage_groups(2, [])
+    state.scaling.admit_storage_groups(2, [])
     assert (stored_format(tmp_path), state.topology().format) == (SCALED_FORMAT, SCALED_FORMAT)
     for growth in [*growing(), *shrinking(9)]:
-        state.publish_growth(growth)
+        state.scaling.publish_growth(growth)
     assert stored_format(tmp_path) == SCALED_FORMAT, "one group again, but a version of its own for the placement"
 
 
@@ -219,9 +219,9 @@ def test_a_state_of_a_later_format_is_refused(state: RouterState, tmp_path: Path
 
 
 def test_the_configured_number_of_groups_may_follow_or_stay(state: RouterState, tmp_path: Path) -> None:
-    state.admit_storage_groups(2, [])
+    state.scaling.admit_storage_groups(2, [])
     for growth in growing():
-        state.publish_growth(growth)
+        state.scaling.publish_growth(growth)
     kept = config_in(tmp_path)
     changed = kept.model_copy(update={"client": kept.client.model_copy(update={"timeout_s": 7.0})})
     for config in (kept, changed, config_in(tmp_path, groups=2), config_in(tmp_path, groups=2), None):
@@ -233,13 +233,13 @@ def test_the_configured_number_of_groups_may_follow_or_stay(state: RouterState, 
 
 
 def test_the_configuration_may_have_the_number_that_a_change_leads_to(state: RouterState, tmp_path: Path) -> None:
-    state.admit_storage_groups(2, [])
+    state.scaling.admit_storage_groups(2, [])
     for growth in growing():
-        state.publish_growth(growth)
-    open_state(tmp_path, config_in(tmp_path, groups=2)).publish_growth(shrinking(9)[0])
+        state.scaling.publish_growth(growth)
+    open_state(tmp_path, config_in(tmp_path, groups=2)).scaling.publish_growth(shrinking(9)[0])
     opened = open_state(tmp_path, config_in(tmp_path, groups=1))
     assert opened.topology().storage_groups == 2, "the second group still has buckets"
-    opened.publish_growth(shrinking(9)[1])
+    opened.scaling.publish_growth(shrinking(9)[1])
     assert open_state(tmp_path).topology().storage_groups == 1
 
 
@@ -256,15 +256,15 @@ def test_new_groups_are_placed_in_the_zones_and_find_their_places_again(tmp_path
     machines = [NodePlace(zone, f"{zone}{number}") for zone in "abc" for number in (1, 2)]
     config = config_in(tmp_path, names=list("abc"), host_label="host")
     state = RouterState.open(tmp_path, "ns", config, machines)
-    first = state.places
+    first = state.nodes.places
     with pytest.raises(ConfigError, match="zone 'c'"):
-        state.admit_storage_groups(2, [machine for machine in machines if machine.zone != "c"])
-    assert (state.topology().storage_groups, state.places) == (1, first)
-    grown = state.admit_storage_groups(2, machines)
+        state.scaling.admit_storage_groups(2, [machine for machine in machines if machine.zone != "c"])
+    assert (state.topology().storage_groups, state.nodes.places) == (1, first)
+    grown = state.scaling.admit_storage_groups(2, machines)
     assert [grown[f"storage-1-{replica}"].zone for replica in range(3)] == ["b", "c", "a"]
     assert first.items() <= grown.items()
-    assert grown == state.places
+    assert grown == state.nodes.places
     for growth in [*growing(), *shrinking(9)]:
-        state.publish_growth(growth)
-    assert state.places == first
-    assert RouterState.open(tmp_path, "ns", None).admit_storage_groups(2, []) == grown, "its folders are there"
+        state.scaling.publish_growth(growth)
+    assert state.nodes.places == first
+    assert RouterState.open(tmp_path, "ns", None).scaling.admit_storage_groups(2, []) == grown, "its folders are there"

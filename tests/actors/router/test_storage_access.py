@@ -11,8 +11,7 @@ import msgspec
 import pytest
 from clusters.rebalancing_cluster import RebalancingCluster
 from support.waiting import wait_for
-from timetier.actors.router import actor as router_module
-from timetier.actors.router import storage_access
+from timetier.actors.router import startup, storage_access
 from timetier.actors.router.actor import Router
 from timetier.actors.router.storage_access import StorageAccess
 from timetier.cluster.carriers.base import Carrier
@@ -28,16 +27,17 @@ def test_the_router_reaches_a_node_that_registers_later(tmp_path: Path, monkeypa
         return Pong()
 
     async def body() -> None:
-        monkeypatch.setattr(router_module, "ray_session", lambda: "session")
+        monkeypatch.setattr(startup, "ray_session", lambda: "session")
         router = Router("ns", str(tmp_path), None, (), StorageAccess)
-        assert router._storage is not None
-        secret = bytes.fromhex(router._open().topology().secret)
+        service = await router._startup.opened()
+        assert service.storage is not None
+        secret = bytes.fromhex(service.state.topology().secret)
         server = DirectServer(handle, secret, name="storage-0-0", tcp_host="127.0.0.1", tcp_port=0)
-        async with router._storage.connect() as (view, carrier):
+        async with service.storage.connect() as (view, carrier):
             epoch = await router.register(msgspec.msgpack.encode(await server.start()))
             await wait_for(lambda: view.routing.topology.epoch == epoch, "the view to follow the Router", 30)
             assert await carrier.call("storage-0-0", Ping(), 30.0) == Pong()
-        assert router._polls == 0
+        assert service.polls.waiting == 0
         await server.stop()
         await router.stop()
 
@@ -62,16 +62,17 @@ def test_the_router_finishes_the_step_of_a_dead_mover(tmp_path: Path, monkeypatc
 
             monkeypatch.setattr(StorageAccess, "connect", connect)
             monkeypatch.setattr(storage_access, "RETRY_S", 0.01)
-            monkeypatch.setattr(router_module, "ray_session", lambda: "session")
+            monkeypatch.setattr(startup, "ray_session", lambda: "session")
             config = load_config(None, data_dir=tmp_path).model_copy(update={"buckets": cluster.topology.buckets})
             router = Router("ns", str(tmp_path / "router"), config.to_json(), (), StorageAccess)
+            service = await router._startup.opened()
 
             growth = await cluster.move(2, batches=0, stop_sealed=True)
             assert growth.sealed
             await router.publish_growth(msgspec.msgpack.encode(cluster.topology.growth))
 
             def has_arrived() -> bool:
-                known = router._open().topology().growth
+                known = service.state.topology().growth
                 return known is not None and known.moved == cluster.batch
 
             await wait_for(has_arrived, "the batch to arrive", 30)

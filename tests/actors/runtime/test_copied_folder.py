@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from timetier.actors.nodes.cold import _claim
 from timetier.actors.nodes.node_actor import socket_path
-from timetier.actors.router.state import RouterState
+from timetier.actors.router.state.router_state import RouterState
 from timetier.actors.router.stub import decode_topology_file, encode_topology_file
 from timetier.actors.runtime.local_ray import LocalRay, find_local_ray, remark_on_copy, stop_local_ray
 from timetier.cluster.errors import Unavailable
@@ -43,7 +43,7 @@ def test_a_cluster_that_begins_in_another_ray_does_not_speak_to_the_nodes_of_bef
     """They may be those of the original, of which this folder is a copy, on this machine or another one."""
     original, copy = tmp_path / "original", tmp_path / "copy"
     first = RouterState.open(original, "ns", None, ray_session="one")
-    first.register(Address("storage-0-1", tcp_host="10.0.0.1", tcp_port=7))
+    first.nodes.register(Address("storage-0-1", tcp_host="10.0.0.1", tcp_port=7))
     shutil.copytree(original, copy)
     second = RouterState.open(copy, "ns", None, ray_session="two")
     assert second.cluster_id == first.cluster_id, "the data are the same"

@@ -10,7 +10,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
-from timetier.actors.router.state import RouterState
+from timetier.actors.router.state.router_state import RouterState
 from timetier.cluster.blocks.block import checksum
 from timetier.cluster.cold.fence import EpochFence
 from timetier.cluster.cold.file_store import FileStore
@@ -93,10 +93,10 @@ def test_a_folder_is_not_taken_for_durable_when_it_is_made_once_more(
 
 CHANGES: dict[str, Callable[[RouterState], object]] = {
     "lift epoch": lambda state: state.lift_epoch(100),
-    "may format": lambda state: state.may_format("storage-0-1"),
+    "may format": lambda state: state.nodes.may_format("storage-0-1"),
     "restoring": lambda state: state.set_restoring("one", "beginning"),
-    "cache nodes": lambda state: state.publish_cache_nodes(2),
-    "run": lambda state: state.report_run({"run": "r", "state": "running"}),
+    "cache nodes": lambda state: state.scaling.publish_cache_nodes(2),
+    "run": lambda state: state.sink.report_run({"run": "r", "state": "running"}),
 }
 
 
@@ -109,7 +109,7 @@ def test_the_router_goes_by_what_its_next_start_finds(
         change(state)
     again = RouterState.open(tmp_path, NAMESPACE, None)
     assert again.topology() == state.topology()
-    assert (again.folders, again.runs) == (state.folders, state.runs)
+    assert (again.nodes.folders, again.sink.runs) == (state.nodes.folders, state.sink.runs)
     change(state)
     again = RouterState.open(tmp_path, NAMESPACE, None)
     assert again.topology() == state.topology()
@@ -131,7 +131,7 @@ def test_an_identity_is_what_its_folder_says_also_after_errors(tmp_path: Path, m
     last = identity.life_number
     identity.close()
     again = open_identity(tmp_path, "c1", "storage-0-1", may_format=False)
-    assert (again.boot, again.formatted, again.past[-1]) == (identity.boot + 1, True, last)
+    assert (again.boot, again.nodes.formatted, again.past[-1]) == (identity.boot + 1, True, last)
     again.close()
 
 

@@ -10,7 +10,7 @@ from typing import Self
 
 from support.client_settings import client_settings
 from support.read_answers import keys_of
-from timetier.actors.router.state import RouterState
+from timetier.actors.router.state.router_state import RouterState
 from timetier.cluster.admin.verify import VerifyReport, verify_replicas
 from timetier.cluster.backup.restore import RestoreSettings
 from timetier.cluster.client.transport.read_requests import ReadQueries, ReadQuery

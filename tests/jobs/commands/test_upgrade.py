@@ -114,9 +114,9 @@ def releases(tmp_path: Path) -> Iterator[tuple[Release, Release]]:
     old, new = Release(tmp_path / "old", __version__, data), Release(tmp_path / "new", next_release.RELEASE, data)
     old.install(next_release.ROOT)
     package = next_release.write(new.packages)
-    assert "def _spawn" in (package / "actors/router/actor.py").read_text()
+    assert "def _commit_for_node" in (package / "actors/router/actor.py").read_text()
     for path in package.glob("actors/*/*.py"):  # so that each release's actors have a method that the other's lack
-        path.write_text(path.read_text().replace("_spawn", "_launch"))
+        path.write_text(path.read_text().replace("_spawn", "_launch").replace("_commit_for_node", "_commit_again"))
     yield old, new
     stop_local_ray(data, kill=True)
 
@@ -150,7 +150,7 @@ def test_a_cluster_rolls_forward_back_and_forward_and_no_call_fails(
         # A release whose Router does not start changes nothing.
         source = new.packages / "timetier/actors/router/actor.py"
         whole = source.read_text()
-        source.write_text(whole.replace("self._polls = 0", "self._polls = 1 // 0"))
+        source.write_text(whole.replace("self._removals = Removals()", "self._removals = 1 // 0"))
         assert "so the former one is back" in new.refusal("upgrade")
         source.write_text(whole)
 

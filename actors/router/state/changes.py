@@ -14,12 +14,12 @@ from collections.abc import Callable
 import msgspec
 from msgspec.structs import replace
 
-from ...cluster.backup.redacted_uri import RedactedUri
-from ...cluster.cold_placement import ColdPlacement, name_of
-from ...cluster.config.model import ColdConfig, Config
-from ...cluster.identity.folder_identity import Refused
-from ...cluster.keys import digest_seed
-from ...cluster.placement.topology import Topology
+from ....cluster.backup.redacted_uri import RedactedUri
+from ....cluster.cold_placement import ColdPlacement, name_of
+from ....cluster.config.model import ColdConfig, Config
+from ....cluster.identity.folder_identity import Refused
+from ....cluster.keys import digest_seed
+from ....cluster.placement.topology import Topology
 from .table_policies import PolicyOverride
 
 AT_REST, ANNOUNCED, SWITCHED = "", "announced", "switched"
@@ -28,7 +28,7 @@ AT_REST, ANNOUNCED, SWITCHED = "", "announced", "switched"
 class Changes(msgspec.Struct, frozen=True):
     """`former_config`: what `timetier restart --undo` returns to, as JSON; "" if there is none.
 
-    `ended_tables`: the policies of `timetier tables set` that configurations have ended since that one.
+    `ended_tables`: the policies of `timetier tables set` that later configurations have replaced, for the undo.
     `rotation`: the last step that was taken. `other_secret`, `seed`: see `Topology`.
     """
 
@@ -63,8 +63,8 @@ def successor(config: Config, kept: Config) -> Config:
 def configured_placements(shape: Topology, wanted: ColdConfig, known: ColdConfig) -> tuple[ColdPlacement, ...]:
     """Return `cold_placements` once `wanted` replaces `known`. Raises Refused.
 
-    A configuration never moves blocks. It may still name the store that `timetier scale` has moved them from, or follow
-    that move. While it keeps the URL, it may give the server's new address.
+    A configuration never moves blocks. After `timetier scale` has moved them, the configuration may name either the old
+    store or the new store. If `cold.url` stays the same, the configuration may change the server's address.
     """
     if wanted.url != known.url and wanted.prefix != shape.goal_prefix:
         present = known.with_prefix(shape.goal_prefix)

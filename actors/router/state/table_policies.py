@@ -1,8 +1,8 @@
 """Overrides of table policies, set while the cluster runs (`timetier tables set`). *Pure*.
 
 An override replaces the configured policy, also after a restart with the same configuration. It ends when the
-section of that table in the configuration file is edited: the latest change wins. `timetier restart --undo` is no such
-edit: it ends none, and brings back those that the restart has ended.
+section of that table in the configuration file is edited: the latest change wins. `timetier restart --undo` does not
+count as an edit: it keeps all overrides, and brings back the overrides that the restart has ended.
 """
 
 from __future__ import annotations
@@ -14,11 +14,11 @@ from typing import Any
 import msgspec
 from pydantic import ValidationError
 
-from ...cluster.config.model import Config, TableConfig
-from ...cluster.config.tables import check_table_name
-from ...cluster.errors import InvalidRequest
-from ...cluster.identity.folder_identity import Refused
-from ...cluster.placement.topology import Topology
+from ....cluster.config.model import Config, TableConfig
+from ....cluster.config.tables import check_table_name
+from ....cluster.errors import InvalidRequest
+from ....cluster.identity.folder_identity import Refused
+from ....cluster.placement.topology import Topology
 
 MAX_TABLES = 10_000  # as the configuration allows
 
@@ -147,7 +147,8 @@ def check_units(old: Policies, new: Policies, written: Collection[str] | None) -
         before, after = effective(*old, name), effective(*new, name)
         assert before is not None
         assert after is not None
-        # A new section is taken for a new table, unless it may just omit the unit, and would let items expire.
+        # Without `written`, assume that a new section describes a new table. A section with a retention and the default
+        # unit is the exception: if its author has only forgotten the unit, existing items might expire.
         is_new = bool(name) and name not in old[0].tables and name not in old[1]
         is_suspect = after.retention is not None and after.timestamp_unit == TableConfig().timestamp_unit
         if (is_new and not is_suspect) if written is None else name not in written:
