@@ -1,4 +1,4 @@
-"""Replace the secret of a running cluster, in the steps of `router/changes.py`. All functions block.
+"""Replace the secret of a running cluster, in the steps of `router/state/changes.py`. All functions block.
 
 The Router records the last step, so a rotation that was interrupted continues there.
 """
