@@ -29,12 +29,12 @@ class Incarnations:
 
     def __init__(self) -> None:
         self.generation = 0
-        self._usual: dict[str, Sequence[int]] = {}
+        self._last_accepted: dict[str, Sequence[int]] = {}
         self._greatest: dict[str, int] = {}
 
     def is_current(self, node: str, seen: Sequence[int]) -> bool:
         """Record a response of `node` with the incarnations it has seen, by replica. Return whether it may count."""
-        if not seen or self._usual.get(node) == seen:
+        if not seen or self._last_accepted.get(node) == seen:
             return True
         prefix, _, number = node.rpartition("-")
         for replica, incarnation in enumerate(seen):
@@ -44,11 +44,11 @@ class Incarnations:
                 self._greatest[name] = incarnation
                 if known:
                     self.generation += 1
-                    self._usual.clear()
+                    self._last_accepted.clear()
         replica = int(number)
         if replica >= len(seen) or seen[replica] < self._greatest.get(node, 0):
             return False
-        self._usual[node] = seen
+        self._last_accepted[node] = seen
         return True
 
 

@@ -24,7 +24,9 @@ _SOURCES = (
 )
 _CONTAINER_URI = "AWS_CONTAINER_CREDENTIALS_FULL_URI"
 _CONTAINER_HOSTS = ("localhost", "169.254.170.2", "169.254.170.23", "fd00:ec2::23")  # the agents of ECS and EKS
-_REREAD = timedelta(minutes=6)  # obstore asks again five minutes before the end: so keys may change while a node runs
+_CREDENTIALS_TTL = timedelta(
+    minutes=6
+)  # obstore asks again five minutes before the end: so keys may change while a node runs
 _CONTAINER_TIMEOUT_S = 5.0
 _PROGRAM_TIMEOUT_S = 60.0
 _BAD_ANSWER = (OSError, ValueError, LookupError, TypeError)
@@ -54,7 +56,7 @@ def aws_options(keys: tuple[str, str] | None = None) -> dict[str, Any]:
     return options if any(map(os.environ.get, _SOURCES)) else options | _source(profile)
 
 
-def profile_stamp() -> int:
+def profile_hash() -> int:
     """Return a number that changes when the profile does."""
     return hash(frozenset(_profile().items()))
 
@@ -68,24 +70,24 @@ def _source(profile: dict[str, str]) -> dict[str, Any]:
     """Without a source obstore takes the machine's role: never in place of one that the user has named."""
     if os.environ.get(_CONTAINER_URI):  # obstore heeds it only together with a token file
         has_file = os.environ.get("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE")
-        return {} if has_file else {"credential_provider": _of_container}
+        return {} if has_file else {"credential_provider": _from_container}
     if "aws_access_key_id" in profile:
-        return {"credential_provider": _keys}
+        return {"credential_provider": _from_profile}
     if "credential_process" in profile:
-        return {"credential_provider": lambda: _of_program(profile["credential_process"], _PROGRAM_FAILED)}
+        return {"credential_provider": lambda: _from_process(profile["credential_process"], _PROGRAM_FAILED)}
     if "web_identity_token_file" in profile and "role_arn" in profile:
         names = ("web_identity_token_file", "role_arn", "role_session_name")
         return {name: profile[name] for name in names if name in profile}
     if "sso_account_id" in profile:
-        return {"credential_provider": lambda: _of_program("aws configure export-credentials", _SSO_FAILED)}
+        return {"credential_provider": lambda: _from_process("aws configure export-credentials", _SSO_FAILED)}
     no_metadata = os.environ.get("AWS_PROFILE") or os.environ.get("AWS_EC2_METADATA_DISABLED", "").lower() == "true"
-    return {"credential_provider": _keys} if no_metadata else {}
+    return {"credential_provider": _from_profile} if no_metadata else {}
 
 
-def _of_container() -> dict[str, Any]:
+def _from_container() -> dict[str, Any]:
     with suppress(*_BAD_ANSWER, HTTPException):
         url = urlsplit(os.environ[_CONTAINER_URI])
-        if url.scheme != "https" and not (url.scheme == "http" and _is_near(url.hostname or "")):
+        if url.scheme != "https" and not (url.scheme == "http" and _is_local_agent(url.hostname or "")):
             raise NoAwsKeys(_CONTAINER_UNSAFE)
         token = os.environ.get("AWS_CONTAINER_AUTHORIZATION_TOKEN")
         kind = HTTPSConnection if url.scheme == "https" else HTTPConnection  # no proxy or redirection gets the token
@@ -96,13 +98,13 @@ def _of_container() -> dict[str, Any]:
     raise NoAwsKeys(_CONTAINER_FAILED)
 
 
-def _is_near(host: str) -> bool:
+def _is_local_agent(host: str) -> bool:
     with suppress(ValueError):
         return host in _CONTAINER_HOSTS or ipaddress.ip_address(host).is_loopback
     return False
 
 
-def _of_program(command: str, failure: str) -> dict[str, Any]:
+def _from_process(command: str, failure: str) -> dict[str, Any]:
     with suppress(*_BAD_ANSWER, subprocess.SubprocessError):
         done = subprocess.run(
             shlex.split(command), stdin=subprocess.DEVNULL, capture_output=True, check=True, timeout=_PROGRAM_TIMEOUT_S
@@ -118,11 +120,11 @@ def _decoded(answer: bytes) -> dict[str, Any]:
         "access_key_id": found["AccessKeyId"],
         "secret_access_key": found["SecretAccessKey"],
         "token": found.get("SessionToken") or found.get("Token"),
-        "expires_at": datetime.fromisoformat(ends).astimezone(UTC) if ends else datetime.now(UTC) + _REREAD,
+        "expires_at": datetime.fromisoformat(ends).astimezone(UTC) if ends else datetime.now(UTC) + _CREDENTIALS_TTL,
     }
 
 
-def _keys() -> dict[str, Any]:
+def _from_profile() -> dict[str, Any]:
     profile = _profile()
     if "aws_access_key_id" not in profile or "aws_secret_access_key" not in profile:
         raise NoAwsKeys
@@ -130,7 +132,7 @@ def _keys() -> dict[str, Any]:
         "access_key_id": profile["aws_access_key_id"],
         "secret_access_key": profile["aws_secret_access_key"],
         "token": profile.get("aws_session_token"),
-        "expires_at": datetime.now(UTC) + _REREAD,
+        "expires_at": datetime.now(UTC) + _CREDENTIALS_TTL,
     }
 
 

@@ -27,10 +27,10 @@ def endpoint_of(address: StoreAddress) -> str:
     return next(filter(None, map(os.environ.get, names)), "").rstrip("/")
 
 
-def new_client(address: StoreAddress, *, retries: int, silence_s: float | None = None) -> Any:
+def new_client(address: StoreAddress, *, retries: int, read_timeout_s: float | None = None) -> Any:
     """Return obstore's store of the objects below an address. Sends no request. Raises ConfigError.
 
-    `silence_s`: how long a request may go without a byte of the answer; None if the caller has a time-out.
+    `read_timeout_s`: how long a request may go without a byte of the answer; None if the caller has a time-out.
     """
     if find_spec("obstore") is None:
         raise ConfigError("object stores need the package obstore, which `pip install timetier` installs")
@@ -38,8 +38,8 @@ def new_client(address: StoreAddress, *, retries: int, silence_s: float | None =
 
     scheme, endpoint = address.scheme, endpoint_of(address)
     client: dict[str, Any] = {"timeout": timedelta(days=1)}
-    if silence_s is not None:
-        client["read_timeout"] = timedelta(seconds=silence_s)
+    if read_timeout_s is not None:
+        client["read_timeout"] = timedelta(seconds=read_timeout_s)
     if endpoint.startswith("http://"):
         client["allow_http"] = True
     elif certificates := _certificates(address):

@@ -9,9 +9,9 @@ from typing import Any, TypeVar
 
 from ..errors import ConfigError, Unavailable
 from .address import StoreAddress
-from .aws_credentials import profile_stamp
+from .aws_credentials import profile_hash
 from .client import new_client
-from .failures import cause_of
+from .failures import diagnose
 from .store import LIST_PAGE, NoSuchKey, ObjectInfo, ObjectPart, ObjectStore, Trouble, store_error
 
 TIMEOUT_S = 10.0  # of a request, plus the time for its bytes
@@ -20,7 +20,7 @@ _SLOWEST_BYTES_PER_S = 1 << 20
 T = TypeVar("T")
 
 
-class _PastTheEnd(Exception):
+class _RangeNotSatisfiable(Exception):
     """A range begins at or after the end of its object."""
 
 
@@ -40,7 +40,7 @@ class _CloudStore:
     def __init__(self, url: str, connect: Callable[[], Any]) -> None:
         self._url = url
         self._connect = connect
-        self._profile_stamp = profile_stamp()
+        self._profile_hash = profile_hash()
         self._store = connect()
 
     async def get(self, key: str, offset: int = 0, length: int | None = None) -> ObjectPart:
@@ -53,7 +53,7 @@ class _CloudStore:
 
         try:
             return await self._request("get", read, length or 0)
-        except _PastTheEnd:
+        except _RangeNotSatisfiable:
             return ObjectPart(b"", (await self._request("get", lambda: self._store.head_async(key)))["size"])
 
     async def put(self, key: str, data: bytes | memoryview) -> None:
@@ -101,20 +101,20 @@ class _CloudStore:
         try:
             return await send()
         except Exception as error:
-            cause = cause_of(kind, error)
-            if cause.trouble != "credentials" and cause.status != 403:
+            diagnosis = diagnose(kind, error)
+            if diagnosis.trouble != "credentials" and diagnosis.status != 403:
                 raise
-            if (stamp := profile_stamp()) != self._profile_stamp:
-                self._store, self._profile_stamp = self._connect(), stamp
+            if (current_hash := profile_hash()) != self._profile_hash:
+                self._store, self._profile_hash = self._connect(), current_hash
             if self._store is used:
                 raise
         return await send()
 
     def _translate(self, kind: str, error: Exception) -> Exception:
-        cause = cause_of(kind, error)
-        if cause.is_missing:
+        diagnosis = diagnose(kind, error)
+        if diagnosis.is_missing:
             return NoSuchKey()
-        return _PastTheEnd() if cause.status == 416 else self._error(cause.trouble, cause.what)
+        return _RangeNotSatisfiable() if diagnosis.status == 416 else self._error(diagnosis.trouble, diagnosis.what)
 
     def _error(self, trouble: Trouble, what: str) -> Unavailable:
         return store_error(trouble, f"the object store {self._url} {what}")

@@ -26,7 +26,7 @@ _BAD_KEYS = (
     "AuthenticationFailed",
 )
 _WRONG_REGION = re.compile(r"BareRedirect|AuthorizationHeaderMalformed|PermanentRedirect")
-_WHY_AWAY = {
+_WHY_UNREACHABLE = {
     "ConnectionRefused": "the connection was refused",
     "dns error": "its host name is unknown",
     "InvalidCertificate": "its TLS certificate is not trusted (name its authority by SSL_CERT_FILE, or AWS_CA_BUNDLE)",
@@ -55,7 +55,7 @@ _WHY_REFUSED = {
 }
 
 
-class Cause(NamedTuple):
+class Diagnosis(NamedTuple):
     """`what`: goes on from "the object store". `status`: of HTTP, or 0. `is_missing`: the bucket has no such key."""
 
     trouble: Trouble
@@ -64,14 +64,14 @@ class Cause(NamedTuple):
     is_missing: bool = False
 
 
-NO_CREDENTIALS = Cause(
+NO_CREDENTIALS = Diagnosis(
     "credentials",
     "needs credentials: there are none in the environment or in a profile, and no role has provided any",
 )
-OTHER_REGION = Cause("no bucket", "has this bucket in another region: set cold.region, or ?region= in an address")
+OTHER_REGION = Diagnosis("no bucket", "has this bucket in another region: set cold.region, or ?region= in an address")
 
 
-def cause_of(kind: str, error: BaseException) -> Cause:
+def diagnose(kind: str, error: BaseException) -> Diagnosis:
     """Return the cause of an error of obstore. `kind`: get, put, list or remove."""
     text, verb = f"{type(error).__name__}: {error}", _VERBS[kind]
     status = int(found[1]) if (found := _STATUS.search(text)) else 0
@@ -79,21 +79,21 @@ def cause_of(kind: str, error: BaseException) -> Cause:
     answer = " ".join(filter(None, [f"HTTP {status}" if status else "", code]))
     # A bare 404 may come from a proxy, or a wrong endpoint. Azure's answer to a removal has no code.
     if kind in ("get", "remove") and (code in _NO_KEY or 'reason: "The specified blob does not exist' in text):
-        return Cause("failed", "has no such object", status, is_missing=True)
+        return Diagnosis("failed", "has no such object", status, is_missing=True)
     if NoAwsKeys.__name__ in text or _TOKEN_REQUEST.search(text):
         why = next((why for why in SOURCE_FAILURES if why in text), "")
-        return Cause("credentials", f"needs credentials: {why}") if why else NO_CREDENTIALS
+        return Diagnosis("credentials", f"needs credentials: {why}") if why else NO_CREDENTIALS
     if _WRONG_REGION.search(text):
         return OTHER_REGION
     if answer:
         trouble, what = _refusal(verb, status, code, text)
-        return Cause(trouble, f"{what} ({answer})", status)
+        return Diagnosis(trouble, f"{what} ({answer})", status)
     if "HttpError" in text or "reqwest" in text:
-        why = next((why for sign, why in _WHY_AWAY.items() if sign in text), "the connection failed")
-        return Cause("away", f"can't be reached: {why}")
+        why = next((why for sign, why in _WHY_UNREACHABLE.items() if sign in text), "the connection failed")
+        return Diagnosis("away", f"can't be reached: {why}")
     if "EmptySegment" in text or "BadSegment" in text:
-        return Cause("failed", "has a key there with a control character, or with a part that is empty, . or ..")
-    return Cause("failed", f"failed to {verb}: its answer was not understood")
+        return Diagnosis("failed", "has a key there with a control character, or with a part that is empty, . or ..")
+    return Diagnosis("failed", f"failed to {verb}: its answer was not understood")
 
 
 def _refusal(verb: str, status: int, code: str, text: str) -> tuple[Trouble, str]:

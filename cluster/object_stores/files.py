@@ -26,12 +26,12 @@ from ..cold_placement import ObjectPrefix, checked_region
 from ..errors import ConfigError
 from .address import StoreAddress, parse_address
 from .client import endpoint_of, new_client
-from .failures import NO_CREDENTIALS, OTHER_REGION, Cause, cause_of
+from .failures import NO_CREDENTIALS, OTHER_REGION, Diagnosis, diagnose
 from .upload import PART_BYTES, upload_in_parts
 
 _RETRIES = 5
-_SILENCE_S = 60.0
-_UPLOAD_SILENCE_S = 900.0  # a server says nothing while it receives
+_READ_TIMEOUT_S = 60.0
+_UPLOAD_READ_TIMEOUT_S = 900.0  # a server says nothing while it receives
 _SMALL_BYTES = 256 << 10
 
 T = TypeVar("T")
@@ -47,7 +47,7 @@ def open_files(uri: str, known: Sequence[ObjectPrefix] = ()) -> tuple[Any, str]:
     if address is None or (address.scheme == "gs" and _needs_googles_client(uri)):
         filesystem, path = pa.fs.FileSystem.from_uri(uri)
         return filesystem, path
-    return BucketFiles(_completed(address, known)), f"{address.bucket}/{address.path}".rstrip("/")
+    return BucketFiles(_with_known_endpoint(address, known)), f"{address.bucket}/{address.path}".rstrip("/")
 
 
 def _needs_googles_client(uri: str) -> bool:
@@ -60,7 +60,7 @@ def _needs_googles_client(uri: str) -> bool:
     return False
 
 
-def _completed(address: StoreAddress, known: Sequence[ObjectPrefix]) -> StoreAddress:
+def _with_known_endpoint(address: StoreAddress, known: Sequence[ObjectPrefix]) -> StoreAddress:
     if address != StoreAddress(address.scheme, address.bucket, address.path):
         return address
     servers = [one for one in known if f"{one.url}/".startswith(f"{address.scheme}://{address.bucket}/")]
@@ -69,10 +69,10 @@ def _completed(address: StoreAddress, known: Sequence[ObjectPrefix]) -> StoreAdd
     return replace(address, endpoint=servers[0].endpoint, region=servers[0].region) if servers else address
 
 
-class _Failed(OSError):
-    def __init__(self, cause: Cause) -> None:
-        super().__init__(f"the object store {cause.what}")
-        self.cause = cause
+class _RequestFailed(OSError):
+    def __init__(self, diagnosis: Diagnosis) -> None:
+        super().__init__(f"the object store {diagnosis.what}")
+        self.diagnosis = diagnosis
 
 
 class BucketFiles:
@@ -84,7 +84,7 @@ class BucketFiles:
         self._address = replace(address, path="")
         self._clients: dict[tuple[StoreAddress, float], Any] = {}
         self._has_answered = False
-        self._client(self._address, _SILENCE_S)  # unusable settings show before any work is done
+        self._client(self._address, _READ_TIMEOUT_S)  # unusable settings show before any work is done
 
     def get_file_info(self, wanted: Any) -> Any:
         """Return the `FileInfo` of a path, or a list of them for a list of paths or a `FileSelector`."""
@@ -101,7 +101,7 @@ class BucketFiles:
         def read(start: int, end: int) -> Any:
             return self._request("get", lambda store: store.get_range(key, start=start, end=end))
 
-        return pa.PythonFile(io.BufferedReader(_Ranges(read, found["size"]), _SMALL_BYTES), "r")
+        return pa.PythonFile(io.BufferedReader(_RangeReader(read, found["size"]), _SMALL_BYTES), "r")
 
     def open_input_stream(self, path: str, compression: None = None) -> Any:
         """Open an object for reading from its beginning."""
@@ -113,21 +113,21 @@ class BucketFiles:
         while len(first) <= PART_BYTES and (piece := next(rest, None)) is not None:
             first += piece
         if len(first) <= PART_BYTES:  # also since some servers refuse an upload in parts that is empty
-            silence_s = _SILENCE_S if len(first) <= _SMALL_BYTES else _UPLOAD_SILENCE_S
-            self._request("put", lambda store: store.put(key, bytes(first), use_multipart=False), silence_s)
+            read_timeout_s = _READ_TIMEOUT_S if len(first) <= _SMALL_BYTES else _UPLOAD_READ_TIMEOUT_S
+            self._request("put", lambda store: store.put(key, bytes(first), use_multipart=False), read_timeout_s)
             return
         if not self._has_answered:
             self._head(key)  # finds the region: pieces can't be sent twice
-        store = self._client(self._address, _UPLOAD_SILENCE_S)
+        store = self._client(self._address, _UPLOAD_READ_TIMEOUT_S)
         if error := upload_in_parts(store, key, chain([bytes(first)], rest)):
-            raise _Failed(cause_of("put", error))
+            raise _RequestFailed(diagnose("put", error))
 
     def delete_file(self, path: str) -> None:
         """Remove an object. A missing one is no error."""
         try:
             self._request("remove", lambda store: store.delete(_key(path)))
-        except _Failed as failed:
-            if not failed.cause.is_missing:
+        except _RequestFailed as failed:
+            if not failed.diagnosis.is_missing:
                 raise
 
     # ------------------------------------------------------------ finding
@@ -147,7 +147,7 @@ class BucketFiles:
             except FileNotFoundError:
                 return None
             except Exception as error:
-                if cause_of("get", error).status in (400, 403):
+                if diagnose("get", error).status in (400, 403):
                     store.get(key)  # only its answer has a body, which names the cause
                 raise
 
@@ -172,33 +172,37 @@ class BucketFiles:
 
     # ------------------------------------------------------------ requests
 
-    def _request(self, kind: str, send: Callable[[Any], T], silence_s: float = _SILENCE_S) -> T:
+    def _request(self, kind: str, send: Callable[[Any], T], read_timeout_s: float = _READ_TIMEOUT_S) -> T:
         """Send a request. Until one has succeeded, they also find S3's region, and whether the bucket is public."""
         address = self._address
-        is_open = address.scheme == "s3" and not self._has_answered
+        may_discover = address.scheme == "s3" and not self._has_answered
         while True:
-            store = self._client(address, silence_s)
+            store = self._client(address, read_timeout_s)
             try:
                 answer = send(store)
             except Exception as error:
-                cause = cause_of(kind, error)
+                diagnosis = diagnose(kind, error)
             else:
                 self._address, self._has_answered = address, True
                 return answer
-            if is_open and cause == NO_CREDENTIALS and kind in ("get", "list") and not address.is_anonymous:
+            if may_discover and diagnosis == NO_CREDENTIALS and kind in ("get", "list") and not address.is_anonymous:
                 address = replace(address, is_anonymous=True)
-            elif is_open and cause == OTHER_REGION and not address.region and (region := _region_of(address)):
+            elif may_discover and diagnosis == OTHER_REGION and not address.region and (region := _region_of(address)):
                 address = replace(address, region=region)
             else:
-                raise _Failed(NO_CREDENTIALS if address.is_anonymous and cause.status in (401, 403) else cause)
+                raise _RequestFailed(
+                    NO_CREDENTIALS if address.is_anonymous and diagnosis.status in (401, 403) else diagnosis
+                )
 
-    def _client(self, address: StoreAddress, silence_s: float) -> Any:
-        if (address, silence_s) not in self._clients:
+    def _client(self, address: StoreAddress, read_timeout_s: float) -> Any:
+        if (address, read_timeout_s) not in self._clients:
             try:
-                self._clients[address, silence_s] = new_client(address, retries=_RETRIES, silence_s=silence_s)
+                self._clients[address, read_timeout_s] = new_client(
+                    address, retries=_RETRIES, read_timeout_s=read_timeout_s
+                )
             except ConfigError as error:
                 raise OSError(error.message) from None
-        return self._clients[address, silence_s]
+        return self._clients[address, read_timeout_s]
 
 
 def _key(path: str) -> str:
@@ -210,7 +214,9 @@ def _region_of(address: StoreAddress) -> str:
     url = f"{endpoint_of(address) or 'https://s3.amazonaws.com'}/{address.bucket}"
     with suppress(OSError, ValueError, HTTPException):
         try:
-            answer = urllib.request.build_opener().open(urllib.request.Request(url, method="HEAD"), timeout=_SILENCE_S)
+            answer = urllib.request.build_opener().open(
+                urllib.request.Request(url, method="HEAD"), timeout=_READ_TIMEOUT_S
+            )
         except urllib.error.HTTPError as refusal:
             answer = refusal
         with answer:
@@ -218,7 +224,7 @@ def _region_of(address: StoreAddress) -> str:
     return ""
 
 
-class _Ranges(io.RawIOBase):
+class _RangeReader(io.RawIOBase):
     """A file of `size` bytes, which `read(start, end)` returns."""
 
     def __init__(self, read: Callable[[int, int], Any], size: int) -> None:

@@ -29,16 +29,16 @@ MAX_GET_BYTES = 128 << 20  # under way. Small GETs don't count, so that copies o
 _SMALL_BYTES = 256 << 10
 SLOW_S = 2.0  # for a request, plus the time for its bytes
 _SLOW_BYTES_PER_S = 2 << 20
-_LATE_S = 0.2  # a GET is late after this, and after four times the usual time, plus the time for its bytes
-_LATE_BYTES_PER_S = 8 << 20
-_REPEAT_SHARE = 0.1
-_REPEAT_BURST = 10.0
+_HEDGE_AFTER_S = 0.2  # a GET is late after this, and after four times the usual time, plus the time for its bytes
+_HEDGE_BYTES_PER_S = 8 << 20
+_RETRY_RATIO = 0.1
+_RETRY_BURST = 10.0
 _ALARM_AFTER = 3  # failed or slow requests in a row
-_REFUSE_AFTER = 5  # failures in a row
-_KEYS = 3  # failures for fewer keys than this say nothing about other keys
-_SHORTEST_PAUSE_S = 0.25
-_LONGEST_PAUSE_S = 10.0
-_FORGET_S = 30.0  # trouble of a kind that is not tried any more ends with any answer this much later
+_BREAKER_FAILURES = 5  # failures in a row
+_BREAKER_KEYS = 3  # failures for fewer keys than this say nothing about other keys
+_MIN_BACKOFF_S = 0.25
+_MAX_BACKOFF_S = 10.0
+_STREAK_TTL_S = 30.0  # trouble of a kind that is not tried any more ends with any answer this much later
 _NO_OBJECT = "probe/none"
 
 T = TypeVar("T")
@@ -65,11 +65,11 @@ class GuardedStore:
         self._store = store
         self._counters = counters
         self._clock = clock
-        self._under_way = dict.fromkeys(KINDS, 0)
+        self._in_flight = dict.fromkeys(KINDS, 0)
         self._get_bytes = 0
         self._streaks: dict[str, _Streak] = {}
-        self._usual_s = 0.0  # moving average of small GETs
-        self._repeats = _REPEAT_BURST  # that may be sent now
+        self._mean_latency_s = 0.0  # moving average of small GETs
+        self._retry_budget = _RETRY_BURST  # that may be sent now
         for name in ("gets", "puts", "lists", "removes", "get_bytes", "put_bytes", "failures", "repeats"):
             counters.add(f"object_{name}", 0)
 
@@ -81,7 +81,7 @@ class GuardedStore:
         send = partial(self._send, "get", key, partial(self._store.get, key, offset, length), nbytes)
         self._get_bytes += large
         try:
-            return await self._twice(send, max(_LATE_S, 4 * self._usual_s) + nbytes / _LATE_BYTES_PER_S)
+            return await self._hedged(send, max(_HEDGE_AFTER_S, 4 * self._mean_latency_s) + nbytes / _HEDGE_BYTES_PER_S)
         finally:
             self._get_bytes -= large
 
@@ -90,10 +90,10 @@ class GuardedStore:
         self._counters.add("object_put_bytes", len(data))
 
     async def list(self, folder: str, after: str = "", limit: int = LIST_PAGE) -> builtins.list[ObjectInfo]:
-        return await self._twice(partial(self._send, "list", folder, partial(self._store.list, folder, after, limit)))
+        return await self._hedged(partial(self._send, "list", folder, partial(self._store.list, folder, after, limit)))
 
     async def remove(self, key: str) -> None:
-        await self._twice(partial(self._send, "remove", key, partial(self._store.remove, key)))
+        await self._hedged(partial(self._send, "remove", key, partial(self._store.remove, key)))
 
     # ------------------------------------------------------------ health
 
@@ -130,33 +130,33 @@ class GuardedStore:
             "failures": totals["object_failures"],
         }
 
-    def _note_bad(self, kind: str, key: str, error: Unavailable) -> _Streak:
+    def _extend_streak(self, kind: str, key: str, error: Unavailable) -> _Streak:
         streak = self._streaks.setdefault(kind, _Streak(error, key, self._clock()))
         streak.error, streak.key, streak.last = error, key, self._clock()
         streak.length += 1
         return streak
 
-    def _note_slow(self, kind: str, key: str, slow_s: float) -> None:
+    def _record_slow(self, kind: str, key: str, slow_s: float) -> None:
         message = f"the object store is slow: a {kind.upper()} takes more than {slow_s:.0f} s"
-        self._note_bad(kind, key, store_error("slow", message))
+        self._extend_streak(kind, key, store_error("slow", message))
 
-    def _note_answer(self, kind: str, *, in_time: bool) -> None:
+    def _record_response(self, kind: str, *, in_time: bool) -> None:
         if in_time:
-            recent = self._clock() - _FORGET_S
+            recent = self._clock() - _STREAK_TTL_S
             self._streaks = {k: streak for k, streak in self._streaks.items() if k != kind and streak.last > recent}
         elif kind in self._streaks:
             self._streaks[kind].failures = 0  # slow is not dead
 
     # ------------------------------------------------------------ requests
 
-    async def _twice(self, send: Callable[[], Awaitable[T]], late_s: float | None = None) -> T:
-        """Return the first answer to a request, which is sent again if it fails, or has no answer after `late_s`."""
-        self._repeats = min(_REPEAT_BURST, self._repeats + _REPEAT_SHARE)
+    async def _hedged(self, send: Callable[[], Awaitable[T]], hedge_after_s: float | None = None) -> T:
+        """Return the first answer to a request, which is sent again if it fails, or has no answer after `hedge_after_s`."""
+        self._retry_budget = min(_RETRY_BURST, self._retry_budget + _RETRY_RATIO)
         sent = [asyncio.ensure_future(send())]
         try:
-            await asyncio.wait(sent, timeout=late_s)
-            if self._repeats >= 1 and (not sent[0].done() or self._may_pass(sent[0].exception())):
-                self._repeats -= 1
+            await asyncio.wait(sent, timeout=hedge_after_s)
+            if self._retry_budget >= 1 and (not sent[0].done() or self._is_retryable(sent[0].exception())):
+                self._retry_budget -= 1
                 self._counters.add("object_repeats")
                 sent.append(asyncio.ensure_future(send()))
             while True:
@@ -171,48 +171,52 @@ class GuardedStore:
                 if not request.cancel() and not request.cancelled():
                     request.exception()  # else asyncio would log it
 
-    def _may_pass(self, error: BaseException | None) -> bool:
+    def _is_retryable(self, error: BaseException | None) -> bool:
         """Return whether a request that ended so is worth sending again at once."""
-        is_passing = isinstance(error, Unavailable) and error.fields.get("trouble") in TRANSIENT
-        return is_passing and self.trouble is None
+        is_transient = isinstance(error, Unavailable) and error.fields.get("trouble") in TRANSIENT
+        return is_transient and self.trouble is None
 
     async def _send(self, kind: str, key: str, request: Callable[[], Awaitable[T]], nbytes: int = 0) -> T:
         self._admit(kind, key)
         self._counters.add(f"object_{kind}s")
-        self._under_way[kind] += 1
+        self._in_flight[kind] += 1
         began, slow_s = self._clock(), SLOW_S + nbytes / _SLOW_BYTES_PER_S
-        timer = asyncio.get_running_loop().call_later(slow_s, self._note_slow, kind, key, slow_s)
+        timer = asyncio.get_running_loop().call_later(slow_s, self._record_slow, kind, key, slow_s)
         try:
             found = await request()
         except NoSuchKey:
-            self._note_answer(kind, in_time=self._clock() - began < slow_s)
+            self._record_response(kind, in_time=self._clock() - began < slow_s)
             raise
         except Unavailable as error:
             self._counters.add("object_failures")
-            streak = self._note_bad(kind, key, Unavailable(error.message, **error.fields))  # without the traceback
+            streak = self._extend_streak(kind, key, Unavailable(error.message, **error.fields))  # without the traceback
             streak.failures, streak.tried = streak.failures + 1, self._clock()
-            if len(streak.keys) < _KEYS:
+            if len(streak.keys) < _BREAKER_KEYS:
                 streak.keys.add(key)
             raise
         finally:
             timer.cancel()
-            self._under_way[kind] -= 1
+            self._in_flight[kind] -= 1
         took_s = self._clock() - began
-        self._note_answer(kind, in_time=took_s < slow_s)
+        self._record_response(kind, in_time=took_s < slow_s)
         if isinstance(found, ObjectPart):
             self._counters.add("object_get_bytes", len(found.data))
             if nbytes <= _SMALL_BYTES:
-                self._usual_s += (took_s - self._usual_s) / 8
+                self._mean_latency_s += (took_s - self._mean_latency_s) / 8
         return found
 
     def _admit(self, kind: str, key: str) -> None:
         """Raise Unavailable unless a request may be sent now."""
         streak, now = self._streaks.get(kind), self._clock()
-        if self._under_way[kind] >= MAX_REQUESTS:
+        if self._in_flight[kind] >= MAX_REQUESTS:
             if streak is not None:
                 raise Unavailable(streak.error.message, **streak.error.fields)
             raise overloaded(f"this node is overloaded: {MAX_REQUESTS} requests wait for the object store")
-        if streak and streak.failures >= _REFUSE_AFTER and (key in streak.keys or len(streak.keys) == _KEYS):
-            if now < streak.tried + min(max(_SHORTEST_PAUSE_S, (now - streak.began) / 4), _LONGEST_PAUSE_S):
+        if (
+            streak
+            and streak.failures >= _BREAKER_FAILURES
+            and (key in streak.keys or len(streak.keys) == _BREAKER_KEYS)
+        ):
+            if now < streak.tried + min(max(_MIN_BACKOFF_S, (now - streak.began) / 4), _MAX_BACKOFF_S):
                 raise Unavailable(streak.error.message, **streak.error.fields)
             streak.tried = now

@@ -9,7 +9,7 @@ from contextlib import suppress
 from typing import Any
 
 PART_BYTES = 16 << 20  # S3 takes 10,000 parts
-_PARTS_AT_ONCE = 4
+_CONCURRENT_PARTS = 4
 _POLL_S = 0.05
 
 
@@ -19,10 +19,10 @@ def upload_in_parts(store: Any, key: str, pieces: Iterable[bytes]) -> BaseExcept
     obstore gets a thread of its own. In the caller's it would not notice Ctrl-C, and `pieces` could not use it too.
     """
     waiting: queue.Queue[bytes | None] = queue.Queue(1)  # None: the end
-    is_given_up = False
+    is_aborted = False
 
     def taken() -> Iterator[bytes]:
-        while not is_given_up:
+        while not is_aborted:
             with suppress(queue.Empty):
                 if (piece := waiting.get(timeout=_POLL_S)) is None:
                     return
@@ -38,9 +38,9 @@ def upload_in_parts(store: Any, key: str, pieces: Iterable[bytes]) -> BaseExcept
 
     with ThreadPoolExecutor(1, "upload") as thread:
         try:
-            upload = thread.submit(store.put, key, taken(), chunk_size=PART_BYTES, max_concurrency=_PARTS_AT_ONCE)
+            upload = thread.submit(store.put, key, taken(), chunk_size=PART_BYTES, max_concurrency=_CONCURRENT_PARTS)
             if all(map(hand_over, filter(None, pieces))):
                 hand_over(None)
             return upload.exception()
         finally:
-            is_given_up = True
+            is_aborted = True

@@ -35,13 +35,13 @@ def cold_order(bucket: int, window_start: int, replicas: int) -> tuple[int, ...]
 
 
 @lru_cache(maxsize=4)
-def _kept_map(encoded: bytes) -> StaticMap:
+def _decoded_map(encoded: bytes) -> StaticMap:
     return StaticMap.from_bytes(encoded, "the cluster's static map")
 
 
 def _map_of(topology: Topology) -> StaticMap:
     """Return the map that the cluster was created with: placement must not change with the version of the program."""
-    found = _kept_map(topology.static_map) if topology.static_map else load_map(topology.buckets)
+    found = _decoded_map(topology.static_map) if topology.static_map else load_map(topology.buckets)
     if found.buckets != topology.buckets:
         raise InvalidRequest(f"the static map has {found.buckets} buckets, the cluster {topology.buckets}")
     if topology.map_checksum and found.checksum != topology.map_checksum:

@@ -57,19 +57,19 @@ class Votes(Struct, eq=False):
         answers = self.answers
         if not answers:
             return Verdict(SHORT, 0, None, [])
-        if len(answers) >= majority and len(alike := set(answers.values())) == 1:
-            chosen, ballot = alike.pop()
+        if len(answers) >= majority and len(distinct := set(answers.values())) == 1:
+            chosen, ballot = distinct.pop()
             if ballot is None:  # the usual case, for which the loop below finds the same
                 return Verdict(PROVEN, chosen, None, list(answers))
         chosen = max([answer[0] for answer in answers.values()])
         accepted: dict[Ballot, list[str]] = {}
-        silent = 0
+        not_accepted = 0
         for node, (applied, ballot) in answers.items():
             if ballot is None or applied < chosen:
-                silent += 1
+                not_accepted += 1
             else:
                 accepted.setdefault(ballot, []).append(node)
-        if silent >= majority:
+        if not_accepted >= majority:
             return Verdict(PROVEN, chosen, None, [node for node, answer in answers.items() if answer[0] == chosen])
         for ballot, nodes in accepted.items():
             if len(nodes) >= majority and ballot[0] >= 0:

@@ -15,7 +15,7 @@ from timetier.cluster.http.client.store import connect
 from timetier.cluster.http.gateway.connections import Connection
 from timetier.cluster.http.gateway.rights import VERBS, Rights
 from timetier.cluster.http.gateway.server import Gateway
-from timetier.cluster.http.gateway.verdicts import Verdicts
+from timetier.cluster.http.gateway.token_cache import TokenCache
 
 from . import installed_client
 from .installed_client import Translating, twin
@@ -28,29 +28,29 @@ both_ways = pytest.mark.parametrize(
 )
 
 
-class _AnyToken(Verdicts):
+class _AnyToken(TokenCache):
     """Reads no tokens from the cluster: those messages would count towards the cost of a call."""
 
     async def check(self, token: str) -> Rights:
         return RIGHTS
 
-    async def confirm(self, rights: Rights) -> None:
+    async def revalidate(self, rights: Rights) -> None:
         pass
 
-    def on_end(self, rights: Rights, callback: Callable[[], object]) -> Callable[[], None]:
+    def on_invalidated(self, rights: Rights, callback: Callable[[], object]) -> Callable[[], None]:
         return lambda: None
 
 
 async def through_gateway(loop: Loop, store: AsyncStore, thread: LoopThread) -> tuple[Gateway, Store]:
     """Start a gateway around a store, and connect to it."""
     gateway = Gateway(store, GatewayConfig(port=0))
-    gateway.api.verdicts = _AnyToken(store)
+    gateway.api.token_cache = _AnyToken(store)
     await gateway.start()
 
     async def accept(sock: socket.socket) -> None:
         connection = Connection(gateway._listener, sock)
         gateway._listener.connections.add(connection)
-        gateway._listener.spare[connection] = True
+        gateway._listener.evictable[connection] = True
         await gateway._listener._open(connection, sock)
 
     loop.serve(accept)

@@ -103,7 +103,7 @@ class Connection:
         while isinstance(event := await self._next_event(), h11.Data):
             yield bytes(event.data)
 
-    def begin_again(self) -> bool:
+    def try_reuse(self) -> bool:
         """Prepare for another request. Return False if the connection can't take one."""
         if self._reader.at_eof() or self._writer.is_closing() or self._writer.transport.get_write_buffer_size():
             return False

@@ -42,12 +42,12 @@ from .connection import Address, Connection, length_of_body
 
 T = TypeVar("T")
 
-CALLS = 64  # at a time, each on a connection; further ones wait
-RETRY_S = CLIENT_TIMEOUT_S  # from the start of a call
-CONNECT_S = 10.0
-RESPONSE_S = 120.0  # a gateway reports outages itself, so this only ends the wait for one that hangs
+MAX_CONCURRENT_CALLS = 64  # at a time, each on a connection; further ones wait
+RETRY_TIMEOUT_S = CLIENT_TIMEOUT_S  # from the start of a call
+CONNECT_TIMEOUT_S = 10.0
+RESPONSE_TIMEOUT_S = 120.0  # a gateway reports outages itself, so this only ends the wait for one that hangs
 _SLOWEST_BYTES_PER_S = 50_000  # a large request gets more time
-_FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.02, 1.0
+_MIN_BACKOFF_S, _MAX_BACKOFF_S = 0.02, 1.0
 
 
 class RawItem(NamedTuple):
@@ -63,7 +63,7 @@ class IncompleteItem(Unavailable):
     """A raw value lacks its headers, or its end: so a gateway reports errors after the status. It is not retried."""
 
 
-class _Lost(Unavailable):
+class _ResponseLost(Unavailable):
     """An attempt that was sent, and has no response of a gateway. It leaves `call` as another error."""
 
 
@@ -86,7 +86,7 @@ class GatewayClient:
             "Content-Type": "application/json",
             "User-Agent": PYTHON_AGENT,
         }
-        self._slots = asyncio.Semaphore(CALLS)
+        self._slots = asyncio.Semaphore(MAX_CONCURRENT_CALLS)
         self._open: set[Connection] = set()
         self._idle: list[Connection] = []
 
@@ -102,7 +102,7 @@ class GatewayClient:
         if_absent: bool = False,
         key: IdempotencyKey | None = None,
     ) -> T:
-        """Make a call, with retries for up to `RETRY_S`. A "drop" is a write without a time limit.
+        """Make a call, with retries for up to `RETRY_TIMEOUT_S`. A "drop" is a write without a time limit.
 
         `key`: of a write; None for a new one.
         """
@@ -114,9 +114,9 @@ class GatewayClient:
             headers["If-None-Match"] = "*"
         if effect != "read":
             headers[KEY_HEADER] = os.urandom(16).hex() if key is None else format_key(key)
-        wait_s = None if effect == "drop" else RESPONSE_S + length_of_body(data) / _SLOWEST_BYTES_PER_S
+        wait_s = None if effect == "drop" else RESPONSE_TIMEOUT_S + length_of_body(data) / _SLOWEST_BYTES_PER_S
         now = asyncio.get_running_loop().time
-        deadline, pause_s, lost, is_in_doubt = now() + RETRY_S, _FIRST_PAUSE_S, 0, False
+        deadline, backoff_s, lost, is_in_doubt = now() + RETRY_TIMEOUT_S, _MIN_BACKOFF_S, 0, False
         error: TimeTierError
         async with self._slots:
             while True:
@@ -131,7 +131,7 @@ class GatewayClient:
                     ):
                         raise
                     error = first  # overload: all items have met the same
-                is_lost = isinstance(error, _Lost)
+                is_lost = isinstance(error, _ResponseLost)
                 lost += is_lost
                 was_refused = isinstance(error, Unavailable | OutcomeUnknown) and not isinstance(error, _NotSent)
                 is_in_doubt |= is_lost or (was_refused and effect != "read")
@@ -139,13 +139,13 @@ class GatewayClient:
                 if hint_s is None or self.closing:
                     break
                 # However long the first lost attempt took, a new connection gets its chance.
-                if now() + max(hint_s, pause_s) > deadline and not (is_lost and lost == 1):
+                if now() + max(hint_s, backoff_s) > deadline and not (is_lost and lost == 1):
                     break
-                await asyncio.sleep(max(hint_s, pause_s) * random.uniform(1.0, 1.25))
-                pause_s = min(2 * pause_s, _LONGEST_PAUSE_S)
+                await asyncio.sleep(max(hint_s, backoff_s) * random.uniform(1.0, 1.25))
+                backoff_s = min(2 * backoff_s, _MAX_BACKOFF_S)
         if is_in_doubt and effect != "read" and not isinstance(error, VersionConflict | ItemExists | OutcomeUnknown):
             raise OutcomeUnknown(f"{error.message}. The write may or may not have been applied: read before you retry")
-        if isinstance(error, _Lost | _NotSent):
+        if isinstance(error, _ResponseLost | _NotSent):
             error = Unavailable(error.message, **error.fields)
         raise error if key is None else key.error_for(error)
 
@@ -174,8 +174,8 @@ class GatewayClient:
             self._close(connection)
             if isinstance(error, OSError):
                 if result is RawItem and received.tell() and not self.closing:
-                    raise IncompleteItem(self._trouble("has not sent the whole value", error)) from None
-                raise _Lost(self._trouble("has not responded", error), retry_after_s=0.0) from None
+                    raise IncompleteItem(self._failure_message("has not sent the whole value", error)) from None
+                raise _ResponseLost(self._failure_message("has not responded", error), retry_after_s=0.0) from None
             raise
         self._idle.append(connection)
         if response.status_code == 200:
@@ -197,13 +197,13 @@ class GatewayClient:
         connection = await self._connection()
         try:
             try:
-                async with asyncio.timeout(RESPONSE_S):
+                async with asyncio.timeout(RESPONSE_TIMEOUT_S):
                     response = await connection.request("POST", self.address.prefix + path, self._headers, body)
                     if response.status_code != 200:
                         text = b"".join([chunk async for chunk in connection.chunks()])
                         raise self._error(response, text, len(body))
             except OSError as error:
-                raise Unavailable(self._trouble("has not responded", error)) from None
+                raise Unavailable(self._failure_message("has not responded", error)) from None
             yield connection.chunks()
         finally:
             self._close(connection)
@@ -218,12 +218,12 @@ class GatewayClient:
     async def _connection(self) -> Connection:
         """Return an idle connection or a new one. After an error nothing was sent."""
         while self._idle:
-            if (connection := self._idle.pop()).begin_again():
+            if (connection := self._idle.pop()).try_reuse():
                 return connection
             self._close(connection)
         try:
             if not self.closing:
-                async with asyncio.timeout(CONNECT_S):
+                async with asyncio.timeout(CONNECT_TIMEOUT_S):
                     connection = await Connection.open(self.address)
                 self._open.add(connection)
         except ssl.SSLCertVerificationError as error:
@@ -232,7 +232,7 @@ class GatewayClient:
                 "that it has, and pass a private authority as ca_file="
             ) from None
         except OSError as error:
-            raise Unavailable(self._trouble("can't be reached", error), retry_after_s=0.0) from None
+            raise Unavailable(self._failure_message("can't be reached", error), retry_after_s=0.0) from None
         if self.closing:
             self.close()
             raise Unavailable("the store is closed: connect again")
@@ -242,7 +242,7 @@ class GatewayClient:
         self._open.discard(connection)
         connection.close()
 
-    def _trouble(self, what: str, error: OSError) -> str:
+    def _failure_message(self, what: str, error: OSError) -> str:
         if self.closing:
             return "the store was closed during the call"
         return f"the gateway at {self.address.url} {what}: {str(error) or type(error).__name__}"
@@ -253,7 +253,7 @@ class GatewayClient:
         with suppress(msgspec.DecodeError, UnicodeDecodeError):
             problem = msgspec.json.decode(body, type=Problem)
             if problem.code == "internal":
-                return _Lost(problem.message)
+                return _ResponseLost(problem.message)
             error = error_of(problem)
             if type(error) is not TimeTierError:  # other servers have JSON with `code` and `message`, too
                 return error
@@ -269,7 +269,7 @@ class GatewayClient:
                 by_proxy=True,
             )
         if status >= 500:
-            return _Lost(f"{message}: the gateway has failed, or a proxy can't reach it", retry_after_s=hint_s)
+            return _ResponseLost(f"{message}: the gateway has failed, or a proxy can't reach it", retry_after_s=hint_s)
         if status < 300:
-            return _Lost(f"{message}, but not as a TimeTier gateway does")
+            return _ResponseLost(f"{message}, but not as a TimeTier gateway does")
         return InvalidRequest(f"{message}, not as a TimeTier gateway does: check the URL (redirects are not followed)")

@@ -39,11 +39,11 @@ async def write_in_parts(
                     raise
                 return outcomes + [error] * (len(requests) - len(outcomes))
             if len(requests) == 1:
-                raise _because(error, _ATOMIC) from None
+                raise _with_reason(error, _ATOMIC) from None
             if is_keyed:
-                raise _because(error, "A call with an idempotency key is not split") from None
+                raise _with_reason(error, "A call with an idempotency key is not split") from None
             if len(part) == 1:
-                outcomes.append(_because(error, _ATOMIC))
+                outcomes.append(_with_reason(error, _ATOMIC))
             else:
                 parts += part[len(part) // 2 :], part[: len(part) // 2]
     return outcomes
@@ -84,5 +84,5 @@ async def read_feed_in_parts(query: FeedQuery, read: Callable[[FeedQuery], Await
     return merge_parts([first, MergedItems([(half + index, item) for index, item in rows], more)], query)
 
 
-def _because(error: TimeTierError, reason: str) -> TooLarge:
+def _with_reason(error: TimeTierError, reason: str) -> TooLarge:
     return TooLarge(f"{error.message}. {reason}", **error.fields)

@@ -60,7 +60,7 @@ from ..schema.errors import NoItem
 from ..schema.large_json import Deferred
 from ..schema.names import joined, split
 from .connection import Address
-from .gateway import CONNECT_S, GatewayClient, IncompleteItem, RawItem
+from .gateway import CONNECT_TIMEOUT_S, GatewayClient, IncompleteItem, RawItem
 from .splitting import read_feed_in_parts, read_in_parts, write_in_parts
 from .watch import RemoteWatch
 
@@ -68,7 +68,7 @@ T = TypeVar("T")
 
 REFRESH_S = 5.0  # how often the policies of the tables are read again
 _TIMESTAMP_BYTES = 8
-_AT_ONCE_BYTES = 16 << 10  # larger values of a batch are encoded while they are sent
+_MAX_INLINE_BYTES = 16 << 10  # larger values of a batch are encoded while they are sent
 
 
 async def connect(url: str, token: str | None, ca_file: str | None) -> RemoteStore:
@@ -84,7 +84,7 @@ async def connect(url: str, token: str | None, ca_file: str | None) -> RemoteSto
 
 
 async def _token_facts(gateway: GatewayClient) -> types.TokenFacts:
-    return await gateway.attempt("GET", "/v1/token", types.TokenFacts, {}, b"", 2 * CONNECT_S)
+    return await gateway.attempt("GET", "/v1/token", types.TokenFacts, {}, b"", 2 * CONNECT_TIMEOUT_S)
 
 
 @AsyncStore.register  # applications know only that name, and may pass it to `isinstance`
@@ -241,7 +241,7 @@ class RemoteStore(TableStore):
             path = _path_of_item(request.timeline, request.keys[0], **query)
             method, value = ("PUT", request.values[0]) if request.kinds[0] == PUT else ("DELETE", None)
             written = await self._call(method, path, types.Written, value, effect="write", key=key)
-            self._pass_on(request, written.warnings)
+            self._forward_warnings(request, written.warnings)
             return written.version
         if _is_one_value(request):
             return await self._write_raw(request, key)
@@ -271,7 +271,7 @@ class RemoteStore(TableStore):
         written = await self._call(
             "PUT", path, types.Written, request.values[0], effect="write", if_absent=True, key=key
         )
-        self._pass_on(request, written.warnings)
+        self._forward_warnings(request, written.warnings)
         return written.version
 
     async def pop_once(self, request: WriteRequest, key: IdempotencyKey) -> Item[Any] | None:
@@ -293,7 +293,7 @@ class RemoteStore(TableStore):
         written = await self._call(method, path, result, value, effect="write", if_version=request.if_version, key=key)
         if isinstance(written, types.Appended):
             request.appended = [item_key(int(written.timestamp), _id(written))]
-        self._pass_on(request, written.warnings)
+        self._forward_warnings(request, written.warnings)
         return int(written.version)
 
     async def _apply(self, request: WriteRequest, key: IdempotencyKey | None) -> int:
@@ -303,7 +303,7 @@ class RemoteStore(TableStore):
             "POST", path, types.Applied, body, effect="write", if_version=request.if_version, key=key
         )
         request.appended = [item_key(int(one.timestamp), _id(one)) for one in applied.appended]
-        self._pass_on(request, applied.warnings)
+        self._forward_warnings(request, applied.warnings)
         return applied.version
 
     async def write_all(
@@ -323,11 +323,11 @@ class RemoteStore(TableStore):
         try:
             written = await self._call("POST", path, result, body, effect="write", if_version=first.if_version, key=key)
             each = iter(written.items if kind == APPEND else written.versions)
-            self._pass_on(first, written.warnings)
+            self._forward_warnings(first, written.warnings)
         except WriteManyError as error:
             each = iter(error.results)
             if error.written:
-                self._pass_on(first, error.fields.get("warnings", UNSET))
+                self._forward_warnings(first, error.fields.get("warnings", UNSET))
         except TooLarge as error:
             if len(requests) > 1 or not (_is_one_value(first) and is_refused_by_proxy(error)):
                 raise
@@ -346,7 +346,7 @@ class RemoteStore(TableStore):
         keys = (key for request in requests for key in request.keys if len(key) >= _TIMESTAMP_BYTES)
         return "true" if any(other_unit(split_item_key(key)[0], policy.per_second) for key in keys) else UNSET
 
-    def _pass_on(self, request: WriteRequest, warnings: types.Warnings) -> None:
+    def _forward_warnings(self, request: WriteRequest, warnings: types.Warnings) -> None:
         for warning in warnings or ():
             if warning.code != types.FUTURE_APPEND:  # the table gives that one itself, with a remedy in Python
                 pass_on(self.warned, split_timeline(request.timeline)[1], warning.code, warning.message)
@@ -465,7 +465,7 @@ def _body_of(requests: Sequence[WriteRequest]) -> object:
 
 def _value(value: bytes) -> dict[str, Any]:
     """Return the field of a value. It goes as base64: escapes could make text six times as long."""
-    return {"value_base64": value} if len(value) <= _AT_ONCE_BYTES else {"value": Deferred(value)}
+    return {"value_base64": value} if len(value) <= _MAX_INLINE_BYTES else {"value": Deferred(value)}
 
 
 def _append_time(key: bytes) -> str | UnsetType:

@@ -23,11 +23,11 @@ from ...keys import owner_bytes
 from ..schema import events
 from ..schema.errors import Problem, error_of
 from ..schema.names import joined, quoted, split
-from .abandonment import Abandonment
+from .cancellation import CancellationWatchdog
 
-SILENCE_S = 3 * events.HEARTBEAT_S  # then the connection counts as broken
-FIRST_PAUSE_S = 0.05
-LONGEST_PAUSE_S = 2.0
+READ_TIMEOUT_S = 3 * events.HEARTBEAT_S  # then the connection counts as broken
+MIN_BACKOFF_S = 0.05
+MAX_BACKOFF_S = 2.0
 
 _decode_changes = msgspec.json.Decoder(list[events.Change]).decode
 
@@ -57,9 +57,9 @@ class RemoteWatch(BaseWatch):
         self._path = f"/v1/tables/{quoted(table.encode())}/watch"
         self._timelines = {owner_bytes(owner): timeline for timeline, owner in timelines.items()}
         self._events: AsyncGenerator[tuple[str, bytes], None] | None = None  # asyncio closes one that is dropped
-        self._pause_s = FIRST_PAUSE_S
+        self._backoff_s = MIN_BACKOFF_S
         self._is_closed = False
-        self._abandonment: AbstractContextManager[None] = Abandonment(self._hang_up)
+        self._watchdog: AbstractContextManager[None] = CancellationWatchdog(self._hang_up)
 
     @property
     def is_over(self) -> bool:
@@ -70,17 +70,17 @@ class RemoteWatch(BaseWatch):
         """Start the watch; does nothing if it has started. Earlier changes are returned only if `after` asks."""
         check_loop(self._loop)
         async with self._step_lock:
-            with self._abandonment:
+            with self._watchdog:
                 while not (self._delivered or self.is_over):
                     await self._read(self._read_event, None)
-            self._abandonment = nullcontext()  # the `with` that begins a watch also closes it
+            self._watchdog = nullcontext()  # the `with` that begins a watch also closes it
 
     async def wait(self) -> bool:
         """Wait until there is a change to take; return False if the watch is over. Raises TimeoutError."""
         check_loop(self._loop)
         deadline = None if self._timeout_s is None else asyncio.get_running_loop().time() + self._timeout_s
         async with self._step_lock:
-            with self._abandonment:
+            with self._watchdog:
                 while not (self._pending or self.is_over):
                     try:
                         await self._read(self._read_event, deadline)
@@ -126,9 +126,9 @@ class RemoteWatch(BaseWatch):
             await self._disconnect()
             if not self._delivered or self.is_over:
                 raise
-            pause_s = max(self._pause_s, getattr(error, "retry_after_s", None) or 0.0)
-            self._pause_s = min(2 * self._pause_s, LONGEST_PAUSE_S)
-            await asyncio.sleep(pause_s * random.uniform(1.0, 1.5))  # all watches of a gateway break at once
+            backoff_s = max(self._backoff_s, getattr(error, "retry_after_s", None) or 0.0)
+            self._backoff_s = min(2 * self._backoff_s, MAX_BACKOFF_S)
+            await asyncio.sleep(backoff_s * random.uniform(1.0, 1.5))  # all watches of a gateway break at once
         except Exception:
             await self._disconnect()
             raise
@@ -160,7 +160,7 @@ class RemoteWatch(BaseWatch):
             self._delivered = {timeline: int(version) for timeline, (version, _, _) in marks.items()}
             self._without_version = {timeline for timeline, (_, _, of) in marks.items() if of == NO_CLUSTER}
             self._cluster = start.cluster
-        self._pause_s = FIRST_PAUSE_S
+        self._backoff_s = MIN_BACKOFF_S
 
     def _timeline(self, one: events.Watched | events.Change) -> bytes:
         return self._timelines[joined("owner", one.owner, one.owner_base64)]
@@ -182,7 +182,7 @@ async def _events_of(
     try:
         async with stream as chunks:
             while True:
-                async with asyncio.timeout(SILENCE_S):
+                async with asyncio.timeout(READ_TIMEOUT_S):
                     *lines, rest = (await anext(chunks)).split(b"\n")
                 if lines:
                     lines[0] = bytes(unfinished + lines[0])

@@ -18,15 +18,15 @@ from ..schema.idempotency_header import KEY_HEADER, parse_key
 from ..schema.names import time_of
 from ..schema.types import PYTHON_AGENT
 from .bodies import read_body
-from .events import come_again, is_event_source
+from .error_messages import in_http_terms
+from .events import is_event_source, retry_response
 from .health import PATHS, Health
 from .requests import Request, Route, parsed_query, query_fields, unquoted, version_of
 from .responses import error_response, json_response
 from .routes import ROUTES
 from .scoped import open_table
 from .table_limit import TableLimit
-from .verdicts import Verdicts
-from .wording import in_http_terms
+from .token_cache import TokenCache
 
 if TYPE_CHECKING:
     from ...client.store import AsyncStore
@@ -44,18 +44,18 @@ class Api:
     def __init__(self, store: AsyncStore, max_tables: int) -> None:
         self.store = store
         store.warned.is_silent = True  # warnings are for the callers, not for this process: see `time_checks.py`
-        self.verdicts = Verdicts(store)
+        self.token_cache = TokenCache(store)
         self.health = Health(store)
         self._table_limit = TableLimit(store, max_tables)
         self._routes: dict[tuple[object, ...], dict[str, Route]] = {}
         for route in ROUTES:
-            methods = self._routes.setdefault(_shape(f"/v1{route.path}".split("/")), {})
+            methods = self._routes.setdefault(_route_key(f"/v1{route.path}".split("/")), {})
             methods[route.method] = route
             if route.method == "GET" and not route.stream:
                 methods["HEAD"] = route
 
     async def close(self) -> None:
-        await self.verdicts.close()
+        await self.token_cache.close()
         await self.health.close()
         await self._table_limit.close()
 
@@ -65,13 +65,13 @@ class Api:
         if path[:1] != "/":  # the absolute form, which some proxies send
             path = _SCHEME_AND_HOST.sub("", path)
         parts = path.split("/")
-        route = self._routes.get(_shape(parts), {}).get(call.request.method)
+        route = self._routes.get(_route_key(parts), {}).get(call.request.method)
         if route is None and path in PATHS and call.request.method in ("GET", "HEAD"):
             call.route = path[1:]
             return await self.health.respond(path)
         request, may_be_applied = None, False
         try:
-            request = await self._checked(call, route, parts, query)
+            request = await self._parse_request(call, route, parts, query)
             may_be_applied = request.route.changes_data
             result = await request.route.handler(request)
             if request.warnings:
@@ -79,12 +79,12 @@ class Api:
             return result if isinstance(result, web.StreamResponse) else json_response(result)
         except Exception as error:
             if isinstance(error, TimeTierError) and code_of(error)[0] != "internal":
-                _drop_frames(error)
+                _clear_traceback(error)
                 if route is not None and route.takes_key:  # another attempt may have got further
                     with suppress(KeyError, InvalidRequest):
                         error = parse_key(call.request.headers[KEY_HEADER], "").error_for(error)
                 if isinstance(error, Unavailable) and route and route.stream and is_event_source(call.request):
-                    return come_again(error)
+                    return retry_response(error)
                 if isinstance(error, WriteManyError) and request is not None and request.warnings:
                     error.fields["warnings"] = request.warnings
                 if call.request.headers.get("User-Agent") != PYTHON_AGENT:
@@ -96,7 +96,7 @@ class Api:
                 return error_response(OutcomeUnknown(f"{failed}. The write may or may not have been applied"))
             return error_response(TimeTierError(failed))
 
-    async def _checked(self, call: Call, route: Route | None, parts: list[str], query: str) -> Request:
+    async def _parse_request(self, call: Call, route: Route | None, parts: list[str], query: str) -> Request:
         """Parse and check a request. Without a valid token, nothing else is said about it."""
         http, headers = call.request, call.request.headers
         scheme, _, token = headers.get("Authorization", "").partition(" ")
@@ -105,22 +105,22 @@ class Api:
             call.route = route.name
             if route.stream and not scheme and "access_token" in query_fields(route.query):
                 token = http.query.get("access_token", "")
-        rights = await self.verdicts.check(token)
+        rights = await self.token_cache.check(token)
         await call.admit(rights)
         if route is None:
-            allow = ", ".join(self._routes.get(_shape(parts), ()))
+            allow = ", ".join(self._routes.get(_route_key(parts), ()))
             if not allow:
                 raise NoRoute("there is no such path: /v1/openapi.json lists all. In a name, write / as %2F")
             raise WrongMethod(f"this path takes {allow}, not {http.method}", allow=allow)
 
-        request = Request(call, route, self.store, self.verdicts, rights)
+        request = Request(call, route, self.store, self.token_cache, rights)
         request.query = parsed_query(query, route.query) if query else route.query()
         if route.verb == "issue":
             rights.require(None, "issue")
             if parts[3:4] not in ([], ["-"]):  # a name there would seem to select another parent
                 raise NoRoute("there is no such path: write /v1/tokens/-/revoke, which is for the caller's own token")
         elif route.verb is not None and len(parts) > _TABLE:
-            self._locate(request, parts)
+            self._parse_path(request, parts)
             rights.require(request.table_name, route.verb, (request.owner,) if len(parts) > _OWNER else ())
             if len(parts) > _TABLE + 1:  # a table that is no longer configured can still be dropped
                 request.table = open_table(self.store, rights, request.table_name)
@@ -141,14 +141,14 @@ class Api:
             await self._table_limit.admit(request.table_name)
         if route.body is not None:
             request.body = await read_body(call, route.body)
-            await self.verdicts.confirm(rights)  # the sender may have taken its time
+            await self.token_cache.revalidate(rights)  # the sender may have taken its time
         elif route.changes_data and http.body_exists:
             await _require_empty_body(call)
-            await self.verdicts.confirm(rights)
+            await self.token_cache.revalidate(rights)
         return request
 
     @staticmethod
-    def _locate(request: Request, parts: list[str]) -> None:
+    def _parse_path(request: Request, parts: list[str]) -> None:
         """Read the parameters of the path."""
         request.table_name = unquoted(parts[_TABLE]).decode(errors="replace")
         if len(parts) > _OWNER:
@@ -171,11 +171,11 @@ async def _require_empty_body(call: Call) -> None:
     raise InvalidRequest("this route takes no body: pass its parameters in the query")
 
 
-def _drop_frames(error: TimeTierError) -> None:
+def _clear_traceback(error: TimeTierError) -> None:
     """Free the body now: frames that refer to their own error would keep it until the garbage collector comes."""
     error.__traceback__ = error.__context__ = error.__cause__ = None
 
 
-def _shape(parts: list[str]) -> tuple[object, ...]:
+def _route_key(parts: list[str]) -> tuple[object, ...]:
     """Return what the paths of one route have in common: their length and their fixed segments."""
     return len(parts), *parts[1:2], *parts[::2]

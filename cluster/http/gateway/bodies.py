@@ -21,7 +21,7 @@ from ...timelines.heads import PART_BYTES
 from ..schema import json_values, types
 from ..schema.large_json import MAX_DOCUMENT_BYTES, MAX_FRAME_BYTES, PIECE_BYTES, DocumentReader
 from ..schema.names import joined
-from .limits import FREE_BYTES, TRANSFER_BYTES, Call, check_json
+from .limits import TRANSFER_BYTES, UNCOUNTED_BYTES, Call, check_json
 from .requests import Request, parsed_body
 
 T = TypeVar("T")
@@ -30,15 +30,15 @@ _WITH_VALUES = (types.PutBody, types.AppendBody, types.BatchBody)
 _ELEMENT_BYTES = 1 << 10  # memory of an item, a key or an owner of a batch, with its result
 
 
-class _LongBody(NamedTuple):
-    """A body that is too long to be read at once. `begun`: what had to be read to know that."""
+class _StreamedBody(NamedTuple):
+    """A body that is too long to be read at once. `buffered`: what had to be read to know that."""
 
     call: Call
-    begun: bytearray
+    buffered: bytearray
 
     async def read(self, size: int) -> bytes:
         """Return the next `size` bytes; fewer only at the end."""
-        buffer = self.begun
+        buffer = self.buffered
         while len(buffer) < size and (piece := await self.call.receive()):
             buffer.extend(piece)
         data = bytes(memoryview(buffer)[:size])
@@ -55,9 +55,9 @@ async def read_body(call: Call, kind: Any) -> Any:
     body = await _read_short(call, MAX_FRAME_BYTES)
     if not isinstance(body, bytes):
         return await _read_batch(body, kind)
-    await call.keep(_parsed_bytes(body))
+    await call.reserve(_parsed_bytes(body))
     parsed = _parsed(body, kind)
-    if len(body) > FREE_BYTES and kind in _WITH_VALUES:
+    if len(body) > UNCOUNTED_BYTES and kind in _WITH_VALUES:
         for one in _with_values(parsed):
             if one.value is not UNSET and one.value_base64 is UNSET:  # as text, it may take four times as much
                 one.value, one.value_base64 = UNSET, one.value.encode()
@@ -71,20 +71,20 @@ async def write_value(request: Request, at: int | str | None, write: Callable[[b
         return await write(body)
     timeline = timeline_of(request.table_name.encode(), request.owner, store.buckets)
     key = append_time(at, request.table.policy.per_second)
-    await request.call.announce(TRANSFER_BYTES)
-    await _receive(request.call, body.begun, PART_BYTES)
-    await request.call.hold_large(TRANSFER_BYTES)
-    request.call.keep_only(0)
+    await request.call.admit_upload(TRANSFER_BYTES)
+    await _receive(request.call, body.buffered, PART_BYTES)
+    await request.call.reserve_large(TRANSFER_BYTES)
+    request.call.set_reserved(0)
     async with store.whole_values.streamed(timeline, key, lambda: body.read(PART_BYTES)) as value:
-        await request.verdicts.confirm(request.rights)  # the sender may have taken its time
+        await request.token_cache.revalidate(request.rights)  # the sender may have taken its time
         return await write(value)
 
 
-async def _read_short(call: Call, most: int) -> bytes | _LongBody:
+async def _read_short(call: Call, most: int) -> bytes | _StreamedBody:
     body = bytearray()
     if (call.request.content_length or 0) <= most and await _receive(call, body, most):
         return bytes(body)
-    return _LongBody(call, body)
+    return _StreamedBody(call, body)
 
 
 async def _receive(call: Call, body: bytearray, most: int) -> bool:
@@ -93,23 +93,23 @@ async def _receive(call: Call, body: bytearray, most: int) -> bool:
         if not (piece := await call.receive()):
             return True
         body += piece
-        if len(body) > FREE_BYTES:
-            await call.keep(len(body))
+        if len(body) > UNCOUNTED_BYTES:
+            await call.reserve(len(body))
     return False
 
 
-async def _read_batch(body: _LongBody, kind: Any) -> Any:
+async def _read_batch(body: _StreamedBody, kind: Any) -> Any:
     most = MAX_CALL_BYTES + MAX_FRAME_BYTES
     call, reader, held = body.call, DocumentReader(os.urandom(16)), 0
-    await call.announce(min(call.request.content_length or most, most) + PART_BYTES)
-    await _receive(call, body.begun, PIECE_BYTES)
+    await call.admit_upload(min(call.request.content_length or most, most) + PART_BYTES)
+    await _receive(call, body.buffered, PIECE_BYTES)
     while piece := await body.read(PIECE_BYTES):
         if (more := reader.size + PART_BYTES - held) > 0:  # with room for the pieces on their way
-            await call.hold_large(more)
+            await call.reserve_large(more)
             held += more
         reader.feed(piece)
         await asyncio.sleep(0)  # the piece may have been there already
-    call.keep_only(_parsed_bytes(frame := reader.frame()))
+    call.set_reserved(_parsed_bytes(frame := reader.frame()))
     batch = _parsed(frame, kind)
     for one in _with_values(batch):
         if one.value_json is not UNSET:  # the reader has also taken the fields named `value` out of that

@@ -27,18 +27,18 @@ if TYPE_CHECKING:
     from .tls import Certificate
 
 TICK_S = 1.0
-PATIENCE = 20  # ticks for a TLS handshake and the headers; also the most that a body can save up
-BYTES_PER_TICK = 8 << 10  # the least speed of a body
+READ_TIMEOUT_TICKS = 20  # ticks for a TLS handshake and the headers; also the most that a body can save up
+MIN_BYTES_PER_TICK = 8 << 10  # the least speed of a body
 MAX_HEAD_BYTES = 64 << 10  # URL and headers together
 MAX_HEADER_BYTES = 16 << 10
 SLICE_BYTES = 32 << 10  # of one write
 _READ_BYTES = 64 << 10  # of one read
-_OWN_BYTES = SLICE_BYTES + (8 << 10)  # of buffers, which each connection may have
+_BUFFER_ALLOWANCE_BYTES = SLICE_BYTES + (8 << 10)  # of buffers, which each connection may have
 _SMALL_READ_BYTES = 1 << 10
 _HEAD_COPIES = 5  # a URL or a header is kept as bytes, as text, and in parts
 _HEADER_BYTES = 300  # memory of a header, apart from its text
-_OTHER_FILES = 512  # for Ray, the store's client, and connections that are being closed
-_ACCEPTS = 32  # in one turn of the event loop
+_RESERVED_FILES = 512  # for Ray, the store's client, and connections that are being closed
+_ACCEPT_BATCH = 32  # in one turn of the event loop
 _TCP_NOTSENT_LOWAT = 0x201 if sys.platform == "darwin" else 25  # conda's Python has no name for it
 
 _log = logging.getLogger(__name__)
@@ -47,13 +47,13 @@ _log = logging.getLogger(__name__)
 def allowed_connections(wanted: int) -> int:
     """Raise the process's limit of open files, and return for how many connections it suffices."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    needed = wanted + _OTHER_FILES
+    needed = wanted + _RESERVED_FILES
     if soft == resource.RLIM_INFINITY or soft >= needed:
         return wanted
     with contextlib.suppress(OSError, ValueError):
         resource.setrlimit(resource.RLIMIT_NOFILE, (needed if hard < 0 else min(needed, hard), hard))
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    allowed = min(wanted, max(soft - _OTHER_FILES, soft // 2))
+    allowed = min(wanted, max(soft - _RESERVED_FILES, soft // 2))
     if allowed < wanted:
         _log.warning("takes %d connections, not %d: raise the limit of open files to %d", allowed, wanted, needed)
     return allowed
@@ -94,7 +94,7 @@ class Connection(web.RequestHandler):
         self._socket = sock
         self._last_body: StreamReader = EMPTY_PAYLOAD
         self.call: Call | None = None
-        self.patience: float = PATIENCE  # ticks left
+        self.ticks_left: float = READ_TIMEOUT_TICKS  # ticks left
         self.head_bytes = 0  # of a request whose headers are incomplete
         self._request: web.BaseRequest | None = None  # aiohttp keeps the last one, and its response, until the next
         self._response_bytes = 0
@@ -106,8 +106,8 @@ class Connection(web.RequestHandler):
             transport.max_size = _READ_BYTES
         else:
             transport.set_read_buffer_limits(SLICE_BYTES)
-            beneath = transport._ssl_protocol._transport
-            beneath.set_write_buffer_limits(1, 0)
+            tcp_transport = transport._ssl_protocol._transport
+            tcp_transport.set_write_buffer_limits(1, 0)
 
     @property
     def buffered_bytes(self) -> int:
@@ -127,7 +127,7 @@ class Connection(web.RequestHandler):
     def data_received(self, data: bytes) -> None:
         count, is_head = self._request_count, self._last_body.is_eof()
         if len(data) + self.head_bytes > _SMALL_READ_BYTES or not is_head:
-            self._listener.note_growth(self, len(data) * (_HEAD_COPIES if is_head else 1))
+            self._listener.record_buffer_growth(self, len(data) * (_HEAD_COPIES if is_head else 1))
         try:
             super().data_received(data)
         except ValueError:  # from the parser of URLs
@@ -138,15 +138,15 @@ class Connection(web.RequestHandler):
             self._last_body, self.head_bytes = self._messages[-1][1], 0
         elif is_head and data:
             if count and not self.head_bytes and self.call is None:  # no longer idle
-                self.patience = PATIENCE
+                self.ticks_left = READ_TIMEOUT_TICKS
             self.head_bytes += len(data)
-            self.patience = min(self.patience, PATIENCE)
+            self.ticks_left = min(self.ticks_left, READ_TIMEOUT_TICKS)
             if self.head_bytes > MAX_HEAD_BYTES:
                 self._refuse(_head_too_large())
 
     def resume_writing(self) -> None:
         super().resume_writing()
-        self.patience = max(self.patience, PATIENCE)
+        self.ticks_left = max(self.ticks_left, READ_TIMEOUT_TICKS)
 
     def connection_lost(self, exc: BaseException | None) -> None:
         super().connection_lost(exc)
@@ -170,21 +170,21 @@ class Connection(web.RequestHandler):
     def log_exception(self, *args: Any, **kw: Any) -> None:
         """Log nothing: anybody can cause these, and they quote the request with its token."""
 
-    def occupy(self) -> bool:
+    def pin(self) -> bool:
         """Keep the connection until `release`. Return false if it is gone already."""
-        return self._listener.spare.pop(self, False)
+        return self._listener.evictable.pop(self, False)
 
     def release(self, request: web.BaseRequest, response_bytes: int) -> None:
         """End a call, whose response of so many bytes is still to be sent."""
         self._request, self._response_bytes = request if self.transport else None, response_bytes
         if 2 * response_bytes > SLICE_BYTES:
-            self._listener.note_growth(self, 2 * response_bytes)
-        self.call, self.patience = None, PATIENCE if self.head_bytes else self._listener.idle
+            self._listener.record_buffer_growth(self, 2 * response_bytes)
+        self.call, self.ticks_left = None, READ_TIMEOUT_TICKS if self.head_bytes else self._listener.idle_ticks
         if self in self._listener.connections:
-            self._listener.spare[self] = True
-            self._listener.spare.move_to_end(self)
+            self._listener.evictable[self] = True
+            self._listener.evictable.move_to_end(self)
 
-    def cut(self, how: int = socket.SHUT_RDWR) -> None:
+    def shutdown_socket(self, how: int = socket.SHUT_RDWR) -> None:
         """End the connection in any state, also within a handshake. With `SHUT_RD`, what was written is still sent."""
         with contextlib.suppress(OSError):
             self._socket.shutdown(how)
@@ -197,17 +197,17 @@ class Connection(web.RequestHandler):
     def tick(self) -> None:
         call = self.call
         if call is not None and not call.is_receiving and not self.writing_paused:
-            self.patience = PATIENCE  # it is the store's turn
+            self.ticks_left = READ_TIMEOUT_TICKS  # it is the store's turn
             return
-        self.patience -= 1
-        if self.patience >= 0 or (call is not None and call.stream is not None):
+        self.ticks_left -= 1
+        if self.ticks_left >= 0 or (call is not None and call.stream is not None):
             return
         if call is not None and call.is_receiving:
             call.request.content.set_exception(SlowRequest("the body came too slowly: send it again"))
         elif self.head_bytes:
             self._refuse(SlowRequest("the headers came too slowly: send the request again"))
         else:
-            self.cut()
+            self.shutdown_socket()
 
     def _refuse(self, error: TimeTierError) -> None:
         """Respond to a request that aiohttp has not seen whole, and close."""
@@ -224,22 +224,28 @@ class Connection(web.RequestHandler):
 
 
 class Listener:
-    """Accepts connections. Beyond `limit`, each ends the one that has been `spare` longest: without an admitted call.
+    """Accepts connections. Beyond `limit`, each ends the one that has been `evictable` longest: without an admitted call.
 
     The limits on calls leave an eighth spare, so neither idle nor slow clients can keep others out.
-    `room`: for what all connections buffer beyond `_OWN_BYTES` each.
+    `buffer_budget`: for what all connections buffer beyond `_BUFFER_ALLOWANCE_BYTES` each.
     """
 
     def __init__(
-        self, server: web.Server, address: tuple[str, int], limit: int, certificate: Certificate, idle: int, room: int
+        self,
+        server: web.Server,
+        address: tuple[str, int],
+        limit: int,
+        certificate: Certificate,
+        idle_ticks: int,
+        buffer_budget: int,
     ) -> None:
-        self.idle = idle  # ticks between two requests
+        self.idle_ticks = idle_ticks  # ticks between two requests
         self.server = server
         self.connections: set[Connection] = set()
-        self.spare: OrderedDict[Connection, bool] = OrderedDict()
-        self.displaced = 0
+        self.evictable: OrderedDict[Connection, bool] = OrderedDict()
+        self.evicted = 0
         self._limit = limit
-        self._room = room
+        self._buffer_budget = buffer_budget
         self._grown: set[Connection] = set()  # those that may have more than their own
         self._growth = 0  # at most, since they were last measured
         self.certificate = certificate
@@ -265,29 +271,29 @@ class Listener:
 
     def forget(self, connection: Connection) -> None:
         self.connections.discard(connection)
-        self.spare.pop(connection, None)
+        self.evictable.pop(connection, None)
         self._grown.discard(connection)
 
-    def note_growth(self, connection: Connection, size: int) -> None:
+    def record_buffer_growth(self, connection: Connection, size: int) -> None:
         """Keep the buffers within their room, by ending the connections that have most."""
         if connection in self.connections:
             self._grown.add(connection)
         self._growth += size
-        if self._growth < self._room // 4:
+        if self._growth < self._buffer_budget // 4:
             return
-        sizes = {one: more for one in self._grown if (more := one.buffered_bytes - _OWN_BYTES) > 0}
+        sizes = {one: more for one in self._grown if (more := one.buffered_bytes - _BUFFER_ALLOWANCE_BYTES) > 0}
         self._grown, self._growth = {*sizes, connection} & self.connections, 0
-        excess = sum(sizes.values()) - self._room * 3 // 4
-        for one in sorted(sizes, key=lambda one: (one in self.spare, sizes[one]), reverse=True):
+        excess = sum(sizes.values()) - self._buffer_budget * 3 // 4
+        for one in sorted(sizes, key=lambda one: (one in self.evictable, sizes[one]), reverse=True):
             if excess <= 0:
                 break
             excess -= sizes[one]
             one.abort()
             self.forget(one)
-            self.displaced += 1
+            self.evicted += 1
 
     def _accept(self) -> None:
-        for _ in range(_ACCEPTS):
+        for _ in range(_ACCEPT_BATCH):
             try:
                 sock, _address = self._socket.accept()
             except (BlockingIOError, ConnectionError):
@@ -295,14 +301,14 @@ class Listener:
             except OSError:  # no file or memory is left: until the next tick
                 self._loop.remove_reader(self._socket)
                 return
-            if len(self.connections) >= self._limit and self.spare:
-                oldest = next(iter(self.spare))
-                oldest.cut()
+            if len(self.connections) >= self._limit and self.evictable:
+                oldest = next(iter(self.evictable))
+                oldest.shutdown_socket()
                 self.forget(oldest)
-                self.displaced += 1
+                self.evicted += 1
             connection = Connection(self, sock)
             self.connections.add(connection)
-            self.spare[connection] = True
+            self.evictable[connection] = True
             opening = self._loop.create_task(self._open(connection, sock))
             self._openings.add(opening)
             opening.add_done_callback(self._openings.discard)

@@ -36,7 +36,7 @@ def bytes_of(items: Sequence[Item]) -> int:
     return sum([len(item.value) + len(item.id) for item in items]) + len(items) * ITEM_BYTES
 
 
-class Reading:
+class ReadReservation:
     """A block in which the store may send a request so many bytes."""
 
     __slots__ = ("_call", "_size")
@@ -46,19 +46,19 @@ class Reading:
 
     async def __aenter__(self) -> None:
         call = self._call
-        if not call.limits.reading.try_take(call, self._size):
-            await call.wait_for(call.limits.reading, self._size, None)
+        if not call.limits.reading.try_acquire(call, self._size):
+            await call.acquire_queued(call.limits.reading, self._size, None)
 
     async def __aexit__(self, *_: object) -> None:
         self._call.limits.reading.release(self._call)
 
 
 @contextlib.asynccontextmanager
-async def scanning(call: Call, size: int = 0) -> AsyncIterator[None]:
-    """`Reading`, for what may take long: spans, feeds, counts and lists."""
-    await call.wait_for(call.limits.scans, 1, None)
+async def scan_slot(call: Call, size: int = 0) -> AsyncIterator[None]:
+    """`ReadReservation`, for what may take long: spans, feeds, counts and lists."""
+    await call.acquire_queued(call.limits.scans, 1, None)
     try:
-        async with Reading(call, size) if size else contextlib.nullcontext():
+        async with ReadReservation(call, size) if size else contextlib.nullcontext():
             yield
     finally:
         call.limits.scans.release(call)
@@ -76,11 +76,11 @@ class _CountedStore:
     def __init__(self, request: Request) -> None:
         self._store, self._call = request.store, request.call
         self.buckets, self.warned = request.store.buckets, request.store.warned
-        self._size = request.call.kept
+        self._size = request.call.reserved
 
     async def read_page(self, timeline: bytes, before: bytes, limit: int) -> Page:
         while True:
-            async with Reading(self._call, page_bytes(limit)):
+            async with ReadReservation(self._call, page_bytes(limit)):
                 page = await self._store.read_page(timeline, before, limit, heads=True)
                 await self._count(page.items)
             if (whole := await self._whole_page(timeline, page)) is not None:
@@ -88,7 +88,7 @@ class _CountedStore:
 
     async def read_span(self, span: TimelineSpan, limit: int) -> Page:
         while True:
-            async with scanning(self._call, page_bytes(limit, PAGE_BYTES + _NODE_PAGE_BYTES)):
+            async with scan_slot(self._call, page_bytes(limit, PAGE_BYTES + _NODE_PAGE_BYTES)):
                 page = await self._store.read_span(span, limit, heads=True)
                 await self._count(page.items)
             if (whole := await self._whole_page(span.timeline, page)) is not None:
@@ -98,44 +98,46 @@ class _CountedStore:
         routing = self._store.view.routing
         nodes = routing.first_cache_nodes if routing.topology.cache_nodes else routing.first_storage_nodes
         while True:
-            async with scanning(self._call, len(set(nodes(query.timelines))) * page_bytes(query.limit)):
+            async with scan_slot(self._call, len(set(nodes(query.timelines))) * page_bytes(query.limit)):
                 feed = await self._store.read_feed(query, heads=True)
                 await self._count(items := [item for _, item in feed.rows])
             if not has_head(items):
                 return feed
-            with memory_from(self._call.hold_values):
+            with memory_from(self._call.reserve_large_json):
                 if (whole := await self._store.whole_values.join_feed(query.timelines, feed)) is not None:
                     return whole
 
     async def _count(self, items: Sequence[Item]) -> None:
         self._size += bytes_of(items) * 4 // 3  # their JSON, as a rule
-        await self._call.keep(self._size)
+        await self._call.reserve(self._size)
 
     async def _whole_page(self, timeline: bytes, page: Page) -> Page | None:
         if not has_head(page.items):
             return page
-        with memory_from(self._call.hold_values):
+        with memory_from(self._call.reserve_large_json):
             return await self._store.whole_values.join_page(timeline, page)
 
     # ------------------------------------------------------------ pop
 
     async def read_with_version(self, timeline: bytes, key: bytes, *, heads: bool = True) -> tuple[Item | None, int]:
         while True:
-            async with Reading(self._call, MAX_VALUE_BYTES):
+            async with ReadReservation(self._call, MAX_VALUE_BYTES):
                 item, version = await self._store.read_with_version(timeline, key, heads=True)
                 if item is None:
                     return None, version
-                await self._call.keep(6 * bytes_of([item]))  # its longest JSON: once it is deleted, it must be sent
+                await self._call.reserve(6 * bytes_of([item]))  # its longest JSON: once it is deleted, it must be sent
             if heads:
                 return item, version
             if (whole := await self._whole_page(timeline, Page([item], version, None))) is not None:
                 return whole.items[0], version
 
     async def write_one(self, request: WriteRequest) -> int:
-        async with Reading(self._call, MAX_VALUE_BYTES):  # the answer may have what an earlier attempt has popped
+        async with ReadReservation(
+            self._call, MAX_VALUE_BYTES
+        ):  # the answer may have what an earlier attempt has popped
             return await self._store.write_one(request)
 
     async def pop_once(self, request: WriteRequest, key: IdempotencyKey) -> Item | None:
         store: Any = self
-        with memory_from(self._call.hold_values):
+        with memory_from(self._call.reserve_large_json):
             return await pop_once(store, self.read_with_version, self._store.whole_values, request, key)

@@ -15,7 +15,7 @@ from ..schema import types
 from ..schema.errors import BadRange
 from .limits import TRANSFER_BYTES
 from .requests import Request
-from .responses import VALUE_HEADERS, PiecewiseResponse
+from .responses import VALUE_HEADERS, StreamedResponse
 
 _one_range = re.compile(r"bytes=([0-9]{0,100})-([0-9]{0,100})", re.IGNORECASE).fullmatch
 _strong_etag = re.compile(r'"([0-9]{1,19})"').fullmatch
@@ -39,10 +39,10 @@ async def value_response(request: Request, timeline: bytes, item: Item, version:
         return web.Response(status=status, body=item.value[span.start : span.stop], headers=headers)
     download = _Download(request, timeline, item, head, span)
     if http.method == "GET":
-        await request.call.hold_large(TRANSFER_BYTES)
+        await request.call.reserve_large(TRANSFER_BYTES)
         if not await download.read_next():  # before the headers, so that an error has a status
             return None
-    return PiecewiseResponse(download.pieces(), status, headers, length=len(span))
+    return StreamedResponse(download.pieces(), status, headers, length=len(span))
 
 
 def byte_range(header: str, length: int) -> range | None:
@@ -88,7 +88,7 @@ class _Download:
         """Yield the part that was read, and then all others."""
         yield self._piece
         while self._unread:
-            await self._request.verdicts.confirm(self._request.rights)  # the reader may take its time
+            await self._request.token_cache.revalidate(self._request.rights)  # the reader may take its time
             if not await self.read_next():
                 raise Unavailable("the item was replaced or deleted during the download")
             yield self._piece

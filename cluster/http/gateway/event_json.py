@@ -16,11 +16,11 @@ from ..schema.names import split
 
 CHANGE_BYTES = 500  # memory of a change, apart from its value
 _RUN_BYTES = 64 << 10
-_RECENT_BYTES = 16 << 20
+_CACHE_BYTES = 16 << 20
 _encode = msgspec.json.Encoder().encode  # JSON has no line breaks, so no value can end its event
 
 
-class RecentPieces:
+class PieceCache:
     """The pieces that were encoded last: one viewer is often done with a piece before the next one needs it."""
 
     def __init__(self) -> None:
@@ -30,7 +30,7 @@ class RecentPieces:
     def get(self, key: Hashable, key_bytes: int, encode: Callable[[], bytes]) -> bytes:
         piece = self._pieces.get(key)
         if piece is None:
-            if self._size > _RECENT_BYTES:
+            if self._size > _CACHE_BYTES:
                 self.clear()
             piece = self._pieces[key] = encode()
             self._size += key_bytes + len(piece)

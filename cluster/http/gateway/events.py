@@ -50,7 +50,7 @@ async def get_watch(request: Request) -> web.StreamResponse:
     First comes a `start` event. Each unnamed event is a list of changes. A `problem` event, an error, is the last.
     Ignore events with other names, which may stand behind their data.
     """
-    owners = list(dict.fromkeys(request.allowed(request.query.owner)))
+    owners = list(dict.fromkeys(request.require_owners(request.query.owner)))
     if len(owners) > (limit := events.MAX_OWNERS_WITH_IDS):
         raise TooLarge(f"GET watches at most {limit} owners: use POST", limit=limit)
     after = request.call.request.headers.get("Last-Event-ID") or request.query.lastEventId or request.query.after
@@ -64,7 +64,7 @@ async def post_watch(request: Request) -> web.StreamResponse:
     if "Last-Event-ID" in request.call.request.headers:
         raise InvalidRequest("Last-Event-ID is for GET: pass each owner's mark as its `after`")
     marks: dict[str | bytes, int | str | None] = {}
-    owners = request.allowed([joined("owner", one.owner, one.owner_base64) for one in request.body.owners])
+    owners = request.require_owners([joined("owner", one.owner, one.owner_base64) for one in request.body.owners])
     for owner, one in zip(owners, request.body.owners, strict=True):
         after = None if one.after is UNSET else one.after
         if marks.setdefault(owner, after) != after:
@@ -81,13 +81,13 @@ def is_event_source(request: web.BaseRequest) -> bool:
     return request.method == "GET" and request.headers.get("Accept") == "text/event-stream"
 
 
-def come_again(error: Unavailable) -> web.Response:
+def retry_response(error: Unavailable) -> web.Response:
     """Return a refusal that an EventSource retries: a stream that ends at once, with the error as a comment."""
-    body = _retry(error.retry_after_s or 0.0) + b": %b\n" % _encode(problem_of(error))
+    body = _retry_line(error.retry_after_s or 0.0) + b": %b\n" % _encode(problem_of(error))
     return web.Response(body=body, headers=_HEADERS)
 
 
-def _retry(at_least_s: float) -> bytes:
+def _retry_line(at_least_s: float) -> bytes:
     """Return the line that sets the pause before a new connection. It varies, as a gateway's streams end together."""
     return b"retry: %d\n" % (1_000 * max(at_least_s, 0.5) * random.uniform(1.0, 3.0))
 
@@ -123,13 +123,13 @@ class _Stream:
         async with contextlib.aclosing(self._watch):
             await self._watch.begin()  # before the headers, so that its error has a status
             start = self._start()
-            request.call.keep_only(len(start) if len(start) > _SHORT_BYTES else 0)
+            request.call.set_reserved(len(start) if len(start) > _SHORT_BYTES else 0)
             self._response: web.StreamResponse = await request.call.open_stream(_HEADERS)
-            forget = request.verdicts.on_end(request.rights, self._end_for_token)
+            forget = request.token_cache.on_invalidated(request.rights, self._end_for_token)
             try:
                 await self._add(start)
                 del start
-                request.call.keep_only(0)
+                request.call.set_reserved(0)
                 await self._finish(self._event_end())
                 while await self._send_next():
                     pass
@@ -140,7 +140,7 @@ class _Stream:
             finally:
                 forget()
                 if self._has_token_ended:
-                    await self._tell_of_token()
+                    await self._send_token_error()
         return self._response
 
     def _end_for_token(self) -> None:
@@ -148,12 +148,12 @@ class _Stream:
             self._has_token_ended = True
             self._request.call.end_stream()
 
-    async def _tell_of_token(self) -> None:
+    async def _send_token_error(self) -> None:
         """Send the `problem` of a token that has ended. A reader that is behind learns it at its next connection."""
         request = self._request
         with contextlib.suppress(ConnectionError, Unavailable):
             try:
-                await request.verdicts.confirm(request.rights)
+                await request.token_cache.revalidate(request.rights)
             except Unauthorized as error:
                 last = _DROPPED * self._is_within_event + _problem(error)
                 await request.call.request.writer.write(last, drain=False)  # type: ignore[call-arg]
@@ -162,7 +162,7 @@ class _Stream:
         """Return the first event. With its id, a stream that breaks before any change resumes where it began."""
         marks = self._watch.marks.items()
         owners = [events.Watched(*split(owner_bytes(owner)), mark) for owner, mark in marks]
-        return _retry(0.0) + _named(events.START, events.Start(self._cluster, owners))
+        return _retry_line(0.0) + _named(events.START, events.Start(self._cluster, owners))
 
     def _event_end(self) -> bytes:
         if self._checksum is None:
@@ -192,11 +192,11 @@ class _Stream:
 
     async def _send_ready(self) -> bool:
         """Send the changes that are ready. Return whether the stream goes on."""
-        call, room = self._request.call, self._request.call.limits.bytes
+        call, quota = self._request.call, self._request.call.limits.bytes
         while changes := self._take_event():
             shared = None
             if (size := CHANGE_BYTES * len(changes)) > _SHORT_BYTES:  # their values count in the backlog
-                shared = room.join(call, changes) or call.share(changes, changes, size)
+                shared = quota.join(call, changes) or call.share(changes, changes, size)
                 changes = shared.content
             try:
                 await self._send_event(changes)
@@ -204,8 +204,8 @@ class _Stream:
                 await self._finish(_DROPPED + _problem(error))
                 return False
             if shared is not None:
-                room.leave(call, shared)
-        self._backlog.note_sent()
+                quota.leave(call, shared)
+        self._backlog.release_sent()
         self._events += 1
         if self._events % STEPS_PER_TURN == 0:
             await asyncio.sleep(0)
@@ -254,11 +254,11 @@ class _Stream:
     async def _whole_value(self, timeline: bytes, change: Change) -> LargeValue | None:
         """Read a large value, unless another stream has it. An outage or a lack of room only means waiting."""
         call, stored = self._request.call, Item(change.timestamp, change.value, change.id, 0, 0)
-        room, key = call.limits.large, (timeline, change.value)
+        quota, key = call.limits.large, (timeline, change.value)
         while True:
             try:
-                while (shared := room.join(call, key)) is None:
-                    await call.wait_for(room, length_of(change.value), events.HEARTBEAT_S, key)
+                while (shared := quota.join(call, key)) is None:
+                    await call.acquire_queued(quota, length_of(change.value), events.HEARTBEAT_S, key)
                 shared.content = value = shared.content or LargeValue()
                 async with asyncio.timeout(events.HEARTBEAT_S):
                     await value.lock.acquire()
@@ -278,17 +278,17 @@ class _Stream:
 
     async def _add_shared(self, key: Hashable, key_bytes: int, encode: Callable[[], bytes]) -> None:
         """Add a piece to the event, and encode it only if no other stream has just done so."""
-        call, room = self._request.call, self._request.call.limits.bytes
-        shared = room.join(call, key)
+        call, quota = self._request.call, self._request.call.limits.bytes
+        shared = quota.join(call, key)
         if shared is None:
-            piece = call.limits.recent_pieces.get(key, key_bytes, encode)
+            piece = call.limits.piece_cache.get(key, key_bytes, encode)
             if len(piece) <= _SHORT_BYTES:
                 await self._add(piece)
                 return
             shared = call.share(key, piece, key_bytes + len(piece))
         await self._add(shared.content)
         await asyncio.sleep(0)  # sending to a fast reader never waits
-        room.leave(call, shared)
+        quota.leave(call, shared)
 
     async def _add(self, data: bytes) -> None:
         """Add to the current event. Short parts are sent together."""
@@ -310,7 +310,7 @@ class _Stream:
         await self._write(data, is_end=True)
 
     async def _write(self, data: bytes, *, is_end: bool) -> None:
-        await self._request.verdicts.confirm(self._request.rights)  # the previous write may have waited for long
+        await self._request.token_cache.revalidate(self._request.rights)  # the previous write may have waited for long
         self._is_within_event = not is_end
         await self._request.call.send(self._response, data)
 

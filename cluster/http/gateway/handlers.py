@@ -32,9 +32,9 @@ from ..schema.names import joined, split, time_of
 from . import scoped
 from .authors import check_author
 from .bodies import write_value
-from .counted_reads import ITEM_BYTES, Reading, bytes_of, counted_table, page_bytes, scanning
+from .counted_reads import ITEM_BYTES, ReadReservation, bytes_of, counted_table, page_bytes, scan_slot
 from .downloads import value_response
-from .limits import FREE_BYTES
+from .limits import UNCOUNTED_BYTES
 from .requests import Request
 from .rights import DerivedRights
 from .time_checks import check_appended, check_span, check_times
@@ -62,7 +62,7 @@ async def get_token(request: Request) -> types.TokenFacts:
 
 async def list_tables(request: Request) -> types.Tables:
     """List the token's tables, with their policies and rough sizes."""
-    async with scanning(request.call):
+    async with scan_slot(request.call):
         found = await scoped.list_tables(request.store, request.rights)
     return types.Tables(
         [types.TableFacts(one.name, results.policy(one.policy) if one.policy else None, *one[2:]) for one in found]
@@ -79,7 +79,7 @@ async def list_owners(request: Request) -> types.OwnersPage:
     """List the owners that have items, in a fixed order."""
     query = request.query
     after = None if query.after is UNSET else query.after
-    async with scanning(request.call, checked_limit(query.limit) * _LIST_BYTES):
+    async with scan_slot(request.call, checked_limit(query.limit) * _LIST_BYTES):
         page = await scoped.list_owners(
             request.table, request.rights, prefix=query.prefix, after=after, limit=query.limit
         )
@@ -91,7 +91,7 @@ async def list_changes(request: Request) -> types.ChangesPage:
     """List the owners whose timelines have changed, each at least once. The token must be for all owners."""
     if not request.rights.has_all_owners:
         raise request.rights.refusal("a whole table")
-    async with scanning(request.call, MAX_BATCH_ITEMS * _LIST_BYTES):
+    async with scan_slot(request.call, MAX_BATCH_ITEMS * _LIST_BYTES):
         page = await request.table.changes(None if request.query.cursor is UNSET else request.query.cursor)
     changed = [types.ChangedOwner(version, *split(owner_bytes(owner))) for owner, version in page.changed]
     return types.ChangesPage(changed, page.cursor, page.more, page.restart)
@@ -107,10 +107,10 @@ async def get_item(request: Request) -> web.StreamResponse:
     table, buckets = request.table_name.encode(), store.view.routing.topology.buckets
     timeline, key = item_address(table, buckets, address, request.table.policy.per_second)
     while True:
-        async with Reading(request.call, MAX_VALUE_BYTES):
+        async with ReadReservation(request.call, MAX_VALUE_BYTES):
             item, version = await store.read_with_version(timeline, key, heads=True)
-            if item is not None and len(item.value) > FREE_BYTES:
-                await request.call.keep(len(item.value))
+            if item is not None and len(item.value) > UNCOUNTED_BYTES:
+                await request.call.reserve(len(item.value))
         if item is None:
             raise NoItem("there is no item with this timestamp and id", version=version)
         if (response := await value_response(request, timeline, item, version)) is not None:
@@ -133,7 +133,7 @@ async def get_page(request: Request) -> types.Page:
 async def count_items(request: Request) -> types.Count:
     """Count the items of a timeline, or of a span of it."""
     before, after = _span(request.query)
-    async with scanning(request.call):
+    async with scan_slot(request.call):
         return types.Count(await request.table.count(request.owner, before=before, after=after))
 
 
@@ -153,7 +153,7 @@ async def _put(request: Request, value: bytes) -> types.Written:
         if request.query.unchanged_since is not UNSET:
             raise InvalidRequest("If-None-Match with unchanged_since: pass one of them")
         request.rights.require(request.table_name, "read")
-        async with Reading(request.call, MAX_VALUE_BYTES):
+        async with ReadReservation(request.call, MAX_VALUE_BYTES):
             return types.Written(
                 await table.put(
                     *item, id=item_id, if_version=request.if_version, if_absent=True, idempotency_key=request.key
@@ -236,7 +236,7 @@ async def _dry_run(request: Request, before: Bound | None, after: Bound | None, 
     span = TimelineSpan(timeline, after_key(after, per_second), before_key(before, per_second))
     if span.before and span.after >= span.before:
         raise InvalidRequest("there is nothing between `after` and `before`")
-    async with scanning(request.call):
+    async with scan_slot(request.call):
         version = await drive(version_if_short(store.view, span, keep, store.view.settings.timeout_s), store.carrier)
     if version is None or request.if_version not in (None, version):
         raise VersionConflict("without dry_run this request may delete items, or find another version")
@@ -355,7 +355,7 @@ async def get_pages(request: Request) -> types.Pages:
 
 async def get_feed(request: Request) -> types.Feed:
     """Read the newest items of many timelines, merged, newest first."""
-    return await _feed(request, request.allowed(request.query.owner), request.query)
+    return await _feed(request, request.require_owners(request.query.owner), request.query)
 
 
 async def post_feed(request: Request) -> types.Feed:
@@ -364,7 +364,7 @@ async def post_feed(request: Request) -> types.Feed:
 
 
 async def _feed(request: Request, owners: Sequence[bytes], asked: types.FeedQuery | types.FeedBody) -> types.Feed:
-    await request.call.keep(len(owners) * _LIST_BYTES)
+    await request.call.reserve(len(owners) * _LIST_BYTES)
     table = counted_table(request)
     feed: Any = await table.feed(owners, limit=asked.limit, before=_time(asked.before), after=_time(asked.after))
     items = [
@@ -384,7 +384,7 @@ async def _format_values(request: Request, items: Iterable[types.Item | None]) -
         items, size = list(items), 0
         texts = sum([sys.getsizeof(item.value) for item in items if item is not None])
         if texts > MAX_VALUE_BYTES and not request.route.changes_data:  # they stay while others run
-            request.call.keep_only(request.call.kept + texts)
+            request.call.set_reserved(request.call.reserved + texts)
         for item in items:
             if item is not None and isinstance(item.value, str):
                 size += len(item.value)
@@ -412,11 +412,11 @@ async def _read_many(request: Request, queries: ReadQueries, size: int, read: _R
 async def _read_in_pieces(request: Request, queries: ReadQueries, size: int, read: _ReadStored) -> list[Any]:
     """Return results as they are stored, `size` at a time, as long as their whole values fit into a response."""
     found: list[Any] = []
-    call, room, kept = request.call, MAX_BATCH_BYTES, request.call.kept
+    call, remaining_bytes, reserved = request.call, MAX_BATCH_BYTES, request.call.reserved
     each = page_bytes(queries.limits[0] if queries.limits else 1)
-    while room > 0 and len(found) < len(queries):
+    while remaining_bytes > 0 and len(found) < len(queries):
         asked = queries[len(found) : len(found) + size]
-        async with Reading(call, len(asked) * each):
+        async with ReadReservation(call, len(asked) * each):
             try:
                 piece = await read(asked)
             except Corrupt as error:
@@ -424,11 +424,11 @@ async def _read_in_pieces(request: Request, queries: ReadQueries, size: int, rea
             for one in piece:
                 items = _items_in(one)
                 length = length_of if has_head(items) else len
-                room -= sum([length(item.value) + len(item.id) + ITEM_BYTES for item in items])
-                if room >= 0 or not found:
+                remaining_bytes -= sum([length(item.value) + len(item.id) + ITEM_BYTES for item in items])
+                if remaining_bytes >= 0 or not found:
                     found.append(one)
-                    kept += bytes_of(items) * 4 // 3  # their JSON, as a rule
-            await call.keep(kept)
+                    reserved += bytes_of(items) * 4 // 3  # their JSON, as a rule
+            await call.reserve(reserved)
     return found
 
 
@@ -436,7 +436,7 @@ async def _with_whole_values(request: Request, queries: ReadQueries, found: list
     """Join stored results. The list ends before one that has changed since, and whose parts are gone."""
     large = {index: items for index, items in enumerate(map(_items_in, found)) if has_head(items)}
     if large:
-        await request.call.hold_values(sum(map(joined_bytes, large.values())))
+        await request.call.reserve_large_json(sum(map(joined_bytes, large.values())))
     values = request.store.whole_values
     for index in large:
         timeline, stored = queries.timelines[index], found[index]
@@ -463,7 +463,7 @@ def _owners(request: Request, parts: Sequence[types.Owner]) -> Sequence[bytes]:
     """Return the owners of a body's list, if the token is for all of them."""
     if len(parts) > MAX_BATCH_ITEMS:
         raise TooLarge(f"a call takes at most {MAX_BATCH_ITEMS} items or owners", limit=MAX_BATCH_ITEMS)
-    return request.allowed([joined("owner", one.owner, one.owner_base64) for one in parts])
+    return request.require_owners([joined("owner", one.owner, one.owner_base64) for one in parts])
 
 
 def _keys(request: Request) -> list[tuple[bytes, int | str, bytes]]:

@@ -27,8 +27,8 @@ if TYPE_CHECKING:
     from ...client.store import AsyncStore
 
 ALIVE, READY, ZONE_READY = PATHS = ("/healthz", "/readyz", "/readyz/zone")
-KEEP_S = 1.0  # of the outcome of a check: a flood of probes costs the store no more than one
-WAIT_S = 2.0  # for a check, which goes on for the next probe
+CACHE_TTL_S = 1.0  # of the outcome of a check: a flood of probes costs the store no more than one
+MAX_WAIT_S = 2.0  # for a check, which goes on for the next probe
 
 
 class Health:
@@ -41,13 +41,13 @@ class Health:
         self.is_draining = False
         self.in_own_zone: Callable[[list[str]], Awaitable[list[str]]] | None = None
         self._store = store
-        self._reads, self._replicas = _Check(self._can_read), _Check(self._have_replicas_caught_up)
+        self._reads, self._replicas = _CachedCheck(self._can_read), _CachedCheck(self._have_replicas_caught_up)
 
     async def respond(self, path: str) -> web.Response:
-        is_well = path == ALIVE or (not self.is_draining and await self._reads.passes())
-        if is_well and path == ZONE_READY:
-            is_well = await self._replicas.passes()
-        return web.Response(status=200 if is_well else 503, headers={"Cache-Control": "no-store"})
+        is_healthy = path == ALIVE or (not self.is_draining and await self._reads.passes())
+        if is_healthy and path == ZONE_READY:
+            is_healthy = await self._replicas.passes()
+        return web.Response(status=200 if is_healthy else 503, headers={"Cache-Control": "no-store"})
 
     async def close(self) -> None:
         await self._reads.close()
@@ -73,30 +73,30 @@ def _has_caught_up(answer: Status) -> bool:
     return bool(status["state"] == "voting" and status["catch_up"]["is_caught_up"])
 
 
-class _Check:
+class _CachedCheck:
     """A question to the store, which concurrent probes share."""
 
-    def __init__(self, ask: Callable[[], Awaitable[bool]]) -> None:
-        self._ask = ask
-        self._asking: asyncio.Task[None] | None = None
+    def __init__(self, check: Callable[[], Awaitable[bool]]) -> None:
+        self._check = check
+        self._task: asyncio.Task[None] | None = None
         self._has_passed, self._as_of = False, -math.inf
 
     async def passes(self) -> bool:
         """Return the last outcome. Whether a slow check has failed is for the store's time-outs to say."""
-        if time.monotonic() - self._as_of >= KEEP_S:
-            if self._asking is None or self._asking.done():
-                self._asking = asyncio.create_task(self._run())
-            await asyncio.wait([self._asking], timeout=WAIT_S)
+        if time.monotonic() - self._as_of >= CACHE_TTL_S:
+            if self._task is None or self._task.done():
+                self._task = asyncio.create_task(self._run())
+            await asyncio.wait([self._task], timeout=MAX_WAIT_S)
         return self._has_passed
 
     async def close(self) -> None:
-        if self._asking is not None:
-            self._asking.cancel()
-            await asyncio.gather(self._asking, return_exceptions=True)
+        if self._task is not None:
+            self._task.cancel()
+            await asyncio.gather(self._task, return_exceptions=True)
 
     async def _run(self) -> None:
         try:
-            self._has_passed = await self._ask()
+            self._has_passed = await self._check()
         except TimeTierError:
             self._has_passed = False
         self._as_of = time.monotonic()

@@ -31,7 +31,7 @@ async def issue_token(request: Request) -> types.IssuedToken:
         for verb in verbs:
             parent.require(table, verb)
     owners, prefix = _owners_within(parent, asked)
-    issued_at = await request.verdicts.revocations_of(parent).read_version()
+    issued_at = await request.token_cache.revocations_of(parent).read_version()
     expires = time.time() + asked.expires_in_s
     if parent.expires is not None:
         expires = min(expires, parent.expires)
@@ -44,8 +44,8 @@ async def issue_token(request: Request) -> types.IssuedToken:
         owners=owners,
         prefix=prefix,
         expires=expires,
-        max_ahead_s=_narrower(asked.max_ahead_s, parent.max_ahead_s),
-        max_behind_s=_narrower(asked.max_behind_s, parent.max_behind_s),
+        max_ahead_s=_strictest(asked.max_ahead_s, parent.max_ahead_s),
+        max_behind_s=_strictest(asked.max_behind_s, parent.max_behind_s),
         author_field=asked.author_field or "",
     )
     return types.IssuedToken(sign(rights, parent), expires)
@@ -55,8 +55,8 @@ async def revoke_subject(request: Request) -> types.RevokedSubject:
     """End, within 5 s, all tokens that the caller's token has issued to a subject so far."""
     subject = request.body.subject
     check_subject(subject)
-    await request.verdicts.refresh_revocations(request.rights)
-    await request.verdicts.revocations_of(request.rights).revoke(subject, request.key)
+    await request.token_cache.refresh_revocations(request.rights)
+    await request.token_cache.revocations_of(request.rights).revoke(subject, request.key)
     return types.RevokedSubject(subject)
 
 
@@ -79,5 +79,5 @@ def _owners_within(parent: Rights, asked: types.IssueBody) -> tuple[tuple[bytes,
     return (), prefix
 
 
-def _narrower(*bounds: float | None) -> float | None:
+def _strictest(*bounds: float | None) -> float | None:
     return min((bound for bound in bounds if bound is not None), default=None)

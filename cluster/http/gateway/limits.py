@@ -20,9 +20,9 @@ from ...errors import InvalidRequest, TooLarge, Unavailable
 from ...keys import MAX_BATCH_ITEMS
 from ...timelines.heads import PART_BYTES
 from ..schema.errors import RateLimited
-from .connections import BYTES_PER_TICK, PATIENCE, SLICE_BYTES, Connection
-from .event_json import RecentPieces
-from .quotas import Quota, Shared
+from .connections import MIN_BYTES_PER_TICK, READ_TIMEOUT_TICKS, SLICE_BYTES, Connection
+from .event_json import PieceCache
+from .quotas import Quota, SharedAllocation
 
 if TYPE_CHECKING:
     from ...config.gateway import GatewayConfig
@@ -31,12 +31,12 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 MEMORY_FACTOR = 4
-FREE_BYTES = 32 << 10  # a call that has no more is never refused for it: the limit on connections bounds these
-SCANS = 16  # of one token at a time
-STALL = 3  # ticks without progress, after which a client counts as stalled
+UNCOUNTED_BYTES = 32 << 10  # a call that has no more is never refused for it: the limit on connections bounds these
+MAX_SCANS_PER_TOKEN = 16  # of one token at a time
+STALL_TICKS = 3  # ticks without progress, after which a client counts as stalled
 TRANSFER_BYTES = 4 * PART_BYTES  # what a raw body holds of a large value, in either direction
 _ENCODING_BYTES = 2 << 20  # a piece of a large value, with its JSON
-ROOM_WAIT_S = 30.0  # longer than a stalled client keeps its room, and shorter than proxies wait
+QUEUE_TIMEOUT_S = 30.0  # longer than a stalled client keeps its room, and shorter than proxies wait
 MAX_JSON_DEPTH = 16
 MAX_WATCHED = 100_000  # owners of all streams of a zone: what one replica takes. A token gets a third in each zone
 _BRACKETS = bytes.maketrans(b"{}", b"[]"), bytes(set(range(256)) - set(b"[]{}"))
@@ -64,7 +64,7 @@ class Limits:
         self.streams = Quota("open streams", connections // 2, connections * 3 // 8)
         watched = MAX_WATCHED // max(config.count, 1)
         self.watched = Quota("watched owners", watched, watched // 3)
-        self.scans = Quota("scans in progress", 4 * SCANS, SCANS)
+        self.scans = Quota("scans in progress", 4 * MAX_SCANS_PER_TOKEN, MAX_SCANS_PER_TOKEN)
         eighth = config.max_queued_mb << 17
         self.bytes = Quota("bytes of bodies in flight", 8 * eighth, 4 * eighth)
         self.reading = Quota("bytes of reads in progress", 6 * eighth, 4 * eighth)
@@ -72,27 +72,27 @@ class Limits:
         self.large = Quota("bytes of large values", 12 * eighth, 10 * eighth)  # by default, the largest batch fits
         self.connection_bytes = 4 * eighth
         # A token's long bodies wait here for each other, rather than fail half way. It takes nothing from others.
-        self.announced = Quota("bytes of large values", sys.maxsize, 10 * eighth)
-        self.recent_pieces = RecentPieces()
+        self.uploads = Quota("bytes of large values", sys.maxsize, 10 * eighth)
+        self.piece_cache = PieceCache()
         self.is_draining = False
         self._rate = config.token_requests_per_s
-        self._paid_at: dict[Hashable, float] = {}  # when each token's bucket is full again
+        self._full_at: dict[Hashable, float] = {}  # when each token's bucket is full again
 
-    def count(self, token: Hashable, now: float) -> None:
+    def check_rate(self, token: Hashable, now: float) -> None:
         """Count a request against its token's rate."""
-        paid_at = max(self._paid_at.get(token, now), now)
-        if (early_s := paid_at - now - (1 - 1 / self._rate)) > 1e-6:
+        full_at = max(self._full_at.get(token, now), now)
+        if (early_s := full_at - now - (1 - 1 / self._rate)) > 1e-6:
             raise RateLimited(f"a token may send {self._rate} requests a second to a gateway", retry_after_s=early_s)
-        self._paid_at[token] = paid_at + 1 / self._rate
+        self._full_at[token] = full_at + 1 / self._rate
 
     def forget_idle(self, now: float) -> None:
-        self._paid_at = {token: at for token, at in self._paid_at.items() if at > now}
+        self._full_at = {token: at for token, at in self._full_at.items() if at > now}
 
     def tick(self) -> None:
-        for quota in (self.calls, self.streams, self.watched, self.bytes, self.restarts, self.large, self.announced):
+        for quota in (self.calls, self.streams, self.watched, self.bytes, self.restarts, self.large, self.uploads):
             quota.tick()  # not the reads in progress: only the store can end them
         self.forget_idle(time.monotonic())
-        self.recent_pieces.clear()
+        self.piece_cache.clear()
 
 
 class Call:
@@ -102,8 +102,18 @@ class Call:
     """
 
     __slots__ = (
-        *("_body_limit", "_cors", "_quotas", "_received", "_refusal", "_waiting", "account", "connection", "family"),
-        *("is_receiving", "is_sending", "kept", "limits", "request", "route", "stream", "task"),
+        *(
+            "_body_limit",
+            "_cors",
+            "_quotas",
+            "_received",
+            "_eviction_reason",
+            "_waiting",
+            "account",
+            "connection",
+            "family",
+        ),
+        *("is_receiving", "is_sending", "reserved", "limits", "request", "route", "stream", "task"),
     )
 
     def __init__(self, request: web.BaseRequest, limits: Limits, cors: Mapping[str, str]) -> None:
@@ -115,22 +125,22 @@ class Call:
         self.stream: web.StreamResponse | None = None
         self.task: asyncio.Task[object] | None = None  # of a stream, until it is told to end
         self.is_receiving = self.is_sending = False
-        self.kept = 0  # what it has of `limits.bytes` for its body and its result
+        self.reserved = 0  # what it has of `limits.bytes` for its body and its result
         self.connection = connection = cast("Connection", request.protocol)
-        connection.call, connection.patience = self, PATIENCE
+        connection.call, connection.ticks_left = self, READ_TIMEOUT_TICKS
         self._cors = cors
         self._body_limit = self._received = 0
         self._quotas = {limits.calls}  # those of which it may hold something
         self._waiting: asyncio.Task[object] | None = None  # while it waits for its body, or for room
-        self._refusal = ""  # why it was evicted
+        self._eviction_reason = ""  # why it was evicted
 
     async def admit(self, rights: Rights) -> None:
         """Count the request for a valid token."""
         self.family, self.account = rights.family, rights.account
-        self.limits.count(self.account, time.monotonic())
-        if not self.limits.calls.try_take(self, 1):
-            await self.hold(self.limits.calls, 1)
-        if not self.connection.occupy():
+        self.limits.check_rate(self.account, time.monotonic())
+        if not self.limits.calls.try_acquire(self, 1):
+            await self.acquire(self.limits.calls, 1)
+        if not self.connection.pin():
             raise Unavailable("the connection was closed")
 
     def expect_body(self, limit: int) -> None:
@@ -157,7 +167,7 @@ class Call:
             self.is_receiving = False
         self._received += len(piece)
         self._check_size(self._received)
-        connection.patience = min(PATIENCE, connection.patience + len(piece) / BYTES_PER_TICK)
+        connection.ticks_left = min(READ_TIMEOUT_TICKS, connection.ticks_left + len(piece) / MIN_BYTES_PER_TICK)
         return piece
 
     def _check_size(self, size: int) -> None:
@@ -174,74 +184,74 @@ class Call:
 
     # ------------------------------------------------------------ room
 
-    def take(self, quota: Quota, amount: int) -> None:
+    def acquire_nowait(self, quota: Quota, amount: int) -> None:
         """Take more of a quota, without waiting."""
         self._begin_to_use(quota)
-        quota.take(self, amount)
+        quota.acquire_nowait(self, amount)
 
-    async def hold(self, quota: Quota, amount: int) -> None:
+    async def acquire(self, quota: Quota, amount: int) -> None:
         """Take more of a quota. If the store is at work for those who have too much of it, wait for that."""
         try:
-            self.take(quota, amount)
+            self.acquire_nowait(quota, amount)
             return
         except Unavailable:
-            if not quota.is_owed(self, amount):
+            if not quota.is_below_fair_share(self, amount):
                 raise
-        await self.wait_for(quota, amount, ROOM_WAIT_S)
+        await self.acquire_queued(quota, amount, QUEUE_TIMEOUT_S)
 
-    async def wait_for(self, quota: Quota, amount: int, timeout_s: float | None, key: Hashable = None) -> None:
+    async def acquire_queued(self, quota: Quota, amount: int, timeout_s: float | None, key: Hashable = None) -> None:
         """Take more of a quota, in turn: see `Quota.wait`."""
         self._begin_to_use(quota)
-        if key is not None or not quota.try_take(self, amount):
+        if key is not None or not quota.try_acquire(self, amount):
             await self._unless_evicted(quota.wait(self, amount, timeout_s, key))
 
-    async def keep(self, size: int) -> None:
+    async def reserve(self, size: int) -> None:
         """Hold at least so many bytes for body and result."""
-        if size > FREE_BYTES and size > self.kept:
-            await self.hold(self.limits.bytes, size - self.kept)
-            self.kept = size
+        if size > UNCOUNTED_BYTES and size > self.reserved:
+            await self.acquire(self.limits.bytes, size - self.reserved)
+            self.reserved = size
 
-    def keep_only(self, size: int) -> None:
+    def set_reserved(self, size: int) -> None:
         """Hold just so many bytes for body and result, without waiting."""
-        if size > self.kept:
-            self.take(self.limits.bytes, size - self.kept)
+        if size > self.reserved:
+            self.acquire_nowait(self.limits.bytes, size - self.reserved)
         else:
-            self.limits.bytes.give(self, self.kept - size)
-        self.kept = size
+            self.limits.bytes.release_part(self, self.reserved - size)
+        self.reserved = size
 
-    def share(self, key: Hashable, content: Any, size: int) -> Shared:
+    def share(self, key: Hashable, content: Any, size: int) -> SharedAllocation:
         """Hold bytes for something that others may `join`."""
-        self.take(self.limits.bytes, size)
+        self.acquire_nowait(self.limits.bytes, size)
         return self.limits.bytes.offer(self, key, content, size)
 
-    async def announce(self, size: int) -> None:
+    async def admit_upload(self, size: int) -> None:
         """Wait until the token's other long bodies leave room for this one."""
-        await self.wait_for(self.limits.announced, size, ROOM_WAIT_S)
+        await self.acquire_queued(self.limits.uploads, size, QUEUE_TIMEOUT_S)
 
-    async def hold_large(self, size: int) -> None:
+    async def reserve_large(self, size: int) -> None:
         """Hold more bytes for large values. A call that has some does not queue: two could wait for each other."""
         if self in self.limits.large.held:
-            await self.hold(self.limits.large, size)
+            await self.acquire(self.limits.large, size)
         else:
-            await self.wait_for(self.limits.large, size, ROOM_WAIT_S)
+            await self.acquire_queued(self.limits.large, size, QUEUE_TIMEOUT_S)
 
-    async def hold_values(self, size: int) -> None:
+    async def reserve_large_json(self, size: int) -> None:
         """Hold more bytes for large values that are sent as JSON."""
-        await self.hold_large(size if self in self.limits.large.held else size + _ENCODING_BYTES)
+        await self.reserve_large(size if self in self.limits.large.held else size + _ENCODING_BYTES)
 
     def release_large(self) -> None:
         self.limits.large.release(self)
 
     def release(self) -> None:
         """Give back everything."""
-        self.kept = 0
+        self.reserved = 0
         for quota in self._quotas:
             quota.release(self)
 
     def _begin_to_use(self, quota: Quota) -> None:
         self._quotas.add(quota)
-        if self._refusal:
-            raise RateLimited(self._refusal, retry_after_s=1.0)
+        if self._eviction_reason:
+            raise RateLimited(self._eviction_reason, retry_after_s=1.0)
 
     # ------------------------------------------------------------ giving way
 
@@ -253,7 +263,7 @@ class Call:
     @property
     def is_stalled(self) -> bool:
         """Whether its client has neither sent nor read for a while."""
-        return self.connection.patience < PATIENCE - STALL and (self.is_sending or self.is_receiving)
+        return self.connection.ticks_left < READ_TIMEOUT_TICKS - STALL_TICKS and (self.is_sending or self.is_receiving)
 
     @property
     def is_behind(self) -> bool:
@@ -262,8 +272,8 @@ class Call:
 
     def evict(self, error: Unavailable) -> None:
         """End the call, and give back everything. It gets the error, unless its response has begun."""
-        if not self._refusal:
-            self._refusal = error.message
+        if not self._eviction_reason:
+            self._eviction_reason = error.message
             if self.stream is not None:
                 self.end_stream()
             elif self.is_sending:
@@ -283,24 +293,24 @@ class Call:
         try:
             return await waiting
         except asyncio.CancelledError:
-            if not self._refusal or self.stream is not None or task is None or task.uncancel():
+            if not self._eviction_reason or self.stream is not None or task is None or task.uncancel():
                 raise
         finally:
             self._waiting = None
-        raise RateLimited(self._refusal, retry_after_s=1.0)
+        raise RateLimited(self._eviction_reason, retry_after_s=1.0)
 
     # ------------------------------------------------------------ streams
 
     async def reserve_stream(self, owners: int) -> None:
         """Count a stream, before anything is spent on it."""
-        await self.hold(self.limits.streams, 1)
-        await self.hold(self.limits.watched, owners)
+        await self.acquire(self.limits.streams, 1)
+        await self.acquire(self.limits.watched, owners)
         self._quotas |= {self.limits.bytes, self.limits.large}  # it may join what others hold
 
     async def open_stream(self, headers: Mapping[str, str]) -> web.StreamResponse:
         """Send the headers of a stream. The task is cancelled when the client goes or the gateway drains."""
-        if self.limits.is_draining or not self.connection.connected or self._refusal:
-            raise Unavailable(self._refusal or "the gateway is stopping: connect again", retry_after_s=1.0)
+        if self.limits.is_draining or not self.connection.connected or self._eviction_reason:
+            raise Unavailable(self._eviction_reason or "the gateway is stopping: connect again", retry_after_s=1.0)
         self.limits.calls.release(self)
         self.stream, self.task = web.StreamResponse(headers={**headers, **self._cors}), asyncio.current_task()
         self.is_sending = True

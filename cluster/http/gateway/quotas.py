@@ -16,7 +16,7 @@ from typing import Any, Protocol
 from ...errors import Unavailable
 from ..schema.errors import RateLimited
 
-ROTATE_AFTER = 10  # ticks that a queue stands still before an account that has nothing takes room from its equals
+STARVATION_TICKS = 10  # ticks that a queue stands still before an account that has nothing takes room from its equals
 _TRIES_PER_TICK = 16
 
 
@@ -39,7 +39,7 @@ class Holder(Protocol):
     def evict(self, error: Unavailable) -> None: ...
 
 
-class Shared:
+class SharedAllocation:
     """Something that several requests use and that counts once: for its `payer`, and in the end for the slowest."""
 
     __slots__ = ("content", "key", "payer", "size", "users")
@@ -61,27 +61,27 @@ class Quota:
         self.held: dict[Holder, int] = {}
         self._accounts: dict[Hashable, int] = {}
         self._families: dict[Hashable, int] = {}
-        self._shared: dict[Hashable, Shared] = {}
-        self._uses: dict[Holder, set[Shared]] = {}
+        self._shared: dict[Hashable, SharedAllocation] = {}
+        self._uses: dict[Holder, set[SharedAllocation]] = {}
         self._queue: OrderedDict[Hashable, OrderedDict[Hashable, _Waiters]] = OrderedDict()  # by family and account
-        self._still = 0  # ticks since the queue has moved
+        self._blocked_ticks = 0  # ticks since the queue has moved
         self._next: set[asyncio.Future[None]] = set()  # the first of each account, at the last tick
         self._is_evicting = False
 
     @property
-    def is_awaited(self) -> bool:
+    def has_waiters(self) -> bool:
         return bool(self._queue)
 
-    def has_to_spare(self, holder: Holder, amount: int) -> bool:
+    def has_headroom(self, holder: Holder, amount: int) -> bool:
         """Return whether half of the room would stay free: the rule for what could also be fetched later."""
         account = self._accounts.get(holder.account, 0)
         return 2 * (self.used + amount) <= self._total and 2 * (account + amount) <= self._share
 
-    def is_owed(self, holder: Holder, amount: int) -> bool:
+    def is_below_fair_share(self, holder: Holder, amount: int) -> bool:
         """Return whether others would still have more if a holder got this amount."""
-        return not self._exceeds_share(holder, amount) and bool(self._richer(holder, amount))
+        return not self._exceeds_share(holder, amount) and bool(self._larger_users(holder, amount))
 
-    def try_take(self, holder: Holder, amount: int) -> bool:
+    def try_acquire(self, holder: Holder, amount: int) -> bool:
         """Take an amount if it is free, and nobody waits."""
         account = self._accounts.get(holder.account, 0) + amount
         if account > self._share or self.used + amount > self._total or self._queue:
@@ -89,9 +89,9 @@ class Quota:
         self.add(holder, amount)
         return True
 
-    def take(self, holder: Holder, amount: int) -> None:
+    def acquire_nowait(self, holder: Holder, amount: int) -> None:
         """Take an amount now, from others if need be. Raises RateLimited beyond the share, or else Unavailable."""
-        if self.try_take(holder, amount):
+        if self.try_acquire(holder, amount):
             return
         try:
             if not self._make_room(holder, amount, amount):
@@ -112,7 +112,7 @@ class Quota:
             if now := families.pop(holder.family, 0) + amount:
                 families[holder.family] = now
 
-    def give(self, holder: Holder, amount: int) -> None:
+    def release_part(self, holder: Holder, amount: int) -> None:
         """Give back an amount, unless an eviction has done that."""
         self.add(holder, -min(amount, self.held.get(holder, 0)))
         self._grant()
@@ -144,7 +144,7 @@ class Quota:
 
     # ------------------------------------------------------------ what several use
 
-    def join(self, holder: Holder, key: Hashable) -> Shared | None:
+    def join(self, holder: Holder, key: Hashable) -> SharedAllocation | None:
         """Use what is shared under a key, if there is any, until `leave` or `release`."""
         shared = self._shared.get(key)
         if shared is not None:
@@ -152,19 +152,19 @@ class Quota:
             self._uses.setdefault(holder, set()).add(shared)
         return shared
 
-    def offer(self, holder: Holder, key: Hashable, content: Any, size: int) -> Shared:
+    def offer(self, holder: Holder, key: Hashable, content: Any, size: int) -> SharedAllocation:
         """Share something under a new key, and use it. The holder has taken its `size`."""
-        shared = self._shared[key] = Shared(key, content, size, holder)
+        shared = self._shared[key] = SharedAllocation(key, content, size, holder)
         self.join(holder, key)
         return shared
 
-    def leave(self, holder: Holder, shared: Shared) -> None:
+    def leave(self, holder: Holder, shared: SharedAllocation) -> None:
         if holder in shared.users:
             self._uses[holder].remove(shared)
             self._remove_user(shared, holder)
             self._grant()
 
-    def _remove_user(self, shared: Shared, holder: Holder) -> None:
+    def _remove_user(self, shared: SharedAllocation, holder: Holder) -> None:
         del shared.users[holder]
         if shared.payer is holder:
             self.add(holder, -shared.size)
@@ -182,16 +182,16 @@ class Quota:
         try:
             while not self._fits(holder, amount):
                 if not (
-                    self._evict_own(holder, amount)
-                    or self._evict_richer(holder, amount, claim)
-                    or self._evict_later(holder)
+                    self._evict_own_slow(holder, amount)
+                    or self._evict_larger_users(holder, amount, claim)
+                    or self._evict_shorter_upload(holder)
                 ):
                     return False
             return True
         finally:
             self._is_evicting = False
 
-    def _evict_own(self, holder: Holder, amount: int) -> bool:
+    def _evict_own_slow(self, holder: Holder, amount: int) -> bool:
         """Many browsers may have one token: those that don't read give way to the others."""
         held, wanted = self.held, self.held.get(holder, 0) + amount
         own = [one for one in held if one.account == holder.account and one is not holder]
@@ -201,24 +201,24 @@ class Quota:
                 self._evict(one)
         return bool(slow)
 
-    def _evict_richer(self, holder: Holder, amount: int, claim: int) -> bool:
+    def _evict_larger_users(self, holder: Holder, amount: int, claim: int) -> bool:
         if self._exceeds_share(holder, amount):
             return False
-        richer = [one for one in self._richer(holder, claim) if one.is_evictable]
-        richer.sort(key=self._rank)
-        for one in reversed(richer):
+        candidates = [one for one in self._larger_users(holder, claim) if one.is_evictable]
+        candidates.sort(key=self._eviction_priority)
+        for one in reversed(candidates):
             if self._fits(holder, amount):
                 break
             if self._has_more(one, holder, claim):
                 self._evict(one)
-        return bool(richer)
+        return bool(candidates)
 
-    def _rank(self, one: Holder) -> tuple[int, int, bool, int]:
+    def _eviction_priority(self, one: Holder) -> tuple[int, int, bool, int]:
         """The highest goes first. Of an account's bodies that is the shortest, or none would ever be complete."""
         held = -self.held[one] if one.is_receiving else self.held[one]
         return self._families[one.family], self._accounts[one.account], one.is_stalled, held
 
-    def _evict_later(self, holder: Holder) -> bool:
+    def _evict_shorter_upload(self, holder: Holder) -> bool:
         """Evict a body of the holder's own account that has not come as far."""
         held, own = self.held, self.held.get(holder, 0)
         later = [one for one in held if one.account == holder.account and one.is_receiving and held[one] < own]
@@ -230,7 +230,7 @@ class Quota:
         message = f"the gateway is short of {self._what}, and this request had to give way to others"
         holder.evict(RateLimited(message, retry_after_s=1.0))
 
-    def _richer(self, holder: Holder, claim: int) -> list[Holder]:
+    def _larger_users(self, holder: Holder, claim: int) -> list[Holder]:
         return [one for one in self.held if self._has_more(one, holder, claim)]
 
     def _has_more(self, one: Holder, holder: Holder, claim: int) -> bool:
@@ -241,7 +241,7 @@ class Quota:
     # ------------------------------------------------------------ waiting
 
     async def wait(self, holder: Holder, amount: int, timeout_s: float | None, key: Hashable = None) -> None:
-        """Take an amount when its turn has come. Raises the error of `take` if there is no room after `timeout_s`.
+        """Take an amount when its turn has come. Raises the error of `acquire_nowait` if there is no room after `timeout_s`.
 
         Families take turns, and so do the accounts of each; small amounts can't starve a large one. With a `key`, the
         amount is shared, without content. The caller releases the holder in the end, also if this is cancelled.
@@ -263,12 +263,12 @@ class Quota:
 
     def tick(self) -> None:
         """Make room for those who were next at the last tick, too. Not sooner: most holders are done in a moment."""
-        self._still = self._still + 1 if self._queue else 0
+        self._blocked_ticks = self._blocked_ticks + 1 if self._queue else 0
         firsts = [next(iter(waiters.items())) for accounts in self._queue.values() for waiters in accounts.values()]
         firsts.sort(key=lambda one: (self._families.get(one[0].family, 0), self._accounts.get(one[0].account, 0)))
         overdue, self._next = self._next, {granted for _, (_, _, granted) in firsts}
         for holder, (amount, key, granted) in firsts[:_TRIES_PER_TICK]:
-            is_starving = self._still >= ROTATE_AFTER and holder.account not in self._accounts
+            is_starving = self._blocked_ticks >= STARVATION_TICKS and holder.account not in self._accounts
             if granted.done() or granted not in overdue:
                 continue
             if key in self._shared or self._make_room(holder, amount, 0 if is_starving else amount):
@@ -295,7 +295,7 @@ class Quota:
         self._queue[holder.family].move_to_end(holder.account)
         self._dequeue(holder)
         if not granted.done():
-            self._still = 0
+            self._blocked_ticks = 0
             granted.set_result(None)
             if self.join(holder, key) is None:
                 self.add(holder, amount)

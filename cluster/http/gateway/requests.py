@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from ...client.table import AsyncTable
     from .limits import Call
     from .rights import Rights, Verb
-    from .verdicts import Verdicts
+    from .token_cache import TokenCache
 
 _has_stray_percent = re.compile(r"%(?![0-9A-Fa-f]{2})").search
 ETAG_PATTERN = r'^(?:(?:W/)?"([0-9]{1,19})"|([0-9]{1,19}))$'  # proxies that compress add the W/
@@ -80,7 +80,7 @@ class Request:
         "table",
         "table_name",
         "timestamp",
-        "verdicts",
+        "token_cache",
         "warnings",
     )
     query: Any
@@ -92,15 +92,15 @@ class Request:
     if_version: int | None
     key: IdempotencyKey | None
 
-    def __init__(self, call: Call, route: Route, store: AsyncStore, verdicts: Verdicts, rights: Rights) -> None:
+    def __init__(self, call: Call, route: Route, store: AsyncStore, token_cache: TokenCache, rights: Rights) -> None:
         self.call = call
         self.route = route
         self.store = store
-        self.verdicts = verdicts
+        self.token_cache = token_cache
         self.rights = rights
         self.warnings: list[types.WriteWarning] = []
 
-    def allowed(self, owners: Sequence[bytes]) -> Sequence[bytes]:
+    def require_owners(self, owners: Sequence[bytes]) -> Sequence[bytes]:
         """Return the owners that a query or body names. Raises Forbidden unless the token is for all of them."""
         assert self.route.verb is not None
         self.rights.require(self.table_name, self.route.verb, owners)

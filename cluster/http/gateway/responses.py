@@ -13,18 +13,18 @@ from ...errors import TimeTierError, Unauthorized, Unavailable, WriteManyError
 from ..schema.errors import BadRange, WrongMethod, code_of, problem_of
 from ..schema.large_json import Document
 
-_INERT = {"X-Content-Type-Options": "nosniff", "Cache-Control": "no-store"}
-_JSON = {"Content-Type": "application/json", **_INERT}
+_SAFETY_HEADERS = {"X-Content-Type-Options": "nosniff", "Cache-Control": "no-store"}
+_JSON = {"Content-Type": "application/json", **_SAFETY_HEADERS}
 VALUE_HEADERS = {
     "Accept-Ranges": "bytes",
     "Content-Type": "application/octet-stream",
     "Content-Disposition": "attachment",
     "Content-Security-Policy": "sandbox",
-    **_INERT,
+    **_SAFETY_HEADERS,
 }
 
 
-class PiecewiseResponse(web.StreamResponse):
+class StreamedResponse(web.StreamResponse):
     """A response whose body is made while it is sent. If `pieces` raises an error, the connection is cut.
 
     `length`: of the body, if that is known. `held_bytes`: what it keeps in memory, apart from large values.
@@ -45,7 +45,7 @@ class PiecewiseResponse(web.StreamResponse):
         self.content_length = length
 
 
-async def one_by_one(pieces: Iterable[bytes]) -> AsyncGenerator[bytes, None]:
+async def yield_cooperatively(pieces: Iterable[bytes]) -> AsyncGenerator[bytes, None]:
     """Yield pieces, and let other tasks run between them: sending to a fast reader never waits."""
     for piece in pieces:
         yield piece
@@ -76,4 +76,4 @@ def _json(content: object, status: int, headers: dict[str, str]) -> web.StreamRe
     if not document.values:
         return web.Response(status=status, body=document.frame, headers=headers)
     held_bytes = 3 * len(document.frame)  # whole, in parts, and the part that is being sent
-    return PiecewiseResponse(one_by_one(document.pieces()), status, headers, held_bytes=held_bytes)
+    return StreamedResponse(yield_cooperatively(document.pieces()), status, headers, held_bytes=held_bytes)

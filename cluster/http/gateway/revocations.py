@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from ...client.types import Item
 
 MAX_ROWS = 100_000  # each gateway that serves the parent's users has them in memory
-KEPT_S = MAX_TOKEN_LIFE_S + 3_600
+RETENTION_S = MAX_TOKEN_LIFE_S + 3_600
 _SEGMENT_ROWS, _SEGMENT_S = 1_000, 3_600
 _PAGE = 1_000
 _CLOSED = 1 << 62  # a floor above all versions
@@ -106,7 +106,7 @@ class Revocations:
     async def _trim(self) -> None:
         rows, last = sum(len(segment.subjects) for segment in self._segments), None
         for segment in self._segments:
-            if rows < MAX_ROWS and segment.last_s > time.time() - KEPT_S:
+            if rows < MAX_ROWS and segment.last_s > time.time() - RETENTION_S:
                 break
             rows, last = rows - len(segment.subjects), segment
         if last is not None:

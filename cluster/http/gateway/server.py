@@ -17,7 +17,7 @@ from . import connections
 from .api import Api
 from .connections import Listener, allowed_connections
 from .limits import Call, Limits
-from .responses import PiecewiseResponse, error_response, one_by_one
+from .responses import StreamedResponse, error_response, yield_cooperatively
 from .routes import ROUTES
 from .tls import Certificate
 
@@ -57,8 +57,10 @@ class Gateway:
         """Listen at `port`, or the configured one, and return it. Raises OSError; ConfigError for the certificate."""
         host, certificate = self._config.host, Certificate(self._config)
         address = host, self._config.port if port is None else port
-        idle, room = self._config.idle_timeout_s, self._limits.connection_bytes
-        self._listener = Listener(web.Server(self._handle), address, self._max_connections, certificate, idle, room)
+        idle_ticks, buffer_budget = self._config.idle_timeout_s, self._limits.connection_bytes
+        self._listener = Listener(
+            web.Server(self._handle), address, self._max_connections, certificate, idle_ticks, buffer_budget
+        )
         self._ticker = asyncio.create_task(self._keep_ticking())
         host = f"[{host}]" if ":" in host else host
         self.url = f"{'https' if certificate.context else 'http'}://{host}:{self._listener.port}"
@@ -75,12 +77,12 @@ class Gateway:
                     if (call := connection.call) is not None and call.stream is not None:
                         call.end_stream()
                     elif call is None and not connection.head_bytes and rounds > _GRACE_ROUNDS:
-                        connection.cut(socket.SHUT_RD)
+                        connection.shutdown_socket(socket.SHUT_RD)
                 rounds += 1
                 await asyncio.sleep(_ROUND_S)
             self._ticker.cancel()
             for connection in listener.connections:  # their calls end with the store
-                connection.cut()
+                connection.shutdown_socket()
                 connection.force_close()
         await self.api.close()
 
@@ -88,7 +90,7 @@ class Gateway:
         """Return gauges and counters as JSON values. `seconds` leaves out streams."""
         return {
             "connections": len(self._listener.connections),
-            "refused_connections": self._listener.displaced,
+            "refused_connections": self._listener.evicted,
             "streams": self._limits.streams.used,
             "in_flight": self._limits.calls.used,
             "queued_bytes": self._limits.bytes.used + self._limits.large.used + self._limits.restarts.used,
@@ -103,12 +105,12 @@ class Gateway:
             response = await self._respond(call, cors)
             body: bytes = getattr(response, "body", None) or b""
             if (size := len(body)) > _PIECE_BYTES:
-                pieces = one_by_one([body])
-                response = PiecewiseResponse(pieces, response.status, response.headers, length=size, held_bytes=size)
+                pieces = yield_cooperatively([body])
+                response = StreamedResponse(pieces, response.status, response.headers, length=size, held_bytes=size)
                 size = 0
-            if type(response) is PiecewiseResponse and response.held_bytes > _PIECE_BYTES:
+            if type(response) is StreamedResponse and response.held_bytes > _PIECE_BYTES:
                 try:
-                    call.keep_only(response.held_bytes)
+                    call.set_reserved(response.held_bytes)
                 except Unavailable as error:  # rarely for a write, which holds room for its result from the start
                     lost = OutcomeUnknown(f"there is no room for the result of the write: {error.message}")
                     response = error_response(error if call.route in _READS else lost)
@@ -119,7 +121,7 @@ class Gateway:
                     response.headers.update(cors)
             if self._limits.is_draining or not request.content.is_eof():  # the rest of the body may never be sent
                 response.force_close()
-            if type(response) is PiecewiseResponse:
+            if type(response) is StreamedResponse:
                 await _send_in_pieces(call, response)
             return response
         finally:
@@ -158,7 +160,7 @@ class Gateway:
         self._listener.certificate.refresh()
 
 
-async def _send_in_pieces(call: Call, response: PiecewiseResponse) -> None:
+async def _send_in_pieces(call: Call, response: StreamedResponse) -> None:
     call.is_sending = True
     async with contextlib.aclosing(response.pieces):
         try:
@@ -170,4 +172,4 @@ async def _send_in_pieces(call: Call, response: PiecewiseResponse) -> None:
             if isinstance(error, Corrupt):
                 _log.error("a download was cut off: %s", error.message)
             response.force_close()
-            call.connection.cut()
+            call.connection.shutdown_socket()

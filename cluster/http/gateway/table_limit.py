@@ -25,8 +25,8 @@ if TYPE_CHECKING:
 
 # This owner has the bucket of the tokens in any cluster, so writes depend on no further storage group.
 TABLE, OWNER = b"_timetier", b"tables-97686"
-RESERVED_S = 60.0  # a name stays reserved so long without data: its first write may be under way
-FRESH_S = 5.0  # older copies of the reservations and of the list of tables are read again
+RESERVATION_GRACE_S = 60.0  # a name stays reserved so long without data: its first write may be under way
+CACHE_TTL_S = 5.0  # older copies of the reservations and of the list of tables are read again
 _PAGE = 1_000
 
 
@@ -51,7 +51,7 @@ class TableLimit:
         if name not in self._reserved:
             async with self._lock:
                 await self._reserve(name, now)
-        elif now - self._read_at > FRESH_S and (self._renewal is None or self._renewal.done()):
+        elif now - self._read_at > CACHE_TTL_S and (self._renewal is None or self._renewal.done()):
             self._renewal = asyncio.create_task(self._renew())
 
     async def close(self) -> None:
@@ -70,7 +70,7 @@ class TableLimit:
         while name not in self._reserved:
             # While a storage group is away, the reservations alone still bound the number.
             with contextlib.suppress(Unavailable):
-                await self._list_since(asked_at - FRESH_S)
+                await self._list_since(asked_at - CACHE_TTL_S)
             if not self._has_room(name):
                 await self._list_since(asked_at)
             if not self._has_room(name):
@@ -93,7 +93,7 @@ class TableLimit:
     def _unused(self) -> list[str]:
         """Return names that had been reserved for long when a listing found no data, as many as a write can remove."""
         view = self._store.view
-        old = view.wall_s() - (view.now() - self._listed_at) - RESERVED_S
+        old = view.wall_s() - (view.now() - self._listed_at) - RESERVATION_GRACE_S
         unused = [name for name, since in self._reserved.items() if since < old and name not in self._with_data]
         return unused[: MAX_BATCH_ITEMS - 1]
 

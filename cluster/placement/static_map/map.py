@@ -34,7 +34,7 @@ _MAGIC = b"TTIERMAP"
 _HEADER = struct.Struct("<8sIIII")
 _CHECKSUM_BYTES = 16
 _BODY_AT = _HEADER.size + _CHECKSUM_BYTES
-_KEPT_LOOKUPS = 4
+_CACHED_LOOKUPS = 4
 
 
 def check_buckets(buckets: int) -> int:
@@ -104,7 +104,7 @@ class StaticMap:
         end = self._ends[groups - 1]
         owners[self._moved[:end]] = self._moved_to[:end]  # the last move of a bucket counts
         owners.flags.writeable = False
-        if len(self._lookups) >= _KEPT_LOOKUPS:
+        if len(self._lookups) >= _CACHED_LOOKUPS:
             self._lookups = {}
         self._lookups[groups] = owners
         return owners

@@ -44,7 +44,7 @@ Rows = dict[tuple[bytes, int], bytes]
 @pytest.fixture(autouse=True)
 def _patient(monkeypatch: pytest.MonkeyPatch) -> None:
     """On a slow machine, too, the first request decides who reads, and no node repeats a GET."""
-    monkeypatch.setattr(guarded, "_LATE_S", 300.0)
+    monkeypatch.setattr(guarded, "_HEDGE_AFTER_S", 300.0)
     monkeypatch.setattr(direct_reads, "TRIAL_WAIT_S", 300.0)
 
 

@@ -28,6 +28,6 @@ async def serve(folder: Path, config: Config) -> None:
 
 
 if __name__ == "__main__":
-    limits.STALL = quotas.ROTATE_AFTER = 0  # tests need not wait long for stalled clients to give way
+    limits.STALL_TICKS = quotas.STARVATION_TICKS = 0  # tests need not wait long for stalled clients to give way
     with asyncio.Runner(loop_factory=new_event_loop) as runner:
         runner.run(serve(Path(sys.argv[1]), Config.of_running_cluster(sys.argv[2])))

@@ -143,7 +143,7 @@ def test_a_write_in_doubt_is_not_split(narrow: Table, monkeypatch: pytest.Monkey
     async def lose_the_first(client: Any, method: str, path: str, result: Any, headers: Any, *rest: Any) -> Any:
         if (key := headers.get("Idempotency-Key")) and key not in keys:
             keys.add(key)
-            raise remote_gateway._Lost("no response", retry_after_s=0.0)
+            raise remote_gateway._ResponseLost("no response", retry_after_s=0.0)
         return await attempt(client, method, path, result, headers, *rest)
 
     monkeypatch.setattr(remote_gateway.GatewayClient, "attempt", lose_the_first)

@@ -89,7 +89,7 @@ class _Handler(BaseHTTPRequestHandler):
 @pytest.fixture
 def proxy(gateway: ServedGateway, monkeypatch: pytest.MonkeyPatch) -> Iterator[Proxy]:
     monkeypatch.setattr(remote_store, "REFRESH_S", 1e6)
-    monkeypatch.setattr(remote_gateway, "RETRY_S", TIMEOUT_S)
+    monkeypatch.setattr(remote_gateway, "RETRY_TIMEOUT_S", TIMEOUT_S)
     with Proxy(gateway) as server:
         threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
         yield server
@@ -292,7 +292,7 @@ def test_only_a_write_that_cannot_have_arrived_is_refused(
 
 def test_retries_end(proxy: Proxy, proxied: timetier.Table, monkeypatch: pytest.MonkeyPatch) -> None:
     proxy.faults = [(False, 502)] * 100
-    monkeypatch.setattr(remote_gateway, "RETRY_S", 0.0)
+    monkeypatch.setattr(remote_gateway, "RETRY_TIMEOUT_S", 0.0)
     with pytest.raises(OutcomeUnknown):
         proxied.store.drop_table("t")
     assert proxy.keys[0]
@@ -305,17 +305,17 @@ def test_retries_end(proxy: Proxy, proxied: timetier.Table, monkeypatch: pytest.
 def test_a_client_waits_as_told_and_outlives_its_gateway(
     gateway: ServedGateway, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(remote_gateway, "RETRY_S", TIMEOUT_S)
+    monkeypatch.setattr(remote_gateway, "RETRY_TIMEOUT_S", TIMEOUT_S)
     with gateway_of(gateway.tiers, token_requests_per_s=5) as first:
         store = timetier.connect(first.url, token=first.token)
         table = store.table("t")
         assert [table.append("limited", b"").version for _ in range(8)] == list(range(1, 9))
     with store:
         assert store.run(asyncio.sleep(0, True))  # a turn of its loop, in which it sees the connection's end
-        monkeypatch.setattr(remote_gateway, "RETRY_S", 0.1)
+        monkeypatch.setattr(remote_gateway, "RETRY_TIMEOUT_S", 0.1)
         with pytest.raises(Unavailable, match="can't be reached"):
             table.append("limited", b"")
-        monkeypatch.setattr(remote_gateway, "RETRY_S", TIMEOUT_S)
+        monkeypatch.setattr(remote_gateway, "RETRY_TIMEOUT_S", TIMEOUT_S)
         with gateway_of(gateway.tiers, port=first.port):
             assert table.append("limited", b"").version == 9
 
@@ -347,6 +347,6 @@ def test_a_write_waits_out_an_overload_of_the_store(
     async def overloaded(requests: Any, key: Any) -> Any:
         return [refusals.pop()] if refusals else await write_all(requests)
 
-    monkeypatch.setattr(remote_gateway, "RETRY_S", TIMEOUT_S)
+    monkeypatch.setattr(remote_gateway, "RETRY_TIMEOUT_S", TIMEOUT_S)
     monkeypatch.setattr(gateway.store, "write_all", overloaded)
     assert (table.append_many([("overload", b"")])[0].version, refusals) == (1, [])

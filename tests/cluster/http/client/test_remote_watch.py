@@ -16,7 +16,7 @@ from servers.gateway import ServedGateway, gateway_of, serve_gateway
 from support.waiting import TIMEOUT_S, until, wait_for
 from timetier import Corrupt, Forbidden, InvalidRequest, Store, Unauthorized, Unavailable
 from timetier.cluster.client import watch
-from timetier.cluster.http.client import abandonment
+from timetier.cluster.http.client import cancellation
 from timetier.cluster.http.client import watch as remote_watch
 from timetier.cluster.http.gateway.tokens import revoke_token
 from timetier.cluster.http.schema import events
@@ -124,7 +124,7 @@ def test_a_watch_waits_for_a_gateway_but_does_not_begin_without_one(gateway: Ser
 def test_a_silent_connection_is_replaced(
     gateway: ServedGateway, store: Store, owner: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(remote_watch, "SILENCE_S", 0.5)
+    monkeypatch.setattr(remote_watch, "READ_TIMEOUT_S", 0.5)
     with store.table("t").watch(owner) as changes, ThreadPoolExecutor(1) as pool:
         first = set(gateway.server._listener.connections)
         step = pool.submit(next, changes)
@@ -166,7 +166,7 @@ def test_a_cancelled_step_loses_nothing_and_a_dropped_watch_ends(
 def test_a_cancelled_loop_ends_its_stream_and_can_go_on(
     gateway: ServedGateway, owner: str, is_busy: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(abandonment, "GRACE_S", 0.01)
+    monkeypatch.setattr(cancellation, "GRACE_S", 0.01)
 
     async def main() -> None:
         async with await timetier.connect_async(gateway.url, token=gateway.token) as store:
@@ -194,7 +194,7 @@ def test_a_cancelled_loop_ends_its_stream_and_can_go_on(
 def test_a_reader_that_polls_with_pauses_gets_its_change(
     gateway: ServedGateway, owner: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(abandonment, "GRACE_S", 0.001)
+    monkeypatch.setattr(cancellation, "GRACE_S", 0.001)
     gateway.tiers.table().append(owner, b"found")
 
     async def poll() -> bytes:

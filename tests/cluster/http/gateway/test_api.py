@@ -15,7 +15,7 @@ from timetier.cluster.client.store import AsyncStore
 from timetier.cluster.client.table import AsyncTable
 from timetier.cluster.errors import Corrupt, OutcomeUnknown, ProtocolError, Unavailable
 from timetier.cluster.http.gateway import handlers
-from timetier.cluster.http.gateway.limits import SCANS
+from timetier.cluster.http.gateway.limits import MAX_SCANS_PER_TOKEN
 from timetier.cluster.keys import MAX_TIMESTAMP, MIN_TIMESTAMP
 from timetier.cluster.placement.topology import TablePolicy
 
@@ -167,13 +167,13 @@ def test_the_slow_reads_of_one_token_leave_room_for_others(
         go_on.set()
 
     monkeypatch.setattr(AsyncTable, "count", slow_count)
-    calls, other = SCANS + 4, gateway.new_token()
+    calls, other = MAX_SCANS_PER_TOKEN + 4, gateway.new_token()
     with ThreadPoolExecutor(calls) as threads:
         replies = [threads.submit(gateway.request, "GET", f"{T}/owners/slow/count") for _ in range(calls)]
         try:
             gateway.tiers.wait_for(lambda: gateway.server.figures()["in_flight"] == calls, "all calls")
             assert gateway.request("GET", f"{T}/owners/{owner}/count", token=other).json == {"count": 3}
-            assert len(began) == SCANS
+            assert len(began) == MAX_SCANS_PER_TOKEN
         finally:
             gateway.run(release())
     assert {reply.result().status for reply in replies} == {200}

@@ -20,7 +20,7 @@ import timetier
 from clusters.storage_cluster import POLICY
 from servers.gateway import Reply, ServedGateway, gateway_of, serve_gateway
 from support.waiting import TIMEOUT_S
-from timetier.cluster.http.gateway import revocations, verdicts
+from timetier.cluster.http.gateway import revocations, token_cache
 from timetier.cluster.http.gateway.derived_tokens import sign, verify
 from timetier.cluster.http.gateway.revocations import Revocations
 from timetier.cluster.http.gateway.rights import VERBS, DerivedRights, Rights
@@ -37,9 +37,9 @@ def gateway(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ServedGateway]
 
 @pytest.fixture(autouse=True)
 def no_stale_verdicts(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each request reads anew. `test_verdicts.py` has the timing."""
-    for name in ("TRUST_S", "RENEW_S", "GAP_S"):
-        monkeypatch.setattr(verdicts, name, 0.0)
+    """Each request reads anew. `test_token_cache.py` has the timing."""
+    for name in ("MAX_AGE_S", "REFRESH_AFTER_S", "MIN_READ_INTERVAL_S"):
+        monkeypatch.setattr(token_cache, name, 0.0)
 
 
 class Parent:
@@ -142,7 +142,7 @@ def test_keys_and_accounts_belong_to_the_subject(gateway: ServedGateway, parent:
     tokens = parent.issue(), parent.issue(expires_in_s=9_000), parent.issue("bo"), Parent(gateway).issue(), parent.token
     key = {"Idempotency-Key": "k"}
     versions = [gateway.request("POST", ITEMS, b"", token=token, headers=key).json["version"] for token in tokens]
-    accounts = [gateway.run(gateway.server.api.verdicts.check(token)).account for token in tokens]
+    accounts = [gateway.run(gateway.server.api.token_cache.check(token)).account for token in tokens]
     for found in (versions, accounts):
         assert found[0] == found[1] and len(set(found)) == 4
 
@@ -202,7 +202,7 @@ def test_a_parent_takes_its_tokens_and_rows_with_it_for_good(gateway: ServedGate
     assert statuses(gateway, used) == [200]
     gateway.run(revoke_token(gateway.store, parent.name))
     assert statuses(gateway, used, unused, Parent(gateway, parent.name).issue()) == [401, 401, 200]
-    assert parent.rows() == 1 and digest_of(parent.token) not in gateway.server.api.verdicts._families
+    assert parent.rows() == 1 and digest_of(parent.token) not in gateway.server.api.token_cache._families
     copy = parent.new_copy()  # of a gateway that still trusts the parent
     gateway.run(copy.catch_up())
     assert copy.has_revoked("x", 0)
@@ -222,7 +222,7 @@ def test_rows_go_by_age_and_no_clock_revives_a_token(
         parent.revoke(subject)
     later = parent.issue()
     with monkeypatch.context() as patch:
-        for module in (revocations, verdicts):
+        for module in (revocations, token_cache):
             patch.setattr(module, "time", SimpleNamespace(time=lambda: time.time() + 3 * 86_400))
         assert "has expired" in gateway.request("GET", "/v1/token", token=later).json["message"]
         parent.revoke("z")
@@ -252,7 +252,7 @@ def test_rows_are_bounded_and_read_once(
         assert parent.rows() <= 12
     assert set(statuses(gateway, *tokens)) == {401} and statuses(gateway, of_another, parent.issue("0")) == [200, 200]
     assert len(read) == len(set(read)) >= 40 and gateway.run(read_version(gateway.store)) == version
-    assert len(gateway.server.api.verdicts._families[digest_of(parent.token)].revocations._revoked_at) <= 12
+    assert len(gateway.server.api.token_cache._families[digest_of(parent.token)].revocations._revoked_at) <= 12
     with gateway_of(gateway.tiers) as second:
         assert set(statuses(second, *tokens)) == {401}
 
@@ -260,11 +260,11 @@ def test_rows_are_bounded_and_read_once(
 def test_tokens_cost_no_row_and_bounded_memory(
     gateway: ServedGateway, parent: Parent, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(verdicts, "VERIFIED_CHARACTERS", 2_000)
+    monkeypatch.setattr(token_cache, "MAX_VERIFIED_CHARACTERS", 2_000)
     version = gateway.run(read_version(gateway.store))
     tokens = [parent.issue(str(number)) for number in range(20)]
     assert set(statuses(gateway, *tokens, *tokens)) == {200}
-    assert sum(map(len, gateway.server.api.verdicts._verified)) <= 2_000
+    assert sum(map(len, gateway.server.api.token_cache._verified)) <= 2_000
     assert parent.rows() == 0 and gateway.run(read_version(gateway.store)) == version
 
 

@@ -25,7 +25,7 @@ def status(gateway: ServedGateway, path: str, method: str = "GET") -> int:
 
 @pytest.mark.long
 def test_ready_only_with_a_majority_and_until_it_drains(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(health, "KEEP_S", 0.0)
+    monkeypatch.setattr(health, "CACHE_TTL_S", 0.0)
     with serve_gateway(tmp_path) as gateway:
         storage = gateway.tiers.tiers.storage
         gateway.run(storage.stop(0))
@@ -61,7 +61,7 @@ def test_a_zone_is_ready_once_its_replica_votes_and_has_caught_up(
         return handle
 
     monkeypatch.setattr(InProcessCluster, "handler_of", with_status)
-    monkeypatch.setattr(health, "KEEP_S", 0.0)
+    monkeypatch.setattr(health, "CACHE_TTL_S", 0.0)
     with serve_gateway(tmp_path) as gateway:
         storage = gateway.tiers.tiers.storage
         gateway.server.api.health.in_own_zone = in_own_zone
@@ -86,7 +86,7 @@ def test_probes_share_one_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
     async def read(store: object) -> None:
         reads.append(store)
 
-    monkeypatch.setattr(health, "KEEP_S", 1e6)
+    monkeypatch.setattr(health, "CACHE_TTL_S", 1e6)
     monkeypatch.setattr(health, "read_version", read)
     with serve_gateway(tmp_path) as gateway:
         assert {status(gateway, "/readyz") for _ in range(10)} == {200}

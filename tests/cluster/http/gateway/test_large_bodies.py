@@ -19,7 +19,7 @@ from timetier.cluster.client.large.collector import Collector
 from timetier.cluster.client.spans import TimelineSpan
 from timetier.cluster.client.transport.write_requests import WriteRequest
 from timetier.cluster.http.gateway import bodies, events, limits
-from timetier.cluster.http.gateway.connections import PATIENCE, Connection
+from timetier.cluster.http.gateway.connections import READ_TIMEOUT_TICKS, Connection
 from timetier.cluster.http.gateway.quotas import Quota
 from timetier.cluster.http.gateway.tokens import revoke_token
 from timetier.cluster.keys import item_key, parts_timeline, timeline_key
@@ -295,19 +295,19 @@ def test_a_stream_that_is_not_read_loses_its_room_only_if_others_wait(
 ) -> None:
     async def is_stalled_after_ticks() -> bool:
         connections = [one for one in gateway.server._listener.connections if one.writing_paused]
-        for _ in range(PATIENCE + 1 if connections else 0):
+        for _ in range(READ_TIMEOUT_TICKS + 1 if connections else 0):
             gateway.server._tick()
-        return any(one.patience < 0 for one in connections)
+        return any(one.ticks_left < 0 for one in connections)
 
     table.put(owner, 1, bytes(3 * MIB))  # six times as much in JSON
-    room = Quota("bytes", 4 * MIB, 4 * MIB)
-    monkeypatch.setattr(gateway.server._limits, "large", room)
-    monkeypatch.setattr(limits, "ROOM_WAIT_S", TIMEOUT_S)
+    quota = Quota("bytes", 4 * MIB, 4 * MIB)
+    monkeypatch.setattr(gateway.server._limits, "large", quota)
+    monkeypatch.setattr(limits, "QUEUE_TIMEOUT_S", TIMEOUT_S)
     with ThreadPoolExecutor() as threads, begun(gateway, "GET", f"{T}/watch?owner={owner}&after=0"):
         until(lambda: gateway.run(is_stalled_after_ticks()))
-        assert gateway.request("GET", "/v1/token").status == 200 and room.used == 3 * MIB
+        assert gateway.request("GET", "/v1/token").status == 200 and quota.used == 3 * MIB
         waiting = threads.submit(gateway.request, "GET", path_of(owner), headers={"Range": "bytes=0-0"})
-        until(lambda: room.is_awaited or waiting.done())
+        until(lambda: quota.has_waiters or waiting.done())
         gateway.run(is_stalled_after_ticks())
         assert waiting.result().status == 206
 
@@ -319,9 +319,9 @@ def test_large_values_wait_for_room_and_small_ones_go_on(
     gateway: ServedGateway, table: Table, owner: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     table.put(owner, 1, A)
-    room = Quota("bytes", 100 * MIB, 4 * MIB)
-    monkeypatch.setattr(gateway.server._limits, "large", room)
-    monkeypatch.setattr(limits, "ROOM_WAIT_S", 0.0)
+    quota = Quota("bytes", 100 * MIB, 4 * MIB)
+    monkeypatch.setattr(gateway.server._limits, "large", quota)
+    monkeypatch.setattr(limits, "QUEUE_TIMEOUT_S", 0.0)
     monkeypatch.setattr(Connection, "tick", lambda _: None)  # the first upload never counts as stalled
     requests: list[tuple[str, str, Any]] = [
         ("GET", path_of(owner), None),
@@ -334,14 +334,14 @@ def test_large_values_wait_for_room_and_small_ones_go_on(
         ("POST", f"{T}/timelines", {"owners": [{"owner": owner}]}),
     ]
     with ThreadPoolExecutor() as threads, begun(gateway, "PUT", path_of(owner), A, Content_Length=str(50 * MIB)) as hog:
-        until(lambda: room.used == 4 * MIB)
+        until(lambda: quota.used == 4 * MIB)
         assert {gateway.request(*request).error for request in requests} == {(429, "rate_limited")}
         assert gateway.request("PUT", path_of(owner) + "0", b"small").status == 200
         assert gateway.request("PUT", path_of(owner), b"small", headers={"If-None-Match": "*"}).status == 412
         assert values([table.get(owner, 1)]) == [A], "another token"
-        monkeypatch.setattr(limits, "ROOM_WAIT_S", TIMEOUT_S)
+        monkeypatch.setattr(limits, "QUEUE_TIMEOUT_S", TIMEOUT_S)
         waiting = threads.submit(gateway.request, "GET", path_of(owner))
-        until(lambda: room.is_awaited)
+        until(lambda: quota.has_waiters)
         hog.close()
         assert waiting.result().body == A
-    until(lambda: not room.used)
+    until(lambda: not quota.used)

@@ -12,7 +12,7 @@ import pytest
 from timetier.cluster.config.model import GatewayConfig
 from timetier.cluster.errors import Unavailable
 from timetier.cluster.http.gateway.limits import MEMORY_FACTOR, Limits
-from timetier.cluster.http.gateway.quotas import ROTATE_AFTER, Quota
+from timetier.cluster.http.gateway.quotas import STARVATION_TICKS, Quota
 from timetier.cluster.http.schema.errors import RateLimited
 from timetier.cluster.replica.queries.watchers import MAX_WATCHED
 
@@ -28,7 +28,7 @@ class Request:
         self.account: Hashable = name
         self._quota = quota
         if amount:
-            quota.take(self, amount)
+            quota.acquire_nowait(self, amount)
 
     def evict(self, error: Unavailable) -> None:
         self.is_evicted = True
@@ -99,7 +99,7 @@ def test_the_body_that_has_come_furthest_is_the_last_to_give_way() -> None:
     bodies = [Request(quota, "a", size) for size in (5, 3, 2)]
     for one in bodies:
         one.is_receiving = True
-    quota.take(bodies[0], 2)
+    quota.acquire_nowait(bodies[0], 2)
     Request(quota, "b", 1)
     assert [one.is_evicted for one in bodies] == [False, True, True]
 
@@ -114,10 +114,10 @@ def test_what_is_shared_counts_once_and_nothing_is_kept_of_those_who_left() -> N
         one, size = random.choice(requests), random.randrange(1, 12)
         with contextlib.suppress(Unavailable):
             if random.random() < 0.2:
-                quota.take(one, size)
+                quota.acquire_nowait(one, size)
                 own[one] += size
             elif (shared := quota.join(one, size)) is None:
-                quota.take(one, size)
+                quota.acquire_nowait(one, size)
                 quota.offer(one, size, None, size)
             elif random.random() < 0.5:
                 quota.leave(one, shared)
@@ -130,50 +130,50 @@ def test_what_is_shared_counts_once_and_nothing_is_kept_of_those_who_left() -> N
 
 def test_room_is_given_in_turn_and_never_lost() -> None:
     async def main() -> None:
-        room = Quota("bytes", 10, 5)
-        holding = Request(room, "a", 3)
-        asked = {Request(room, "a"): 5, Request(room, "a"): 1, Request(room, "b"): 4}
-        first, behind, other = [asyncio.create_task(room.wait(*one, None)) for one in asked.items()]
+        quota = Quota("bytes", 10, 5)
+        holding = Request(quota, "a", 3)
+        asked = {Request(quota, "a"): 5, Request(quota, "a"): 1, Request(quota, "b"): 4}
+        first, behind, other = [asyncio.create_task(quota.wait(*one, None)) for one in asked.items()]
         await other
-        assert room.used == 7, "the small amount would fit, but stays behind the large one of its token"
+        assert quota.used == 7, "the small amount would fit, but stays behind the large one of its token"
         with pytest.raises(Unavailable, match="limit of 10"):
-            await room.wait(Request(room, "c"), 4, 0.0)
+            await quota.wait(Request(quota, "c"), 4, 0.0)
         first.cancel()
         await behind
         for one in (holding, *asked):
-            room.release(one)
-        assert is_empty(room)
+            quota.release(one)
+        assert is_empty(quota)
 
     asyncio.run(main())
 
 
 def test_a_newcomer_does_not_queue_behind_a_crowd() -> None:
-    room, order = Quota("turns", 1, 1), list[Hashable]()
+    quota, order = Quota("turns", 1, 1), list[Hashable]()
 
     async def use(one: Request) -> None:
-        await room.wait(one, 1, None)
+        await quota.wait(one, 1, None)
         order.append(one.family)
         await asyncio.sleep(0)
-        room.release(one)
+        quota.release(one)
 
     async def main() -> None:
-        await asyncio.gather(*[use(Request(room, name)) for name in [*[f"crowd/{at}" for at in range(50)], "new"]])
+        await asyncio.gather(*[use(Request(quota, name)) for name in [*[f"crowd/{at}" for at in range(50)], "new"]])
 
     asyncio.run(main())
     assert order.index("new") == 2
 
 
-@pytest.mark.parametrize(("amount", "ticks"), [(1, 2), (5, ROTATE_AFTER)])
+@pytest.mark.parametrize(("amount", "ticks"), [(1, 2), (5, STARVATION_TICKS)])
 def test_a_queue_that_stands_still_takes_room_but_not_from_calls_at_the_store(amount: int, ticks: int) -> None:
     async def main() -> None:
-        room = Quota("bytes", 10, 5)
-        slow, busy = Request(room, "a", 5), Request(room, "b", 5)
+        quota = Quota("bytes", 10, 5)
+        slow, busy = Request(quota, "a", 5), Request(quota, "b", 5)
         busy.is_evictable = False
-        waiting = asyncio.create_task(room.wait(Request(room, "c"), amount, None))
+        waiting = asyncio.create_task(quota.wait(Request(quota, "c"), amount, None))
         await asyncio.sleep(0)
         for _ in range(ticks):
             assert not slow.is_evicted
-            room.tick()
+            quota.tick()
         assert (slow.is_evicted, busy.is_evicted) == (True, False)
         await waiting
 

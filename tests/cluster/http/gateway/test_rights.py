@@ -16,7 +16,7 @@ import pytest
 from clusters.storage_cluster import POLICY
 from servers.gateway import Reply, ServedGateway, serve_gateway
 from support.waiting import TIMEOUT_S, until
-from timetier.cluster.http.gateway import verdicts
+from timetier.cluster.http.gateway import token_cache
 from timetier.cluster.http.gateway.rights import VERBS
 from timetier.cluster.http.gateway.routes import ROUTES
 from timetier.cluster.http.gateway.tokens import digest_of, revoke_subject, revoke_token
@@ -205,7 +205,7 @@ def test_a_token_reaches_its_tables_owners_and_verbs_and_nothing_else(gateway: S
 
 @pytest.mark.long
 def test_no_route_takes_a_token_that_is_not_valid(gateway: ServedGateway, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(verdicts, "GAP_S", 0.0)
+    monkeypatch.setattr(token_cache, "MIN_READ_INTERVAL_S", 0.0)
     derived = [
         derive(gateway, ALL, name="gone"),
         derive(gateway, ALL, name="kept"),

@@ -25,7 +25,7 @@ from support.waiting import TIMEOUT_S, until
 from timetier.cluster.config.model import GatewayConfig
 from timetier.cluster.errors import ConfigError
 from timetier.cluster.http.gateway import connections, limits
-from timetier.cluster.http.gateway.connections import BYTES_PER_TICK, PATIENCE, allowed_connections
+from timetier.cluster.http.gateway.connections import MIN_BYTES_PER_TICK, READ_TIMEOUT_TICKS, allowed_connections
 from timetier.cluster.http.gateway.tls import server_context
 
 pytestmark = pytest.mark.long
@@ -418,12 +418,12 @@ def test_slow_headers_handshakes_and_idle_connections_end(serve: Serve, tls: boo
     assert [wire.head("GET", TOKEN).reply().status for wire in (slow, idle)] == [200, 200]
     slow.send(b"GET /v1/token HT")
     site.wait_for(1, lambda one: one.head_bytes)
-    site.tick(PATIENCE)
+    site.tick(READ_TIMEOUT_TICKS)
     slow.send(b"T")  # buys no time
     site.wait_for(1, lambda one: one.head_bytes == 17)
     site.tick(1)
     assert (silent.rest(), slow.reply().error) == (b"", (408, "slow_request"))
-    site.tick(IDLE - PATIENCE - 1)
+    site.tick(IDLE - READ_TIMEOUT_TICKS - 1)
     assert idle.head("GET", TOKEN).reply().status == 200
     site.tick(IDLE + 1)
     assert idle.rest() == b""
@@ -438,7 +438,7 @@ def test_the_idle_time_out_is_a_setting_and_takes_no_time_from_headers(serve: Se
     site.tick(seconds)
     wire.send(b"GET /healthz HTTP/1.1\r\n")
     site.wait_for(1, lambda one: one.head_bytes)
-    site.tick(PATIENCE)
+    site.tick(READ_TIMEOUT_TICKS)
     wire.send(b"Host: test\r\n\r\n")
     assert wire.reply().status == 200
     site.tick(seconds + 1)
@@ -474,7 +474,7 @@ def test_the_clock_ticks_by_itself(serve: Serve, monkeypatch: pytest.MonkeyPatch
 
 
 def test_a_body_may_take_long_but_not_trickle(serve: Serve) -> None:
-    site, piece = serve(), b"x" * BYTES_PER_TICK * 11
+    site, piece = serve(), b"x" * MIN_BYTES_PER_TICK * 11
     steady = site.wire().head("POST", items("steady"), f"Content-Length: {len(piece) * 4}")
     slow = site.wire().head("POST", items("trickle"), "Content-Length: 100")
     site.wait_for(2, lambda one: one.call and one.call.is_receiving)
@@ -483,7 +483,7 @@ def test_a_body_may_take_long_but_not_trickle(serve: Serve) -> None:
             slow.send(b"x")
         site.tick(10)
         steady.send(piece)
-        site.wait_for(1, lambda one: one.call and one.patience == PATIENCE)
+        site.wait_for(1, lambda one: one.call and one.ticks_left == READ_TIMEOUT_TICKS)
     steady.send(piece)
     assert (steady.reply().status, slow.reply().error) == (200, (408, "slow_request"))
     assert site.request("GET", items("trickle")).json["version"] == 0
@@ -512,7 +512,7 @@ def test_a_response_is_counted_until_it_is_read_or_its_reader_is_cut_off(serve: 
     reading, stuck = site.wire().head("GET", items(owner)), site.wire().head("GET", items(owner))
     site.wait_for(2, lambda one: one.writing_paused)
     assert site.figures()["queued_bytes"] > 6 * MIB
-    site.tick(PATIENCE)
+    site.tick(READ_TIMEOUT_TICKS)
     assert len(reading.reply().json["items"]) == 3
     until(lambda: site.tick(1)["queued_bytes"] == 0)
     assert len(stuck.rest()) < 3 * MIB

@@ -67,14 +67,14 @@ def test_a_cluster_that_has_more_keeps_them_all(tiers: TiersInThread) -> None:
 
 
 def test_a_dropped_table_makes_room(tiers: TiersInThread, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(table_limit, "RESERVED_S", 1e6)
+    monkeypatch.setattr(table_limit, "RESERVATION_GRACE_S", 1e6)
     with gateway_of(tiers, max_tables=1) as gateway:
         assert write(gateway, "old") == 200
         until(lambda: all(stored(tiers)))
         assert gateway.request("DELETE", "/v1/tables/old").status == 200
         assert write(gateway, "new") == 413
         with monkeypatch.context() as patch:
-            patch.setattr(table_limit, "RESERVED_S", 0.0)
+            patch.setattr(table_limit, "RESERVATION_GRACE_S", 0.0)
             assert write(gateway, "new") == 200
         assert write(gateway, "old") == 413
 

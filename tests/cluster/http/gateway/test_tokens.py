@@ -22,8 +22,8 @@ from timetier.cluster.client.store import AsyncStore
 from timetier.cluster.errors import Forbidden, InvalidRequest, TooLarge, Unauthorized
 from timetier.cluster.http.gateway import scoped, tokens
 from timetier.cluster.http.gateway.rights import VERBS, Rights
+from timetier.cluster.http.gateway.token_cache import TokenCache
 from timetier.cluster.http.gateway.tokens import create_token, read_tokens, revoke_token
-from timetier.cluster.http.gateway.verdicts import Verdicts
 from timetier.cluster.keys import bucket_of, item_key
 from timetier.cluster.replica.queries import owners as owner_lists
 
@@ -50,7 +50,7 @@ async def names(store: AsyncStore) -> list[str]:
 async def works(store: AsyncStore, token: str) -> bool:
     """Return whether a gateway that starts now accepts the token."""
     try:
-        return bool(await Verdicts(store).check(token))
+        return bool(await TokenCache(store).check(token))
     except Unauthorized:
         return False
 

@@ -291,7 +291,7 @@ def test_an_event_is_encoded_once_for_all_viewers(
         return encoded[-1]
 
     monkeypatch.setattr(event_json, "_encode", noted)
-    monkeypatch.setattr(event_json.RecentPieces, "clear", lambda _: None)  # however long the viewers take
+    monkeypatch.setattr(event_json.PieceCache, "clear", lambda _: None)  # however long the viewers take
     viewers = [stream(f"owner={owner}", token=gateway.new_token()) for _ in range(4)]
     gateway.tiers.table().put(owner, NOW, value.encode())
     assert [(next(one).name, next(one).values) for one in viewers] == [("start", [value])] * 4
@@ -304,14 +304,14 @@ def test_a_token_that_ends_within_an_event_drops_it_and_says_why(
 ) -> None:
     writes = count()
 
-    async def confirm(_: object) -> None:
+    async def revalidate(_: object) -> None:
         if next(writes) >= 2:
             raise Unauthorized("the token has expired")
 
     monkeypatch.setattr(events, "HEARTBEAT_S", TIMEOUT_S)
     found = stream(f"owner={owner}")
     next(found)
-    monkeypatch.setattr(gateway.server.api.verdicts, "confirm", confirm)
+    monkeypatch.setattr(gateway.server.api.token_cache, "revalidate", revalidate)
     gateway.tiers.table().put_many([(owner, NOW + at, b"x" * 100_000) for at in range(3)])
     dropped, problem = found
     assert (dropped.name, dropped.id) == ("dropped", None)

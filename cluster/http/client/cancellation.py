@@ -14,10 +14,10 @@ from weakref import WeakKeyDictionary, WeakMethod, WeakSet
 GRACE_S = 1.0
 
 # One callback for each task, however many watches it reads in its life.
-_read_by: WeakKeyDictionary[asyncio.Task[Any], WeakSet[Abandonment]] = WeakKeyDictionary()
+_watchdogs_by_task: WeakKeyDictionary[asyncio.Task[Any], WeakSet[CancellationWatchdog]] = WeakKeyDictionary()
 
 
-class Abandonment:
+class CancellationWatchdog:
     """A context manager around each step. It calls the method `hang_up` if no step follows a cancellation in time."""
 
     def __init__(self, hang_up: Callable[[], None]) -> None:
@@ -28,10 +28,10 @@ class Abandonment:
     def __enter__(self) -> None:
         self._stop_timer()
         if (task := asyncio.current_task()) is not None:  # it may also be cancelled between two steps
-            if task not in _read_by:
-                _read_by[task] = WeakSet()
-                task.add_done_callback(_note_end)
-            _read_by[task].add(self)
+            if task not in _watchdogs_by_task:
+                _watchdogs_by_task[task] = WeakSet()
+                task.add_done_callback(_on_task_done)
+            _watchdogs_by_task[task].add(self)
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         if isinstance(error, asyncio.CancelledError):
@@ -55,7 +55,7 @@ class Abandonment:
             hang_up()
 
 
-def _note_end(task: asyncio.Task[Any]) -> None:
-    for abandonment in _read_by.pop(task):
+def _on_task_done(task: asyncio.Task[Any]) -> None:
+    for watchdog in _watchdogs_by_task.pop(task):
         if task.cancelled():
-            abandonment.start_timer()
+            watchdog.start_timer()

@@ -1,4 +1,4 @@
-"""`Verdicts`: which tokens a gateway accepts at this moment.
+"""`TokenCache`: which tokens a gateway accepts at this moment.
 
 It keeps a copy of all tokens, whose age counts from the start of the read that confirmed it. Once the copy is a second
 old, the next request has it confirmed in the background: by one small read, unless the tokens have changed. A copy that
@@ -31,17 +31,17 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger(__name__)
 
-TRUST_S = 4.0  # users are promised 5
-RENEW_S = 1.0
-GAP_S = 0.05  # between the starts of two reads
+MAX_AGE_S = 4.0  # users are promised 5
+REFRESH_AFTER_S = 1.0
+MIN_READ_INTERVAL_S = 0.05  # between the starts of two reads
 MAX_WAITING = 4_000  # for a read: requests with unknown tokens, and as many with known ones
-VERIFIED_CHARACTERS = 2 << 20  # of the derived tokens whose signatures are remembered: some 6,000
+MAX_VERIFIED_CHARACTERS = 2 << 20  # of the derived tokens whose signatures are remembered: some 6,000
 _REFUSED = "the token is unknown, revoked or expired: `timetier token create` makes one"
 _REVOKED = "the token is unknown or revoked: ask its issuer for a new one"
 _EXPIRED = "the token has expired: ask its issuer for a new one"
 
 
-class _Freshness:
+class _Refresher:
     """The age of a copy of `what`, and the shared calls of `update` that renew it."""
 
     def __init__(self, what: str, update: Callable[[], Awaitable[None]], now: Callable[[], float]) -> None:
@@ -51,13 +51,13 @@ class _Freshness:
         self._as_of = self._began = -math.inf  # start of the last read that succeeded, and of the last read
         self._waiting = {True: 0, False: 0}  # by whether their token is known
         self._is_failing = False
-        self.reading: asyncio.Task[bool] | None = None
+        self.read_task: asyncio.Task[bool] | None = None
 
     async def refresh(self) -> None:
         now = self._now()
-        if now - self._as_of > RENEW_S:
+        if now - self._as_of > REFRESH_AFTER_S:
             self.current_read()
-            await self.read_since(now - TRUST_S, is_known=True)
+            await self.read_since(now - MAX_AGE_S, is_known=True)
 
     async def read_since(self, since: float, *, is_known: bool) -> None:
         """Wait until the copy is confirmed by a read that began after `since`, however long that takes."""
@@ -73,13 +73,13 @@ class _Freshness:
                 raise Unavailable("the token can't be checked, since the store does not answer", retry_after_s=1.0)
 
     def current_read(self) -> asyncio.Task[bool]:
-        if self.reading is None or self.reading.done():
-            self.reading = asyncio.create_task(self._read())
-        return self.reading
+        if self.read_task is None or self.read_task.done():
+            self.read_task = asyncio.create_task(self._read())
+        return self.read_task
 
     async def _read(self) -> bool:
         """Bring the copy up to date. Returns whether that succeeded."""
-        await asyncio.sleep(max(0.0, self._began + GAP_S - self._now()))
+        await asyncio.sleep(max(0.0, self._began + MIN_READ_INTERVAL_S - self._now()))
         self._began = self._now()
         try:
             await self._update()
@@ -94,10 +94,10 @@ class _Freshness:
 
 class _Family(NamedTuple):
     revocations: Revocations
-    freshness: _Freshness
+    refresher: _Refresher
 
 
-class Verdicts:
+class TokenCache:
     """The tokens of the cluster of `store`, for its event loop. It reads nothing while nobody asks."""
 
     def __init__(self, store: AsyncStore, now: Callable[[], float] = time.monotonic) -> None:
@@ -106,35 +106,35 @@ class Verdicts:
         self._known: dict[bytes, Rights] = {}  # by digest
         self._parents: dict[str, Rights] = {}  # those of them that may issue, by name
         self._version = -1
-        self._freshness = _Freshness("the tokens", self._update, now)
+        self._refresher = _Refresher("the tokens", self._update, now)
         self._families: dict[bytes, _Family] = {}  # by the parent's digest
         self._verified: OrderedDict[str, DerivedRights] = OrderedDict()  # oldest first
         self._verified_characters = 0
         self._listeners: dict[Rights, set[Callable[[], object]]] = {}
-        self._telling: asyncio.Task[None] | None = None
+        self._notifier: asyncio.Task[None] | None = None
 
     async def check(self, token: str) -> Rights:
         """Return the rights of a token. Raises Unauthorized, or Unavailable if the tokens can't be read."""
         if not TOKEN.fullmatch(token):
             derived = self._verified.get(token) or await self._verify(token)
-            await self.confirm(derived)
+            await self.revalidate(derived)
             return derived
         digest = digest_of(token)
         if digest in self._known:
-            await self._freshness.refresh()
+            await self._refresher.refresh()
         else:
-            await self._freshness.read_since(self._now(), is_known=False)
+            await self._refresher.read_since(self._now(), is_known=False)
         rights = self._known.get(digest)
         if rights is None or rights.has_expired(time.time()):
             raise Unauthorized(_REFUSED)
         return rights
 
-    async def confirm(self, rights: Rights) -> None:
+    async def revalidate(self, rights: Rights) -> None:
         """Check a token again: after a slow body, before events are sent. Raises like `check`, and rarely waits."""
-        await self._freshness.refresh()
+        await self._refresher.refresh()
         if isinstance(rights, DerivedRights) and rights.family in self._known:
             await self.refresh_revocations(rights)
-        if why := self._why_ended(rights):
+        if why := self._refusal_reason(rights):
             raise Unauthorized(why)
 
     def revocations_of(self, rights: Rights) -> Revocations:
@@ -143,23 +143,23 @@ class Verdicts:
 
     async def refresh_revocations(self, rights: Rights) -> None:
         """Wait until that copy can be trusted. Raises Unavailable."""
-        await self._family(rights).freshness.refresh()
+        await self._family(rights).refresher.refresh()
 
-    def on_end(self, rights: Rights, callback: Callable[[], object]) -> Callable[[], None]:
+    def on_invalidated(self, rights: Rights, callback: Callable[[], object]) -> Callable[[], None]:
         """Call `callback` once, when the token is found revoked or expired. Returns a function that cancels this.
 
-        It is for idle streams, and can't tell while the tokens can't be read: `confirm` guards what is sent.
+        It is for idle streams, and can't tell while the tokens can't be read: `revalidate` guards what is sent.
         """
         callbacks = self._listeners.setdefault(rights, set())
         callbacks.add(callback)
-        if self._telling is None or self._telling.done():
-            self._telling = asyncio.create_task(self._tell_listeners())
+        if self._notifier is None or self._notifier.done():
+            self._notifier = asyncio.create_task(self._notify_listeners())
         return lambda: callbacks.discard(callback)
 
     async def close(self) -> None:
         """End the work in the background. Call it after the last request."""
-        reads = [family.freshness.reading for family in self._families.values()]
-        tasks = [task for task in (self._telling, self._freshness.reading, *reads) if task is not None]
+        reads = [family.refresher.read_task for family in self._families.values()]
+        tasks = [task for task in (self._notifier, self._refresher.read_task, *reads) if task is not None]
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
@@ -169,17 +169,17 @@ class Verdicts:
         if not looks_derived(token):
             raise Unauthorized(_REFUSED if token else "no token: send the header `Authorization: Bearer TOKEN`")
         if (rights := verify(token, self._parents)) is None:  # its parent may be new
-            await self._freshness.read_since(self._now(), is_known=False)
+            await self._refresher.read_since(self._now(), is_known=False)
             if (rights := verify(token, self._parents)) is None:
                 raise Unauthorized(_REVOKED)
         if token not in self._verified:
             self._verified[token] = rights
             self._verified_characters += len(token)
-        while self._verified_characters > VERIFIED_CHARACTERS:
+        while self._verified_characters > MAX_VERIFIED_CHARACTERS:
             self._verified_characters -= len(self._verified.popitem(last=False)[0])
         return rights
 
-    def _why_ended(self, rights: Rights) -> str:
+    def _refusal_reason(self, rights: Rights) -> str:
         """Return why the copies refuse a token; "" if they don't."""
         stored, now_s = self._known.get(rights.family), time.time()
         is_gone = stored is None or stored.has_expired(now_s)
@@ -192,8 +192,8 @@ class Verdicts:
     def _family(self, rights: Rights) -> _Family:
         if rights.family not in self._families:
             revocations = Revocations(self._store, rights.family)
-            freshness = _Freshness(f"the revocations of token {rights.name!r}", revocations.catch_up, self._now)
-            self._families[rights.family] = _Family(revocations, freshness)
+            refresher = _Refresher(f"the revocations of token {rights.name!r}", revocations.catch_up, self._now)
+            self._families[rights.family] = _Family(revocations, refresher)
         return self._families[rights.family]
 
     async def _update(self) -> None:
@@ -201,18 +201,18 @@ class Verdicts:
             self._version, tokens = await read_tokens(self._store)
             self._known = {rights.digest: rights for rights in tokens}
             self._parents = {rights.name: rights for rights in tokens if rights.signing_key}
-        for digest, (_, freshness) in list(self._families.items()):
-            if digest not in self._known and (freshness.reading is None or freshness.reading.done()):
+        for digest, (_, refresher) in list(self._families.items()):
+            if digest not in self._known and (refresher.read_task is None or refresher.read_task.done()):
                 del self._families[digest]
 
-    async def _tell_listeners(self) -> None:
+    async def _notify_listeners(self) -> None:
         while self._listeners:
-            copies = {self._family(rights).freshness for rights in self._listeners if isinstance(rights, DerivedRights)}
-            reads = [freshness.current_read() for freshness in (self._freshness, *copies)]
-            await asyncio.wait(reads, timeout=RENEW_S)  # tokens expire during a slow read, too
+            copies = {self._family(rights).refresher for rights in self._listeners if isinstance(rights, DerivedRights)}
+            reads = [refresher.current_read() for refresher in (self._refresher, *copies)]
+            await asyncio.wait(reads, timeout=REFRESH_AFTER_S)  # tokens expire during a slow read, too
             for rights, callbacks in list(self._listeners.items()):
-                if not callbacks or self._why_ended(rights):
+                if not callbacks or self._refusal_reason(rights):
                     del self._listeners[rights]
                     while callbacks:
                         asyncio.get_running_loop().call_soon(callbacks.pop())
-            await asyncio.sleep(RENEW_S)
+            await asyncio.sleep(REFRESH_AFTER_S)

@@ -1,6 +1,6 @@
 """The table's errors in the terms of HTTP: headers, parameters and routes for Python's arguments and types (*pure*).
 
-`test_wording.py` provokes each of these, and so notices when a message of the table changes.
+`test_error_messages.py` provokes each of these, and so notices when a message of the table changes.
 """
 
 from __future__ import annotations
