@@ -569,6 +569,13 @@ def _checked_json(fields: dict[str, object], kind: type[msgspec.Struct]) -> byte
 
 
 def _policy(policy: types.Policy) -> TablePolicy:
-    spans = int(policy.cold_after), int(policy.window), int(policy.retention)
-    bounds = int(policy.max_ahead), int(policy.max_behind)
-    return TablePolicy(policy.per_second, *spans, policy.keep_last, int(policy.idle_after), *bounds)
+    return TablePolicy(
+        per_second=policy.per_second,
+        cold_after=int(policy.cold_after),
+        window=int(policy.window),
+        retention=int(policy.retention),
+        keep_last=policy.keep_last,
+        idle_after=int(policy.idle_after),
+        max_ahead=int(policy.max_ahead),
+        max_behind=int(policy.max_behind),
+    )

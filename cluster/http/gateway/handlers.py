@@ -50,10 +50,20 @@ async def get_token(request: Request) -> types.TokenFacts:
     rights, topology = request.rights, request.store.view.routing.topology
     policies = {name: results.policy(policy) for name, policy in topology.tables.items() if rights.has_table(name)}
     default = None if topology.default_table is None else results.policy(topology.default_table)
-    facts = rights.name, list(rights.tables), list[str](rights.verbs), rights.expires, topology.cluster_id
-    now_us = time.time_ns() // 1_000
-    owners = *split(rights.owner), *split(rights.prefix)
-    found = types.TokenFacts(*facts, policies, default, now_us, *owners, rights.max_ahead_s, rights.max_behind_s)
+    found = types.TokenFacts(
+        name=rights.name,
+        tables=list(rights.tables),
+        verbs=list(rights.verbs),
+        expires=rights.expires,
+        cluster_id=topology.cluster_id,
+        policies=policies,
+        default_policy=default,
+        now_us=time.time_ns() // 1_000,
+        max_ahead_s=rights.max_ahead_s,
+        max_behind_s=rights.max_behind_s,
+    )
+    found.owner, found.owner_base64 = split(rights.owner)
+    found.prefix, found.prefix_base64 = split(rights.prefix)
     if isinstance(rights, DerivedRights):
         found.subject, found.author_field = rights.subject, rights.author_field or UNSET
         found.owners = [types.Owner(*split(owner)) for owner in rights.owners] or UNSET

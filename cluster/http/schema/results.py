@@ -43,6 +43,13 @@ def appended(found: Any) -> types.Appended:
 
 
 def policy(found: Any) -> types.Policy:
-    cold_after, window, retention = str(found.cold_after), str(found.window), str(found.retention)
-    limits = found.keep_last, str(found.idle_after), str(found.max_ahead), str(found.max_behind)
-    return types.Policy(found.per_second, cold_after, window, retention, *limits)
+    return types.Policy(
+        per_second=found.per_second,
+        cold_after=str(found.cold_after),
+        window=str(found.window),
+        retention=str(found.retention),
+        keep_last=found.keep_last,
+        idle_after=str(found.idle_after),
+        max_ahead=str(found.max_ahead),
+        max_behind=str(found.max_behind),
+    )
