@@ -7,7 +7,7 @@ import msgspec
 from ..keys import item_key, timeline_key
 
 RECORD_KEY = item_key(0, b"run")
-POPPED_SHARE = 0.25  # of `erase_within`, for which a popped item may be kept
+POPPED_SHARE = 0.25  # the fraction of `erase_within` for which a popped item may be kept
 
 # Steps of a round, see `sink/erasure.py`.
 BLOCKS, FILES, REMOVAL, ENDED = "blocks", "files", "removal", "ended"
@@ -16,9 +16,12 @@ BLOCKS, FILES, REMOVAL, ENDED = "blocks", "files", "removal", "ended"
 class ErasureRound(msgspec.Struct, frozen=True):
     """One pass over the cold tier, which erases what was deleted, replaced or had expired before `began_us`.
 
-    `due_us`: when it should have begun. `bucket`: the next one in step `BLOCKS`. `file`: the last one done in step
-    `FILES`. `epoch`: of the run that ended that step. `skipped`: a block that it could not rewrite, and why.
-    `quiet_us`: until then a file from before step `REMOVAL` may still turn up in an object store.
+    - `due_us`: when the round should have begun.
+    - `bucket`: the next bucket to process in step `BLOCKS`.
+    - `file`: the last file processed in step `FILES`.
+    - `epoch`: the epoch of the sink run that finished step `FILES`.
+    - `skipped`: a block that the round could not rewrite, and the reason.
+    - `quiet_us`: until this time, a file written before step `REMOVAL` may still appear in an object store.
     """
 
     began_us: int
@@ -32,10 +35,11 @@ class ErasureRound(msgspec.Struct, frozen=True):
 
 
 class ErasureRounds(msgspec.Struct, frozen=True):
-    """The state of erasure. Times: microseconds since 1970, by the clocks of the runs; 0 for never.
+    """The overall state of erasure. Times are microseconds since 1970 by the sink's clock, or 0 for never.
 
-    No cold file has a value that was deleted, replaced or had expired before `erased_us`. `first_us`: when the first
-    round began. `within_s`: the setting `erase_within` of the last run.
+    - `erased_us`: no cold file has a value that was deleted, replaced or had expired before this time.
+    - `first_us`: when the first round began.
+    - `within_s`: the setting `erase_within` at the last sink run.
     """
 
     erased_us: int = 0
@@ -45,5 +49,5 @@ class ErasureRounds(msgspec.Struct, frozen=True):
 
 
 def run_timeline(buckets: int) -> bytes:
-    """Return the key of the timeline that holds the record, in a cluster with `buckets` buckets."""
+    """Return the key of the timeline that records the sink's runs, in a cluster with `buckets` buckets."""
     return timeline_key(b"_timetier", b"sink", buckets)

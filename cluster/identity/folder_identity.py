@@ -74,9 +74,10 @@ class FolderGone(Refused):
 class Identity:
     """An open data folder. Holds its lock until `close`.
 
-    `cluster_id`, `node`: its owner. `incarnation`, `boot`, `token`, `past`, `learning`: see the module.
-    `formatted`: the Router knows of it. `fresh`: it was formatted by this start.
-    `format`: the newest in which anything may be stored here. Releases that don't know it refuse the folder.
+    - `cluster_id`, `node`: whose data the folder holds.
+    - `incarnation`, `boot`, `token`, `past`, `learning`, `formatted`: see the module's docstring.
+    - `fresh`: the folder was formatted during this start.
+    - `format`: the newest format that data in the folder may have. Releases that don't know it refuse the folder.
     """
 
     _random_bits: Callable[[int], int] = staticmethod(secrets.randbits)
@@ -98,26 +99,26 @@ class Identity:
 
     @property
     def life_number(self) -> int:
-        """Number of this life in its incarnation: it grows with `boot`, and differs from that of any copy."""
+        """Identifies this start in its incarnation. It grows with `boot`, and differs between copies of a folder."""
         return self.boot << TOKEN_BITS | self.token
 
     @property
     def cluster_version(self) -> int:
-        """The cluster version that has brought the folder's format."""
+        """The cluster version that introduced the folder's format."""
         return max(since for since, number in FORMATS.numbers.items() if number <= self.format)
 
     def begin_life(self) -> None:
-        """Begin the next life, durably. Raises OSError."""
+        """Durably record a new start of the node. Raises OSError."""
         with self._change():
             self._next_life()
 
     def lose_data(self) -> None:
-        """Mark the folder's contents durably as lost, for all later lives too. Raises OSError."""
+        """Durably record that the folder's data is lost, so that later starts ignore it too. Raises OSError."""
         with self._change():
             self.incarnation, self.learning = 0, True
 
     def begin_incarnation(self, incarnation: int) -> None:
-        """Begin the first life of a new incarnation that no peer has seen, durably, as a learner. Raises OSError."""
+        """Durably start a new incarnation as a learner. No peer may have seen its number before. Raises OSError."""
         with self._change():
             self.incarnation, self.boot, self.learning = incarnation, 0, True
             self._next_life()
@@ -133,7 +134,7 @@ class Identity:
             self.formatted = True
 
     def raise_format(self, cluster_version: int) -> None:
-        """Give the folder the format of this cluster version durably, unless it has a later one. Raises OSError."""
+        """Durably upgrade the folder's format to that of `cluster_version`. Never downgrades. Raises OSError."""
         if FORMATS.at(cluster_version) > self.format:
             with self._change():
                 self.format = FORMATS.at(cluster_version)
@@ -151,10 +152,9 @@ class Identity:
 
     @contextmanager
     def _change(self) -> Iterator[None]:
-        """Make the changes of the block durable. An OSError undoes them, in memory and on disk.
+        """Persist the changes made in the `with` block. On OSError, roll them back.
 
-        A life that never began would otherwise take the place of a real one in `past`, by which the peers recognize
-        this folder.
+        Without the rollback, failed starts would push real ones out of `past`, which peers use to recognize the folder.
         """
         with self._changing:
             before = self._fields()
@@ -187,11 +187,13 @@ def has_identity(folder: Path) -> bool:
 
 
 def open_identity(folder: Path, cluster_id: str, node: str, *, may_format: bool, may_learn: bool = False) -> Identity:
-    """Open the data folder of `node` for one life: increment its boot number durably.
+    """Open and lock the data folder of `node`, and durably increment its boot number.
 
-    An empty or missing folder is formatted (incarnation 1, boot 1) if `may_format`; else, if `may_learn`, it becomes
-    that of a learner (incarnation 0). Raises FolderLocked while another process has it open, Refused if the folder
-    is not usable for this node, FolderGone if it is removed meanwhile, OSError if the disk fails.
+    With `may_format`, an empty or missing folder is formatted (incarnation 1, boot 1). Otherwise, with `may_learn`, it
+    is set up for a learner (incarnation 0).
+
+    Raises FolderLocked if another process has the folder open, FolderGone if the folder is removed meanwhile, Refused
+    if this node must not use it, and OSError if the disk fails.
     """
     if not (may_format or may_learn) and not has_identity(folder) and _is_empty(folder):
         raise Refused(

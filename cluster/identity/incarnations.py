@@ -2,7 +2,8 @@
 
 A replica that lost its data comes back under a new incarnation, after every other voter has recorded that durably. Its
 old process may still run somewhere and respond to readers. So a response counts as a vote only if no other response has
-named a later incarnation of its sender: any majority that includes the old one has a voter that knows of the new one.
+named a later incarnation of its sender. This is enough, because any majority that includes the old process also
+includes a voter that knows the new incarnation.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ class Incarnations:
         self._greatest: dict[str, int] = {}
 
     def is_current(self, node: str, seen: Sequence[int]) -> bool:
-        """Record a response of `node` with the incarnations it has seen, by replica. Return whether it may count."""
+        """Record the incarnations that `node` has `seen`, by replica. Return whether its response counts as a vote."""
         if not seen or self._last_accepted.get(node) == seen:
             return True
         prefix, _, number = node.rpartition("-")
@@ -53,7 +54,7 @@ class Incarnations:
 
 
 def current(responses: Mapping[str, R]) -> dict[str, R]:
-    """Return those of some responses, by node, that may count as votes."""
+    """Filter responses, keyed by node, down to those that count as votes."""
     known = Incarnations()
     for node, one in responses.items():
         known.is_current(node, one.incarnations)

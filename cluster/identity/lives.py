@@ -1,7 +1,7 @@
 """Order and encoding of the lives of a replica (*pure*).
 
-A life is (replica, incarnation, boot): an incarnation begins with an empty folder, a boot with a start of the process
-(`identity.py`).
+A *life* is one run of a replica's process, identified by (replica, incarnation, boot). The incarnation changes when the
+replica starts with an empty folder, and the boot changes at every start. See `folder_identity.py`.
 """
 
 from __future__ import annotations
@@ -10,18 +10,18 @@ from collections.abc import Sequence
 
 from ..messages import Life, PeerBatch
 
-PAST_LIVES = 64  # number of earlier lives that a folder lists; see `identity.py`
+PAST_LIVES = 64  # how many earlier lives a folder remembers
 
 
 def follows(batch: PeerBatch, known: Life) -> bool:
-    """Return whether a batch is from the known life of its sender, or from a later one of the same folder."""
+    """Return whether a batch comes from the sender's `known` life or a successor, and not from a stale folder copy."""
     if batch.life <= known:
         return batch.life == known
     return batch.life[1] > known[1] or is_earlier_boot(known[2], batch.past)
 
 
 def is_earlier_boot(boot: int, past: Sequence[int]) -> bool:
-    """Return whether `boot` is in `past`, the last lives of a folder; True also if it is too old to be listed."""
+    """Return whether `boot` is among a folder's earlier boots, `past`, or too old to be still listed there."""
     return boot in past or (len(past) >= PAST_LIVES and boot < past[0])
 
 

@@ -2,12 +2,12 @@
 
 | file | subject |
 |---|---|
-| `address.py` | how a place in a store is named (pure) |
-| `client.py`, `aws_credentials.py` | the client that all of them use: server, certificates, credentials |
-| `failures.py` | its errors in plain words |
-| `store.py`, `cloud.py` | what the cold tier needs of a store (pure), and its implementation |
-| `guarded.py` | what a node puts around that: counters, limits, repetitions, health |
-| `probe.py` | tries the rights |
+| `address.py` | object store URLs (pure) |
+| `client.py`, `aws_credentials.py` | client set-up: endpoint, certificates, credentials |
+| `failures.py` | classifies the client's errors |
+| `store.py`, `cloud.py` | the interface that the cold tier uses (pure), and its implementation |
+| `guarded.py` | concurrency limits, hedged requests, circuit breaker, metrics |
+| `probe.py` | checks the permissions |
 | `markers.py` | the objects that name the owner of a prefix |
 | `files.py`, `upload.py` | objects as files, for backups, export and load |
 """

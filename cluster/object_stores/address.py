@@ -1,6 +1,6 @@
-"""A place in an object store: `s3://BUCKET/PATH?endpoint=URL&region=NAME`, `gs://...`, `az://...` (*pure*).
+"""Parses object store URLs: `s3://BUCKET/PATH?endpoint=URL&region=NAME`, `gs://...`, `az://...` (*pure*).
 
-pyarrow's way to write it is understood as well. Errors never quote a value, which may hold credentials.
+pyarrow's URL options are accepted too. Errors never quote an option's value, which may contain credentials.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from ..cold_placement import server_of
 
 _SCHEMES = {"s3": "s3", "gs": "gs", "gcs": "gs", "az": "az"}
 _BUCKET = re.compile(r"[A-Za-z0-9$][\w.-]*", re.ASCII)
-# They tune pyarrow's client, or concern the creation of buckets.
+# Accepted for compatibility. These options only tune pyarrow's client, or concern the creation of buckets.
 _IGNORED_OPTIONS = {
     "s3": {"allow_bucket_creation", "allow_bucket_deletion", "allow_delayed_open", "smart_defaults"},
     "gs": {"location", "project_id", "retry_limit_seconds"},
@@ -22,9 +22,9 @@ _IGNORED_OPTIONS = {
 
 @dataclass(frozen=True)
 class StoreAddress:
-    """What an address says. What it leaves empty comes from the environment.
+    """A parsed object store URL. Settings that are left empty come from the environment.
 
-    `keys`: id and secret of an access key. `authorities`: files of trusted certificates, or folders of such.
+    `keys` is the id and secret of an access key. `authorities` lists files or folders of trusted CA certificates.
     """
 
     scheme: str
@@ -44,7 +44,7 @@ class StoreAddress:
 
 
 def parse_address(uri: str) -> StoreAddress | None:
-    """Return the parts of an address; None if its scheme is none of an object store. Raises ValueError."""
+    """Parse a URL. Return None if its scheme does not belong to an object store. Raises ValueError."""
     written_scheme, mark, rest = uri.partition("://")
     scheme = _SCHEMES.get(written_scheme)
     if not mark or scheme is None:

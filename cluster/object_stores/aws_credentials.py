@@ -1,4 +1,4 @@
-"""The sources of AWS's credentials and settings that obstore does not know: profiles, and some kinds of container."""
+"""AWS credential sources that obstore does not support: profiles, and some container endpoints."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
-# Variables by which obstore finds credentials itself. They come first.
+# If any of these variables is set, obstore finds the credentials itself, and they take precedence over the profile.
 _SOURCES = (
     "AWS_ACCESS_KEY_ID",
     "AWS_WEB_IDENTITY_TOKEN_FILE",
@@ -26,7 +26,7 @@ _CONTAINER_URI = "AWS_CONTAINER_CREDENTIALS_FULL_URI"
 _CONTAINER_HOSTS = ("localhost", "169.254.170.2", "169.254.170.23", "fd00:ec2::23")  # the agents of ECS and EKS
 _CREDENTIALS_TTL = timedelta(
     minutes=6
-)  # obstore asks again five minutes before the end: so keys may change while a node runs
+)  # Credentials are refreshed five minutes before they expire, so a running node picks up rotated keys within a minute
 _CONTAINER_TIMEOUT_S = 5.0
 _PROGRAM_TIMEOUT_S = 60.0
 _BAD_ANSWER = (OSError, ValueError, LookupError, TypeError)
@@ -39,18 +39,21 @@ SOURCE_FAILURES = (_CONTAINER_FAILED, _CONTAINER_UNSAFE, _PROGRAM_FAILED, _SSO_F
 
 
 class NoAwsKeys(Exception):
-    """A source has no keys. Only its text gets through obstore. `why`: one of `SOURCE_FAILURES`."""
+    """A credential source failed. `why` is one of `SOURCE_FAILURES`.
+
+    obstore passes on only the text of an exception, so the text includes the class name.
+    """
 
     def __init__(self, why: str = "") -> None:
         super().__init__(f"{type(self).__name__} {why}")
 
 
 def aws_options(keys: tuple[str, str] | None = None) -> dict[str, Any]:
-    """Return the arguments of `S3Store` for credentials and region. `keys`: id and secret, which come before all."""
+    """Return the credential and region arguments for `S3Store`. `keys` (id and secret) overrides all other sources."""
     profile, options = _profile(), dict[str, Any]()
     if "region" in profile and not os.environ.get("AWS_REGION") and not os.environ.get("AWS_DEFAULT_REGION"):
         options["region"] = profile["region"]
-    if keys is not None:  # as plain options they would be joined with the environment's session token
+    if keys is not None:  # use a provider, or obstore would combine the keys with the environment's session token
         given = {"access_key_id": keys[0], "secret_access_key": keys[1], "token": None, "expires_at": None}
         return options | {"credential_provider": lambda: given}
     return options if any(map(os.environ.get, _SOURCES)) else options | _source(profile)
@@ -67,8 +70,11 @@ def ca_bundle() -> str:
 
 
 def _source(profile: dict[str, str]) -> dict[str, Any]:
-    """Without a source obstore takes the machine's role: never in place of one that the user has named."""
-    if os.environ.get(_CONTAINER_URI):  # obstore heeds it only together with a token file
+    """Return the options for the credential source that the user has configured.
+
+    Without a source, obstore falls back to the machine's role. That must never happen if the user has named a source.
+    """
+    if os.environ.get(_CONTAINER_URI):  # obstore supports this variable only together with a token file
         has_file = os.environ.get("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE")
         return {} if has_file else {"credential_provider": _from_container}
     if "aws_access_key_id" in profile:
@@ -90,7 +96,8 @@ def _from_container() -> dict[str, Any]:
         if url.scheme != "https" and not (url.scheme == "http" and _is_local_agent(url.hostname or "")):
             raise NoAwsKeys(_CONTAINER_UNSAFE)
         token = os.environ.get("AWS_CONTAINER_AUTHORIZATION_TOKEN")
-        kind = HTTPSConnection if url.scheme == "https" else HTTPConnection  # no proxy or redirection gets the token
+        # These classes ignore proxies and redirects, which could leak the token.
+        kind = HTTPSConnection if url.scheme == "https" else HTTPConnection
         with closing(kind(url.netloc, timeout=_CONTAINER_TIMEOUT_S)) as connection:
             path = f"{url.path or '/'}?{url.query}".removesuffix("?")
             connection.request("GET", path, headers={"Authorization": token} if token else {})
@@ -144,7 +151,7 @@ def _profile() -> dict[str, str]:
         ("AWS_SHARED_CREDENTIALS_FILE", "~/.aws/credentials", name),
     ):
         parser = configparser.RawConfigParser(strict=False)
-        with suppress(configparser.Error, ValueError, RuntimeError):  # their texts quote the file's lines
+        with suppress(configparser.Error, ValueError, RuntimeError):  # these errors may quote secrets from the file
             parser.read(Path(os.environ.get(variable) or file).expanduser())
             found.update(parser.items(section))
     return found

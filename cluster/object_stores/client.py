@@ -1,6 +1,6 @@
 """Sets up the client of an object store: server, certificates and credentials.
 
-That is obstore, which is imported late: it does not survive a fork.
+The client library is obstore. It is imported lazily, because it is not fork-safe.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ _VARIABLES = {"s3": "AWS_", "gs": "GOOGLE_", "az": "AZURE_"}
 
 
 def endpoint_of(address: StoreAddress) -> str:
-    """Return the server that an address names, or for S3 the environment; "" for the cloud's."""
+    """Return the endpoint from the address or, for S3, from the environment. Return "" for the provider's default."""
     if address.endpoint or address.scheme != "s3":
         return address.endpoint
     names = ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT")
@@ -28,9 +28,9 @@ def endpoint_of(address: StoreAddress) -> str:
 
 
 def new_client(address: StoreAddress, *, retries: int, read_timeout_s: float | None = None) -> Any:
-    """Return obstore's store of the objects below an address. Sends no request. Raises ConfigError.
+    """Return an obstore client for the objects below an address. Sends no request. Raises ConfigError.
 
-    `read_timeout_s`: how long a request may go without a byte of the answer; None if the caller has a time-out.
+    `read_timeout_s` limits the wait for each byte of a response. Pass None if the caller has its own time-out.
     """
     if find_spec("obstore") is None:
         raise ConfigError("object stores need the package obstore, which `pip install timetier` installs")
@@ -56,11 +56,11 @@ def new_client(address: StoreAddress, *, retries: int, read_timeout_s: float | N
     if endpoint:
         options["base_url" if scheme == "gs" else "endpoint"] = endpoint
         if scheme == "s3":
-            options["aws_endpoint_url_s3"] = endpoint  # else the variable of this name would win
+            options["aws_endpoint_url_s3"] = endpoint  # otherwise AWS_ENDPOINT_URL_S3 would override the address
     kinds: dict[str, Any] = {"s3": S3Store, "gs": GCSStore, "az": AzureStore}
     try:
         return kinds[scheme](address.bucket, prefix=address.path or None, **options)
-    except Exception:  # not chained: it may quote credentials
+    except Exception:  # don't chain the error, which may quote credentials
         variables = _VARIABLES[scheme]
     names = ", ".join(sorted(name for name in os.environ if name.startswith(variables))) or "none"
     needed = "; AZURE_STORAGE_ACCOUNT_NAME is needed" if scheme == "az" else ""
@@ -71,7 +71,7 @@ def new_client(address: StoreAddress, *, retries: int, read_timeout_s: float | N
 
 
 def _certificates(address: StoreAddress) -> str:
-    """Return the authorities that are trusted beside those of the system, as PEM. Raises ConfigError."""
+    """Return the CA certificates to trust in addition to the system's, as PEM. Raises ConfigError."""
     places, source = address.authorities, "the address"
     if not places and address.scheme == "s3" and (bundle := ca_bundle()):
         places, source = (bundle,), "AWS_CA_BUNDLE or the profile's ca_bundle"

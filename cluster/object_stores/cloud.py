@@ -1,4 +1,4 @@
-"""The `ObjectStore` of the cold tier in a cloud."""
+"""Implements the cold tier's `ObjectStore` for S3, Google Cloud Storage and Azure."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from .client import new_client
 from .failures import diagnose
 from .store import LIST_PAGE, NoSuchKey, ObjectInfo, ObjectPart, ObjectStore, Trouble, store_error
 
-TIMEOUT_S = 10.0  # of a request, plus the time for its bytes
+TIMEOUT_S = 10.0  # per request; the transfer time at the rate below is added
 _SLOWEST_BYTES_PER_S = 1 << 20
 
 T = TypeVar("T")
@@ -30,7 +30,7 @@ def open_store(url: str, endpoint: str = "", region: str = "") -> ObjectStore:
     bucket, _, path = place.partition("/")
     if scheme not in ("s3", "gs", "az"):
         raise ConfigError("the URL of an object store begins with s3://, gs:// or az://")
-    # Callers decide what is repeated: the library's ten retries would multiply theirs, and no counter would see them.
+    # Retries are left to the callers. The library's ten retries would multiply theirs, and be missing from the metrics.
     return _CloudStore(url, lambda: new_client(StoreAddress(scheme, bucket, path, endpoint, region), retries=0))
 
 
@@ -57,7 +57,7 @@ class _CloudStore:
             return ObjectPart(b"", (await self._request("get", lambda: self._store.head_async(key)))["size"])
 
     async def put(self, key: str, data: bytes | memoryview) -> None:
-        # Not in parts: an upload that breaks off would leave them in the bucket, invisible, paid for and not erased.
+        # Avoid multipart uploads. An interrupted one leaves hidden parts behind, which cost money and escape erasure.
         await self._request("put", lambda: self._store.put_async(key, data, use_multipart=False), len(data))
 
     async def list(self, folder: str, after: str = "", limit: int = LIST_PAGE) -> builtins.list[ObjectInfo]:
@@ -96,7 +96,10 @@ class _CloudStore:
         raise failure
 
     async def _with_current_keys(self, kind: str, send: Callable[[], Awaitable[T]]) -> T:
-        """Send once more after a refusal if the profile has changed: the client keeps its keys for a minute."""
+        """Send a request. If it is denied and the AWS profile has changed, retry once with a new client.
+
+        The old client would keep using its cached keys for up to a minute.
+        """
         used = self._store
         try:
             return await send()

@@ -1,7 +1,7 @@
-"""Says in plain words why a request of obstore has failed.
+"""Classifies obstore's errors and describes them in plain words.
 
-Its errors may quote signed URLs and whatever the server has echoed. So they are never chained, and of their text only
-the HTTP status, the error's code and the name of a right are passed on.
+The original errors may quote signed URLs or anything that the server echoed, so they are never chained. Only the HTTP
+status, the error code and the name of a missing permission are taken from their text.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ _CLOCK = re.compile(r"RequestTimeTooSkewed|Request date header too (old|far)|Dat
 _KMS_RIGHT = re.compile(r"\bkms:[A-Z][A-Za-z]{2,48}\b")
 _NO_RIGHT = ("AccessDenied", "AuthorizationPermissionMismatch")
 _NO_RIGHT_IN_AZURES_BATCH = "not authorized to perform this operation using this permission"
-# Refusals that granting the right would not end, by what the servers say.
+# Refusals that granting a permission would not fix, keyed by a phrase in the server's response.
 _WHY_REFUSED = {
     "service control policy": "a service control policy forbids it",
     "resource control policy": "a resource control policy forbids it",
@@ -56,7 +56,11 @@ _WHY_REFUSED = {
 
 
 class Diagnosis(NamedTuple):
-    """`what`: goes on from "the object store". `status`: of HTTP, or 0. `is_missing`: the bucket has no such key."""
+    """Why a request failed.
+
+    `what` completes the sentence "the object store ...". `status` is the HTTP status, or 0 if there is none.
+    `is_missing` means that the bucket exists but the key does not.
+    """
 
     trouble: Trouble
     what: str

@@ -1,7 +1,7 @@
 """The objects of a bucket as files, for backups, export and load. All calls block, and raise OSError.
 
-`BucketFiles` has those methods of a file system of pyarrow that these use, so that they treat all places alike. Its
-paths are `BUCKET/KEY`.
+`BucketFiles` implements the part of pyarrow's file system interface that these jobs use, so they can treat buckets and
+local folders alike. Its paths have the form `BUCKET/KEY`.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from .upload import PART_BYTES, upload_in_parts
 
 _RETRIES = 5
 _READ_TIMEOUT_S = 60.0
-_UPLOAD_READ_TIMEOUT_S = 900.0  # a server says nothing while it receives
+_UPLOAD_READ_TIMEOUT_S = 900.0  # a server sends nothing until it has received the upload
 _SMALL_BYTES = 256 << 10
 
 T = TypeVar("T")
@@ -40,8 +40,9 @@ T = TypeVar("T")
 def open_files(uri: str, known: Sequence[ObjectPrefix] = ()) -> tuple[Any, str]:
     """Return the file system of a URI or an absolute path, and the path in it.
 
-    `known`: stores whose server is meant if the URI has only a bucket and a path.
-    Raises ValueError, OSError, ArrowException; their texts may quote the URI.
+    If the URI has only a bucket and a path, the endpoint and region come from a matching store in `known`.
+
+    Raises ValueError, OSError or ArrowException. Their messages may quote the URI.
     """
     address = parse_address(uri)
     if address is None or (address.scheme == "gs" and _needs_googles_client(uri)):
@@ -51,7 +52,7 @@ def open_files(uri: str, known: Sequence[ObjectPrefix] = ()) -> tuple[Any, str]:
 
 
 def _needs_googles_client(uri: str) -> bool:
-    """Return whether only pyarrow's client will do: obstore has neither the JSON API nor federated credentials."""
+    """Return whether pyarrow's GCS client is needed. obstore lacks the JSON API and federated credentials."""
     if "endpoint_override=" in uri or os.environ.get("CLOUD_STORAGE_EMULATOR_ENDPOINT"):
         return True
     file = os.environ.get("GOOGLE_APPLICATION_CREDENTIALS") or "~/.config/gcloud/application_default_credentials.json"
@@ -76,7 +77,7 @@ class _RequestFailed(OSError):
 
 
 class BucketFiles:
-    """The whole bucket of an address."""
+    """File access to the bucket that an address names. The address's path is ignored."""
 
     type_name = "bucket"
 
@@ -84,7 +85,7 @@ class BucketFiles:
         self._address = replace(address, path="")
         self._clients: dict[tuple[StoreAddress, float], Any] = {}
         self._has_answered = False
-        self._client(self._address, _READ_TIMEOUT_S)  # unusable settings show before any work is done
+        self._client(self._address, _READ_TIMEOUT_S)  # fail early if the settings are unusable
 
     def get_file_info(self, wanted: Any) -> Any:
         """Return the `FileInfo` of a path, or a list of them for a list of paths or a `FileSelector`."""
@@ -108,22 +109,23 @@ class BucketFiles:
         return self.open_input_file(path)
 
     def write(self, path: str, pieces: Iterable[bytes]) -> None:
-        """Create or replace an object, whole or not at all. What `pieces` raises is passed on."""
+        """Create or replace an object atomically. Exceptions from `pieces` propagate."""
         key, rest, first = _key(path), iter(pieces), bytearray()
         while len(first) <= PART_BYTES and (piece := next(rest, None)) is not None:
             first += piece
-        if len(first) <= PART_BYTES:  # also since some servers refuse an upload in parts that is empty
+        # A single PUT, which also avoids empty multipart uploads: some servers reject them.
+        if len(first) <= PART_BYTES:
             read_timeout_s = _READ_TIMEOUT_S if len(first) <= _SMALL_BYTES else _UPLOAD_READ_TIMEOUT_S
             self._request("put", lambda store: store.put(key, bytes(first), use_multipart=False), read_timeout_s)
             return
         if not self._has_answered:
-            self._head(key)  # finds the region: pieces can't be sent twice
+            self._head(key)  # discover the region first, because `pieces` cannot be replayed
         store = self._client(self._address, _UPLOAD_READ_TIMEOUT_S)
         if error := upload_in_parts(store, key, chain([bytes(first)], rest)):
             raise _RequestFailed(diagnose("put", error))
 
     def delete_file(self, path: str) -> None:
-        """Remove an object. A missing one is no error."""
+        """Remove an object, if it exists."""
         try:
             self._request("remove", lambda store: store.delete(_key(path)))
         except _RequestFailed as failed:
@@ -148,7 +150,7 @@ class BucketFiles:
                 return None
             except Exception as error:
                 if diagnose("get", error).status in (400, 403):
-                    store.get(key)  # only its answer has a body, which names the cause
+                    store.get(key)  # unlike HEAD, a GET returns a body that explains the error
                 raise
 
         return self._request("get", ask)
@@ -173,7 +175,7 @@ class BucketFiles:
     # ------------------------------------------------------------ requests
 
     def _request(self, kind: str, send: Callable[[Any], T], read_timeout_s: float = _READ_TIMEOUT_S) -> T:
-        """Send a request. Until one has succeeded, they also find S3's region, and whether the bucket is public."""
+        """Send a request. Until the first success, also discover the S3 region and whether the bucket is public."""
         address = self._address
         may_discover = address.scheme == "s3" and not self._has_answered
         while True:
@@ -210,7 +212,7 @@ def _key(path: str) -> str:
 
 
 def _region_of(address: StoreAddress) -> str:
-    """Return the region of a bucket, which S3 tells anybody in a header that obstore does not pass on; else ""."""
+    """Return a bucket's region, or "" if unknown. S3 sends it to anyone, in a header that obstore does not expose."""
     url = f"{endpoint_of(address) or 'https://s3.amazonaws.com'}/{address.bucket}"
     with suppress(OSError, ValueError, HTTPException):
         try:
@@ -225,7 +227,7 @@ def _region_of(address: StoreAddress) -> str:
 
 
 class _RangeReader(io.RawIOBase):
-    """A file of `size` bytes, which `read(start, end)` returns."""
+    """A seekable file of `size` bytes, which fetches its data by calling `read(start, end)`."""
 
     def __init__(self, read: Callable[[int, int], Any], size: int) -> None:
         self._read = read

@@ -1,11 +1,11 @@
-"""What a node puts around its object store, because requests cost money and may take long.
+"""Protects a node from a slow or failing object store, and limits the cost of requests.
 
-- Each request is counted, and only so many are under way: more are refused at once.
-- A GET that is late is sent a second time, and so is a request other than a PUT that failed for a passing reason. At
-  most one request in ten is such a repetition.
-- After some failures in a row, requests of that kind fail at once with the last error. One is let through after each
-  pause, which grows with the outage (a circuit breaker).
-- Failed and slow requests in a row are the store's `trouble`, until it answers in time again.
+- Concurrency limit: requests beyond the limit are refused immediately.
+- Hedging and retries: a slow GET is sent a second time. Any request except a PUT is retried once after a transient
+  error. A retry budget allows one such extra request for every ten requests.
+- Circuit breaker: after several consecutive failures, requests of that kind fail immediately with the last error. One
+  trial request is let through after each back-off, which grows with the length of the outage.
+- Health: consecutive failed or slow requests set `trouble`, until the store responds in time again.
 """
 
 from __future__ import annotations
@@ -24,21 +24,22 @@ from ..support.counters import Counters
 from .store import LIST_PAGE, TRANSIENT, NoSuchKey, ObjectInfo, ObjectPart, ObjectStore, store_error
 
 KINDS = ("get", "put", "list", "remove")
-MAX_REQUESTS = 256  # of one kind under way
-MAX_GET_BYTES = 128 << 20  # under way. Small GETs don't count, so that copies of files leave room for pages.
+MAX_REQUESTS = 256  # in flight, for each kind of request
+MAX_GET_BYTES = 128 << 20  # in flight; small GETs are exempt, so that file copies cannot block page reads
 _SMALL_BYTES = 256 << 10
-SLOW_S = 2.0  # for a request, plus the time for its bytes
+SLOW_S = 2.0  # a request counts as slow after this time plus its transfer time
 _SLOW_BYTES_PER_S = 2 << 20
-_HEDGE_AFTER_S = 0.2  # a GET is late after this, and after four times the usual time, plus the time for its bytes
+# A GET is hedged after this time or four times the mean latency, whichever is longer, plus its transfer time.
+_HEDGE_AFTER_S = 0.2
 _HEDGE_BYTES_PER_S = 8 << 20
 _RETRY_RATIO = 0.1
 _RETRY_BURST = 10.0
 _ALARM_AFTER = 3  # failed or slow requests in a row
-_BREAKER_FAILURES = 5  # failures in a row
-_BREAKER_KEYS = 3  # failures for fewer keys than this say nothing about other keys
+_BREAKER_FAILURES = 5  # consecutive failures that open the circuit breaker
+_BREAKER_KEYS = 3  # until this many different keys have failed, the breaker blocks only the failed keys
 _MIN_BACKOFF_S = 0.25
 _MAX_BACKOFF_S = 10.0
-_STREAK_TTL_S = 30.0  # trouble of a kind that is not tried any more ends with any answer this much later
+_STREAK_TTL_S = 30.0  # a streak that is idle this long ends with a timely response to any kind of request
 _NO_OBJECT = "probe/none"
 
 T = TypeVar("T")
@@ -46,7 +47,10 @@ T = TypeVar("T")
 
 @dataclass(slots=True)
 class _Streak:
-    """Failed or slow requests of one kind in a row. `error`, `key`, `last`: of the latest. `keys`: some that failed."""
+    """Consecutive failed or slow requests of one kind.
+
+    `error`, `key` and the time `last` describe the latest request. `keys` is a sample of the keys that failed.
+    """
 
     error: Unavailable
     key: str
@@ -59,7 +63,7 @@ class _Streak:
 
 
 class GuardedStore:
-    """Implements `ObjectStore` around another. Call it on one event loop. `clock`: monotonic seconds."""
+    """Wraps an `ObjectStore`. Use it on a single event loop. `clock` returns monotonic seconds."""
 
     def __init__(self, store: ObjectStore, counters: Counters, clock: Callable[[], float]) -> None:
         self._store = store
@@ -69,7 +73,7 @@ class GuardedStore:
         self._get_bytes = 0
         self._streaks: dict[str, _Streak] = {}
         self._mean_latency_s = 0.0  # moving average of small GETs
-        self._retry_budget = _RETRY_BURST  # that may be sent now
+        self._retry_budget = _RETRY_BURST  # how many retries or hedges may be sent now
         for name in ("gets", "puts", "lists", "removes", "get_bytes", "put_bytes", "failures", "repeats"):
             counters.add(f"object_{name}", 0)
 
@@ -105,12 +109,12 @@ class GuardedStore:
 
     @property
     def troubled(self) -> dict[str, str]:
-        """The kinds of request that are in trouble: each "fails" or is "slow"."""
+        """Maps each unhealthy kind of request to "fails" or "slow"."""
         streaks = {kind: streak for kind, streak in self._streaks.items() if streak.length >= _ALARM_AFTER}
         return {kind: "fails" if streak.failures >= _ALARM_AFTER else "slow" for kind, streak in streaks.items()}
 
     async def check(self) -> None:
-        """Send a small GET if the latest requests went wrong, so that `trouble` begins and ends without traffic."""
+        """Probe with a small GET after a failed or slow request, so that `trouble` stays current without traffic."""
         if self._streaks:
             streak = self._streaks.get("get")
             with suppress(NoSuchKey, Unavailable):
@@ -145,12 +149,15 @@ class GuardedStore:
             recent = self._clock() - _STREAK_TTL_S
             self._streaks = {k: streak for k, streak in self._streaks.items() if k != kind and streak.last > recent}
         elif kind in self._streaks:
-            self._streaks[kind].failures = 0  # slow is not dead
+            self._streaks[kind].failures = 0  # even a slow response closes the circuit breaker
 
     # ------------------------------------------------------------ requests
 
     async def _hedged(self, send: Callable[[], Awaitable[T]], hedge_after_s: float | None = None) -> T:
-        """Return the first answer to a request, which is sent again if it fails, or has no answer after `hedge_after_s`."""
+        """Send a hedged request, and return the first successful response.
+
+        If the retry budget allows, a second request follows a transient error or `hedge_after_s` without a response.
+        """
         self._retry_budget = min(_RETRY_BURST, self._retry_budget + _RETRY_RATIO)
         sent = [asyncio.ensure_future(send())]
         try:
@@ -169,10 +176,10 @@ class GuardedStore:
         finally:
             for request in sent:
                 if not request.cancel() and not request.cancelled():
-                    request.exception()  # else asyncio would log it
+                    request.exception()  # retrieve the exception, or asyncio would log it
 
     def _is_retryable(self, error: BaseException | None) -> bool:
-        """Return whether a request that ended so is worth sending again at once."""
+        """Return whether to retry immediately: the error is transient, and the store is otherwise healthy."""
         is_transient = isinstance(error, Unavailable) and error.fields.get("trouble") in TRANSIENT
         return is_transient and self.trouble is None
 

@@ -1,4 +1,4 @@
-"""The two objects that name the owner of a prefix, as a cold node reads and writes them; see `sink/ownership.py`."""
+"""Reads and writes the two marker objects that record who owns a prefix. `sink/ownership.py` has the protocol."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from .store import LIST_PAGE, NoSuchKey, ObjectStore
 
 MARKER_KEYS = {1: "owner-1.json", 2: "owner-2.json"}
 OWNER_REASON = "owner"
-"""Field `reason` of Unavailable if the sender may not write or remove: no other node will decide otherwise."""
+"""The `reason` of Unavailable when the sender does not own the prefix. Retrying at another node will not help."""
 
 _MAX_BYTES = 4_096
 
@@ -20,8 +20,8 @@ _MAX_BYTES = 4_096
 async def require_owner(store: ObjectStore, url: str, tokens: Collection[str]) -> None:
     """Raise Unavailable unless both markers have one of these tokens.
 
-    Call it for each message, after it has arrived. Then its sender chose what to remove while it was the owner, and
-    the removal can't hit an object of a later owner, however late it is carried out. So no clock is involved.
+    Call this for each message, after it has arrived. Success proves that the sender still owned the prefix when it
+    chose what to remove. However late the removal runs, it cannot hit an object of a later owner. No clock is involved.
     """
     found = await _read(store)
     if len(found) < len(MARKER_KEYS) or any(marker.token not in tokens for marker in found):
@@ -38,7 +38,7 @@ async def answer_markers(store: ObjectStore, message: AskMarkers | PutMarker) ->
         return Pong()
     if found := await _read(store):
         return Markers(found)
-    # Empty objects stand for folders; no cluster writes any. In `probe/` is what `up` tries, or has left behind.
+    # Ignore empty objects, which are folder markers and never written by a cluster, and the test objects of `probe.py`.
     listed = await store.list("")
     if len(listed) < LIST_PAGE and all(not one.size or one.name.startswith("probe/") for one in listed):
         return Markers([], is_vacant=True)
@@ -53,5 +53,5 @@ async def _read(store: ObjectStore) -> list[Marker]:
         except NoSuchKey:
             continue
         except (msgspec.MsgspecError, ValueError):
-            found.append(Marker(""))  # nobody has this token
+            found.append(Marker(""))  # a damaged marker matches no token
     return found

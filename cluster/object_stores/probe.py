@@ -1,4 +1,4 @@
-"""Tries everything that cold nodes need of an object store, before a cluster relies on it."""
+"""Checks that an object store allows every operation that cold nodes need, before a cluster relies on it."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _RIGHTS = {
         "write": "blobs/write",
         "read": "blobs/read",
         "list": "blobs/read",
-        "remove": "blobs/delete and containers/write",  # obstore removes by a batch, a request to the container
+        "remove": "blobs/delete and containers/write",  # obstore deletes with a batch request to the container
     },
 }
 
@@ -35,9 +35,9 @@ T = TypeVar("T")
 
 
 async def probe(store: ObjectStore, url: str) -> None:
-    """Write, read, list and remove a small object. `url`: of the store.
+    """Write, read, list and remove a small object in the store at `url`.
 
-    Raises ConfigError, which names the missing right, bucket or credentials; Unavailable if trying again may help.
+    Raises ConfigError for a missing permission, bucket or credentials, and Unavailable for a transient error.
     """
     name = secrets.token_hex(8)
     key = f"{FOLDER}/{name}"
@@ -60,7 +60,7 @@ async def probe(store: ObjectStore, url: str) -> None:
         return await step(verb, request, attempts - 1)
 
     async def miss() -> None:
-        with suppress(NoSuchKey):  # S3 admits that only to clients that may list
+        with suppress(NoSuchKey):  # S3 reports a missing key only to clients that may list the bucket
             await store.get(f"{key}-none", 0, 1)
 
     await step("write", lambda: store.put(key, _DATA))
@@ -70,7 +70,7 @@ async def probe(store: ObjectStore, url: str) -> None:
         await step("list", lambda: store.list(FOLDER, limit=1))  # listings may lag, so its entries don't matter
         await step("list", miss)
     except (ConfigError, Unavailable):
-        with suppress(ConfigError, Unavailable):  # with attempts: a server may close the connection after a refusal
+        with suppress(ConfigError, Unavailable):  # `step` retries, since a server may disconnect after a refusal
             await step("remove", lambda: store.remove(key))
         raise
     await step("remove", lambda: store.remove(key))

@@ -12,12 +12,12 @@ from typing import Literal, NamedTuple, Protocol
 from ..errors import Unavailable
 
 STORE_REASON = "object store"
-"""Field `reason` of Unavailable if the object store is to blame: the node works, and its peers will fare no better."""
+"""The `reason` of Unavailable when the object store has failed. Retrying at another node will not help."""
 
 LIST_PAGE = 1_000
 
 Trouble = Literal["denied", "credentials", "no bucket", "throttled", "slow", "away", "failed"]
-TRANSIENT = ("throttled", "slow", "away")  # troubles that may end without anybody's help
+TRANSIENT = ("throttled", "slow", "away")  # errors that may go away without an operator
 
 
 class NoSuchKey(Exception):
@@ -30,14 +30,14 @@ def store_error(trouble: Trouble, message: str) -> Unavailable:
 
 
 class ObjectPart(NamedTuple):
-    """Bytes of an object. `size`: of the whole object."""
+    """A byte range of an object, and the `size` of the whole object."""
 
     data: bytes
     size: int
 
 
 class ObjectInfo(NamedTuple):
-    """An entry of a listing. `name`: within its folder. `modified_s`: seconds since 1970, by the store's clock."""
+    """An entry of a listing. `name` is relative to the folder. `modified_s` is Unix time by the store's clock."""
 
     name: str
     size: int
@@ -47,20 +47,23 @@ class ObjectInfo(NamedTuple):
 class ObjectStore(Protocol):
     """The objects under one prefix. Each method is one request, and raises Unavailable as described above.
 
-    There is no HEAD: its answer does not tell a missing key from a missing bucket. A GET of one byte costs the same.
+    There is no HEAD, because it cannot distinguish a missing key from a missing bucket. A one-byte GET costs the same.
     """
 
     async def get(self, key: str, offset: int = 0, length: int | None = None) -> ObjectPart:
-        """Return `length` (1 or more) bytes at `offset`, fewer or none at the end; None for all. Raises NoSuchKey."""
+        """Read up to `length` bytes at `offset`. Raises NoSuchKey.
+
+        `length` must be positive, or None to read to the end. A range beyond the end returns fewer bytes, or none.
+        """
 
     async def put(self, key: str, data: bytes | memoryview) -> None:
-        """Create or replace an object, whole or not at all."""
+        """Create or replace an object atomically."""
 
     async def list(self, folder: str, after: str = "", limit: int = LIST_PAGE) -> list[ObjectInfo]:
         """Return the first `limit` objects in `folder` whose names are greater than `after`, by name. May be stale."""
 
     async def remove(self, key: str) -> None:
-        """Remove an object. A missing one is no error."""
+        """Remove an object, if it exists."""
 
 
 def group_folder(group: int) -> str:

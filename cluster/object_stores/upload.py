@@ -1,4 +1,4 @@
-"""Uploads an object of unknown length in parts. Blocks."""
+"""A blocking multipart upload of an object whose length is unknown."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from typing import Any
 
-PART_BYTES = 16 << 20  # S3 takes 10,000 parts
+PART_BYTES = 16 << 20  # S3 allows at most 10,000 parts
 _CONCURRENT_PARTS = 4
 _POLL_S = 0.05
 
@@ -16,7 +16,8 @@ _POLL_S = 0.05
 def upload_in_parts(store: Any, key: str, pieces: Iterable[bytes]) -> BaseException | None:
     """Return obstore's error, or None if the object is written. If `pieces` raises, the upload is aborted.
 
-    obstore gets a thread of its own. In the caller's it would not notice Ctrl-C, and `pieces` could not use it too.
+    obstore runs in a separate thread. In the caller's thread it would block Ctrl-C, and `pieces` could not make obstore
+    calls of its own.
     """
     waiting: queue.Queue[bytes | None] = queue.Queue(1)  # None: the end
     is_aborted = False

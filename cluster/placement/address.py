@@ -8,7 +8,7 @@ import msgspec
 class Address(msgspec.Struct, frozen=True):
     """Address of a node.
 
-    `host`: identity of the machine (boot id), so that a Unix path is used only on the same one.
+    `host` identifies the machine by its boot id. Only a caller on the same machine uses `unix_path`.
     """
 
     name: str

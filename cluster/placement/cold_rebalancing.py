@@ -1,8 +1,8 @@
 """Placement of cold blocks after the number of cold groups, or their store, was changed (*pure*).
 
-Each link names the cold group of its blocks. So nothing depends on when a block moves: readers go where the link says,
-and a new link is written only once all nodes of the new group have the blocks (`sink/block_moves.py`). The static map
-says where new blocks go, and where the others are to move.
+Each link names the cold group that holds its blocks, so a block can move at any time. Readers follow the link, and a
+new link is written only after all nodes of the new group have the blocks (`sink/block_moves.py`). The static map
+determines where new blocks go and where existing blocks must move.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import msgspec
 from ..errors import InvalidRequest
 from .rebalancing import checked_rate
 
-BY_THE_MAP = -1  # instead of a cold group: the bucket's group in the static map, for the initial number of groups
+BY_THE_MAP = -1  # marks a link that names no cold group: use the static map for the initial number of groups
 
 
 class ColdRebalancing(msgspec.Struct, frozen=True):
@@ -41,7 +41,7 @@ class ColdRebalancing(msgspec.Struct, frozen=True):
 
     @property
     def is_under_way(self) -> bool:
-        """Whether blocks are to move, now or after a pause."""
+        """Whether blocks remain to be moved, even if the move is paused."""
         return self.before_groups != self.goal_groups
 
     @property
@@ -56,9 +56,10 @@ class ColdRebalancing(msgspec.Struct, frozen=True):
 def resized(
     last: ColdRebalancing | None, present: int, groups: int, mb_per_s: float, start: int | None = None
 ) -> ColdRebalancing:
-    """Return the state in which all blocks move to `groups` cold groups. `present`: their number if it never changed.
+    """Return the state in which all blocks move to `groups` cold groups. Raises InvalidRequest.
 
-    `start`: the number of the first one; None: as in the last goal. Raises InvalidRequest.
+    `present` is the current number of groups, used only if `last` is None. `start` is the number of the first target
+    group, by default the same as in `last`.
     """
     checked_rate(mb_per_s)
     last = last or ColdRebalancing(0, present, present, present)
@@ -78,21 +79,21 @@ def resized(
 
 
 def paused(last: ColdRebalancing | None, pause: bool) -> ColdRebalancing:
-    """Return the state in which no block moves, or in which they move again. Raises InvalidRequest if none has to."""
+    """Return the state with the move paused or resumed. Raises InvalidRequest if no move is in progress."""
     if last is None or not last.is_under_way:
         raise InvalidRequest("the number of cold groups is not changing")
     return _next(last, paused=pause)
 
 
 def with_rate(last: ColdRebalancing | None, mb_per_s: float) -> ColdRebalancing:
-    """Return the state with another limit of copying. Raises InvalidRequest if no block has to move."""
+    """Return the state with a new rate limit. Raises InvalidRequest if no move is in progress."""
     if last is None or not last.is_under_way:
         raise InvalidRequest("the number of cold groups is not changing")
     return _next(last, mb_per_s=checked_rate(mb_per_s))
 
 
 def turned_back(last: ColdRebalancing | None) -> ColdRebalancing:
-    """Return the state in which blocks move back to where they came from. Raises InvalidRequest if none has to move."""
+    """Return the state with the move reversed. Raises InvalidRequest if no move is in progress."""
     if last is None or not last.is_under_way:
         raise InvalidRequest("the number of cold groups is not changing")
     starts = {"before_start": last.goal_start, "goal_start": last.before_start}

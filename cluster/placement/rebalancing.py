@@ -1,9 +1,10 @@
 """Rebalancing: the placement of buckets while the number of storage groups changes, up or down (*pure*).
 
-The static map gives the owner of each bucket for every number of groups. From `low` to `high` groups, just the buckets
-in `moving_buckets` change their owner: only to groups that are new, and back to where they were when groups are
-removed. They move in a fixed order, so two numbers describe where all of them are: how many have arrived, and how many
-are being handed over. These numbers are decided by one conditional write per step (`scaling/placement_log.py`), so two
+The static map gives the owner of each bucket for every number of groups. Between `low` and `high` groups, only the
+`moving_buckets` change their owner. They move to the new groups when the cluster grows, and back when it shrinks.
+
+Buckets move in a fixed order, so two numbers describe where all of them are: how many have arrived, and how many are
+being handed over. Each step updates these numbers with one conditional write (`scaling/placement_log.py`), so two
 movers can't disagree. The state with the greater `version` wins.
 
 Fields that hold a `Rebalancing` are named `growth`, as they are in stored files and in JSON.
@@ -28,16 +29,16 @@ from .static_map.map import StaticMap
 class Rebalancing(msgspec.Struct, frozen=True):
     """One state of a change of the number of storage groups.
 
-    * `version`: number of this state; it grows with each step, also over later changes.
-    * `low`, `high`: numbers of groups, the smaller one first, whatever the direction.
-    * `moved`: how many of the moving buckets have the owner that they have among `high` groups.
-    * `batch`: how many buckets are being copied: those after `moved`, or with `back` those before it.
-    * `sealed`: the present owners of the batch have stopped serving it.
-    * `back`: buckets move from the groups above `low` to the others.
-    * `turns`: for each time that buckets began to move in some direction, the version, and `moved` at that time.
-    * `mb_per_s`: limit of copying for each replica, in MiB/s; 0: as for the copying of lost data.
-    * `paused`: no further batch is to begin.
-    * `done`: nothing moves, and what the groups still hold of buckets that they don't own can be deleted.
+    - `version`: the number of this state. It grows with each step, and is not reset by the next rebalancing.
+    - `low`, `high`: the smaller and the larger number of groups, whatever the direction.
+    - `moved`: how many of the moving buckets are placed as in the map for `high` groups.
+    - `batch`: how many buckets are being copied. They come after position `moved`, or before it if `back` is set.
+    - `sealed`: the current owners of the batch have stopped serving it.
+    - `back`: the cluster is shrinking from `high` to `low` groups.
+    - `turns`: the values of `version` and `moved` at the start, and at each reversal of the direction.
+    - `mb_per_s`: the rate limit for each replica, in MiB/s. 0 means the same limit as for rebuilding lost data.
+    - `paused`: no further batch may begin.
+    - `done`: the move is complete, and groups may delete the data of buckets that they don't own.
     """
 
     version: int
@@ -64,22 +65,22 @@ class Rebalancing(msgspec.Struct, frozen=True):
 
     @property
     def is_under_way(self) -> bool:
-        """Whether buckets are to move. Before the first state is decided, a topology only names the new groups."""
+        """Whether buckets remain to be moved. False while new groups are only listed, before the first step commits."""
         return not self.done and self.turns[0][0] <= self.version
 
     @property
     def is_first(self) -> bool:
-        """Whether no bucket can have returned to a group that it had left."""
+        """Whether this is the cluster's first rebalancing, never reversed, so no bucket has returned to a group."""
         return self.turns == ((1, 0),)
 
     def left_of(self, moving: int) -> int:
-        """Return how many buckets have yet to move, of all that change groups."""
+        """Return how many buckets have yet to move, out of `moving` in total."""
         return self.moved if self.back else moving - self.moved
 
     def moves_since(self, known: Rebalancing | None) -> list[slice]:
-        """Which of the moving buckets have changed groups since a state: one range for each direction taken.
+        """Return the slices of `moving_buckets` that have moved since the state `known`, one per direction taken.
 
-        `known`: None if the number of groups had never changed.
+        `known` is None for the state before the cluster's first rebalancing.
         """
         version, moved = self.turns[0]
         if known is not None and self.continues(known):
@@ -88,12 +89,12 @@ class Rebalancing(msgspec.Struct, frozen=True):
         return [slice(*sorted(pair)) for pair in pairwise(points)]
 
     def moved_since(self, known: Rebalancing | None) -> slice:
-        """Which of the moving buckets have changed groups since a state, maybe more than once; see `moves_since`."""
+        """Return a single slice that covers all slices of `moves_since`."""
         parts = self.moves_since(known)
         return slice(min(part.start for part in parts), max(part.stop for part in parts))
 
     def continues(self, known: Rebalancing) -> bool:
-        """Return whether a state is an earlier one of the same change, which may have been reversed since."""
+        """Return whether `known` belongs to the same rebalancing, which may have been reversed since."""
         return known.turns[0] == self.turns[0]
 
 
@@ -140,14 +141,14 @@ class GroupShare(msgspec.Struct, frozen=True):
     gone: Set[int] = frozenset()
     moved: Set[int] = frozenset()
     again: Set[int] = frozenset()
-    # By bucket: a dict would take longer than all the rest.
+    # An array indexed by bucket, because building a dict would dominate the time of `share_of`.
     others: npt.NDArray[np.uint16] = msgspec.field(default_factory=lambda: np.zeros(0, np.uint16))
     remains: Set[int] = frozenset()
 
 
 @lru_cache(maxsize=4)
 def _exchanged(static_map: StaticMap, low: int, high: int, group: int) -> tuple[BucketSet, npt.NDArray[np.uint16]]:
-    """Return the buckets that a group gets or gives away, and for each bucket of the group the other owner."""
+    """Return the buckets that a group gains or loses, and an array with the other group involved for each bucket."""
     few, many = static_map.owners(low), static_map.owners(high)
     return BucketSet((few != many) & ((few == group) | (many == group))), np.where(few == group, many, few)
 
@@ -155,7 +156,7 @@ def _exchanged(static_map: StaticMap, low: int, high: int, group: int) -> tuple[
 def share_of(
     static_map: StaticMap, rebalancing: Rebalancing, group: int, known: Rebalancing | None = None
 ) -> GroupShare:
-    """Return what a state of a rebalancing means for a replica of a storage group that knew an earlier one."""
+    """Return a storage group's share in a rebalancing. `known` is the last state that the calling replica saw."""
     owners = owners_during(static_map, rebalancing)
     moving = _moving(static_map, rebalancing.low, rebalancing.high)
     exchanged, others = _exchanged(static_map, rebalancing.low, rebalancing.high, group)

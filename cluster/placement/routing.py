@@ -137,7 +137,7 @@ class Routing:
         return [names[replica] for replica in priority(timeline, len(names))]
 
     def first_storage_nodes(self, timelines: Sequence[bytes]) -> list[str]:
-        """Return the name of the replica of first priority of each timeline. Raises InvalidRequest."""
+        """Return the name of each timeline's preferred replica. Raises InvalidRequest."""
         replicas = first_replicas(timelines, self.topology.storage_replicas)
         if self.topology.storage_groups == 1:
             names = self._storage_names[0]
@@ -158,7 +158,7 @@ class Routing:
         return [names[number] for number in _rendezvous(slot, len(names))]
 
     def first_cache_nodes(self, timelines: Sequence[bytes]) -> list[str]:
-        """Return the first cache node to read each timeline from. Raises InvalidRequest. There must be one."""
+        """Return each timeline's preferred cache node. The cluster must have cache nodes. Raises InvalidRequest."""
         groups = self.storage_groups(timelines)
         if self.topology.cache_nodes == 1:
             return [self._cache_names[group][0] for group in groups]

@@ -31,11 +31,14 @@ class Restoring(msgspec.Struct, frozen=True):
 
 
 class TablePolicy(msgspec.Struct, frozen=True):
-    """Policy of one table. Durations are in units of its timestamps (`per_second` of them make a second).
+    """The policy of one table. Durations are in timestamp units, of which `per_second` make a second.
 
-    `cold_after`, `window`: units. `retention`: units, or 0 for no limit. `keep_last`: items of each timeline, or 0 for
-    no limit. `idle_after`: units without a write after which a timeline is deleted, or 0 for never.
-    `max_ahead`, `max_behind`: units by which the time of a written item may differ from now, or 0 for no limit.
+    - `cold_after`: the age at which items sink to the cold tier.
+    - `window`: the span of time by which cold items are grouped into blocks.
+    - `retention`: the age at which items expire, or 0 for never.
+    - `keep_last`: how many items each timeline keeps, or 0 for no limit.
+    - `idle_after`: a timeline is deleted after this long without a write, or never if 0.
+    - `max_ahead`, `max_behind`: how far from now the timestamp of a written item may be, or 0 for no limit.
     """
 
     per_second: int
@@ -48,10 +51,10 @@ class TablePolicy(msgspec.Struct, frozen=True):
     max_behind: int = 0
 
     def for_parts(self) -> TablePolicy:
-        """Return the policy of this table's parts table.
+        """Return the policy of the internal table that holds the parts of this table's large values.
 
-        Parts sink when items do, but only the collector deletes them. Their windows are short, since the sink holds a
-        window in memory, and rewrites all of it to remove one value.
+        Parts sink when items do, but only garbage collection deletes them. Their windows are short, because the sink
+        holds a window in memory and rewrites all of it to remove one value.
         """
         return TablePolicy(self.per_second, self.cold_after, window=1)
 
@@ -59,18 +62,20 @@ class TablePolicy(msgspec.Struct, frozen=True):
 class Topology(msgspec.Struct, frozen=True):
     """One version of the cluster's topology. `epoch` grows with each change.
 
-    Node names are `storage-G-R`, `cache-G-N` and `cold-G-R` (group, replica or number).
-    `default_table`: policy of tables that are not listed, or None if only listed ones exist.
-    `secret`: shared by all members, hex; used for the direct carrier's challenge and response.
-    `other_secret`: accepted by nodes too, while the secret is rotated. `seed`: see `digest_seed`.
-    `config`: the configuration in force, see `Config.for_nodes`; a node applies it when it starts.
-    `restoring`: while it is set, reads and writes are rejected.
-    `growth`: the last state of a change of the number of storage groups; while it lasts, `storage_groups` counts the
-    groups that are to be removed, and those that are being filled. Likewise `cold_growth` and `cold_groups`.
-    `cold_placements`: the numbers of the cold groups, and where they store; () for groups on disks from 0 up.
-    `map_checksum`: of the static map that the cluster was created with; `static_map`: that map, b"" if it is
-    the one that ships with the package (too large to be sent around).
-    `cluster_version`: decides which gates are open; see `version.py`.
+    Nodes are named `storage-G-R`, `cache-G-N` and `cold-G-R`, for group G and replica R or number N.
+
+    - `default_table`: the policy of tables that are not in `tables`, or None if no other tables are allowed.
+    - `secret`: the shared secret, in hex, for the direct carrier's challenge-response authentication.
+    - `other_secret`: a second secret that nodes accept during a rotation.
+    - `seed`: see `digest_seed`.
+    - `config`: the configuration that nodes apply when they start. See `Config.for_nodes`.
+    - `restoring`: set during a restore, when reads and writes are rejected.
+    - `growth`: the latest state of a rebalancing. During a rebalancing, `storage_groups` includes the groups being
+      added or removed. The same holds for `cold_growth` and `cold_groups`.
+    - `cold_placements`: the numbers of the cold groups and where they store files. () means on disks, numbered from 0.
+    - `map_checksum`, `static_map`: the static map that the cluster was created with. `static_map` is b"" for the map
+      that ships with the package, which is too large to send around.
+    - `cluster_version`: determines which format gates are open. See `version.py`.
     """
 
     cluster_id: str
@@ -106,7 +111,7 @@ class Topology(msgspec.Struct, frozen=True):
 
     @property
     def first_cold_groups(self) -> int:
-        """The number of cold groups that places blocks whose links name no group."""
+        """The initial number of cold groups, which locates the blocks of links that name no group."""
         return self.cold_groups if self.cold_growth is None else self.cold_growth.first
 
     @property
@@ -121,13 +126,13 @@ class Topology(msgspec.Struct, frozen=True):
 
     @property
     def used_cold_groups(self) -> list[int]:
-        """The cold groups that may have files, in increasing order: the nodes of others are only starting."""
+        """The cold groups that may have files, in increasing order. Groups that are still starting are left out."""
         growth = self.cold_growth
         return self.all_cold_groups if growth is None else sorted({*growth.before_groups, *growth.goal_groups})
 
     @property
     def goal_cold_groups(self) -> range:
-        """The cold groups that get new blocks, and that all others move to."""
+        """The cold groups that receive new blocks, and to which existing blocks move."""
         return range(self.cold_groups) if self.cold_growth is None else self.cold_growth.goal_groups
 
     @property
@@ -136,11 +141,11 @@ class Topology(msgspec.Struct, frozen=True):
         return self.prefix_of(self.goal_cold_groups.start)
 
     def is_leaving(self, group: int) -> bool:
-        """Return whether a cold group takes no new files: it is to be removed, or blocks were not ordered there yet."""
+        """Return whether a cold group refuses new files: it is being removed, or no move to it has begun yet."""
         return self.cold_growth is not None and group not in self.cold_growth.goal_groups
 
     def prefix_of(self, group: int) -> ObjectPrefix | None:
-        """Return the prefix in an object store under which a cold group stores; None for disks, or no such group."""
+        """Return a cold group's prefix in an object store, or None if the group uses disks or does not exist."""
         return next((placement.prefix for placement in self.cold_placements if group in placement.numbers), None)
 
     @property
@@ -153,7 +158,7 @@ class Topology(msgspec.Struct, frozen=True):
 
     @property
     def cold_shape(self) -> tuple[int, int, str]:
-        """The values that place cold blocks: clusters in which they are equal can share files and links."""
+        """The values that determine block placement. Clusters that agree on them can share files and links."""
         return self.cold_groups, self.first_cold_groups, self.map_checksum
 
     def storage_node(self, group: int, replica: int) -> str:
@@ -184,9 +189,9 @@ class Topology(msgspec.Struct, frozen=True):
     # ------------------------------------------------------------ changes of the cold tier, as the Router makes them
 
     def admitting_cold(self, groups: int, prefix: ObjectPrefix | None) -> Topology:
-        """Return this topology with the nodes of `groups` cold groups under `prefix`, to which nothing moves yet.
+        """Return this topology with nodes for `groups` cold groups under `prefix`, without moving blocks yet.
 
-        They replace others that were admitted, but have got no order. Raises InvalidRequest.
+        Groups that were admitted earlier but never became the target of a move are dropped. Raises InvalidRequest.
         """
         growth = self._cold_state
         used = self._used_placements(growth)
@@ -200,7 +205,8 @@ class Topology(msgspec.Struct, frozen=True):
                     )
             start = lowest_free(self.used_cold_groups, groups)
         if growth.is_under_way:
-            resized(growth, growth.goal, groups, 0.0, start)  # raises InvalidRequest for a third goal
+            # Raises InvalidRequest unless this continues or reverses the current move.
+            resized(growth, growth.goal, groups, 0.0, start)
         used[start] = ColdPlacement(start, max(groups, used[start].groups if start in used else 0), prefix)
         return self._placed(growth, used)
 
@@ -212,9 +218,9 @@ class Topology(msgspec.Struct, frozen=True):
         raise InvalidRequest(f"the nodes of cold groups on {name_of(prefix)} have not been started")
 
     def with_cold_growth(self, growth: ColdRebalancing) -> Topology:
-        """Return this topology with another state of the change, and only the groups that it needs.
+        """Return this topology with a new rebalancing state, keeping only the cold groups that the state uses.
 
-        Raises InvalidRequest if they were not admitted.
+        Raises InvalidRequest if those groups have not been admitted.
         """
         if not {*growth.before_groups, *growth.goal_groups} <= set(self.all_cold_groups):
             raise InvalidRequest(f"the nodes of {max(growth.before, growth.goal)} cold groups have not been started")
@@ -225,11 +231,12 @@ class Topology(msgspec.Struct, frozen=True):
         return self.cold_growth or ColdRebalancing(0, self.cold_groups, self.cold_groups, self.cold_groups)
 
     def _used_placements(self, growth: ColdRebalancing) -> dict[int, ColdPlacement]:
-        ranges = sorted((growth.before_groups, growth.goal_groups), key=len)  # of two with one start, the larger counts
+        # If both ranges have the same start, the longer one wins.
+        ranges = sorted((growth.before_groups, growth.goal_groups), key=len)
         return {one.start: ColdPlacement(one.start, len(one), self.prefix_of(one.start)) for one in ranges}
 
     def _placed(self, growth: ColdRebalancing, by_start: dict[int, ColdPlacement]) -> Topology:
-        """Return this topology with these placements. What equals that of a new cluster is left out."""
+        """Return this topology with these placements. Fields that match a new cluster are reset to their defaults."""
         placements = tuple(by_start[start] for start in sorted(by_start))
         groups = sum(placement.groups for placement in placements)
         as_created = growth.before_groups == growth.goal_groups == range(growth.first) == range(groups)

@@ -1,8 +1,8 @@
 """Quorum rule of the strong read: the version of a timeline that the replicas' responses prove (*pure*).
 
-Each voter responds with `(chosen, open)`: the version up to which it has applied the timeline, and the ballot at which
-it has accepted entry chosen+1, if it has. All responses to one read were created after the read began. Let m be the
-greatest `chosen`; it is truly chosen, and only entry m+1 can be the last chosen one:
+Each voter responds with `(chosen, open)`. `chosen` is the version up to which the voter has applied the timeline.
+`open` is the ballot at which it has accepted entry chosen+1, if any. All responses are created after the read began.
+Let m be the greatest `chosen`. Entry m is certainly chosen, so the question is whether entry m+1 is chosen too:
 
 * A replica that responded without "m+1 is open" had not accepted m+1 by then, even if it lags behind, because
   only entry chosen+1 can be open. If this holds for a majority, m+1 was not chosen when the read began: version m.
@@ -26,8 +26,9 @@ PROVEN = 2  # the timeline's version is `version`
 class Verdict(NamedTuple):
     """What the responses to a strong read prove.
 
-    `ballot`: for PROVEN, the one at which a majority accepted `version` if that is the proof; for OPEN, the highest one
-    at which `version` was accepted. `nodes`: those that have applied `version`, or accepted it at `ballot`.
+    If `state` is PROVEN, `ballot` is the ballot at which a majority accepted `version`, or None if a replica has
+    already applied it. If `state` is OPEN, `ballot` is the highest ballot at which `version` was accepted. `nodes`
+    lists the replicas that have applied `version`, or accepted it at `ballot`.
     """
 
     state: int
@@ -43,9 +44,9 @@ class Votes(Struct, eq=False):
     answers: dict[str, tuple[int, Ballot | None]] = field(default_factory=dict)
 
     def add(self, node: str, chosen: int, ballot: Ballot | None) -> None:
-        """Record the response of `node`. `ballot`: at which it has accepted chosen+1, or None.
+        """Record the response of `node`. `ballot` is the ballot at which it accepted entry chosen+1, or None.
 
-        A ballot below round 0 means that something is known about chosen+1, but that it is not this voter's vote.
+        A ballot with a negative round means that the node knows of such an entry, but has not voted for it.
         """
         known = self.answers.get(node)
         if known is None or chosen >= known[0]:
@@ -59,7 +60,7 @@ class Votes(Struct, eq=False):
             return Verdict(SHORT, 0, None, [])
         if len(answers) >= majority and len(distinct := set(answers.values())) == 1:
             chosen, ballot = distinct.pop()
-            if ballot is None:  # the usual case, for which the loop below finds the same
+            if ballot is None:  # fast path for the usual case; the code below would give the same result
                 return Verdict(PROVEN, chosen, None, list(answers))
         chosen = max([answer[0] for answer in answers.values()])
         accepted: dict[Ballot, list[str]] = {}

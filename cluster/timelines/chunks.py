@@ -2,11 +2,12 @@
 
 Only clients of earlier releases write it. `LargeValues` reads it, and the sink converts it (`sink/chunk_migration.py`).
 
-Chunks have the timeline and the timestamp of their item, sort right above it, and never change. Chunk 0 is empty and is
-written first. A writer *commits*, by writing the reference, on condition of a version at which chunk 0 still existed.
+Chunks are immutable. They have the same timeline and timestamp as their item, and sort directly above it. Chunk 0 is
+empty and is written first. A writer *commits* by writing the reference, conditional on a version at which chunk 0 still
+existed.
 
-The id of a chunk is that of its item, filled up with zero bytes, then `timetier:` and in hex: the length of the item's
-id, a random number of the upload, the number of chunks with data, and the chunk's own number.
+A chunk's id is the item's id padded with zero bytes, then `timetier:`, then four hexadecimal fields: the length of the
+item's id, a random upload id, the number of chunks with data, and the chunk's own number.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from .packed_items import Item
 
 MAX_ID_BYTES = 224  # of an item with chunks
 MIN_CHUNK_KEY_BYTES = keys.MIN_ITEM_KEY_BYTES + keys.MAX_ID_BYTES
-REFERENCE = b"\x00timetier:large\x00"  # begins the value of a large item; alone, it reserves the place of an append
+REFERENCE = b"\x00timetier:large\x00"  # the prefix of a large item's value; on its own, a placeholder for an append
 
 _ESCAPE = REFERENCE + b"="
 _TAG = re.compile(rb"timetier:([0-9a-f]{2})([0-9a-f]{16})([0-9a-f]{2})([0-9a-f]{2})")
@@ -30,7 +31,7 @@ Place = tuple[int, bytes]  # timestamp and id
 
 
 class Chunks(NamedTuple):
-    """The chunks of one upload of the item at `timestamp` and `id`. `size`: how many have data."""
+    """The chunks of one upload of the item at `timestamp` and `id`. `size` does not count the empty chunk 0."""
 
     timestamp: int
     id: bytes
@@ -54,18 +55,18 @@ class Chunks(NamedTuple):
 
 
 def chunks_of(item: Item | None) -> Chunks | None:
-    """Return the chunks that an item refers to, if it does."""
+    """Return the chunks that an item refers to, or None if the item is not a reference."""
     found = None if item is None else _UPLOAD.fullmatch(item.value)
     return None if item is None or found is None else Chunks(item.timestamp, item.id, found[1], int(found[2], 16))
 
 
 def chunks_around(item: Item) -> Chunks | None:
-    """Return the chunks of which an item is one, if it is."""
+    """If the item is a chunk, return all chunks of its upload. Otherwise return None."""
     return chunks_at(item.timestamp, item.id)
 
 
 def chunks_at(timestamp: int, id: bytes) -> Chunks | None:
-    """Return the chunks of which one belongs at this place, if any does."""
+    """If `id` is a chunk's id, return all chunks of its upload. Otherwise return None."""
     found = _TAG.fullmatch(id, MAX_ID_BYTES)
     if found is None:
         return None
@@ -79,13 +80,16 @@ def is_chunk_key(key: bytes) -> bool:
 
 
 def is_reserved(item: Item) -> bool:
-    """Return whether an item only holds the place of a large append."""
+    """Return whether an item is only the placeholder of a large append."""
     return item.value == REFERENCE and b"~" in item.id
 
 
 def span_above(after: bytes) -> list[tuple[Place, Place]]:
-    """Return the bounds around all chunks of the item that a result of `after_key` names, if it names one."""
-    if not keys.follows_item_key(after):  # of a time
+    """Return the bounds around the chunks of the item that `after`, a result of `after_key`, points behind.
+
+    The list is empty if `after` does not refer to an item that could have chunks.
+    """
+    if not keys.follows_item_key(after):  # the bound is a plain timestamp
         return []
     timestamp, id = keys.split_item_key(after[:-1])
     filled = id.ljust(MAX_ID_BYTES, b"\x00")
@@ -93,7 +97,7 @@ def span_above(after: bytes) -> list[tuple[Place, Place]]:
 
 
 def escaped(value: bytes) -> bytes:
-    """Return what to store of a value, so that it is not mistaken for a reference or a reserved place."""
+    """Escape a value if it could be mistaken for a reference or a placeholder."""
     return _ESCAPE + value if _LOOKALIKE.fullmatch(value) else value
 
 

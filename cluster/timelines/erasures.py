@@ -4,8 +4,8 @@ Deleting a span is one log entry, however many items it has. It leaves an *erasu
 deleted. They are hidden at once in every tier, and removed in the background: from the storage tier by each replica,
 from blocks by the next run of the sink. The erasure stays, since a block that was made earlier may still arrive.
 
-The erasures of a timeline are disjoint, in ascending order. A later one has a greater version, so it takes the place of
-whatever it covers: deleting "everything before now" again and again leaves a single one.
+The erasures of a timeline are disjoint and sorted. A later erasure has a greater version, so it replaces whatever it
+overlaps. Repeatedly deleting "everything before now" therefore leaves a single erasure.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ import msgspec
 from ..keys import MAX_ID_BYTES, MAX_TIMESTAMP, MIN_TIMESTAMP, item_key, split_item_key
 
 MAX_ERASURES = 1_000  # of a timeline
-MAX_BATCH_SPANS = 32  # of one request: each is compared with all erasures, and with the request's items
-MANY_ERASURES = 50  # from this number on, those of expired spans are dropped
+MAX_BATCH_SPANS = 32  # per request, because each span is compared with all erasures and all of the request's items
+MANY_ERASURES = 50  # once a timeline has this many erasures, those of expired spans are dropped
 MAX_BOUND_BYTES = 8 + 2 * 255 + 3  # an item key of the greatest length, and one byte to sort above it
 _TIMESTAMP_BYTES = 8
 _LENGTH_BYTES = 2
@@ -42,14 +42,14 @@ class Erasure(NamedTuple):
 
     @property
     def instants(self) -> tuple[int, int]:
-        """The first and the last timestamp that items of the span can have; within 64 bits even if it is empty."""
+        """The first and last timestamp that an item in the span can have. Both fit 64 bits, even for an empty span."""
         low, high = bound_position(self.low), bound_position(self.high)
         last = MAX_TIMESTAMP if high is None else high[0] if high[1] else max(high[0] - 1, MIN_TIMESTAMP)
         return MIN_TIMESTAMP if low is None else low[0], last
 
     @property
     def is_beyond_items(self) -> bool:
-        """Whether the span lies below the least item that there can be, or above the greatest."""
+        """Whether the span lies entirely outside the range of valid item keys."""
         return not self.meets(_LEAST_KEY, _GREATEST_KEY + b"\x00")
 
     def covers_all(self, low: bytes, high: bytes) -> bool:
@@ -74,7 +74,7 @@ def is_erased(erasures: Erasures, key: bytes, version: int) -> bool:
 
 
 def erases_any(erasures: Erasures, keys: Sequence[bytes]) -> bool:
-    """Return whether some of these item keys may be deleted; they are sorted, in either order."""
+    """Return whether any of the item keys may be erased. The keys must be sorted, ascending or descending."""
     if not erasures or not keys:
         return False
     low, high = min(keys[0], keys[-1]), max(keys[0], keys[-1])
@@ -82,7 +82,7 @@ def erases_any(erasures: Erasures, keys: Sequence[bytes]) -> bool:
 
 
 def with_erasure(erasures: Erasures, later: Erasure) -> Erasures:
-    """Return the erasures with `later` added, whose version is at least theirs."""
+    """Return the erasures with `later` added. Its version must not be lower than any of theirs."""
     found = [later]
     for one in erasures:
         if not one.meets(later.low, later.high):

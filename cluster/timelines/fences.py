@@ -1,11 +1,11 @@
-"""Fences: entries of a timeline's log that stop writes which are still under way, without any clock (*pure*).
+"""Fences: log entries that keep in-flight writes from being applied, without relying on a clock (*pure*).
 
-A *guarded* request names a version, and is applied only if no entry after that version is a fence. Any other entry
-leaves it alone, so unlike a condition on the version it gets through beside any number of writers. Whoever has written
-a fence knows that each request that was guarded by an earlier version has been applied already, or never will be.
+A *guarded* request names a version, and is applied only if the timeline's log has no fence after that version. Unlike a
+conditional write, it does not conflict with ordinary concurrent writes. Once a fence is written, every request guarded
+by an earlier version either has been applied or never will be.
 
-An entry is a fence by the id of one of its requests. So replicas keep nothing for fences but their log, and refuse a
-guarded request if the log does not reach back to its version. `client/large/upload.py` has the use.
+An entry is a fence if one of its request ids has a special prefix, so replicas need no state besides their log. They
+refuse a guarded request if the log no longer reaches back to its version. `client/large/upload.py` uses fences.
 """
 
 from __future__ import annotations
@@ -17,9 +17,9 @@ from ..keys import MAX_ID_BYTES, MIN_TIMESTAMP, item_key
 NO_GUARD = -1
 
 NO_ITEM_KEY = item_key(MIN_TIMESTAMP, b"-" * (MAX_ID_BYTES + 1))
-"""A key with too long an id for any item. Deleting it makes an entry that changes nothing."""
+"""A key that no item can have, because its id is too long. Deleting it creates a log entry that changes nothing."""
 
-_PREFIX = b"\xf7\x02fence"  # see `request_stamps.py` for that of other ids
+_PREFIX = b"\xf7\x02fence"  # `request_stamps.py` has the prefixes of other request ids
 
 
 def new_fence_id(random: Random) -> bytes:

@@ -1,10 +1,10 @@
-"""The *head* of a large value: what its item stores in its place (*pure*).
+"""The *head* of a large value: a small reference that the item stores instead of the value (*pure*).
 
-The bytes themselves are *parts*: items of the same owner in the parts table (`keys.parts_table`). Nodes take heads and
-parts for ordinary values. `client/large/` writes, joins and collects them.
+The value itself is split into *parts*, which are items of the same owner in the parts table (`keys.parts_table`). Nodes
+treat heads and parts as ordinary values. `client/large/` writes, reassembles and garbage-collects them.
 docs/internals/cold-format.md has the layout.
 
-No value of a user is ever mistaken for a head: one that looks like a head is stored in parts itself.
+A user's value is never mistaken for a head, because a value that looks like a head is itself stored in parts.
 """
 
 from __future__ import annotations
@@ -18,17 +18,19 @@ from ..keys import MAX_VALUE_BYTES, item_key
 
 MARKER = bytes.fromhex("c1f59e3ab7d40862") + b"tt:head1"
 UPLOAD_ID_BYTES = 12
-PART_BYTES = MAX_VALUE_BYTES  # of every part but the last of a value
+PART_BYTES = MAX_VALUE_BYTES  # only the last part of a value may be shorter
 
 _LAYOUT = struct.Struct(f">{len(MARKER)}s{UPLOAD_ID_BYTES}sIqQ16s")
 HEAD_BYTES = _LAYOUT.size
 
 
 class Head(NamedTuple):
-    """Where the parts of a value are, and what they add up to.
+    """Locates the parts of a large value.
 
-    `upload`: the random id of the upload that wrote them. `first`: the number of the first part within that upload.
-    `timestamp`: of all parts. `length`: of the value, in bytes. `checksum`: its XXH3 of 128 bits.
+    - `upload`: the random id of the upload that wrote the parts.
+    - `first`: the number of the value's first part within that upload.
+    - `timestamp`: the timestamp of all parts.
+    - `length`, `checksum`: the size in bytes and the 128-bit XXH3 of the whole value.
     """
 
     upload: bytes
@@ -62,7 +64,7 @@ def head_of(value: bytes) -> Head | None:
 
 
 def length_of(value: bytes) -> int:
-    """Return the length that users see of a stored value."""
+    """Return the length of a stored value or, for a head, of the large value that it refers to."""
     head = head_of(value)
     return len(value) if head is None else head.length
 
@@ -78,6 +80,6 @@ def checksum_of(value: bytes) -> bytes:
 
 
 def fingerprint(value: bytes) -> bytes:
-    """Return bytes that stand for a stored value, and that are equal for two uploads of one large value."""
+    """Return bytes that identify a stored value by content, so that two uploads of one large value compare equal."""
     head = head_of(value)
     return value if head is None else Head(b"", 0, 0, head.length, head.checksum).encode()

@@ -14,7 +14,7 @@ import msgspec
 
 from ..keys import split_item_key, split_item_keys
 
-# The type of values: bytes unless another is named, for type checkers by the default and for msgspec by the bound.
+# The value type defaults to bytes. Type checkers take that from `default`, and msgspec takes it from `bound`.
 if TYPE_CHECKING:
     from typing_extensions import TypeVar
 
@@ -83,8 +83,8 @@ def array_head(count: int) -> bytes:
 
 
 def packed_array(parts: list[bytes], count: int) -> Any:
-    """Return `count` packed elements, whole or in parts, as a list for a message to be encoded.
+    """Join `count` packed elements into a pre-encoded list, for use as a field of a message.
 
-    The list can't be read before the message is decoded.
+    `parts` may be split anywhere. The result can be read as a list only after the message is encoded and decoded.
     """
     return msgspec.Raw(b"".join([array_head(count), *parts]))

@@ -1,8 +1,8 @@
-"""The timestamp in a request id, which proves that the id is not among those that a replica has removed (*pure*).
+"""Timestamps in request ids, which let a replica rule out duplicates after it has trimmed its log (*pure*).
 
-An id begins with two fixed bytes and the second at which its client made it. A replica keeps the greatest such *stamp*
-among the ids that it has removed from a timeline. An id with a greater stamp is not one of them. That holds whatever
-the clocks show: a wrong one only makes requests look old, which costs a round trip.
+An id begins with two fixed bytes and a *stamp*: the second at which the client created it. For each timeline, a replica
+remembers the greatest stamp among the ids that it has trimmed. An id with a greater stamp cannot be one of them. This
+is safe with any clock. A wrong clock only makes requests look old, which costs a round trip.
 
 The id of a request with an idempotency key is a hash, without a stamp. Replicas look it up among their receipts.
 """
@@ -17,7 +17,7 @@ _STAMPED = b"\xf7\x01"  # ids of earlier releases are random, and must not be re
 
 
 def stamp_at(wall_s: float) -> bytes:
-    """Return the first six bytes of the ids that are made at a time, in seconds since 1970."""
+    """Return the six-byte prefix for ids created at `wall_s`, in seconds since 1970."""
     return _STAMPED + min(max(int(wall_s), 0), LAST_STAMP).to_bytes(4, "big")
 
 

@@ -1,7 +1,8 @@
-"""Notices that the reader of a watch was cancelled and does not come back.
+"""Closes a watch's connection when its reader has been cancelled and does not resume.
 
-`async for` never closes its iterator, and the traceback of a cancellation can keep that alive until a full garbage
-collection. But `asyncio.wait_for` cancels a step, too, and its caller goes on. Only time tells these apart.
+`async for` never closes its iterator, and the traceback of a cancellation can keep the iterator alive until a full
+garbage collection. Closing on every cancellation would be wrong, because `asyncio.wait_for` also cancels a read, and
+its caller carries on. A grace period distinguishes the two cases.
 """
 
 from __future__ import annotations
@@ -13,21 +14,21 @@ from weakref import WeakKeyDictionary, WeakMethod, WeakSet
 
 GRACE_S = 1.0
 
-# One callback for each task, however many watches it reads in its life.
+# Each task gets a single done callback, however many watches it reads.
 _watchdogs_by_task: WeakKeyDictionary[asyncio.Task[Any], WeakSet[CancellationWatchdog]] = WeakKeyDictionary()
 
 
 class CancellationWatchdog:
-    """A context manager around each step. It calls the method `hang_up` if no step follows a cancellation in time."""
+    """A context manager for each read of a watch. It calls `hang_up` if no read follows soon after a cancellation."""
 
     def __init__(self, hang_up: Callable[[], None]) -> None:
-        self._hang_up = WeakMethod(hang_up)  # a watch that is dropped must be freed at once
+        self._hang_up = WeakMethod(hang_up)  # a strong reference would keep an unused watch from being freed
         self._grace_s = GRACE_S
         self._timer: asyncio.TimerHandle | None = None
 
     def __enter__(self) -> None:
         self._stop_timer()
-        if (task := asyncio.current_task()) is not None:  # it may also be cancelled between two steps
+        if (task := asyncio.current_task()) is not None:  # the task may also be cancelled between two reads
             if task not in _watchdogs_by_task:
                 _watchdogs_by_task[task] = WeakSet()
                 task.add_done_callback(_on_task_done)
@@ -50,7 +51,7 @@ class CancellationWatchdog:
 
     def _expire(self) -> None:
         self._timer = None
-        self._grace_s *= 2  # else a reader that polls with long pauses would only ever connect
+        self._grace_s *= 2  # otherwise a reader that polls rarely would spend every poll reconnecting
         if (hang_up := self._hang_up()) is not None:
             hang_up()
 

@@ -1,6 +1,6 @@
-"""One HTTP/1.1 connection: h11 on asyncio's streams. aiohttp takes longer to import than all else in this client.
+"""One HTTP/1.1 connection, built on h11 and asyncio streams. aiohttp would more than double the client's import time.
 
-It goes to the host of the URL and nowhere else, as each request has the token: `HTTPS_PROXY` and redirects are ignored.
+Every request carries the token, so the client connects only to the URL's host. It ignores `HTTPS_PROXY` and redirects.
 """
 
 from __future__ import annotations
@@ -38,13 +38,13 @@ class Address(NamedTuple):
 
     @classmethod
     def of(cls, url: str, ca_file: str | None) -> Address:
-        """Parse a URL, and read the certificates to trust, which blocks. Raises InvalidRequest."""
+        """Parse a URL and load the trusted certificates. This blocks. Raises InvalidRequest."""
         try:
             parts = urlsplit(url)
             host, port, is_tls = parts.hostname, parts.port, parts.scheme == "https"
             if not host or not host.encode("idna") or port == 0 or re.search("[^!-~]|[@?#]", url):
                 raise ValueError
-        except ValueError:  # without the URL: somebody may have put the token into it
+        except ValueError:  # don't echo the URL, which might contain the token
             raise InvalidRequest("address: pass a URL like 'https://host:8271', without a user or a query") from None
         if ca_file is not None and not is_tls:
             raise InvalidRequest(f"ca_file={ca_file!r} needs an address with https://")
@@ -56,7 +56,7 @@ class Address(NamedTuple):
 
 
 class Connection:
-    """Its methods raise OSError if it breaks, or if the other end does not speak HTTP."""
+    """A connection to a gateway. Methods raise OSError if it breaks, or if the other end does not speak HTTP."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._reader, self._writer = reader, writer
@@ -67,7 +67,7 @@ class Connection:
         return cls(*await asyncio.open_connection(address.host, address.port, ssl=address.tls, limit=_READ_BYTES))
 
     async def request(self, method: str, target: str, headers: dict[str, str], body: bytes | Document) -> h11.Response:
-        """Send a request, and return the head of its response, which may come before all is sent."""
+        """Send a request and return the response's status and headers, which may arrive before the body is sent."""
         length = length_of_body(body)
         head = h11.Request(method=method, target=target, headers=[*headers.items(), ("Content-Length", str(length))])
         pieces = [body] if isinstance(body, bytes) else body.pieces(as_text=False)
@@ -85,7 +85,7 @@ class Connection:
         self._writer.write(b"".join([self._http.send(event) or b"" for event in events]))
 
     async def _send_body(self, pieces: Iterable[bytes]) -> None:
-        with suppress(OSError):  # the wait for the response ends, too
+        with suppress(OSError):  # the task that waits for the response reports the failure
             for piece in pieces:
                 for data in slices(piece, _READ_BYTES):
                     await asyncio.sleep(0)  # `drain` lets no other task run while the gateway keeps up
@@ -113,7 +113,7 @@ class Connection:
         return True
 
     def close(self) -> None:
-        """Close at once. A method that waits raises OSError."""
+        """Close immediately. Pending calls raise OSError."""
         self._writer.transport.abort()
 
     async def _next_event(self) -> object:

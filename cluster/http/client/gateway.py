@@ -1,8 +1,10 @@
-"""Calls to a gateway: the token, a pool of connections, retries, and what a failure says about a write.
+"""Sends requests to a gateway, with authentication, connection pooling and retries.
 
-An attempt is *lost* if it was sent and no gateway's response came back: the connection broke, or a proxy answered.
-And one that a gateway has refused may have been applied by another, since proxies resend requests. So all attempts of
-a write have one `Idempotency-Key`, and once one was sent the call can't end as `Unavailable`.
+A response is *lost* if the request was sent but no gateway answered: the connection broke, or a proxy answered instead.
+Even a write that one gateway refused may have been applied by another, because proxies resend requests.
+
+All attempts of a write therefore carry the same `Idempotency-Key`. Once an attempt has been sent, the write no longer
+fails with `Unavailable`, which would promise that nothing was applied.
 """
 
 from __future__ import annotations
@@ -42,16 +44,16 @@ from .connection import Address, Connection, length_of_body
 
 T = TypeVar("T")
 
-MAX_CONCURRENT_CALLS = 64  # at a time, each on a connection; further ones wait
+MAX_CONCURRENT_CALLS = 64  # each call uses one connection; further calls wait
 RETRY_TIMEOUT_S = CLIENT_TIMEOUT_S  # from the start of a call
 CONNECT_TIMEOUT_S = 10.0
-RESPONSE_TIMEOUT_S = 120.0  # a gateway reports outages itself, so this only ends the wait for one that hangs
+RESPONSE_TIMEOUT_S = 120.0  # only for a gateway that hangs, since a working gateway reports outages itself
 _SLOWEST_BYTES_PER_S = 50_000  # a large request gets more time
 _MIN_BACKOFF_S, _MAX_BACKOFF_S = 0.02, 1.0
 
 
 class RawItem(NamedTuple):
-    """The result of the route whose body is a value, and whose headers have the rest."""
+    """The result of `getItem`: the value from the response body, and the other fields from the headers."""
 
     value: bytes
     timeline_version: int
@@ -60,15 +62,18 @@ class RawItem(NamedTuple):
 
 
 class IncompleteItem(Unavailable):
-    """A raw value lacks its headers, or its end: so a gateway reports errors after the status. It is not retried."""
+    """A raw value was truncated, or its headers are missing. The request is not retried.
+
+    Truncating the body is how a gateway signals an error after it has sent the status.
+    """
 
 
 class _ResponseLost(Unavailable):
-    """An attempt that was sent, and has no response of a gateway. It leaves `call` as another error."""
+    """The request was sent, but no gateway responded. `call` converts this to a public error."""
 
 
 class _NotSent(Unavailable):
-    """An attempt that got no connection. It leaves `call` as another error."""
+    """No connection could be made, so nothing was sent. `call` converts this to a public error."""
 
 
 class GatewayClient:
@@ -102,9 +107,9 @@ class GatewayClient:
         if_absent: bool = False,
         key: IdempotencyKey | None = None,
     ) -> T:
-        """Make a call, with retries for up to `RETRY_TIMEOUT_S`. A "drop" is a write without a time limit.
+        """Send a request, retrying for up to `RETRY_TIMEOUT_S`.
 
-        `key`: of a write; None for a new one.
+        The `effect` "drop" is a write without a response time-out. A write without a `key` gets a random one.
         """
         data = b"" if body is None else body if isinstance(body, bytes) else Document(body)
         headers = {} if if_version < 0 else {"If-Match": f'"{if_version}"'}
@@ -130,7 +135,7 @@ class GatewayClient:
                         type(one) is type(first) and getattr(one, "retry_after_s", None) for one in failure.results
                     ):
                         raise
-                    error = first  # overload: all items have met the same
+                    error = first  # all items failed with the same retryable error, as under overload
                 is_lost = isinstance(error, _ResponseLost)
                 lost += is_lost
                 was_refused = isinstance(error, Unavailable | OutcomeUnknown) and not isinstance(error, _NotSent)
@@ -138,7 +143,7 @@ class GatewayClient:
                 hint_s = error.fields.get("retry_after_s")
                 if hint_s is None or self.closing:
                     break
-                # However long the first lost attempt took, a new connection gets its chance.
+                # Always retry the first lost response, even after the deadline: a new connection may work.
                 if now() + max(hint_s, backoff_s) > deadline and not (is_lost and lost == 1):
                     break
                 await asyncio.sleep(max(hint_s, backoff_s) * random.uniform(1.0, 1.25))
@@ -163,13 +168,14 @@ class GatewayClient:
             connection = await self._connection()
         except Unavailable as error:
             raise _NotSent(error.message, **error.fields) from None
-        received = BytesIO()  # gives its bytes without a copy
+        received = BytesIO()  # `getvalue` does not copy
         try:
             async with asyncio.timeout(wait_s) as limit:
                 response = await connection.request(method, self.address.prefix + path, self._headers | headers, body)
                 async for chunk in connection.chunks():
                     received.write(chunk)
-                    limit.reschedule(wait_s and asyncio.get_running_loop().time() + wait_s)  # slow is not dead
+                    # Progress resets the time-out.
+                    limit.reschedule(wait_s and asyncio.get_running_loop().time() + wait_s)
         except BaseException as error:
             self._close(connection)
             if isinstance(error, OSError):
@@ -193,7 +199,7 @@ class GatewayClient:
 
     @asynccontextmanager
     async def stream(self, path: str, body: bytes) -> AsyncIterator[AsyncIterator[bytes]]:
-        """Post a request whose response has no end, and give its chunks. Those raise OSError after a break."""
+        """POST a request and yield an iterator over the streamed response. It raises OSError on disconnection."""
         connection = await self._connection()
         try:
             try:
@@ -209,7 +215,7 @@ class GatewayClient:
             self._close(connection)
 
     def close(self) -> None:
-        """Break all connections, and refuse further calls."""
+        """Abort all connections, and refuse further calls."""
         self.closing = True
         self._idle.clear()
         for connection in list(self._open):
@@ -248,7 +254,7 @@ class GatewayClient:
         return f"the gateway at {self.address.url} {what}: {str(error) or type(error).__name__}"
 
     def _error(self, response: h11.Response, body: bytes, sent_bytes: int) -> TimeTierError:
-        """Return the error of a response. One of a proxy is not quoted: it may show the request's headers."""
+        """Convert a response to an error. A proxy's body is never quoted, because it may echo the token."""
         status = response.status_code
         with suppress(msgspec.DecodeError, UnicodeDecodeError):
             problem = msgspec.json.decode(body, type=Problem)

@@ -1,8 +1,10 @@
-"""Sends in several requests what a proxy refuses as too large. Its limit is unknown, so a refused part is halved.
+"""Splits requests that a proxy rejects as too large. The proxy's limit is unknown, so a rejected part is halved.
 
-The writes of one timeline are atomic, and stay together. A write under the caller's idempotency key stays whole: the
-store knows a repetition by all that its request writes, so it would apply the parts even if another attempt, by another
-way, was applied whole. For the same reason `GatewayClient.call` reports no refusal after an attempt that is in doubt.
+The writes to one timeline are atomic, and are never split.
+
+A write with the caller's idempotency key is not split either. The store recognizes a retry by the request's entire
+content. It would apply the parts even if an earlier attempt had taken another path and been applied whole. For the same
+reason, `GatewayClient.call` does not report a rejection after an attempt whose outcome is unknown.
 """
 
 from __future__ import annotations
@@ -24,12 +26,12 @@ async def write_in_parts(
 ) -> Outcomes:
     """Return the version or the error of each request. Raises an error only if nothing was written."""
     outcomes: Outcomes = []
-    parts = [requests]  # the next one is last
+    parts = [requests]  # a stack: the last part is sent next
     while parts:
         part = parts.pop()
         try:
             outcomes += await write(part)
-        except (Unavailable, OutcomeUnknown) as error:  # each further part would wait as long
+        except (Unavailable, OutcomeUnknown) as error:  # give up, since each remaining part would time out too
             outcomes += [error] * len(part)
             unsent = Unavailable(f"not sent, as an earlier part of the call has failed with {type(error).__name__}")
             return outcomes + [unsent] * (len(requests) - len(outcomes))
@@ -50,7 +52,7 @@ async def write_in_parts(
 
 
 async def read_in_parts(count: int, read: Callable[[slice], Awaitable[Sequence[Any]]], convert: Any) -> list[Any]:
-    """Return `count` results. `read` asks for a slice of them, of which its response may have only the first."""
+    """Return `count` results. `read` requests a slice of them, and may return only the beginning of the slice."""
     found: list[Any] = []
     most = count
     while len(found) < count:
@@ -72,7 +74,7 @@ async def read_in_parts(count: int, read: Callable[[slice], Awaitable[Sequence[A
 
 
 async def read_feed_in_parts(query: FeedQuery, read: Callable[[FeedQuery], Awaitable[MergedItems]]) -> MergedItems:
-    """Return a feed, if need be merged from those of fewer timelines."""
+    """Read a feed. If a proxy rejects the request, read each half of the timelines separately and merge the results."""
     half = len(query.timelines) // 2
     try:
         return await read(query)

@@ -72,7 +72,7 @@ _MAX_INLINE_BYTES = 16 << 10  # larger values of a batch are encoded while they 
 
 
 async def connect(url: str, token: str | None, ca_file: str | None) -> RemoteStore:
-    """Connect to a gateway, in one attempt: a wrong address should not take long to show."""
+    """Connect to a gateway. There are no retries, so a wrong address fails quickly."""
     gateway = GatewayClient(await asyncio.to_thread(Address.of, url, ca_file), token)
     try:
         return RemoteStore(gateway, await _token_facts(gateway))
@@ -87,11 +87,11 @@ async def _token_facts(gateway: GatewayClient) -> types.TokenFacts:
     return await gateway.attempt("GET", "/v1/token", types.TokenFacts, {}, b"", 2 * CONNECT_TIMEOUT_S)
 
 
-@AsyncStore.register  # applications know only that name, and may pass it to `isinstance`
+@AsyncStore.register  # applications may check `isinstance(store, AsyncStore)`
 class RemoteStore(TableStore):
     """A store over HTTP. It knows no nodes, and refuses the calls that need them."""
 
-    buckets = 1  # timeline keys are only names here
+    buckets = 1  # the gateway does the routing, so the bucket in a timeline key is unused
     keys_every_write = True
 
     def __init__(self, gateway: GatewayClient, facts: types.TokenFacts) -> None:
@@ -218,9 +218,9 @@ class RemoteStore(TableStore):
         try:
             while True:
                 await asyncio.sleep(REFRESH_S)
-                with suppress(TimeTierError):  # calls report it
+                with suppress(TimeTierError):  # the application's own calls will report an outage
                     self._facts = await _token_facts(self._gateway)
-        except asyncio.CancelledError:  # also if the loop ends, and nobody has closed the store
+        except asyncio.CancelledError:  # also happens when the event loop ends with the store still open
             self._gateway.close()
             raise
 
@@ -254,10 +254,11 @@ class RemoteStore(TableStore):
             return outcome
         path = _path_of(request.timeline, "")
         if request.kinds[0] == ERASE and (any(span := span_of(request.keys[0])) or request.keep_last):
-            bounds = {"after": _after(span[0]), "before": _before(span[1]), "any_unit": "true"}  # table has warned
+            # The table has already warned about a wrong unit.
+            bounds = {"after": _after(span[0]), "before": _before(span[1]), "any_unit": "true"}
             path = _path_of(request.timeline, "/items", **bounds, keep_last=request.keep_last or UNSET)
             if request.keep_last and key is None:
-                # Under a key, even a request that finds nothing to delete would take a version.
+                # Try a dry run first. With an idempotency key, even a deletion of nothing would create a version.
                 with suppress(Rejected):
                     dry_run = self._call("DELETE", f"{path}&dry_run=true", types.Written, if_version=request.if_version)
                     return (await dry_run).version
@@ -309,7 +310,7 @@ class RemoteStore(TableStore):
     async def write_all(
         self, requests: Sequence[WriteRequest], key: IdempotencyKey | None = None
     ) -> list[int | TimeTierError]:
-        """The requests are those of one call of a table, so they differ only in their timelines and items."""
+        """Write the requests of one table call. They must differ only in their timelines and items."""
         return await write_in_parts(requests, partial(self._write_batch, key=key), is_keyed=key is not None)
 
     async def _write_batch(
@@ -331,13 +332,15 @@ class RemoteStore(TableStore):
         except TooLarge as error:
             if len(requests) > 1 or not (_is_one_value(first) and is_refused_by_proxy(error)):
                 raise
-            return [await self._write_raw(first, key)]  # it may fit without base64, and is the same write to the store
+            # The value may fit without base64. The store treats both forms as the same write.
+            return [await self._write_raw(first, key)]
         return [_outcome(request, [next(each) for _ in request.keys]) for request in requests]
 
     def _any_unit(self, requests: Sequence[WriteRequest]) -> str | UnsetType:
-        """Return the parameter `any_unit` for requests of one kind: as through Ray, Python warns and then writes.
+        """Return the query parameter `any_unit` for requests that are all of one kind.
 
-        It is sent only where it is needed, since gateways of earlier releases don't know it on these routes.
+        The Python API warns about a suspicious unit but still writes, over HTTP as through Ray. The parameter is sent
+        only when needed, because gateways of earlier releases don't accept it on these routes.
         """
         table = split_timeline(requests[0].timeline)[1].decode()
         policy = self._facts.policies.get(table, self._facts.default_policy)
@@ -348,7 +351,7 @@ class RemoteStore(TableStore):
 
     def _forward_warnings(self, request: WriteRequest, warnings: types.Warnings) -> None:
         for warning in warnings or ():
-            if warning.code != types.FUTURE_APPEND:  # the table gives that one itself, with a remedy in Python
+            if warning.code != types.FUTURE_APPEND:  # the table issues this warning itself, with advice for Python
                 pass_on(self.warned, split_timeline(request.timeline)[1], warning.code, warning.message)
 
     # ------------------------------------------------------------ reads
@@ -356,7 +359,7 @@ class RemoteStore(TableStore):
     async def read_item(self, timeline: bytes, key: bytes) -> ItemResults:
         try:
             item, version = await self.read_with_version(timeline, key)
-        except IncompleteItem:  # for JSON the gateway reads the whole value first, so it can name the error
+        except IncompleteItem:  # the JSON route reads the whole value before responding, so it can report the error
             return await self.read_all_items(ReadQueries([timeline], [key]))
         return ReadResults([version], [item])
 
@@ -464,7 +467,7 @@ def _body_of(requests: Sequence[WriteRequest]) -> object:
 
 
 def _value(value: bytes) -> dict[str, Any]:
-    """Return the field of a value. It goes as base64: escapes could make text six times as long."""
+    """Return the JSON field for a value. Always use base64, because escapes can make text six times as long."""
     return {"value_base64": value} if len(value) <= _MAX_INLINE_BYTES else {"value": Deferred(value)}
 
 
@@ -487,7 +490,7 @@ def _operation(kind: int, key: bytes, value: bytes) -> types.Operation:
 
 
 def _outcome(request: WriteRequest, results: list[Any]) -> int | TimeTierError:
-    """Return the outcome of a request from those of its items, and note the keys of appended ones."""
+    """Combine the results of a request's items into one outcome, and record the keys of appended items."""
     first: int | TimeTierError | types.Appended = results[0]
     is_applied = isinstance(first, OutcomeUnknown) and "version" in first.fields  # see `arguments.appended_items`
     if not isinstance(first, types.Appended) and not is_applied:
@@ -554,14 +557,14 @@ def _page(page: types.Page) -> Page:
 
 
 def _listed(name: str, values: Iterable[T]) -> list[T]:
-    """Return an argument as a list. One name must not be taken for its letters."""
+    """Convert an argument to a list. Reject a single string, which would be split into characters."""
     if isinstance(values, str | bytes) or not isinstance(values, Iterable):
         raise InvalidRequest(f"{name}={values!r}: pass a list")
     return list(values)
 
 
 def _checked_json(fields: dict[str, object], kind: type[msgspec.Struct]) -> bytes:
-    """Return arguments as a body. Unchecked, a bound of NaN would become null, which lifts it."""
+    """Validate arguments and encode them as JSON. Otherwise a bound of NaN would become null, which lifts the bound."""
     try:
         return msgspec.json.encode(msgspec.convert(fields, kind))
     except (msgspec.ValidationError, UnicodeEncodeError) as error:

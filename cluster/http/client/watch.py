@@ -1,7 +1,7 @@
-"""A watch through a gateway: it reads server-sent events (see `schema/events.py`), and connects again after a break.
+"""A watch through a gateway. It reads server-sent events (see `schema/events.py`) and reconnects automatically.
 
-It reads an event only once all earlier changes were taken. So a slow reader costs no memory, and the reader's marks are
-always the place from which to resume.
+The next event is read only after all earlier changes have been consumed. A slow reader therefore needs no extra memory,
+and its marks are always the right position to resume from.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from ..schema.errors import Problem, error_of
 from ..schema.names import joined, quoted, split
 from .cancellation import CancellationWatchdog
 
-READ_TIMEOUT_S = 3 * events.HEARTBEAT_S  # then the connection counts as broken
+READ_TIMEOUT_S = 3 * events.HEARTBEAT_S  # a connection that is silent for this long counts as broken
 MIN_BACKOFF_S = 0.05
 MAX_BACKOFF_S = 2.0
 
@@ -56,7 +56,7 @@ class RemoteWatch(BaseWatch):
         self._restart_limit = restart_limit
         self._path = f"/v1/tables/{quoted(table.encode())}/watch"
         self._timelines = {owner_bytes(owner): timeline for timeline, owner in timelines.items()}
-        self._events: AsyncGenerator[tuple[str, bytes], None] | None = None  # asyncio closes one that is dropped
+        self._events: AsyncGenerator[tuple[str, bytes], None] | None = None  # asyncio closes a discarded generator
         self._backoff_s = MIN_BACKOFF_S
         self._is_closed = False
         self._watchdog: AbstractContextManager[None] = CancellationWatchdog(self._hang_up)
@@ -73,7 +73,7 @@ class RemoteWatch(BaseWatch):
             with self._watchdog:
                 while not (self._delivered or self.is_over):
                     await self._read(self._read_event, None)
-            self._watchdog = nullcontext()  # the `with` that begins a watch also closes it
+            self._watchdog = nullcontext()  # no watchdog is needed: the `with` block will close the watch
 
     async def wait(self) -> bool:
         """Wait until there is a change to take; return False if the watch is over. Raises TimeoutError."""
@@ -90,7 +90,7 @@ class RemoteWatch(BaseWatch):
         return not self.is_over
 
     async def aclose(self) -> None:
-        """End the watch. A step that waits raises StopAsyncIteration."""
+        """End the watch. A pending read raises StopAsyncIteration."""
         check_loop(self._loop)
         self._is_closed = True
         self._pending.clear()
@@ -104,7 +104,7 @@ class RemoteWatch(BaseWatch):
         await self._disconnect()
 
     def _hang_up(self) -> None:
-        """End the stream, unless a step needs it. A later step resumes from the marks, as after a break."""
+        """Close the stream unless a read is in progress. The next read reconnects and resumes from the marks."""
         if not self._step_lock.locked():
             if self._reading is not None:
                 self._reading.cancel()
@@ -116,7 +116,7 @@ class RemoteWatch(BaseWatch):
             await stream.aclose()
 
     async def _read_event(self) -> None:
-        """Take in one event. Once the watch has started, an outage only means a pause."""
+        """Process one event. Once the watch has started, an outage leads to a back-off instead of an error."""
         if self._events is None:
             self._loop = asyncio.get_running_loop()
             self._events = _events_of(self._gateway.stream(self._path, self._request()))
@@ -128,7 +128,8 @@ class RemoteWatch(BaseWatch):
                 raise
             backoff_s = max(self._backoff_s, getattr(error, "retry_after_s", None) or 0.0)
             self._backoff_s = min(2 * self._backoff_s, MAX_BACKOFF_S)
-            await asyncio.sleep(backoff_s * random.uniform(1.0, 1.5))  # all watches of a gateway break at once
+            # Jitter, because all watches of a gateway disconnect together.
+            await asyncio.sleep(backoff_s * random.uniform(1.0, 1.5))
         except Exception:
             await self._disconnect()
             raise
@@ -154,7 +155,7 @@ class RemoteWatch(BaseWatch):
             raise ProtocolError(f"the gateway sent an event that is none of this watch: {error!r}") from None
 
     def _start(self, start: events.Start) -> None:
-        """Take over the gateway's marks: behind the same address may now be a restored cluster."""
+        """Adopt the gateway's marks, because the address may now lead to a restored cluster."""
         marks = {self._timeline(one): str(one.after).partition("@") for one in start.owners}
         with self._delivery_lock:
             self._delivered = {timeline: int(version) for timeline, (version, _, _) in marks.items()}
@@ -177,7 +178,7 @@ class RemoteWatch(BaseWatch):
 async def _events_of(
     stream: AbstractAsyncContextManager[AsyncIterator[bytes]],
 ) -> AsyncGenerator[tuple[str, bytes], None]:
-    """Yield name and data of each whole event, and neither for a heartbeat. Raises Unavailable when the stream ends."""
+    """Yield the name and data of each event, both empty for a heartbeat. Raises Unavailable when the stream ends."""
     name, data, unfinished = "", b"", bytearray()
     try:
         async with stream as chunks:
@@ -194,7 +195,7 @@ async def _events_of(
                     elif line.startswith(b"data: "):
                         data = line[6:]
                     elif line == b":":
-                        yield "", b""  # ends the read, so that a watch which nobody holds can be freed
+                        yield "", b""  # finish the pending read, so that an unreferenced watch can be freed
                     elif not line:
                         yield name, data
                         name, data = "", b""

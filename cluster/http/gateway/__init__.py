@@ -1,7 +1,10 @@
 """The HTTP gateway: a server around one `AsyncStore`.
 
-Read `routes.py` first, the table of routes; then `api.py`, a request's way to its handler in `handlers.py` or
-`events.py`. Connections and limits begin at `server.py`, tokens at `rights.py`. Large values come in by `bodies.py`,
-and go out by `downloads.py` or, in JSON, `responses.py`. What takes memory is counted by `limits.py`.
-Tokens for end users begin at `issuing.py`.
+Read `routes.py` first, which lists the routes. Then read `api.py`, which takes a request to its handler in
+`handlers.py` or `events.py`. For the other subjects, begin here:
+
+- Connections and time-outs: `server.py`, `connections.py`.
+- Rate limits and memory accounting: `limits.py`, `quotas.py`.
+- Authentication and authorization: `rights.py`, `token_cache.py`. Tokens for end users: `issuing.py`.
+- Large values: `bodies.py` for uploads, `downloads.py` for raw downloads, `responses.py` for JSON.
 """

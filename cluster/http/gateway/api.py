@@ -1,6 +1,6 @@
-"""`Api`: a request's way from its URL to a response: route, token, limits, rights, body, handler.
+"""Request dispatch: find the route, check the token, limits and rights, read the body, and call the handler.
 
-It matches the raw path itself: aiohttp's router decodes a path as text, and names are any bytes.
+`Api` matches the raw path itself. aiohttp's router decodes a path as text, but an owner's name can be any bytes.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger(__name__)
 
-_TABLE, _OWNER, _TIMESTAMP = 3, 5, 7  # places in a path that is split at its slashes
+_TABLE, _OWNER, _TIMESTAMP = 3, 5, 7  # indices into `path.split("/")`
 _SCHEME_AND_HOST = re.compile(r"^https?://[^/]*", re.IGNORECASE)
 
 
@@ -60,7 +60,7 @@ class Api:
         await self._table_limit.close()
 
     async def handle(self, call: Call) -> web.StreamResponse:
-        """Return the response to a request, also if it fails."""
+        """Return the response to a request. Errors are turned into error responses."""
         path, _, query = call.request.raw_path.partition("?")
         if path[:1] != "/":  # the absolute form, which some proxies send
             path = _SCHEME_AND_HOST.sub("", path)
@@ -80,7 +80,7 @@ class Api:
         except Exception as error:
             if isinstance(error, TimeTierError) and code_of(error)[0] != "internal":
                 _clear_traceback(error)
-                if route is not None and route.takes_key:  # another attempt may have got further
+                if route is not None and route.takes_key:  # an earlier attempt with this key may have been applied
                     with suppress(KeyError, InvalidRequest):
                         error = parse_key(call.request.headers[KEY_HEADER], "").error_for(error)
                 if isinstance(error, Unavailable) and route and route.stream and is_event_source(call.request):
@@ -90,14 +90,14 @@ class Api:
                 if call.request.headers.get("User-Agent") != PYTHON_AGENT:
                     error = in_http_terms(error, has_if_match="If-Match" in call.request.headers)
                 return error_response(error)
-            _log.exception("the gateway failed in %s", call.route)  # not the URL: it may hold a token
+            _log.exception("the gateway failed in %s", call.route)  # the URL may contain a token, so omit it
             failed = f"the gateway failed with {type(error).__name__}; its log has the cause"
             if may_be_applied:
                 return error_response(OutcomeUnknown(f"{failed}. The write may or may not have been applied"))
             return error_response(TimeTierError(failed))
 
     async def _parse_request(self, call: Call, route: Route | None, parts: list[str], query: str) -> Request:
-        """Parse and check a request. Without a valid token, nothing else is said about it."""
+        """Parse and validate a request. The token comes first, so an unauthenticated caller learns nothing else."""
         http, headers = call.request, call.request.headers
         scheme, _, token = headers.get("Authorization", "").partition(" ")
         token = token.strip() if scheme.lower() == "bearer" else ""
@@ -117,7 +117,7 @@ class Api:
         request.query = parsed_query(query, route.query) if query else route.query()
         if route.verb == "issue":
             rights.require(None, "issue")
-            if parts[3:4] not in ([], ["-"]):  # a name there would seem to select another parent
+            if parts[3:4] not in ([], ["-"]):  # a name here would suggest that it selects the parent token
                 raise NoRoute("there is no such path: write /v1/tokens/-/revoke, which is for the caller's own token")
         elif route.verb is not None and len(parts) > _TABLE:
             self._parse_path(request, parts)
@@ -125,7 +125,7 @@ class Api:
             if len(parts) > _TABLE + 1:  # a table that is no longer configured can still be dropped
                 request.table = open_table(self.store, rights, request.table_name)
 
-        # A condition that is ignored would let a write through that its sender meant to prevent.
+        # Reject unsupported conditions. Ignoring them would apply a write that the sender meant to prevent.
         request.if_version = version_of(headers.getall("If-Match")) if "If-Match" in headers else None
         if request.if_version is not None and not route.writes:
             raise InvalidRequest("If-Match: only writes of timelines take it")
@@ -137,11 +137,11 @@ class Api:
         has_key = route.takes_key and KEY_HEADER in headers
         request.key = parse_key(headers[KEY_HEADER], rights.key_scope) if has_key else None
 
-        if route.changes_data and hasattr(request, "table"):  # a deletion leaves rows, too
+        if route.changes_data and hasattr(request, "table"):  # deletions count too, because they leave rows behind
             await self._table_limit.admit(request.table_name)
         if route.body is not None:
             request.body = await read_body(call, route.body)
-            await self.token_cache.revalidate(rights)  # the sender may have taken its time
+            await self.token_cache.revalidate(rights)  # the token may have been revoked during a slow upload
         elif route.changes_data and http.body_exists:
             await _require_empty_body(call)
             await self.token_cache.revalidate(rights)
@@ -163,7 +163,10 @@ class Api:
 
 
 async def _require_empty_body(call: Call) -> None:
-    """Refuse a body as from `curl -X DELETE -d before=...`. Some clients send an empty one in chunks."""
+    """Reject an unexpected body, such as that of `curl -X DELETE -d before=...`.
+
+    The body has to be read, because some clients send an empty body with chunked encoding.
+    """
     with suppress(TooLarge):
         call.expect_body(0)
         await call.receive()
@@ -172,10 +175,10 @@ async def _require_empty_body(call: Call) -> None:
 
 
 def _clear_traceback(error: TimeTierError) -> None:
-    """Free the body now: frames that refer to their own error would keep it until the garbage collector comes."""
+    """Break the reference cycle between an error and its frames, so that the request body is freed immediately."""
     error.__traceback__ = error.__context__ = error.__cause__ = None
 
 
 def _route_key(parts: list[str]) -> tuple[object, ...]:
-    """Return what the paths of one route have in common: their length and their fixed segments."""
+    """Return the look-up key for a path: the number of its segments, and the segments that are not parameters."""
     return len(parts), *parts[1:2], *parts[::2]

@@ -1,4 +1,4 @@
-"""The check that a value names the subject of the token that writes it as its author (*pure*)."""
+"""Enforces a token's `author_field`: each value must name the token's subject as its author (*pure*)."""
 
 from __future__ import annotations
 
@@ -12,11 +12,14 @@ from .rights import DerivedRights, Rights
 
 
 class _Author:
-    """A type that msgspec leaves to a hook, which so sees each repetition of a field. Parsers differ in which wins."""
+    """A custom type, which makes msgspec call the decode hook for every occurrence of the author field.
+
+    JSON parsers disagree on which of several duplicate fields wins, so all of them must be checked.
+    """
 
 
 def check_author(rights: Rights, value: object) -> None:
-    """Raise Forbidden or TooLarge unless the token may write this value: bytes, or a body that is still arriving."""
+    """Raise Forbidden or TooLarge unless the token may write `value`, which is bytes or a streamed body."""
     if not isinstance(rights, DerivedRights) or not rights.author_field:
         return
     if not isinstance(value, bytes) or len(value) > MAX_VALUE_BYTES:

@@ -1,4 +1,4 @@
-"""`Backlog`: what a stream has got from the store and not yet sent. All viewers of a timeline share each entry."""
+"""Buffers the log entries that an event stream has read but not yet sent. Streams of one timeline share the entries."""
 
 from __future__ import annotations
 
@@ -11,21 +11,22 @@ from .limits import UNCOUNTED_BYTES
 from .quotas import SharedAllocation
 from .requests import Request
 
-_REFERENCE_BYTES = 200  # what each viewer has of an entry for itself
-_MIN_READ_AHEAD_BYTES = 64 << 10  # a stream may read so far ahead even if room is short
+_REFERENCE_BYTES = 200  # each stream's own overhead for a shared entry
+_MIN_READ_AHEAD_BYTES = 64 << 10  # allowed even when memory is scarce
 
 
 class Backlog(WatchBuffer):
-    """The buffer of a stream's watch, and the current page of its restart.
+    """The buffer of a stream's watch, charged to the gateway's quotas. It also accounts for the pages of a restart.
 
-    When room gets short it reads less far ahead, since the log keeps the rest. Without room for that, the stream ends.
+    When memory gets scarce, the stream reads less far ahead and fetches the rest from the log later. If even the
+    minimum read-ahead does not fit, the stream is evicted.
     """
 
     def __init__(self, request: Request) -> None:
         super().__init__()
         self._call, self._store = request.call, request.store
-        self._unsent: list[SharedAllocation] = []  # entries that have become changes
-        self._keeps_reservation = False  # between two pages, since the watch holds back the last item, which is long
+        self._unsent: list[SharedAllocation] = []  # entries that the watch has turned into changes
+        self._keeps_reservation = False  # true while the watch holds a long item over to the next page
 
     def keep(self, cursor: WatchCursor, entry: WatchedEntry) -> WatchedEntry | None:
         call, quota = self._call, self._call.limits.bytes
@@ -49,11 +50,11 @@ class Backlog(WatchBuffer):
 
     async def wait(self) -> None:
         self._keeps_reservation = False
-        self.release_sent()  # entries may have had no changes
+        self.release_sent()  # an entry without changes is never sent, so release it here
         await super().wait()
 
     async def read_page(self, queries: ReadQueries) -> PageResults:
-        """Read a page of a restart, when there is room for it."""
+        """Wait for quota, then read one page of a restart."""
         call, quota = self._call, self._call.limits.restarts
         if not self._keeps_reservation:
             quota.release(call)
@@ -62,11 +63,12 @@ class Backlog(WatchBuffer):
         (items,) = found.items
         self._keeps_reservation = bool(found.more[0]) and len(items[-1].value) > UNCOUNTED_BYTES
         if not self._keeps_reservation:
-            quota.release_part(call, max(0, quota.held.get(call, 0) - 2 * bytes_of(items)))  # as items, and as changes
+            # The page is in memory twice: as items and as changes.
+            quota.release_part(call, max(0, quota.held.get(call, 0) - 2 * bytes_of(items)))
         return found
 
     def release_sent(self) -> None:
-        """Give back the room of all that has become changes."""
+        """Release the quota of all entries that the watch has turned into changes."""
         call, limits = self._call, self._call.limits
         if self._unsent:
             limits.bytes.release_part(call, _REFERENCE_BYTES * len(self._unsent))

@@ -1,8 +1,10 @@
-"""The bodies of requests. Most are read at once; those with large values, piece by piece.
+"""Reads request bodies. Most are read in one go, but bodies with large values are streamed.
 
-A raw value goes to the store while it arrives. The values of a batch are held whole, though never their JSON: its last
-item may be invalid or forbidden, and the owner of a value may come after it. Bytes count as they come: a length
-that is only announced takes nothing from other tokens.
+A raw value is forwarded to the store as it arrives. The values of a batch are buffered until the body is complete,
+because the last item may be invalid or forbidden, and a value may come before its owner. Only the decoded values are
+buffered, not their JSON.
+
+Memory is charged as the bytes arrive. Merely declaring a large Content-Length takes no quota from other tokens.
 """
 
 from __future__ import annotations
@@ -31,7 +33,7 @@ _ELEMENT_BYTES = 1 << 10  # memory of an item, a key or an owner of a batch, wit
 
 
 class _StreamedBody(NamedTuple):
-    """A body that is too long to be read at once. `buffered`: what had to be read to know that."""
+    """A body that is too long to read in one go. `buffered` has the bytes that were received but not yet consumed."""
 
     call: Call
     buffered: bytearray
@@ -47,7 +49,10 @@ class _StreamedBody(NamedTuple):
 
 
 async def read_body(call: Call, kind: Any) -> Any:
-    """Return the body of a route as a `kind`. A raw one is for `write_value`. Raises InvalidRequest or TooLarge."""
+    """Read the body and decode it as type `kind`. Raises InvalidRequest or TooLarge.
+
+    If `kind` is `bytes`, the result may be a stream. Pass it on with `write_value`.
+    """
     if kind is bytes:
         call.expect_body(MAX_LARGE_VALUE_BYTES)
         return await _read_short(call, MAX_VALUE_BYTES)
@@ -59,13 +64,13 @@ async def read_body(call: Call, kind: Any) -> Any:
     parsed = _parsed(body, kind)
     if len(body) > UNCOUNTED_BYTES and kind in _WITH_VALUES:
         for one in _with_values(parsed):
-            if one.value is not UNSET and one.value_base64 is UNSET:  # as text, it may take four times as much
+            if one.value is not UNSET and one.value_base64 is UNSET:  # a str can take four times the memory of bytes
                 one.value, one.value_base64 = UNSET, one.value.encode()
     return parsed
 
 
 async def write_value(request: Request, at: int | str | None, write: Callable[[bytes], Awaitable[T]]) -> T:
-    """Call `write` with the raw body, which it must put or append for the request's owner at the time `at`."""
+    """Call `write` with the raw body. `write` must put or append it for the request's owner, at the time `at`."""
     body, store = request.body, request.store
     if isinstance(body, bytes):
         return await write(body)
@@ -76,7 +81,7 @@ async def write_value(request: Request, at: int | str | None, write: Callable[[b
     await request.call.reserve_large(TRANSFER_BYTES)
     request.call.set_reserved(0)
     async with store.whole_values.streamed(timeline, key, lambda: body.read(PART_BYTES)) as value:
-        await request.token_cache.revalidate(request.rights)  # the sender may have taken its time
+        await request.token_cache.revalidate(request.rights)  # the token may have been revoked during a slow upload
         return await write(value)
 
 
@@ -88,7 +93,7 @@ async def _read_short(call: Call, most: int) -> bytes | _StreamedBody:
 
 
 async def _receive(call: Call, body: bytearray, most: int) -> bool:
-    """Add to a body until it has more than `most` bytes. Return whether it has ended before."""
+    """Receive into `body` until it is longer than `most` bytes. Return True if the body ends first."""
     while len(body) <= most:
         if not (piece := await call.receive()):
             return True
@@ -104,15 +109,15 @@ async def _read_batch(body: _StreamedBody, kind: Any) -> Any:
     await call.admit_upload(min(call.request.content_length or most, most) + PART_BYTES)
     await _receive(call, body.buffered, PIECE_BYTES)
     while piece := await body.read(PIECE_BYTES):
-        if (more := reader.size + PART_BYTES - held) > 0:  # with room for the pieces on their way
+        if (more := reader.size + PART_BYTES - held) > 0:  # PART_BYTES covers the pieces in transit
             await call.reserve_large(more)
             held += more
         reader.feed(piece)
-        await asyncio.sleep(0)  # the piece may have been there already
+        await asyncio.sleep(0)  # reading a buffered piece does not yield to other tasks
     call.set_reserved(_parsed_bytes(frame := reader.frame()))
     batch = _parsed(frame, kind)
     for one in _with_values(batch):
-        if one.value_json is not UNSET:  # the reader has also taken the fields named `value` out of that
+        if one.value_json is not UNSET:  # the reader would have replaced any field named `value` inside it
             message = f"a body with `value_json` has at most {MAX_FRAME_BYTES} bytes: split the call"
             raise TooLarge(message, limit=MAX_FRAME_BYTES)
         one.value, one.value_base64 = UNSET, reader.value_for(joined("value", one.value, one.value_base64))
@@ -125,7 +130,7 @@ def _with_values(batch: Any) -> list[Any]:
 
 
 def _parsed_bytes(data: bytes) -> int:
-    """Return the memory of a call with this JSON: parsed, as requests to the store, and with their results."""
+    """Estimate the memory for this JSON body, including the parsed form, the store's requests and their results."""
     return 2 * len(data) + _ELEMENT_BYTES * min(data.count(b"{"), MAX_BATCH_ITEMS)
 
 

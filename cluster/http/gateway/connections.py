@@ -1,6 +1,7 @@
-"""The gateway's connections: accepting them, bounding their number, and ending those that are idle or too slow.
+"""Accepts connections, limits their number, and closes idle or slow ones.
 
-Time is counted in ticks of a second, which the event loop gives: a gateway that was held up blames no client for it.
+Time-outs are counted in one-second ticks of the event loop instead of wall time. If the gateway itself stalls, the
+ticks stop too, so no client is timed out for the gateway's delay.
 """
 
 from __future__ import annotations
@@ -27,25 +28,25 @@ if TYPE_CHECKING:
     from .tls import Certificate
 
 TICK_S = 1.0
-READ_TIMEOUT_TICKS = 20  # ticks for a TLS handshake and the headers; also the most that a body can save up
-MIN_BYTES_PER_TICK = 8 << 10  # the least speed of a body
+READ_TIMEOUT_TICKS = 20  # the time allowed for the TLS handshake and the headers, and the longest pause in a body
+MIN_BYTES_PER_TICK = 8 << 10  # receiving this much of a body extends its time-out by one tick
 MAX_HEAD_BYTES = 64 << 10  # URL and headers together
 MAX_HEADER_BYTES = 16 << 10
-SLICE_BYTES = 32 << 10  # of one write
-_READ_BYTES = 64 << 10  # of one read
-_BUFFER_ALLOWANCE_BYTES = SLICE_BYTES + (8 << 10)  # of buffers, which each connection may have
+SLICE_BYTES = 32 << 10  # maximum size of one socket write
+_READ_BYTES = 64 << 10  # maximum size of one socket read
+_BUFFER_ALLOWANCE_BYTES = SLICE_BYTES + (8 << 10)  # each connection may buffer this much free of charge
 _SMALL_READ_BYTES = 1 << 10
 _HEAD_COPIES = 5  # a URL or a header is kept as bytes, as text, and in parts
 _HEADER_BYTES = 300  # memory of a header, apart from its text
-_RESERVED_FILES = 512  # for Ray, the store's client, and connections that are being closed
-_ACCEPT_BATCH = 32  # in one turn of the event loop
-_TCP_NOTSENT_LOWAT = 0x201 if sys.platform == "darwin" else 25  # conda's Python has no name for it
+_RESERVED_FILES = 512  # file descriptors for Ray, the store's client, and connections that are closing
+_ACCEPT_BATCH = 32  # connections accepted per iteration of the event loop
+_TCP_NOTSENT_LOWAT = 0x201 if sys.platform == "darwin" else 25  # conda's Python lacks the constant
 
 _log = logging.getLogger(__name__)
 
 
 def allowed_connections(wanted: int) -> int:
-    """Raise the process's limit of open files, and return for how many connections it suffices."""
+    """Raise the process's limit on open files if necessary. Return how many of the `wanted` connections it allows."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     needed = wanted + _RESERVED_FILES
     if soft == resource.RLIM_INFINITY or soft >= needed:
@@ -65,7 +66,7 @@ def _head_too_large() -> TooLarge:
 
 
 class Call(Protocol):
-    """What a connection knows of its current request; `limits.py` has the class."""
+    """The part of `limits.Call` that a connection uses."""
 
     request: web.BaseRequest
     stream: web.StreamResponse | None
@@ -77,7 +78,7 @@ class Call(Protocol):
 
 
 class Connection(web.RequestHandler):
-    """aiohttp's protocol for one socket, with deadlines, and with errors and logs that quote nothing of a request."""
+    """aiohttp's protocol for one socket, with time-outs added. Its errors and logs never quote the request."""
 
     def __init__(self, listener: Listener, sock: socket.socket) -> None:
         super().__init__(
@@ -94,9 +95,10 @@ class Connection(web.RequestHandler):
         self._socket = sock
         self._last_body: StreamReader = EMPTY_PAYLOAD
         self.call: Call | None = None
-        self.ticks_left: float = READ_TIMEOUT_TICKS  # ticks left
-        self.head_bytes = 0  # of a request whose headers are incomplete
-        self._request: web.BaseRequest | None = None  # aiohttp keeps the last one, and its response, until the next
+        self.ticks_left: float = READ_TIMEOUT_TICKS  # until the connection times out
+        self.head_bytes = 0  # bytes received so far of an incomplete request line and headers
+        # Aiohttp keeps the last request and its response in memory until the next request.
+        self._request: web.BaseRequest | None = None
         self._response_bytes = 0
 
     def connection_made(self, transport: Any) -> None:
@@ -111,7 +113,7 @@ class Connection(web.RequestHandler):
 
     @property
     def buffered_bytes(self) -> int:
-        """The memory that no call accounts for: headers, what has come and is not read, and short responses."""
+        """The memory that is not charged to a call: headers, unread input, and short responses."""
         requests = [(message, body) for message, body in self._messages if isinstance(message, RawRequestMessage)]
         if (request := self._request if self.call is None else self.call.request) is not None:
             requests.append((request._message, request.content))
@@ -133,7 +135,7 @@ class Connection(web.RequestHandler):
         except ValueError:  # from the parser of URLs
             self._refuse(InvalidRequest("the URL is malformed"))
         if self._request_count > count:
-            if not self._last_body.is_eof():  # the parser has failed, and does not tell the body's reader
+            if not self._last_body.is_eof():  # aiohttp does not report a parser failure to the body's reader
                 self._last_body.set_exception(web.RequestPayloadError())
             self._last_body, self.head_bytes = self._messages[-1][1], 0
         elif is_head and data:
@@ -151,7 +153,7 @@ class Connection(web.RequestHandler):
     def connection_lost(self, exc: BaseException | None) -> None:
         super().connection_lost(exc)
         self._listener.forget(self)
-        self._request, self._last_body = None, EMPTY_PAYLOAD  # both refer back to this
+        self._request, self._last_body = None, EMPTY_PAYLOAD  # break the reference cycles
         self._messages.clear()
         if self.call is not None:
             self.call.abandon()
@@ -168,14 +170,14 @@ class Connection(web.RequestHandler):
         return response
 
     def log_exception(self, *args: Any, **kw: Any) -> None:
-        """Log nothing: anybody can cause these, and they quote the request with its token."""
+        """Log nothing. Any client can trigger these exceptions, and their text may include the token."""
 
     def pin(self) -> bool:
-        """Keep the connection until `release`. Return false if it is gone already."""
+        """Keep new connections from evicting this one until `release`. Return False if it is already closed."""
         return self._listener.evictable.pop(self, False)
 
     def release(self, request: web.BaseRequest, response_bytes: int) -> None:
-        """End a call, whose response of so many bytes is still to be sent."""
+        """Finish the current call and make the connection evictable again. `response_bytes` remain to be sent."""
         self._request, self._response_bytes = request if self.transport else None, response_bytes
         if 2 * response_bytes > SLICE_BYTES:
             self._listener.record_buffer_growth(self, 2 * response_bytes)
@@ -185,7 +187,7 @@ class Connection(web.RequestHandler):
             self._listener.evictable.move_to_end(self)
 
     def shutdown_socket(self, how: int = socket.SHUT_RDWR) -> None:
-        """End the connection in any state, also within a handshake. With `SHUT_RD`, what was written is still sent."""
+        """Shut the socket down, even during a TLS handshake. With `SHUT_RD`, pending output is still sent."""
         with contextlib.suppress(OSError):
             self._socket.shutdown(how)
 
@@ -197,7 +199,7 @@ class Connection(web.RequestHandler):
     def tick(self) -> None:
         call = self.call
         if call is not None and not call.is_receiving and not self.writing_paused:
-            self.ticks_left = READ_TIMEOUT_TICKS  # it is the store's turn
+            self.ticks_left = READ_TIMEOUT_TICKS  # waiting for the store does not count against the client
             return
         self.ticks_left -= 1
         if self.ticks_left >= 0 or (call is not None and call.stream is not None):
@@ -210,7 +212,7 @@ class Connection(web.RequestHandler):
             self.shutdown_socket()
 
     def _refuse(self, error: TimeTierError) -> None:
-        """Respond to a request that aiohttp has not seen whole, and close."""
+        """Send an error for a request that aiohttp has not fully parsed, and close the connection."""
         if self.transport is not None and self.call is None:
             response = error_response(error)
             assert isinstance(response, web.Response) and isinstance(response.body, bytes)
@@ -224,10 +226,12 @@ class Connection(web.RequestHandler):
 
 
 class Listener:
-    """Accepts connections. Beyond `limit`, each ends the one that has been `evictable` longest: without an admitted call.
+    """Accepts up to `limit` connections. Beyond that, each new connection evicts the oldest `evictable` connection.
 
-    The limits on calls leave an eighth spare, so neither idle nor slow clients can keep others out.
-    `buffer_budget`: for what all connections buffer beyond `_BUFFER_ALLOWANCE_BYTES` each.
+    A connection is evictable while it has no admitted call. The quotas for calls and streams add up to seven eighths of
+    `limit`, so idle or slow clients cannot lock others out.
+
+    `buffer_budget` limits the total bytes that connections buffer beyond their `_BUFFER_ALLOWANCE_BYTES`.
     """
 
     def __init__(
@@ -239,15 +243,15 @@ class Listener:
         idle_ticks: int,
         buffer_budget: int,
     ) -> None:
-        self.idle_ticks = idle_ticks  # ticks between two requests
+        self.idle_ticks = idle_ticks  # keep-alive time-out between two requests
         self.server = server
         self.connections: set[Connection] = set()
         self.evictable: OrderedDict[Connection, bool] = OrderedDict()
         self.evicted = 0
         self._limit = limit
         self._buffer_budget = buffer_budget
-        self._grown: set[Connection] = set()  # those that may have more than their own
-        self._growth = 0  # at most, since they were last measured
+        self._grown: set[Connection] = set()  # connections that may exceed their allowance
+        self._growth = 0  # upper bound on the bytes added since the buffers were last measured
         self.certificate = certificate
         self._loop = asyncio.get_running_loop()
         self._openings: set[asyncio.Task[None]] = set()
@@ -256,7 +260,7 @@ class Listener:
         self._socket.setblocking(False)
         self.port: int = self._socket.getsockname()[1]
         if certificate.context is not None:
-            asyncio.sslproto.SSLProtocol.max_size = 16 << 10  # a buffer of each connection; else 256 KiB
+            asyncio.sslproto.SSLProtocol.max_size = 16 << 10  # allocated per connection; the default is 256 KiB
         self.resume()
 
     def resume(self) -> None:
@@ -265,7 +269,9 @@ class Listener:
 
     def close(self) -> None:
         if self._socket.fileno() >= 0:
-            self._accept()  # closing resets those that wait, whose clients could not tell what became of their writes
+            # Closing would reset the connections in the backlog, leaving their clients unsure whether their writes were
+            # applied.
+            self._accept()
             self._loop.remove_reader(self._socket)
             self._socket.close()
 
@@ -275,7 +281,7 @@ class Listener:
         self._grown.discard(connection)
 
     def record_buffer_growth(self, connection: Connection, size: int) -> None:
-        """Keep the buffers within their room, by ending the connections that have most."""
+        """Record that a connection's buffers grew. Over budget, abort the connections with the largest buffers."""
         if connection in self.connections:
             self._grown.add(connection)
         self._growth += size
@@ -298,7 +304,7 @@ class Listener:
                 sock, _address = self._socket.accept()
             except (BlockingIOError, ConnectionError):
                 return
-            except OSError:  # no file or memory is left: until the next tick
+            except OSError:  # out of file descriptors or memory: stop accepting until the next tick
                 self._loop.remove_reader(self._socket)
                 return
             if len(self.connections) >= self._limit and self.evictable:
@@ -314,7 +320,8 @@ class Listener:
             opening.add_done_callback(self._openings.discard)
 
     async def _open(self, connection: Connection, sock: socket.socket) -> None:
-        with contextlib.suppress(OSError):  # else the kernel hides a slow reader's progress for MBs
+        # Without this option, megabytes of send buffer would hide a slow reader's progress.
+        with contextlib.suppress(OSError):
             sock.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, 128 << 10)
         try:
             await self._loop.connect_accepted_socket(lambda: connection, sock, ssl=self.certificate.context)

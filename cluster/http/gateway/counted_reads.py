@@ -1,7 +1,7 @@
-"""Reads of the store, within a request's limits.
+"""Reads from the store that are charged to the gateway's memory quotas.
 
-The size of a result is known only when it has come. So a read waits for room for the most that the nodes may send, in
-`Limits.reading`. Then the result counts with its real size, and only then are its large values read.
+The size of a result is unknown until it arrives. A read therefore first reserves the largest possible size in
+`Limits.reading`. Once the result is there, the request is charged for the actual size. Large values are fetched last.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ from .limits import Call
 from .requests import Request
 
 ITEM_BYTES = 300  # memory and JSON of an item, apart from its id and value
-_NODE_PAGE_BYTES = 4 << 20  # what a node sends of a page, a span or a feed
+_NODE_PAGE_BYTES = 4 << 20  # the most that a node returns for a page, a span or a feed
 
 
 def page_bytes(limit: int, most: int = _NODE_PAGE_BYTES) -> int:
-    """Return the most memory that a node's page of up to `limit` items takes."""
+    """Return an upper bound on the memory of one page of up to `limit` items."""
     return min(limit * MAX_VALUE_BYTES, most) + limit * ITEM_BYTES
 
 
@@ -37,7 +37,7 @@ def bytes_of(items: Sequence[Item]) -> int:
 
 
 class ReadReservation:
-    """A block in which the store may send a request so many bytes."""
+    """A context manager that reserves `size` bytes for the result of a read, waiting for quota if necessary."""
 
     __slots__ = ("_call", "_size")
 
@@ -55,7 +55,7 @@ class ReadReservation:
 
 @contextlib.asynccontextmanager
 async def scan_slot(call: Call, size: int = 0) -> AsyncIterator[None]:
-    """`ReadReservation`, for what may take long: spans, feeds, counts and lists."""
+    """Acquire a scan slot and a `ReadReservation`, for a read that may be slow: a span, feed, count or listing."""
     await call.acquire_queued(call.limits.scans, 1, None)
     try:
         async with ReadReservation(call, size) if size else contextlib.nullcontext():
@@ -65,13 +65,13 @@ async def scan_slot(call: Call, size: int = 0) -> AsyncIterator[None]:
 
 
 def counted_table(request: Request) -> AsyncTable:
-    """Return the request's table, for one call of `timeline`, `feed` or `pop`."""
+    """Return the request's table with memory accounting. Use it for a single call of `timeline`, `feed` or `pop`."""
     store: Any = _CountedStore(request)
     return AsyncTable(store, request.table_name, request.table_name.encode(), request.table.policy)
 
 
 class _CountedStore:
-    """What these calls need of a store."""
+    """Wraps the store methods that `timeline`, `feed` and `pop` use, and charges their results to the request."""
 
     def __init__(self, request: Request) -> None:
         self._store, self._call = request.store, request.call
@@ -108,7 +108,7 @@ class _CountedStore:
                     return whole
 
     async def _count(self, items: Sequence[Item]) -> None:
-        self._size += bytes_of(items) * 4 // 3  # their JSON, as a rule
+        self._size += bytes_of(items) * 4 // 3  # typical size as JSON
         await self._call.reserve(self._size)
 
     async def _whole_page(self, timeline: bytes, page: Page) -> Page | None:
@@ -125,7 +125,8 @@ class _CountedStore:
                 item, version = await self._store.read_with_version(timeline, key, heads=True)
                 if item is None:
                     return None, version
-                await self._call.reserve(6 * bytes_of([item]))  # its longest JSON: once it is deleted, it must be sent
+                # Reserve for the worst-case JSON now, because the item must be sent once it is deleted.
+                await self._call.reserve(6 * bytes_of([item]))
             if heads:
                 return item, version
             if (whole := await self._whole_page(timeline, Page([item], version, None))) is not None:
@@ -134,7 +135,7 @@ class _CountedStore:
     async def write_one(self, request: WriteRequest) -> int:
         async with ReadReservation(
             self._call, MAX_VALUE_BYTES
-        ):  # the answer may have what an earlier attempt has popped
+        ):  # the response may carry the item that an earlier attempt popped
             return await self._store.write_one(request)
 
     async def pop_once(self, request: WriteRequest, key: IdempotencyKey) -> Item | None:

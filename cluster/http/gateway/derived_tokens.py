@@ -1,6 +1,7 @@
-"""The text of a derived token: its rights as a JSON Web Signature (HS256) under its parent's key (*pure*).
+"""Signs and verifies derived tokens, which a stored *parent* token issues to end users (*pure*).
 
-The payload is MessagePack, since owners are any bytes and a token has to fit into a URL.
+A derived token is a JSON Web Signature (HS256) of its rights, made with the parent's key. The payload is MessagePack,
+because owners can be any bytes and the token has to fit into a URL.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ import msgspec
 from ...errors import TooLarge
 from .rights import DerivedRights, Rights
 
-MAX_CHARACTERS = 4_096  # half of what nginx takes in a header or a URL
+MAX_CHARACTERS = 4_096  # half of nginx's limit for a header or a URL
 _PREFIX = "ttd_"
 _FORMAT = 1
 _SHAPE = re.compile(_PREFIX + r"[\w-]{1,200}\.[\w-]+\.[\w-]{43}", re.ASCII)
@@ -40,7 +41,10 @@ def sign(rights: DerivedRights, parent: Rights) -> str:
 
 
 def verify(token: str, parents: Mapping[str, Rights]) -> DerivedRights | None:
-    """Return the rights of a token that one of these parents, by name, has signed. It may be expired or revoked."""
+    """Return the rights of a token, or None unless one of `parents` (keyed by name) signed it.
+
+    The caller must still check for expiry and revocation.
+    """
     text = token.removeprefix(_PREFIX)
     try:
         parent = parents.get(_jws.get_unverified_header(text).get("kid", ""))

@@ -1,4 +1,4 @@
-"""The value of one item as a raw body: all of it or a `Range`, and a large one while its parts are read."""
+"""Sends an item's value, or a `Range` of it, as a raw body. Large values are streamed part by part."""
 
 from __future__ import annotations
 
@@ -22,14 +22,17 @@ _strong_etag = re.compile(r'"([0-9]{1,19})"').fullmatch
 
 
 async def value_response(request: Request, timeline: bytes, item: Item, version: int) -> web.StreamResponse | None:
-    """Return the response for a stored item, read at a `version` of its timeline; None if it has changed since."""
+    """Return the response for an item that was read at `version` of its timeline.
+
+    Return None if the value is large and has been replaced or deleted since. The caller then reads the item again.
+    """
     http, length = request.call.request, length_of(item.value)
     facts = {types.VERSION_HEADER: str(item.version), types.WRITTEN_HEADER: str(item.written_us)}
     headers = {**VALUE_HEADERS, "ETag": f'"{version}"', **facts}
     status, span = 200, range(length)
     if "Range" in http.headers and http.method == "GET":
         etag = http.headers.get("If-Range", headers["ETag"])
-        # Writes of other items change the ETag, too, but must not make a download begin anew.
+        # The ETag is the timeline's version, so writes to other items change it. They must not restart a download.
         is_same = (known := _strong_etag(etag)) is not None and item.version <= int(known[1]) <= version
         if is_same and (asked := byte_range(http.headers["Range"], length)):
             status, span = 206, asked
@@ -40,13 +43,13 @@ async def value_response(request: Request, timeline: bytes, item: Item, version:
     download = _Download(request, timeline, item, head, span)
     if http.method == "GET":
         await request.call.reserve_large(TRANSFER_BYTES)
-        if not await download.read_next():  # before the headers, so that an error has a status
+        if not await download.read_next():  # read before sending headers, so that an error can set the status
             return None
     return StreamedResponse(download.pieces(), status, headers, length=len(span))
 
 
 def byte_range(header: str, length: int) -> range | None:
-    """Return the bytes that a header `Range` asks for; None if it is to be ignored, as HTTP allows. Raises BadRange.
+    """Parse a `Range` header. Return None for a header that is to be ignored, as HTTP allows. Raises BadRange.
 
     >>> [byte_range(header, 10) for header in ("bytes=2-3", "bytes=8-99", "bytes=-3", "bytes=0-1,4-5")]
     [range(2, 4), range(8, 10), range(7, 10), None]
@@ -63,7 +66,7 @@ def byte_range(header: str, length: int) -> range | None:
 
 
 class _Download:
-    """A span of a large value, of which one part is in memory at a time."""
+    """Reads a byte range of a large value, keeping one part in memory at a time."""
 
     def __init__(self, request: Request, timeline: bytes, item: Item, head: Head, span: range) -> None:
         self._request, self._timeline, self._item, self._head = request, timeline, item, head
@@ -88,7 +91,8 @@ class _Download:
         """Yield the part that was read, and then all others."""
         yield self._piece
         while self._unread:
-            await self._request.token_cache.revalidate(self._request.rights)  # the reader may take its time
+            # The token may be revoked during a slow download.
+            await self._request.token_cache.revalidate(self._request.rights)
             if not await self.read_next():
                 raise Unavailable("the item was replaced or deleted during the download")
             yield self._piece

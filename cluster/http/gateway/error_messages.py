@@ -1,6 +1,6 @@
-"""The table's errors in the terms of HTTP: headers, parameters and routes for Python's arguments and types (*pure*).
+"""Rewrites error messages for HTTP clients, naming headers and parameters instead of Python arguments (*pure*).
 
-`test_error_messages.py` provokes each of these, and so notices when a message of the table changes.
+`test_error_messages.py` triggers each of these errors, so it fails if an original message changes.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ _PHRASES = [
 
 
 def in_http_terms(error: TimeTierError, *, has_if_match: bool) -> TimeTierError:
-    """Return a copy of an error, which other calls of its batch may share, with the messages rewritten."""
+    """Return a copy of an error with its messages rewritten. Other calls of the same batch may share the original."""
     condition = r'If-Match: "\1"' if has_if_match else r"unchanged_since=\1"
     message, fields = _IF_VERSION.sub(condition, error.message), dict(error.fields)
     for python, http in _PHRASES:

@@ -1,4 +1,4 @@
-"""The JSON of changes, in pieces that are encoded once for all streams that send them at about the same time."""
+"""Encodes changes as JSON, in pieces that concurrent event streams can share."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _encode = msgspec.json.Encoder().encode  # JSON has no line breaks, so no value 
 
 
 class PieceCache:
-    """The pieces that were encoded last: one viewer is often done with a piece before the next one needs it."""
+    """Caches recently encoded pieces, because one stream often releases a piece just before another needs it."""
 
     def __init__(self) -> None:
         self._pieces: dict[Hashable, bytes] = {}
@@ -42,7 +42,10 @@ class PieceCache:
 
 
 def runs_of(changes: tuple[Change, ...]) -> Iterator[tuple[tuple[Change, ...], int]]:
-    """Yield the changes that are encoded together, with their memory. One with a large value is alone."""
+    """Split changes into runs that are encoded together, and yield each run with its size in memory.
+
+    A change with a large value forms a run of its own.
+    """
     start = size = 0
     for end, change in enumerate(changes, 1):
         size += len(change.value) + CHANGE_BYTES
@@ -52,7 +55,7 @@ def runs_of(changes: tuple[Change, ...]) -> Iterator[tuple[tuple[Change, ...], i
 
 
 def encode_run(changes: Sequence[Change], as_json: bool) -> bytes:
-    """Return changes as a part of a list. `as_json`: with `value_json` where a value is JSON."""
+    """Encode changes as JSON array elements, without brackets. With `as_json`, JSON values go into `value_json`."""
     found = list(map(_change, changes))
     if as_json:
         json_values.embed(found)
@@ -60,7 +63,10 @@ def encode_run(changes: Sequence[Change], as_json: bool) -> bytes:
 
 
 class LargeValue:
-    """A large value that streams share. The one with the `lock` reads it. `spans`: of its pieces, once it is `set`."""
+    """A large value that several streams share.
+
+    The first stream to acquire `lock` reads the value and calls `set`, which divides it into the byte ranges `spans`.
+    """
 
     def __init__(self) -> None:
         self.lock = asyncio.Lock()
@@ -80,7 +86,7 @@ class LargeValue:
         self._raw, self.spans = raw, spans
 
     def opening(self, change: Change) -> bytes:
-        """Return the JSON of a change up to the first piece of this value. After the last come a quote and a brace."""
+        """Return the JSON of a change up to the opening quote of its value. The caller closes the string and object."""
         found = _change(change)
         found.value = found.value_base64 = msgspec.UNSET
         return _encode(found)[:-1] + (b',"value":"' if self._is_text else b',"value_base64":"')
@@ -91,12 +97,12 @@ class LargeValue:
 
 
 def _between_characters(raw: bytes) -> Iterator[range]:
-    """Yield the spans of pieces that split no character of UTF-8."""
+    """Split `raw` into byte ranges that end at UTF-8 character boundaries."""
     start = 0
     while start < len(raw):
         stop = start + PIECE_BYTES
         for _ in range(3):
-            if stop < len(raw) and 0x80 <= raw[stop] < 0xC0:  # it continues a character
+            if stop < len(raw) and 0x80 <= raw[stop] < 0xC0:  # a continuation byte
                 stop -= 1
         yield range(start, stop)
         start = stop

@@ -1,8 +1,8 @@
 """The handlers of `watch`: they send an `AsyncWatch` as server-sent events (see `schema/events.py`).
 
-A stream keeps nothing that its client could not bring to another gateway. It takes changes only as fast as they are
-read. What several streams send is in memory once, and counts once: entries (`backlogs.py`), their changes, large
-values, and the pieces of their JSON (`event_json.py`).
+A stream has no state of its own, so its client can resume at any gateway. It applies back-pressure, taking changes only
+as fast as the client reads them. Data that several streams send is stored and charged only once: log entries
+(`backlogs.py`), their changes, large values, and encoded JSON (`event_json.py`).
 """
 
 from __future__ import annotations
@@ -39,16 +39,17 @@ _HEADERS = {
     "X-Accel-Buffering": "no",  # and so would nginx
     "X-Content-Type-Options": "nosniff",
 }
-_SHORT_BYTES = 8 << 10  # a stream may have a copy of so much, which its connection accounts for
+_SHORT_BYTES = 8 << 10  # data up to this size is copied for each stream, within its connection's allowance
 _DROPPED = b"]\nevent: %b\n\n" % events.DROPPED.encode()
 _encode = msgspec.json.Encoder().encode  # JSON has no line breaks, so no value can end its event
 
 
 async def get_watch(request: Request) -> web.StreamResponse:
-    """Follow the changes of timelines, as server-sent events that `EventSource` resumes.
+    """Follow the changes of up to 250 timelines as server-sent events.
 
-    First comes a `start` event. Each unnamed event is a list of changes. A `problem` event, an error, is the last.
-    Ignore events with other names, which may stand behind their data.
+    The stream begins with a `start` event. Each unnamed event carries a list of changes. A `problem` event reports an
+    error and ends the stream. Ignore events with any other name, and note that an event's name may come after its data.
+    After a disconnection, a browser's `EventSource` resumes automatically.
     """
     owners = list(dict.fromkeys(request.require_owners(request.query.owner)))
     if len(owners) > (limit := events.MAX_OWNERS_WITH_IDS):
@@ -60,7 +61,10 @@ async def get_watch(request: Request) -> web.StreamResponse:
 
 
 async def post_watch(request: Request) -> web.StreamResponse:
-    """Follow up to 10,000 timelines. The events are those of GET, without ids: resume with each owner's mark."""
+    """Follow the changes of up to 10,000 timelines as server-sent events.
+
+    The events are the same as for GET, but have no ids. To resume, pass each owner's last mark as its `after`.
+    """
     if "Last-Event-ID" in request.call.request.headers:
         raise InvalidRequest("Last-Event-ID is for GET: pass each owner's mark as its `after`")
     marks: dict[str | bytes, int | str | None] = {}
@@ -70,30 +74,30 @@ async def post_watch(request: Request) -> web.StreamResponse:
         if marks.setdefault(owner, after) != after:
             raise InvalidRequest(f"owner {owner!r} is named twice, with different `after`: pass one")
     restart_limit = request.body.restart_limit
-    request.body = None  # the request lives as long as its stream
+    request.body = None  # free the body, since the request lives as long as the stream
     stream = _Stream(request, marks, None, restart_limit)
     del marks, owners
     return await stream.send()
 
 
 def is_event_source(request: web.BaseRequest) -> bool:
-    """Return whether a request for a stream may be an EventSource's, which never returns after any status but 200."""
+    """Return whether the client may be an EventSource, which stops reconnecting after any status other than 200."""
     return request.method == "GET" and request.headers.get("Accept") == "text/event-stream"
 
 
 def retry_response(error: Unavailable) -> web.Response:
-    """Return a refusal that an EventSource retries: a stream that ends at once, with the error as a comment."""
+    """Make an EventSource reconnect later: return status 200 and a stream that only has the error as a comment."""
     body = _retry_line(error.retry_after_s or 0.0) + b": %b\n" % _encode(problem_of(error))
     return web.Response(body=body, headers=_HEADERS)
 
 
 def _retry_line(at_least_s: float) -> bytes:
-    """Return the line that sets the pause before a new connection. It varies, as a gateway's streams end together."""
+    """Return the SSE line that sets the reconnection delay. Jitter keeps clients from all reconnecting at once."""
     return b"retry: %d\n" % (1_000 * max(at_least_s, 0.5) * random.uniform(1.0, 3.0))
 
 
 class _Stream:
-    """One response. `checksum`: of the owners; None if events have no ids."""
+    """One event stream. `checksum` identifies the list of owners in event ids, and is None if events have no ids."""
 
     def __init__(
         self,
@@ -121,7 +125,7 @@ class _Stream:
         request = self._request
         await request.call.reserve_stream(self._owners)
         async with contextlib.aclosing(self._watch):
-            await self._watch.begin()  # before the headers, so that its error has a status
+            await self._watch.begin()  # start before sending headers, so that an error can set the status
             start = self._start()
             request.call.set_reserved(len(start) if len(start) > _SHORT_BYTES else 0)
             self._response: web.StreamResponse = await request.call.open_stream(_HEADERS)
@@ -133,7 +137,7 @@ class _Stream:
                 await self._finish(self._event_end())
                 while await self._send_next():
                     pass
-            except (ConnectionError, Unavailable):  # without a `problem`, the client resumes
+            except (ConnectionError, Unavailable):  # send no `problem` event, so that the client reconnects
                 pass
             except Unauthorized:
                 self._has_token_ended = True
@@ -149,7 +153,7 @@ class _Stream:
             self._request.call.end_stream()
 
     async def _send_token_error(self) -> None:
-        """Send the `problem` of a token that has ended. A reader that is behind learns it at its next connection."""
+        """Send a `problem` event for an expired or revoked token. A lagging client finds out when it reconnects."""
         request = self._request
         with contextlib.suppress(ConnectionError, Unavailable):
             try:
@@ -159,7 +163,7 @@ class _Stream:
                 await request.call.request.writer.write(last, drain=False)  # type: ignore[call-arg]
 
     def _start(self) -> bytes:
-        """Return the first event. With its id, a stream that breaks before any change resumes where it began."""
+        """Return the `start` event, whose id lets a client resume even if it has not received a change yet."""
         marks = self._watch.marks.items()
         owners = [events.Watched(*split(owner_bytes(owner)), mark) for owner, mark in marks]
         return _retry_line(0.0) + _named(events.START, events.Start(self._cluster, owners))
@@ -177,10 +181,10 @@ class _Stream:
                 return False
         except TimeoutError:
             await self._finish(b":\n")
-        except Unavailable:  # in a restart, which a new connection would have to begin anew
+        except Unavailable:  # keep the stream open, because reconnecting would repeat a restart from its beginning
             await asyncio.sleep(OUTAGE_PAUSE_S)
             await self._finish(b":\n")
-        except TooLarge:  # the replicas are full, maybe of others' watches: without a `problem`, the client resumes
+        except TooLarge:  # the replicas have too many watches; send no `problem` event, so that the client reconnects
             await asyncio.sleep(OUTAGE_PAUSE_S)
             return False
         except TimeTierError as error:
@@ -195,7 +199,7 @@ class _Stream:
         call, quota = self._request.call, self._request.call.limits.bytes
         while changes := self._take_event():
             shared = None
-            if (size := CHANGE_BYTES * len(changes)) > _SHORT_BYTES:  # their values count in the backlog
+            if (size := CHANGE_BYTES * len(changes)) > _SHORT_BYTES:  # the backlog already accounts for the values
                 shared = quota.join(call, changes) or call.share(changes, changes, size)
                 changes = shared.content
             try:
@@ -212,7 +216,10 @@ class _Stream:
         return True
 
     def _take_event(self) -> tuple[Change, ...]:
-        """Take the changes that are ready: whole versions, or a part of a restart, whose pages can stand for 64 GiB."""
+        """Take the changes for the next event.
+
+        An event has only whole versions. A restart may be split, because one page can refer to 64 GiB of large values.
+        """
         changes, large_bytes = [], 0
         for change in iter(self._watch.take, None):
             changes.append(change)
@@ -234,7 +241,7 @@ class _Stream:
         await self._finish(b"]" + self._event_end())
 
     async def _add_large(self, change: Change) -> bool:
-        """Send a change with its whole value. If the parts of that are gone, begin a restart and return False."""
+        """Send a change with its large value. If the value's parts are gone, restart the timeline and return False."""
         request = self._request
         timeline = timeline_of(request.table_name.encode(), change.owner, request.store.buckets)
         await self._flush()
@@ -252,7 +259,7 @@ class _Stream:
             request.call.release_large()
 
     async def _whole_value(self, timeline: bytes, change: Change) -> LargeValue | None:
-        """Read a large value, unless another stream has it. An outage or a lack of room only means waiting."""
+        """Read a large value, or share another stream's copy. Keep retrying during an outage or a lack of quota."""
         call, stored = self._request.call, Item(change.timestamp, change.value, change.id, 0, 0)
         quota, key = call.limits.large, (timeline, change.value)
         while True:
@@ -272,7 +279,7 @@ class _Stream:
                 finally:
                     value.lock.release()
             except (Unavailable, TimeoutError):
-                self._unsent += b" "  # the heartbeat within an event
+                self._unsent += b" "  # inside an event, white space serves as the heartbeat
                 await self._flush()
                 await asyncio.sleep(OUTAGE_PAUSE_S)
 
@@ -287,7 +294,7 @@ class _Stream:
                 return
             shared = call.share(key, piece, key_bytes + len(piece))
         await self._add(shared.content)
-        await asyncio.sleep(0)  # sending to a fast reader never waits
+        await asyncio.sleep(0)  # writing to a fast client never yields to other tasks
         quota.leave(call, shared)
 
     async def _add(self, data: bytes) -> None:
@@ -305,12 +312,13 @@ class _Stream:
             await self._write(data, is_end=False)
 
     async def _finish(self, end: bytes) -> None:
-        """End the current event. That is less than a slice, so that a `problem` never follows half an id."""
+        """End the current event. The data fits into one write, so a `problem` event cannot follow a partial id."""
         data, self._unsent = self._unsent + end, b""
         await self._write(data, is_end=True)
 
     async def _write(self, data: bytes, *, is_end: bool) -> None:
-        await self._request.token_cache.revalidate(self._request.rights)  # the previous write may have waited for long
+        # The token may have been revoked while the previous write was blocked.
+        await self._request.token_cache.revalidate(self._request.rights)
         self._is_within_event = not is_end
         await self._request.call.send(self._response, data)
 

@@ -1,4 +1,4 @@
-"""The handlers of all routes but those of events. Their docstrings appear in the OpenAPI document."""
+"""The handlers of the data routes. Write their docstrings for users: they appear in the OpenAPI document."""
 
 from __future__ import annotations
 
@@ -39,14 +39,14 @@ from .requests import Request
 from .rights import DerivedRights
 from .time_checks import check_appended, check_span, check_times
 
-# Sizes are known only after a read, so batches are read in pieces that can't exceed 32 MiB: a row has at most 1 MiB,
-# and a node's page 4 MiB. A response ends before the part that would take it beyond MAX_BATCH_BYTES.
+# The size of a result is unknown in advance, so a batch is read in pieces of at most 32 MiB: 32 rows of up to 1 MiB, or
+# 8 pages of up to 4 MiB. The response stops before the first result that would take it over MAX_BATCH_BYTES.
 _PIECE_ITEMS, _PAGE_ITEMS = 32, 4
-_LIST_BYTES = 1 << 10  # memory of an owner in a list, while it is gathered
+_LIST_BYTES = 1 << 10  # memory per owner while a listing is built
 
 
 async def get_token(request: Request) -> types.TokenFacts:
-    """Describe the token: what it may do, and the policies of its tables."""
+    """Return the rights of your token and the policies of its tables."""
     rights, topology = request.rights, request.store.view.routing.topology
     policies = {name: results.policy(policy) for name, policy in topology.tables.items() if rights.has_table(name)}
     default = None if topology.default_table is None else results.policy(topology.default_table)
@@ -71,7 +71,7 @@ async def get_token(request: Request) -> types.TokenFacts:
 
 
 async def list_tables(request: Request) -> types.Tables:
-    """List the token's tables, with their policies and rough sizes."""
+    """List the tables that your token can access, with their policies and approximate sizes."""
     async with scan_slot(request.call):
         found = await scoped.list_tables(request.store, request.rights)
     return types.Tables(
@@ -80,7 +80,10 @@ async def list_tables(request: Request) -> types.Tables:
 
 
 async def drop_table(request: Request) -> types.DroppedTable:
-    """Delete all items of a table. After an error it is partly deleted: repeat the call."""
+    """Delete all items of a table.
+
+    If the request fails, the table may be partly deleted. Repeat the request to finish.
+    """
     timelines, expired_before = await scoped.drop_table(request.store, request.rights, request.table_name, request.key)
     return types.DroppedTable(timelines, None if expired_before is None else str(expired_before))
 
@@ -98,7 +101,11 @@ async def list_owners(request: Request) -> types.OwnersPage:
 
 
 async def list_changes(request: Request) -> types.ChangesPage:
-    """List the owners whose timelines have changed, each at least once. The token must be for all owners."""
+    """List the owners whose timelines have changed.
+
+    Pass the `cursor` of the previous response to continue. An owner may be listed more than once. The token must have
+    access to all owners.
+    """
     if not request.rights.has_all_owners:
         raise request.rights.refusal("a whole table")
     async with scan_slot(request.call, MAX_BATCH_ITEMS * _LIST_BYTES):
@@ -111,8 +118,11 @@ async def list_changes(request: Request) -> types.ChangesPage:
 
 
 async def get_item(request: Request) -> web.StreamResponse:
-    """Read the value of one item, or a `Range` of its bytes."""
-    # Not `table.get`, which drops the timeline's version: a client needs that for If-Match.
+    """Read the value of one item as the response body.
+
+    Send a `Range` header to read only a part of the value.
+    """
+    # `table.get` does not return the timeline's version, which clients need for If-Match.
     store, address = request.store, (request.owner, request.timestamp, request.query.id)
     table, buckets = request.table_name.encode(), store.view.routing.topology.buckets
     timeline, key = item_address(table, buckets, address, request.table.policy.per_second)
@@ -129,7 +139,7 @@ async def get_item(request: Request) -> web.StreamResponse:
 
 
 async def get_page(request: Request) -> types.Page:
-    """Read a page of a timeline, newest first."""
+    """Read a page of a timeline, by default newest first."""
     query = request.query
     before, after = _span(query)
     page = await counted_table(request).timeline(
@@ -141,16 +151,16 @@ async def get_page(request: Request) -> types.Page:
 
 
 async def count_items(request: Request) -> types.Count:
-    """Count the items of a timeline, or of a span of it."""
+    """Count the items of a timeline, or only the items between `after` and `before`."""
     before, after = _span(request.query)
     async with scan_slot(request.call):
         return types.Count(await request.table.count(request.owner, before=before, after=after))
 
 
 async def put_item(request: Request) -> types.Written:
-    """Write the body as one item, replacing any with the same timestamp and id.
+    """Store the request body as one item, replacing any item with the same timestamp and id.
 
-    `If-None-Match: *` needs the right to read, too.
+    Send `If-None-Match: *` to write only if the item does not exist. That also requires the right to read.
     """
     check_author(request.rights, request.body)
     await check_times(request, [(request.owner, request.timestamp)])
@@ -175,7 +185,10 @@ async def _put(request: Request, value: bytes) -> types.Written:
 
 
 async def append_item(request: Request) -> types.Appended:
-    """Write the body as one item after all others of the timeline. `keep_last` needs the right to delete, too."""
+    """Append the request body to a timeline as its newest item.
+
+    With `keep_last`, the token also needs the right to delete.
+    """
     at, keep = _time(request.query.timestamp), _keep_last(request, request.query.keep_last)
     table, if_version = request.table, request.if_version
     check_author(request.rights, request.body)
@@ -201,7 +214,10 @@ async def delete_item(request: Request) -> types.Written:
 
 
 async def pop_item(request: Request) -> types.Popped:
-    """Delete one item and return it. It needs the right to read, too."""
+    """Delete one item and return it.
+
+    The token also needs the right to read.
+    """
     request.rights.require(request.table_name, "read")
     table = counted_table(request)
     item = await table.pop(request.owner, request.timestamp, id=request.query.id, idempotency_key=request.key)
@@ -221,7 +237,10 @@ async def _write_if_unchanged(request: Request, kind: int, value: bytes) -> type
 
 
 async def delete_range(request: Request) -> types.Written:
-    """Delete all items of a span, atomically. It needs `before`, `after` or `keep_last`."""
+    """Delete a range of a timeline's items atomically.
+
+    Pass at least one of `before`, `after` and `keep_last`.
+    """
     (before, after), keep = _span(request.query), request.query.keep_last or None
     check_span(request, before, after)
     if request.query.dry_run:
@@ -239,7 +258,10 @@ async def delete_range(request: Request) -> types.Written:
 
 
 async def _dry_run(request: Request, before: Bound | None, after: Bound | None, keep: int) -> types.Written:
-    """Answer for a deletion that has nothing to delete. It reads, so the token needs that right."""
+    """Return the timeline's version if the deletion would certainly remove nothing. Otherwise raise VersionConflict.
+
+    The answer reveals data, so the token needs the right to read.
+    """
     request.rights.require(request.table_name, "read")
     store, per_second = request.store, request.table.policy.per_second
     timeline = timeline_of(request.table_name.encode(), request.owner, store.buckets)
@@ -261,9 +283,9 @@ async def delete_timeline(request: Request) -> types.Written:
 
 
 async def apply_batch(request: Request) -> types.Applied:
-    """Apply operations to a timeline, in their order and atomically.
+    """Apply several operations to one timeline, in order and atomically.
 
-    Puts need the right to write, and deletions the right to delete.
+    The token needs the right to write if the batch has puts, and the right to delete if it has deletions.
     """
     operations = request.body.operations
     batch = Batch([_operation(request, one) for one in operations])
@@ -297,7 +319,10 @@ def _operation(request: Request, one: types.Operation) -> Operation:
 
 
 async def put_many(request: Request) -> types.Versions:
-    """Write many items. Those of one timeline are written atomically; timelines succeed or fail independently."""
+    """Write many items.
+
+    The items of one timeline are written atomically. Different timelines succeed or fail independently.
+    """
     items = request.body.items
     puts = [
         (o, time_of(i.timestamp), _value(request, i), _id(i))
@@ -310,7 +335,10 @@ async def put_many(request: Request) -> types.Versions:
 
 
 async def append_many(request: Request) -> types.AppendedMany:
-    """Append many items, in their order. `keep_last` needs the right to delete, too."""
+    """Append many items, in the order given.
+
+    With `keep_last`, the token also needs the right to delete.
+    """
     items, keep = request.body.items, _keep_last(request, request.body.keep_last)
     appends = [(o, _value(request, i), _time(i.timestamp)) for o, i in zip(_owners(request, items), items, strict=True)]
     times = [(owner, at) for owner, _, at in appends]
@@ -327,14 +355,17 @@ async def append_many(request: Request) -> types.AppendedMany:
 
 
 async def delete_many(request: Request) -> types.Versions:
-    """Delete many items. Those of one timeline are deleted atomically."""
+    """Delete many items.
+
+    The items of one timeline are deleted atomically. Different timelines succeed or fail independently.
+    """
     return types.Versions(
         await request.table.delete_many(_keys(request), if_version=request.if_version, idempotency_key=request.key)
     )
 
 
 async def get_many(request: Request) -> types.Items:
-    """Read many items."""
+    """Read many items by owner, timestamp and id."""
     store, table = request.store, request.table
     keys = item_queries(table.name.encode(), store.buckets, _keys(request), table.policy.per_second)
 
@@ -348,7 +379,7 @@ async def get_many(request: Request) -> types.Items:
 
 
 async def get_pages(request: Request) -> types.Pages:
-    """Read the newest page of each of many timelines."""
+    """Read one page from each of many timelines, newest items first."""
     store, table, owners = request.store, request.table, _owners(request, request.body.owners)
     limit = checked_limit(request.body.limit)
     pages = page_queries(table.name.encode(), store.buckets, owners, limit)
@@ -364,12 +395,15 @@ async def get_pages(request: Request) -> types.Pages:
 
 
 async def get_feed(request: Request) -> types.Feed:
-    """Read the newest items of many timelines, merged, newest first."""
+    """Read a feed: the items of many timelines, merged into one list with the newest first."""
     return await _feed(request, request.require_owners(request.query.owner), request.query)
 
 
 async def post_feed(request: Request) -> types.Feed:
-    """Read a feed of more owners than fit into a URL."""
+    """Read a feed, with the owners in the request body.
+
+    Use this route when the list of owners is too long for a URL.
+    """
     return await _feed(request, _owners(request, request.body.owners), request.body)
 
 
@@ -389,11 +423,12 @@ async def _feed(request: Request, owners: Sequence[bytes], asked: types.FeedQuer
 
 
 async def _format_values(request: Request, items: Iterable[types.Item | None]) -> None:
-    """Give the items of a result `value_json`, if the request asks for that."""
+    """Move JSON values into the field `value_json`, if the request has `values=json`."""
     if request.query.values == "json":
         items, size = list(items), 0
         texts = sum([sys.getsizeof(item.value) for item in items if item is not None])
-        if texts > MAX_VALUE_BYTES and not request.route.changes_data:  # they stay while others run
+        # The strings stay in memory while other requests run.
+        if texts > MAX_VALUE_BYTES and not request.route.changes_data:
             request.call.set_reserved(request.call.reserved + texts)
         for item in items:
             if item is not None and isinstance(item.value, str):
@@ -408,7 +443,10 @@ _ReadStored = Callable[[ReadQueries], Awaitable[Sequence[Any]]]
 
 
 async def _read_many(request: Request, queries: ReadQueries, size: int, read: _ReadStored) -> list[Any]:
-    """Return the first items or pages, as many as a response takes. Raises Corrupt with these `results`."""
+    """Return as many leading items or pages as fit into a response.
+
+    If any of them is damaged, raise Corrupt. For several queries, its `results` has the outcome of each.
+    """
     found: list[Any] = []
     while queries and not found:
         request.call.release_large()
@@ -420,7 +458,10 @@ async def _read_many(request: Request, queries: ReadQueries, size: int, read: _R
 
 
 async def _read_in_pieces(request: Request, queries: ReadQueries, size: int, read: _ReadStored) -> list[Any]:
-    """Return results as they are stored, `size` at a time, as long as their whole values fit into a response."""
+    """Run `size` queries at a time until the response is full.
+
+    Large values are returned as heads, but count with their full length.
+    """
     found: list[Any] = []
     call, remaining_bytes, reserved = request.call, MAX_BATCH_BYTES, request.call.reserved
     each = page_bytes(queries.limits[0] if queries.limits else 1)
@@ -437,13 +478,13 @@ async def _read_in_pieces(request: Request, queries: ReadQueries, size: int, rea
                 remaining_bytes -= sum([length(item.value) + len(item.id) + ITEM_BYTES for item in items])
                 if remaining_bytes >= 0 or not found:
                     found.append(one)
-                    reserved += bytes_of(items) * 4 // 3  # their JSON, as a rule
+                    reserved += bytes_of(items) * 4 // 3  # typical size as JSON
             await call.reserve(reserved)
     return found
 
 
 async def _with_whole_values(request: Request, queries: ReadQueries, found: list[Any]) -> list[Any]:
-    """Join stored results. The list ends before one that has changed since, and whose parts are gone."""
+    """Replace heads with their large values. Truncate the list at the first result whose parts are gone."""
     large = {index: items for index, items in enumerate(map(_items_in, found)) if has_head(items)}
     if large:
         await request.call.reserve_large_json(sum(map(joined_bytes, large.values())))
@@ -470,7 +511,7 @@ def _items_in(result: object) -> list[Item]:
 
 
 def _owners(request: Request, parts: Sequence[types.Owner]) -> Sequence[bytes]:
-    """Return the owners of a body's list, if the token is for all of them."""
+    """Return the owners listed in a body. Raises Forbidden unless the token has access to all of them."""
     if len(parts) > MAX_BATCH_ITEMS:
         raise TooLarge(f"a call takes at most {MAX_BATCH_ITEMS} items or owners", limit=MAX_BATCH_ITEMS)
     return request.require_owners([joined("owner", one.owner, one.owner_base64) for one in parts])

@@ -1,9 +1,11 @@
-"""`Health`: the answers to health checks. Anybody may ask, so they say nothing but their status.
+"""Liveness and readiness probes. They need no token, so their responses have only a status.
 
-A gateway is ready if a strong read of the tokens succeeds, which every call depends on. Other storage groups are not
-asked: the loss of one would make a load balancer drop all gateways, and with them the timelines of all other groups.
+A gateway is ready if it can make a strong read of the tokens, which every request depends on. Other storage groups are
+not checked. Otherwise the loss of one group would make a load balancer drop all gateways, and the timelines of the
+healthy groups would become unreachable too.
 
-Its zone is ready if, besides, the zone's storage replicas vote and have caught up: only then may another zone go.
+The gateway's zone is ready if, in addition, the zone's storage replicas are voting and have caught up. Only then is it
+safe to take another zone down.
 """
 
 from __future__ import annotations
@@ -27,14 +29,14 @@ if TYPE_CHECKING:
     from ...client.store import AsyncStore
 
 ALIVE, READY, ZONE_READY = PATHS = ("/healthz", "/readyz", "/readyz/zone")
-CACHE_TTL_S = 1.0  # of the outcome of a check: a flood of probes costs the store no more than one
-MAX_WAIT_S = 2.0  # for a check, which goes on for the next probe
+CACHE_TTL_S = 1.0  # results are cached, so a flood of probes causes no extra reads
+MAX_WAIT_S = 2.0  # how long a probe waits; a slower check keeps running and serves the next probe
 
 
 class Health:
-    """The state of one gateway. It reads nothing while nobody asks.
+    """Answers the probes of one gateway. Checks run only on demand.
 
-    `in_own_zone`: returns those of some nodes that are in the gateway's zone. None without zones: then all count.
+    `in_own_zone` filters a list of nodes down to the gateway's zone. If it is None, all nodes are checked.
     """
 
     def __init__(self, store: AsyncStore) -> None:
@@ -59,7 +61,7 @@ class Health:
 
     async def _have_replicas_caught_up(self) -> bool:
         view = self._store.view
-        # A new group starts in all zones at once, and has nothing to lose until it owns a bucket.
+        # Skip groups without buckets. A new group starts in all zones at once, and has no data to lose yet.
         groups = set(view.routing.storage_owners(0, view.routing.topology.buckets).tolist())
         nodes = [node for group in groups for node in view.routing.storage_nodes(group)]
         if self.in_own_zone is not None:
@@ -74,7 +76,7 @@ def _has_caught_up(answer: Status) -> bool:
 
 
 class _CachedCheck:
-    """A question to the store, which concurrent probes share."""
+    """A health check with a cached result. Concurrent probes share one run of the check."""
 
     def __init__(self, check: Callable[[], Awaitable[bool]]) -> None:
         self._check = check
@@ -82,7 +84,7 @@ class _CachedCheck:
         self._has_passed, self._as_of = False, -math.inf
 
     async def passes(self) -> bool:
-        """Return the last outcome. Whether a slow check has failed is for the store's time-outs to say."""
+        """Return the latest result. A slow check counts as failed only when the store's own time-out expires."""
         if time.monotonic() - self._as_of >= CACHE_TTL_S:
             if self._task is None or self._task.done():
                 self._task = asyncio.create_task(self._run())

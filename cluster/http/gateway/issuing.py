@@ -17,11 +17,14 @@ from .rights import ALL_TABLES, DerivedRights, Rights, check_subject
 
 
 async def issue_token(request: Request) -> types.IssuedToken:
-    """Issue a short-lived token for an end user, with at most the rights and the time of the caller's."""
+    """Issue a short-lived token for an end user.
+
+    The new token cannot have more rights than your token, or expire later.
+    """
     parent = request.rights
     asked: types.IssueBody = request.body
     check_subject(asked.subject)
-    if (asked.author_field or "").endswith("\n"):  # which the `$` of its pattern lets through
+    if (asked.author_field or "").endswith("\n"):  # the `$` in the field's pattern accepts a trailing newline
         raise InvalidRequest("`author_field` ends with a line break")
     tables = parent.tables if asked.tables is UNSET else tuple(dict.fromkeys(asked.tables))
     verbs = tuple(dict.fromkeys(asked.verbs))
@@ -52,7 +55,10 @@ async def issue_token(request: Request) -> types.IssuedToken:
 
 
 async def revoke_subject(request: Request) -> types.RevokedSubject:
-    """End, within 5 s, all tokens that the caller's token has issued to a subject so far."""
+    """Revoke all tokens that your token has issued to a subject (an end user).
+
+    The revocation takes effect within 5 seconds. Tokens that you issue afterwards are valid.
+    """
     subject = request.body.subject
     check_subject(subject)
     await request.token_cache.refresh_revocations(request.rights)
@@ -61,7 +67,7 @@ async def revoke_subject(request: Request) -> types.RevokedSubject:
 
 
 def _owners_within(parent: Rights, asked: types.IssueBody) -> tuple[tuple[bytes, ...], bytes]:
-    """Return the owners and the prefix of a new token. A field that was forgotten or is empty must not mean all."""
+    """Return the owners and the prefix for a new token. A missing or empty field must never grant all owners."""
     has_prefix = asked.prefix is not UNSET or asked.prefix_base64 is not UNSET
     if (asked.owners is not UNSET) + has_prefix + asked.all_owners != 1:
         raise InvalidRequest("pass exactly one of `owners`, `prefix` and `all_owners`")

@@ -1,7 +1,7 @@
-"""What requests may take of a gateway: `Limits` has its quotas, and `Call` is what one request holds of them.
+"""Admission control. `Limits` has the gateway's quotas, and a `Call` tracks what one request holds of them.
 
-Memory is split into parts that add up to `MEMORY_FACTOR` times `max_queued_mb`, so that large values, restarts and
-reads never take the room of each other or of small writes. `quotas.py` shares each part among the tokens.
+Memory is divided into separate quotas, which add up to `MEMORY_FACTOR` times `max_queued_mb`. Large values, watch
+restarts, reads and small writes therefore cannot starve each other. `quotas.py` shares each quota among the tokens.
 """
 
 from __future__ import annotations
@@ -31,19 +31,24 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 MEMORY_FACTOR = 4
-UNCOUNTED_BYTES = 32 << 10  # a call that has no more is never refused for it: the limit on connections bounds these
-MAX_SCANS_PER_TOKEN = 16  # of one token at a time
+UNCOUNTED_BYTES = 32 << 10  # a call up to this size needs no memory quota; the connection limit bounds the total
+MAX_SCANS_PER_TOKEN = 16  # concurrent scans
 STALL_TICKS = 3  # ticks without progress, after which a client counts as stalled
-TRANSFER_BYTES = 4 * PART_BYTES  # what a raw body holds of a large value, in either direction
+TRANSFER_BYTES = 4 * PART_BYTES  # memory for streaming one large value as a raw body, in either direction
 _ENCODING_BYTES = 2 << 20  # a piece of a large value, with its JSON
-QUEUE_TIMEOUT_S = 30.0  # longer than a stalled client keeps its room, and shorter than proxies wait
+QUEUE_TIMEOUT_S = 30.0  # longer than the time-out of a stalled client, and shorter than the time-outs of proxies
 MAX_JSON_DEPTH = 16
-MAX_WATCHED = 100_000  # owners of all streams of a zone: what one replica takes. A token gets a third in each zone
+# The limit on watched owners, over all streams of a zone. It equals what one replica accepts. A token may use a third
+# of it in each zone.
+MAX_WATCHED = 100_000
 _BRACKETS = bytes.maketrans(b"{}", b"[]"), bytes(set(range(256)) - set(b"[]{}"))
 
 
 def check_json(data: bytes) -> None:
-    """Refuse JSON that is nested too deeply, or has far more parts than any call: parsed, `{}` takes 30 times more."""
+    """Reject JSON that is nested too deeply or has far more elements than any valid request.
+
+    This must run before parsing, because a parsed `{}` takes 30 times the memory of its text.
+    """
     if b"\\" in data:
         data = data.replace(b"\\\\", b"").replace(b'\\"', b"")
     is_large = data.count(b'"') > 40 * MAX_BATCH_ITEMS
@@ -57,7 +62,7 @@ def check_json(data: bytes) -> None:
 
 
 class Limits:
-    """The quotas of one gateway that takes so many `connections`."""
+    """The quotas and rate limits of one gateway. `connections` is its connection limit."""
 
     def __init__(self, config: GatewayConfig, connections: int) -> None:
         self.calls = Quota("calls in flight", connections * 3 // 8, connections // 4)
@@ -71,15 +76,16 @@ class Limits:
         self.restarts = Quota("bytes of restarts", 2 * eighth, eighth)
         self.large = Quota("bytes of large values", 12 * eighth, 10 * eighth)  # by default, the largest batch fits
         self.connection_bytes = 4 * eighth
-        # A token's long bodies wait here for each other, rather than fail half way. It takes nothing from others.
+        # A token's large uploads queue here by declared size, so that they don't run out of quota half way. The total
+        # is unlimited, so declaring a size never blocks another token.
         self.uploads = Quota("bytes of large values", sys.maxsize, 10 * eighth)
         self.piece_cache = PieceCache()
         self.is_draining = False
         self._rate = config.token_requests_per_s
-        self._full_at: dict[Hashable, float] = {}  # when each token's bucket is full again
+        self._full_at: dict[Hashable, float] = {}  # when each account's token bucket is full again
 
     def check_rate(self, token: Hashable, now: float) -> None:
-        """Count a request against its token's rate."""
+        """Count a request against the token's rate limit. Raises RateLimited."""
         full_at = max(self._full_at.get(token, now), now)
         if (early_s := full_at - now - (1 - 1 / self._rate)) > 1e-6:
             raise RateLimited(f"a token may send {self._rate} requests a second to a gateway", retry_after_s=early_s)
@@ -90,15 +96,16 @@ class Limits:
 
     def tick(self) -> None:
         for quota in (self.calls, self.streams, self.watched, self.bytes, self.restarts, self.large, self.uploads):
-            quota.tick()  # not the reads in progress: only the store can end them
+            quota.tick()  # `reading` and `scans` are left out: a read in progress cannot be evicted
         self.forget_idle(time.monotonic())
         self.piece_cache.clear()
 
 
 class Call:
-    """One request. Set `route`, check the token, `admit` it, and only then read the body or open a stream.
+    """One request and the quota that it holds.
 
-    Methods that take room raise Unavailable if there is none, or if the call has been evicted.
+    Set `route`, check the token and call `admit` before reading the body or opening a stream. Methods that acquire
+    quota raise Unavailable if none is available, or if the call has been evicted.
     """
 
     __slots__ = (
@@ -123,19 +130,19 @@ class Call:
         self.family: Hashable = None
         self.account: Hashable = None
         self.stream: web.StreamResponse | None = None
-        self.task: asyncio.Task[object] | None = None  # of a stream, until it is told to end
+        self.task: asyncio.Task[object] | None = None  # the task that sends the stream; None once it is cancelled
         self.is_receiving = self.is_sending = False
-        self.reserved = 0  # what it has of `limits.bytes` for its body and its result
+        self.reserved = 0  # the amount of `limits.bytes` held for the body and the result
         self.connection = connection = cast("Connection", request.protocol)
         connection.call, connection.ticks_left = self, READ_TIMEOUT_TICKS
         self._cors = cors
         self._body_limit = self._received = 0
-        self._quotas = {limits.calls}  # those of which it may hold something
-        self._waiting: asyncio.Task[object] | None = None  # while it waits for its body, or for room
-        self._eviction_reason = ""  # why it was evicted
+        self._quotas = {limits.calls}  # the quotas to release at the end
+        self._waiting: asyncio.Task[object] | None = None  # set while the call waits for its body or for quota
+        self._eviction_reason = ""  # empty unless the call was evicted
 
     async def admit(self, rights: Rights) -> None:
-        """Count the request for a valid token."""
+        """Apply the rate and concurrency limits to an authenticated request."""
         self.family, self.account = rights.family, rights.account
         self.limits.check_rate(self.account, time.monotonic())
         if not self.limits.calls.try_acquire(self, 1):
@@ -144,7 +151,7 @@ class Call:
             raise Unavailable("the connection was closed")
 
     def expect_body(self, limit: int) -> None:
-        """Check what the headers say of a body that may have `limit` bytes. Raises TooLarge or InvalidRequest."""
+        """Limit the body to `limit` bytes, and check its headers. Raises TooLarge or InvalidRequest."""
         for name, plain in (("Content-Encoding", "identity"), ("Transfer-Encoding", "chunked")):
             if self.request.headers.get(name, plain).lower() != plain:
                 raise InvalidRequest(f"{name}: send the body uncompressed")
@@ -152,7 +159,10 @@ class Call:
         self._check_size(self.request.content_length or 0)
 
     async def receive(self) -> bytes:
-        """Return the next bytes of the body, none at its end. The caller accounts for them. Errors: as above."""
+        """Return the next bytes of the body, or b"" at its end. Raises TooLarge or InvalidRequest.
+
+        The caller must reserve memory for the bytes.
+        """
         request, connection, piece = self.request, self.connection, b""
         self.is_receiving = True
         try:
@@ -175,22 +185,22 @@ class Call:
             raise TooLarge(f"the body is larger than {self._body_limit} bytes: send less", limit=self._body_limit)
 
     async def send(self, response: web.StreamResponse, data: bytes) -> None:
-        """Send data as fast as it is read, so that the transport copies one slice at most. Raises ConnectionError."""
+        """Send data with back-pressure, so that the transport buffers at most one slice. Raises ConnectionError."""
         view = memoryview(data)
         for at in range(0, len(data), SLICE_BYTES):
             await response.write(view[at : at + SLICE_BYTES])
             if self.connection.writing_paused:
                 await self.request.writer.drain()
 
-    # ------------------------------------------------------------ room
+    # ------------------------------------------------------------ acquiring and releasing quota
 
     def acquire_nowait(self, quota: Quota, amount: int) -> None:
-        """Take more of a quota, without waiting."""
+        """Acquire `amount` of a quota immediately, or fail."""
         self._begin_to_use(quota)
         quota.acquire_nowait(self, amount)
 
     async def acquire(self, quota: Quota, amount: int) -> None:
-        """Take more of a quota. If the store is at work for those who have too much of it, wait for that."""
+        """Acquire `amount` of a quota. Wait only if others hold more than their fair share but cannot be evicted."""
         try:
             self.acquire_nowait(quota, amount)
             return
@@ -200,19 +210,19 @@ class Call:
         await self.acquire_queued(quota, amount, QUEUE_TIMEOUT_S)
 
     async def acquire_queued(self, quota: Quota, amount: int, timeout_s: float | None, key: Hashable = None) -> None:
-        """Take more of a quota, in turn: see `Quota.wait`."""
+        """Acquire `amount` of a quota, waiting in its queue if necessary. See `Quota.wait`."""
         self._begin_to_use(quota)
         if key is not None or not quota.try_acquire(self, amount):
             await self._unless_evicted(quota.wait(self, amount, timeout_s, key))
 
     async def reserve(self, size: int) -> None:
-        """Hold at least so many bytes for body and result."""
+        """Grow the reservation for the body and the result to at least `size` bytes."""
         if size > UNCOUNTED_BYTES and size > self.reserved:
             await self.acquire(self.limits.bytes, size - self.reserved)
             self.reserved = size
 
     def set_reserved(self, size: int) -> None:
-        """Hold just so many bytes for body and result, without waiting."""
+        """Set the reservation for the body and the result to exactly `size` bytes, without waiting."""
         if size > self.reserved:
             self.acquire_nowait(self.limits.bytes, size - self.reserved)
         else:
@@ -220,30 +230,33 @@ class Call:
         self.reserved = size
 
     def share(self, key: Hashable, content: Any, size: int) -> SharedAllocation:
-        """Hold bytes for something that others may `join`."""
+        """Reserve `size` bytes for `content`, and let other calls share it through `Quota.join`."""
         self.acquire_nowait(self.limits.bytes, size)
         return self.limits.bytes.offer(self, key, content, size)
 
     async def admit_upload(self, size: int) -> None:
-        """Wait until the token's other long bodies leave room for this one."""
+        """Wait until an upload of `size` bytes fits beside the token's other large uploads."""
         await self.acquire_queued(self.limits.uploads, size, QUEUE_TIMEOUT_S)
 
     async def reserve_large(self, size: int) -> None:
-        """Hold more bytes for large values. A call that has some does not queue: two could wait for each other."""
+        """Reserve `size` more bytes for large values.
+
+        A call that already has a reservation does not simply queue, because two such calls could deadlock.
+        """
         if self in self.limits.large.held:
             await self.acquire(self.limits.large, size)
         else:
             await self.acquire_queued(self.limits.large, size, QUEUE_TIMEOUT_S)
 
     async def reserve_large_json(self, size: int) -> None:
-        """Hold more bytes for large values that are sent as JSON."""
+        """Reserve `size` more bytes for large values, plus one buffer for encoding them as JSON."""
         await self.reserve_large(size if self in self.limits.large.held else size + _ENCODING_BYTES)
 
     def release_large(self) -> None:
         self.limits.large.release(self)
 
     def release(self) -> None:
-        """Give back everything."""
+        """Release all quota that the call holds."""
         self.reserved = 0
         for quota in self._quotas:
             quota.release(self)
@@ -253,11 +266,11 @@ class Call:
         if self._eviction_reason:
             raise RateLimited(self._eviction_reason, retry_after_s=1.0)
 
-    # ------------------------------------------------------------ giving way
+    # ------------------------------------------------------------ eviction
 
     @property
     def is_evictable(self) -> bool:
-        """Whether it can be ended now. It can't while the store is at work for it."""
+        """Whether the call can be evicted now. It cannot while it waits for the store."""
         return self.is_sending or self._waiting is not None
 
     @property
@@ -267,11 +280,11 @@ class Call:
 
     @property
     def is_behind(self) -> bool:
-        """Whether it is a stream that waits for its reader. It loses nothing by an eviction, as it can resume."""
+        """Whether this is a stream blocked on a slow client. Evicting it loses no data, since the client can resume."""
         return self.stream is not None and self.connection.writing_paused
 
     def evict(self, error: Unavailable) -> None:
-        """End the call, and give back everything. It gets the error, unless its response has begun."""
+        """End the call and release its quota. The client receives the error, unless the response has begun."""
         if not self._eviction_reason:
             self._eviction_reason = error.message
             if self.stream is not None:
@@ -302,19 +315,19 @@ class Call:
     # ------------------------------------------------------------ streams
 
     async def reserve_stream(self, owners: int) -> None:
-        """Count a stream, before anything is spent on it."""
+        """Acquire the quota for a stream that watches `owners` owners. Call this before starting the watch."""
         await self.acquire(self.limits.streams, 1)
         await self.acquire(self.limits.watched, owners)
-        self._quotas |= {self.limits.bytes, self.limits.large}  # it may join what others hold
+        self._quotas |= {self.limits.bytes, self.limits.large}  # the stream may join shared allocations
 
     async def open_stream(self, headers: Mapping[str, str]) -> web.StreamResponse:
-        """Send the headers of a stream. The task is cancelled when the client goes or the gateway drains."""
+        """Send the headers of a stream. The current task is cancelled on disconnection, or when the gateway drains."""
         if self.limits.is_draining or not self.connection.connected or self._eviction_reason:
             raise Unavailable(self._eviction_reason or "the gateway is stopping: connect again", retry_after_s=1.0)
         self.limits.calls.release(self)
         self.stream, self.task = web.StreamResponse(headers={**headers, **self._cors}), asyncio.current_task()
         self.is_sending = True
-        with contextlib.suppress(ConnectionError):  # then `end_stream` follows
+        with contextlib.suppress(ConnectionError):  # losing the connection triggers `end_stream`
             await self.stream.prepare(self.request)
         return self.stream
 
@@ -322,5 +335,5 @@ class Call:
         if self.task is not None:
             self.task.cancel()
             self.task = None
-            if self.connection.writing_paused:  # else what waits to be sent would stay, and could still be read
+            if self.connection.writing_paused:  # discard unsent data, which would stay in memory and readable
                 self.connection.abort()

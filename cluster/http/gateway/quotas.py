@@ -1,9 +1,12 @@
-"""`Quota`: an amount of something, which any number of tokens share fairly.
+"""`Quota` shares a limited resource, such as memory or streams, fairly among tokens.
 
-A request holds for its *account* (a token, or a subject), which belongs to a *family* (a stored token, with all that it
-has issued). No account gets more than a fixed share. When the total is used up, a request takes its room from a family
-that has more than its own, or else from an account of its own family that has more: max-min fairness, on two levels.
-Nothing is kept of an account that neither holds nor waits.
+Each request is charged to an *account*: a stored token, or one subject of derived tokens. Each account belongs to a
+*family*: a stored token together with all tokens that it has issued. No account gets more than a fixed share.
+
+When the total is used up, a request evicts requests of a family that holds more than its own family, or of an account
+in its own family that holds more than its own account. This is max-min fairness on two levels.
+
+Accounts that neither hold quota nor wait for it take no memory.
 """
 
 from __future__ import annotations
@@ -16,12 +19,14 @@ from typing import Any, Protocol
 from ...errors import Unavailable
 from ..schema.errors import RateLimited
 
-STARVATION_TICKS = 10  # ticks that a queue stands still before an account that has nothing takes room from its equals
+# Once the queue has been blocked for this long, an account that holds nothing may evict others even if they hold no
+# more than it asks for.
+STARVATION_TICKS = 10
 _TRIES_PER_TICK = 16
 
 
 class Holder(Protocol):
-    """What a quota knows of a request; `limits.Call` describes it."""
+    """The part of `limits.Call` that a quota uses."""
 
     family: Hashable
     account: Hashable
@@ -40,7 +45,10 @@ class Holder(Protocol):
 
 
 class SharedAllocation:
-    """Something that several requests use and that counts once: for its `payer`, and in the end for the slowest."""
+    """Data that several requests use but only one, the `payer`, is charged for.
+
+    When the payer leaves, the charge passes to another user. It ends up with the slowest user.
+    """
 
     __slots__ = ("content", "key", "payer", "size", "users")
 
@@ -53,7 +61,10 @@ _Waiters = OrderedDict[Holder, tuple[int, Hashable, asyncio.Future[None]]]
 
 
 class Quota:
-    """A request that is alone may exceed `share` or `total`, or a large call would never fit."""
+    """A resource with a `total` limit, and a limit of `share` for each account.
+
+    A request may exceed a limit if no other request counts against it. Otherwise a large request could never run.
+    """
 
     def __init__(self, what: str, total: int, share: int) -> None:
         self._what, self._total, self._share = what, total, share
@@ -65,7 +76,7 @@ class Quota:
         self._uses: dict[Holder, set[SharedAllocation]] = {}
         self._queue: OrderedDict[Hashable, OrderedDict[Hashable, _Waiters]] = OrderedDict()  # by family and account
         self._blocked_ticks = 0  # ticks since the queue has moved
-        self._next: set[asyncio.Future[None]] = set()  # the first of each account, at the last tick
+        self._next: set[asyncio.Future[None]] = set()  # the head of each account's queue at the last tick
         self._is_evicting = False
 
     @property
@@ -73,16 +84,16 @@ class Quota:
         return bool(self._queue)
 
     def has_headroom(self, holder: Holder, amount: int) -> bool:
-        """Return whether half of the room would stay free: the rule for what could also be fetched later."""
+        """Return whether half of the total and of the share would stay free. Optional read-ahead requires this."""
         account = self._accounts.get(holder.account, 0)
         return 2 * (self.used + amount) <= self._total and 2 * (account + amount) <= self._share
 
     def is_below_fair_share(self, holder: Holder, amount: int) -> bool:
-        """Return whether others would still have more if a holder got this amount."""
+        """Return whether the holder, even with `amount` more, would be within its share and hold less than others."""
         return not self._exceeds_share(holder, amount) and bool(self._larger_users(holder, amount))
 
     def try_acquire(self, holder: Holder, amount: int) -> bool:
-        """Take an amount if it is free, and nobody waits."""
+        """Acquire `amount` if it is free and the queue is empty. Return whether it was acquired."""
         account = self._accounts.get(holder.account, 0) + amount
         if account > self._share or self.used + amount > self._total or self._queue:
             return False
@@ -90,7 +101,10 @@ class Quota:
         return True
 
     def acquire_nowait(self, holder: Holder, amount: int) -> None:
-        """Take an amount now, from others if need be. Raises RateLimited beyond the share, or else Unavailable."""
+        """Acquire `amount` immediately, evicting other requests if necessary.
+
+        Raises RateLimited if the account's share is used up, or Unavailable if the total is.
+        """
         if self.try_acquire(holder, amount):
             return
         try:
@@ -101,7 +115,7 @@ class Quota:
             self._grant()
 
     def add(self, holder: Holder, amount: int) -> None:
-        """Count an amount, whether there is room or not."""
+        """Add `amount`, which may be negative, to the holder's usage without checking any limit."""
         if amount:
             held, accounts, families = self.held, self._accounts, self._families
             self.used += amount
@@ -113,12 +127,12 @@ class Quota:
                 families[holder.family] = now
 
     def release_part(self, holder: Holder, amount: int) -> None:
-        """Give back an amount, unless an eviction has done that."""
+        """Release `amount`, unless an eviction has already released it."""
         self.add(holder, -min(amount, self.held.get(holder, 0)))
         self._grant()
 
     def release(self, holder: Holder) -> None:
-        """Give back all that a holder has."""
+        """Release everything that the holder has."""
         if holder in self._uses:
             for shared in self._uses.pop(holder):
                 self._remove_user(shared, holder)
@@ -142,10 +156,10 @@ class Quota:
             return RateLimited(f"a token may have {self._share} {self._what} at a gateway", retry_after_s=1.0)
         return Unavailable(f"the gateway is at its limit of {self._total} {self._what}", retry_after_s=1.0)
 
-    # ------------------------------------------------------------ what several use
+    # ------------------------------------------------------------ shared allocations
 
     def join(self, holder: Holder, key: Hashable) -> SharedAllocation | None:
-        """Use what is shared under a key, if there is any, until `leave` or `release`."""
+        """Start using the allocation under `key`, until `leave` or `release`. Return None if there is none."""
         shared = self._shared.get(key)
         if shared is not None:
             shared.users[holder] = None
@@ -153,7 +167,7 @@ class Quota:
         return shared
 
     def offer(self, holder: Holder, key: Hashable, content: Any, size: int) -> SharedAllocation:
-        """Share something under a new key, and use it. The holder has taken its `size`."""
+        """Create a shared allocation under a new key, and join it. The holder must already have acquired `size`."""
         shared = self._shared[key] = SharedAllocation(key, content, size, holder)
         self.join(holder, key)
         return shared
@@ -174,11 +188,14 @@ class Quota:
             else:
                 del self._shared[shared.key]
 
-    # ------------------------------------------------------------ taking from others
+    # ------------------------------------------------------------ eviction
 
     def _make_room(self, holder: Holder, amount: int, claim: int) -> bool:
-        """Evict others until an amount fits, and return whether it does. `claim`: what it counts as, beside theirs."""
-        self._is_evicting = True  # the room is not for the queue
+        """Evict other requests until `amount` fits, and return whether it does.
+
+        `claim` is added to the holder's usage when that is compared with the usage of others.
+        """
+        self._is_evicting = True  # keep queued requests from taking the freed quota
         try:
             while not self._fits(holder, amount):
                 if not (
@@ -192,7 +209,7 @@ class Quota:
             self._is_evicting = False
 
     def _evict_own_slow(self, holder: Holder, amount: int) -> bool:
-        """Many browsers may have one token: those that don't read give way to the others."""
+        """Evict stalled or lagging requests of the holder's own account, since many browsers may share one token."""
         held, wanted = self.held, self.held.get(holder, 0) + amount
         own = [one for one in held if one.account == holder.account and one is not holder]
         slow = [one for one in own if one.is_stalled or (held[one] > wanted and one.is_behind)]
@@ -214,12 +231,15 @@ class Quota:
         return bool(candidates)
 
     def _eviction_priority(self, one: Holder) -> tuple[int, int, bool, int]:
-        """The highest goes first. Of an account's bodies that is the shortest, or none would ever be complete."""
+        """Return a sort key. The request with the highest key is evicted first.
+
+        Among an account's uploads, the one that has received least goes first. Otherwise no upload might ever finish.
+        """
         held = -self.held[one] if one.is_receiving else self.held[one]
         return self._families[one.family], self._accounts[one.account], one.is_stalled, held
 
     def _evict_shorter_upload(self, holder: Holder) -> bool:
-        """Evict a body of the holder's own account that has not come as far."""
+        """Evict an upload of the holder's own account that has received less than the holder."""
         held, own = self.held, self.held.get(holder, 0)
         later = [one for one in held if one.account == holder.account and one.is_receiving and held[one] < own]
         if later:
@@ -241,10 +261,12 @@ class Quota:
     # ------------------------------------------------------------ waiting
 
     async def wait(self, holder: Holder, amount: int, timeout_s: float | None, key: Hashable = None) -> None:
-        """Take an amount when its turn has come. Raises the error of `acquire_nowait` if there is no room after `timeout_s`.
+        """Queue for `amount` and acquire it. After `timeout_s`, raise the same error as `acquire_nowait`.
 
-        Families take turns, and so do the accounts of each; small amounts can't starve a large one. With a `key`, the
-        amount is shared, without content. The caller releases the holder in the end, also if this is cancelled.
+        Families are served round-robin, and so are the accounts of each family. Small requests cannot starve a large
+        one. With a `key`, the amount becomes a shared allocation that has no content yet.
+
+        The caller must eventually `release` the holder, even if the wait is cancelled.
         """
         granted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         accounts = self._queue.setdefault(holder.family, OrderedDict())
@@ -262,7 +284,10 @@ class Quota:
                 self._grant()
 
     def tick(self) -> None:
-        """Make room for those who were next at the last tick, too. Not sooner: most holders are done in a moment."""
+        """Evict on behalf of requests that have been at the head of their queue since the last tick.
+
+        Evicting sooner would be wasteful, because most holders finish within moments.
+        """
         self._blocked_ticks = self._blocked_ticks + 1 if self._queue else 0
         firsts = [next(iter(waiters.items())) for accounts in self._queue.values() for waiters in accounts.values()]
         firsts.sort(key=lambda one: (self._families.get(one[0].family, 0), self._accounts.get(one[0].account, 0)))

@@ -1,4 +1,4 @@
-"""`Route`, a row of the table of routes, and `Request`, what its handler gets; the parsing of URLs and headers."""
+"""The `Route` and `Request` types, and the parsing of URLs, headers and JSON bodies."""
 
 from __future__ import annotations
 
@@ -30,11 +30,16 @@ _etag = re.compile(ETAG_PATTERN).fullmatch
 
 @dataclass(slots=True)
 class Route:
-    """`path`: below /v1. `name`: the operation's id. `verb`: the right that it needs; None: any token will do.
+    """One operation of the HTTP API.
 
-    `handler` returns a `result`, or a response; its docstring describes the operation. `result`, `body`: JSON types, or
-    `bytes` for a raw value. `writes`: it takes If-Match. `stream`: it responds with server-sent
-    events, and takes the token as `access_token` if its `query` has that field. `revokes`: it writes a revocation.
+    - `path`: the path below /v1.
+    - `name`: the OpenAPI operation id.
+    - `verb`: the right that the token needs, or None if any valid token is enough.
+    - `handler`: returns a `result` or a complete response. Its docstring documents the operation.
+    - `result`, `body`: JSON types, or `bytes` for a raw value.
+    - `writes`: the route writes to timelines, and so accepts If-Match.
+    - `stream`: the route sends server-sent events. If `query` has a field `access_token`, the token may go there.
+    - `revokes`: the route writes a revocation.
     """
 
     method: str
@@ -61,10 +66,10 @@ class Route:
 
 
 class Request:
-    """A valid request whose token has the route's verb for the table and the owner in the path.
+    """The argument of a handler: a parsed request, authorized for the table and the owner in its path.
 
-    `query`, `body`: of the route's types. `table_name`, `table`, `owner`, `timestamp`: only if the path has them.
-    `warnings`: what the handler adds here goes into the response.
+    `query` and `body` have the types that the route declares. `table_name`, `table`, `owner` and `timestamp` are set
+    only if the path contains them. Anything that the handler adds to `warnings` goes into the response.
     """
 
     __slots__ = (
@@ -101,14 +106,14 @@ class Request:
         self.warnings: list[types.WriteWarning] = []
 
     def require_owners(self, owners: Sequence[bytes]) -> Sequence[bytes]:
-        """Return the owners that a query or body names. Raises Forbidden unless the token is for all of them."""
+        """Raise Forbidden unless the token has access to all `owners` of a query or body. Return them unchanged."""
         assert self.route.verb is not None
         self.rights.require(self.table_name, self.route.verb, owners)
         return owners
 
 
 def unquoted(text: str) -> bytes:
-    """Return the bytes of a part of a URL."""
+    """Percent-decode a part of a URL."""
     raw = text.encode(errors="surrogateescape")
     if "%" not in text:
         return raw
@@ -118,7 +123,7 @@ def unquoted(text: str) -> bytes:
 
 
 def parsed_query(text: str, kind: type[msgspec.Struct]) -> Any:
-    """Return a raw query as a `kind`. As in forms, `+` is a space. Raises InvalidRequest."""
+    """Parse a query string into type `kind`. As in HTML forms, `+` is a space. Raises InvalidRequest."""
     found: dict[str, Any] = {}
     fields = query_fields(kind)
     for pair in text.replace("+", " ").split("&"):
@@ -128,7 +133,7 @@ def parsed_query(text: str, kind: type[msgspec.Struct]) -> Any:
         shape, value = fields.get(name), unquoted(quoted)
         if shape is list:
             found.setdefault(name, []).append(value)
-        elif shape is None:  # without its name, which may be a misplaced token
+        elif shape is None:  # don't echo the name, which may be a misplaced token
             raise InvalidRequest(f"the query has an unknown parameter; this route takes: {', '.join(fields) or 'none'}")
         elif name in found:
             raise InvalidRequest(f"the query has `{name}` twice")
@@ -149,7 +154,7 @@ def query_fields(kind: type[msgspec.Struct]) -> dict[str, type]:
 
 
 def parsed_body(data: bytes, kind: Any) -> Any:
-    """Return JSON as a `kind`, whatever the content type says: `curl -d` calls everything a form."""
+    """Parse a JSON body into type `kind`. Content-Type is ignored, because `curl -d` labels every body as a form."""
     try:
         return msgspec.json.decode(data, type=kind)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:

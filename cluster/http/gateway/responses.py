@@ -1,4 +1,4 @@
-"""Responses with JSON, a stored value or an error. No browser runs or guesses at them, and no cache keeps them."""
+"""Builds responses with JSON, a raw value or an error. Their headers forbid caching, sniffing and script execution."""
 
 from __future__ import annotations
 
@@ -25,9 +25,9 @@ VALUE_HEADERS = {
 
 
 class StreamedResponse(web.StreamResponse):
-    """A response whose body is made while it is sent. If `pieces` raises an error, the connection is cut.
+    """A response whose body is produced while it is sent. If `pieces` raises an error, the connection is shut down.
 
-    `length`: of the body, if that is known. `held_bytes`: what it keeps in memory, apart from large values.
+    `length` is the size of the body, if known. `held_bytes` is the memory that it needs, not counting large values.
     """
 
     def __init__(
@@ -46,14 +46,14 @@ class StreamedResponse(web.StreamResponse):
 
 
 async def yield_cooperatively(pieces: Iterable[bytes]) -> AsyncGenerator[bytes, None]:
-    """Yield pieces, and let other tasks run between them: sending to a fast reader never waits."""
+    """Yield each piece and then let other tasks run, since writing to a fast client never blocks."""
     for piece in pieces:
         yield piece
         await asyncio.sleep(0)
 
 
 def json_response(result: Any) -> web.StreamResponse:
-    """Return a result. If it has a timeline's `version`, that is the ETag."""
+    """Return a result as JSON. If the result has a `version`, send it as the ETag too."""
     version = getattr(result, "version", None)
     return _json(result, 200, _JSON if version is None else {**_JSON, "ETag": f'"{version}"'})
 
@@ -75,5 +75,5 @@ def _json(content: object, status: int, headers: dict[str, str]) -> web.StreamRe
     document = Document(content)
     if not document.values:
         return web.Response(status=status, body=document.frame, headers=headers)
-    held_bytes = 3 * len(document.frame)  # whole, in parts, and the part that is being sent
+    held_bytes = 3 * len(document.frame)  # the frame, its split copy, and the part being sent
     return StreamedResponse(yield_cooperatively(document.pieces()), status, headers, held_bytes=held_bytes)

@@ -1,10 +1,11 @@
-"""The subjects that one parent token has revoked: a log in an internal timeline, and `Revocations`, a copy of it.
+"""The revocation log of a parent token. It is stored in an internal timeline and cached by `Revocations`.
 
-A derived token carries the version that the log had when it was issued, and is revoked by any later row of its subject.
-So no clock decides, and a subject can sign in again at once.
+A derived token carries the version that the log had when the token was issued. Any later row for its subject revokes
+it. No clock is involved, and a revoked subject can sign in again immediately.
 
-The write that removes the oldest rows also appends a *floor*: tokens from before that version are refused, whatever
-their subject. They have expired by then, unless a clock is wrong or the log was full. So removal revives nothing.
+The write that trims the oldest rows also appends a *floor*. All tokens issued before that version are refused, so
+trimming never makes a revoked token valid again. These tokens have expired anyway, unless a clock is wrong or the log
+was full.
 """
 
 from __future__ import annotations
@@ -30,12 +31,12 @@ if TYPE_CHECKING:
     from ...client.store import AsyncStore
     from ...client.types import Item
 
-MAX_ROWS = 100_000  # each gateway that serves the parent's users has them in memory
+MAX_ROWS = 100_000  # each gateway that serves the parent's users keeps all rows in memory
 RETENTION_S = MAX_TOKEN_LIFE_S + 3_600
 _SEGMENT_ROWS, _SEGMENT_S = 1_000, 3_600
 _PAGE = 1_000
 _CLOSED = 1 << 62  # a floor above all versions
-_INSTANT = timestamp_floor(0)  # of all rows: their ids alone order them
+_INSTANT = timestamp_floor(0)  # all rows share this timestamp, so they are ordered by id
 
 
 class _Row(msgspec.Struct, tag_field="format", tag=1, omit_defaults=True, forbid_unknown_fields=True):
@@ -47,7 +48,7 @@ class _Row(msgspec.Struct, tag_field="format", tag=1, omit_defaults=True, forbid
 
 @dataclass(slots=True)
 class _Segment:
-    """Consecutive rows that are removed together. `end`, `version`: the key after the last one, and its version."""
+    """Consecutive rows that are trimmed together. `end` is the key after the last row, `version` that row's version."""
 
     subjects: list[bytes]
     first_s: float
@@ -57,7 +58,10 @@ class _Segment:
 
 
 class Revocations:
-    """The log of the parent with this `digest`, as far as `catch_up` has read it. Errors: those of reads and writes."""
+    """A cached copy of the revocation log of the parent token with this `digest`.
+
+    `catch_up` refreshes the copy. Errors of the store's reads and writes are passed on.
+    """
 
     def __init__(self, store: AsyncStore, digest: bytes) -> None:
         self._store = store
@@ -69,15 +73,15 @@ class Revocations:
         self._is_trimming = False
 
     def has_revoked(self, subject: str, issued_at: int) -> bool:
-        """Return whether a token is revoked that was issued at this version of the log."""
+        """Return whether a subject's token, issued at log version `issued_at`, is revoked."""
         return issued_at < max(self._floor, self._revoked_at.get(_hash_of(subject), 0))
 
     async def read_version(self) -> int:
-        """Return the version of the log itself: by that of a copy, an earlier revocation could end a new token."""
+        """Read the log's current version. With a stale version, an earlier revocation could apply to a new token."""
         return (await self._store.read_page(self._timeline, b"", 1)).version
 
     async def catch_up(self) -> None:
-        """Read the new rows. Oldest first: if some are removed meanwhile, their floor is still to come."""
+        """Read the new rows, oldest first. If rows are trimmed meanwhile, this order still finds their floor."""
         view = self._store.view
         while True:
             span = TimelineSpan(self._timeline, self._end, b"", oldest=True)
@@ -88,7 +92,7 @@ class Revocations:
                 return
 
     async def revoke(self, subject: str, key: IdempotencyKey | None = None) -> None:
-        """End the tokens that a subject has now. First remove the rows that this copy shows to be due."""
+        """Revoke all current tokens of a subject, after trimming old rows from the log."""
         if not self._is_trimming:
             self._is_trimming = True
             try:
@@ -99,7 +103,7 @@ class Revocations:
         await self._store.write_one(WriteRequest(self._timeline, bytes((APPEND,)), [_INSTANT], [row]), key)
 
     async def remove_all(self) -> None:
-        """Empty the log of a parent that has ended. A floor stays, for gateways that have not yet heard of that."""
+        """Empty the log of a revoked or expired parent. A floor remains for gateways that still have it cached."""
         if await self.read_version():
             await self._remove(WIPE, b"", _CLOSED)
 
@@ -120,7 +124,7 @@ class Revocations:
     def _add(self, item: Item) -> None:
         try:
             row = msgspec.msgpack.decode(item.value, type=_Row)
-        except msgspec.DecodeError:  # of a later release: it may revoke anybody
+        except msgspec.DecodeError:  # written by a later release, so assume that it revokes everybody
             row = _Row(floor=item.version)
         written_s = item.written_us / 1e6
         segment = self._segments[-1] if self._segments else None

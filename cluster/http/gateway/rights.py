@@ -1,4 +1,7 @@
-"""`Rights`: what one token may do (*pure*). It is asked before the store, so a refusal says nothing of the data."""
+"""Authorization: what a token may do (*pure*).
+
+Rights are checked before the store is accessed, so a refusal reveals nothing about the data.
+"""
 
 from __future__ import annotations
 
@@ -12,18 +15,19 @@ from ...keys import is_internal, owner_bytes, owner_text
 from ...support.formatting import duration, instant
 
 Verb = Literal["read", "write", "append", "delete", "list", "issue"]
-VERBS: tuple[Verb, ...] = ("read", "write", "delete", "list")  # all rights to data: to write includes to append
+VERBS: tuple[Verb, ...] = ("read", "write", "delete", "list")  # all rights to data; "write" includes "append"
 MAX_SUBJECT_CHARACTERS = 255
 ALL_TABLES = "*"  # no table has this name
 
 
 class Rights(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
-    """A token as it is stored. A release that does not know a field refuses the token: the field may restrict it.
+    """The stored form of a token. Unknown fields make the token invalid, because they might restrict it.
 
-    `digest`: the token's SHA-256. `owner`: its only owner, or b"" for all that begin with `prefix`.
-    `created`, `expires`: seconds since 1970; None for never.
-    `max_ahead_s`, `max_behind_s`: how far from now the time of an item that it writes may be; None for any.
-    `signing_key`: of the tokens that it issues, if it may.
+    - `digest`: the token's SHA-256.
+    - `owner`: the only owner that the token can access, or b"" for all owners that begin with `prefix`.
+    - `created`, `expires`: seconds since 1970. `expires` is None if the token never expires.
+    - `max_ahead_s`, `max_behind_s`: how far from now the timestamp of a written item may be, or None for no limit.
+    - `signing_key`: signs derived tokens. Empty unless the token may issue them.
     """
 
     name: str
@@ -39,31 +43,31 @@ class Rights(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     signing_key: bytes = b""
 
     def __repr__(self) -> str:
-        return f"<{self.title}>"  # never the key
+        return f"<{self.title}>"  # keep the signing key out of logs
 
     @property
     def title(self) -> str:
-        """What messages call it."""
+        """How error messages refer to the token."""
         return f"token {self.name!r}"
 
     @property
     def key_scope(self) -> str:
-        """The scope of its idempotency keys, which outlasts a renewal."""
+        """The namespace of the token's idempotency keys. It stays the same when the token is renewed."""
         return self.name
 
     @property
     def named_owners(self) -> tuple[bytes, ...]:
-        """Its owners, unless it is for all or for a prefix."""
+        """The owners that the token lists explicitly. Empty if it is for a prefix or for all owners."""
         return (self.owner,) if self.owner else ()
 
     @property
     def account(self) -> Hashable:
-        """What rates and shares are counted by. All tokens that one parent has issued to one subject have the same."""
+        """The key for rate limits and quotas. All tokens that one parent issues to one subject share an account."""
         return self.digest
 
     @property
     def family(self) -> bytes:
-        """What a stored token has in common with all that it has issued."""
+        """The key that a stored token shares with all tokens derived from it."""
         return self.digest
 
     @property
@@ -80,7 +84,7 @@ class Rights(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         return self.expires is not None and now_s >= self.expires
 
     def require(self, table: str | None, verb: Verb, owners: Iterable[str | bytes] = ()) -> None:
-        """Raise Forbidden unless the token has the verb, the table (None: the call names none), and all `owners`."""
+        """Raise Forbidden unless the token allows `verb` on `table` and all `owners`. None skips the table check."""
         if verb not in self.verbs and not (verb == "append" and "write" in self.verbs):
             raise Forbidden(f"{self.title} may not {verb}: it may {', '.join(self.verbs)}")
         if table is not None and not self.has_table(table):
@@ -105,7 +109,7 @@ class Rights(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         )
 
     def refusal(self, what: str) -> Forbidden:
-        """Return the error for a call that reaches beyond the token's owners."""
+        """Return the error for a request that names an owner outside the token's scope."""
         named = self.named_owners
         own = f"owner {owner_text(named[0])}" if named else f"owners that begin with {owner_text(self.prefix)}"
         more = f" and {len(named) - 1} more" if len(named) > 1 else ""
@@ -116,10 +120,11 @@ class Rights(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
 
 
 class DerivedRights(Rights, frozen=True, kw_only=True):
-    """A token that a stored one, its parent, has issued. `name` and `digest` are the parent's.
+    """The rights of a token that was issued by a stored *parent* token. `name` and `digest` are the parent's.
 
-    `issued_at`: the version of the parent's revocations. `owners`: its only ones, or () for all with the `prefix`.
-    `author_field`: the field that has to be the `subject` in each value that it writes; "" for none.
+    - `issued_at`: the version of the parent's revocation log when the token was issued.
+    - `owners`: the only owners that the token can access, or () for all owners that begin with `prefix`.
+    - `author_field`: a JSON field that must equal `subject` in every value written, or "" for no such check.
     """
 
     subject: str
@@ -133,7 +138,7 @@ class DerivedRights(Rights, frozen=True, kw_only=True):
 
     @property
     def key_scope(self) -> str:
-        return f"{self.name}/{self.subject}"  # no name has a slash
+        return f"{self.name}/{self.subject}"  # unambiguous, because token names have no slash
 
     @property
     def named_owners(self) -> tuple[bytes, ...]:

@@ -1,8 +1,8 @@
-"""The table of routes, from which routing and the OpenAPI document come.
+"""The table of routes, which drives both request routing and the OpenAPI document.
 
-To add a route: its types in `schema/types.py`, its handler in `handlers.py`, a row here, and one in the test of rights.
-In a path, fixed segments and parameters alternate. A handler that writes items calls `time_checks.check_times` first,
-and `authors.check_author` for each value.
+To add a route, define its types in `schema/types.py` and its handler in `handlers.py`. Then add a row here and a call
+to `test_rights.py`. Fixed segments and parameters must alternate in the path. A handler that writes items must first
+call `time_checks.check_times`, and `authors.check_author` for each value.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ _EVENTS = e.Start | list[e.Change]
 
 
 async def get_openapi(request: Request) -> dict[str, Any]:
-    """This document."""
+    """Return the OpenAPI description of this API."""
     return _document()
 
 

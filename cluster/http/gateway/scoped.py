@@ -1,4 +1,4 @@
-"""The calls whose results or errors would name other tables or owners, held to a token's `Rights`."""
+"""Wraps the store calls whose results or errors could reveal tables or owners outside a token's `Rights`."""
 
 from __future__ import annotations
 
@@ -20,20 +20,24 @@ if TYPE_CHECKING:
 
 
 def open_table(store: AsyncStore, rights: Rights, name: str) -> AsyncTable:
-    """Return `store.table(name)`, after `rights.require`. The store's own error lists all tables."""
+    """Return `store.table(name)`, but hide the store's error that lists all tables. Call `rights.require` first."""
     if ALL_TABLES not in rights.tables and store.view.routing.topology.policy(name) is None:
         raise InvalidRequest(f"table={name!r} is not configured")
     return store.table(name)
 
 
 async def list_tables(store: AsyncStore, rights: Rights) -> list[TableFacts]:
-    """Return the token's tables. Sizes tell of all owners: a token for some of them gets zeros, not `exact`."""
+    """Return the token's tables.
+
+    Sizes include all owners. A token that is limited to some owners therefore gets zeros, with `exact` false.
+    """
     rights.require(None, "list")
     if rights.has_all_owners:
         if ALL_TABLES in rights.tables:
             return await store.tables()
         return await drive(list_named_tables(store.view, rights.tables), store.carrier)
-    topology = store.view.routing.topology  # not the data: that a table has any would tell of other owners
+    # Use only the configuration: even the existence of data would reveal other owners.
+    topology = store.view.routing.topology
     names = sorted(filter(rights.has_table, {*topology.tables, *rights.tables} - {ALL_TABLES}))
     facts = [TableFacts(name, topology.policy(name), name in topology.tables, 0, 0, 0, False) for name in names]
     return [one for one in facts if one.policy is not None]
@@ -48,7 +52,8 @@ async def drop_table(store: AsyncStore, rights: Rights, name: str, key: str | No
         return await store.drop_table(name, idempotency_key=key)
     except InvalidRequest as error:
         missing = f"there is no table {name!r}"
-        if ALL_TABLES not in rights.tables and error.message.startswith(missing):  # it goes on with similar names
+        # The rest of the message suggests the names of other tables.
+        if ALL_TABLES not in rights.tables and error.message.startswith(missing):
             raise InvalidRequest(missing) from None
         raise
 
@@ -56,7 +61,7 @@ async def drop_table(store: AsyncStore, rights: Rights, name: str, key: str | No
 async def list_owners(
     table: AsyncTable, rights: Rights, *, prefix: str | bytes = "", after: str | None = None, limit: int = 1_000
 ) -> OwnersPage:
-    """Return a page of those of the token's owners that begin with `prefix`. The owners are bytes."""
+    """Return a page of the owners that begin with `prefix` and that the token can access. The owners are bytes."""
     rights.require(table.name, "list")
     wanted = prefix_bytes(prefix)
     if rights.has_all_owners:
@@ -72,20 +77,21 @@ async def list_owners(
         after = page.next
         if found or after is None:
             break
-    # The store's page token may show the bucket and the length of another's name: go on behind the last own one.
+    # The store's page token could reveal the bucket and name length of a foreign owner. Replace it with a page token
+    # that points just after the last owner returned.
     after = after and token_of(timeline_of(raw, found[-1].owner, buckets) + b"\x00", raw)
     return OwnersPage(found, after)
 
 
 async def _list_named(table: AsyncTable, owners: list[bytes], after: str | None, limit: int) -> OwnersPage:
-    """Look only at the place of each owner: any number of others may begin with its name."""
+    """Look up each owner separately. A prefix scan could match any number of other owners."""
     raw, buckets = table_bytes(table.name), table.store.buckets
     start = cursor_of(after, raw, buckets)
     found: list[OwnerFacts] = []
     for timeline, owner in sorted((timeline_of(raw, owner, buckets), owner) for owner in owners):
         if len(found) == limit:
             return OwnersPage(found, token_of(timeline, raw))
-        # From the place of an owner without items, the listing would go on through the whole table.
+        # Check for items first. Starting at an owner without items, the listing would scan the rest of the table.
         if timeline >= start and (await cast("AsyncStore", table.store).read_page(timeline, b"", 1, heads=True)).items:
             page = await table.owners(prefix=owner, after=token_of(timeline, raw), limit=1)
             found += [one for one in page.owners if one.owner == owner]

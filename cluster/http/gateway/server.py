@@ -1,4 +1,4 @@
-"""`Gateway`: the HTTP server around one `AsyncStore`, with CORS, figures and draining. `Api` answers the requests."""
+"""`Gateway`: the HTTP server, with CORS, metrics and graceful shutdown. It passes requests to `Api`."""
 
 from __future__ import annotations
 
@@ -25,8 +25,9 @@ if TYPE_CHECKING:
     from ...client.store import AsyncStore
     from ...config.gateway import GatewayConfig
 
-_PIECE_BYTES = 64 << 10  # larger responses are counted, and sent as fast as they are read
-_ROUND_S, _GRACE_ROUNDS = 0.02, 12  # of a drain; idle connections stay so long, as a request may be on its way
+_PIECE_BYTES = 64 << 10  # larger responses are charged to a quota and sent with back-pressure
+# Draining polls in rounds. Idle connections get a grace period, because a request may be in transit.
+_ROUND_S, _GRACE_ROUNDS = 0.02, 12
 _READS = frozenset(route.name for route in ROUTES if not route.changes_data)
 _PREFLIGHT = {
     "Access-Control-Allow-Methods": "GET, HEAD, POST, PUT, DELETE",
@@ -54,7 +55,10 @@ class Gateway:
         self._seconds: defaultdict[str, float] = defaultdict(float)
 
     async def start(self, port: int | None = None) -> int:
-        """Listen at `port`, or the configured one, and return it. Raises OSError; ConfigError for the certificate."""
+        """Listen on `port`, or on the configured port, and return the port number.
+
+        Raises OSError, or ConfigError if the certificate is unusable.
+        """
         host, certificate = self._config.host, Certificate(self._config)
         address = host, self._config.port if port is None else port
         idle_ticks, buffer_budget = self._config.idle_timeout_s, self._limits.connection_bytes
@@ -81,7 +85,7 @@ class Gateway:
                 rounds += 1
                 await asyncio.sleep(_ROUND_S)
             self._ticker.cancel()
-            for connection in listener.connections:  # their calls end with the store
+            for connection in listener.connections:  # calls that are still running end when the store is closed
                 connection.shutdown_socket()
                 connection.force_close()
         await self.api.close()
@@ -111,7 +115,7 @@ class Gateway:
             if type(response) is StreamedResponse and response.held_bytes > _PIECE_BYTES:
                 try:
                     call.set_reserved(response.held_bytes)
-                except Unavailable as error:  # rarely for a write, which holds room for its result from the start
+                except Unavailable as error:  # rare for writes, which reserve memory for their result up front
                     lost = OutcomeUnknown(f"there is no room for the result of the write: {error.message}")
                     response = error_response(error if call.route in _READS else lost)
             self._requests[call.route][response.status] += 1
@@ -129,13 +133,13 @@ class Gateway:
             call.connection.release(request, size)
 
     async def _respond(self, call: Call, cors: dict[str, str]) -> web.StreamResponse:
-        if "Access-Control-Allow-Origin" in cors and call.request.method == "OPTIONS":  # browsers send it no token
+        if "Access-Control-Allow-Origin" in cors and call.request.method == "OPTIONS":  # preflights carry no token
             call.route = "preflight"
             return web.Response(status=204, headers=_PREFLIGHT)
         try:
             response = await self.api.handle(call)
         except asyncio.CancelledError:
-            if call.stream is None or call.task is not None:  # not by `end_stream`
+            if call.stream is None or call.task is not None:  # the cancellation did not come from `end_stream`
                 raise
             return call.stream
         return response if call.stream is None else call.stream
@@ -168,7 +172,8 @@ async def _send_in_pieces(call: Call, response: StreamedResponse) -> None:
             if call.request.method != "HEAD":
                 async for piece in response.pieces:
                     await call.send(response, piece)
-        except (ConnectionError, TimeTierError) as error:  # the status is sent: only a short body can tell the client
+        except (ConnectionError, TimeTierError) as error:
+            # The status is already sent, so only a truncated body can signal the error.
             if isinstance(error, Corrupt):
                 _log.error("a download was cut off: %s", error.message)
             response.force_close()

@@ -1,9 +1,11 @@
-"""`TableLimit`: gateways create no table beyond `gateway.max_tables`. Each table costs every node memory and scans.
+"""Enforces `gateway.max_tables`. The limit exists because each table costs memory and scans on every node.
 
-A table exists from its first item on, so there is no entry that could count it. Instead a gateway *reserves* the name
-before it first writes to a table that is not configured: by a conditional write to one internal timeline, whose log
-orders the reservations of all gateways. Tables with data and reserved names count. A table with data always gets its
-reservation, so a cluster that is over the limit keeps working. A reservation without data is removed by a later one.
+A table is created implicitly by its first item, so there is no catalog to count. Instead, a gateway *reserves* the name
+before it first writes to a table that is not configured. A reservation is a conditional write to one internal timeline,
+which serializes the reservations of all gateways.
+
+Both tables with data and reserved names count against the limit. A table with data can always be reserved, so a cluster
+that is over the limit keeps working. Each new reservation removes old reservations that have no data.
 """
 
 from __future__ import annotations
@@ -23,20 +25,20 @@ from ...scripting.drive import drive
 if TYPE_CHECKING:
     from ...client.store import AsyncStore
 
-# This owner has the bucket of the tokens in any cluster, so writes depend on no further storage group.
+# This owner hashes to the same bucket as the tokens in every cluster, so writes need no additional storage group.
 TABLE, OWNER = b"_timetier", b"tables-97686"
-RESERVATION_GRACE_S = 60.0  # a name stays reserved so long without data: its first write may be under way
-CACHE_TTL_S = 5.0  # older copies of the reservations and of the list of tables are read again
+RESERVATION_GRACE_S = 60.0  # a name without data stays reserved this long, since its first write may be in flight
+CACHE_TTL_S = 5.0  # for the cached reservations and the cached list of tables
 _PAGE = 1_000
 
 
 class TableLimit:
-    """One gateway's copy of the reservations. A write to a table that is among them waits for nothing."""
+    """One gateway's cache of the reservations. Writes to a table in the cache are not delayed."""
 
     def __init__(self, store: AsyncStore, limit: int) -> None:
         self._store, self._limit = store, limit
-        self._lock = asyncio.Lock()  # for all that follows
-        self._reserved: dict[str, float] = {}  # since when, in seconds since 1970
+        self._lock = asyncio.Lock()  # guards the fields below
+        self._reserved: dict[str, float] = {}  # the time of each reservation, in seconds since 1970
         self._version = -1
         self._with_data: set[str] = set()
         self._read_at = self._listed_at = -math.inf
@@ -64,11 +66,11 @@ class TableLimit:
         return timeline_key(TABLE, OWNER, self._store.buckets)
 
     async def _reserve(self, name: str, asked_at: float) -> None:
-        """Reserve a name. Requests that have waited together share the reads that began after they came."""
+        """Reserve a name. Reads that began after `asked_at` are reused, so concurrent requests share them."""
         if name not in self._reserved and self._read_at <= asked_at:
             await self._read()
         while name not in self._reserved:
-            # While a storage group is away, the reservations alone still bound the number.
+            # If a storage group is down, the reservations alone still limit the number of tables.
             with contextlib.suppress(Unavailable):
                 await self._list_since(asked_at - CACHE_TTL_S)
             if not self._has_room(name):
@@ -83,7 +85,7 @@ class TableLimit:
                 await self._write(name, self._unused())
             except VersionConflict:  # another gateway has reserved a name
                 await self._read()
-            except OutcomeUnknown as error:  # of the reservation; the caller's write was not sent
+            except OutcomeUnknown as error:  # only the reservation is in doubt; the caller's write was not sent
                 raise Unavailable(f"the name of table {name!r} can't be reserved", retry_after_s=1.0) from error
 
     def _has_room(self, name: str) -> bool:
@@ -91,7 +93,7 @@ class TableLimit:
         return name in self._with_data or len(counted - self._store.view.routing.topology.tables.keys()) < self._limit
 
     def _unused(self) -> list[str]:
-        """Return names that had been reserved for long when a listing found no data, as many as a write can remove."""
+        """Return reserved names that had no data after their grace period, at most as many as one write can delete."""
         view = self._store.view
         old = view.wall_s() - (view.now() - self._listed_at) - RESERVATION_GRACE_S
         unused = [name for name, since in self._reserved.items() if since < old and name not in self._with_data]

@@ -1,7 +1,7 @@
-"""Checks of the times in a write: the token's bounds, other units, and items that would expire at once.
+"""Checks a write's timestamps against the token's bounds, for a wrong unit, and for immediate expiry.
 
-Python's warnings don't reach a caller over HTTP. So a mistake that would lose data is refused, and other doubts go
-into the response. The bounds of a table are checked by the storage nodes (`replica/paxos/time_bounds.py`).
+Python's warnings don't reach an HTTP client. So a mistake that would lose data is rejected, and lesser problems become
+warnings in the response. The storage nodes check the table's own bounds (`replica/paxos/time_bounds.py`).
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ async def check_times(request: Request, items: Sequence[GivenTime]) -> None:
         except Forbidden as error:
             if request.key is None or timestamp > now_s * policy.per_second:
                 raise
-            request.key.refusal = error  # it may have been in time at an earlier attempt
+            request.key.refusal = error  # defer the error: an earlier attempt may have been within the bounds
             return
     if not request.query.any_unit:
         await _check_units(request, items)
@@ -53,7 +53,10 @@ async def check_times(request: Request, items: Sequence[GivenTime]) -> None:
 
 
 def check_span(request: Request, before: Bound | None, after: Bound | None) -> None:
-    """Check the bounds of a deletion: `after=Date.now()` deletes all of a table in microseconds."""
+    """Reject deletion bounds that seem to be in the wrong unit.
+
+    For example, `after=Date.now()` is in milliseconds, and would delete a whole timeline that uses microseconds.
+    """
     for name, bound in (("before", before), ("after", after)):
         at = bound[0] if isinstance(bound, tuple) else bound
         if isinstance(at, int) and not request.query.any_unit and MIN_TIMESTAMP <= at <= MAX_TIMESTAMP:
@@ -63,7 +66,7 @@ def check_span(request: Request, before: Bound | None, after: Bound | None) -> N
 
 
 def check_appended(request: Request, items: Iterable[GivenTime], outcomes: Iterable[object]) -> None:
-    """Warn if an item that was appended without a time has got one far in the future."""
+    """Warn if an item that was appended without a timestamp was assigned one far in the future."""
     far = (request.store.view.wall_s() + AHEAD_S) * request.table.policy.per_second
     for (owner, given), outcome in zip(items, outcomes, strict=True):
         if given is None and isinstance(outcome, Appended) and outcome.timestamp >= far:
@@ -88,14 +91,14 @@ def _valid_timestamps(items: Iterable[GivenTime], per_second: int) -> list[int]:
 
 
 async def _check_units(request: Request, items: Sequence[GivenTime]) -> None:
-    """Refuse a number in another unit if its item would expire at once, and else warn of it."""
+    """Warn about a timestamp that seems to be in the wrong unit. Reject it if the item would expire immediately."""
     own = request.table.policy.per_second
     doubtful = [(at, unit, owner) for owner, at in items if isinstance(at, int) and (unit := other_unit(at, own))]
     if not doubtful:
         return
     timestamp, unit, owner = min(doubtful)
     warning = unit_warning("timestamp", timestamp, request.table_name, own)
-    # The time that was meant is a second clock: a gateway that has started in 1970 must not let the item through.
+    # Use the intended time as a lower bound for now, so that the check works even if the gateway's clock shows 1970.
     now_s = max(request.store.view.wall_s(), timestamp / unit)
     if unit < own and (_is_beyond_retention(request, timestamp, now_s) or timestamp < await _horizon(request, owner)):
         raise InvalidRequest(f"the item would expire at once: {warning}. {_ANY_UNIT}")
@@ -108,7 +111,7 @@ def _is_beyond_retention(request: Request, timestamp: int, now_s: float) -> bool
 
 
 async def _horizon(request: Request, owner: bytes) -> int:
-    """Return the timestamp below which items are known to be expired. It outlasts the retention that has set it."""
+    """Return the timestamp below which items have expired. It stays in force even if the retention is lifted."""
     store = request.store
     timeline = timeline_of(request.table_name.encode(), owner, store.buckets)
     found = await drive(current_versions(store.view, [timeline], store.view.settings.timeout_s), store.carrier)

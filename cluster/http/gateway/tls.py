@@ -31,7 +31,7 @@ def server_context(config: GatewayConfig) -> ssl.SSLContext | None:
 
 
 class Certificate:
-    """`context` follows the files, as long as they are valid. Raises ConfigError."""
+    """Holds the TLS `context`, and reloads it when the files change. Raises ConfigError if they start out invalid."""
 
     def __init__(self, config: GatewayConfig) -> None:
         self._config = config
@@ -44,7 +44,7 @@ class Certificate:
             try:
                 self.context = server_context(self._config)
                 _log.info("uses the renewed certificate")
-            except ConfigError as error:  # also between the replacement of one file and that of the other
+            except ConfigError as error:  # also happens when only one of the two files has been replaced so far
                 _log.warning("keeps its former certificate: %s", error)
 
     def _read_stamps(self) -> list[tuple[int, int, int]]:

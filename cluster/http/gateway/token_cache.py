@@ -1,13 +1,14 @@
-"""`TokenCache`: which tokens a gateway accepts at this moment.
+"""Authentication against an in-memory cache of all tokens.
 
-It keeps a copy of all tokens, whose age counts from the start of the read that confirmed it. Once the copy is a second
-old, the next request has it confirmed in the background: by one small read, unless the tokens have changed. A copy that
-is too old to trust makes requests wait for a read, and fail if that fails.
+The cache's age counts from the start of the last successful read. After `REFRESH_AFTER_S`, the next request triggers a
+background refresh, which is one small read unless the tokens have changed. After `MAX_AGE_S`, requests wait for the
+refresh, and fail if it fails.
 
-An unknown token may have been created just now, so it waits for a read that began after it came. All share one read at
-a time, with a gap between two, and nothing is remembered of unknown tokens: a flood costs neither memory nor storage.
+An unknown token may have just been created, so its request waits for a read that starts after the request arrived.
+Waiting requests share one read, reads are rate-limited, and unknown tokens are not cached. A flood of invalid tokens
+therefore neither fills the memory nor overloads the storage nodes.
 
-A derived token needs its parent, and the copy of that parent's revocations, which is kept fresh in the same way.
+A derived token is checked against its parent and the parent's revocation log, which is cached in the same way.
 """
 
 from __future__ import annotations
@@ -31,25 +32,25 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger(__name__)
 
-MAX_AGE_S = 4.0  # users are promised 5
+MAX_AGE_S = 4.0  # the documented limit for a revocation to take effect is 5 seconds
 REFRESH_AFTER_S = 1.0
 MIN_READ_INTERVAL_S = 0.05  # between the starts of two reads
-MAX_WAITING = 4_000  # for a read: requests with unknown tokens, and as many with known ones
-MAX_VERIFIED_CHARACTERS = 2 << 20  # of the derived tokens whose signatures are remembered: some 6,000
+MAX_WAITING = 4_000  # requests that may wait for a read; applies separately to known and unknown tokens
+MAX_VERIFIED_CHARACTERS = 2 << 20  # total length of the derived tokens cached as verified: about 6,000 tokens
 _REFUSED = "the token is unknown, revoked or expired: `timetier token create` makes one"
 _REVOKED = "the token is unknown or revoked: ask its issuer for a new one"
 _EXPIRED = "the token has expired: ask its issuer for a new one"
 
 
 class _Refresher:
-    """The age of a copy of `what`, and the shared calls of `update` that renew it."""
+    """Tracks the age of a cache and refreshes it by calling `update`, one call at a time. `what` names it in logs."""
 
     def __init__(self, what: str, update: Callable[[], Awaitable[None]], now: Callable[[], float]) -> None:
         self._what = what
         self._update = update
         self._now = now
         self._as_of = self._began = -math.inf  # start of the last read that succeeded, and of the last read
-        self._waiting = {True: 0, False: 0}  # by whether their token is known
+        self._waiting = {True: 0, False: 0}  # numbers of waiting requests, by whether their token is known
         self._is_failing = False
         self.read_task: asyncio.Task[bool] | None = None
 
@@ -60,7 +61,7 @@ class _Refresher:
             await self.read_since(now - MAX_AGE_S, is_known=True)
 
     async def read_since(self, since: float, *, is_known: bool) -> None:
-        """Wait until the copy is confirmed by a read that began after `since`, however long that takes."""
+        """Wait, without a time-out, until a read that began after `since` has refreshed the cache."""
         while self._as_of <= since:
             if self._waiting[is_known] >= MAX_WAITING:
                 raise Unavailable("too many requests wait for the check of their tokens", retry_after_s=1.0)
@@ -69,7 +70,7 @@ class _Refresher:
                 is_read = await asyncio.shield(self.current_read())
             finally:
                 self._waiting[is_known] -= 1
-            if not is_read:  # without the cause, which names nodes: the caller may be anybody
+            if not is_read:  # hide the cause, which names nodes, from a caller who is not authenticated
                 raise Unavailable("the token can't be checked, since the store does not answer", retry_after_s=1.0)
 
     def current_read(self) -> asyncio.Task[bool]:
@@ -78,7 +79,7 @@ class _Refresher:
         return self.read_task
 
     async def _read(self) -> bool:
-        """Bring the copy up to date. Returns whether that succeeded."""
+        """Refresh the cache, and return whether that succeeded."""
         await asyncio.sleep(max(0.0, self._began + MIN_READ_INTERVAL_S - self._now()))
         self._began = self._now()
         try:
@@ -98,13 +99,13 @@ class _Family(NamedTuple):
 
 
 class TokenCache:
-    """The tokens of the cluster of `store`, for its event loop. It reads nothing while nobody asks."""
+    """Checks tokens for one gateway. It reads only on demand. Use it on the event loop of `store`."""
 
     def __init__(self, store: AsyncStore, now: Callable[[], float] = time.monotonic) -> None:
         self._store = store
         self._now = now
         self._known: dict[bytes, Rights] = {}  # by digest
-        self._parents: dict[str, Rights] = {}  # those of them that may issue, by name
+        self._parents: dict[str, Rights] = {}  # the tokens that may issue others, by name
         self._version = -1
         self._refresher = _Refresher("the tokens", self._update, now)
         self._families: dict[bytes, _Family] = {}  # by the parent's digest
@@ -130,7 +131,10 @@ class TokenCache:
         return rights
 
     async def revalidate(self, rights: Rights) -> None:
-        """Check a token again: after a slow body, before events are sent. Raises like `check`, and rarely waits."""
+        """Check that a token is still valid, for example after a slow upload or before sending an event.
+
+        Raises the same errors as `check`, and rarely has to wait.
+        """
         await self._refresher.refresh()
         if isinstance(rights, DerivedRights) and rights.family in self._known:
             await self.refresh_revocations(rights)
@@ -138,17 +142,18 @@ class TokenCache:
             raise Unauthorized(why)
 
     def revocations_of(self, rights: Rights) -> Revocations:
-        """Return this gateway's copy of the revocations in a token's family."""
+        """Return the cached revocation log of a stored token, or of a derived token's parent."""
         return self._family(rights).revocations
 
     async def refresh_revocations(self, rights: Rights) -> None:
-        """Wait until that copy can be trusted. Raises Unavailable."""
+        """Wait until the cached revocation log is fresh enough to trust. Raises Unavailable."""
         await self._family(rights).refresher.refresh()
 
     def on_invalidated(self, rights: Rights, callback: Callable[[], object]) -> Callable[[], None]:
-        """Call `callback` once, when the token is found revoked or expired. Returns a function that cancels this.
+        """Call `callback` once when the token is revoked or expires. Return a function that unregisters it.
 
-        It is for idle streams, and can't tell while the tokens can't be read: `revalidate` guards what is sent.
+        This closes idle streams. It misses revocations while the store is unreadable, so call `revalidate` before
+        sending any data.
         """
         callbacks = self._listeners.setdefault(rights, set())
         callbacks.add(callback)
@@ -157,7 +162,7 @@ class TokenCache:
         return lambda: callbacks.discard(callback)
 
     async def close(self) -> None:
-        """End the work in the background. Call it after the last request."""
+        """Cancel the background tasks. Call this after the last request."""
         reads = [family.refresher.read_task for family in self._families.values()]
         tasks = [task for task in (self._notifier, self._refresher.read_task, *reads) if task is not None]
         for task in tasks:
@@ -165,7 +170,7 @@ class TokenCache:
         await asyncio.gather(*tasks, return_exceptions=True)
 
     async def _verify(self, token: str) -> DerivedRights:
-        """Check the signature of a derived token, and remember it for its next requests."""
+        """Verify the signature of a derived token, and cache the result."""
         if not looks_derived(token):
             raise Unauthorized(_REFUSED if token else "no token: send the header `Authorization: Bearer TOKEN`")
         if (rights := verify(token, self._parents)) is None:  # its parent may be new
@@ -180,7 +185,7 @@ class TokenCache:
         return rights
 
     def _refusal_reason(self, rights: Rights) -> str:
-        """Return why the copies refuse a token; "" if they don't."""
+        """Return why the token is invalid according to the caches, or "" if it is valid."""
         stored, now_s = self._known.get(rights.family), time.time()
         is_gone = stored is None or stored.has_expired(now_s)
         if not isinstance(rights, DerivedRights):

@@ -1,7 +1,8 @@
-"""The tokens of a cluster: one internal timeline with an item for each, which holds its `Rights` and its hash.
+"""Stores the cluster's tokens in an internal timeline. Each item holds the `Rights` and the hash of one token.
 
-So they are replicated and moved like all data, and need no Router. No policy applies to an internal table: it does not
-sink, expire, get listed or dropped. Backups leave it out, so a restore can't revive a revoked token: it brings none.
+Tokens are thus replicated and rebalanced like any other data, and don't depend on the Router. An internal table has no
+policy: it does not sink or expire, and cannot be listed or dropped. Backups omit the tokens, so a restore cannot bring
+back a revoked token.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ if TYPE_CHECKING:
     from ...client.store import AsyncStore
 
 MAX_TOKENS = 10_000  # each gateway has all of them in memory
-MAX_TABLES = 32  # of one token
+MAX_TABLES = 32  # per token
 TOKEN = re.compile(r"tt_[A-Za-z0-9_-]{43}")
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.@:-]{0,63}")
 _TABLE, _OWNER = b"_timetier", b"tokens"
@@ -38,7 +39,7 @@ _ATTEMPTS = 50  # each conflict means that another call has succeeded
 
 
 def digest_of(token: str) -> bytes:
-    """Return the hash of a token. It needs no salt and no slowness: a token has 256 random bits."""
+    """Return the hash of a token. A token has 256 random bits, so it needs neither a salt nor key stretching."""
     return hashlib.sha256(token.encode()).digest()
 
 
@@ -82,7 +83,8 @@ async def revoke_token(store: AsyncStore, name: str) -> None:
     rights = _decoded(await _find(store, name))
     buckets = store.view.routing.topology.buckets
     if rights is not None and rights.signing_key:
-        # As an expired token it is refused, and the next `create_token` removes its log if this call breaks off.
+        # Expire the token first. If this call is interrupted, the token is already refused, and the next `create_token`
+        # removes its revocation log.
         ended = msgspec.json.encode(msgspec.structs.replace(rights, expires=0.0))
         await store.write_one(arguments.put_request(_TABLE, buckets, (_OWNER, 0, ended, name), None, MICROSECONDS))
         await Revocations(store, rights.digest).remove_all()
@@ -90,7 +92,7 @@ async def revoke_token(store: AsyncStore, name: str) -> None:
 
 
 async def revoke_subject(store: AsyncStore, name: str, subject: str) -> None:
-    """End the tokens that the token of this name has issued to a subject. Errors: see `revoke_token`."""
+    """Revoke the tokens that the token `name` has issued to a subject. Raises the same errors as `revoke_token`."""
     check_subject(subject)
     parent = _decoded(await _find(store, name))
     if parent is None or not parent.signing_key:
@@ -101,7 +103,10 @@ async def revoke_subject(store: AsyncStore, name: str, subject: str) -> None:
 
 
 async def read_tokens(store: AsyncStore) -> tuple[int, list[Rights]]:
-    """Return a version of the timeline, and all tokens by name, as of that version or later. Raises Unavailable."""
+    """Return the timeline's version and all tokens, sorted by name. Raises Unavailable.
+
+    The tokens are at least as recent as the version.
+    """
     version, items = await _read_all(store)
     return version, [rights for rights in map(_decoded, reversed(items)) if rights]
 
@@ -141,7 +146,7 @@ def _check(store: AsyncStore, rights: Rights) -> None:
 
 
 def _decoded(item: Item) -> Rights | None:
-    """Return a stored token; None if a later release wrote it and this one can't tell what it allows."""
+    """Decode a stored token. Return None if a later release wrote it in a form that this release cannot interpret."""
     try:
         return msgspec.json.decode(item.value, type=Rights)
     except msgspec.DecodeError:
@@ -158,7 +163,7 @@ async def _read_all(store: AsyncStore) -> tuple[int, list[Item]]:
 
 
 async def _read_page(store: AsyncStore, bound: bytes, limit: int) -> Page:
-    """Read a page past the store's lanes, in which the requests of a busy gateway wait."""
+    """Read a page directly, bypassing the store's request queues (lanes), which are long on a busy gateway."""
     view = store.view
     queries = ReadQueries([timeline_key(_TABLE, _OWNER, view.routing.topology.buckets)], [bound], [limit])
     pages = await drive(read_pages(view, queries, view.settings.timeout_s, own=True), store.carrier)

@@ -1,6 +1,7 @@
-"""Errors over HTTP: the code and status of each, its JSON, and the way back to the Python error (*pure*).
+"""Maps Python errors to HTTP statuses, error codes and JSON, and back (*pure*).
 
-After a status of 4xx or 503 a write was not applied (a table may be partly dropped). After any other it may have been.
+A status of 4xx or 503 means that a write was not applied, except that a table may be partly dropped. After any other
+error status, the write may have been applied.
 """
 
 from __future__ import annotations
@@ -38,21 +39,21 @@ class NoRoute(InvalidRequest):
 
 
 class WrongMethod(InvalidRequest):
-    """The path does not take this method. `allow`: those that it takes."""
+    """The path does not support this method. `allow` lists the supported methods."""
 
     allow: str = ""
 
 
 class BadRange(InvalidRequest):
-    """The value has no byte in the `Range`. `limit`: its length."""
+    """The `Range` lies outside the value. `limit` is the value's length."""
 
 
 class RateLimited(Unavailable):
-    """The token is over one of its limits. Surely not applied: retry later."""
+    """The token is over one of its limits. The request was not applied, and can be retried later."""
 
 
 class SlowRequest(Unavailable):
-    """The request did not arrive in time. Surely not applied."""
+    """The request did not arrive in time, and was not applied."""
 
 
 CODES: dict[type[TimeTierError], tuple[str, int]] = {
@@ -80,10 +81,11 @@ _FIELDS = ("retry_after_s", "version", "limit", "file", "offset", "warnings")
 
 
 class Problem(Struct):
-    """An error. `version`: one that the timeline has reached. `limit`: the one that was exceeded.
+    """An error. Which of the optional fields are present depends on `code`.
 
-    `file`, `offset`: a damaged block. `results`: of a batch, the outcome of each of its parts.
-    `warnings`: of a batch that was written in part.
+    `version` is a version that the timeline has reached. `limit` is the limit that was exceeded. `file` and `offset`
+    locate a damaged block. If a batch failed in part, `results` has the outcome of each element, and `warnings` has any
+    warnings about the write.
     """
 
     code: Annotated[str, Meta(extra_json_schema={"enum": list(_KINDS)})]
@@ -98,7 +100,10 @@ class Problem(Struct):
 
 
 class Outcome(Struct):
-    """One part of a batch that failed in part. It has one of these fields, or none for an item that does not exist."""
+    """The outcome of one element of a batch that failed in part.
+
+    Exactly one field is set, or none for an item that does not exist.
+    """
 
     error: Problem | UnsetType = UNSET
     version: int | UnsetType = UNSET

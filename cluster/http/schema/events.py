@@ -1,10 +1,11 @@
 """A watch as server-sent events (*pure*): its requests, its events and their ids.
 
-A stream begins with a `start` event. Each unnamed event is a list of changes, and never a part of a version: a client
-drops an event that is cut off, so it can't get half a version and later the whole. Only a restart takes several events,
-and after a break it begins anew. A `problem` event has an error, and is the last one. An event that can't be
-finished, since a large value is gone or damaged or the token has ended, gets the name `dropped` behind its data, so
-that clients ignore it.
+A stream begins with a `start` event. Each unnamed event is a list of changes, and contains only whole versions. Clients
+discard a truncated event, so they never see half a version. Only a restart can span several events, and it starts over
+after a disconnection. A `problem` event carries an error and ends the stream.
+
+Sometimes an event cannot be completed, because a large value is gone or damaged, or the token is no longer valid. The
+gateway then appends the event name `dropped` after the data, so that clients ignore the event.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from .types import MANY, Base64, Owner, Strict, Text, Timestamp, ValuesQuery, Wi
 
 START, PROBLEM, DROPPED = "start", "problem", "dropped"
 HEARTBEAT_S = 15.0  # the longest silence of a stream: proxies close idle connections
-MAX_OWNERS_WITH_IDS = 250  # an id has a version of each, and must fit into a header
+MAX_OWNERS_WITH_IDS = 250  # an event id lists a version for each owner, and must fit into a header
 
 _ID = re.compile(r"([0-9a-f]{8}):([0-9]{0,19}(?:,[0-9]{0,19})+)@([!-~]+)")
 _FEW = Meta(extra_json_schema={"minItems": 1, "maxItems": MAX_OWNERS_WITH_IDS})
@@ -43,7 +44,10 @@ class WatchQuery(ValuesQuery):
 
 
 class Watched(Owner):
-    """An owner, and the version or mark (`VERSION@CLUSTER`) that you have of it. Without one, only new changes come."""
+    """An owner to watch.
+
+    `after` is the last version or mark (`VERSION@CLUSTER`) that you have seen. Without it, you get only new changes.
+    """
 
     after: int | str | UnsetType = UNSET
 
@@ -54,16 +58,17 @@ class WatchBody(Strict):
 
 
 class Start(Struct):
-    """The first event: where the stream begins, as a request that resumes from there has it."""
+    """The first event of a stream. `owners` has the starting marks, in the form that you would send to resume."""
 
     cluster: str
     owners: list[Watched]
 
 
 class Change(WithJson, gc=False):
-    """One change of a timeline. After one with `is_last` the owner's mark is `version@cluster`.
+    """One change of a timeline.
 
-    After a `restart` without `is_last` it is `0@none`. `clear_range` ends before `end_timestamp` and `end_id`, if set.
+    After a change with `is_last`, the owner's mark is `version@cluster`. After a `restart` without `is_last`, the mark
+    is `0@none`. For `clear_range`, `end_timestamp` and `end_id` give the exclusive end of the range, if it has one.
     """
 
     kind: Literal["put", "delete", "clear", "clear_range", "restart"]
@@ -83,12 +88,12 @@ class Change(WithJson, gc=False):
 
 
 def checksum(owners: Iterable[bytes]) -> str:
-    """Return what ties an id to its owners and their order: with others it would skip changes unnoticed."""
+    """Hash an ordered list of owners for event ids. Resuming with a different list could silently skip changes."""
     return f"{zlib.crc32(b','.join(owner.hex().encode() for owner in owners)):08x}"
 
 
 def event_id(marks: Sequence[str], cluster: str, owners_checksum: str) -> str:
-    """Return the id that resumes from the marks of a stream's owners. For one owner it is the mark.
+    """Encode the marks of a stream's owners as an event id. For a single owner, the id is the mark itself.
 
     >>> event_id(["3@c1", "9@none", "0@c1"], "c1", checksum([b"a", b"b", b"c"]))
     '2b22dcd3:3,,0@c1'
@@ -101,7 +106,7 @@ def event_id(marks: Sequence[str], cluster: str, owners_checksum: str) -> str:
 
 
 def marks_in(after: str, owners: Sequence[bytes]) -> Sequence[int | str]:
-    """Return each owner's mark in an id; a version or a mark counts for all. Raises InvalidRequest."""
+    """Decode an event id into one mark per owner. A plain version or mark applies to all. Raises InvalidRequest."""
     parts = _ID.fullmatch(after)
     if parts is None:
         return [int(after) if re.fullmatch("[0-9]{1,19}", after) else after] * len(owners)

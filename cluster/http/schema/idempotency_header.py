@@ -27,6 +27,6 @@ def parse_key(header: str, scope: str) -> IdempotencyKey:
 
 
 def format_key(key: IdempotencyKey) -> str:
-    """Return the header for any key: the key itself if a gateway would read it back, or else its hash."""
+    """Return the header value for a key: the key itself if `parse_key` would return it unchanged, else its hash."""
     found = _match(key)
     return str(key) if found and found[1].strip('"') == key else sha256(key.to_bytes()).hexdigest()

@@ -1,7 +1,8 @@
-"""The field `value_json`: a value that is JSON, as a part of a body or a result and not as a string in it (*pure*).
+"""The field `value_json`, which embeds a JSON value directly in a body or result instead of as a string (*pure*).
 
-Such a value is checked but never parsed into objects, so its numbers keep their digits. The same bounds hold in both
-directions: what was written as `value_json` is read as that, and no writer can make a page too deep for its readers.
+The value is validated but never parsed into objects, so numbers keep all their digits. Reads and writes have the same
+limits. A value written as `value_json` can therefore be read as `value_json`, and no writer can make a page too deeply
+nested for its readers.
 """
 
 from __future__ import annotations
@@ -62,7 +63,7 @@ def embed(items: Iterable[Any]) -> None:
 
 
 def check_item_count(body: bytes) -> None:
-    """Refuse a write with too many items before they take memory. With `value_json`, its brackets don't tell."""
+    """Reject a write with too many items before it is parsed. Counting brackets would not work with `value_json`."""
     _items_seen.set(seen := count())
     try:
         msgspec.json.decode(body, type=_CountedBody)

@@ -1,7 +1,7 @@
 """JSON with large values, written and read in pieces (*pure*).
 
-The JSON of a value takes up to six times its bytes, and a large one would hold up an event loop. So msgspec handles
-only the *frame*, which is the document without these values.
+Encoding can make a value six times as long, and encoding a large value in one step would block the event loop. So
+msgspec handles only the *frame*: the document without its large values.
 """
 
 from __future__ import annotations
@@ -19,13 +19,14 @@ from ...keys import MAX_BATCH_BYTES, MAX_BATCH_ITEMS, MAX_CALL_BYTES, MAX_LARGE_
 
 MAX_FRAME_BYTES = 2 * MAX_BATCH_BYTES
 MAX_DOCUMENT_BYTES = 6 * MAX_CALL_BYTES + MAX_FRAME_BYTES  # the largest batch fits, with every byte escaped
-PIECE_BYTES = 192 << 10  # of a value; a multiple of 3, so that its base64 has no padding
+PIECE_BYTES = 192 << 10  # values are encoded in pieces of this size; a multiple of 3 avoids base64 padding
 
 _TEXT_FIELD, _BASE64_FIELD = b'"value":"', b'"value_base64":"'
-_GAP = b"\x00"  # JSON has this byte nowhere
-_VALUE_START = re.compile(rb'"value(_base64)?"\s{0,100}:\s{0,100}"')  # within a string, its quotes would be escaped
+_GAP = b"\x00"  # a placeholder that cannot occur in valid JSON
+# Cannot match inside a string, where quotes are escaped.
+_VALUE_START = re.compile(rb'"value(_base64)?"\s{0,100}:\s{0,100}"')
 _VALUE_START_BYTES = 256
-# What may be the beginning of a character: of UTF-8, or the first half of a surrogate pair, or a part of an escape.
+# Matches a possibly incomplete character at the end: a UTF-8 sequence, half a surrogate pair, or a partial escape.
 _UNFINISHED = re.compile(rb"(?:[\xc0-\xff][\x80-\xbf]{0,2}|(?:\\u[dD][89abAB]..)?(?:\\(?:u.{0,3})?)?)\Z")
 _UNFINISHED_BYTES = 12
 
@@ -36,7 +37,7 @@ _Utf8Decoder = codecs.getincrementaldecoder("utf-8")
 
 
 class Deferred:
-    """Put this into a field `value`: a `Document` writes its bytes as `value` or as `value_base64`."""
+    """Wraps a large value in a `value` field. `Document` encodes it later, as `value` or as `value_base64`."""
 
     __slots__ = ("raw",)
 
@@ -45,7 +46,10 @@ class Deferred:
 
 
 class Document:
-    """The JSON of a body or a result. `values`: those that are `Deferred`; without any, the `frame` is all of it."""
+    """The JSON of a body or result, split into the `frame` and the `Deferred` `values`.
+
+    If there are no such values, the frame is the whole document.
+    """
 
     __slots__ = ("frame", "values")
 
@@ -60,7 +64,10 @@ class Document:
         return len(self.frame) + sum([around + 4 * -(-len(value) // 3) for value in self.values])
 
     def pieces(self, *, as_text: bool = True) -> Iterator[bytes]:
-        """Yield the JSON; no step takes long, and some yield nothing. `as_text`: for values that are UTF-8."""
+        """Yield the JSON in pieces that are quick to produce. Some pieces are empty.
+
+        With `as_text`, values that are valid UTF-8 are encoded as text instead of base64.
+        """
         first, *others = self.frame.split(b'"value":' + _GAP)
         yield first
         for value, behind in zip(self.values, others, strict=True):
@@ -78,7 +85,7 @@ def slices(data: bytes, size: int = PIECE_BYTES) -> Iterator[bytes]:
 
 
 def _text_field(value: bytes) -> Iterator[bytes]:
-    """Yield a field up to its last quote: as text if all of the value is UTF-8, else as base64."""
+    """Yield a value's field without the closing quote: as text if the value is valid UTF-8, otherwise as base64."""
     decoder = _Utf8Decoder()
     try:
         for piece in slices(value):
@@ -100,22 +107,22 @@ def _base64_field(value: bytes) -> Iterator[bytes]:
 
 
 class DocumentReader:
-    """Takes the values out of a body while it arrives. In the frame, a label stands for each: see `value_for`.
+    """Extracts the values from a JSON body as it arrives, leaving a label in the frame for each. See `value_for`.
 
-    `nonce`: begins each label, and is unknown to the sender. Methods raise InvalidRequest or TooLarge.
+    Labels begin with `nonce`, so that the sender cannot forge them. Methods raise InvalidRequest or TooLarge.
     """
 
     def __init__(self, nonce: bytes) -> None:
         self._nonce = nonce.hex()
         self._frame = bytearray()
         self._values: dict[bytes, bytes] = {}  # by label
-        self._size = 0  # of these
+        self._size = 0  # total bytes of `_values`
         self._current: _ValueReader | None = None
-        self._left_over = b""  # can't be understood without what follows
+        self._left_over = b""  # trailing bytes that cannot be parsed until more arrive
 
     @property
     def size(self) -> int:
-        """The bytes that it holds."""
+        """The number of bytes buffered so far."""
         return len(self._frame) + self._size + (self._current.decoded.tell() if self._current else 0)
 
     def feed(self, piece: bytes) -> None:
@@ -144,11 +151,11 @@ class DocumentReader:
         self._check_sizes()
 
     def frame(self) -> bytes:
-        """Return the JSON that is left, after the last piece."""
+        """Return the JSON with labels in place of the values. Call this after the last piece."""
         return bytes(self._frame) + self._left_over
 
     def value_for(self, found: bytes) -> bytes:
-        """Return the value that the body has where the frame has `found`."""
+        """Return the value for a label that was `found` in the frame."""
         return self._values.get(found, found)  # a field whose name is written with escapes stays in the frame
 
     def _end_value(self, value: _ValueReader) -> None:
@@ -173,7 +180,7 @@ class _ValueReader:
     def __init__(self, *, is_base64: bool) -> None:
         self.is_base64 = is_base64
         self.decoded = BytesIO()
-        self._last_group = b""  # of base64: only that one may have padding
+        self._last_group = b""  # held back, because only the final base64 group may have padding
 
     def add(self, data: bytes, *, is_last: bool) -> None:
         try:

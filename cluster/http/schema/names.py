@@ -1,7 +1,7 @@
 """Bytes and times on the wire (*pure*).
 
-In URLs a name is its bytes, percent-encoded. In JSON it is text if it is UTF-8, and else in a second field, as
-`owner_base64`. There is no escape within a name, so a name that a user has chosen never stands for another.
+In a URL, a name is percent-encoded. In JSON, it is text if it is valid UTF-8. Otherwise it goes into a separate field,
+such as `owner_base64`. Names have no escape syntax of their own, so a user cannot choose a name that aliases another.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ _is_number = re.compile(r"-?[0-9]{1,40}").fullmatch
 
 
 def split(raw: bytes) -> tuple[str | UnsetType, bytes | UnsetType]:
-    """Return the two fields for bytes, of which one is set.
+    """Return the text field and the base64 field for `raw`. Exactly one of them is set.
 
     >>> split(b"alice"), split(b"\\xff")
     (('alice', UNSET), (UNSET, b'\\xff'))
@@ -41,10 +41,10 @@ def joined(name: str, text: str | UnsetType, raw: bytes | UnsetType, default: by
 
 
 def time_of(text: str) -> int | str:
-    """Return a timestamp as int. Other text is a date or a page token, which the table reads."""
+    """Convert a numeric timestamp to int. Leave dates and page tokens as text, for the table to parse."""
     return int(text) if _is_number(text) else text
 
 
 def quoted(raw: bytes) -> str:
-    """Return a name for a URL's path or query."""
+    """Percent-encode a name for a URL's path or query."""
     return quote(raw, safe="")

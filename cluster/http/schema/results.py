@@ -1,4 +1,4 @@
-"""The table's results as JSON types (*pure*). The way back is the light client's, which has the Python types."""
+"""Converts the results of table calls to JSON types (*pure*). `http/client/store.py` converts them back."""
 
 from __future__ import annotations
 

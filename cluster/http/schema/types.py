@@ -1,8 +1,8 @@
 """Parameters, bodies and results of the routes. The gateway validates with them, and generates OpenAPI from them.
 
-A field `X_base64` stands in for `X` if the bytes are not UTF-8 (see `names.py`). Timestamps are strings, as they exceed
-JavaScript's integers. Bounds that only the schema states are checked by the table, whose errors say more. Docstrings
-appear in the OpenAPI document.
+A field `X_base64` replaces `X` if the bytes are not UTF-8 (see `names.py`). Timestamps are strings, because they exceed
+JavaScript's safe integers. Bounds in `extra_json_schema` are only documented here. The table enforces them, with better
+error messages. Write docstrings for users: they appear in the OpenAPI document.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ Values = Annotated[Literal["text", "json"], Meta(description="With `json`, value
 MANY = Meta(extra_json_schema={"maxItems": 10_000})
 MAX_TOKEN_LIFE_S = 86_400  # of a derived token
 
-VERSION_HEADER, WRITTEN_HEADER = "Item-Version", "Item-Written-Us"  # of an item that is read as a raw body
-PYTHON_AGENT = "timetier-python"  # the light client's User-Agent: its errors name Python's arguments, not headers
+VERSION_HEADER, WRITTEN_HEADER = "Item-Version", "Item-Written-Us"  # metadata sent with a raw value
+PYTHON_AGENT = "timetier-python"  # the light client's User-Agent, which gets error messages in Python's terms
 OTHER_UNIT, EXPIRED, FUTURE_APPEND = "other_unit", "expired", "future_append"  # codes of `WriteWarning`
 
 
@@ -237,11 +237,15 @@ TimeBound = Annotated[float, Meta(ge=1, le=7e9)] | None
 
 
 class IssueBody(Strict):
-    """Has exactly one of `owners`, `prefix` (or `prefix_base64`) and `all_owners`, which means all of the parent's.
+    """The rights of a new token, which cannot exceed the rights of your own token.
 
-    `tables`: by default the parent's. `max_ahead_s`, `max_behind_s`: how far from now the time of an item that it
-    writes may be; null for the parent's bound. These two and `expires_in_s` are cut to what the parent has.
-    `author_field`: each value that it writes must be a JSON object in which this field is the subject.
+    Pass exactly one of `owners`, `prefix` (or `prefix_base64`) and `all_owners`. `all_owners` grants every owner that
+    your token can access. `tables` defaults to your token's tables.
+
+    `max_ahead_s` and `max_behind_s` limit how far from now the timestamp of a written item may be. Pass null to inherit
+    your token's limit. Both limits and `expires_in_s` are capped at those of your token.
+
+    With `author_field`, every value written must be a JSON object in which that field equals `subject`.
     """
 
     subject: Subject
@@ -265,10 +269,11 @@ class RevokeBody(Strict):
 
 
 class WriteWarning(Struct):
-    """A doubt about a write. A response has at most one for each `code`, and later releases may add codes.
+    """A warning about a write. A response has at most one warning for each `code`. Later releases may add codes.
 
-    `other_unit`: a timestamp looks like another unit than the table's. `expired`: an item is older than the table's
-    retention. `future_append`: an append has got a time over a day ahead, since the newest item lies there.
+    `other_unit` means that a timestamp seems to be in a different unit than the table uses. `expired` means that an
+    item is older than the table's retention. `future_append` means that an appended item got a timestamp more than a
+    day ahead, because the timeline's newest item is that far in the future.
     """
 
     code: str
@@ -322,7 +327,11 @@ class WithJson(Struct, kw_only=True, gc=False):
 
 
 class Item(WithJson, gc=False):
-    """`version`: of the timeline when the item was written. `written_us`: when that was, in microseconds since 1970."""
+    """An item of a timeline.
+
+    `version` is the timeline's version when the item was written. `written_us` is the time of that write, in
+    microseconds since 1970.
+    """
 
     timestamp: Timestamp
     version: int
@@ -345,7 +354,11 @@ class Popped(Struct):
 
 
 class Page(Struct):
-    """`next`: pass it as `before` (`after` with `oldest_first`) for more; null at the end, whatever the page's size."""
+    """A page of a timeline.
+
+    To get the next page, pass `next` as `before` (or as `after`, with `oldest_first`). You have reached the end only
+    when `next` is null, even if a page has fewer items than you asked for.
+    """
 
     items: list[Item]
     version: int
@@ -353,10 +366,13 @@ class Page(Struct):
 
 
 class Feed(Struct):
-    """`next`: pass it as `before` for older items; null at the end. `newest`: the first item's place, as a bound.
+    """A page of a feed.
 
-    To follow a feed, open a watch of its owners, and read the feed after the `start` event. Polling with `after` misses
-    items: one may be written later than another owner's newer one.
+    To get older items, pass `next` as `before`. It is null on the last page. `newest` is the position of the first
+    item, for use as `before` or `after`.
+
+    To follow a feed, open a watch of its owners, and read the feed after the `start` event. Polling with `after` can
+    miss items, because an item may be written after another owner's item that has a newer timestamp.
     """
 
     items: list[FeedItem]
@@ -365,14 +381,20 @@ class Feed(Struct):
 
 
 class Items(Struct):
-    """The item or null for each key. `more`: the response is full and has only the first keys; ask for the rest."""
+    """The item for each key, or null if it does not exist.
+
+    If `more` is true, the response reached its size limit and covers only the first keys. Request the rest again.
+    """
 
     items: list[Item | None]
     more: bool
 
 
 class Pages(Struct):
-    """A page for each owner. `more`: the response is full and has only the first owners; ask for the rest."""
+    """A page for each owner.
+
+    If `more` is true, the response reached its size limit and covers only the first owners. Request the rest again.
+    """
 
     pages: list[Page]
     more: bool
@@ -383,7 +405,7 @@ class Count(Struct):
 
 
 class OwnerFacts(Struct):
-    """`newest`: the greatest timestamp. `exact`: false if `items` is only a lower bound."""
+    """An owner, with its `newest` timestamp and its number of `items`. Unless `exact`, that number is a lower bound."""
 
     newest: Timestamp
     items: int
@@ -393,14 +415,14 @@ class OwnerFacts(Struct):
 
 
 class OwnersPage(Struct):
-    """`next`: pass it as `after` for more, even if this page is empty; null at the end."""
+    """A page of owners. Pass `next` as `after` to continue, even if the page is empty. At the end, `next` is null."""
 
     owners: list[OwnerFacts]
     next: str | None
 
 
 class ChangedOwner(Struct):
-    """`version`: one that its timeline has reached."""
+    """An owner whose timeline has changed, and has reached at least `version`."""
 
     version: int
     owner: Text = UNSET
@@ -408,7 +430,10 @@ class ChangedOwner(Struct):
 
 
 class ChangesPage(Struct):
-    """`more`: false if you are up to date. `restart`: this page and the next ones name all owners."""
+    """A page of changed owners.
+
+    `more` is false once you are up to date. If `restart` is true, this page and the following pages list all owners.
+    """
 
     changed: list[ChangedOwner]
     cursor: str
@@ -417,7 +442,7 @@ class ChangesPage(Struct):
 
 
 class Policy(Struct):
-    """`per_second` timestamps make a second. Durations are in that unit. 0 means no limit."""
+    """A table's policy. Durations are in timestamp units, of which `per_second` make a second. 0 means no limit."""
 
     per_second: int
     cold_after: Timestamp
@@ -430,7 +455,10 @@ class Policy(Struct):
 
 
 class TableFacts(Struct):
-    """`configured`: false if it follows the default policy. `exact`: false if the figures are estimates."""
+    """A table with its policy and size.
+
+    `configured` is false if the table uses the default policy. `exact` is false if the sizes are estimates.
+    """
 
     name: str
     policy: Policy | None
@@ -446,19 +474,26 @@ class Tables(Struct):
 
 
 class DroppedTable(Struct):
-    """`timelines`: how many were deleted. Items before `expired_before` stay expired in a table of this name."""
+    """The result of dropping a table.
+
+    `timelines` is the number of timelines deleted. If you reuse the table's name, items with timestamps before
+    `expired_before` still count as expired.
+    """
 
     timelines: int
     expired_before: Timestamp | None
 
 
 class TokenFacts(Struct):
-    """What a token may do. `tables`: `*` is all. `owner` or `prefix`, if not empty, limits it to some owners.
+    """The rights of a token.
 
-    `expires`: seconds since 1970. `policies`: of its configured tables; `default_policy`: of all others.
-    `now_us`: the gateway's clock, in microseconds since 1970.
-    `max_ahead_s`, `max_behind_s`: seconds by which the time of an item that it writes may differ from that clock.
-    A derived token has its parent's `name` and a `subject`; `owners`, if present, limits it to these.
+    In `tables`, `*` means all tables. A non-empty `owner`, `prefix` or `owners` limits the token to those owners.
+    `expires` is in seconds since 1970. A token issued to an end user has a `subject`, and the `name` of its issuer.
+
+    `policies` has the policies of the token's configured tables. `default_policy` applies to all other tables.
+
+    `now_us` is the gateway's clock, in microseconds since 1970. `max_ahead_s` and `max_behind_s` limit by how many
+    seconds the timestamp of a written item may differ from that clock.
     """
 
     name: str
@@ -481,7 +516,7 @@ class TokenFacts(Struct):
 
 
 class IssuedToken(Struct):
-    """`expires`: seconds since 1970."""
+    """A new token. `expires` is in seconds since 1970."""
 
     token: str
     expires: float

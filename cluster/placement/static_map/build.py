@@ -27,7 +27,7 @@ from .map import MAX_BUCKETS, MAX_GROUPS, SHIPPED_BUCKETS, SHIPPED_FILE, StaticM
 SEED = 0x71EE7135
 _BUCKET_BITS = MAX_BUCKETS.bit_length() - 1
 _GROUP_BITS = MAX_GROUPS.bit_length()
-_MAX_LOW = (1 << 64 - _GROUP_BITS - _BUCKET_BITS) - 1  # of `_low_hash`
+_MAX_LOW = (1 << 64 - _GROUP_BITS - _BUCKET_BITS) - 1  # the greatest result of `_low_hash`
 _PART = 8_192  # buckets that are hashed at a time: their arrays stay in the processor's cache
 _GOLDEN = np.uint64(0x9E3779B97F4A7C15)
 
