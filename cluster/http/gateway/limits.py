@@ -109,18 +109,23 @@ class Call:
     """
 
     __slots__ = (
-        *(
-            "_body_limit",
-            "_cors",
-            "_quotas",
-            "_received",
-            "_eviction_reason",
-            "_waiting",
-            "account",
-            "connection",
-            "family",
-        ),
-        *("is_receiving", "is_sending", "reserved", "limits", "request", "route", "stream", "task"),
+        "_body_limit",
+        "_cors",
+        "_eviction_reason",
+        "_quotas",
+        "_received",
+        "_waiting",
+        "account",
+        "connection",
+        "family",
+        "is_receiving",
+        "is_sending",
+        "limits",
+        "request",
+        "reserved",
+        "route",
+        "stream",
+        "task",
     )
 
     def __init__(self, request: web.BaseRequest, limits: Limits, cors: Mapping[str, str]) -> None:

@@ -42,7 +42,7 @@ def test_requests_and_bytes_are_counted_by_kind() -> None:
 
 
 @pytest.mark.parametrize("fails", [False, True])
-def test_a_get_that_hangs_or_fails_is_repeated_once(fails: bool) -> None:
+def test_a_get_that_hangs_or_fails_is_hedged_once(fails: bool) -> None:
     inner, store = guarded()
 
     async def spoil_first(kind: str, key: str) -> None:

@@ -290,7 +290,7 @@ def test_only_a_restart_is_split_into_events(
         assert list(map(len, islice(data, len(sizes)))) == sizes
 
 
-def test_a_stream_that_is_not_read_loses_its_room_only_if_others_wait(
+def test_a_stream_that_is_not_read_loses_its_quota_only_if_others_wait(
     gateway: ServedGateway, table: Table, owner: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def is_stalled_after_ticks() -> bool:
@@ -315,7 +315,7 @@ def test_a_stream_that_is_not_read_loses_its_room_only_if_others_wait(
 # ------------------------------------------------------------ room
 
 
-def test_large_values_wait_for_room_and_small_ones_go_on(
+def test_large_values_wait_for_quota_and_small_ones_go_on(
     gateway: ServedGateway, table: Table, owner: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     table.put(owner, 1, A)

@@ -128,7 +128,7 @@ def test_what_is_shared_counts_once_and_nothing_is_kept_of_those_who_left() -> N
     assert is_empty(quota)
 
 
-def test_room_is_given_in_turn_and_never_lost() -> None:
+def test_quota_is_granted_in_turn_and_never_leaks() -> None:
     async def main() -> None:
         quota = Quota("bytes", 10, 5)
         holding = Request(quota, "a", 3)
@@ -164,7 +164,7 @@ def test_a_newcomer_does_not_queue_behind_a_crowd() -> None:
 
 
 @pytest.mark.parametrize(("amount", "ticks"), [(1, 2), (5, STARVATION_TICKS)])
-def test_a_queue_that_stands_still_takes_room_but_not_from_calls_at_the_store(amount: int, ticks: int) -> None:
+def test_a_blocked_queue_evicts_calls_unless_they_wait_for_the_store(amount: int, ticks: int) -> None:
     async def main() -> None:
         quota = Quota("bytes", 10, 5)
         slow, busy = Request(quota, "a", 5), Request(quota, "b", 5)

@@ -190,7 +190,7 @@ def test_bad_requests_get_a_status(gateway: ServedGateway) -> None:
     assert gateway.request("POST", PATH, {"owners": [{"owner": "a"}, {"owner": "b"}]}, token=token).status == 403
 
 
-def test_an_event_source_is_told_to_come_again(gateway: ServedGateway, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_event_source_gets_a_retry_response(gateway: ServedGateway, monkeypatch: pytest.MonkeyPatch) -> None:
     async def fail(*arguments: object) -> None:
         raise Unavailable("no majority", retry_after_s=7.0)
 
