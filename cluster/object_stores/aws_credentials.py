@@ -24,9 +24,8 @@ _SOURCES = (
 )
 _CONTAINER_URI = "AWS_CONTAINER_CREDENTIALS_FULL_URI"
 _CONTAINER_HOSTS = ("localhost", "169.254.170.2", "169.254.170.23", "fd00:ec2::23")  # the agents of ECS and EKS
-_CREDENTIALS_TTL = timedelta(
-    minutes=6
-)  # Credentials are refreshed five minutes before they expire, so a running node picks up rotated keys within a minute
+# obstore refreshes credentials five minutes before they expire, so a node picks up rotated keys within a minute.
+_CREDENTIALS_TTL = timedelta(minutes=6)
 _CONTAINER_TIMEOUT_S = 5.0
 _PROGRAM_TIMEOUT_S = 60.0
 _BAD_ANSWER = (OSError, ValueError, LookupError, TypeError)

@@ -18,6 +18,8 @@ _MIN_READ_AHEAD_BYTES = 64 << 10  # allowed even when memory is scarce
 class Backlog(WatchBuffer):
     """The buffer of a stream's watch, charged to the gateway's quotas. It also accounts for the pages of a restart.
 
+    In a *restart*, the watch reads the timeline's items again, because it cannot continue from the log.
+
     When memory gets scarce, the stream reads less far ahead and fetches the rest from the log later. If even the
     minimum read-ahead does not fit, the stream is evicted.
     """

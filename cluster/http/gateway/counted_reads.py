@@ -133,9 +133,8 @@ class _CountedStore:
                 return whole.items[0], version
 
     async def write_one(self, request: WriteRequest) -> int:
-        async with ReadReservation(
-            self._call, MAX_VALUE_BYTES
-        ):  # the response may carry the item that an earlier attempt popped
+        # The response may carry the item that an earlier attempt popped.
+        async with ReadReservation(self._call, MAX_VALUE_BYTES):
             return await self._store.write_one(request)
 
     async def pop_once(self, request: WriteRequest, key: IdempotencyKey) -> Item | None:

@@ -205,7 +205,7 @@ class Call:
         quota.acquire_nowait(self, amount)
 
     async def acquire(self, quota: Quota, amount: int) -> None:
-        """Acquire `amount` of a quota. Wait only if others hold more than their fair share but cannot be evicted."""
+        """Acquire `amount` of a quota. Wait only if others hold more than this call's account and cannot be evicted."""
         try:
             self.acquire_nowait(quota, amount)
             return

@@ -1,4 +1,4 @@
-"""A reader counts no answer of a replica that another answer says was replaced."""
+"""A reader ignores a replica's response if another response names a later incarnation of that replica."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Packed items: what a node joins and cuts without looking into it is what a client's decoder makes items of."""
+"""Packed items decode correctly at the client after a node has joined and split them as raw bytes."""
 
 from __future__ import annotations
 

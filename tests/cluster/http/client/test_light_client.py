@@ -53,7 +53,7 @@ def table(gateway: ServedGateway) -> Iterator[timetier.Table]:
 
 
 class Proxy(ThreadingHTTPServer):
-    """Passes requests on. `faults`: for the next ones, each whether to pass it on, and a status (0: no response)."""
+    """A proxy. `faults` has a pair for each coming request: whether to forward it, and the status (0: no response)."""
 
     def __init__(self, gateway: ServedGateway) -> None:
         super().__init__(("127.0.0.1", 0), _Handler)

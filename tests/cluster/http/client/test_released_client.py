@@ -1,4 +1,4 @@
-"""The light client of the first release that had one works with this gateway."""
+"""The oldest released light client works with this gateway."""
 
 from __future__ import annotations
 

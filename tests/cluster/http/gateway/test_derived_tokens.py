@@ -1,4 +1,4 @@
-"""Tokens for end users: what they get, what ends them, and what they cost. `test_rights.py` tries each route."""
+"""Tokens for end users: their rights, expiry, revocation and cost. `test_rights.py` tries each route."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def gateway(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ServedGateway]
 
 @pytest.fixture(autouse=True)
 def no_stale_verdicts(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each request reads anew. `test_token_cache.py` has the timing."""
+    """Make every request refresh the token cache. `test_token_cache.py` has the timing."""
     for name in ("MAX_AGE_S", "REFRESH_AFTER_S", "MIN_READ_INTERVAL_S"):
         monkeypatch.setattr(token_cache, name, 0.0)
 

@@ -1,4 +1,4 @@
-"""Errors name what their caller has written: headers and parameters, or for the light client Python's arguments."""
+"""Errors name headers and parameters for HTTP clients, and Python arguments for the light client."""
 
 from __future__ import annotations
 

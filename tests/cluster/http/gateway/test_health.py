@@ -75,7 +75,7 @@ def test_a_zone_is_ready_once_its_replica_votes_and_has_caught_up(
             until(lambda: status(gateway, "/readyz") == 200)
             assert status(gateway, "/readyz/zone") == 503
             gateway.run(storage.stop(2))
-        until(lambda: status(gateway, "/readyz/zone") == 200)  # or a lost zone would take the others' gateways along
+        until(lambda: status(gateway, "/readyz/zone") == 200)  # or losing a zone would fail all gateways
         gateway.server.api.health.in_own_zone = None
         until(lambda: status(gateway, "/readyz/zone") == 503)
 

@@ -42,7 +42,7 @@ def gateway(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ServedGateway]
 
 @pytest.fixture
 def owner(gateway: ServedGateway) -> Iterator[str]:
-    """A new owner. In the end the gateway must have got back all its room."""
+    """A new owner. In the end the gateway must have released all its quota."""
     yield f"owner-{next(_numbers)}-"
     until(lambda: not gateway.server.figures()["queued_bytes"])
 
@@ -312,7 +312,7 @@ def test_a_stream_that_is_not_read_loses_its_quota_only_if_others_wait(
         assert waiting.result().status == 206
 
 
-# ------------------------------------------------------------ room
+# ------------------------------------------------------------ quota
 
 
 def test_large_values_wait_for_quota_and_small_ones_go_on(

@@ -137,7 +137,7 @@ def site() -> Iterator[Site]:
 
 
 class Crowd:
-    """Clients of all three speeds. It ends when the fast ones have, so that the others hold what they can till then."""
+    """Fast, slow and stalled clients. The slow and stalled clients hold their memory until the fast clients finish."""
 
     def __init__(self, site: Site, load: Load) -> None:
         self._site, self._load = site, load

@@ -1,4 +1,4 @@
-"""Fair shares: who gets room, who gives way, and that none is ever lost."""
+"""Fair sharing: which request gets quota, which is evicted, and that no quota leaks."""
 
 from __future__ import annotations
 

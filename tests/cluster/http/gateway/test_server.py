@@ -1,4 +1,4 @@
-"""The server over real sockets: limits, slow clients, TLS, CORS, draining. The tests give the ticks of its clock."""
+"""The server over real sockets: limits, slow clients, TLS, CORS, draining. The tests advance its clock by ticks."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""On every route that writes items, a time that would lose the item is refused, and other doubts reach the caller."""
+"""On every route that writes items, a timestamp that would lose the item is refused. Other odd ones get warnings."""
 
 from __future__ import annotations
 

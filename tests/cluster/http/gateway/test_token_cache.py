@@ -1,4 +1,4 @@
-"""The timing of verdicts, in virtual time, against a timeline of tokens whose reads can be slow or fail."""
+"""When the token cache refreshes and expires. Time is virtual, and reads of the tokens can be slow or fail."""
 
 from __future__ import annotations
 

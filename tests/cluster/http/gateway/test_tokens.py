@@ -1,4 +1,4 @@
-"""Tokens and the listings that are held to them, on real nodes."""
+"""Tokens, and listings restricted to a token's rights, on real nodes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""JSON in pieces means the same as JSON at once, wherever the pieces end."""
+"""Streamed JSON gives the same result as JSON handled in one step, wherever it is split."""
 
 from __future__ import annotations
 
