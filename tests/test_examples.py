@@ -1,4 +1,4 @@
-"""The programs in `examples/`, the page for application developers and the README's `curl` lines do what they say."""
+"""The programs in `examples/`, the pages for application developers and the README's `curl` lines do as they say."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ import shutil
 import signal
 import subprocess
 import sys
+import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -21,7 +22,8 @@ import pytest
 import ray
 import timetier
 from clusters.sync_tiers import tiers_in_thread
-from support.page_examples import examples, run_examples
+from support.page_examples import examples, guide_blocks, run_examples
+from support.waiting import TIMEOUT_S
 from timetier.actors.control.gateways import start_gateways
 from timetier.actors.runtime.local_ray import LocalRay
 from timetier.actors.temporary import running_cluster
@@ -73,7 +75,57 @@ def example(name: str) -> ModuleType:
 def test_the_examples_of_the_page_give_what_it_says(store: timetier.Store) -> None:
     """The first test: Ray prints messages about actors that others kill, also among these examples."""
     code = examples(page=ROOT / "docs" / "guide" / "applications.md")
-    run_examples(code, store=store, posts=store.table("posts"), timetier=timetier)
+    code = code.replace("connect_async()", f"connect_async(namespace={NAMESPACE!r})")
+    run_examples(code, store=store, posts=store.table("posts", values="text"), timetier=timetier)
+
+
+def test_the_corner_cases_of_calls_are_as_their_page_says(store: timetier.Store) -> None:
+    run_examples(examples(page=ROOT / "docs" / "reference" / "calls.md"), store=store)
+
+
+def test_data_go_in_and_out_as_their_page_says(
+    store: timetier.Store, typed: Callable[[str, Path], str], tmp_path: Path
+) -> None:
+    def lines(heading: str, language: str) -> str:
+        return "".join(guide_blocks("data.md", heading, language))
+
+    (tmp_path / "orders.csv").write_text(lines("Load a file", "csv"))
+    assert lines("Load a file", "text") in typed(lines("Load a file", "sh"), tmp_path)
+    assert "exported 3 items" in typed(lines("Export a table", "sh"), tmp_path)
+    assert (tmp_path / "alice.jsonl").read_text() == lines("Export a table", "text")
+    run_examples(examples(page=ROOT / "docs" / "guide" / "data.md").replace("timetier.connect()", "store"), store=store)
+
+
+def test_the_requests_of_the_http_page_do_what_it_says(typed: Callable[[str, Path], str], tmp_path: Path) -> None:
+    headings = ("Write and read", "Handle errors and retry", "Handle errors and retry", "Give each user a token")
+    lines = "".join(block for heading in headings for block in guide_blocks("http.md", heading, "sh"))
+    output = typed(lines.replace("curl ", r"curl --fail-with-body -w '\n' "), tmp_path)
+    _, page, _, value, feed, once, again, issued, revoked = output.splitlines()
+    assert [item["value_json"] for item in json.loads(page)["items"]] == [{"text": "hi"}]
+    assert (value, once) == ("hello", again)
+    assert [item["owner"] for item in json.loads(feed)["items"]] == ["alice", "bob"]
+    assert (set(json.loads(issued)), json.loads(revoked)) == ({"token", "expires"}, {"subject": "ann"})
+
+
+def test_the_chat_of_the_page_shows_old_and_new_messages_once(store: timetier.Store, local_ray: LocalRay) -> None:
+    (code,) = guide_blocks("applications.md", "Build a chat", "python")
+    code = code.replace("connect()", f"connect({local_ray.address!r}, namespace={NAMESPACE!r})")
+    room = store.table("chat", values="json")
+    room.append_many([("lobby", {"author": "bob", "text": text}) for text in ("one", "two")])
+    command = [sys.executable, "-c", code, "ann"]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as chat:
+        deadline = threading.Timer(TIMEOUT_S, chat.kill)  # a missing line would block `readline` forever
+        deadline.start()
+        try:
+            assert chat.stdout
+            assert [chat.stdout.readline() for _ in range(2)] == ["bob: one\n", "bob: two\n"]
+            room.append("lobby", {"author": "bob", "text": "three"})
+            print("hello", file=chat.stdin, flush=True)
+            assert [chat.stdout.readline() for _ in range(2)] == ["bob: three\n", "ann: hello\n"]
+            assert (chat.communicate()[0], chat.returncode) == ("", 0)
+        finally:
+            deadline.cancel()
+            chat.kill()
 
 
 def test_the_page_names_every_kind_of_change() -> None:

@@ -11,6 +11,7 @@ import pytest
 import timetier
 from servers.gateway import ServedGateway, serve_gateway
 from support.npm import ROOT, copy_package, shell
+from support.page_examples import guide_blocks
 from timetier.cluster.http.gateway.rights import VERBS
 from timetier.cluster.http.schema.errors import CODES
 from timetier.cluster.placement.topology import TablePolicy
@@ -19,8 +20,8 @@ CLIENT = "clients/typescript"
 
 
 def block_of_the_page(language: str) -> str:
-    (block,) = re.findall(rf"```{language}\n(.*?)```", (ROOT / "docs/reference/typescript.md").read_text(), re.DOTALL)
-    return str(block)
+    (block,) = guide_blocks("http.md", "Use a client library", language)
+    return block
 
 
 @pytest.fixture(scope="module")
@@ -37,7 +38,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture
 def gateway(tmp_path: Path) -> Iterator[ServedGateway]:
     policy = TablePolicy(per_second=10**6, cold_after=10**12, window=10**12)
-    with serve_gateway(tmp_path, tables={"t": policy, "posts": policy}) as served:
+    with serve_gateway(tmp_path, tables={"t": policy, "chat": policy}) as served:
         yield served
 
 
@@ -53,7 +54,7 @@ def test_the_example_of_the_page_runs_with_no_other_package(folder: Path, gatewa
     assert [path.name for path in (app / "node_modules").glob("[!.]*")] == ["timetier"]
     (app / "main.js").write_text(block_of_the_page("js").replace("http://127.0.0.1:8271", gateway.url))
     output = shell("node --no-warnings main.js", app, TIMETIER_TOKEN=gateway.token)
-    assert output.splitlines() == ["good morning", "alice says good morning"]
+    assert output.splitlines() == ["good morning", "ann says good morning"]
 
 
 @pytest.mark.long

@@ -27,6 +27,15 @@ def examples(*, ray: bool = False, page: Path = PAGE) -> str:
     return "\n".join(found)
 
 
+def guide_blocks(page: str, heading: str, language: str) -> list[str]:
+    """Return the blocks of code in one section of a page of the guide."""
+    text = (PAGE.parents[1] / "guide" / page).read_text()
+    section = text.partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
+    found = re.findall(rf"```{language}\n(.*?)```", section, re.DOTALL)
+    assert found, f"{page} has no {language} under {heading!r}"
+    return found
+
+
 def run_examples(code: str, **names: object) -> None:
     """Run the examples; fail with the first line whose output differs from the page.
 
