@@ -61,7 +61,7 @@ VALUE_BYTES = 200
 BUCKETS = 1024
 TABLE = b"bench"
 VERSION = 7
-MARK = 1
+HORIZON_HASH = 1
 SEED = digest_seed("read budget")
 NAMES = [f"storage-0-{number}" for number in range(3)]
 
@@ -93,7 +93,7 @@ class ReadPath:
         )
         page = CachedPage.of(rows, version=VERSION, low=b"", high=b"", horizon=MIN_TIMESTAMP)
         digest, order = timeline_digest(timeline, SEED), priority_index(timeline, len(NAMES))
-        page.label = Label(digest, VERSION, (MARK,) * MAX_REPLICAS, order).packed()
+        page.label = Label(digest, VERSION, (HORIZON_HASH,) * MAX_REPLICAS, order).packed()
         self._cache.put(timeline, page)
         for replica in self._replicas.values():
             replica.cache.note(digest, np.array([VERSION]))
@@ -160,7 +160,7 @@ class ReadPath:
                 "replicas: version caches (two of three for each page)",
                 lambda replica=replica, question=question: replica.others(question.digests, question.versions),  # type: ignore[misc]
             )
-            replies.append(Same(pack_u32(others), MARK, [1, 1, 1]))
+            replies.append(Same(pack_u32(others), HORIZON_HASH, [1, 1, 1]))
         assert timed("cache: count votes", lambda: result_of(script, replies)) == [], "a page was not proven"
 
     def per_unit_us(self, units: int) -> dict[str, float]:

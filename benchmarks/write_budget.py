@@ -114,7 +114,7 @@ class WritePath:
     def restart(self) -> None:
         """Stop all replicas in good order, and start them again with empty memory."""
         for replica in self.replicas:
-            replica.core.mark_all()
+            replica.core.save_all_meta()
             replica.core.engine.close()  # type: ignore[attr-defined]
         self._start(self.replicas[0].core.life[2] + 1)
 

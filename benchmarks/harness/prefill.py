@@ -20,11 +20,11 @@ from timetier.cluster.messages import PUT, Value
 from timetier.cluster.placement.routing import Routing
 from timetier.cluster.placement.topology import Topology
 from timetier.cluster.replica.state.rows import (
-    TimelineMark,
+    TimelineMeta,
     encode_record,
     encode_row,
     log_key,
-    mark_key,
+    meta_key,
     record_of,
     row_key,
 )
@@ -108,6 +108,6 @@ def _rows_of(key: bytes, number: int, data: Dataset, log_keep: int) -> Iterator[
             request_id = number.to_bytes(8, "big") + entry.to_bytes(8, "big")
             value = Value(life, written, [request_id], bytes((PUT,)), [item], [content])
             yield log_key(key, entry), encode_record(record_of(ballot, value))
-    meta = TimelineMark(chosen=items, floor=log_low - 1, log_low=log_low, log_mark=items + 1)
+    meta = TimelineMeta(chosen=items, floor=log_low - 1, log_low=log_low, log_split=items + 1)
     meta.checked, meta.ballot, meta.origin, meta.stamp = meta.chosen, ballot, life, 0  # the ids have no stamps
-    yield mark_key(key), meta.encode()
+    yield meta_key(key), meta.encode()

@@ -25,11 +25,11 @@ from timetier.cluster.keys import item_key, priority, system_timeline, timeline_
 from timetier.cluster.messages import PUT, Value
 from timetier.cluster.placement.topology import Topology
 from timetier.cluster.replica.state.rows import (
-    TimelineMark,
+    TimelineMeta,
     encode_record,
     encode_row,
     log_key,
-    mark_key,
+    meta_key,
     record_of,
     row_key,
 )
@@ -85,14 +85,14 @@ class BigBucket:
         engine = RocksEngine(first, create=True, cache_mb=64, write_buffer_mb=32)
         engine.put(SWEPT_KEY, b"")  # else the node would look at all timelines while it is measured
         entry, at = self.windows + 1, start_of(self.windows)
-        meta = TimelineMark(chosen=entry, floor=entry - 1, log_low=entry, log_mark=entry + 1, checked=entry).encode()
+        meta = TimelineMeta(chosen=entry, floor=entry - 1, log_low=entry, log_split=entry + 1, checked=entry).encode()
         for number, (name, content) in enumerate(zip(self.names, self.values, strict=True)):
             key = timeline_key(TABLE, name, BUCKETS)
             life = (priority(key, len(nodes))[0], 1, 1)
             value = Value(life, at, [number.to_bytes(16, "big")], bytes((PUT,)), [item_key(at)], [content])
             engine.put(row_key(key, item_key(at), entry), encode_row(at, PUT, content))
             engine.put(log_key(key, entry), encode_record(record_of((0, life), value)))
-            engine.put(mark_key(key), meta)
+            engine.put(meta_key(key), meta)
         engine.commit()
         engine._db.compact_range(None, None)
         engine.close()

@@ -98,7 +98,7 @@ class Checked(Message):
     floors: list[bytes]
     links: list[Links]
     incarnations: list[int] = []
-    mark: int = 0  # see `Same`
+    horizon_hash: int = 0  # see `Same`
     erased: list[Erased] = []
 
 
@@ -113,7 +113,7 @@ class AskVersions(Message):
 
 
 class Versions(Message):
-    """Response to `AskVersions`. `chosen`: int64. `mark`: see `Same`.
+    """Response to `AskVersions`. `chosen`: int64. `horizon_hash`: see `Same`.
 
     `horizons`: as in `Checked`, b"" if no table has any; `unsure`: uint32, requests for which this replica does not
     know the horizon.
@@ -127,7 +127,7 @@ class Versions(Message):
     incarnations: list[int] = []
     horizons: bytes = b""
     unsure: bytes = b""
-    mark: int = 0
+    horizon_hash: int = 0
 
 
 class AskSame(Message):
@@ -145,13 +145,13 @@ class Same(Message):
 
     Nothing has been accepted after it, either. `others`: uint32 column of indices, about which it implies nothing.
 
-    `mark`: a number that changes whenever the replica accepts or applies a retention horizon. Replicas have the same
-    one only if they have the same horizons. A page that was read when a majority had these marks has no expired items
-    while a majority has them. `incarnations`: as in `Versions`.
+    `horizon_hash`: a number that changes whenever the replica accepts or applies a retention horizon. Replicas have the
+    same one only if they have the same horizons. A page that was read when a majority had these horizon hashes has no
+    expired items while a majority has them. `incarnations`: as in `Versions`.
     """
 
     others: bytes
-    mark: int
+    horizon_hash: int
     incarnations: list[int] = []
 
 

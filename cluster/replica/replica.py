@@ -98,7 +98,7 @@ from .upkeep.row_purger import RowPurger
 _FOR_LEARNERS = (Entries, State)
 _OF_FLIGHTS = (Accepts, AcceptedAll, ChosenAll, Unheard)
 _FEW_MESSAGES = 4  # their timelines are usually in memory, and not worth loading together
-MARK_DELAYS = 4
+META_DELAYS = 4
 
 
 class Output(msgspec.Struct):
@@ -188,8 +188,8 @@ class Replica(Member):
         self.watchers = Watchers(self.core)
         super().__init__(self.core, past, learner=learner, close_step=self.proposer.close_step)
         self._now = 0.0
-        self._mark_at = math.inf
-        self._mark_delays = 1  # number of delays so far for the pending marks, including the current one
+        self._save_meta_at = math.inf
+        self._meta_delays = 1  # number of delays so far for the pending meta rows, including the current one
         self.core.on_chosen = self.core.skips_idle = self._on_chosen
         self.core.on_all_chosen = self._on_all_chosen
         self.core.on_quarantine = self._on_quarantine
@@ -419,29 +419,29 @@ class Replica(Member):
         for timeline in self.core.due(now):
             self.proposer.wake(timeline, now)
         self.proposer.notices.send(now)
-        if now >= self._mark_at:
-            self._mark(now)
-        elif self._mark_at == math.inf and self.core.unmarked:
-            self._mark_at = now + self.core.settings.mark_delay_s
+        if now >= self._save_meta_at:
+            self._save_meta(now)
+        elif self._save_meta_at == math.inf and self.core.unsaved:
+            self._save_meta_at = now + self.core.settings.meta_delay_s
         if self.core.peers and now >= self._hello_at:
             self._greet(now)
         if self.watchers.due < math.inf:
             self.watchers.tick(now, is_alone=self._is_alone(now))
 
-    def _mark(self, now: float) -> None:
-        """Write the marks that are due, or postpone them under load, when timelines will soon change again."""
+    def _save_meta(self, now: float) -> None:
+        """Write the meta rows that are due, or postpone them under load, when timelines will soon change again."""
         core = self.core
-        are_many = core.settings.many_unmarked <= len(core.unmarked) < core.settings.most_unmarked
-        if are_many and self._mark_delays < MARK_DELAYS:
-            self._mark_at, self._mark_delays = now + core.settings.mark_delay_s, self._mark_delays + 1
+        are_many = core.settings.many_unsaved <= len(core.unsaved) < core.settings.most_unsaved
+        if are_many and self._meta_delays < META_DELAYS:
+            self._save_meta_at, self._meta_delays = now + core.settings.meta_delay_s, self._meta_delays + 1
         else:
-            core.mark_all()
-            self._mark_at, self._mark_delays = math.inf, 1
+            core.save_all_meta()
+            self._save_meta_at, self._meta_delays = math.inf, 1
 
     def next_due(self) -> float:
         """Return when `tick` next has something to do (monotonic seconds)."""
         hello_at = self._hello_at if self.core.peers else math.inf
-        return min(hello_at, self.core.next_due(), self.proposer.notices.due, self._mark_at, self.watchers.due)
+        return min(hello_at, self.core.next_due(), self.proposer.notices.due, self._save_meta_at, self.watchers.due)
 
     def durable(self, now: float, batch: int) -> None:
         """Record that all engine batches up to `batch` are on disk."""

@@ -94,7 +94,7 @@ class LifeCycle:
         replica, self.replica, self.failed = self.replica, None, "stopped"
         self._node.pending.fail_all(f"{self._node.name} is stopping")
         if replica is not None:
-            replica.core.mark_all()
+            replica.core.save_all_meta()
         await self._node.flusher.after(lambda: None)  # wait for a flush in progress
         if self.engine is not None:
             try:

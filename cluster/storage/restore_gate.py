@@ -40,7 +40,7 @@ class RestoreGate:
         restoring = topology.restoring
         if restoring is not None:
             self.closed = "the cluster is being restored from a backup (`timetier restore`)"
-        elif replica is not None and replica.restores.mark.epoch >= topology.epoch:
+        elif replica is not None and replica.restores.marker.epoch >= topology.epoch:
             # The folder's copy of the topology may be older than the restore, and the Router unreachable.
             self.closed = "its topology is from before the cluster was restored from a backup"
         else:
@@ -64,7 +64,7 @@ class RestoreGate:
         """Return the state of the restore at this node."""
         restoring = topology.restoring
         restore, phase = (restoring.restore, restoring.phase) if restoring is not None else ("", "")
-        return RestoreFacts(restore, phase, replica.restores.mark.restore, replica.restores.is_empty())
+        return RestoreFacts(restore, phase, replica.restores.marker.restore, replica.restores.is_empty())
 
 
 def is_refused(message: Message) -> bool:

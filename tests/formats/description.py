@@ -149,13 +149,13 @@ def _samples() -> Iterator[str]:
         "order of replicas": bytes(keys.priority(timeline, 3)),
         "key of a row": rows.row_key(timeline, item, 4),
         "key of a record": rows.log_key(timeline, 4),
-        "key of a mark": rows.mark_key(timeline),
+        "key of a meta row": rows.meta_key(timeline),
         "key of a task": rows.task_key(timeline, 4),
         "key of a life": rows.life_key(2),
         "row": rows.encode_row(6, 0, b"value"),
         "record": rows.encode_record(rows.Record((5, life), life, 6, [bytes(16)], b"\0", [item])),
-        "mark": rows.TimelineMark(chosen=9, floor=3, log_low=2, wiped=1, written=6).encode(),
-        "mark without a log": rows.TimelineMark(chosen=9, floor=9, log_low=10, checked=9, origin=life).encode(),
+        "meta row": rows.TimelineMeta(chosen=9, floor=3, log_low=2, wiped=1, written=6).encode(),
+        "meta row without a log": rows.TimelineMeta(chosen=9, floor=9, log_low=10, checked=9, origin=life).encode(),
     }
     return (f"sample {name} = {value.hex()}" for name, value in samples.items())
 

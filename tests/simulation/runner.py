@@ -234,7 +234,7 @@ class _Run:
         world.checks.early_pages()
         world.checks.all_links()
         world.checks.replicas_are_equal()
-        world.checks.all_with_state_have_marks()
+        world.checks.all_with_state_have_meta_rows()
         world.checks.nothing_is_left_over()
         world.checks.expired_and_wiped_rows_are_gone(sunk=False)
         if not self._given_up() and any(fault.kind == "sink" for fault in self.plan.faults):

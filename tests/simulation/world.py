@@ -252,7 +252,7 @@ class World:
             slice_bytes=shape.transfer_bytes,
             slice_rows=shape.slice_rows,
             count_items=shape.count_items,
-            mark_delay_s=0.1,
+            meta_delay_s=0.1,
             flight_entries=shape.flight_entries,
             expire_rest_s=0.5,
             log_keep_s=shape.log_keep_s,

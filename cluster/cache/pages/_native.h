@@ -10,7 +10,8 @@
 
 #define MAX_REPLICAS 3
 #define BUCKET_BYTES 4 /* of a timeline key, before its name */
-enum { DIGEST = 0, VERSION = 16, MARKS = 24, ORDER = MARKS + 8 * MAX_REPLICAS, LABEL_BYTES = ORDER + 8 };
+enum { DIGEST = 0, VERSION = 16, HORIZON_HASHES = 24, ORDER = HORIZON_HASHES + 8 * MAX_REPLICAS,
+       LABEL_BYTES = ORDER + 8 };
 enum { KEYS, LABEL, LOW, HIGH, PACKED, STARTS, USED, PAGE_VERSION, SLOTS };
 
 #define AHEAD 8

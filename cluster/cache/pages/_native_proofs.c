@@ -75,13 +75,14 @@ failed:
     return found;
 }
 
-/* Read a replica's vote: its mark, and a flag for each page of its question; -1 with an exception if it is malformed. */
-static int read_vote(PyObject *vote, Py_ssize_t count, int64_t *mark, char **refused) {
+/* Read a replica's vote: its horizon hash, and a flag for each page of its question.
+ * Return -1 with an exception if it is malformed. */
+static int read_vote(PyObject *vote, Py_ssize_t count, int64_t *horizon_hash, char **refused) {
     if (!PyTuple_Check(vote) || PyTuple_GET_SIZE(vote) != 2 || !PyLong_Check(PyTuple_GET_ITEM(vote, 0)) ||
         !PyList_Check(PyTuple_GET_ITEM(vote, 1)))
-        return wrong("a vote is None, or a mark and a list of indices");
-    *mark = PyLong_AsLongLong(PyTuple_GET_ITEM(vote, 0));
-    if (*mark == -1 && PyErr_Occurred())
+        return wrong("a vote is None, or a horizon hash and a list of indices");
+    *horizon_hash = PyLong_AsLongLong(PyTuple_GET_ITEM(vote, 0));
+    if (*horizon_hash == -1 && PyErr_Occurred())
         return -1;
     PyObject *others = PyTuple_GET_ITEM(vote, 1);
     if (!PyList_GET_SIZE(others))
@@ -111,7 +112,7 @@ PyObject *loops_unproven(Loops *self, PyObject *const *given, Py_ssize_t argumen
         return NULL;
     }
     Py_ssize_t count = PyList_GET_SIZE(given[0]), places[MAX_REPLICAS] = {0};
-    int64_t marks[MAX_REPLICAS] = {0};
+    int64_t horizon_hashes[MAX_REPLICAS] = {0};
     char *refused[MAX_REPLICAS] = {NULL};
     int absent = 0, asked;
     PyObject *found = PyList_New(0);
@@ -121,7 +122,7 @@ PyObject *loops_unproven(Loops *self, PyObject *const *given, Py_ssize_t argumen
         PyObject *vote = PyList_GET_ITEM(given[2], replica);
         if (vote == Py_None)
             absent |= 1 << replica;
-        else if (read_vote(vote, count, &marks[replica], &refused[replica]) < 0)
+        else if (read_vote(vote, count, &horizon_hashes[replica], &refused[replica]) < 0)
             goto failed;
     }
     for (Py_ssize_t index = 0; index < count; index++) {
@@ -133,7 +134,7 @@ PyObject *loops_unproven(Loops *self, PyObject *const *given, Py_ssize_t argumen
         for (int replica = 0; replica < replicas; replica++) {
             if (asked >> replica & 1) {
                 Py_ssize_t place = places[replica]++;
-                proven &= !memcmp(label + MARKS + 8 * replica, &marks[replica], 8);
+                proven &= !memcmp(label + HORIZON_HASHES + 8 * replica, &horizon_hashes[replica], 8);
                 proven &= refused[replica] == NULL || !refused[replica][place];
             }
         }

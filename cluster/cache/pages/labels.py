@@ -17,38 +17,40 @@ from .page import CachedPage
 
 MAX_REPLICAS = 3
 _FEW = 256  # pages; array operations are faster above that, since they start with cold CPU caches
-_LABELS = np.dtype([("digest", "V16"), ("version", "<i8"), ("marks", "<i8", (MAX_REPLICAS,)), ("order", "<i8")])
+_LABELS = np.dtype(
+    [("digest", "V16"), ("version", "<i8"), ("horizon_hashes", "<i8", (MAX_REPLICAS,)), ("order", "<i8")]
+)
 _LABEL = struct.Struct(f"<16sq{MAX_REPLICAS}qq")
 _DIGEST, _VERSION, _ORDER_AT = slice(16), slice(16, 24), 24 + 8 * MAX_REPLICAS
-_MARKS = [slice(24 + 8 * replica, 32 + 8 * replica) for replica in range(MAX_REPLICAS)]
+_HORIZON_HASHES = [slice(24 + 8 * replica, 32 + 8 * replica) for replica in range(MAX_REPLICAS)]
 _MASK = (1 << 64) - 1
 
 pack_label = _LABEL.pack
-"""Does what `Label.packed` does, given digest, version, each mark and order."""
+"""Does what `Label.packed` does, given digest, version, each horizon hash and order."""
 
 Vote = tuple[int, list[int]]
-"""A replica's mark (see `messages.Same`), and the indices of the pages in its query that it did not confirm."""
+"""A replica's horizon hash (see `messages.Same`), and the indices of the pages in its query that it did not confirm."""
 
 
 class Label(NamedTuple):
     """The data needed to ask whether a page is current, packed into `CachedPage.label`: one column for many pages.
 
-    `digest`, `order`: the timeline's `timeline_digest` and `priority_index`. `version`: of the page. `marks`: by
-    replica, a mark at which it knew of no later horizon than the page's (see `messages.Same`), 0 for none.
+    `digest`, `order`: the timeline's `timeline_digest` and `priority_index`. `version`: of the page. `horizon_hashes`:
+    by replica, a horizon hash at which it knew of no later horizon than the page's (see `messages.Same`), 0 for none.
     """
 
     digest: bytes
     version: int
-    marks: tuple[int, ...]
+    horizon_hashes: tuple[int, ...]
     order: int
 
     @classmethod
     def of(cls, page: CachedPage) -> Label:
-        digest, version, *marks, order = _LABEL.unpack(page.label)
-        return cls(digest, version, tuple(marks), order)
+        digest, version, *horizon_hashes, order = _LABEL.unpack(page.label)
+        return cls(digest, version, tuple(horizon_hashes), order)
 
     def packed(self) -> bytes:
-        return _LABEL.pack(self.digest, self.version, *self.marks, self.order)
+        return _LABEL.pack(self.digest, self.version, *self.horizon_hashes, self.order)
 
 
 def questions(pages: Sequence[CachedPage], voters: bytes, replicas: int) -> list[tuple[bytes, bytes]]:
@@ -83,10 +85,10 @@ def unproven(pages: Sequence[CachedPage], voters: bytes, votes: Sequence[Vote | 
         if vote is None:
             refused.update(places)
             continue
-        mark, others = vote
+        horizon_hash, others = vote
         if others:
             refused.update([places[at] for at in others])
-        known, cut = (mark & _MASK).to_bytes(8, "little"), _MARKS[replica]
+        known, cut = (horizon_hash & _MASK).to_bytes(8, "little"), _HORIZON_HASHES[replica]
         refused.update([place for place in places if labels[place][cut] != known])
     return sorted(refused)
 
@@ -100,8 +102,8 @@ def _unproven_of_many(pages: Sequence[CachedPage], voters: bytes, votes: Sequenc
         if vote is None:
             refused |= is_asked
             continue
-        mark, others = vote
-        refused |= is_asked & (columns["marks"][:, replica] != mark)
+        horizon_hash, others = vote
+        refused |= is_asked & (columns["horizon_hashes"][:, replica] != horizon_hash)
         if others:
             refused[np.flatnonzero(is_asked)[others]] = True
     found: list[int] = np.flatnonzero(refused).tolist()

@@ -87,7 +87,7 @@ class PageProver:
             return None
         if self._suspicion.remembers:
             self._suspicion.trust(node)
-        return reply.mark, others
+        return reply.horizon_hash, others
 
 
 def _bits(replicas: Sequence[int]) -> int:

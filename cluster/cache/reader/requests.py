@@ -177,11 +177,11 @@ class TimelineRead(Struct, eq=False):
     """One timeline in a strong read (a *slot*), with the reads that share the result.
 
     `page`: the reader's page of the timeline. `data`: the responses to `rows`, at `data_version`. `horizon`: the
-    greatest that any replica has reported; each counted vote reported it, or was requested later. `marks`: by node, the
-    `Same.mark` at which it reported its horizon. `failed`: nodes that gave no valid response to this read.
-    `absent`: nodes that have no vote about the timeline. `is_foreign`: one of them says that it does not serve it.
-    `quarantines`: those that have it in quarantine.
-    `check_at`, `ask_at`, `known`: which nodes the next round asks, and for what.
+    greatest that any replica has reported; each counted vote reported it, or was requested later. `horizon_hashes`: by
+    node, the `Same.horizon_hash` at which it reported its horizon. `failed`: nodes that gave no valid response to this
+    read. `absent`: nodes that have no vote about the timeline. `is_foreign`: one of them says that it does not serve
+    it. `quarantines`: those that have it in quarantine. `check_at`, `ask_at`, `known`: which nodes the next round asks,
+    and for what.
     """
 
     timeline: bytes
@@ -199,7 +199,7 @@ class TimelineRead(Struct, eq=False):
     horizon: int = MIN_TIMESTAMP
     horizon_round: int = 0  # round in which it was first reported
     horizons_differ: bool = False  # between the replicas that have responded
-    marks: dict[str, int] = field(default_factory=dict)
+    horizon_hashes: dict[str, int] = field(default_factory=dict)
     failed: set[str] = field(default_factory=set)
     absent: set[str] = field(default_factory=set)
     is_foreign: bool = False
@@ -329,7 +329,7 @@ def take_versions(node: str, answer: Versions, slots: list[TimelineRead]) -> Non
     for index, slot in enumerate(slots):
         sure = chosen[index] if index not in unsure else -1
         slot.is_foreign |= chosen[index] == -1
-        _vote(node, slot, sure, opens.get(index), horizons[index] if horizons else MIN_TIMESTAMP, answer.mark)
+        _vote(node, slot, sure, opens.get(index), horizons[index] if horizons else MIN_TIMESTAMP, answer.horizon_hash)
 
 
 def take_checked(node: str, answer: Checked, slots: list[TimelineRead]) -> None:
@@ -342,13 +342,13 @@ def take_checked(node: str, answer: Checked, slots: list[TimelineRead]) -> None:
         for index, row in enumerate(slot.rows, first):
             _check_row(node, slot, row, answers[index], chosen[index], chosen[first])
     for slot, first, end in zip(slots, firsts, firsts[1:], strict=False):
-        _vote(node, slot, chosen[first], opens.get(first), answers[first].horizon, answer.mark)
+        _vote(node, slot, chosen[first], opens.get(first), answers[first].horizon, answer.horizon_hash)
         if chosen[first] > slot.data_version:
             slot.data_version = chosen[first]
             slot.data = answers[first:end]
 
 
-def _vote(node: str, slot: TimelineRead, chosen: int, ballot: Ballot | None, horizon: int, mark: int) -> None:
+def _vote(node: str, slot: TimelineRead, chosen: int, ballot: Ballot | None, horizon: int, horizon_hash: int) -> None:
     if chosen < 0:
         slot.failed.add(node)
         slot.absent.add(node)
@@ -359,9 +359,9 @@ def _vote(node: str, slot: TimelineRead, chosen: int, ballot: Ballot | None, hor
         if slot.failed or slot.absent:
             slot.failed.discard(node)
             slot.absent.discard(node)
-        if horizon != slot.horizon and slot.marks:
+        if horizon != slot.horizon and slot.horizon_hashes:
             slot.horizons_differ = True
-        slot.marks[node] = mark
+        slot.horizon_hashes[node] = horizon_hash
         if horizon != slot.horizon and not _is_of_horizon(slot, horizon):
             return
         slot.votes.add(node, chosen, ballot)

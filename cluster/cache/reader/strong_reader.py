@@ -477,28 +477,32 @@ class StrongReader:
         if page is not slot.page:
             page = page.trim(self.settings.max_page_items, self.settings.max_page_bytes)
             digest = timeline_digest(slot.timeline, self._digest_seed)
-            page.label = pack_label(digest, page.version, *self._marks(slot), slot.priority)
+            page.label = pack_label(digest, page.version, *self._horizon_hashes(slot), slot.priority)
             self.cache.put(slot.timeline, page)
             if slot.is_short and page.low and self.cache.peek(slot.timeline) is page:
                 self.cache.short.add(slot.timeline)
         elif page.label:
             label = Label.of(page)
-            page.label = label._replace(marks=self._marks(slot, label.marks)).packed()
+            page.label = label._replace(horizon_hashes=self._horizon_hashes(slot, label.horizon_hashes)).packed()
 
-    def _marks(self, slot: TimelineRead, known: Sequence[int] = (0,) * MAX_REPLICAS) -> tuple[int, ...]:
-        """Return the marks of the replicas: new ones of those that reported the horizon, known ones of the others.
+    def _horizon_hashes(self, slot: TimelineRead, known: Sequence[int] = (0,) * MAX_REPLICAS) -> tuple[int, ...]:
+        """Return each replica's horizon hash: the one it has just reported, or else the one in `known`.
 
-        A mark that all have reported stands for the same horizons at any replica (see `Same`), so it counts for those
-        that were not asked, too. They can then confirm the page as soon as another one fails.
+        A horizon hash that all have reported stands for the same horizons at any replica (see `Same`), so it counts for
+        those that were not asked, too. They can then confirm the page as soon as another one fails.
         """
-        if slot.horizons_differ:  # during a reset the lower one is the newer, and its mark must not confirm the page
+        if (
+            slot.horizons_differ
+        ):  # during a reset the lower one is the newer, and its horizon hash must not confirm the page
             return (0,) * MAX_REPLICAS
-        if len(reported := set(slot.marks.values())) == 1:
+        if len(reported := set(slot.horizon_hashes.values())) == 1:
             return (*reported,) * MAX_REPLICAS
         group = self._routing.storage_group_of(bucket_of(slot.timeline))
         nodes = self._routing.storage_nodes(group)
-        marks = [slot.marks.get(node, mark) for node, mark in zip(nodes, known, strict=False)]
-        return (*marks, *known[len(marks) :])
+        horizon_hashes = [
+            slot.horizon_hashes.get(node, horizon_hash) for node, horizon_hash in zip(nodes, known, strict=False)
+        ]
+        return (*horizon_hashes, *known[len(horizon_hashes) :])
 
     def _read_blocks(self, work: AnswerBuilder) -> ReadScript:
         """Read the blocks that ranges need, then answer from them."""

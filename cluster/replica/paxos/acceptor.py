@@ -117,7 +117,7 @@ def accept_all(
 
 
 def _note_own_time(core: Core, timelines: Iterable[Timeline], written: int) -> None:
-    """Record this replica's time in the marks of timelines whose open entries claim to be from well before it.
+    """Record this replica's time in the meta rows of timelines whose open entries claim to be from well before it.
 
     Their proposer's time may be wrong, as when its machine was frozen, and must not make the timelines look idle.
     """
@@ -125,7 +125,7 @@ def _note_own_time(core: Core, timelines: Iterable[Timeline], written: int) -> N
     if written < now_us - CLOCK_TOLERANCE_US:
         for timeline in timelines:
             timeline.written = max(timeline.written, now_us)
-            core.mark(timeline)
+            core.save_meta(timeline)
 
 
 def next_piece(timeline: Timeline, incoming: IncomingState) -> Fetch:
@@ -212,7 +212,7 @@ class Acceptor:
         """Durably promise not to accept below `ballot`. Return the engine batch to wait for."""
         timeline.promised = ballot
         batch = self.core.touch(timeline)
-        self.core.mark(timeline)
+        self.core.save_meta(timeline)
         return batch
 
     def accept(self, timeline: Timeline, ballot: Ballot, value: Value) -> int:
@@ -247,7 +247,7 @@ class Acceptor:
         """Write an entry that a peer knows to be chosen, and apply it."""
         self._write_entry(timeline, timeline.chosen + 1, ballot, value)
         timeline.accepted = ballot
-        self.core.is_half_written = ballot == NO_BALLOT  # until `choose` has marked it
+        self.core.is_half_written = ballot == NO_BALLOT  # until `choose` has saved its meta row
         self.choose(timeline)
 
     def _write_entry(self, timeline: Timeline, entry: int, ballot: Ballot, value: Value, *, vote: bool = True) -> None:
@@ -288,7 +288,7 @@ class Acceptor:
         if items:
             _note_own_time(self.core, [timeline], value.written)
         if entry == 1:
-            self.core.mark(timeline)  # every timeline with any state has a Meta, which peers use to find it
+            self.core.save_meta(timeline)  # every timeline with any state has a meta row, which peers use to find it
         self.core.touch(timeline)
         self.core.is_half_written = False
 
@@ -316,12 +316,12 @@ class Acceptor:
             core.tasks_due.append((key, entry))
         elif is_system(key):
             core.tasks_due.append((key, entry))
-        core.unmarked[key] = timeline
+        core.unsaved[key] = timeline
         core.journal.note(key)
         if timeline.ballot == NO_BALLOT:
             # Fetched without its ballot, the record may have replaced the one with our vote. By itself it proves
-            # nothing after a restart, so the mark that it is chosen goes to disk in the same write.
-            core.mark(timeline)
+            # nothing after a restart, so the meta row saying that it is chosen goes to disk in the same write.
+            core.save_meta(timeline)
             core.is_half_written = False
         if timeline.ids is not None:
             core.ids.remember(timeline, entry, record.request_ids)
@@ -345,7 +345,7 @@ class Acceptor:
             core.receipts.write_all(zip(known, cast("list[PlainEntry]", facts), strict=True))
         core.ids.count(known, more)
         core.versions.changed += known
-        core.unmarked.update(zip(keys, known, strict=True))
+        core.unsaved.update(zip(keys, known, strict=True))
         core.journal.note_all(keys)
         core.counters.add("entries_chosen", len(known))
         rest: Iterable[int] = core.on_all_chosen(known, request_ids, busy) + long

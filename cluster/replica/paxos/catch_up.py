@@ -221,7 +221,7 @@ class CatchUp:
         old = [name for name in self._old_rows(timeline, incoming) if version_of(name) < open_entry]
         if not is_system(key):
             # In the same write: what these rows leave out is found only through links, also after a crash.
-            self.core.mark(self.core.timeline(system_timeline(bucket_of(key))))
+            self.core.save_meta(self.core.timeline(system_timeline(bucket_of(key))))
         prefix = rows_prefix(key)
         old += [name for name, _ in engine.scan(log_key(key, 0), log_key(key, open_entry))]
         self.core.is_half_written = True
@@ -264,7 +264,7 @@ class CatchUp:
         timeline.erasures = joined(timeline.erasures, incoming.erasures) if stays else incoming.erasures
         if not stays:
             timeline.chosen = incoming.version
-            timeline.log_mark, timeline.log_bytes = incoming.version + 1, 0
+            timeline.log_split, timeline.log_bytes = incoming.version + 1, 0
             timeline.ballot, timeline.origin = incoming.ballot, incoming.origin
             timeline.promised = timeline.accepted = NO_BALLOT
             timeline.record = None
@@ -273,7 +273,7 @@ class CatchUp:
         self.core.ids.forget(timeline)
         self.core.trim_queue.replaced(key, is_clean=not stays and not is_system(key))
         self.core.held_versions.release(key)
-        self.core.mark(timeline)
+        self.core.save_meta(timeline)
         self.core.touch(timeline)
         self.core.is_half_written = False
         self.core.counters.add("states_installed")

@@ -430,7 +430,7 @@ class AcceptReceiver:
         ballot = 0, message.life
         for index in self.acceptor.choose_all(received.found, received.entries, ballot):
             if bucket_of(received.timelines[index]) not in self.core.owned:
-                continue  # it has moved to another group since: a new mark could outlast the deletion of its rows
+                continue  # it has moved to another group since: a new meta row could outlast the deletion of its rows
             try:
                 # It may have been evicted from memory since, and loaded again.
                 timeline, entry = self.core.timeline(received.timelines[index]), received.entries[index]

@@ -67,7 +67,7 @@ class Learning:
 
     def accepted_list(self, message: AskAccepted, owned: Set[int]) -> tuple[AcceptedList, int]:
         """Return the response, and the engine batch that must be durable before it is sent."""
-        self.core.mark_all()
+        self.core.save_all_meta()
         answer = AcceptedList([], b"", [], [], [], DONE, b"", self.core.life)
         chosen: list[int] = []
         size = after = 0

@@ -21,7 +21,7 @@ from ...timelines.ages import MAX_BUCKETS, add_to, bin_of, spread
 from ...timelines.erasures import is_erased
 from ..state.core import Core
 from ..state.link_index import LinkIndex, TableLinks
-from ..state.rows import VERSION_BYTES, TimelineMark, mark_key, prefix_end, row_head_of, version_of
+from ..state.rows import VERSION_BYTES, TimelineMeta, meta_key, prefix_end, row_head_of, version_of
 from ..state.sink_bounds import table_prefix
 from ..state.slice_budget import take_slice
 from ..state.timeline import Timeline
@@ -271,7 +271,7 @@ class _Rows:
         self._newest = (b"", b"")  # name and row
         self._nbytes = 0
         self._timeline = b""
-        self._state: Timeline | TimelineMark = TimelineMark()  # of the timeline
+        self._state: Timeline | TimelineMeta = TimelineMeta()  # of the timeline
 
     def read(self, cursor: bytes, at_most: int) -> Slices[tuple[int, bytes]]:
         """Count rows from `cursor` on. Return how many were scanned and the cursor to continue from, b"" at the end.
@@ -346,13 +346,13 @@ class _Rows:
             rules = self._rules[at] = link.rules_of(timeline_hash(self._table, self._timeline[len(self._prefix) :]))
         return evict_up_to(rules, timestamp, [(version, written)]) > 0
 
-    def _state_of(self, timeline: bytes) -> Timeline | TimelineMark:
-        """Return the timeline or its mark, which say how far it is wiped, and in which spans.
+    def _state_of(self, timeline: bytes) -> Timeline | TimelineMeta:
+        """Return the timeline or its meta row, which say how far it is wiped, and in which spans.
 
         It does not load timelines that are not in memory, since that would evict timelines which are in use.
         """
         held = self._core.peek(timeline)
         if held is not None:
             return held
-        row = self._core.engine.get(mark_key(timeline))
-        return TimelineMark.decode(row) if row is not None else TimelineMark()
+        row = self._core.engine.get(meta_key(timeline))
+        return TimelineMeta.decode(row) if row is not None else TimelineMeta()

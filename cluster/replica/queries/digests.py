@@ -98,7 +98,7 @@ class DigestIndex:
             if len(at) != len(message.timelines):
                 raise InvalidRequest(f"malformed AskDigests: {len(at)} versions for {len(message.timelines)} timelines")
             return list(zip(message.timelines, at, strict=True)), b""
-        self.core.mark_all()
+        self.core.save_all_meta()
         start = message.cursor or bucket_prefix(max(message.bucket, 0))
         if message.table:
             found, rest = yield from self._of_table(message.table, start, owned)

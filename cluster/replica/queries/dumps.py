@@ -1,9 +1,9 @@
 """A replica's answers to a backup: whole timelines, each as of one version (*pure*).
 
-Unlike a scan of the sink, a dump iterates over the marks of timelines, not over their rows, so a timeline without rows
-(all of them sunk, or wiped) is still included with its version. A timeline that is too large for one answer is sent in
-pieces, all as of the version of the first; until the last piece its log tail is kept, as during a state transfer to a
-peer.
+Unlike a scan of the sink, a dump iterates over the meta rows of timelines, not over their rows, so a timeline without
+rows (all of them sunk, or wiped) is still included with its version. A timeline that is too large for one answer is
+sent in pieces, all as of the version of the first; until the last piece its log tail is kept, as during a state
+transfer to a peer.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ class Dumps:
         answer = Dumped([], b"", b"")
         systems: list[int] = []
         size = after = 0
-        core.mark_all()
+        core.save_all_meta()
         for key in self._names(message.cursor):
             if bucket_of(key) not in owned:
                 continue
@@ -78,7 +78,7 @@ class Dumps:
         return answer, after
 
     def _names(self, cursor: bytes) -> Iterable[bytes]:
-        """Yield timelines with a mark, in order; read in small batches, because they change during the dump."""
+        """Yield timelines with a meta row, in order; read in small batches, because they change during the dump."""
         at = b"M" + cursor
         while True:
             names = [name for name, _ in islice(self._core.engine.scan(at, b"N"), _NAMES_AT_ONCE)]

@@ -10,7 +10,8 @@ entry and does not know whether that was chosen, it reports the entry as open, a
 acknowledged entry, at least one replica of any majority reports either the fact or the open entry.
 
 The answer is computed in slices (`slices.py`). A timeline that is not in memory, has no row within the windows and no
-record after its mark is answered from its mark, and is not loaded: most timelines with cold blocks are of this kind.
+record after its meta row is answered from its meta row, and is not loaded: most timelines with cold blocks are of this
+kind.
 """
 
 from __future__ import annotations
@@ -27,14 +28,14 @@ from ...messages import ERASE, WIPE, AskOverlay, BucketOverlay, Erased, Overlay,
 from ...timelines.erasures import Erasures
 from ..state.core import Core
 from ..state.link_index import LinkIndex, TableLinks
-from ..state.rows import VERSION_BYTES, TimelineMark, decode_row, log_key, prefix_end, rows_prefix, version_of
+from ..state.rows import VERSION_BYTES, TimelineMeta, decode_row, log_key, prefix_end, rows_prefix, version_of
 from ..state.timeline import Timeline
 from .slices import PinnedTimeline, Slices, read_pinned
 
 MAX_ANSWER_BYTES = 8 << 20  # regardless of the requested limit; a timeline is never split
 MAX_BUCKETS = 1_024  # per request
 TIMELINES_PER_ANSWER = 10_000  # scanned, plus one per bucket; bounds the duration of an answer
-_MARKS_AT_ONCE = 32  # minimum number of timelines per slice
+_META_ROWS_AT_ONCE = 32  # minimum number of timelines per slice
 
 _Row = tuple[int, int]  # version, written
 _Deleted = tuple[int, Erasures]  # version up to which a timeline is wiped, and its deleted spans
@@ -129,7 +130,7 @@ class Overlays:
             seen += part.looked + 1
             if rest or size >= limit_bytes or seen >= TIMELINES_PER_ANSWER:
                 return Overlay(parts, rest, self.core.incarnations()), after
-            if looked >= _MARKS_AT_ONCE:  # most buckets have only a few timelines
+            if looked >= _META_ROWS_AT_ONCE:  # most buckets have only a few timelines
                 looked = 0
                 yield
         return Overlay(parts, b"", self.core.incarnations()), after
@@ -169,8 +170,8 @@ class Overlays:
         prefix = bucket_prefix(part.bucket) + bytes((len(table),)) + table
         at = b"M" + (cursor or prefix)
         while self.core.timeline(system).chosen == part.system_version:
-            marks = list(islice(self.core.engine.scan(at, b"M" + prefix_end(prefix)), _MARKS_AT_ONCE))
-            for key in self._take_unchanged([(name[1:], mark) for name, mark in marks], windows, part):
+            meta_rows = list(islice(self.core.engine.scan(at, b"M" + prefix_end(prefix)), _META_ROWS_AT_ONCE))
+            for key in self._take_unchanged([(name[1:], meta_row) for name, meta_row in meta_rows], windows, part):
                 reading = _Timeline(self.core, key, windows)
                 self.core.set_subject(key)
                 pinned = yield from read_pinned(reading.read)
@@ -181,24 +182,24 @@ class Overlays:
                 part.add(key, windows.hidden_by(key, pinned.wiped, pinned.erasures), reading.items)
                 if reading.open_entry:
                     part.add_open(key, reading.open_entry)
-            part.looked += len(marks)
-            if len(marks) < _MARKS_AT_ONCE:
+            part.looked += len(meta_rows)
+            if len(meta_rows) < _META_ROWS_AT_ONCE:
                 return b""
-            at = marks[-1][0] + b"\x00"
+            at = meta_rows[-1][0] + b"\x00"
             if part.size >= room[0] or part.looked >= room[1]:
                 return at[1:]
             yield
         return None
 
-    def _take_unchanged(self, marks: list[tuple[bytes, bytes]], windows: _Windows, part: _Part) -> list[bytes]:
-        """Add the timelines that mark or memory fully describe; return the others with blocks, which must be read."""
+    def _take_unchanged(self, meta_rows: list[tuple[bytes, bytes]], windows: _Windows, part: _Part) -> list[bytes]:
+        """Add the timelines that their meta row or memory fully describes. Return the others that have blocks."""
         core = self.core
-        named = [(key, TimelineMark.decode(mark)) for key, mark in marks if windows.holds(key)]
+        named = [(key, TimelineMeta.decode(meta_row)) for key, meta_row in meta_rows if windows.holds(key)]
         later = core.engine.get_many([log_key(key, meta.chosen + 1) for key, meta in named])
         busy = []
         for (key, meta), record in zip(named, later, strict=True):
             core.set_subject(key)
-            known: TimelineMark | Timeline = core.timeline(key) if core.holds(key) else meta
+            known: TimelineMeta | Timeline = core.timeline(key) if core.holds(key) else meta
             is_open = known.record is not None if isinstance(known, Timeline) else record is not None
             if is_open or self._has_rows(key, windows):
                 busy.append(key)

@@ -1,9 +1,10 @@
 """A replica's lists of the timelines of one table: their versions, newest items, and how many items they have (*pure*).
 
-Every timeline with any state has a mark (`M`), written together with its first entry. So the marks of any majority of
-replicas name each timeline with an acknowledged write. Marks are ordered by bucket, table, length of the owner, and
-owner: owners with a common prefix are contiguous for each length, and everything between is skipped by seeking. A
-timeline that is not in memory is described by its mark, and is not loaded: that would evict others which are in use.
+Every timeline with any state has a meta row (`M`), written together with its first entry. So the meta rows of any
+majority of replicas name each timeline with an acknowledged write. Meta rows are ordered by bucket, table, length of
+the owner, and owner: owners with a common prefix are contiguous for each length, and everything between is skipped by
+seeking. A timeline that is not in memory is described by its meta row, and is not loaded: that would evict others which
+are in use.
 
 The answer is computed in slices (`slices.py`), and bounded by the rows scanned; each timeline is of one instant.
 """
@@ -42,7 +43,7 @@ from ..state.link_index import LinkIndex
 from ..state.rows import (
     ROW_HEAD_BYTES,
     VERSION_BYTES,
-    TimelineMark,
+    TimelineMeta,
     decode_record,
     log_key,
     prefix_end,
@@ -77,7 +78,7 @@ def last_write_us(engine: Engine, timeline: Timeline) -> int:
     low, high = log_key(timeline.key, timeline.log_low), log_key(timeline.key, timeline.chosen + 1)
     for _, row in engine.scan(low, high, reverse=True):
         record = decode_record(row)
-        if not record.written:  # only ids, from an earlier release: the mark gets a time when it is removed
+        if not record.written:  # only ids, from an earlier release: the meta row gets a time when it is removed
             return 0
         if PUT in record.kinds or DELETE in record.kinds:
             return max(record.written, timeline.written)
@@ -90,19 +91,19 @@ BYTES_PER_ANSWER = 16 << 20  # of rows whose items are counted
 ITEMS_COUNTED = 1_000  # per timeline
 ROWS_COUNTED = 2_000  # per timeline, with deleted and superseded ones
 BYTES_COUNTED = 1 << 20  # per timeline
-_MARKS_AT_ONCE = 32
+_META_ROWS_AT_ONCE = 32
 _SEEKS_AT_ONCE = 50
 _SEEK_ROWS = 8  # cost of a seek, in rows scanned
 _LONGEST = 255  # bytes of an owner
 _KIND_AT = ROW_HEAD_BYTES - 1  # of a row
 
-_Mark = tuple[bytes, TimelineMark]
+_KeyedMeta = tuple[bytes, TimelineMeta]
 
 
 class _Part(NamedTuple):
-    """Marks of timelines, and the `seeks` needed to find them. `next`: where to continue, b"" at the end."""
+    """Meta rows of timelines, and the `seeks` needed to find them. `next`: where to continue, b"" at the end."""
 
-    marks: list[_Mark]
+    meta_rows: list[_KeyedMeta]
     next: bytes
     seeks: int
 
@@ -128,7 +129,7 @@ class OwnerLists:
             bits = np.unpackbits(np.frombuffer(message.buckets, dtype=np.uint8), bitorder="little")
             buckets = np.flatnonzero(bits) + bucket_of(message.cursor)
             self._require(buckets)
-            parts, limit = self._marks(message, buckets.tolist()), min(message.limit, MAX_TIMELINES)
+            parts, limit = self._meta_rows(message, buckets.tolist()), min(message.limit, MAX_TIMELINES)
         found = yield from self._describe(parts, limit, is_brief=message.is_brief)
         return found
 
@@ -142,47 +143,49 @@ class OwnerLists:
     # ---- which timelines
 
     def _named(self, timelines: list[bytes]) -> Iterator[_Part]:
-        """Yield the marks of timelines given by key."""
-        for start in range(0, len(timelines), _MARKS_AT_ONCE):
-            keys = timelines[start : start + _MARKS_AT_ONCE]
+        """Yield the meta rows of timelines given by key."""
+        for start in range(0, len(timelines), _META_ROWS_AT_ONCE):
+            keys = timelines[start : start + _META_ROWS_AT_ONCE]
             rows = self._core.engine.get_many([b"M" + key for key in keys])
-            marks = [(key, TimelineMark.decode(row)) for key, row in zip(keys, rows, strict=True) if row is not None]
-            yield _Part(marks, b"", 1)
+            meta_rows = [
+                (key, TimelineMeta.decode(row)) for key, row in zip(keys, rows, strict=True) if row is not None
+            ]
+            yield _Part(meta_rows, b"", 1)
 
-    def _marks(self, message: AskOwners, buckets: list[int]) -> Iterator[_Part]:
-        """Yield the marks of a table's timelines in these buckets, in order; a part may have none."""
+    def _meta_rows(self, message: AskOwners, buckets: list[int]) -> Iterator[_Part]:
+        """Yield the meta rows of a table's timelines in these buckets, in order; a part may have none."""
         prefix, at, index, seeks = message.prefix, message.cursor, 0, 0
         tail = table_prefix(b"", message.table)
         scan = self._core.engine.scan
         while index < len(buckets):
             place = bucket_prefix(buckets[index]) + tail
             at = max(at, place + bytes((len(prefix),)) + prefix)
-            marks: list[_Mark] = []
+            meta_rows: list[_KeyedMeta] = []
             beyond = b""
             for name, row in scan(b"M" + at, b"N"):
                 key = name[1:]
                 if not key.startswith(place) or not key.startswith(prefix, len(place) + 1):
                     beyond = key
                     break
-                marks.append((key, TimelineMark.decode(row)))
-                if len(marks) == _MARKS_AT_ONCE:
+                meta_rows.append((key, TimelineMeta.decode(row)))
+                if len(meta_rows) == _META_ROWS_AT_ONCE:
                     break
             else:
-                yield _Part(marks, b"", seeks + 1)
+                yield _Part(meta_rows, b"", seeks + 1)
                 return
             length = 0
             if beyond.startswith(place):  # an owner with another prefix, which may be followed by longer ones
                 length = beyond[len(place)] + (beyond[len(place) + 1 :] > prefix)
             if not beyond:
-                at = marks[-1][0] + b"\x00"
+                at = meta_rows[-1][0] + b"\x00"
             elif 0 < length <= _LONGEST:
                 at = place + bytes((length,)) + prefix
             else:
                 index = bisect_left(buckets, bucket_of(beyond), index + 1)
                 at = bucket_prefix(buckets[index]) if index < len(buckets) else b""
             seeks += 1
-            if marks or seeks == _SEEKS_AT_ONCE:
-                yield _Part(marks, at, seeks)
+            if meta_rows or seeks == _SEEKS_AT_ONCE:
+                yield _Part(meta_rows, at, seeks)
                 seeks = 0
         if seeks:
             yield _Part([], b"", seeks)
@@ -190,19 +193,19 @@ class OwnerLists:
     # ---- what is known of them
 
     def _describe(self, parts: Iterator[_Part], limit: int, *, is_brief: bool) -> Slices[tuple[OwnersList, int]]:
-        """Return the facts about timelines with these marks, as many as fit into an answer."""
+        """Return the facts about timelines with these meta rows, as many as fit into an answer."""
         answer = _Answer(limit)
         sliced_at = 0
-        for marks, following, seeks in parts:
+        for meta_rows, following, seeks in parts:
             taken = 0
-            for timeline in self._current(marks):
+            for timeline in self._current(meta_rows):
                 if answer.is_full:
                     break
                 self._core.set_subject(timeline.key)
                 answer.add(timeline, self._brief_facts_of(timeline) if is_brief else self._facts_of(timeline))
                 self._core.subject = b""
                 taken += 1
-            answer.next = marks[taken][0] if taken < len(marks) else following
+            answer.next = meta_rows[taken][0] if taken < len(meta_rows) else following
             answer.cost += _SEEK_ROWS * seeks
             if answer.is_full:
                 break
@@ -215,15 +218,15 @@ class OwnerLists:
             message.written, message.now_us = answer.written(), self._core.deletion_time_us()
         return message, answer.after
 
-    def _current(self, marks: list[_Mark]) -> list[Timeline]:
+    def _current(self, meta_rows: list[_KeyedMeta]) -> list[Timeline]:
         """Return the states of timelines, without loading them into memory.
 
-        A mark may lag. But then there is a log record of the entry after it, as for an open entry.
+        A meta row may lag. But then there is a log record of the entry after it, as for an open entry.
         """
-        later = self._core.engine.get_many([log_key(key, meta.chosen + 1) for key, meta in marks])
+        later = self._core.engine.get_many([log_key(key, meta.chosen + 1) for key, meta in meta_rows])
         return [
             Timeline(key, meta) if record is None and not self._core.holds(key) else self._core.read_only(key)
-            for (key, meta), record in zip(marks, later, strict=True)
+            for (key, meta), record in zip(meta_rows, later, strict=True)
         ]
 
     def _facts_of(self, timeline: Timeline) -> _Facts:
@@ -246,8 +249,8 @@ class OwnerLists:
 
     def _brief_facts_of(self, timeline: Timeline) -> _Facts:
         core = self._core
-        if timeline.key in core.unmarked:
-            core.mark(timeline)  # what the caller writes next must not outlast this version in a crash
+        if timeline.key in core.unsaved:
+            core.save_meta(timeline)  # what the caller writes next must not outlast this version in a crash
         bucket, table, owner = split_timeline(timeline.key)
         summary = self._links.summary(bucket, table)
         flags = flags_of_rows(core.engine, timeline)

@@ -57,7 +57,7 @@ from ..state.loops import ANSWER_ROW_BYTES
 from ..state.native import loops
 from ..state.rows import (
     VERSION_BYTES,
-    TimelineMark,
+    TimelineMeta,
     decode_record,
     decode_row,
     end_of_rows,
@@ -119,7 +119,7 @@ class CheckAnswer:
         self.horizons.append(MIN_TIMESTAMP)
         self.floors.append(b"")
 
-    def message(self, incarnations: list[int], mark: int) -> Checked:
+    def message(self, incarnations: list[int], horizon_hash: int) -> Checked:
         return Checked(
             pack_i64(self.chosen),
             self.opens,
@@ -135,7 +135,7 @@ class CheckAnswer:
             self.floors,
             self.links,
             incarnations,
-            mark,
+            horizon_hash,
             self.erased,
         )
 
@@ -247,7 +247,7 @@ class Reads:
         others = core.versions.others(message.digests, message.versions)
         core.counters.totals["same_questions"] += len(message.versions) // 8
         core.counters.totals["same_others"] += len(others)
-        return Same(pack_u32(others) if others else b"", core.summaries.mark, core.incarnations()), 0
+        return Same(pack_u32(others) if others else b"", core.summaries.horizon_hash, core.incarnations()), 0
 
     def versions(self, message: AskVersions, foreign: Set[int] = frozenset()) -> tuple[Versions, int]:
         """Return the answer, and the engine batch that must be durable before it is sent.
@@ -278,7 +278,7 @@ class Reads:
             after = max(after, timeline.dirty)
         self.core.subject = b""
         self.core.counters.add("version_questions", len(chosen))
-        rest = pack_i64(horizons) if horizons else b"", pack_u32(unsure), self.core.summaries.mark
+        rest = pack_i64(horizons) if horizons else b"", pack_u32(unsure), self.core.summaries.horizon_hash
         return Versions(pack_i64(chosen), opens, self.core.incarnations(), *rest), after
 
     def _horizons(self, timelines: list[bytes], of_table: bytes) -> tuple[list[int], list[int]]:
@@ -316,7 +316,7 @@ class Reads:
 
     def chosen_list(self, message: AskChosen, owned: Set[int]) -> ChosenList:
         """Return how far this replica has applied the timelines of `owned` buckets, from (bucket, cursor) on."""
-        self.core.mark_all()
+        self.core.save_all_meta()
         names: list[bytes] = []
         chosen: list[int] = []
         start = b"M" + (message.cursor or bucket_prefix(max(message.bucket, 0)))
@@ -325,7 +325,7 @@ class Reads:
                 return ChosenList(names, pack_i64(chosen), bucket_of(name[1:]), name[1:])
             if bucket_of(name[1:]) in owned:
                 names.append(name[1:])
-                chosen.append(TimelineMark.decode(row).chosen)
+                chosen.append(TimelineMeta.decode(row).chosen)
         return ChosenList(names, pack_i64(chosen), -1, b"")
 
     # ---- data
@@ -385,7 +385,7 @@ class Reads:
                 )
         self.core.subject = b""
         self.core.counters.add("checks", len(have))
-        return answer.message(self.core.incarnations(), self.core.summaries.mark), answer.after
+        return answer.message(self.core.incarnations(), self.core.summaries.horizon_hash), answer.after
 
     def _links_of(self, timeline: Timeline, now: float) -> TableLinks | None:
         """Return the links of a timeline's table in its bucket; None if this replica can't answer for the timeline."""

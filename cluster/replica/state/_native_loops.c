@@ -6,7 +6,7 @@
 
 const char *const slot_names[SLOTS] = {
     "accepted", "ballot", "checked", "chosen", "digest", "dirty", "erasures", "facts", "floor", "forgotten", "ids",
-    "incoming", "key", "log_bytes", "log_low", "log_mark", "noted", "open_bytes", "origin", "promised", "proposal",
+    "incoming", "key", "log_bytes", "log_low", "log_split", "noted", "open_bytes", "origin", "promised", "proposal",
     "settles", "stamp", "waiting", "wiped", "written",
 };
 
@@ -33,9 +33,9 @@ static PyObject *joined(const Piece *pieces, int count) {
 }
 
 enum { TIMELINES, REQUEST_IDS, KINDS, ITEMS, CONTENTS, WRITTEN, BATCH, HEADS, ACCEPT_ARGUMENTS };
-enum { RECORD_HEAD, PUT_HEAD, DELETE_HEAD, MARK, HEADS_COUNT };
+enum { RECORD_HEAD, PUT_HEAD, DELETE_HEAD, META_ROW, HEADS_COUNT };
 
-enum { LOG_NAMES, LOG_ROWS, MARK_NAMES, MARK_ROWS, ITEM_NAMES, ITEM_ROWS, ROW_LISTS };
+enum { LOG_NAMES, LOG_ROWS, META_NAMES, META_ROWS, ITEM_NAMES, ITEM_ROWS, ROW_LISTS };
 
 static int accept_one(const Loops *self, PyObject *const *given, PyObject *timeline, PyObject *request_id, int kind,
                       PyObject *item, PyObject *content, PyObject *const *lists) {
@@ -65,9 +65,9 @@ static int accept_one(const Loops *self, PyObject *const *given, PyObject *timel
         append_and_release(lists[ITEM_ROWS], joined(row, 2)) < 0)
         return -1;
     if (!chosen) {
-        Piece mark[] = {{"M", 1}, piece_of(key)};
-        if (append_and_release(lists[MARK_NAMES], joined(mark, 2)) < 0 ||
-            PyList_Append(lists[MARK_ROWS], heads[MARK]) < 0)
+        Piece meta_row[] = {{"M", 1}, piece_of(key)};
+        if (append_and_release(lists[META_NAMES], joined(meta_row, 2)) < 0 ||
+            PyList_Append(lists[META_ROWS], heads[META_ROW]) < 0)
             return -1;
     }
     PyObject *number = PyLong_FromLong(kind);
@@ -118,7 +118,7 @@ static PyObject *loops_accept_all(Loops *self, PyObject *const *given, Py_ssize_
         if (failed)
             goto done;
     }
-    for (int list = MARK_NAMES; list < ROW_LISTS; list++) { /* names behind names, rows behind rows */
+    for (int list = META_NAMES; list < ROW_LISTS; list++) { /* names behind names, rows behind rows */
         if (PyList_SetSlice(lists[list % 2], PY_SSIZE_T_MAX, PY_SSIZE_T_MAX, lists[list]) < 0)
             goto done;
     }
@@ -365,8 +365,8 @@ static PyMethodDef loops_methods[] = {
     {"find", FAST(loops_find), METH_FASTCALL, "Return the timelines in memory that have these keys."},
     {"chosen_of", (PyCFunction)loops_chosen_of, METH_O, "Return the last chosen entry of each timeline."},
     {"begin", FAST(loops_begin), METH_FASTCALL, "Return timelines without entries."},
-    {"from_marks", FAST(loops_from_marks), METH_FASTCALL, "Return timelines as their marks record them."},
-    {"marks", (PyCFunction)loops_marks, METH_O, "Return the rows that record how far timelines are chosen."},
+    {"from_meta_rows", FAST(loops_from_meta_rows), METH_FASTCALL, "Return timelines as their meta rows record them."},
+    {"meta_rows", (PyCFunction)loops_meta_rows, METH_O, "Return the rows that record how far timelines are chosen."},
     {"changes", (PyCFunction)loops_changes, METH_VARARGS, "Return what the version cache has to record."},
     {"plain_rows", (PyCFunction)loops_plain_rows, METH_VARARGS, "Append rows to the columns of an answer."},
     {NULL, NULL, 0, NULL},

@@ -1,5 +1,5 @@
 /* Timelines in memory, and rows that record them: `loops.py` does the same in Python, and says why.
- * The layout of marks has another copy: see docs/internals/safety-rules.md. */
+ * The layout of meta rows has another copy: see docs/internals/safety-rules.md. */
 #include "_native_timelines.h"
 
 /* find(timelines in memory, keys): see `loops.py`. */
@@ -86,31 +86,31 @@ PyObject *loops_begin(Loops *self, PyObject *const *given, Py_ssize_t count) {
     return begun;
 }
 
-enum { MARK_CHOSEN, MARK_FLOOR, MARK_LOG_LOW, MARK_WIPED, MARK_PROMISED_ENTRY, MARK_BALLOT, MARK_LOG_MARK = 9,
-       MARK_LOG_BYTES, MARK_CHECKED, MARK_FORGOTTEN, MARK_WRITTEN, MARK_NUMBERS };
+enum { META_CHOSEN, META_FLOOR, META_LOG_LOW, META_WIPED, META_PROMISED_ENTRY, META_BALLOT, META_LOG_SPLIT = 9,
+       META_LOG_BYTES, META_CHECKED, META_FORGOTTEN, META_WRITTEN, META_NUMBERS };
 
-#define BALLOT_NUMBERS (MARK_LOG_MARK - MARK_BALLOT)
+#define BALLOT_NUMBERS (META_LOG_SPLIT - META_BALLOT)
 #define MORE_TAG 0xC1
 
 static const struct {
     int place, slot;
-} facts[] = {{MARK_CHOSEN, CHOSEN},   {MARK_FLOOR, FLOOR},         {MARK_LOG_LOW, LOG_LOW},
-             {MARK_WIPED, WIPED},     {MARK_LOG_MARK, LOG_MARK},   {MARK_LOG_BYTES, LOG_BYTES},
-             {MARK_CHECKED, CHECKED}, {MARK_FORGOTTEN, FORGOTTEN}, {MARK_WRITTEN, LAST_WRITE}};
+} facts[] = {{META_CHOSEN, CHOSEN},   {META_FLOOR, FLOOR},         {META_LOG_LOW, LOG_LOW},
+             {META_WIPED, WIPED},     {META_LOG_SPLIT, LOG_SPLIT},   {META_LOG_BYTES, LOG_BYTES},
+             {META_CHECKED, CHECKED}, {META_FORGOTTEN, FORGOTTEN}, {META_WRITTEN, LAST_WRITE}};
 
-/* Read the numbers of a mark, little-endian as this machine is. Return `is_plain_mark`: see `rows.py`. */
-static int read_mark(PyObject *row, long long *numbers) {
-    const char *start = PyBytes_AS_STRING(row), *more = start + 8 * MARK_CHECKED;
-    memset(numbers, 0, 8 * MARK_NUMBERS);
-    if (PyBytes_GET_SIZE(row) == 8 * MARK_NUMBERS + 1 && (unsigned char)*more == MORE_TAG)
-        memcpy(numbers + MARK_CHECKED, more + 1, 8 * (MARK_NUMBERS - MARK_CHECKED));
-    else if (PyBytes_GET_SIZE(row) != 8 * MARK_CHECKED)
+/* Read the numbers of a meta row, little-endian as this machine is. Return `is_plain_meta`: see `rows.py`. */
+static int read_meta_row(PyObject *row, long long *numbers) {
+    const char *start = PyBytes_AS_STRING(row), *more = start + 8 * META_CHECKED;
+    memset(numbers, 0, 8 * META_NUMBERS);
+    if (PyBytes_GET_SIZE(row) == 8 * META_NUMBERS + 1 && (unsigned char)*more == MORE_TAG)
+        memcpy(numbers + META_CHECKED, more + 1, 8 * (META_NUMBERS - META_CHECKED));
+    else if (PyBytes_GET_SIZE(row) != 8 * META_CHECKED)
         return 0;
-    memcpy(numbers, start, 8 * MARK_CHECKED);
-    return numbers[MARK_CHOSEN] > 0 && numbers[MARK_PROMISED_ENTRY] < 0;
+    memcpy(numbers, start, 8 * META_CHECKED);
+    return numbers[META_CHOSEN] > 0 && numbers[META_PROMISED_ENTRY] < 0;
 }
 
-/* Give an empty timeline the `numbers` of a plain mark, and the ballot in them. Return -1 on an error. */
+/* Give an empty timeline the `numbers` of a plain meta row, and the ballot in them. Return -1 on an error. */
 static int fill(const Loops *self, PyObject *timeline, const long long *numbers, PyObject *ballot) {
     for (size_t fact = 0; fact < sizeof(facts) / sizeof(facts[0]); fact++) {
         if (put(self, timeline, facts[fact].slot, PyLong_FromLongLong(numbers[facts[fact].place])) < 0)
@@ -118,14 +118,14 @@ static int fill(const Loops *self, PyObject *timeline, const long long *numbers,
     }
     put(self, timeline, BALLOT, Py_NewRef(ballot));
     put(self, timeline, ORIGIN, Py_NewRef(PyTuple_GET_ITEM(ballot, 1)));
-    long long stamp = numbers[MARK_LOG_LOW] <= numbers[MARK_CHOSEN] ? -1 - numbers[MARK_PROMISED_ENTRY] : 0;
+    long long stamp = numbers[META_LOG_LOW] <= numbers[META_CHOSEN] ? -1 - numbers[META_PROMISED_ENTRY] : 0;
     return put(self, timeline, STAMP, PyLong_FromLongLong(stamp));
 }
 
-/* from_marks(keys, digests, rows, an empty timeline): see `loops.py`. */
-PyObject *loops_from_marks(Loops *self, PyObject *const *given, Py_ssize_t count) {
+/* from_meta_rows(keys, digests, rows, an empty timeline): see `loops.py`. */
+PyObject *loops_from_meta_rows(Loops *self, PyObject *const *given, Py_ssize_t count) {
     if (count != 4 || !PyList_Check(given[2])) {
-        PyErr_SetString(PyExc_TypeError, "pass keys, digests, marks and a timeline");
+        PyErr_SetString(PyExc_TypeError, "pass keys, digests, meta rows and a timeline");
         return NULL;
     }
     PyObject *found = loops_begin(self, (PyObject *[]){given[0], given[1], given[3]}, 3), *ballot = NULL;
@@ -133,13 +133,13 @@ PyObject *loops_from_marks(Loops *self, PyObject *const *given, Py_ssize_t count
         PyErr_SetString(PyExc_ValueError, "the columns differ in length");
         Py_CLEAR(found);
     }
-    long long numbers[MARK_NUMBERS], last[BALLOT_NUMBERS] = {0};
+    long long numbers[META_NUMBERS], last[BALLOT_NUMBERS] = {0};
     for (Py_ssize_t index = 0; found != NULL && index < PyList_GET_SIZE(found); index++) {
         PyObject *row = bytes_at(given[2], index);
-        int is_plain = row == NULL ? -1 : read_mark(row, numbers);
+        int is_plain = row == NULL ? -1 : read_meta_row(row, numbers);
         Py_XDECREF(row);
-        if (is_plain > 0 && (ballot == NULL || memcmp(last, numbers + MARK_BALLOT, sizeof(last)))) {
-            memcpy(last, numbers + MARK_BALLOT, sizeof(last)); /* most have the ballot of the one before */
+        if (is_plain > 0 && (ballot == NULL || memcmp(last, numbers + META_BALLOT, sizeof(last)))) {
+            memcpy(last, numbers + META_BALLOT, sizeof(last)); /* most have the ballot of the one before */
             Py_XSETREF(ballot, Py_BuildValue("L(LLL)", last[0], last[1], last[2], last[3]));
         }
         if (!is_plain)
@@ -151,7 +151,7 @@ PyObject *loops_from_marks(Loops *self, PyObject *const *given, Py_ssize_t count
     return found;
 }
 
-/* Put the ballot of a timeline's last entry, and its stamp, in the place of the promise if a mark can hold them.
+/* Put the ballot of a timeline's last entry, and its stamp, in the place of the promise if a meta row can hold them.
  * Return -1 on an error. */
 static int note_last_entry(const Loops *self, PyObject *timeline, long long *numbers) {
     PyObject *ballot = get(self, timeline, BALLOT), *origin = get(self, timeline, ORIGIN);
@@ -175,36 +175,36 @@ static int note_last_entry(const Loops *self, PyObject *timeline, long long *num
     Py_DECREF(life);
     Py_DECREF(origin);
     if (same > 0) {
-        numbers[MARK_PROMISED_ENTRY] = -1 - stamp;
-        memcpy(numbers + MARK_BALLOT, found, sizeof(found));
+        numbers[META_PROMISED_ENTRY] = -1 - stamp;
+        memcpy(numbers + META_BALLOT, found, sizeof(found));
     }
     return same;
 }
 
-/* Return the row that records a timeline: see `TimelineMark.encode`. `numbers`: of one with no ballot promised. */
-static PyObject *mark_of(const Loops *self, PyObject *timeline, const long long *numbers) {
+/* Return the row that records a timeline: see `TimelineMeta.encode`. `numbers`: of one with no ballot promised. */
+static PyObject *meta_row_of(const Loops *self, PyObject *timeline, const long long *numbers) {
     PyObject *promised = get(self, timeline, PROMISED), *erasures = get(self, timeline, ERASURES);
     if (promised == NULL || erasures == NULL)
         return NULL;
-    long long found[MARK_NUMBERS];
+    long long found[META_NUMBERS];
     memcpy(found, numbers, sizeof(found));
     for (size_t fact = 0; fact < sizeof(facts) / sizeof(facts[0]); fact++) {
         if (get_number(self, timeline, facts[fact].slot, &found[facts[fact].place]) < 0)
             return NULL;
     }
     if (promised != self->no_ballot || !PyTuple_CheckExact(erasures) || PyTuple_GET_SIZE(erasures) ||
-        (found[MARK_CHOSEN] && found[MARK_LOG_LOW] > found[MARK_CHOSEN])) {
+        (found[META_CHOSEN] && found[META_LOG_LOW] > found[META_CHOSEN])) {
         PyObject *meta = PyObject_CallMethod(timeline, "meta", NULL);
         PyObject *row = meta == NULL ? NULL : PyObject_CallMethod(meta, "encode", NULL);
         Py_XDECREF(meta);
         return row;
     }
-    if (found[MARK_LOG_LOW] <= found[MARK_CHOSEN] && note_last_entry(self, timeline, found) < 0)
+    if (found[META_LOG_LOW] <= found[META_CHOSEN] && note_last_entry(self, timeline, found) < 0)
         return NULL;
-    unsigned char row[8 * MARK_NUMBERS + 1], *end = row;
-    int count = found[MARK_CHECKED] || found[MARK_FORGOTTEN] || found[MARK_WRITTEN] ? MARK_NUMBERS : MARK_CHECKED;
+    unsigned char row[8 * META_NUMBERS + 1], *end = row;
+    int count = found[META_CHECKED] || found[META_FORGOTTEN] || found[META_WRITTEN] ? META_NUMBERS : META_CHECKED;
     for (int number = 0; number < count; number++) {
-        if (number == MARK_CHECKED)
+        if (number == META_CHECKED)
             *end++ = MORE_TAG;
         for (int byte = 0; byte < 8; byte++)
             *end++ = (unsigned char)((unsigned long long)found[number] >> 8 * byte);
@@ -212,9 +212,9 @@ static PyObject *mark_of(const Loops *self, PyObject *timeline, const long long 
     return PyBytes_FromStringAndSize((const char *)row, end - row);
 }
 
-/* marks(timelines): see `loops.py`. */
-PyObject *loops_marks(Loops *self, PyObject *timelines) {
-    long long numbers[MARK_NUMBERS] = {0}, *ballot = numbers + MARK_BALLOT;
+/* meta_rows(timelines): see `loops.py`. */
+PyObject *loops_meta_rows(Loops *self, PyObject *timelines) {
+    long long numbers[META_NUMBERS] = {0}, *ballot = numbers + META_BALLOT;
     if (!PyList_Check(timelines)) {
         PyErr_SetString(PyExc_TypeError, "pass a list of timelines");
         return NULL;
@@ -230,7 +230,7 @@ PyObject *loops_marks(Loops *self, PyObject *timelines) {
             memcpy(PyBytes_AS_STRING(name) + 1, PyBytes_AS_STRING(key), (size_t)PyBytes_GET_SIZE(key));
         }
         int failed = append_and_release(names, name) < 0 ||
-                     append_and_release(rows, mark_of(self, timeline, numbers)) < 0;
+                     append_and_release(rows, meta_row_of(self, timeline, numbers)) < 0;
         Py_XDECREF(timeline);
         if (failed)
             goto done;

@@ -6,7 +6,7 @@
 
 /* What `loops.py` reads and changes of a `Timeline`. */
 enum { ACCEPTED, BALLOT, CHECKED, CHOSEN, DIGEST, DIRTIED, ERASURES, FACTS, FLOOR, FORGOTTEN, IDS, INCOMING, KEY,
-       LOG_BYTES, LOG_LOW, LOG_MARK, NOTED, OPEN_BYTES, ORIGIN, PROMISED, PROPOSAL, SETTLES, STAMP, WAITING, WIPED,
+       LOG_BYTES, LOG_LOW, LOG_SPLIT, NOTED, OPEN_BYTES, ORIGIN, PROMISED, PROPOSAL, SETTLES, STAMP, WAITING, WIPED,
        LAST_WRITE, SLOTS };
 extern const char *const slot_names[SLOTS];
 
@@ -141,10 +141,10 @@ PyObject *loops_admit_all(Loops *self, PyObject *const *given, Py_ssize_t count)
 
 /* Of `_native_memory.c`. */
 PyObject *loops_begin(Loops *self, PyObject *const *given, Py_ssize_t count);
-PyObject *loops_from_marks(Loops *self, PyObject *const *given, Py_ssize_t count);
+PyObject *loops_from_meta_rows(Loops *self, PyObject *const *given, Py_ssize_t count);
 PyObject *loops_find(Loops *self, PyObject *const *given, Py_ssize_t count);
 PyObject *loops_chosen_of(Loops *self, PyObject *timelines);
-PyObject *loops_marks(Loops *self, PyObject *timelines);
+PyObject *loops_meta_rows(Loops *self, PyObject *timelines);
 
 /* Of `_native_rows.c`. */
 PyObject *loops_plain_rows(Loops *self, PyObject *arguments);

@@ -15,9 +15,10 @@ of a bucket without a task is correct. A bucket with a task is *stale*: its link
 expired. It reports this doubt, because another replica may know, and may have informed readers (`guarantees.md`,
 "Expired").
 
-**The mark** stands for all horizons of a replica, so that a cache node can tell in one comparison that its pages have
-no expired items (`messages.Same`). It is a hash of the horizons, which replicas that agree have in common, also across
-restarts. From accepting a horizon until its bucket's summary has it, the mark is one that nobody else ever has.
+**The horizon hash** stands for all horizons of a replica, so that a cache node can tell in one comparison that its
+pages have no expired items (`messages.Same`). It is a hash of the horizons, which replicas that agree have in common,
+also across restarts. From accepting a horizon until its bucket's summary has it, the horizon hash is one that nobody
+else ever has.
 """
 
 from __future__ import annotations
@@ -87,16 +88,16 @@ class BucketSummaries:
             if is_system(name[1:-8]):
                 self.stale[bucket_of(name[1:])] = -1
         self._moving.update(self.stale)
-        self._set_mark()
+        self._set_horizon_hash()
 
     def horizon_moved(self, bucket: int) -> None:
         """Record that a horizon of the bucket may change: pages that were proven current may hold expired items."""
         self._moving.add(bucket)
         self._moves += 1
-        self._set_mark()
+        self._set_horizon_hash()
 
-    def _set_mark(self) -> None:
-        self.mark = (_hash_of(self._core.life, self._moves) if self._moving else self._hash) or 1
+    def _set_horizon_hash(self) -> None:
+        self.horizon_hash = (_hash_of(self._core.life, self._moves) if self._moving else self._hash) or 1
 
     def invalidate(self, bucket: int) -> None:
         """Record that the pending engine batch changes the bucket's system timeline, and has a task for it."""
@@ -108,7 +109,7 @@ class BucketSummaries:
             self.stale.pop(bucket, None)
             self._doubted.pop(bucket, None)
             self._moving.discard(bucket)
-            self._set_mark()
+            self._set_horizon_hash()
 
     def put(self, bucket: int, version: int, tables: list[tuple[bytes, int, int]]) -> None:
         """Store the bucket's tables with horizon and first window, as of a version of its system timeline."""
@@ -137,7 +138,7 @@ class BucketSummaries:
     def forget_task(self, bucket: int) -> None:
         """Stop waiting for a task of a bucket that another group serves; it was deleted."""
         self._moving.discard(bucket)
-        self._set_mark()
+        self._set_horizon_hash()
 
     def _keep(self, bucket: int, tables: list[tuple[bytes, int, int]]) -> None:
         prefix = bucket_prefix(bucket)
@@ -148,7 +149,7 @@ class BucketSummaries:
         for table, horizon, first in tables:
             self.known[table_prefix(prefix, table)] = TableSummary(horizon, first)
             self._count(prefix, table, horizon, 1)
-        self._set_mark()
+        self._set_horizon_hash()
 
     def _count(self, prefix: bytes, table: bytes, horizon: int, change: int) -> None:
         """Add a bucket's horizon to the hash and the counts of all (`change` = 1), or remove it (-1)."""

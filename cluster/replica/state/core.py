@@ -32,7 +32,7 @@ class Core(ReplicaState):
         self.expiry = Expiry(self, self.sink_bounds)
         self.wipes = Wipes(self, self.trim_queue.note)
         self.summaries = BucketSummaries(self, self.expiry)
-        self.on_touched, self.on_marked = self.journal.note, self.journal.marked
+        self.on_touched, self.on_meta_saved = self.journal.note, self.journal.meta_saved
         self.engine.before_commit = self._before_commit
 
     def _before_commit(self) -> None:

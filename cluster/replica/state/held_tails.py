@@ -76,7 +76,7 @@ class HeldTails:
             ):
                 self.release(timeline.key, *hold)
         by_number = timeline.chosen - settings.log_keep_entries + settings.request_id_entries  # a state has its ids
-        return any(at < max(timeline.log_mark - 1, by_number) for _, at in self._holds.get(timeline.key, ()))
+        return any(at < max(timeline.log_split - 1, by_number) for _, at in self._holds.get(timeline.key, ()))
 
     def oldest_version(self, timeline: Timeline) -> int:
         """Return the oldest version whose hold was renewed within `log_keep_s`; the present one if there is none."""

@@ -14,8 +14,9 @@ A row is in the same batch as the records that it describes, and positions grow 
 crash is reported: a change that is on disk has a row on disk, and a position that a peer holds is never used for
 another row. A timeline is listed once per *generation*, which ends when a peer has received it, or after a few seconds.
 
-What was chosen is marked (`M`) within two seconds, so after a crash some marks lag behind the log. They belong to
-timelines with a row after `settled`; those are read back before the first answer, a slice at each request.
+What was chosen is saved in a meta row (`M`) within two seconds, so after a crash some meta rows lag behind the log.
+They belong to timelines with a row after `settled`; those are read back before the first answer, a slice at each
+request.
 
 Rows are deleted when every peer has compared itself beyond them and they are older than `log_keep_s`, since clients
 read them too (`queries/table_changes.py`); and the oldest ones when they exceed `journal_bytes`. A peer that was away
@@ -39,12 +40,12 @@ from .rows import prefix_end
 JOURNAL_KEY = b"Njournal"
 NOWHERE: Position = (0, 0, 0)
 TIMELINES_PER_ANSWER = 5_000
-READ_BACK_PER_QUERY = 200  # each costs a read of its mark and a scan of its log
+READ_BACK_PER_QUERY = 200  # each costs a read of its meta row and a scan of its log
 ROWS_AT_ONCE = 500  # rows that one slice of trimming scans
 BYTES_AT_ONCE = 256 << 10  # the same in bytes: after large writes a row names thousands of timelines
 ROWS_PER_READ = 2_000  # of a client; their bytes are limited as for trimming
 AGE_STEPS = 16  # times in `log_keep_s` that the end of the journal is noted
-MARKS_PER_GENERATION = 4
+SAVES_PER_GENERATION = 4
 MAX_NOTED = 100_000  # number of names of the present generation that are remembered as already listed
 _PLACE = struct.Struct(">QQ")
 _START = (0, 0)
@@ -84,7 +85,7 @@ class Journal:
         self.pending: list[bytes] = []  # timelines to be listed in the next row
         self._noted: set[bytes] = set()  # timelines of the present generation
         self.has_compared = False  # this life has once had all that a peer had
-        self._marks = 0
+        self._saves = 0
         self._acked: dict[int, JournalOffset] = {}
         self._facts = self._read_facts()
         # Rows of earlier lives from here on must be read back before a peer is answered.
@@ -125,18 +126,18 @@ class Journal:
         """List each timeline again at its next change."""
         self._noted.clear()
 
-    def marked(self) -> None:
-        """Called when the pending batch marks everything that was chosen so far."""
-        self._marks += 1
-        if self._marks % MARKS_PER_GENERATION == 0:
+    def meta_saved(self) -> None:
+        """Called when the pending batch saves the meta rows of everything that was chosen so far."""
+        self._saves += 1
+        if self._saves % SAVES_PER_GENERATION == 0:
             self.settle()
 
     def settle(self) -> None:
-        """End the generation, and record that everything up to the last row is marked, so that a start can skip it."""
+        """End the generation, and record that everything up to the last row is saved, so that a start can skip it."""
         if self._unread is None:
             self._noted.clear()
             # Not the row that is about to be written: it will also list what is still to be added to this batch.
-            # What is in quarantine has lost its mark, and has to be read back after a restart.
+            # What is in quarantine has lost its meta row, and has to be read back after a restart.
             if self._last != self._facts.settled and not self._core.quarantine.keys:
                 self._facts.settled = self._last
                 self._put_facts()
@@ -225,7 +226,7 @@ class Journal:
         self._engine.put(JOURNAL_KEY, _encoder.encode(self._facts))
 
     def _read_back(self) -> bool:
-        """Load and mark a slice of the timelines whose marks may lag. True if there are more."""
+        """Load and save a slice of the timelines whose meta rows may lag. True if there are more."""
         if self._unread is None:
             return False
         names: set[bytes] = set()
@@ -239,11 +240,11 @@ class Journal:
         for name in names:
             if bucket_of(name) in self._core.owned:
                 try:
-                    self._core.unmarked[name] = self._core.timeline(name)
+                    self._core.unsaved[name] = self._core.timeline(name)
                 except Exception as error:
                     self._core.contain(name, error)
         self._core.counters.add("timelines_read_back", len(names))
-        self._core.mark_all()
+        self._core.save_all_meta()
         return self._unread is not None
 
     # ---- how far this replica has compared itself
@@ -264,7 +265,7 @@ class Journal:
         """Record that this replica has all that `peer` had at a position of its journal."""
         self.has_compared = True
         if position != self._compared[peer]:
-            self._core.mark_all()  # a crash could lose that it was chosen here, and no peer would report it again
+            self._core.save_all_meta()  # a crash could lose that it was chosen here, and no peer would report it again
             self._compared[peer] = position
             if self._core.quarantine.keys:
                 return  # quarantined timelines were skipped, so a restart must compare from before that

@@ -22,9 +22,9 @@ from .rows import (
     SYSTEM_BYTES,
     VERSION_BYTES,
     VOTE,
-    TimelineMark,
-    is_plain_mark,
-    mark_key,
+    TimelineMeta,
+    is_plain_meta,
+    meta_key,
     record_head,
     row_head,
     row_head_of,
@@ -32,20 +32,20 @@ from .rows import (
 from .timeline import Timeline
 from .version_cache import DIRTY
 
-_EMPTY = TimelineMark()
-_NEW = _EMPTY.encode()  # mark of a timeline that has no chosen entry
+_EMPTY = TimelineMeta()
+_NEW = _EMPTY.encode()  # meta row of a timeline that has no chosen entry
 
 
 class RowHeads(NamedTuple):
     """What the rows of values with the same time have in common: the start of a record, and of rows by kind.
 
-    `mark`: that of a new timeline.
+    `meta_row`: that of a new timeline.
     """
 
     record: bytes
     put: bytes
     delete: bytes
-    mark: bytes
+    meta_row: bytes
 
 
 def heads_of(ballot: Ballot, written: int, is_offer: bool = False) -> RowHeads:
@@ -159,7 +159,7 @@ def accept_all(
     Return the names and the values of the rows to write, one kind after the other: RocksDB inserts ascending keys
     faster. `batch`: the engine batch that will hold them.
     """
-    log_names, records, mark_names, item_names, rows = [], [], [], [], []
+    log_names, records, meta_row_names, item_names, rows = [], [], [], [], []
     columns = zip(timelines, request_ids, kinds, items, contents, strict=True)
     for timeline, request_id, kind, item, content in columns:
         key = timeline.key
@@ -169,12 +169,12 @@ def accept_all(
         records.append(record)
         item_names.append(b"R" + key + item + version)
         rows.append(heads[1 + kind] + content)
-        if not timeline.chosen:  # every timeline with any state has a mark, which peers use to find it
-            mark_names.append(b"M" + key)
+        if not timeline.chosen:  # every timeline with any state has a meta row, which peers use to find it
+            meta_row_names.append(b"M" + key)
         timeline.facts = written, request_id, kind, item
         timeline.open_bytes = len(record) + len(content)
         timeline.dirty = batch
-    return log_names + mark_names + item_names, records + [heads.mark] * len(mark_names) + rows
+    return log_names + meta_row_names + item_names, records + [heads.meta_row] * len(meta_row_names) + rows
 
 
 class Applied(NamedTuple):
@@ -256,17 +256,19 @@ def begin(keys: list[bytes], digests: list[bytes], empty: Timeline) -> list[Time
     return [Timeline(key, _EMPTY, digest) for key, digest in zip(keys, digests, strict=True)]
 
 
-def from_marks(keys: list[bytes], digests: list[bytes], rows: list[bytes], empty: Timeline) -> list[Timeline | None]:
-    """Return timelines as they were when their marks were written; None unless `is_plain_mark`. `empty`: see above."""
+def from_meta_rows(
+    keys: list[bytes], digests: list[bytes], rows: list[bytes], empty: Timeline
+) -> list[Timeline | None]:
+    """Return timelines as their meta rows record them; None unless `is_plain_meta`. `empty`: see above."""
     return [
-        Timeline(key, TimelineMark.decode(row), digest) if is_plain_mark(row) else None
+        Timeline(key, TimelineMeta.decode(row), digest) if is_plain_meta(row) else None
         for key, digest, row in zip(keys, digests, rows, strict=True)
     ]
 
 
-def marks(timelines: list[Timeline]) -> tuple[list[bytes], list[bytes]]:
+def meta_rows(timelines: list[Timeline]) -> tuple[list[bytes], list[bytes]]:
     """Return the names and the values of the rows that record how far timelines are chosen."""
-    return [mark_key(timeline.key) for timeline in timelines], [timeline.meta().encode() for timeline in timelines]
+    return [meta_key(timeline.key) for timeline in timelines], [timeline.meta().encode() for timeline in timelines]
 
 
 def changes(

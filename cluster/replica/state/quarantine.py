@@ -4,7 +4,7 @@ All replicas apply the same entries, so a bug that one entry triggers hits all o
 their lives, one call would stop a whole group. So only the timeline that the work was for goes into *quarantine*; if
 that is a system timeline, its bucket goes, since each read there depends on the links.
 
-For that timeline the replica behaves as if it had crashed: it drops what it has in memory, marks nothing of it, and
+For that timeline the replica behaves as if it had crashed: it drops what it has in memory, saves nothing of it, and
 neither votes nor answers. What is on disk is what a crash could have left, with one exception: an error between writes
 that belong together (`ReplicaState.is_half_written`). Then the pending batch must not reach the disk, so the life ends,
 and the next one begins with the quarantine in force. It is kept in memory only: a restart of the node tries again.

@@ -7,7 +7,7 @@
 | `P timeline request-id version` | a time, and the item that a `pop` has removed |
 
 A replica that has applied a version has the receipts of all entries up to it, until they expire. They are written when
-the entry is applied, so they precede any mark or later record that shows it as chosen, and are never taken back. A
+the entry is applied, so they precede any meta row or later record that shows it as chosen, and are never taken back. A
 state is installed only after its receipts (`paxos/receipt_copies.py`). Trimming, sinking and deleting items leave
 them alone: `upkeep/old_receipts.py` removes them by age.
 

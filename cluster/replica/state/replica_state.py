@@ -30,7 +30,7 @@ from .native import loops
 from .quarantine import Quarantine, is_node_failure
 from .receipts import Receipts
 from .request_ids import RequestIds
-from .rows import TimelineMark, decode_record, log_entry, log_key, mark_key
+from .rows import TimelineMeta, decode_record, log_entry, log_key, meta_key
 from .settings import ReplicaSettings
 from .timeline import NOT_NOTED, Timeline
 from .version_cache import VersionCache
@@ -111,9 +111,9 @@ FIRST_INCARNATION = 1
 MAX_ENTRY = (1 << 62) - 1  # of entries, rounds and boots: below the limits of the on-disk formats
 MAX_UNFLUSHED = 250  # timelines that an eviction passes over because their state is not durable
 
-_EMPTY = Timeline(b"", TimelineMark())
-_NO_MARK = TimelineMark().encode()
-_NEVER: Ballot = (1 << 63, NO_LIFE)  # above all that are proposed, and more than a mark can hold
+_EMPTY = Timeline(b"", TimelineMeta())
+_NO_META_ROW = TimelineMeta().encode()
+_NEVER: Ballot = (1 << 63, NO_LIFE)  # above all that are proposed, and more than a meta row can hold
 
 
 class ReplicaState:
@@ -173,7 +173,7 @@ class ReplicaState:
         self.skips_idle: Callable[[Timeline, int, list[bytes]], None] | None = None
         self.on_all_chosen: Callable[[list[Timeline], list[bytes], list[int]], list[int]] = lambda _t, _r, busy: busy
         self._timelines = Timelines()
-        self.unmarked: dict[bytes, Timeline] = {}
+        self.unsaved: dict[bytes, Timeline] = {}
         self._timers: list[tuple[float, int, list[Timeline]]] = []
         self._timer_number = 0
         self.messages: list[tuple[int, int, PeerMessage]] = []  # (after, peer, message)
@@ -185,7 +185,7 @@ class ReplicaState:
         self.ids = RequestIds(engine, settings)
         self.receipts = Receipts(engine, settings, wall_us, self.deletion_time_us)
         self.on_touched: Callable[[bytes], None] = lambda _timeline: None
-        self.on_marked: Callable[[], None] = lambda: None
+        self.on_meta_saved: Callable[[], None] = lambda: None
         self.quarantine = Quarantine() if quarantine is None else quarantine
         self.contains = quarantine is not None
         self.is_half_written = False
@@ -229,12 +229,12 @@ class ReplicaState:
         self.on_quarantine(added, found)
         for timeline in found:
             self._drop(timeline)
-        self.unmarked.pop(key, None)  # also if it failed while it was loaded
+        self.unsaved.pop(key, None)  # also if it failed while it was loaded
         self.contains, self.is_half_written = True, False
 
     def _drop(self, timeline: Timeline) -> None:
-        """Drop a timeline from memory without a mark. Flights may still hold it, and can do nothing with it."""
-        self.unmarked.pop(timeline.key, None)
+        """Drop a timeline from memory without a meta row. Flights may still hold it, and can do nothing with it."""
+        self.unsaved.pop(timeline.key, None)
         self.drop_held(timeline)
         self.ids.forget(timeline)
         if self._guests.pop(timeline.key, None) is None:
@@ -391,8 +391,8 @@ class ReplicaState:
 
     def forget_guest(self, timeline: Timeline) -> None:
         """Drop a timeline that is being copied from another group out of memory."""
-        if timeline.key in self.unmarked:
-            self.mark(timeline)
+        if timeline.key in self.unsaved:
+            self.save_meta(timeline)
         self.ids.forget(timeline)
         timeline.facts = None
         del self._guests[timeline.key]
@@ -426,16 +426,16 @@ class ReplicaState:
         return found
 
     def chosen_of(self, keys: Sequence[bytes]) -> list[int]:
-        """Return the last chosen entry of each timeline, by memory and marks, without loading any into memory.
+        """Return the last chosen entry of each timeline, by memory and meta rows, without loading any into memory.
 
-        Too low where a mark was lost in a crash and the timeline has not been loaded since; see `journal.py`.
+        Too low where a meta row was lost in a crash and the timeline has not been loaded since; see `journal.py`.
         """
         found: list[int] = loops.chosen_of(loops.find(self._timelines, list(keys)))
         if -1 in found:
             absent = [index for index, chosen in enumerate(found) if chosen < 0]
-            rows = self.engine.get_many([mark_key(keys[index]) for index in absent])
+            rows = self.engine.get_many([meta_key(keys[index]) for index in absent])
             for index, row in zip(absent, rows, strict=True):
-                found[index] = TimelineMark.decode(row).chosen if row else 0
+                found[index] = TimelineMeta.decode(row).chosen if row else 0
         return found
 
     def owned_timeline(self, key: bytes) -> Timeline:
@@ -452,7 +452,7 @@ class ReplicaState:
         """Load timelines into memory before a step works on them; skip those that `timeline` would not keep.
 
         Loaded one by one, each would make the engine commit what the step has written so far, and read. Every timeline
-        with any state has a mark: those without are new.
+        with any state has a meta row: those without are new.
         """
         owned, known = self.owned, self._timelines
         absent = [key for key in dict.fromkeys(keys) if key not in known and int.from_bytes(key[:4], "big") in owned]
@@ -460,20 +460,20 @@ class ReplicaState:
             absent = list(itertools.filterfalse(self.quarantine.covers, absent))
         if not absent:
             return
-        marks = self.engine.get_many(list(map(mark_key, absent)))
-        if None in marks:
-            others = [key for key, mark in zip(absent, marks, strict=True) if mark is None]
+        meta_rows = self.engine.get_many(list(map(meta_key, absent)))
+        if None in meta_rows:
+            others = [key for key, meta_row in zip(absent, meta_rows, strict=True) if meta_row is None]
             self._begin(list(compress(others, have_right_buckets(others, self.buckets))))
-            absent = [key for key, mark in zip(absent, marks, strict=True) if mark is not None]
+            absent = [key for key, meta_row in zip(absent, meta_rows, strict=True) if meta_row is not None]
         try:
-            loaded = self._read(absent, [mark for mark in marks if mark is not None])
+            loaded = self._read(absent, [meta_row for meta_row in meta_rows if meta_row is not None])
             self._keep(loaded)
             known.update(zip(absent, loaded, strict=True))
         except Exception as error:
             if not self.can_contain(error):
                 raise
             for key in absent:  # they are loaded again one by one, to find the timeline that fails
-                self.unmarked.pop(key, None)
+                self.unsaved.pop(key, None)
 
     def _begin(self, keys: list[bytes]) -> None:
         """Create timelines in memory for which this replica has no state."""
@@ -481,18 +481,18 @@ class ReplicaState:
         self._timelines.update(zip(keys, begun, strict=True))
         self.versions.changed += begun
 
-    def _read(self, keys: list[bytes], marks: list[bytes], *, is_kept: bool = True) -> list[Timeline]:
-        """Build timelines from their marks, and from the log records that are needed beside them: usually none.
+    def _read(self, keys: list[bytes], meta_rows: list[bytes], *, is_kept: bool = True) -> list[Timeline]:
+        """Build timelines from their meta rows, and from the log records that are needed beside them: usually none.
 
-        A mark may lag behind the log. It does not if the version cache is clean at its version, since then nothing was
-        accepted after it. Records are read by key: a scan costs ten times as much.
+        A meta row may lag behind the log. It does not if the version cache is clean at its version, since then nothing
+        was accepted after it. Records are read by key: a scan costs ten times as much.
         """
         digests = list(map(self.versions.digest, keys))
-        found: list[Timeline | None] = loops.from_marks(keys, digests, marks, _EMPTY)
+        found: list[Timeline | None] = loops.from_meta_rows(keys, digests, meta_rows, _EMPTY)
         clean = self.versions.clean_versions(digests)
         if all(found) and loops.chosen_of(found) == clean:
             return cast("list[Timeline]", found)
-        metas = [one or TimelineMark.decode(mark) for one, mark in zip(found, marks, strict=True)]
+        metas = [one or TimelineMeta.decode(meta_row) for one, meta_row in zip(found, meta_rows, strict=True)]
         lasts = [at for at, meta in enumerate(metas) if meta.ballot == NO_BALLOT and meta.log_low <= meta.chosen]
         doubts = [at for at, meta in enumerate(metas) if meta.chosen != clean[at]]
         last = self._records(keys, metas, lasts, 0)
@@ -511,9 +511,9 @@ class ReplicaState:
         return cast("list[Timeline]", found)
 
     def _records(
-        self, keys: list[bytes], metas: Sequence[Timeline | TimelineMark], indices: list[int], ahead: int
+        self, keys: list[bytes], metas: Sequence[Timeline | TimelineMeta], indices: list[int], ahead: int
     ) -> dict[int, tuple[int, bytes]]:
-        """Return, by index, entry and record `ahead` of the marks of some timelines, where there is one."""
+        """Return, by index, entry and record `ahead` of the meta rows of some timelines, where there is one."""
         if not indices:
             return {}
         rows = self.engine.get_many([log_key(keys[at], metas[at].chosen + ahead) for at in indices])
@@ -547,12 +547,12 @@ class ReplicaState:
         """Read a timeline from the engine. `is_kept`: it is about to be the one object for this timeline."""
         self.quarantine.require_free(key)
         try:
-            row = self.engine.get(mark_key(key))
-            (timeline,) = self._read([key], [_NO_MARK if row is None else row], is_kept=is_kept)
+            row = self.engine.get(meta_key(key))
+            (timeline,) = self._read([key], [_NO_META_ROW if row is None else row], is_kept=is_kept)
             if is_kept:
                 self._keep([timeline])
                 if row is None and (timeline.chosen or timeline.record is not None):
-                    self.unmarked[key] = timeline
+                    self.unsaved[key] = timeline
             return timeline
         except Exception as error:
             self.contain(key, error)
@@ -560,9 +560,9 @@ class ReplicaState:
             raise
 
     def _from_rows(
-        self, key: bytes, meta: TimelineMark, records: Iterable[tuple[int, bytes]], *, is_kept: bool
+        self, key: bytes, meta: TimelineMeta, records: Iterable[tuple[int, bytes]], *, is_kept: bool
     ) -> Timeline:
-        """Build a timeline from its mark and its numbered log records, from the marked entry on."""
+        """Build a timeline from its meta row and its numbered log records, from the row's chosen entry on."""
         timeline = Timeline(key, meta, self.versions.digest(key))
         for entry, encoded in records:
             record = decode_record(encoded)
@@ -574,12 +574,12 @@ class ReplicaState:
             else:
                 timeline.origin, timeline.ballot = record.origin, record.chosen_ballot
         if timeline.record is not None and self.versions.proves(timeline):
-            # The previous life had learnt that this entry is chosen, but the mark that recorded it was lost.
+            # The previous life had learnt that this entry is chosen, but the meta row that recorded it was lost.
             if any_keyed(timeline.record.request_ids):  # and maybe the receipt
                 self.receipts.write(key, timeline.chosen + 1, timeline.record)
             self._apply_loaded(timeline)
             if is_kept:
-                self.unmarked[key] = timeline
+                self.unsaved[key] = timeline
         if meta.promised_entry == timeline.chosen + 1:
             timeline.promised = meta.promised
         return timeline
@@ -608,9 +608,9 @@ class ReplicaState:
         if surplus <= 0:
             return
         leaving = list(itertools.islice(self._evictable(), surplus))
-        self._mark_many([timeline for timeline in leaving if timeline.key in self.unmarked])
+        self._save_many([timeline for timeline in leaving if timeline.key in self.unsaved])
         for timeline in leaving:
-            if timeline.key in self._timelines:  # else its mark has failed
+            if timeline.key in self._timelines:  # else its meta row has failed
                 self.evict(timeline)
 
     def _evictable(self) -> Iterator[Timeline]:
@@ -630,8 +630,8 @@ class ReplicaState:
 
     def evict(self, timeline: Timeline) -> None:
         """Drop a timeline from memory. Nothing may be in progress on it."""
-        if timeline.key in self.unmarked:
-            self.mark(timeline)
+        if timeline.key in self.unsaved:
+            self.save_meta(timeline)
         self.drop_held(timeline)
         self.ids.forget(timeline)
         timeline.facts = None  # shows holders of this object that it is outdated
@@ -639,37 +639,37 @@ class ReplicaState:
 
     # ---- durable records that need no fsync of their own
 
-    def mark(self, timeline: Timeline) -> None:
+    def save_meta(self, timeline: Timeline) -> None:
         """Write how far a timeline is chosen. May be lost in a crash: the log proves all but the last entry."""
-        self.engine.put(mark_key(timeline.key), timeline.meta().encode())
-        self.unmarked.pop(timeline.key, None)
+        self.engine.put(meta_key(timeline.key), timeline.meta().encode())
+        self.unsaved.pop(timeline.key, None)
 
-    def mark_all(self) -> None:
-        """Write the marks of all timelines that have changed since their last one."""
-        self._mark_many(sorted(self.unmarked.values(), key=attrgetter("key")))  # RocksDB inserts ascending keys faster
-        self.on_marked()
+    def save_all_meta(self) -> None:
+        """Write the meta rows of all timelines that have changed since their last one."""
+        self._save_many(sorted(self.unsaved.values(), key=attrgetter("key")))  # RocksDB inserts ascending keys faster
+        self.on_meta_saved()
 
-    def _mark_many(self, timelines: list[Timeline]) -> None:
-        """Do the same as `mark` for timelines that are all unmarked."""
+    def _save_many(self, timelines: list[Timeline]) -> None:
+        """Do the same as `save_meta` for timelines that are all unsaved."""
         try:
-            self.engine.put_all(*loops.marks(timelines))
+            self.engine.put_all(*loops.meta_rows(timelines))
         except Exception as error:
             if not self.can_contain(error):
                 raise
-            self._mark_each(timelines)
+            self._save_each(timelines)
             return
-        if len(timelines) == len(self.unmarked):
-            self.unmarked.clear()
+        if len(timelines) == len(self.unsaved):
+            self.unsaved.clear()
             return
         for timeline in timelines:
-            del self.unmarked[timeline.key]
+            del self.unsaved[timeline.key]
 
-    def _mark_each(self, timelines: list[Timeline]) -> None:
-        """Mark one timeline after the other, to find the timeline that fails."""
+    def _save_each(self, timelines: list[Timeline]) -> None:
+        """Save one meta row after the other, to find the timeline that fails."""
         for timeline in timelines:
             try:
-                if timeline.key in self.unmarked:
-                    self.mark(timeline)
+                if timeline.key in self.unsaved:
+                    self.save_meta(timeline)
             except Exception as error:
                 self.contain(timeline.key, error)
 

@@ -4,7 +4,7 @@
 |---|---|---|
 | `L timeline entry` | `Record` | the entry that was accepted last at this position of the log: no values, only keys |
 | `R timeline item-key version` | written, kind, value | one version of an item; `version` is the entry that wrote it |
-| `M timeline` | `TimelineMark` | promise, and how far the log was known to be chosen when this was written |
+| `M timeline` | `TimelineMeta` | promise, and how far the log was known to be chosen when this was written |
 | `C timeline entry` | b"" | a task (evict, purge) is due once that entry is chosen |
 | `Q bucket table` | three times | bounds that spare the sink from scanning younger rows, see `sink_bounds.py` |
 | `B bucket` | horizons, first windows | summary of the bucket's links, see `bucket_summaries.py` |
@@ -37,7 +37,7 @@ _U64 = struct.Struct(">Q")
 _META = struct.Struct("<11q")
 _MORE = struct.Struct("<cqqq")  # follows unless its numbers are all 0, as in folders of formats 2 and 3
 _MORE_TAG = b"\xc1"  # begins nothing in MessagePack, so no erasures
-_SHORT = struct.Struct("<q")  # begins the mark of a timeline without a log: `chosen`, negated
+_SHORT = struct.Struct("<q")  # begins the meta row of a timeline without a log: `chosen`, negated
 _ROW_HEAD = struct.Struct("<qB")
 ROW_HEAD_BYTES = _ROW_HEAD.size
 VERSION_BYTES = 8
@@ -74,17 +74,17 @@ class Record(msgspec.Struct, array_like=True, gc=False):
         return (0, self.origin) if self.ballot == OFFERED else self.ballot
 
 
-class TimelineMark(msgspec.Struct):
+class TimelineMeta(msgspec.Struct):
     """Facts of one timeline that its log records do not hold.
 
     `floor`: entries up to this one can't be sent as log entries any more, because rows they refer to were evicted,
     superseded or replaced by a state transfer. `log_low`: the oldest record still there. `wiped`: items of a version
     up to this one are deleted; `erasures`: so are these spans. `promised`: valid for entry `promised_entry` only.
-    `log_mark`, `log_bytes`: where the younger part of the log tail begins, and its bytes; see `Maintenance.trim`.
+    `log_split`, `log_bytes`: where the younger part of the log tail begins, and its bytes; see `Maintenance.trim`.
 
     `checked`, `forgotten`: see `upkeep/old_entries.py`. `written`: no write is later whose record is gone, or has
     too early a time (microseconds, 0 if unknown).
-    A mark of a timeline without records is stored in a short form, with `origin`.
+    A meta row of a timeline without records is stored in a short form, with `origin`.
 
     `ballot`, `origin`: of entry `chosen`. `stamp`: no request id in the log up to there has a greater one. These three
     spare reading the log. They are stored in the place of the promise, with a negative entry that no earlier release
@@ -97,7 +97,7 @@ class TimelineMark(msgspec.Struct):
     wiped: int = 0
     promised_entry: int = 0
     promised: Ballot = NO_BALLOT
-    log_mark: int = 1
+    log_split: int = 1
     log_bytes: int = 0
     erasures: Erasures = ()
     checked: int = 0
@@ -115,22 +115,22 @@ class TimelineMark(msgspec.Struct):
         entry, (number, life) = self.promised_entry, self.promised
         if not entry and self.log_low <= self.chosen and self.ballot[1] == self.origin and _fits(self.ballot):
             entry, (number, life) = -1 - self.stamp, self.ballot
-        log = self.log_mark, self.log_bytes
+        log = self.log_split, self.log_bytes
         row = _META.pack(self.chosen, self.floor, self.log_low, self.wiped, entry, number, *life, *log)
         if self.checked or self.forgotten or self.written:
             row += _MORE.pack(_MORE_TAG, self.checked, self.forgotten, self.written)
         return row + encode_erasures(self.erasures) if self.erasures else row
 
     @classmethod
-    def decode(cls, row: bytes) -> TimelineMark:
+    def decode(cls, row: bytes) -> TimelineMeta:
         if row[_SHORT.size - 1] & 0x80:
             chosen = -_SHORT.unpack_from(row)[0]
             wiped, checked, forgotten, written, origin, promised, erasures = _short_decoder.decode(row[_SHORT.size :])
             entry = 0 if promised is None else chosen + 1
             rest = erasures, checked, forgotten, written, origin
             return cls(chosen, chosen, chosen + 1, wiped, entry, promised or NO_BALLOT, chosen + 1, 0, *rest)
-        chosen, floor, log_low, wiped, entry, number, replica, incarnation, boot, mark, size = _META.unpack_from(row)
-        meta = cls(chosen, floor, log_low, wiped, entry, (number, (replica, incarnation, boot)), mark, size)
+        chosen, floor, log_low, wiped, entry, number, replica, incarnation, boot, split, size = _META.unpack_from(row)
+        meta = cls(chosen, floor, log_low, wiped, entry, (number, (replica, incarnation, boot)), split, size)
         if entry < 0:
             meta.ballot, meta.origin, meta.stamp = meta.promised, meta.promised[1], -1 - entry
             meta.promised_entry, meta.promised = 0, NO_BALLOT
@@ -157,19 +157,19 @@ VOTE = b"\xc3"
 
 
 def _fits(ballot: Ballot) -> bool:
-    """Return whether a ballot is one that a life can have used, and that a mark can hold."""
+    """Return whether a ballot is one that a life can have used, and that a meta row can hold."""
     return min(ballot[0], *ballot[1]) >= 0 and max(ballot[0], *ballot[1]) < 1 << 63
 
 
-def is_plain_mark(row: bytes) -> bool:
-    """Return whether a mark has the ballot of its last entry, and neither a promise nor deleted spans."""
+def is_plain_meta(row: bytes) -> bool:
+    """Return whether a meta row has the ballot of its last entry, and neither a promise nor deleted spans."""
     if len(row) != _META.size and not (len(row) == _META.size + _MORE.size and row.startswith(_MORE_TAG, _META.size)):
         return False
     chosen, _, _, _, entry, *_ = _META.unpack_from(row)
     return bool(chosen > 0 > entry)
 
 
-def mark_key(timeline: bytes) -> bytes:
+def meta_key(timeline: bytes) -> bytes:
     return b"M" + timeline
 
 
@@ -256,7 +256,7 @@ def record_head(ballot: Ballot, written: int, is_offer: bool = False) -> bytes:
 
 
 def last_write(known: int, record: Record, now_us: int) -> int:
-    """Return `TimelineMark.written` once a record is gone.
+    """Return `TimelineMeta.written` once a record is gone.
 
     Deleting spans or all items counts only if nothing else is known.
     """

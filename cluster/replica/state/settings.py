@@ -28,8 +28,8 @@ class ReplicaSettings:
       fsync, and extended while peers are slow.
     * `backoff_s`: first bound of the random back-off after losing to a competing proposer; doubles up to
       `backoff_max_s`.
-    * `mark_delay_s`: how far timelines are chosen is written after this time, one row for all entries meanwhile.
-    * `many_unmarked`, `most_unmarked`: between these numbers of timelines, marks wait up to four times as long. Fewer
+    * `meta_delay_s`: how far timelines are chosen is written after this time, one row for all entries meanwhile.
+    * `many_unsaved`, `most_unsaved`: between these numbers of timelines, meta rows wait up to four times as long. Fewer
       cost little, and more would take a long step.
     * `flight_entries`: minimum number of entries of one step that are sent as one message.
     * `link_cache_bytes`: memory for parsed cold links (`link_index.py`).
@@ -54,9 +54,9 @@ class ReplicaSettings:
     backoff_s: float = defaults.STORAGE_PREPARE_BACKOFF_MS / 1000
     backoff_max_s: float = 0.5
     chosen_delay_s: float = 0.003
-    mark_delay_s: float = 0.5
-    many_unmarked: int = 500
-    most_unmarked: int = 10_000
+    meta_delay_s: float = 0.5
+    many_unsaved: int = 500
+    most_unsaved: int = 10_000
     fetch_timeout_s: float = 1.0
     entry_items: int = 10_000
     entry_bytes: int = 8 << 20

@@ -18,7 +18,7 @@ from ...messages import ERASE, NO_BALLOT, NO_LIFE, WIPE, Accept, Ballot, Life, P
 from ...timelines.erasures import Erasure, Erasures, is_erased, last_version, span_of, with_erasure
 from ...timelines.fences import NO_GUARD
 from ...timelines.request_stamps import stamp_of
-from .rows import Record, TimelineMark
+from .rows import Record, TimelineMeta
 
 NOT_NOTED = -2  # of a timeline that was just loaded into memory
 NO_VOTES: Mapping[int, Any] = MappingProxyType({})  # shared: most proposals get all their votes through a flight
@@ -237,7 +237,7 @@ class Timeline:
         "linked_at",
         "log_bytes",
         "log_low",
-        "log_mark",
+        "log_split",
         "mending",
         "newest",
         "noted",
@@ -253,14 +253,14 @@ class Timeline:
         "written",
     )
 
-    def __init__(self, key: bytes, meta: TimelineMark, digest: bytes = b"") -> None:
+    def __init__(self, key: bytes, meta: TimelineMeta, digest: bytes = b"") -> None:
         self.key = key
         self.digest = digest
         self.noted = NOT_NOTED
         self.chosen = meta.chosen
         self.floor = meta.floor
         self.log_low = meta.log_low
-        self.log_mark = meta.log_mark
+        self.log_split = meta.log_split
         self.log_bytes = meta.log_bytes
         self.open_bytes = 0  # size of entry chosen+1: record and values
         self.wiped = meta.wiped
@@ -340,16 +340,16 @@ class Timeline:
         """Return the write and settle requests that have no answer yet."""
         return [*self.waiting.values(), *self.settles]
 
-    def meta(self) -> TimelineMark:
+    def meta(self) -> TimelineMeta:
         entry = self.chosen + 1 if self.promised != NO_BALLOT else 0
-        return TimelineMark(
+        return TimelineMeta(
             self.chosen,
             self.floor,
             self.log_low,
             self.wiped,
             entry,
             self.promised,
-            self.log_mark,
+            self.log_split,
             self.log_bytes,
             self.erasures,
             self.checked,

@@ -136,7 +136,7 @@ class TrimQueue:
 
     def take(self) -> DueTimelines | None:
         """Return the next timelines that are due, None if there are none. They are returned again until `done`."""
-        due = self._take_rows() or self._take_marks()
+        due = self._take_rows() or self._take_meta_rows()
         if due is None:
             self._hurried_to = b""
         return due
@@ -161,7 +161,7 @@ class TrimQueue:
             self._end_generation()
         return DueTimelines(list(timelines), rows) if rows else None
 
-    def _take_marks(self) -> DueTimelines | None:
+    def _take_meta_rows(self) -> DueTimelines | None:
         if not self._swept:
             return None
         names = [name for name, _ in islice(self._core.engine.scan(self._swept, b"N"), _AT_ONCE)]

@@ -18,10 +18,10 @@ from ...messages import NO_BALLOT, EngineRows
 from ...placement.bucket_set import BucketSet
 from ..state.engine import Engine
 from ..state.receipts import POPPED, RECEIPT
-from ..state.rows import VERSION_BYTES, TimelineMark, prefix_end
+from ..state.rows import VERSION_BYTES, TimelineMeta, prefix_end
 
-MARKS_PER_SLICE = 250
-WHOLE_PER_ANSWER = 40  # marks scanned for one answer of `whole_timelines`
+META_ROWS_PER_SLICE = 250
+WHOLE_PER_ANSWER = 40  # meta rows scanned for one answer of `whole_timelines`
 ROWS_PER_ANSWER = 200  # of each kind
 ROWS_OF_ONE = 16 << 10  # most bytes of a timeline that is copied row by row, so that an answer fits in a frame
 OTHER_ROWS = 16  # rows of other buckets that are passed before seeking instead; a seek costs as much
@@ -58,29 +58,31 @@ def walk(engine: Engine, kind: bytes, buckets: Sequence[int], cursor: bytes) -> 
             return
 
 
-def marks_from(
-    engine: Engine, buckets: Sequence[int], cursor: bytes, most: int = MARKS_PER_SLICE
+def meta_rows_from(
+    engine: Engine, buckets: Sequence[int], cursor: bytes, most: int = META_ROWS_PER_SLICE
 ) -> tuple[dict[bytes, bytes], bytes]:
-    """Return a slice of the marks in buckets by timeline, maybe none, and the next cursor: b"" at the end."""
+    """Return a slice of the meta rows in buckets by timeline, maybe none, and the next cursor: b"" at the end."""
     rows = list(islice(walk(engine, b"M", buckets, cursor), most + 1))
     following = rows.pop()[1][1:] if len(rows) > most else b""
     return {name[1:]: row for is_wanted, name, row in rows if is_wanted}, following
 
 
-def all_marks(engine: Engine, buckets: Sequence[int], most: int = MARKS_PER_SLICE) -> Iterator[dict[bytes, bytes]]:
-    """Yield all slices of `marks_from`. No scan stays open between two."""
+def all_meta_rows(
+    engine: Engine, buckets: Sequence[int], most: int = META_ROWS_PER_SLICE
+) -> Iterator[dict[bytes, bytes]]:
+    """Yield all slices of `meta_rows_from`. No scan stays open between two."""
     cursor = b""
     while True:
-        marks, cursor = marks_from(engine, buckets, cursor, most)
-        yield marks
+        meta_rows, cursor = meta_rows_from(engine, buckets, cursor, most)
+        yield meta_rows
         if not cursor:
             return
 
 
 def whole_timelines(engine: Engine, buckets: Sequence[int], cursor: bytes, *, has_receipts: bool) -> EngineRows:
-    """Return all rows of some timelines, up to their marks. Large and system ones, and wiped ones, are left out."""
-    marks, following = marks_from(engine, buckets, cursor, WHOLE_PER_ANSWER)
-    metas = {key: TimelineMark.decode(row) for key, row in marks.items()}
+    """Return all rows of some timelines, up to their meta rows. Large and system ones, and wiped ones, are left out."""
+    meta_rows, following = meta_rows_from(engine, buckets, cursor, WHOLE_PER_ANSWER)
+    metas = {key: TimelineMeta.decode(row) for key, row in meta_rows.items()}
     whole = {
         key: meta.chosen
         for key, meta in metas.items()

@@ -66,9 +66,9 @@ from ..paxos.proposer import Proposer
 from ..state.core import Core
 from ..state.held_tails import OTHER_GROUP
 from ..state.native import fast_bucket_set
-from ..state.rows import LEARNING_KEY, TimelineMark, log_key
+from ..state.rows import LEARNING_KEY, TimelineMeta, log_key
 from ..state.timeline import Timeline
-from .bucket_rows import all_marks, marks_from, prefixes_of, whole_timelines
+from .bucket_rows import all_meta_rows, meta_rows_from, prefixes_of, whole_timelines
 from .maintenance import Maintenance
 from .moved_cleanup import MovedCleanup
 
@@ -103,7 +103,7 @@ class Placement(msgspec.Struct, array_like=True, frozen=True):
 class _Listed(NamedTuple):
     """A slice of the timelines of some buckets.
 
-    `chosen`: according to their marks. `beyond`: indices of those that have log records after the mark.
+    `chosen`: according to their meta rows. `beyond`: indices of those that have log records after the meta row.
     """
 
     keys: list[bytes]
@@ -181,7 +181,7 @@ class Handover:
             return
         served = fast_bucket_set(core.owned - leaving)
         core.versions.serve(served)
-        for keys in all_marks(core.engine, list(leaving), LEAVING_PER_SLICE):
+        for keys in all_meta_rows(core.engine, list(leaving), LEAVING_PER_SLICE):
             core.versions.forget(keys)
             for timeline in filter(None, map(core.peek, keys)):
                 if not timeline.busy and timeline.dirty <= core.durable:
@@ -280,7 +280,7 @@ class Handover:
         ]
         # `leave` has already removed these buckets from the version cache, unless another state was applied since.
         if self._left is None or self._left[0] is not core.versions.served or not buckets <= self._left[1]:
-            for keys in all_marks(core.engine, list(buckets)):
+            for keys in all_meta_rows(core.engine, list(buckets)):
                 core.versions.forget(keys)
         self._left = None
         self._own(core.owned - buckets)
@@ -306,8 +306,8 @@ class Handover:
         if not {*placement.lost, *placement.missing}.isdisjoint(buckets) or (absent and not message.sealed):
             raise Unavailable(f"replica {core.replica} does not have all of these buckets", retry_after_s=0.5)
         served = [bucket for bucket in buckets if bucket not in absent] if absent else buckets
-        keys, marked, beyond, following = self._listed(message, served)
-        chosen = list(marked)
+        keys, saved, beyond, following = self._listed(message, served)
+        chosen = list(saved)
         opens: list[OpenValue] = []
         for index in beyond:
             core.set_subject(keys[index])
@@ -323,7 +323,7 @@ class Handover:
         return answer, self.placement_batch if message.sealed else 0
 
     def _require_whole(self, buckets: list[int]) -> None:
-        """Raise Unavailable while these buckets are being deleted: marks may remain whose rows are gone."""
+        """Raise Unavailable while these buckets are being deleted: meta rows may remain whose rows are gone."""
         if self._cleanup.has_any_of(buckets):
             raise Unavailable(f"replica {self._core.replica} deletes what is left of these buckets", retry_after_s=0.5)
 
@@ -332,12 +332,16 @@ class Handover:
         core, name = self._core, (message.buckets, message.cursor)
         if message.sealed and name in self._final:
             return self._final[name]
-        core.mark_all()
-        marks, following = marks_from(core.engine, buckets, message.cursor)
-        listed = _Listed(list(marks), [TimelineMark.decode(row).chosen for row in marks.values()], [], following)
+        core.save_all_meta()
+        meta_rows, following = meta_rows_from(core.engine, buckets, message.cursor)
+        listed = _Listed(
+            list(meta_rows), [TimelineMeta.decode(row).chosen for row in meta_rows.values()], [], following
+        )
         if message.sealed:
-            # After its mark a timeline may have an open entry or, after a crash, some more that are chosen.
-            records = core.engine.get_many([log_key(key, at + 1) for key, at in zip(marks, listed.chosen, strict=True)])
+            # After its meta row a timeline may have an open entry or, after a crash, some more that are chosen.
+            records = core.engine.get_many(
+                [log_key(key, at + 1) for key, at in zip(meta_rows, listed.chosen, strict=True)]
+            )
             listed.beyond.extend(index for index, record in enumerate(records) if record is not None)
             if not core.coming and len(self._final) < LISTS_KEPT:  # buckets that are being copied back still change
                 self._final[name] = listed
@@ -347,7 +351,7 @@ class Handover:
         """Return the engine rows of many timelines: much cheaper than entries, for a group that has nothing yet."""
         buckets: list[int] = np.frombuffer(message.buckets, dtype="<u4").tolist()
         self._require_whole(buckets)
-        self._core.mark_all()
+        self._core.save_all_meta()
         has_receipts = self._core.receipts.may_have_any
         return whole_timelines(self._core.engine, buckets, message.cursor, has_receipts=has_receipts), 0
 
@@ -400,7 +404,7 @@ class Handover:
 
     def holds_none_of(self, buckets: Iterable[int]) -> bool:
         """Return whether this replica has no timeline in these buckets, which it is about to copy."""
-        return not any(all_marks(self._core.engine, sorted(buckets)))
+        return not any(all_meta_rows(self._core.engine, sorted(buckets)))
 
     def _takes(self, key: bytes) -> bool:
         """Return whether a copy of a timeline may be stored: it may be a late response from an earlier rebalancing."""
@@ -446,7 +450,7 @@ class Handover:
         core = self._core
         rows = zip(timelines, core.chosen_of(timelines), chosen, strict=True)
         seem_behind = [(key, at) for key, has, at in rows if has < at and self._takes(key)]
-        found = [(core.timeline(key), at) for key, at in seem_behind]  # marks may lag after a crash
+        found = [(core.timeline(key), at) for key, at in seem_behind]  # meta rows may lag after a crash
         return [self._request(timeline, source) for timeline, at in found if timeline.chosen < at]
 
     def _request(self, timeline: Timeline, source: str) -> Fetch:
@@ -503,16 +507,16 @@ class Handover:
         `kept`: timelines whose open entry has just been copied.
         """
         core = self._core
-        for part in all_marks(core.engine, sorted(buckets)):
-            marks = {key: TimelineMark.decode(row) for key, row in part.items() if key not in kept}
-            records = core.engine.get_many([log_key(key, mark.chosen + 1) for key, mark in marks.items()])
-            for (key, mark), record in zip(marks.items(), records, strict=True):
-                if record is not None or mark.promised != NO_BALLOT:
+        for part in all_meta_rows(core.engine, sorted(buckets)):
+            meta_rows = {key: TimelineMeta.decode(row) for key, row in part.items() if key not in kept}
+            records = core.engine.get_many([log_key(key, meta_row.chosen + 1) for key, meta_row in meta_rows.items()])
+            for (key, meta_row), record in zip(meta_rows.items(), records, strict=True):
+                if record is not None or meta_row.promised != NO_BALLOT:
                     timeline = core.timeline(key)
                     if timeline.accepted != NO_BALLOT:
                         self._acceptor.forget(timeline)
                     timeline.promised = NO_BALLOT
-                    core.mark(timeline)
+                    core.save_meta(timeline)
 
     def finish(self, version: int, buckets: Set[int], opens: Set[bytes]) -> int:
         """Record that buckets were copied after their seal. Return the engine batch that makes it durable.

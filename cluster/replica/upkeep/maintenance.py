@@ -210,9 +210,9 @@ class Maintenance:
                 yield False
             return
         if is_system(key):
-            # The engine's log preserves order: if an eviction survives a crash, so does the mark that the link is
-            # chosen.
-            self.core.mark(timeline)
+            # The engine's log preserves order: if an eviction survives a crash, so does the meta row saying that the
+            # link is chosen.
+            self.core.save_meta(timeline)
             bucket = bucket_of(key)
             yield from self._evict_bucket(bucket, entry, now)
             yield from self._check_wipes(bucket)
@@ -280,7 +280,7 @@ class Maintenance:
         if not names:
             return
         timeline.floor = max(timeline.floor, *map(version_of, names))
-        self.core.mark(timeline)  # first: a floor that is too high does no harm
+        self.core.save_meta(timeline)  # first: a floor that is too high does no harm
         self.core.trim_queue.note(timeline.key)
         self.core.is_half_written = True  # an older row of an item must not outlast a newer one
         for name in names:
@@ -380,7 +380,7 @@ class Maintenance:
         """Keep the log tail bounded, by number and by bytes: called after each chosen entry when the tail is long.
 
         By number: when there are twice `log_keep_entries` entries, the tail is cut to `log_keep_entries`. By bytes: the
-        tail has an older and a younger part. When the younger one, which begins at `log_mark`, has `log_keep_bytes` of
+        tail has an older and a younger part. When the younger one, which begins at `log_split`, has `log_keep_bytes` of
         keys and values, the older one is emptied and a new part begins. So at least `log_keep_bytes` stay, and at most
         about twice as much, at the cost of two numbers per timeline. Emptied entries keep their request ids until they
         are removed by number.
@@ -396,20 +396,20 @@ class Maintenance:
         if is_parts_table(split_timeline(timeline.key)[1]):
             timeline.log_bytes = 0
         if timeline.log_bytes >= settings.log_keep_bytes:
-            if self._empty(timeline, timeline.log_mark, keep_ids=True) == timeline.log_mark:
-                timeline.log_mark, timeline.log_bytes = timeline.chosen + 1, 0
-            self.core.mark(timeline)
+            if self._empty(timeline, timeline.log_split, keep_ids=True) == timeline.log_split:
+                timeline.log_split, timeline.log_bytes = timeline.chosen + 1, 0
+            self.core.save_meta(timeline)
             self.core.is_half_written = False
         if timeline.chosen - timeline.log_low >= 2 * settings.log_keep_entries:
             first_kept = timeline.chosen - settings.log_keep_entries + 1
             timeline.log_low = self._empty(timeline, first_kept, keep_ids=False)
-            self.core.mark(timeline)
+            self.core.save_meta(timeline)
             self.core.is_half_written = False
 
     def _empty(self, timeline: Timeline, first_kept: int, *, keep_ids: bool) -> int:
         """Reduce the entries before `first_kept` to their ids, or delete them; delete the rows superseded by then.
 
-        Return the first entry that was left as it is. The caller marks the timeline in the same write.
+        Return the first entry that was left as it is. The caller saves the meta row in the same write.
         """
         engine, key = self.core.engine, timeline.key
         # All reads come first: each one would commit what is pending, and a crash between two commits would leave a log

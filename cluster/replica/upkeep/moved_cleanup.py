@@ -1,7 +1,7 @@
 """Deletes the rows of buckets that have moved to other groups, after a rebalancing (*pure*).
 
-A later rebalancing may bring the buckets back. So nothing of them may stay, on disk or in memory: a mark would keep the
-replica from copying its timeline, and a record in memory would be mistaken for one on disk.
+A later rebalancing may bring the buckets back. So nothing of them may stay, on disk or in memory: a meta row would keep
+the replica from copying its timeline, and a record in memory would be mistaken for one on disk.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from .bucket_rows import prefixes_of, walk
 
 REMAINS_KEY = b"Nremains"
 ROWS_PER_SLICE = 200  # about a millisecond of work, which hot reads wait for
-# Marks come last: they show that there is more to delete.
+# Meta rows come last: they show that there is more to delete.
 KINDS = (b"L", b"R", b"C", b"Q", b"B", b"V", b"W", b"X", b"I", b"K", b"P", b"M")
 
 

@@ -11,8 +11,8 @@ Each timeline that has changed is *visited* when the change is old (`trim_queue.
 4. settles an old entry that is still open.
 
 So an entry stays available to watchers as long as all its items, and those of later entries, exist. A timeline without
-rows keeps only its mark. Clocks decide only when all this happens: each step is safe at any time, and writes the mark
-together with its deletions.
+rows keeps only its meta row. Clocks decide only when all this happens: each step is safe at any time, and writes the
+meta row together with its deletions.
 
 A timeline is read anew in each slice, and is not kept in memory for a visit.
 """
@@ -40,7 +40,7 @@ from ..state.rows import (
     last_write,
     log_entry,
     log_key,
-    mark_key,
+    meta_key,
     prefix_end,
     row_head_of,
     rows_prefix,
@@ -127,7 +127,7 @@ class OldEntries:
         """Visit a timeline as long as that is possible. Return False if it needs another visit."""
         core = self._core
         if bucket_of(key) not in core.owned:  # but it may be later, as long as its rows are here
-            return bucket_of(key) not in core.coming and core.engine.get(mark_key(key)) is None
+            return bucket_of(key) not in core.coming and core.engine.get(meta_key(key)) is None
         self._queue.visiting = key
         steps = self._visit(key)
         while self._queue.visiting == key and bucket_of(key) in core.owned and not core.quarantine.covers(key):
@@ -206,10 +206,10 @@ class OldEntries:
             yield part
 
     def _write(self, timeline: Timeline, doomed: list[bytes]) -> None:
-        """Mark a timeline and delete rows, in one write."""
+        """Save a timeline's meta row and delete rows, in one write."""
         core = self._core
         core.is_half_written = True
-        core.mark(timeline)
+        core.save_meta(timeline)
         for name in doomed:
             core.engine.delete(name)
         core.is_half_written = False
@@ -246,10 +246,10 @@ class OldEntries:
                 break
             timeline.checked = max(timeline.checked, last)
             if gone <= timeline.floor and core.holds(key):
-                core.unmarked[key] = timeline  # marked later, in bulk; after a crash the entries are checked again
+                core.unsaved[key] = timeline  # saved later, in bulk; after a crash the entries are checked again
             else:
                 timeline.floor = max(timeline.floor, gone)
-                core.mark(timeline)
+                core.save_meta(timeline)
             if timeline.checked < end:
                 yield
                 timeline = core.read_only(key)
@@ -320,7 +320,7 @@ class OldEntries:
             timeline.wiped = max(timeline.wiped, last - 1)
             timeline.written = max(timeline.written, written)
             timeline.erasures = tuple(one for one in timeline.erasures if one.version > timeline.wiped)
-            core.mark(timeline)
+            core.save_meta(timeline)
             core.wipes.note(key, timeline.wiped, timeline.erasures, links)
         for rows in self._rows(key):
             doomed = [name for name, row in rows if version_of(name) <= last and row_head_of(row)[1] == DELETE]
@@ -362,7 +362,7 @@ class OldEntries:
     # ---- log records
 
     def _old_records(self, timeline: Timeline) -> Generator[None, None, _Old]:
-        """Return up to which entry the records can be deleted, and what the mark must keep of them."""
+        """Return up to which entry the records can be deleted, and what the meta row must keep of them."""
         key, end = timeline.key, min(timeline.floor, timeline.checked)
         old = _Old(timeline.log_low - 1, 0, timeline.written)
         while records := self._records(key, old.last + 1, end):
@@ -385,7 +385,7 @@ class OldEntries:
         timeline.written = max(timeline.written, old.written)
         if timeline.log_low > timeline.chosen:
             timeline.log_bytes = 0
-        timeline.log_mark = max(timeline.log_mark, timeline.log_low)
+        timeline.log_split = max(timeline.log_split, timeline.log_low)
         self._core.ids.forget(timeline)
         self._write(timeline, doomed)
         self._core.counters.add("old_entries_deleted", len(doomed))

@@ -109,13 +109,13 @@ class Restores:
         self._catch_up = catch_up
         self._pieces: dict[bytes, _Pieces] = {}  # timelines that are received in pieces
         row = core.engine.get(RESTORE_KEY)
-        self.mark = _marks.decode(row) if row is not None else RestoreMarker()
-        self._mark_dirty = 0  # engine batch that holds the marker
+        self.marker = _markers.decode(row) if row is not None else RestoreMarker()
+        self._marker_batch = 0  # engine batch that holds the marker
 
     # ---- start
 
     def is_empty(self) -> bool:
-        """Return whether there is no trace of timelines but the store's own, on disk (each has a mark) or in memory."""
+        """Return whether no timeline but the store's own is in memory or has a meta row."""
         on_disk = (name[1:] for name, _ in self._core.engine.scan(b"M", b"N"))
         return all(map(_is_own, on_disk)) and all(map(_is_own, self._core.occupied()))
 
@@ -126,17 +126,17 @@ class Restores:
         may have lost its data since, and have copied from its peers what they had by then; its content is compared
         state by state. Raises InvalidRequest for a replica that holds anything else.
         """
-        if first or self.mark.restore != restore:
+        if first or self.marker.restore != restore:
             lost = not first and self._core.life[1] > 1
             if not (lost or self.is_empty()):
                 raise InvalidRequest(
                     f"storage replica {self._core.replica} is not empty: restore the backup to a cluster that has "
                     "never held any data"
                 )
-            self.mark = RestoreMarker(restore, epoch)
-            self._core.engine.put(RESTORE_KEY, _encoder.encode(self.mark))
-            self._mark_dirty = self._core.engine.sequence
-        return self._mark_dirty
+            self.marker = RestoreMarker(restore, epoch)
+            self._core.engine.put(RESTORE_KEY, _encoder.encode(self.marker))
+            self._marker_batch = self._core.engine.sequence
+        return self._marker_batch
 
     # ---- states
 
@@ -145,7 +145,7 @@ class Restores:
 
         Raises InvalidRequest where this replica has something else, Unavailable when pieces are missing.
         """
-        if message.restore != self.mark.restore:
+        if message.restore != self.marker.restore:
             raise Unavailable(f"storage replica {self._core.replica} has not joined restore {message.restore} yet")
         after = 0
         for state in message.states:
@@ -195,7 +195,7 @@ class Restores:
         for name, row in state.rows:
             self._core.engine.put(rows_prefix(timeline.key) + name, row)
         state.rows, state.is_in_place = [], True
-        self._core.mark(timeline)  # this replica is no longer empty
+        self._core.save_meta(timeline)  # this replica is no longer empty
         self._core.touch(timeline)
 
     def _compare(self, timeline: Timeline, known: _Pieces, rows: list[_Row], *, is_last: bool) -> None:
@@ -215,7 +215,7 @@ class Restores:
     def slices(self, message: AskRestored, owned: Set[int]) -> Slices[tuple[RestoredBuckets, int]]:
         """Return what this replica's buckets hold, from one on, and the engine batch that must be durable first."""
         core = self._core
-        core.mark_all()
+        core.save_all_meta()
         answer = RestoredBuckets([], b"", b"", b"", -1)
         timelines: list[int] = []
         rows: list[int] = []
@@ -302,4 +302,4 @@ def _name(key: bytes) -> str:
 
 
 _encoder = msgspec.msgpack.Encoder()
-_marks = msgspec.msgpack.Decoder(RestoreMarker)
+_markers = msgspec.msgpack.Decoder(RestoreMarker)

@@ -167,7 +167,7 @@ class RocksEngine:
             raise kind(f"can't open the database in {folder}: {error}") from None
         try:
             require_flushed(folder, self._db.latest_sequence_number(), flushed)
-            with _as_transient(f"can't open the flush mark in {folder}"):
+            with _as_transient(f"can't open the flush watermark in {folder}"):
                 self._watermark = FlushWatermark(folder)
         except Exception:
             self._db.close()

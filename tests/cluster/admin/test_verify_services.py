@@ -21,7 +21,7 @@ from timetier.cluster.config.model import StorageConfig
 from timetier.cluster.keys import item_key, split_timeline, system_timeline, timeline_hash, timeline_key
 from timetier.cluster.messages import DELETE, PUT, pack_i64
 from timetier.cluster.placement.routing import Routing
-from timetier.cluster.replica.state.rows import log_key, mark_key, prefix_end, rows_prefix, version_of
+from timetier.cluster.replica.state.rows import log_key, meta_key, prefix_end, rows_prefix, version_of
 from timetier.cluster.scripting.drive import drive
 from timetier.cluster.scripting.view import View
 from timetier.cluster.storage.rocksdb.engine import RocksEngine
@@ -104,7 +104,7 @@ def lose_timeline(timeline: bytes) -> Callable[[RocksEngine], None]:
 
     def change(engine: RocksEngine) -> None:
         log = engine.scan(log_key(timeline, 0), log_key(timeline, 1 << 62))
-        for name in [mark_key(timeline), *(name for name, _ in [*log, *rows_of(engine, timeline)])]:
+        for name in [meta_key(timeline), *(name for name, _ in [*log, *rows_of(engine, timeline)])]:
             engine.delete(name)
 
     return change

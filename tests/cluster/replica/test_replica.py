@@ -76,7 +76,7 @@ def test_a_range_that_ends_right_above_an_item_has_that_item() -> None:
 @pytest.mark.parametrize("limits", [{"log_keep_entries": 4}, {"log_keep_entries": 1_000, "log_keep_bytes": 200}])
 def test_the_log_is_trimmed_and_the_timeline_marked_in_one_write(limits: dict[str, int]) -> None:
     """A log with a gap would look like a shorter one: its replica would forget what it has accepted."""
-    group = ReplicaGroup(1, settings=ReplicaSettings(request_id_entries=4, mark_delay_s=60.0, **limits))
+    group = ReplicaGroup(1, settings=ReplicaSettings(request_id_entries=4, meta_delay_s=60.0, **limits))
     engine = group.members[FIRST].engine
     batches: list[list[tuple[bytes, bytes | None]]] = []
     commit = engine.commit

@@ -171,7 +171,7 @@ def schedule(seed: int, steps: int) -> Watched:
             log_keep_entries=kept,
             timelines_in_memory=2,
             transfer_bytes=rng.choice([100, 400]),
-            mark_delay_s=rng.choice([0.01, 0.5, 60.0]),
+            meta_delay_s=rng.choice([0.01, 0.5, 60.0]),
             fetch_timeout_s=rng.choice([0.02, 1.0]),
         ),
     )

@@ -13,7 +13,7 @@ from timetier.cluster.keys import item_key, priority
 from timetier.cluster.messages import NO_LIFE, PUT
 from timetier.cluster.replica.paxos.round_zero import may_propose, must_offer
 from timetier.cluster.replica.state import loops, native
-from timetier.cluster.replica.state.rows import TimelineMark
+from timetier.cluster.replica.state.rows import TimelineMeta
 from timetier.cluster.replica.state.timeline import Timeline
 
 TESTS = Path(__file__).parent
@@ -62,16 +62,16 @@ def test_all_copies_open_round_zero_to_the_same_lives(incarnation: int) -> None:
     for key, chosen, origin in product(keys, [0, 7], origins):
         expected = origin in origins[:2] if chosen else priority(key, 3)[0] == 0
         has_right = origin == life if chosen else (priority(key, 3)[0], incarnation) == (0, 1)
-        mark = TimelineMark(chosen, origin=origin if chosen else NO_LIFE)
-        assert may_propose(life, [Timeline(key, mark)], 3, with_offers=False) == [has_right]
-        assert (expected and not must_offer(life, Timeline(key, mark))) == has_right
-        rights = may_propose(life, [Timeline(key, mark)], 3, with_offers=True)
-        assert replica.proposer._has_right(Timeline(key, mark)) == expected
-        assert replica.acceptor.claim_holds(Timeline(key, mark), ballot, life) == expected
+        meta_row = TimelineMeta(chosen, origin=origin if chosen else NO_LIFE)
+        assert may_propose(life, [Timeline(key, meta_row)], 3, with_offers=False) == [has_right]
+        assert (expected and not must_offer(life, Timeline(key, meta_row))) == has_right
+        rights = may_propose(life, [Timeline(key, meta_row)], 3, with_offers=True)
+        assert replica.proposer._has_right(Timeline(key, meta_row)) == expected
+        assert replica.acceptor.claim_holds(Timeline(key, meta_row), ballot, life) == expected
         entry = [1], bytes((PUT,)), [item_key(1)], rights, ballot
         for twin in (loops, native.loops):
-            timeline = Timeline(key, mark)
+            timeline = Timeline(key, meta_row)
             timeline.ids = {}
             claimed, _ = twin.claim_all([timeline], *entry, [bytes(16)], [chosen], [-1], 8)
-            admitted, _ = twin.admit_all([Timeline(key, mark)], *entry, [chosen + 1], [1])
+            admitted, _ = twin.admit_all([Timeline(key, meta_row)], *entry, [chosen + 1], [1])
             assert bool(claimed) == bool(admitted) == expected

@@ -107,7 +107,7 @@ def run(folder: Path, body: Body, policy: TablePolicy = POLICY) -> None:
             keys = [key_of(owner) for owner in OWNERS]
             await wait_for(lambda: all(core.chosen_of(keys) == [1] * 3 for core in cores(tiers)), "all to know it")
             for core in cores(tiers):
-                core.mark_all()
+                core.save_all_meta()
             await body(tiers)
 
     fast_forward.run(main())

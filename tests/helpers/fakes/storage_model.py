@@ -328,7 +328,9 @@ class ModelGroup:
             horizons = pack_i64([self._horizon_at(replica)] * len(chosen))
             opens = self._opens(replica, message.timelines)
             unsure = pack_u32(range(len(chosen)) if replica.unsure else [])
-            return Versions(pack_i64(chosen), opens, horizons=horizons, unsure=unsure, mark=self._mark(replica))
+            return Versions(
+                pack_i64(chosen), opens, horizons=horizons, unsure=unsure, horizon_hash=self._horizon_hash(replica)
+            )
         if isinstance(message, AskSame):
             return self._same(replica, message)
         if isinstance(message, Settle):
@@ -350,9 +352,9 @@ class ModelGroup:
             or named[digest] in replica.accepted
             or replica.applied.get(named[digest], 0) != version
         ]
-        return Same(pack_u32(others), self._mark(replica))
+        return Same(pack_u32(others), self._horizon_hash(replica))
 
-    def _mark(self, replica: Replica) -> int:
+    def _horizon_hash(self, replica: Replica) -> int:
         horizon = self.horizon if replica.unsure else self._horizon_at(replica)
         return (horizon - MIN_TIMESTAMP) % (1 << 60) * 5 + replica.number + 1
 
@@ -402,7 +404,7 @@ class ModelGroup:
             pack_i64([self._horizon_at(replica)] * len(chosen)),
             floors,
             links,
-            mark=self._mark(replica),
+            horizon_hash=self._horizon_hash(replica),
         )
 
     def _answers_as_of(self, replica: Replica, timeline: bytes) -> int:

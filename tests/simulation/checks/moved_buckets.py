@@ -21,7 +21,7 @@ def left_over(replica: Replica, engine: SimEngine) -> str:
     engine.commit()
     rows = {kind: [name[1:] for name in engine.peek_range(kind, prefix_end(kind))] for kind in KINDS}
     if growth.done and not replica.handover.missing:
-        for kind, names in (*rows.items(), (b"M", list(core.unmarked))):
+        for kind, names in (*rows.items(), (b"M", list(core.unsaved))):
             if any(bucket_of(name) not in core.owned for name in names):
                 return f"a row {kind.decode()} of a bucket that another group serves"
     if not {place[:4] for place in core.summaries.known} <= set(rows[b"B"]):

@@ -9,7 +9,7 @@ from timetier.cluster.keys import bucket_of, is_system, split_timeline, system_t
 from timetier.cluster.messages import DELETE
 from timetier.cluster.replica.state.rows import (
     VERSION_BYTES,
-    TimelineMark,
+    TimelineMeta,
     decode_row,
     log_entry,
     prefix_end,
@@ -66,12 +66,12 @@ def leftovers(world: World, name: str) -> str:
 
 
 def _timelines(world: World, name: str) -> Iterator[tuple[SimEngine, Timeline]]:
-    """Yield the timelines that a replica serves, by their marks."""
+    """Yield the timelines that a replica serves, by their meta rows."""
     found = world.replica(name)
     assert found is not None, "all replicas run at the end"
-    for mark, row in _rows(found[1], b"M").items():
-        if bucket_of(mark[1:]) in found[0].core.owned:
-            yield found[1], Timeline(mark[1:], TimelineMark.decode(row))
+    for meta_row, row in _rows(found[1], b"M").items():
+        if bucket_of(meta_row[1:]) in found[0].core.owned:
+            yield found[1], Timeline(meta_row[1:], TimelineMeta.decode(row))
 
 
 def _has_sunk(world: World, timeline: bytes) -> bool:

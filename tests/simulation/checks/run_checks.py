@@ -38,13 +38,13 @@ from timetier.cluster.messages import (
 )
 from timetier.cluster.object_stores.store import file_key
 from timetier.cluster.replica.state.rows import (
-    TimelineMark,
+    TimelineMeta,
     decode_record,
     decode_row,
     life_key,
     log_entry,
     log_key,
-    mark_key,
+    meta_key,
     prefix_end,
     row_key,
     rows_prefix,
@@ -394,16 +394,16 @@ class RunChecks:
             if found is not None and (left := left_over(*found)):
                 self._report("what has moved leaves nothing behind", f"{name} has {left}")
 
-    def all_with_state_have_marks(self) -> None:
-        """Check that each replica has a mark for each timeline with a record: else it would treat it as new."""
+    def all_with_state_have_meta_rows(self) -> None:
+        """Check that each replica has a meta row for each timeline with a record: else it would treat it as new."""
         for name, node in self._world.nodes.items():
             found = self._world.replica(name) if node.tier == "storage" else None
             for timeline in sorted(self.truth.timelines) if found is not None else []:
                 low, high = b"L" + timeline, b"L" + timeline + b"\xff"
                 if found and found[1].peek(b"M" + timeline) is None and list(found[1].peek_range(low, high)):
                     self._report(
-                        "whatever has state has a mark",
-                        f"{name} has a record of {show_timeline(timeline)}, but no mark",
+                        "whatever has state has a meta row",
+                        f"{name} has a record of {show_timeline(timeline)}, but no meta row",
                     )
                     return
 
@@ -473,8 +473,8 @@ def chosen_of(replica: Replica, engine: SimEngine, timeline: bytes) -> int:
     known = replica.core._timelines.get(timeline)
     if known is not None:
         return known.chosen
-    row = engine.peek(mark_key(timeline))
-    chosen = TimelineMark.decode(row).chosen if row is not None else 0
+    row = engine.peek(meta_key(timeline))
+    chosen = TimelineMeta.decode(row).chosen if row is not None else 0
     entries = [log_entry(key) for key in engine.peek_range(log_key(timeline, chosen), prefix_end(b"L" + timeline))]
     return max([chosen, *(entry - 1 for entry in entries)])
 
@@ -499,9 +499,9 @@ def noted_life(rows: dict[bytes, bytes], replica: int) -> Life | None:
     return decode_life(row) if row is not None else None
 
 
-def _meta(rows: dict[bytes, bytes], timeline: bytes) -> TimelineMark:
-    row = rows.get(mark_key(timeline))
-    return TimelineMark.decode(row) if row is not None else TimelineMark()
+def _meta(rows: dict[bytes, bytes], timeline: bytes) -> TimelineMeta:
+    row = rows.get(meta_key(timeline))
+    return TimelineMeta.decode(row) if row is not None else TimelineMeta()
 
 
 def _is_durable(rows: dict[bytes, bytes], message: Accepted | Promise, chosen: Entry | None) -> bool:

@@ -8,7 +8,7 @@ from timetier.cluster.client.catalog.drop_links import notes_timeline
 from timetier.cluster.client.restore_record import restore_record_timeline
 from timetier.cluster.keys import system_timeline, timeline_key
 from timetier.cluster.placement.static_map import load_map
-from timetier.cluster.replica.state.rows import TimelineMark, log_key, mark_key, prefix_end
+from timetier.cluster.replica.state.rows import TimelineMeta, log_key, meta_key, prefix_end
 from timetier.cluster.replica.state.version_cache import DIGEST_BYTES, DIRTY, Ints
 from timetier.cluster.replica.state.version_tracker import VersionTracker
 from timetier.cluster.scaling.placement_log import log_timeline
@@ -76,8 +76,8 @@ class VersionCacheChecks:
             return
         rows = disk.engine.synced
         history = self._truth.timelines.get(timeline)
-        row = rows.get(mark_key(timeline))
-        marked = TimelineMark.decode(row).chosen if row is not None else 0
+        row = rows.get(meta_key(timeline))
+        marked = TimelineMeta.decode(row).chosen if row is not None else 0
         wrong = ""
         if engine.peek_range(log_key(timeline, version + 1), prefix_end(b"L" + timeline)) or marked > version:
             wrong = "but has accepted a later entry"

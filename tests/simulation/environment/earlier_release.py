@@ -27,20 +27,12 @@ source = Path(__file__).parents[3]
 
 _NAME = "timetier.earlier"  # below the package, so that its log lines reach the trace
 _PROGRAMS = ("storage.service", "cache.service", "cold.service", "cold.object_service", "client.store")
-# Where release 0.4.0 and those before it have the modules that matter here.
-_FORMER_NAMES = {
-    "identity.folder_identity": "identity",
-    "object_stores.store": "objects.store",
-    "placement.topology": "topology",
-}
 
 
 def module(name: str) -> Any:
     """Return a module of the earlier release, by its name below `cluster`."""
     if _NAME not in sys.modules:
         _load()
-    if not (source / "cluster" / "placement").is_dir():
-        name = _FORMER_NAMES.get(name, name)
     return import_module(f"{_NAME}.cluster.{name}")
 
 
@@ -54,13 +46,8 @@ def _load() -> None:
     for loaded in [one for name, one in sys.modules.items() if name.startswith(f"{_NAME}.")]:
         for name, kind in list(vars(loaded).items()):
             if isinstance(kind, type) and (issubclass(kind, Exception) or _is_batch(kind)):
-                twin = sys.modules.get(_present_name(kind.__module__))
+                twin = sys.modules.get(kind.__module__.replace(_NAME, "timetier"))
                 setattr(loaded, name, getattr(twin, kind.__name__, kind))
-
-
-def _present_name(earlier: str) -> str:
-    moved = {f"{_NAME}.cluster.{former}": f"timetier.cluster.{name}" for name, former in _FORMER_NAMES.items()}
-    return moved.get(earlier, earlier.replace(_NAME, "timetier"))
 
 
 def _is_batch(kind: type) -> bool:

@@ -36,18 +36,18 @@ BUGS = [
         [Edit("Flusher._flush_in_place", "sync()", "pass")],
     ),
     Bug(
-        "first entry without a mark",
-        "every timeline with any state has a mark",
+        "first entry without a meta row",
+        "every timeline with any state has a meta row",
         [
             Edit("Acceptor._write_entry", "if entry == 1:", "if False:"),
             Edit("accept_all", "if not timeline.chosen:", "if False:"),
-            Edit("ReplicaState._mark_many", "self.engine.put_all(*loops.marks(timelines))", "pass"),
+            Edit("ReplicaState._save_many", "self.engine.put_all(*loops.meta_rows(timelines))", "pass"),
         ],
     ),
     Bug(
         "promise not written",
         "a promise is durable before it is given",
-        [Edit("Acceptor.promise", "self.core.mark(timeline)", "")],
+        [Edit("Acceptor.promise", "self.core.save_meta(timeline)", "")],
     ),
     Bug(
         "promise forgotten in a restart",
@@ -80,10 +80,10 @@ BUGS = [
         schedule="fsync",
     ),
     Bug(
-        "mark taken for current",
-        "only a clean version proves that nothing follows a mark",
+        "meta row taken for current",
+        "only a clean version proves that nothing follows a meta row",
         [Edit("ReplicaState._read", "loops.chosen_of(found) == clean", "True")],
-        schedule="test_an_open_entry_behind_a_current_mark_is_not_overlooked",
+        schedule="test_an_open_entry_behind_a_current_meta_row_is_not_overlooked",
     ),
     Bug(
         "torn write of many items",
@@ -348,9 +348,9 @@ BUGS = [
     ),
     Bug(
         "stamp not raised in a restart",
-        "the entries after a mark count for the stamp",
+        "the entries after a meta row count for the stamp",
         [Edit("ReplicaState._apply_loaded", "last_stamp(record.request_ids)", "0")],
-        schedule="test_a_retry_of_an_entry_after_the_mark_is_found",
+        schedule="test_a_retry_of_an_entry_after_the_meta_row_is_found",
     ),
     Bug(
         "stamp not raised by a state",

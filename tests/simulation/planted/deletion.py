@@ -36,7 +36,7 @@ BUGS = [
         "a page is current while a majority knows of no later horizon than when it was read",
         [
             Edit(
-                "BucketSummaries._set_mark",
+                "BucketSummaries._set_horizon_hash",
                 "_hash_of(self._core.life, self._moves) if self._moving else self._hash",
                 "0",
             )
@@ -118,7 +118,7 @@ BUGS = [
         "a replica finds deletions in its log after a restart",
         [Edit("ReplicaState._apply_loaded", "or ERASE in record.kinds", "")],
         plans="erasures",
-        schedule="test_a_span_that_was_deleted_after_the_mark_stays_deleted",
+        schedule="test_a_span_that_was_deleted_after_the_meta_row_stays_deleted",
     ),
     Bug(
         "deleted span hides what was written later",
@@ -161,7 +161,7 @@ BUGS = [
     ),
     Bug(
         "stamps of removed ids lost",
-        "the mark keeps the greatest stamp of the ids that were removed",
+        "the meta row keeps the greatest stamp of the ids that were removed",
         [Edit("OldEntries._delete_records", "max(timeline.forgotten, old.forgotten)", "0")],
         plans="old entries",
         schedule="test_a_retry_of_a_removed_entry_is_refused",

@@ -172,11 +172,11 @@ BUGS = [
         schedule="test_what_was_copied_before_a_turn_is_copied_again",
     ),
     Bug(
-        "mark outlasts its rows",
+        "meta row outlasts its rows",
         "nothing is applied to a timeline that has left",
         [Edit("AcceptReceiver.on_chosen_all", "not in self.core.owned", "< 0")],
         plans="moves",
-        schedule="test_news_of_a_decision_that_come_after_the_seal_leave_no_mark_behind",
+        schedule="test_news_of_a_decision_that_come_after_the_seal_leave_no_meta_row_behind",
     ),
     Bug(
         "deleted records stay in memory",

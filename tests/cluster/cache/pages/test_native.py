@@ -39,8 +39,8 @@ def page(rng: random.Random, items: int | None = None) -> CachedPage:
     )
     low, high = (rng.choice([b"", item_key(bound)]) for bound in (-40, 40))
     found = CachedPage.of(rows, version=rng.choice([1, 300, 1 << 62]), low=low, high=high, horizon=MIN_TIMESTAMP)
-    marks = tuple(rng.choice([1, -1, -(1 << 63)]) for _ in range(MAX_REPLICAS))
-    found.label = Label(rng.randbytes(16), found.version, marks, rng.randrange(ORDERS)).packed()
+    horizon_hashes = tuple(rng.choice([1, -1, -(1 << 63)]) for _ in range(MAX_REPLICAS))
+    found.label = Label(rng.randbytes(16), found.version, horizon_hashes, rng.randrange(ORDERS)).packed()
     return found
 
 

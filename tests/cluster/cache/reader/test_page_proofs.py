@@ -131,18 +131,18 @@ def test_a_page_that_other_replicas_confirm_is_proven_when_they_have_told_their_
     bench.world.replicas[first].state, bench.world.replicas[second].state = UP, DEAD
     for _ in range(4):
         page = page_of(bench)
-    assert unproven(bench, page) == [], "the marks of all that have ever told are kept"
+    assert unproven(bench, page) == [], "the horizon hashes of all that have ever told are kept"
     assert bench.world.replicas[third].state == UP
 
 
 @pytest.mark.parametrize(
     "spoil",
     [
-        lambda same: Same(b"\x01", same.mark),
-        lambda same: Same(pack_u32([5]), same.mark),
-        lambda same: Same(same.others, same.mark + 7),
+        lambda same: Same(b"\x01", same.horizon_hash),
+        lambda same: Same(pack_u32([5]), same.horizon_hash),
+        lambda same: Same(same.others, same.horizon_hash + 7),
     ],
-    ids=["half a column", "no such question", "another mark"],
+    ids=["half a column", "no such question", "another horizon hash"],
 )
 def test_an_answer_that_does_not_fit_proves_nothing(spoil: Callable[[Same], Same]) -> None:
     bench = ModelReader()

@@ -38,7 +38,7 @@ class Group(ScriptedGroup):
         self.timelines, self.items = PATHS[path]
         assert self.version_of(self.write(1)) == 1
         self.run(3.0)
-        self.members[FIRST].engine.sync()  # its marks, so that the next life knows the entries as chosen
+        self.members[FIRST].engine.sync()  # its meta rows, so that the next life knows the entries as chosen
 
     def write(self, number, replica=FIRST):
         count = len(self.timelines)

@@ -183,7 +183,7 @@ RESTART = """
 
 
 def test_a_learner_asks_anew_for_an_entry_that_its_peer_has_forgotten_to_be_chosen() -> None:
-    """r0 has said that entry 21 is chosen, and lost that mark, which nothing but speed depends on, in a restart."""
+    """r0 has said that entry 21 is chosen, and lost that meta row, which nothing but speed depends on, in a restart."""
     interpreter = Interpreter()
     play(interpreter, FORGETS + "drop r2->r0 Fetch" + RESTART)
     assert "r0 r1: chosen 20 at 0.r0.i1.b1, accepted [v]" in play(interpreter, "state alice")

@@ -306,7 +306,7 @@ def test_a_state_in_pieces_is_of_one_version_though_the_sender_goes_on(wipe: boo
 
 def test_an_entry_fetched_without_its_ballot_stays_chosen_after_a_crash() -> None:
     """Its record may have replaced this replica's vote, and proves nothing by itself."""
-    group = ScriptedGroup(4, ReplicaSettings(transfer_bytes=100, mark_delay_s=60))
+    group = ScriptedGroup(4, ReplicaSettings(transfer_bytes=100, meta_delay_s=60))
     group.put_many(FIRST, 1, 1)
     group.run(0.1)
     group.crash(THIRD)
@@ -405,7 +405,7 @@ def test_a_fenced_replica_sends_nothing_more() -> None:
 
 
 def test_what_a_wipe_hid_stays_hidden_when_only_the_log_tells_that_it_was_chosen() -> None:
-    group = ScriptedGroup(41, ReplicaSettings(mark_delay_s=60))
+    group = ScriptedGroup(41, ReplicaSettings(meta_delay_s=60))
     group.put_many(FIRST, 1, 1)
     for number in range(3):
         group.replica(number).run_maintenance = lambda now: False  # type: ignore[method-assign]  # the crash comes first

@@ -219,7 +219,7 @@ def test_the_next_life_knows_at_once_what_was_clean_and_that_it_was_chosen() -> 
     engine = group.members[THIRD].engine
     group.crash(THIRD)
     for key in [key for key in engine._synced if key.startswith(b"M")]:
-        del engine._synced[key]  # as if no mark had been written since
+        del engine._synced[key]  # as if no meta row had been written since
     engine.crash()
     group.start(THIRD)
     group.run_until(lambda: group.votes(THIRD))
@@ -274,79 +274,81 @@ def horizon_message(system_version: int, horizon: int) -> Write:
     return link_message(system_version, struct.pack("<q", horizon), HORIZON_KEY)
 
 
-def mark_of(group: ScriptedGroup, number: int) -> int:
+def horizon_hash_of(group: ScriptedGroup, number: int) -> int:
     answer = group.call(number, question(0))
     assert isinstance(answer, Same)
     check = group.call(number, Check([ALICE], pack_i64([-1]), bytes((DELTA,)), [b""], pack_u32([10])))
     assert isinstance(check, Checked)
-    assert check.mark == answer.mark
-    return answer.mark
+    assert check.horizon_hash == answer.horizon_hash
+    return answer.horizon_hash
 
 
-def test_the_mark_follows_the_horizons_and_not_links_replicas_or_lives() -> None:
+def test_the_horizon_hash_follows_the_horizons_and_not_links_replicas_or_lives() -> None:
     group = ScriptedGroup(13)
     write_entries(group, 1)
-    (first,) = {mark_of(group, number) for number in range(3)}
+    (first,) = {horizon_hash_of(group, number) for number in range(3)}
     assert isinstance(group.call(FIRST, link_message(0)), Written)
     group.run(0.1)
-    assert {mark_of(group, number) for number in range(3)} == {first}
+    assert {horizon_hash_of(group, number) for number in range(3)} == {first}
     seen = {first}
     for version, horizon in ((1, 50), (2, 60)):
         written = group.call(FIRST, horizon_message(version, horizon))
         assert isinstance(written, Written) and written.outcomes[0] == OK
         group.run(1.0)
-        (mark,) = {mark_of(group, number) for number in range(3)}
-        assert mark not in seen and 0 < mark < 1 << 63
-        seen.add(mark)
+        (horizon_hash,) = {horizon_hash_of(group, number) for number in range(3)}
+        assert horizon_hash not in seen and 0 < horizon_hash < 1 << 63
+        seen.add(horizon_hash)
     group.crash(THIRD)
     group.start(THIRD)
     group.run_until(lambda: group.votes(THIRD))
     group.run(1.0)
-    assert mark_of(group, THIRD) == mark
+    assert horizon_hash_of(group, THIRD) == horizon_hash
 
 
-def test_a_replica_that_has_only_accepted_a_horizon_has_a_mark_of_its_own_also_after_a_start() -> None:
+def test_a_replica_that_has_only_accepted_a_horizon_has_a_horizon_hash_of_its_own_also_after_a_start() -> None:
     group = ScriptedGroup(15)
-    seen = {mark_of(group, THIRD)}
+    seen = {horizon_hash_of(group, THIRD)}
     life = group.replica(FIRST).core.life
     value = Value(life, 1, [bytes(16)], bytes((PUT,)), [HORIZON_KEY], [struct.pack("<q", 50)])
     group.replica(THIRD).acceptor.accept(group.replica(THIRD).core.timeline(SYSTEM), (1, life), value)
-    seen.add(group.replica(THIRD).core.summaries.mark)
+    seen.add(group.replica(THIRD).core.summaries.horizon_hash)
     group.replica(THIRD).core.engine.commit()
-    seen.add(BucketSummaries(group.replica(THIRD).core, group.replica(THIRD).core.expiry).mark)  # as after a start
+    seen.add(
+        BucketSummaries(group.replica(THIRD).core, group.replica(THIRD).core.expiry).horizon_hash
+    )  # as after a start
     assert len(seen) == 3
 
 
-def test_the_mark_is_shared_again_when_the_bucket_of_an_accepted_horizon_has_left() -> None:
+def test_the_horizon_hash_is_shared_again_when_the_bucket_of_an_accepted_horizon_has_left() -> None:
     group = ScriptedGroup(15)
-    shared, replica, life = mark_of(group, THIRD), group.replica(THIRD), group.replica(FIRST).core.life
+    shared, replica, life = horizon_hash_of(group, THIRD), group.replica(THIRD), group.replica(FIRST).core.life
     value = Value(life, 1, [bytes(16)], bytes((PUT,)), [HORIZON_KEY], [struct.pack("<q", 50)])
     replica.acceptor.accept(replica.core.timeline(SYSTEM), (1, life), value)
-    assert replica.core.summaries.mark != shared
+    assert replica.core.summaries.horizon_hash != shared
     replica.core.owned = BucketSet.of((), replica.core.buckets)
     cleanup = MovedCleanup(replica.core)
     cleanup.update({BUCKET})
     while cleanup.delete():
         pass
-    assert replica.core.summaries.mark == shared
+    assert replica.core.summaries.horizon_hash == shared
 
 
 def test_a_check_loads_no_system_timeline_of_a_bucket_without_links() -> None:
     group = ScriptedGroup(16)
     write_entries(group, 1)
-    mark_of(group, THIRD)
+    horizon_hash_of(group, THIRD)
     assert not group.replica(THIRD).core.holds(SYSTEM)
 
 
-def test_the_mark_changes_when_a_state_of_links_is_installed() -> None:
+def test_the_horizon_hash_changes_when_a_state_of_links_is_installed() -> None:
     group = ScriptedGroup(14)
-    mark = mark_of(group, THIRD)
+    horizon_hash = horizon_hash_of(group, THIRD)
     rows = [HORIZON_KEY + (7).to_bytes(8, "big")]
     state = State(SYSTEM, 7, NO_BALLOT, (-1, 0, 0), 0, 0, [], b"", b"", rows, [bytes(9) + struct.pack("<q", 5)])
     group.inject(FIRST, THIRD, state)
     group.run(0.1)
     assert group.chosen(THIRD, SYSTEM) == 7
-    assert mark_of(group, THIRD) != mark
+    assert horizon_hash_of(group, THIRD) != horizon_hash
     assert group.replica(THIRD).links.of_table(BUCKET, b"t").horizon == 5
 
 

@@ -15,7 +15,7 @@ from groups.scripted_group import ALICE, ScriptedGroup, open_accept
 from timetier.cluster.keys import item_key, priority
 from timetier.cluster.messages import ERASE, NO_BALLOT, OK, Prepare, Write, Written, pack_i64, pack_u32, unpack_i64
 from timetier.cluster.replica.state.request_ids import FEW_ENTRIES
-from timetier.cluster.replica.state.rows import TimelineMark, is_plain_mark, mark_key
+from timetier.cluster.replica.state.rows import TimelineMeta, is_plain_meta, meta_key
 from timetier.cluster.replica.state.settings import ReplicaSettings
 from timetier.cluster.timelines.erasures import span_key
 from timetier.cluster.timelines.request_stamps import LAST_STAMP, stamp_at
@@ -23,7 +23,7 @@ from timetier.cluster.timelines.request_stamps import LAST_STAMP, stamp_at
 FIRST = 0
 NAMES = [key for key in (key_of(f"owner-{number}") for number in range(400)) if priority(key, 3)[0] == FIRST][:40]
 FEW_IN_MEMORY = ReplicaSettings(timelines_in_memory=3)
-NO_MARKS = ReplicaSettings(mark_delay_s=1e6)  # but those of a test, and of timelines that leave the memory
+NO_META_ROWS = ReplicaSettings(meta_delay_s=1e6)  # but those of a test, and of timelines that leave the memory
 OWN, PEER, THIRD = priority(ALICE, 3)
 ALL = OWN, PEER, THIRD
 
@@ -87,7 +87,7 @@ def test_a_retry_is_found_after_its_timeline_has_left_the_memory() -> None:
 
 
 def evict(group: ReplicaGroup, timelines: list[bytes]) -> None:
-    """Have all replicas learn what is chosen, mark it, and drop timelines from memory."""
+    """Have all replicas learn what is chosen, save it, and drop timelines from memory."""
     group.run(0.05)
     for number, member in enumerate(group.members):
         replica = group.replica(number)
@@ -115,13 +115,13 @@ def put(group: ReplicaGroup, second: int, *, at: int = OWN, items: int = 1) -> i
     return version
 
 
-def mark_of(group: ReplicaGroup, number: int) -> TimelineMark:
-    return TimelineMark.decode(group.members[number].engine.get(mark_key(ALICE)) or b"")
+def meta_row_of(group: ReplicaGroup, number: int) -> TimelineMeta:
+    return TimelineMeta.decode(group.members[number].engine.get(meta_key(ALICE)) or b"")
 
 
 @pytest.mark.parametrize("count", [1, 8])
 @pytest.mark.parametrize(("is_cached", "rows"), [(True, 1), (False, 2)])
-def test_a_write_reads_only_the_mark_and_needs_no_prepare(count: int, is_cached: bool, rows: int) -> None:
+def test_a_write_reads_only_the_meta_row_and_needs_no_prepare(count: int, is_cached: bool, rows: int) -> None:
     group, names = ReplicaGroup(3), NAMES[:count]
     for entry in range(1, FEW_ENTRIES + 3):
         write(group, entry, names)
@@ -156,7 +156,7 @@ def test_the_stamp_covers_every_chosen_request_in_any_order(items: int, at: int)
     for version, second in enumerate(seconds, 1):
         assert put(group, second, items=items) == version
         evict(group, [ALICE])
-    assert [mark_of(group, number).stamp for number in ALL] == [9] * 3
+    assert [meta_row_of(group, number).stamp for number in ALL] == [9] * 3
     for version, second in enumerate(seconds, 1):
         assert put(group, second, at=at, items=items) == version
         evict(group, [ALICE])
@@ -164,15 +164,15 @@ def test_the_stamp_covers_every_chosen_request_in_any_order(items: int, at: int)
 
 @pytest.mark.parametrize("keeps_cache", [True, False])
 @pytest.mark.parametrize("lag", [0, 1, 2, 3])
-def test_entries_after_the_mark_are_found_after_a_crash(lag: int, keeps_cache: bool) -> None:
-    group = ReplicaGroup(6, settings=NO_MARKS)
+def test_entries_after_the_meta_row_are_found_after_a_crash(lag: int, keeps_cache: bool) -> None:
+    group = ReplicaGroup(6, settings=NO_META_ROWS)
     put(group, 1)
     evict(group, [ALICE])
     for second in range(2, 2 + lag):
         put(group, second)
     group.run(0.05)
     restart(group, keeps_cache=keeps_cache)
-    assert [mark_of(group, number).chosen for number in ALL] == [1] * 3
+    assert [meta_row_of(group, number).chosen for number in ALL] == [1] * 3
     for number in ALL:
         timeline = group.replica(number).core.timeline(ALICE)
         assert timeline.chosen + (timeline.accepted != NO_BALLOT) == 1 + lag
@@ -181,39 +181,39 @@ def test_entries_after_the_mark_are_found_after_a_crash(lag: int, keeps_cache: b
     assert put(group, 50) == 2 + lag
 
 
-def test_an_open_entry_behind_a_current_mark_is_not_overlooked() -> None:
+def test_an_open_entry_behind_a_current_meta_row_is_not_overlooked() -> None:
     for leave in (restart, lambda group: evict(group, [ALICE])):
-        group = ScriptedGroup(7, NO_MARKS)
+        group = ScriptedGroup(7, NO_META_ROWS)
         put(group, 1)
         evict(group, [ALICE])
         ballot = 0, group.replica(OWN).core.life
         open_accept(group, PEER, ballot, b"x")
         leave(group)
-        assert is_plain_mark(group.members[PEER].engine.get(mark_key(ALICE)) or b"")
+        assert is_plain_meta(group.members[PEER].engine.get(meta_key(ALICE)) or b"")
         timeline = group.replica(PEER).core.timeline(ALICE)
         assert (timeline.chosen, timeline.accepted, timeline.ballot) == (1, ballot, ballot)
 
 
-def test_a_retry_of_an_entry_after_the_mark_is_found() -> None:
-    group = ReplicaGroup(11, settings=NO_MARKS)
+def test_a_retry_of_an_entry_after_the_meta_row_is_found() -> None:
+    group = ReplicaGroup(11, settings=NO_META_ROWS)
     assert [put(group, second) for second in (1, 2)] == [1, 2]
     restart(group)
     assert put(group, 1) == 1
 
 
-def test_a_span_that_was_deleted_after_the_mark_stays_deleted() -> None:
-    group = ScriptedGroup(12, NO_MARKS)
+def test_a_span_that_was_deleted_after_the_meta_row_stays_deleted() -> None:
+    group = ScriptedGroup(12, NO_META_ROWS)
     put(group, 1)
     message = write_message(ALICE, stamp_at(2) + bytes(10), [(0, b"", b"")], kinds=bytes((ERASE,)))
     message.keys = [span_key(item_key(0), item_key(2))]
-    with mock.patch.object(group.replica(OWN).maintenance, "run", return_value=False):  # it would mark the timeline
+    with mock.patch.object(group.replica(OWN).maintenance, "run", return_value=False):  # it would save the timeline
         group.call(OWN, message)
-    assert mark_of(group, OWN).chosen < 2
+    assert meta_row_of(group, OWN).chosen < 2
     restart(group)
     assert group.replica(OWN).core.timeline(ALICE).hides(item_key(1, b"0"), 1)
 
 
-def test_a_promise_takes_the_place_of_the_ballot_in_the_mark() -> None:
+def test_a_promise_takes_the_place_of_the_ballot_in_the_meta_row() -> None:
     group = ScriptedGroup(8)
     put(group, 1)
     evict(group, [ALICE])
@@ -226,19 +226,19 @@ def test_a_promise_takes_the_place_of_the_ballot_in_the_mark() -> None:
 
 
 @pytest.mark.parametrize("entries", [3, FEW_ENTRIES + 3])
-def test_a_mark_of_an_earlier_release_gets_the_stamp_of_its_whole_log(entries: int) -> None:
+def test_a_meta_row_of_an_earlier_release_gets_the_stamp_of_its_whole_log(entries: int) -> None:
     group = ReplicaGroup(9, settings=ReplicaSettings(request_id_entries=2))
     for version, second in enumerate([90, *range(1, entries)]):
         assert group.put(OWN, ALICE, stamp_at(second) + bytes(10), [(1, b"", b"v")], seen=version)[0] == OK
     evict(group, [ALICE])
     for number in ALL:
-        old = msgspec.structs.replace(mark_of(group, number), ballot=NO_BALLOT)
-        group.members[number].engine.put(mark_key(ALICE), old.encode())
-        assert mark_of(group, number).stamp == LAST_STAMP
+        old = msgspec.structs.replace(meta_row_of(group, number), ballot=NO_BALLOT)
+        group.members[number].engine.put(meta_key(ALICE), old.encode())
+        assert meta_row_of(group, number).stamp == LAST_STAMP
     assert group.put(OWN, ALICE, stamp_at(50) + bytes(10), [(1, b"", b"v")], seen=entries) == (OK, entries + 1)
     assert not group.replica(OWN).core.counters.totals["prepares"]
     evict(group, [ALICE])
-    assert mark_of(group, OWN).stamp == 90
+    assert meta_row_of(group, OWN).stamp == 90
     group.settings = replace(group.settings, request_id_entries=100)
     restart(group)
     assert put(group, 90) == 1

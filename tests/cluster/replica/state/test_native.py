@@ -15,7 +15,7 @@ from timetier.cluster.replica.state import loops, native
 from timetier.cluster.replica.state.loops import heads_of
 from timetier.cluster.replica.state.native import NativeVersionCache
 from timetier.cluster.replica.state.replica_state import Timelines
-from timetier.cluster.replica.state.rows import Record, TimelineMark, encode_row
+from timetier.cluster.replica.state.rows import Record, TimelineMeta, encode_row
 from timetier.cluster.replica.state.timeline import (
     NOT_NOTED,
     IncomingState,
@@ -77,7 +77,7 @@ def an_id(rng: random.Random) -> bytes:
 
 def a_timeline(rng: random.Random, number: int) -> Timeline:
     """Return a timeline in any state, the usual one more often."""
-    timeline = Timeline(rng.randbytes(rng.choice([6, 12, 40])), TimelineMark(), number.to_bytes(16, "little"))
+    timeline = Timeline(rng.randbytes(rng.choice([6, 12, 40])), TimelineMeta(), number.to_bytes(16, "little"))
     timeline.chosen = rng.choice([0, 1, 2, 7, 300, 1 << 40])
     timeline.log_low, timeline.log_bytes, timeline.dirty = 1, rng.choice([0, 90, 1 << 40]), rng.randrange(4)
     timeline.accepted = rng.choice([BALLOT, BALLOT, (0, (1, 1, 1)), (1, BALLOT[1]), NO_BALLOT, (-1, (-1, -1, -1))])
@@ -150,7 +150,7 @@ def entries_for(rng: random.Random, count: int) -> tuple[list[Timeline | None], 
     counts, ids, seen, conditions, entries = [], [], [], [], []
     kinds, items = bytearray(), []
     for number in range(count):
-        timeline = Timeline(rng.randbytes(mostly(rng, 12, 6)), TimelineMark(rng.choice([0, 1, 7])), number.to_bytes(16))
+        timeline = Timeline(rng.randbytes(mostly(rng, 12, 6)), TimelineMeta(rng.choice([0, 1, 7])), number.to_bytes(16))
         timeline.origin = mostly(rng, BALLOT[1], (1, 1, 1)) if timeline.chosen else (-1, -1, -1)
         timeline.promised = mostly(rng, NO_BALLOT, (1, BALLOT[1]))
         timeline.accepted = mostly(rng, NO_BALLOT, BALLOT)
@@ -200,7 +200,7 @@ def test_both_begin_and_record_timelines_alike(seed: int) -> None:
     for loop in (loops, loops_in_c()):
         rng = random.Random(seed)
         keys, digests = ([rng.randbytes(rng.randrange(1, 60)) for _ in range(40)] for _ in range(2))
-        empty = Timeline(b"", TimelineMark())
+        empty = Timeline(b"", TimelineMeta())
         begun = loop.begin(keys, digests, empty)
         begun[0].waiting[b"id"] = begun[0].settles.append(1)  # each has its own
         assert not empty.waiting and not empty.settles and not begun[1].waiting and not begun[1].settles
@@ -208,18 +208,18 @@ def test_both_begin_and_record_timelines_alike(seed: int) -> None:
         for timeline in timelines:
             timeline.promised = mostly(rng, NO_BALLOT, BALLOT)
             timeline.erasures = mostly(rng, (), (Erasure(b"a", b"b", 3),))
-            timeline.floor, timeline.wiped, timeline.log_mark = (rng.choice([0, 5, 1 << 61]) for _ in range(3))
+            timeline.floor, timeline.wiped, timeline.log_split = (rng.choice([0, 5, 1 << 61]) for _ in range(3))
             timeline.checked, timeline.forgotten, timeline.written = (rng.choice([0, 0, 1 << 31]) for _ in range(3))
             timeline.ballot = rng.choice([BALLOT, BALLOT, (3, (2, 1, 1 << 61)), (1 << 63, BALLOT[1]), NO_BALLOT])
             timeline.origin = rng.choice([timeline.ballot[1]] * 4 + [(1, 1, 1)])
             if rng.random() < 0.2:
                 timeline.floor, timeline.log_low = timeline.chosen, timeline.chosen + 1
-        names, marks = loop.marks(begun + timelines)
-        loaded = loop.from_marks(keys, digests, marks[len(begun) :], empty)
+        names, meta_rows = loop.meta_rows(begun + timelines)
+        loaded = loop.from_meta_rows(keys, digests, meta_rows[len(begun) :], empty)
         assert 3 < loaded.count(None) < 37
         for timeline, again in zip(timelines, loaded, strict=True):
             assert again is None or again.meta() == timeline.meta()
-        found.append((state_of(begun + loaded), (names, marks)))
+        found.append((state_of(begun + loaded), (names, meta_rows)))
     assert found[0] == found[1]
     assert found[0][1][1] == [timeline.meta().encode() for timeline in begun + timelines]
 
@@ -246,7 +246,7 @@ def test_both_find_the_same_timelines(count: int) -> None:
 def test_looking_ahead_is_safe_whatever_a_later_timeline_holds() -> None:
     for slot in Timeline.__slots__:
         for wrong in (None, 1.5, "absent"):
-            timelines = [Timeline(b"key", TimelineMark(), bytes(16)) for _ in range(30)]
+            timelines = [Timeline(b"key", TimelineMeta(), bytes(16)) for _ in range(30)]
             setattr(timelines[-1], slot, wrong)
             if wrong == "absent":
                 delattr(timelines[-1], slot)
@@ -297,33 +297,38 @@ def good_calls(timeline: Timeline) -> dict[str, list[Any]]:
         "choose_all": [[timeline], [1], BALLOT, 1, 1, 1],
         "changes": [[timeline], 1, []],
         "begin": [[b"key"], [bytes(16)], timeline],
-        "from_marks": [[b"key"], [bytes(16)], [TimelineMark(1, origin=BALLOT[1], ballot=BALLOT).encode()], timeline],
+        "from_meta_rows": [
+            [b"key"],
+            [bytes(16)],
+            [TimelineMeta(1, origin=BALLOT[1], ballot=BALLOT).encode()],
+            timeline,
+        ],
     }
 
 
 @pytest.mark.parametrize(
-    "name", ["claim_all", "admit_all", "accept_all", "choose_all", "changes", "begin", "from_marks"]
+    "name", ["claim_all", "admit_all", "accept_all", "choose_all", "changes", "begin", "from_meta_rows"]
 )
 def test_arguments_of_other_types_or_lengths_are_refused(name: str) -> None:
     call = getattr(loops_in_c(), name)
-    call(*good_calls(Timeline(b"key", TimelineMark(), bytes(16)))[name])
-    for at in range(len(good_calls(Timeline(b"", TimelineMark()))[name])):
+    call(*good_calls(Timeline(b"key", TimelineMeta(), bytes(16)))[name])
+    for at in range(len(good_calls(Timeline(b"", TimelineMeta()))[name])):
         for wrong in (None, [None, None], [1.5], b"12", (1,), (1, 2, 3, 4), 1.5):
-            arguments = good_calls(Timeline(b"key", TimelineMark(), bytes(16)))[name]
+            arguments = good_calls(Timeline(b"key", TimelineMeta(), bytes(16)))[name]
             if arguments[at] == wrong or (arguments[at] == [] and type(wrong) is list):
                 continue
             arguments[at] = wrong
             with pytest.raises((TypeError, ValueError)):
                 call(*arguments)
     with pytest.raises(TypeError):
-        call(*good_calls(Timeline(b"key", TimelineMark(), bytes(16)))[name][:-1])
+        call(*good_calls(Timeline(b"key", TimelineMeta(), bytes(16)))[name][:-1])
 
 
 def test_timelines_with_attributes_of_other_types_are_refused() -> None:
-    for name, arguments in good_calls(Timeline(b"", TimelineMark())).items():
+    for name, arguments in good_calls(Timeline(b"", TimelineMeta())).items():
         for slot in Timeline.__slots__:
             for wrong in (None, 1.5, (1, 2, 3, 4), "absent"):
-                timeline = Timeline(b"key", TimelineMark(), bytes(16))
+                timeline = Timeline(b"key", TimelineMeta(), bytes(16))
                 if name in ("choose_all", "changes"):
                     timeline.accepted, timeline.facts = BALLOT, (1, b"id", 0, b"item")
                 setattr(timeline, slot, wrong)
@@ -334,12 +339,12 @@ def test_timelines_with_attributes_of_other_types_are_refused() -> None:
                 with suppress(TypeError, ValueError, AttributeError, OverflowError):
                     loops_in_c().begin([b"key"], [bytes(16)], timeline)
                 with suppress(TypeError, ValueError, AttributeError, OverflowError):
-                    loops_in_c().marks([timeline])
+                    loops_in_c().meta_rows([timeline])
 
 
 def test_kinds_and_items_that_need_another_format_are_refused() -> None:
     for kinds, item in ((b"\2", b"item"), (b"\0", bytes(256))):
-        arguments = good_calls(Timeline(b"key", TimelineMark(), bytes(16)))["accept_all"]
+        arguments = good_calls(Timeline(b"key", TimelineMeta(), bytes(16)))["accept_all"]
         arguments[2:4] = kinds, [item]
         with pytest.raises(ValueError, match="usual kind"):
             loops_in_c().accept_all(*arguments)
@@ -353,7 +358,7 @@ def test_a_class_without_these_slots_is_refused() -> None:
         module().Loops(plain, NO_BALLOT)
     heir = type("Heir", (Timeline,), {})
     with pytest.raises(TypeError, match="no timeline"):
-        loops_in_c().changes([heir(b"key", TimelineMark())], 1, [])
+        loops_in_c().changes([heir(b"key", TimelineMeta())], 1, [])
 
 
 def test_both_sets_of_buckets_hold_the_same() -> None:

@@ -68,7 +68,7 @@ def test_beyond_a_limit_whole_buckets_go_and_the_alarms_stay_few(monkeypatch: py
 
 
 @pytest.mark.parametrize("key", [ALICE, system_timeline(bucket_of(ALICE))], ids=["timeline", "bucket"])
-def test_what_was_in_memory_gives_no_vote_and_no_mark(key: bytes) -> None:
+def test_what_was_in_memory_gives_no_vote_and_no_meta_row(key: bytes) -> None:
     replica = replica_with(Quarantine())
     core = replica.core
     install(replica, ALICE)
@@ -77,7 +77,7 @@ def test_what_was_in_memory_gives_no_vote_and_no_mark(key: bytes) -> None:
     assert core.versions.look_up([ALICE, BOB]) == [1, 1]
     core.timeline(ALICE).chosen = 7
     core.contain(key, ERROR)
-    core.mark_all()
+    core.save_all_meta()
     assert core.versions.look_up([ALICE, BOB]) == [DIRTY, 1]
     assert core.chosen_of([ALICE, BOB]) == [0, 1]
     assert [timeline is None for timeline in core.find_all([ALICE, BOB])] == [True, False]
@@ -86,18 +86,18 @@ def test_what_was_in_memory_gives_no_vote_and_no_mark(key: bytes) -> None:
             find(ALICE)
 
 
-def test_a_mark_that_fails_does_not_keep_the_others_from_being_written() -> None:
+def test_a_meta_row_that_fails_does_not_keep_the_others_from_being_written() -> None:
     replica = replica_with(Quarantine())
     install(replica, ALICE)
     install(replica, BOB)
     replica.core.timeline(ALICE).log_bytes = 1 << 70
-    replica.core.mark_all()
+    replica.core.save_all_meta()
     assert list(replica.core.quarantine.keys) == [ALICE]
     replica.core.evict(replica.core.timeline(BOB))
     assert replica.core.chosen_of([ALICE, BOB]) == [0, 1]
 
 
-def test_an_entry_that_may_have_replaced_a_vote_is_not_written_without_its_mark(
+def test_an_entry_that_may_have_replaced_a_vote_is_not_written_without_its_meta_row(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     core = (replica := replica_with(Quarantine())).core

@@ -7,12 +7,12 @@ import random
 import pytest
 from timetier.cluster.keys import bucket_prefix
 from timetier.cluster.replica.state.replica_state import Timelines
-from timetier.cluster.replica.state.rows import TimelineMark
+from timetier.cluster.replica.state.rows import TimelineMeta
 from timetier.cluster.replica.state.timeline import Timeline
 
 
 def timeline(bucket: int, number: int) -> Timeline:
-    return Timeline(bucket_prefix(bucket) + b"%d" % number, TimelineMark(), bytes(16))
+    return Timeline(bucket_prefix(bucket) + b"%d" % number, TimelineMeta(), bytes(16))
 
 
 @pytest.mark.parametrize("seed", range(5))

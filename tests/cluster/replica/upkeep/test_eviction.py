@@ -110,7 +110,7 @@ def test_a_link_without_later_versions_needs_that_of_its_rule() -> None:
 
 
 def test_an_eviction_that_a_crash_cut_short_is_finished_by_the_next_life() -> None:
-    group = ReplicaGroup(3, settings=ReplicaSettings(mark_delay_s=60))
+    group = ReplicaGroup(3, settings=ReplicaSettings(meta_delay_s=60))
     group.put(FIRST, ALICE, rid(1), [(n, b"", b"x") for n in range(20)])
     commit(group, FIRST, link_of(1), 2, 0)
     for number in range(3):
@@ -158,7 +158,7 @@ def test_a_state_transfer_waits_for_the_links_that_its_rows_went_to() -> None:
 
 def test_a_state_that_survives_a_crash_has_its_links_with_it() -> None:
     """That a link is chosen is noted with delay; but not later than rows that are found through it only."""
-    group = ReplicaGroup(4, settings=replace(SMALL, mark_delay_s=60.0))
+    group = ReplicaGroup(4, settings=replace(SMALL, meta_delay_s=60.0))
     miss_an_eviction(group)
     third = group.replica(THIRD)
     third.run_maintenance = lambda now: False  # type: ignore[method-assign]  # an eviction would note it too

@@ -40,7 +40,7 @@ from timetier.cluster.messages import (
 from timetier.cluster.replica.queries.slices import PinnedTimeline, in_one_slice
 from timetier.cluster.replica.query_dispatch import slices as slices_of
 from timetier.cluster.replica.state.rows import (
-    TimelineMark,
+    TimelineMeta,
     decode_record,
     encode_record,
     log_key,
@@ -123,7 +123,7 @@ def catch_up(group: ScriptedGroup, timeline: bytes = ALICE) -> None:
 
 
 @pytest.mark.parametrize("how", ["sunk", "items", "spans", "wiped"])
-def test_a_timeline_without_items_ends_as_its_mark(how: str) -> None:
+def test_a_timeline_without_items_ends_as_its_meta_row(how: str) -> None:
     group = ScriptedGroup(1, SETTINGS)
     group.put_many(FIRST, 1, 8)
     if how == "sunk":
@@ -481,7 +481,7 @@ def test_a_new_request_needs_no_further_round_trip() -> None:
         core = group.replica(number).core
         core.evict(core.timeline(ALICE))
     assert group.put(FIRST, ALICE, stamped(101), [(1, b"", b"x")]) == (OK, 3)
-    assert not group.replica(FIRST).core.counters.totals["prepares"], "the mark has the right to round 0"
+    assert not group.replica(FIRST).core.counters.totals["prepares"], "the meta row has the right to round 0"
     assert group.put(SECOND, ALICE, stamped(101), [(1, b"", b"x")]) == (OK, 3)
     assert group.put(FIRST, ALICE, stamped(5), [(2, b"", b"x")], seen=2) == (OK, 4), "a late clock needs the version"
 
@@ -509,12 +509,12 @@ def test_a_link_that_is_being_read_does_not_outlive_its_tombstone() -> None:
     assert kinds_of(group, FIRST, SYSTEM) == "MR" and not pinned.holds()
 
 
-def test_a_mark_without_a_log_keeps_all_facts() -> None:
+def test_a_meta_row_without_a_log_keeps_all_facts() -> None:
     rest = (Erasure(b"a", b"b", 3),), 7, 1 << 31, 1 << 50, (1, 2, 1 << 40)
-    meta = TimelineMark(7, 7, 8, 2, 8, (3, (2, 1, 9)), 8, 0, *rest)
-    assert TimelineMark.decode(meta.encode()) == meta
-    meta = TimelineMark(9, 7, 8, 2, 10, (3, (2, 1, 9)), 8, 50, *rest[:-1])
-    assert TimelineMark.decode(meta.encode()) == meta
+    meta = TimelineMeta(7, 7, 8, 2, 8, (3, (2, 1, 9)), 8, 0, *rest)
+    assert TimelineMeta.decode(meta.encode()) == meta
+    meta = TimelineMeta(9, 7, 8, 2, 10, (3, (2, 1, 9)), 8, 50, *rest[:-1])
+    assert TimelineMeta.decode(meta.encode()) == meta
 
 
 # ---- comparing, purging, upgrading
@@ -587,7 +587,7 @@ def test_a_folder_of_an_earlier_format_is_swept_once_over_restarts() -> None:
         for kind in (b"L", b"R"):
             for name, row in rows(group, FIRST, kind + ALICE).items():
                 engine.put(name.replace(ALICE, key_of(f"o{owner}")), row)
-        engine.put(b"M" + key_of(f"o{owner}"), TimelineMark(chosen=2).encode())
+        engine.put(b"M" + key_of(f"o{owner}"), TimelineMeta(chosen=2).encode())
     for name, row in rows(group, FIRST, b"Nlife").items():
         engine.put(name, row)
     group.members[FIRST].engine = engine

@@ -45,8 +45,8 @@ def values_in(groups: RebalancingGroups, number: int) -> list[bytes]:
     return [row[-1:] for _, row in groups.replica((0, number)).core.engine.scan(prefix, prefix + b"\xff")]
 
 
-def test_news_of_a_decision_that_come_after_the_seal_leave_no_mark_behind() -> None:
-    """With a mark but no rows, the replica would not copy the timeline when it returns."""
+def test_news_of_a_decision_that_come_after_the_seal_leave_no_meta_row_behind() -> None:
+    """With a meta row but no rows, the replica would not copy the timeline when it returns."""
     groups = RebalancingGroups()
     life, replica, one = groups.replica((0, FIRST)).core.life, groups.replica((0, SECOND)), pack_u32([1])
 
@@ -60,7 +60,7 @@ def test_news_of_a_decision_that_come_after_the_seal_leave_no_mark_behind() -> N
     tell(ChosenAll(1, life))
     groups.next(done=True)
     delete_moved_rows(groups)
-    replica.core.mark_all()
+    replica.core.save_all_meta()
     assert replica.handover.holds_none_of(MOVING)
 
 
@@ -120,7 +120,7 @@ def test_a_late_copy_is_not_stored_among_rows_that_are_being_deleted() -> None:
 
 
 def test_rows_that_are_being_deleted_are_given_to_nobody() -> None:
-    """Marks go last: a copy would have them without their items."""
+    """Meta rows go last: a copy would have them without their items."""
     groups = RebalancingGroups()
     groups.write((0, 0), KEY, b"a")
     groups.move()

@@ -10,7 +10,7 @@ import pytest
 from groups.rebalancing_groups import MOVING, RebalancingGroups, moving_key
 from timetier.cluster.keys import bucket_prefix
 from timetier.cluster.messages import AskMoving, AskRows, Message, pack_u32, unpack_i64
-from timetier.cluster.replica.upkeep.bucket_rows import ROWS_OF_ONE, ROWS_PER_ANSWER, WHOLE_PER_ANSWER, all_marks
+from timetier.cluster.replica.upkeep.bucket_rows import ROWS_OF_ONE, ROWS_PER_ANSWER, WHOLE_PER_ANSWER, all_meta_rows
 from timetier.cluster.scripting.effects import CallFailed
 
 LARGE = 3
@@ -49,14 +49,14 @@ def test_each_answer_takes_few_rows_and_all_together_every_timeline_but_large_on
     assert found == Counter(key for key in keys if key != keys[LARGE])
 
 
-def test_a_slice_ends_also_among_marks_of_buckets_that_stay() -> None:
+def test_a_slice_ends_also_among_meta_rows_of_buckets_that_stay() -> None:
     engine = RebalancingGroups().replica((0, 0)).core.engine
     wanted = list(range(0, 1_000, 2))
     for bucket in [*range(1, 1_000, 2), 500, 998]:
         engine.put(b"M" + bucket_prefix(bucket) + b"name", b"%d" % bucket)
-    slices = list(all_marks(engine, wanted, 50))
+    slices = list(all_meta_rows(engine, wanted, 50))
     assert len(slices) >= 10
-    assert [row for marks in slices for row in marks.values()] == [b"500", b"998"]
+    assert [row for meta_rows in slices for row in meta_rows.values()] == [b"500", b"998"]
 
 
 def test_a_final_list_is_read_once_for_each_seal(monkeypatch: pytest.MonkeyPatch) -> None:
