@@ -274,6 +274,22 @@ def test_a_sink_whose_task_dies_midway_writes_each_row_once(store: timetier.Stor
     assert [item[:3] for item in copy.iterate("a")] == [item[:3] for item in table.iterate("a")]
 
 
+def test_the_program_of_the_readme_prints_what_its_comments_say(typed, tmp_path):
+    code = examples(page=ROOT / "README.md")
+    (tmp_path / "readme.py").write_text(code)
+    promised = re.findall(r"print\(.*# (.*)", code)
+    assert len(promised) == 2
+    assert typed("python readme.py", tmp_path).splitlines() == promised
+
+
+def test_the_figures_of_the_readme_are_the_measured_ones():
+    measured = (ROOT / "docs" / "reference" / "performance.md").read_text().splitlines()
+    rows = [re.findall(r" ([\d,]+) (?=\|)", line) for line in (ROOT / "README.md").read_text().splitlines()]
+    assert any(rows)
+    for figures in rows:
+        assert any(all(f"| {figure} " in line for figure in figures) for line in measured), figures
+
+
 def test_the_curl_lines_of_the_readme_write_and_read(typed: Callable[[str, Path], str], tmp_path: Path) -> None:
     (lines,) = re.findall(r"```sh\n([^`]*\ncurl [^`]*)```", (ROOT / "README.md").read_text())
     output = typed(lines, tmp_path)
