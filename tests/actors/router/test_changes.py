@@ -5,8 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+from timetier.actors.router.state.changes import ANNOUNCED, AT_REST, SWITCHED
 from timetier.actors.router.state.router_state import RouterState
-from timetier.actors.router.state.settings.changes import ANNOUNCED, AT_REST, SWITCHED
 from timetier.cluster.config.model import Config
 from timetier.cluster.identity.folder_identity import Refused
 
