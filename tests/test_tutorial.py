@@ -1,0 +1,38 @@
+"""The tutorial's own blocks run on a real cluster, and print what the page shows."""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from timetier.cluster.config.model import LOCAL_CONFIG
+
+ROOT = Path(__file__).parent.parent
+
+
+@pytest.mark.long
+def test_a_reader_sees_what_the_tutorial_shows(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+    """The reader has a home folder and a Ray of their own. Gateway and dashboard listen on any free ports."""
+    config = tmp_path / "free-ports.yaml"
+    config.write_text(re.sub(r" port: \d+", " port: 0", LOCAL_CONFIG.read_text()))
+    (tmp_path / "ray_bootstrap_config.yaml").write_text("provider: {type: local}\n")  # Ray then looks for no cloud
+    of_other_clusters = ("RAY_ADDRESS", "RAY_AUTH_", "TIMETIER_")
+    environment = {name: value for name, value in os.environ.items() if not name.startswith(of_other_clusters)} | {
+        "HOME": str(tmp_path),
+        "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
+        "PYTHONPATH": os.pathsep.join(filter(None, [str(ROOT / "tests/helpers"), os.environ.get("PYTHONPATH")])),
+    }
+    folder = tmp_path / "timetier-tutorial"
+    reader = [sys.executable, "-m", "programs.tutorial_reader", str(ROOT / "docs/tutorial.md"), str(config)]
+    try:
+        done = subprocess.run(reader, cwd=ROOT, env=environment, stdin=subprocess.DEVNULL, timeout=1_200)
+    finally:
+        if folder.exists():
+            subprocess.run(["timetier", "down", "--data-dir", folder / "data"], env=environment, timeout=600)
+    assert done.returncode == 0
+    assert "restored 1 timeline" in capfd.readouterr().out
+    assert not folder.exists()
