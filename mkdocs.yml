@@ -1,0 +1,118 @@
+# The manual as a site: `pip install -e ".[docs]"`, then `mkdocs serve` or `mkdocs build`.
+# The site makes no request to other hosts. Web fonts, `repo_url` and Mermaid diagrams would each cause one.
+
+site_name: TimeTier
+site_description: A strongly consistent, tiered store for timelines
+site_dir: build/site
+use_directory_urls: false  # any file server will do
+strict: true
+
+validation:
+  omitted_files: warn
+  absolute_links: warn
+  unrecognized_links: warn
+  anchors: warn
+
+theme:
+  name: material
+  font: false
+  favicon: icon.svg
+  icon: {logo: material/layers-triple}
+  features: [content.code.copy, navigation.footer, navigation.sections, toc.follow]
+  palette:
+    - {media: "(prefers-color-scheme: light)", scheme: default}
+    - {media: "(prefers-color-scheme: dark)", scheme: slate}
+
+extra_css: [theme/extra.css]
+hooks: [docs/theme/hooks.py]
+exclude_docs: |
+  *.py
+  __pycache__/
+
+plugins:
+  - search:
+      separator: '[\s\-.,:;=/()\[\]{}"]+'  # so that `orphan_grace` finds `sink.orphan_grace`
+
+markdown_extensions:
+  - pymdownx.highlight
+  - pymdownx.superfences
+  - toc:
+      permalink: true
+      slugify: !!python/object/apply:pymdownx.slugs.slugify {kwds: {case: lower}}  # the same anchors as on GitHub
+
+nav:
+  - Contents: index.md
+  - Tutorial: tutorial.md
+  - Guide:
+      - Writing applications: guide/applications.md
+      - Using HTTP: guide/http.md
+      - Getting data in and out: guide/data.md
+      - LangGraph and OpenAI Agents: guide/integrations.md
+      - Deployment: guide/deployment.md
+      - Several machines: guide/machines.md
+      - Monitoring: guide/monitoring.md
+      - Retention and erasure: guide/retention.md
+      - Backup and restore: guide/backup.md
+      - Scaling: guide/scaling.md
+      - Upgrades: guide/upgrades.md
+      - Troubleshooting: guide/troubleshooting.md
+  - Reference:
+      - Interfaces:
+          - Python API: reference/api.md
+          - Commands: reference/commands.md
+          - Configuration: reference/configuration.md
+          - HTTP routes: reference/routes.md
+      - What to expect:
+          - Guarantees: reference/guarantees.md
+          - Limits: reference/limits.md
+          - Performance: reference/performance.md
+          - Releases and compatibility: reference/releases.md
+      - Clients:
+          - Python calls in detail: reference/calls.md
+          - Connecting through Ray: reference/connecting.md
+          - The HTTP gateway: reference/gateway.md
+          - Tokens for end users: reference/tokens.md
+          - Behind a proxy: reference/proxy.md
+          - The Python client for HTTP: reference/python-client.md
+          - The TypeScript client: reference/typescript.md
+          - Agent adapters: reference/integrations.md
+      - Data:
+          - Loading files: reference/loading.md
+          - Whole tables: reference/whole-tables.md
+          - Cold data in place: reference/cold-data.md
+          - Table policies: reference/table-policies.md
+          - The sink: reference/sink.md
+          - Erasure: reference/erasure.md
+          - Backups: reference/backup.md
+      - Operation:
+          - Running a cluster: reference/running.md
+          - The data folder: reference/data-folder.md
+          - One machine: reference/one-machine.md
+          - Configuration changes: reference/changes.md
+          - Security: reference/security.md
+          - Clocks: reference/clocks.md
+          - Background work: reference/background.md
+      - Monitoring:
+          - States and alarms: reference/alarms.md
+          - The dashboard: reference/dashboard.md
+          - Logs: reference/logs.md
+          - Metrics: reference/metrics.md
+          - Inspection: reference/inspection.md
+      - Storage:
+          - Storage replicas: reference/replicas.md
+          - Disks of cold nodes: reference/disks.md
+          - Adding and removing nodes: reference/growing.md
+          - Object stores: reference/object-store.md
+          - Addresses and credentials: reference/store-addresses.md
+  - Internals:
+      - Architecture: internals/architecture.md
+      - Glossary: internals/glossary.md
+      - Design: internals/design.md
+      - The protocol by example: internals/protocol-by-example.md
+      - Safety rules: internals/safety-rules.md
+      - Changing a format: internals/changing-formats.md
+      - The cold format: internals/cold-format.md
+      - Testing: internals/testing.md
+      - The simulation: internals/simulation.md
+      - Benchmarks: repository/benchmarks/README.md
+      - Contributing: repository/CONTRIBUTING.md
