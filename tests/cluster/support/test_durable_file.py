@@ -131,7 +131,7 @@ def test_an_identity_is_what_its_folder_says_also_after_errors(tmp_path: Path, m
     last = identity.life_number
     identity.close()
     again = open_identity(tmp_path, "c1", "storage-0-1", may_format=False)
-    assert (again.boot, again.nodes.formatted, again.past[-1]) == (identity.boot + 1, True, last)
+    assert (again.boot, again.formatted, again.past[-1]) == (identity.boot + 1, True, last)
     again.close()
 
 
