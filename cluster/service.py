@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Any, Protocol
+from typing import Protocol
 
 from .carriers.base import Reply
 from .messages import Message
 from .placement.topology import Topology
+from .status.nodes import ServiceStatus
 from .support.counters import Counters
 
 
@@ -27,7 +28,7 @@ class Service(Protocol):
     def update(self, topology: Topology) -> None:
         """Apply a changed topology."""
 
-    def status(self) -> dict[str, Any]:
+    def status(self) -> ServiceStatus:
         """Return state (`state`: one word, `reason`: why, when it does not serve) and figures, ready for JSON."""
 
     async def stop(self) -> None:

@@ -7,10 +7,8 @@ Until then a later release behaves like the earlier one, so the two can run side
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any
-
 from .errors import ConfigError
+from .status.actors import ReleaseFacts
 
 __version__ = "0.4.1"
 
@@ -26,18 +24,18 @@ UPGRADE_WITH_OUTAGE = (
 )
 
 
-def release_facts() -> dict[str, Any]:
+def release_facts() -> ReleaseFacts:
     """Return what a process tells others of its release, for their `check_version`."""
     return {"version": __version__, "newest_cluster_version": CLUSTER_VERSION}
 
 
-def needs_outage(facts: Mapping[str, Any]) -> bool:
+def needs_outage(facts: ReleaseFacts) -> bool:
     """Return whether the release with these `release_facts` is too old to run beside this one."""
-    newest: int | None = facts.get("newest_cluster_version")
+    newest = facts.get("newest_cluster_version")
     return newest is None or newest < CLUSTER_VERSION - 1
 
 
-def check_version(hello: Mapping[str, Any], *, is_client: bool = False) -> None:
+def check_version(hello: ReleaseFacts, *, is_client: bool = False) -> None:
     """Raise ConfigError unless this process can work with an actor that has sent these `release_facts`.
 
     Check this before any other call of the actor: the methods of a distant release may differ.

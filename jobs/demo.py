@@ -30,6 +30,7 @@ import click
 from ..cluster.cold_placement import ObjectPrefix, checked_endpoint, checked_region
 from ..cluster.errors import InvalidRequest, Unavailable
 from ..cluster.logs.lines import FOLDER as LOGS
+from ..cluster.status.nodes import NodeStatus
 from ..cluster.support import formatting
 from ..cluster.support.durable_file import make_folder_durably
 from .commands.common import json_option, keep_stdout_clean, note, one_line, progress, show, table_of
@@ -451,7 +452,7 @@ def _wait_until_all_serve(since: float) -> float:
     raise Unavailable(f"some nodes do not serve again after {RECOVERY_S:.0f} s: {states}")
 
 
-def _nodes() -> list[dict[str, Any]]:
+def _nodes() -> list[NodeStatus]:
     from ..actors.monitoring.status import cluster_status
 
     return list(cluster_status(NAMESPACE)["nodes"])

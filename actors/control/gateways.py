@@ -14,6 +14,10 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from ...cluster.config.model import Config
 from ...cluster.config.placement import NodePlace, selector
+from ...cluster.status.actors import ActorStatus
+from ...cluster.status.gateways import GatewayStatus
+from ...cluster.status.router import RouterStatus
+from ...cluster.status.scaling import ActorChanges
 from ..lifecycle.actor_calls import (
     CALL_S,
     call_actor,
@@ -34,20 +38,26 @@ _POLL_S = 0.1
 _THREADS = 4  # of an actor: it tells its status while it drains
 
 
-def start_gateways(namespace: str = "timetier", timeout_s: float = 600.0) -> list[dict[str, Any]]:
+class ScaledGateways(ActorChanges):
+    """The result of `scale_gateways`."""
+
+    gateways: list[GatewayStatus]
+
+
+def start_gateways(namespace: str = "timetier", timeout_s: float = 600.0) -> list[GatewayStatus]:
     """Run as many gateways as the cluster should have; return the status of each. Raises Unavailable for the Router."""
     create_gateways(namespace)
     return wait_for_gateways(namespace, timeout_s)
 
 
-def scale_gateways(namespace: str, count: int, timeout_s: float) -> dict[str, Any]:
+def scale_gateways(namespace: str, count: int, timeout_s: float) -> ScaledGateways:
     """Set the number of gateways in each zone. Return the status of all `gateways`, and those `added` and `removed`."""
     call_actor(running_router(namespace), "set_gateways", count)
     changes = create_gateways(namespace)
     return {"gateways": wait_for_gateways(namespace, timeout_s), **changes}
 
 
-def create_gateways(namespace: str, *, retry: bool = True) -> dict[str, list[str]]:
+def create_gateways(namespace: str, *, retry: bool = True) -> ActorChanges:
     """Drain and stop surplus gateways, and create missing ones without waiting. Return those `added` and `removed`.
 
     `retry`: also replace those that will never serve, since the cause may be gone.
@@ -85,12 +95,12 @@ def start_stand_in(name: str, namespace: str, config: Config, ray_node: str) -> 
     return remote_class(GatewayActor).options(num_cpus=0, **options).remote(name, namespace, str(config.data_dir), True)
 
 
-def waits_for_port(state: Mapping[str, Any]) -> bool:
+def waits_for_port(state: ActorStatus) -> bool:
     """Return whether a gateway is ready to serve, except that another process still has its port."""
-    return bool(state["state"] == STARTING and state["reason"].startswith("can't listen"))
+    return state["state"] == STARTING and state["reason"].startswith("can't listen")
 
 
-def wait_for_gateways(namespace: str, timeout_s: float) -> list[dict[str, Any]]:
+def wait_for_gateways(namespace: str, timeout_s: float) -> list[GatewayStatus]:
     """Wait until each gateway serves, never will, or has no machine, or until the time is up. Return their status."""
     deadline = time.monotonic() + timeout_s
     zones = Config.from_json(call_actor(running_router(namespace), "config")).zones
@@ -108,11 +118,12 @@ def stop_gateways(namespace: str) -> None:
 
 def gateway_count(router: Any, config: Config) -> int:
     """Return the number of gateways that each zone should have."""
-    count: int | None = call_actor(router, "status").get("gateways")
+    status: RouterStatus = call_actor(router, "status")
+    count = status.get("gateways")
     return config.gateway.count if count is None else count
 
 
-def older_gateways(states: Mapping[str, Mapping[str, Any]], config: Config) -> list[str]:
+def older_gateways(states: Mapping[str, GatewayStatus], config: Config) -> list[str]:
     """Return the gateways that run with another configuration than this one."""
     current = gateway_fingerprint(config)
     return [name for name, state in states.items() if state.get("config", current) != current]

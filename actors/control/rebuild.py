@@ -13,6 +13,7 @@ import ray
 
 from ...cluster.errors import InvalidRequest, Unavailable
 from ...cluster.placement.topology import Topology
+from ...cluster.status.nodes import NodeStatus
 from ..lifecycle.actor_calls import call_actor, current_topology, find_actor, running_router, wait_until_gone
 from ..lifecycle.node_lifecycle import start_nodes
 from ..runtime.names import REFUSED, STARTING
@@ -57,7 +58,7 @@ def is_refused(handle: Any, node: str, deadline: float) -> bool:
     """
     while True:
         try:
-            status = ray.get(handle.status.remote(), timeout=_STATUS_S)
+            status: NodeStatus = ray.get(handle.status.remote(), timeout=_STATUS_S)
         except ray.exceptions.RayError as error:
             is_silent = isinstance(error, ray.exceptions.ActorUnavailableError | ray.exceptions.GetTimeoutError)
             if not is_silent or time.monotonic() > deadline:

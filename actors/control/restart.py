@@ -11,7 +11,7 @@ from __future__ import annotations
 import contextlib
 import time
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+from typing import Any, cast
 
 import ray
 
@@ -19,16 +19,21 @@ from ...cluster.config.changes import changed_keys, check_while_running, fingerp
 from ...cluster.config.model import Config
 from ...cluster.errors import ConfigError, InvalidRequest, TimeTierError, Unavailable
 from ...cluster.placement.topology import Topology
+from ...cluster.status.actors import ActorStatus
+from ...cluster.status.gateways import GatewayStatus
+from ...cluster.status.nodes import NodeStatus
+from ...cluster.status.scaling import AutoscalerStatus
 from ..lifecycle.actor_calls import STOP_S, call_actor, current_topology, find_actor, running_router
 from ..lifecycle.node_lifecycle import REPORT_EVERY_S, node_spec, start_node, stop_unpublished
-from ..monitoring.status import actor_statuses, gateway_statuses
+from ..monitoring.availability import absent_status
+from ..monitoring.status import actor_statuses, gateway_statuses, node_statuses
 from ..router.state.changes import successor
 from ..runtime.names import AUTOSCALER, AWAY, DASHBOARD, FINAL_STATES, SERVING_STATES
 from ..runtime.ray_nodes import alive_machines, nodes_away
 from ..scaling.autoscaler import start_autoscaler, stop_autoscaler
 from .change_lock import change_lock
 from .gateways import create_gateways, older_gateways, wait_for_gateways
-from .restart_rules import Status, in_order, why_not_now, why_not_serving
+from .restart_rules import in_order, why_not_now, why_not_serving
 from .running_config import running_config
 
 _POLL_S = 0.2
@@ -91,7 +96,7 @@ class RollingRestart:
         self._tell = tell
         self._config = Config.from_json(call_actor(router, "config"))
         self._topology: Topology
-        self._states: dict[str, dict[str, Any]] = {}
+        self._states: dict[str, NodeStatus] = {}
         self._pending: list[str] = []
         self._next = ""
 
@@ -153,7 +158,9 @@ class RollingRestart:
         check_while_running(former, now, now)
         return former
 
-    def _check_certificates(self, wanted: Config, running: Mapping[str, Status], gateways: list[str]) -> set[str]:
+    def _check_certificates(
+        self, wanted: Config, running: Mapping[str, GatewayStatus], gateways: list[str]
+    ) -> set[str]:
         """Let nodes and gateways check the files on their machines. Return the nodes whose files have changed."""
         renewed = set()
         concerned = self._pending if wanted.network == self._config.network else self._states  # any node may restart
@@ -201,7 +208,7 @@ class RollingRestart:
         elif autoscaler is None:
             start_autoscaler(self._namespace)
         else:
-            found = actor_statuses(self._namespace, [AUTOSCALER])[AUTOSCALER]
+            found = cast("AutoscalerStatus", actor_statuses(self._namespace, [AUTOSCALER])[AUTOSCALER])
             if (found.get("min"), found.get("max")) != (cache.bounds.min, cache.bounds.max):
                 self._restart_actor(AUTOSCALER)
         before = set(self._states)
@@ -240,7 +247,7 @@ class RollingRestart:
     def _restart_gateway(self, name: str) -> str:
         """Drain and restart a gateway, and wait until it serves. Return why it does not, "" if it does."""
         began = self._end_process(name)
-        state: Status = {}
+        state = absent_status(name)
 
         def obstacle() -> str:
             nonlocal state
@@ -279,7 +286,7 @@ class RollingRestart:
             nonlocal failure, began
             with contextlib.suppress(Unavailable):  # a node restarts without the Router, too
                 call_actor(self._router, "hold_sink", HOLD_S, timeout_s=STOP_S)
-            state = actor_statuses(self._namespace, [name])[name]
+            state = node_statuses(self._namespace, [name])[name]
             if state["state"] == "absent" and name not in current_topology(self._router).node_names():
                 return ""  # the autoscaler has removed it
             if state.get("uptime_s", 0.0) > time.monotonic() - began:
@@ -329,7 +336,7 @@ class RollingRestart:
         """Read the topology, and then the status of its nodes."""
         self._topology = current_topology(self._router)
         away = nodes_away(self._config.zones, call_actor(self._router, "places"))
-        self._states = actor_statuses(self._namespace, self._topology.node_names(), away)
+        self._states = node_statuses(self._namespace, self._topology.node_names(), away)
         self._pending = [name for name in self._pending if name in self._states]  # others were removed meanwhile
 
     def _older(self) -> list[str]:
@@ -342,5 +349,5 @@ class RollingRestart:
         return state.get("config") != fingerprint(wanted) or self._has_failed(state)
 
     @staticmethod
-    def _has_failed(state: Status) -> bool:
+    def _has_failed(state: ActorStatus) -> bool:
         return state["state"] in FINAL_STATES - SERVING_STATES

@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
-from typing import Any
 
 from ...cluster.placement.topology import Topology
+from ...cluster.status.actors import ActorStatus
+from ...cluster.status.nodes import NodeStatus, is_node_status
 from ..runtime.names import AWAY, SERVING, SERVING_STATES
-
-Status = Mapping[str, Any]
 
 _TIERS = ("cache", "cold", "storage")  # a configuration that fails does least harm in the first
 
 
-def in_order(names: Iterable[str], states: Mapping[str, Status]) -> list[str]:
+def in_order(names: Iterable[str], states: Mapping[str, NodeStatus]) -> list[str]:
     """Return the order of a restart: first the nodes that do not serve, then tier by tier."""
 
     def rank(name: str) -> tuple[bool, int, int, int]:
@@ -23,11 +22,13 @@ def in_order(names: Iterable[str], states: Mapping[str, Status]) -> list[str]:
     return sorted(names, key=rank)
 
 
-def why_not_serving(state: Status) -> str:
+def why_not_serving(state: ActorStatus) -> str:
     """Return why a node does not do its full share, "" if it does."""
     reason = state.get("reason") or "no reason given"
     if state["state"] not in SERVING_STATES:
         return f"is {state['state']}: {reason}"
+    if not is_node_status(state):
+        return ""
     if not state.get("takes_writes", True):
         return f"accepts no writes: {reason}"
     if any(disk["state"] != SERVING for disk in state.get("disks", ())):
@@ -35,7 +36,7 @@ def why_not_serving(state: Status) -> str:
     return ""
 
 
-def why_not_now(name: str, states: Mapping[str, Status], topology: Topology, excused: Collection[str] = ()) -> str:
+def why_not_now(name: str, states: Mapping[str, NodeStatus], topology: Topology, excused: Collection[str] = ()) -> str:
     """Return why a node must not be restarted now, "" if it may.
 
     `states`: read after `topology`. `excused`: nodes whose state does not count.
@@ -65,7 +66,7 @@ def why_not_now(name: str, states: Mapping[str, Status], topology: Topology, exc
     return ""
 
 
-def _why_not_relied_on(state: Status, topology: Topology, *, has_compared: bool) -> str:
+def _why_not_relied_on(state: NodeStatus, topology: Topology, *, has_compared: bool) -> str:
     if why := why_not_serving(state):
         return why
     if state.get("quarantine"):

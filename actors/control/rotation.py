@@ -6,11 +6,11 @@ The Router records the last step, so a rotation that was interrupted continues t
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
-from typing import Any
 
 from ...cluster.errors import InvalidRequest, Unavailable
+from ...cluster.status.nodes import NodeStatus
 from ..lifecycle.actor_calls import call_actor, current_topology, running_router
-from ..monitoring.status import actor_statuses
+from ..monitoring.status import node_statuses
 from ..router.state.changes import ANNOUNCED, AT_REST, SWITCHED
 from .change_lock import change_lock
 from .restart import wait_while
@@ -35,8 +35,8 @@ def rotate_secret(
     if unknown := sorted(set(without) - set(current_topology(router).node_names())):
         raise InvalidRequest(f"this cluster has no node {unknown[0]!r}: `timetier status` lists its nodes")
 
-    def states() -> dict[str, dict[str, Any]]:
-        return actor_statuses(namespace, [one for one in current_topology(router).node_names() if one not in without])
+    def states() -> dict[str, NodeStatus]:
+        return node_statuses(namespace, [one for one in current_topology(router).node_names() if one not in without])
 
     def confirm() -> None:
         epoch = current_topology(router).epoch

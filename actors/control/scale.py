@@ -20,15 +20,22 @@ from __future__ import annotations
 
 import secrets
 import time
-from typing import Any
 
 from ...cluster.config.model import Config
+from ...cluster.status.cluster import ClusterStatus
+from ...cluster.status.scaling import ActorChanges, BucketMoveStatus
 from ..lifecycle.actor_calls import STOP_S, call_actor, running_router
 from ..lifecycle.idle_exit import accepting_actor
 from ..lifecycle.node_lifecycle import DRAIN_S, Progress, admit, remove_surplus, set_cache_nodes, start_nodes
 from ..monitoring.status import cluster_status, rebalancing_status
 from ..scaling.autoscaler import start_autoscaler
 from ..scaling.bucket_mover import start_bucket_mover
+
+
+class ScaledCluster(ClusterStatus, ActorChanges):
+    """The result of `scale_cluster`."""
+
+    cache_nodes: int  # per storage group
 
 
 def scale_cluster(
@@ -38,7 +45,7 @@ def scale_cluster(
     address: str | None = None,
     timeout_s: float = 120.0,
     progress: Progress | None = None,
-) -> dict[str, Any]:
+) -> ScaledCluster:
     """Set the number of cache nodes per storage group. Return `cluster_status` with the names `added` and `removed`.
 
     Raises Unavailable when an added node does not serve in time; the topology is unchanged then. Raises InvalidRequest
@@ -53,13 +60,14 @@ def scale_cluster(
     return {**cluster_status(namespace), "cache_nodes": cache_nodes, **changed}
 
 
-def _order_autoscaler(namespace: str, cache_nodes: int, deadline: float) -> dict[str, list[str]]:
+def _order_autoscaler(namespace: str, cache_nodes: int, deadline: float) -> ActorChanges:
     """Have the actor `autoscaler` set the number of cache nodes. Return the names `added` and `removed`."""
     autoscaler, who = start_autoscaler(namespace), "the autoscaler"
     call_actor(autoscaler, "status", timeout_s=max(1.0, deadline - time.monotonic()), who=who)  # it may be starting
     left_s = max(1.0, deadline - time.monotonic())
     answer_s = left_s + DRAIN_S + STOP_S  # it keeps to `left_s` itself, but removed nodes take longer to stop
-    return dict(call_actor(autoscaler, "scale", cache_nodes, left_s, timeout_s=answer_s, who=who))
+    changes: ActorChanges = call_actor(autoscaler, "scale", cache_nodes, left_s, timeout_s=answer_s, who=who)
+    return changes
 
 
 def scale_storage(
@@ -70,7 +78,7 @@ def scale_storage(
     address: str | None = None,
     timeout_s: float = 600.0,
     progress: Progress | None = None,
-) -> dict[str, Any]:
+) -> BucketMoveStatus:
     """Begin to change the number of storage groups, and return its progress (`rebalancing_status`).
 
     `mb_per_s`: limit of copying for each replica, 0 for the configured one (storage.rejoin_mb_per_s).
@@ -98,7 +106,7 @@ def order_bucket_mover(
     *,
     address: str | None = None,
     timeout_s: float = 60.0,
-) -> dict[str, Any]:
+) -> BucketMoveStatus:
     """Have the actor `mover` change the rebalancing: "scale", "rate", "pause", "resume" or "roll back".
 
     Return the new state. Raises InvalidRequest if that is impossible, Unavailable.
@@ -111,4 +119,5 @@ def order_bucket_mover(
         lambda: start_bucket_mover(namespace), "expect", ticket, timeout_s, deadline=deadline, who=who
     )
     left_s = max(1.0, deadline - time.monotonic())
-    return dict(call_actor(mover, "order", what, groups, mb_per_s, ticket, timeout_s=left_s, who=who))
+    move: BucketMoveStatus = call_actor(mover, "order", what, groups, mb_per_s, ticket, timeout_s=left_s, who=who)
+    return move

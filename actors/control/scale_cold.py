@@ -13,6 +13,7 @@ from ...cluster.cold_placement import ObjectPrefix
 from ...cluster.config.model import Config
 from ...cluster.errors import InvalidRequest
 from ...cluster.placement.topology import Topology
+from ...cluster.status.scaling import BlockMoveStatus
 from ..lifecycle.actor_calls import call_actor, cluster_python, current_topology, running_router
 from ..lifecycle.idle_exit import accepting_actor
 from ..lifecycle.node_lifecycle import Progress, admit, remove_surplus, start_nodes
@@ -34,7 +35,7 @@ def scale_cold(
     address: str | None = None,
     timeout_s: float = 600.0,
     progress: Progress | None = None,
-) -> dict[str, Any]:
+) -> BlockMoveStatus:
     """Begin to change the number of cold groups, their store, or both. Return the progress (`cold_rebalancing_status`).
 
     `groups`, `to`: None to keep it. `mb_per_s`: limit of copying for each node, 0 for the limits of the sink.
@@ -92,7 +93,7 @@ def _goal(
 
 def order_block_mover(
     namespace: str, what: str, mb_per_s: float = 0.0, *, address: str | None = None
-) -> dict[str, Any]:
+) -> BlockMoveStatus:
     """Apply "pause", "resume" or "roll back" to the current rebalancing, or set its "rate". Return the new state.
 
     Raises InvalidRequest if no blocks are to move, Unavailable.
@@ -102,7 +103,7 @@ def order_block_mover(
 
 def _order(
     router: Any, namespace: str, what: str, groups: int = 0, mb_per_s: float = 0.0, prefix: ObjectPrefix | None = None
-) -> dict[str, Any]:
+) -> BlockMoveStatus:
     call_actor(router, "change_cold", what, groups, mb_per_s, prefix)
     deadline = time.monotonic() + _WAKE_S
     accepting_actor(lambda: start_block_mover(namespace), "wake", deadline=deadline, who="the block mover")

@@ -12,12 +12,14 @@ import contextlib
 import time
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, TypedDict
 
 import ray
 
 from ...cluster.errors import InvalidRequest, TimeTierError, Unavailable
+from ...cluster.status.actors import ActorProcess, ActorStatus
 from ...cluster.status.job_states import ENDED
+from ...cluster.status.router import Hello, RouterStatus
 from ...cluster.version import CLUSTER_VERSION, __version__
 from ..lifecycle.actor_calls import (
     CALL_S,
@@ -41,7 +43,7 @@ from .environment_check import check_environment
 from .gateways import start_gateway, start_stand_in, waits_for_port, wanted_gateways
 from .launch import create_router
 from .restart import HOLD_S, RollingRestart, wait_while
-from .restart_rules import Status, why_not_serving
+from .restart_rules import why_not_serving
 
 Tell = Callable[[str], None]
 
@@ -54,9 +56,24 @@ _HELPERS: dict[str, Callable[[str], Any]] = {
 _POLL_S = 0.01
 
 
+class UpgradeResult(TypedDict):
+    """The environment that the cluster runs in after `upgrade_cluster`, and the actors that were restarted."""
+
+    version: str
+    python: str
+    restarted: list[str]
+
+
+class FinishResult(TypedDict):
+    """The release and the cluster version after `finish_upgrade`."""
+
+    version: str
+    cluster_version: int
+
+
 def upgrade_cluster(
     namespace: str = "timetier", *, undo: bool = False, timeout_s: float = 600.0, tell: Tell = lambda text: None
-) -> dict[str, Any]:
+) -> UpgradeResult:
     """Move all actors to the environment of this process, or with `undo` to the one before the upgrade.
 
     Return its `version` and `python`, and the actors `restarted`. The other arguments, and errors: as for
@@ -78,7 +95,7 @@ def upgrade_cluster(
 
 def finish_upgrade(
     namespace: str = "timetier", *, timeout_s: float = 600.0, tell: Tell = lambda text: None
-) -> dict[str, Any]:
+) -> FinishResult:
     """Raise the cluster version to that of this release, for good. Return `version` and `cluster_version`.
 
     Raises InvalidRequest if an actor runs another release; Unavailable if one can't be asked, or a job does not end.
@@ -140,16 +157,16 @@ def _why_not_in_force(namespace: str, router: Any) -> str:
 
 
 def _running_jobs(router: Any) -> set[str]:
-    status = call_actor(router, "status")
+    status: RouterStatus = call_actor(router, "status")
     if status["reason"]:
         raise Unavailable(f"the Router does not serve: {status['reason']}")
     runs = {f"the sink run {run['run']}" for run in status["runs"] if run["state"] not in ENDED}
     return runs | ({f"the backup {name}"} if (name := status["backup"]["running"]) else set())
 
 
-def _facts_of(namespace: str, names: Iterable[str]) -> dict[str, dict[str, Any]]:
+def _facts_of(namespace: str, names: Iterable[str]) -> dict[str, ActorProcess]:
     """Return the `process_facts` of each actor; {} for one that is absent, or does not respond."""
-    found: dict[str, dict[str, Any]] = {name: {} for name in sorted(names)}
+    found: dict[str, ActorProcess] = {name: {} for name in sorted(names)}
     asked = {name: one.process_facts.remote() for name in found if (one := find_actor(name, namespace)) is not None}
     deadline = time.monotonic() + STATUS_S
     for name, answer in asked.items():
@@ -166,7 +183,7 @@ class _Upgrade(RollingRestart):
     def __init__(self, namespace: str, router: Any, timeout_s: float, tell: Tell, goal: Environment) -> None:
         super().__init__(namespace, router, timeout_s, tell)
         self._goal = goal
-        self._facts: dict[str, dict[str, Any]] = {}
+        self._facts: dict[str, ActorProcess] = {}
 
     def roll(self) -> list[str]:
         """Return the actors that were restarted, in their order."""
@@ -231,7 +248,7 @@ class _Upgrade(RollingRestart):
         def obstacle() -> str:
             nonlocal failure
             try:
-                hello = call_actor(self._router, "hello", timeout_s=STATUS_S)
+                hello: Hello = call_actor(self._router, "hello", timeout_s=STATUS_S)
             except Unavailable as error:
                 hello = {"reason": error.message, "waits": find_actor(ROUTER, self._namespace) is not None}
             failure = hello["reason"]
@@ -294,7 +311,7 @@ class _Upgrade(RollingRestart):
             ray.wait([stand_in.stop.remote()], timeout=STOP_S)
             ray.kill(stand_in)
 
-    def _wait_until_prepared(self, name: str, status: Callable[[], Status]) -> None:
+    def _wait_until_prepared(self, name: str, status: Callable[[], ActorStatus]) -> None:
         failure = ""
 
         def obstacle() -> str:

@@ -14,6 +14,7 @@ from ray.util import list_named_actors
 
 from ...cluster.errors import TimeTierError, Unavailable
 from ...cluster.placement.topology import Topology
+from ...cluster.status.router import Hello
 from ..router.stub import check_version, decode_topology
 from ..runtime.actor_classes import remote_class
 from ..runtime.environments import pin_options
@@ -25,7 +26,7 @@ CALL_S = 60.0
 _HELLO_S = 3.0
 _RETRY_S = 0.1
 STOP_S = 15.0  # for an actor to stop in an orderly way, before it is killed
-CONCURRENT_CALLS = 10_000  # long polls wait in the Router, calls of `ray://` clients in the nodes
+CONCURRENT_CALLS = 10_000  # each long poll of the Router, and each call of a `ray://` client to a node, takes a slot
 
 _OPTIONS: dict[str, Any] = {
     "num_cpus": 0,
@@ -39,8 +40,9 @@ _OPTIONS: dict[str, Any] = {
 def start_actor(actor_class: type, name: str, namespace: str, *arguments: Any, **options: Any) -> Any:
     """Create an actor unless one of that name exists, and return its handle without waiting for it.
 
-    The actor outlives this process, and Ray restarts it when it dies. `arguments`: of its constructor. `options`:
-    further actor options of Ray. It runs from the Router's environment: raises Unavailable if that can't be asked.
+    The actor outlives this process, and Ray restarts it when it dies. `arguments` go to its constructor, and
+    `options` are Ray's actor options. The actor runs in the same Python environment as the Router. Raises Unavailable
+    if the Router does not respond.
     """
     if (running := find_actor(name, namespace)) is not None:
         return running
@@ -58,7 +60,8 @@ def cluster_python(namespace: str) -> str:
         try:
             if router is None:
                 raise Unavailable("the Router is being replaced: try again")
-            return str(call_actor(router, "hello").get("pinned_python", ""))
+            hello: Hello = call_actor(router, "hello")
+            return hello.get("pinned_python", "")
         except Unavailable:
             if time.monotonic() > deadline:
                 raise
@@ -91,7 +94,7 @@ def running_router(namespace: str, address: str | None = None, *, must_respond: 
     if router is None:
         raise Unavailable(f"no cluster is running in the Ray namespace {namespace!r}: start one with `timetier up`")
     try:
-        hello = call_actor(router, "hello", timeout_s=CALL_S if must_respond else _HELLO_S)
+        hello: Hello = call_actor(router, "hello", timeout_s=CALL_S if must_respond else _HELLO_S)
     except Unavailable:
         if must_respond:
             raise
@@ -108,7 +111,7 @@ def call_actor(
     who: str = "the Router",
     named: Mapping[str, Any] | None = None,
 ) -> Any:
-    """Call a method of the Router, or of `who`, and return its result. `named`: its arguments by name.
+    """Call a method of an actor and return its result. `who`: the actor's name in errors. `named`: keyword arguments.
 
     Raises Unavailable, or the TimeTierError of the actor.
     """

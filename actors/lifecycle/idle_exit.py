@@ -17,14 +17,14 @@ _POLL_S = 0.1
 
 
 class IdleExit:
-    """The actor's side. Times are those of its event loop."""
+    """Tracks the orders that were announced to an actor. Times are by the clock of the actor's event loop."""
 
     def __init__(self) -> None:
-        self._expected: dict[str, float] = {}  # by ticket: when its caller gives up
+        self._expected: dict[str, float] = {}  # the caller's deadline, by ticket
         self._has_ended = False
 
     def expect(self, ticket: str, until_s: float) -> bool:
-        """Postpone the exit for an announced order, at most until `until_s`. Return False if it is too late."""
+        """Postpone the exit for an announced order, at most until `until_s`. Return False if already exiting."""
         if not self._has_ended:
             self._expected[ticket] = until_s
         return not self._has_ended

@@ -1,6 +1,6 @@
 """Start node actors and wait until they serve; drain and stop those that leave the cluster. All functions block.
 
-These steps are shared by `launch.py`, `scale.py` and the actors that resize a running cluster. Each is idempotent.
+These steps are shared by the commands in `control/` and the actors in `scaling/`. Each is idempotent.
 """
 
 from __future__ import annotations
@@ -18,6 +18,8 @@ from ...cluster.config.model import Config, ZonesConfig
 from ...cluster.config.placement import NodePlace, selector
 from ...cluster.errors import ConfigError, TimeTierError, Unavailable
 from ...cluster.placement.topology import Topology
+from ...cluster.status.nodes import NodeStatus, StartOutcome
+from ...cluster.status.scaling import ActorChanges
 from ..nodes.node_actor import NodeSpec
 from ..router.stub import check_version
 from ..runtime.names import ROUTER, SERVING_STATES, is_gateway
@@ -37,11 +39,10 @@ from .actor_calls import (
 )
 
 Progress = Callable[[int, int, str], None]
-"""Called with the number of ready nodes, the number of all nodes, and a text: an event or, regularly, what is awaited.
-"""
+"""Called with the number of ready nodes, the number of all nodes, and a progress message."""
 
-REPORT_EVERY_S = 10.0  # to `Progress`, while nothing happens
-DRAIN_S = 10.0  # a node that still gets requests then is stopped anyway: its callers try the next one
+REPORT_EVERY_S = 10.0  # how often `Progress` is called during a wait
+DRAIN_S = 10.0  # after this time a node is stopped even if it still gets requests; its callers fail over
 _QUIET_S = 0.5
 _DRAIN_POLL_S = 0.1
 _ASK_S = 2.0
@@ -175,7 +176,7 @@ def _is_restarting(answer: Any) -> bool:
 
 def _why_not_ready(answer: Any, cluster_id: str) -> str | None:
     try:
-        found = ray.get(answer)
+        found: StartOutcome = ray.get(answer)
         check_version(found)
     except ray.exceptions.RayError as error:
         return root_cause(error)
@@ -196,7 +197,7 @@ def _why_not_ready(answer: Any, cluster_id: str) -> str | None:
 
 def set_cache_nodes(
     namespace: str, count: int, deadline: float, progress: Progress | None = None, *, cpus: int = 0
-) -> dict[str, list[str]]:
+) -> ActorChanges:
     """Start or stop cache nodes until each storage group has `count`. Return the names `added` and `removed`.
 
     `cpus`: processors that Ray must have free for each added node, and keeps free for it. Raises the errors of
@@ -222,9 +223,9 @@ def set_cache_nodes(
 
 
 def stop_unpublished(namespace: str, deadline: float) -> list[str]:
-    """Stop the cache nodes that the published number does not include. Return their names.
+    """Stop the cache nodes that are not in the published topology. Return their names.
 
-    Nodes of groups that are being added or removed are left alone. Raises Unavailable when one does not end.
+    Nodes of groups that are being added or removed are left alone. Raises Unavailable if a node does not stop.
     """
     router = running_router(namespace)
     topology = current_topology(router)
@@ -248,7 +249,7 @@ def remove_surplus(namespace: str) -> list[str]:
 
     Their folders are renamed to end in `.removed-` and the time; storage nodes delete the data in them.
 
-    Raises Unavailable when one does not end.
+    Raises Unavailable if a node does not stop.
     """
     router = find_actor(ROUTER, namespace)
     if router is None:
@@ -265,7 +266,7 @@ def _stop_surplus(namespace: str, router: Any) -> list[str]:
     topology = current_topology(router)
     hot = range(topology.storage_groups)
     groups = {"storage": hot, "cache": hot, "cold": topology.all_cold_groups}
-    # By group only: surplus cache nodes of other groups may be starting, see `set_cache_nodes`.
+    # Compare only the groups. In a group that stays, an unpublished cache node may be starting (`set_cache_nodes`).
     nodes = [name for name in running_actors(namespace) if _group_of(name) >= 0]
     surplus = [name for name in nodes if _group_of(name) not in groups.get(name.partition("-")[0], ())]
     _drain(namespace, [name for name in surplus if name.startswith("cache-")], time.monotonic() + DRAIN_S)
@@ -296,7 +297,7 @@ def _drain(namespace: str, names: list[str], deadline: float) -> None:
 def _request_count(node: Any) -> float:
     """Return the number of reads that a cache node was asked for so far; -1 if it does not respond."""
     try:
-        status = ray.get(node.status.remote(), timeout=_ASK_S)
+        status: NodeStatus = ray.get(node.status.remote(), timeout=_ASK_S)
     except ray.exceptions.RayError as error:
         logger.info("a node that is being removed does not respond: %s", error)
         return -1.0
@@ -304,7 +305,7 @@ def _request_count(node: Any) -> float:
 
 
 def _stop_nodes(namespace: str, names: list[str], method: str = "stop") -> None:
-    """Stop nodes by calling `method`, and wait until they are gone. Raises Unavailable when one does not end."""
+    """Stop nodes by calling `method`, and wait until they are gone. Raises Unavailable if a node does not stop."""
     stop_actors(namespace, names, method)
     try:
         wait_until_gone(namespace, names, time.monotonic() + CALL_S)

@@ -13,14 +13,20 @@ its service lists the text under `alarms` in its `status()`. An alarm about some
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from ...cluster.placement.topology import Topology
+from ...cluster.status.actors import ActorStatus
+from ...cluster.status.cluster import Alarm
+from ...cluster.status.cold import DiskStatus
+from ...cluster.status.gateways import GatewayStatus
+from ...cluster.status.nodes import NodeStatus
+from ...cluster.status.router import RouterStatus
+from ...cluster.status.scaling import AutoscalerStatus
 from ..runtime.names import SERVING, SERVING_STATES, STARTING
 from .availability import (
     COLD_ROOM_BYTES,
     Group,
-    Status,
     groups_of,
     lost_by,
     takes_files,
@@ -46,11 +52,11 @@ KINDS = (
     "installation",
     "node",
 )
-"""Kinds of alarms, for the metric. The actor of an alarm begins with its kind, or else it is a node."""
+"""Kinds of alarms, for the metric. The kind is the prefix of an alarm's `actor`, or "node" if none matches."""
 
 
-def state_of(router: Status, nodes: Sequence[Status], topology: Topology | None = None) -> str:
-    """Return the state of a running cluster: `serving` or `degraded`. `topology`: None if nobody can tell it.
+def state_of(router: RouterStatus, nodes: Sequence[NodeStatus], topology: Topology | None = None) -> str:
+    """Return the state of a running cluster: `serving` or `degraded`. `topology`: None if it is unknown.
 
     It is `serving` if every actor serves and every group that has data accepts reads and writes. During a restore
     groups that serve no requests are ignored: this is intended, and reported separately.
@@ -62,19 +68,19 @@ def state_of(router: Status, nodes: Sequence[Status], topology: Topology | None 
 
 
 def alarms_of(
-    router: Status,
-    nodes: Iterable[Status],
-    autoscaler: Status | None = None,
+    router: RouterStatus,
+    nodes: Iterable[NodeStatus],
+    autoscaler: AutoscalerStatus | None = None,
     topology: Topology | None = None,
-    gateways: Sequence[Status] = (),
-) -> list[dict[str, str]]:
-    """Return the alarms, each with `actor` (such as a node or a group) and `alarm`, the most severe first."""
+    gateways: Sequence[GatewayStatus] = (),
+) -> list[Alarm]:
+    """Return the alarms, the most severe first."""
     listed = list(nodes)
     reports = _Reports(router, listed, autoscaler, topology, groups_of(listed, topology), gateways)
     return [{"actor": actor, "alarm": alarm} for rule in _RULES for actor, alarm in rule(reports)]
 
 
-def count_by_kind(alarms: Iterable[Mapping[str, str]]) -> dict[str, int]:
+def count_by_kind(alarms: Iterable[Alarm]) -> dict[str, int]:
     """Return the number of alarms of each of `KINDS`."""
     counts = dict.fromkeys(KINDS, 0)
     for alarm in alarms:
@@ -88,12 +94,12 @@ def count_by_kind(alarms: Iterable[Mapping[str, str]]) -> dict[str, int]:
 class _Reports(NamedTuple):
     """The status of each actor. `autoscaler`: None if the cluster has none."""
 
-    router: Status
-    nodes: list[Status]
-    autoscaler: Status | None
+    router: RouterStatus
+    nodes: list[NodeStatus]
+    autoscaler: AutoscalerStatus | None
     topology: Topology | None
     groups: list[Group]
-    gateways: Sequence[Status]
+    gateways: Sequence[GatewayStatus]
 
 
 _Alarms = Iterator[tuple[str, str]]
@@ -113,7 +119,7 @@ def _full_cold_groups(reports: _Reports) -> _Alarms:
 
 
 def _object_stores(reports: _Reports) -> _Alarms:
-    """Yield the trouble of each store, whatever the number of its nodes, and what else these say about it."""
+    """Yield each problem of an object store once, however many of its nodes report it."""
     for url, groups in _by_store(reports).items():
         said = [alarm for group in groups for node in group.nodes for alarm in node.get("alarms", ())]
         reasons = _store_reasons(groups)
@@ -127,12 +133,14 @@ def _object_stores(reports: _Reports) -> _Alarms:
 
 
 def _jobs(reports: _Reports) -> _Alarms:
-    """The Router words these alarms, see `router/sink_runs.py`."""
+    """Yield the alarms about the sink and about backups. Their texts come from the Router."""
     stores = _by_store(reports)
     explained = [url for url, groups in stores.items() if _store_reasons(groups) or _why_foreign(reports, url)]
-    for job in ("backup",) if any(_sink_waits(reports, url) for url in explained) else ("sink", "backup"):
-        if alarm := reports.router.get(job, {}).get("alarm", ""):
-            yield job, alarm
+    is_sink_explained = any(_sink_waits(reports, url) for url in explained)  # by the alarm of an object store
+    if not is_sink_explained and (alarm := reports.router.get("sink", {}).get("alarm")):
+        yield "sink", alarm
+    if alarm := reports.router.get("backup", {}).get("alarm"):
+        yield "backup", alarm
 
 
 def _paused_moves(reports: _Reports) -> _Alarms:
@@ -149,9 +157,11 @@ def _paused_moves(reports: _Reports) -> _Alarms:
 def _router(reports: _Reports) -> _Alarms:
     if reports.router.get("state", SERVING) not in SERVING_STATES:
         yield reports.router["node"], _describe(reports.router)
-    for part in ("copies",) if reports.topology else ("copies", "prefix"):  # see `_why_foreign`
-        if alarm := reports.router.get(part, {}).get("alarm", ""):
-            yield reports.router["node"], alarm
+    if alarm := reports.router.get("copies", {}).get("alarm"):
+        yield reports.router["node"], alarm
+    # With a topology, `_why_foreign` reports this as an alarm of the object store.
+    if not reports.topology and (alarm := reports.router.get("prefix", {}).get("alarm")):
+        yield reports.router["node"], alarm
 
 
 def _autoscaler(reports: _Reports) -> _Alarms:
@@ -162,12 +172,12 @@ def _autoscaler(reports: _Reports) -> _Alarms:
 
 def _gateways(reports: _Reports) -> _Alarms:
     for gateway in reports.gateways:
-        if not works(gateway) and gateway["reason"] != STARTING:  # the reason changes when it meets an obstacle
+        if not works(gateway) and gateway["reason"] != STARTING:  # a start that is blocked has another reason
             yield gateway["node"], _describe(gateway)
 
 
 def _single_nodes(reports: _Reports) -> _Alarms:
-    """Yield the alarms that nodes report, and nodes that don't work unless their group's alarm says so already."""
+    """Yield the nodes' own alarms, and an alarm for each failed node that no alarm of its group mentions."""
     explained = {node["node"] for group in reports.groups if _why_blocked(group) for node in group.nodes}
     holding_up = filter(_holds_up_the_sink, reports.groups)
     explained |= {node["node"] for group in holding_up for node in group.nodes if not works(node)}
@@ -213,8 +223,8 @@ _RULES = (
 # ---------------------------------------------------------------- reasons
 
 
-def _is_starting(node: Status) -> bool:
-    """Return whether a node is on its way to work. Ray counts no `restarts` before an actor's first process runs."""
+def _is_starting(node: NodeStatus) -> bool:
+    """Return whether a node is starting. `restarts` is missing until an actor's first process runs."""
     return node["state"] in (STARTING, "joining") or (node["state"] == "unreachable" and "restarts" not in node)
 
 
@@ -260,7 +270,7 @@ def _by_store(reports: _Reports) -> dict[str, list[Group]]:
 
 
 def _store_reasons(groups: Iterable[Group]) -> dict[str, str]:
-    """Return the latest trouble of each node that has some with its object store."""
+    """Return the latest object store error of each node that reports one."""
     nodes = [node for group in groups for node in group.nodes]
     return {node["node"]: reason for node in nodes if (reason := node.get("object_store", {}).get("reason"))}
 
@@ -271,7 +281,7 @@ def _sink_waits(reports: _Reports, url: str) -> bool:
 
 
 def _why_store_fails(groups: Sequence[Group], sink_waits: bool) -> str:
-    """Return what the trouble of an object store means, and its reason; "" if there is none."""
+    """Return the effects and the cause of an object store's failures; "" if it has none."""
     reasons = _store_reasons(groups)
     if not reasons:
         return ""
@@ -290,29 +300,29 @@ def _why_store_fails(groups: Sequence[Group], sink_waits: bool) -> str:
 
 
 def _why_foreign(reports: _Reports, url: str) -> str:
-    """Return why the cluster does not own the prefix that its new blocks belong to, if that is `url`."""
+    """Return the ownership alarm of the prefix `url`, if new blocks go there and the cluster does not own it."""
     goal = reports.topology.goal_prefix if reports.topology else None
-    return str(reports.router.get("prefix", {}).get("alarm", "")) if goal and goal.url == url else ""
+    return reports.router.get("prefix", {}).get("alarm", "") if goal and goal.url == url else ""
 
 
-def _describe_cold(node: Status, disks: set[int]) -> str:
-    """Describe these disks of a cold node; or else the node, if it does not work or has none of them."""
+def _describe_cold(node: NodeStatus, disks: set[int]) -> str:
+    """Describe these disks of a cold node. If the node does not work or lacks these disks, describe the node."""
     if not works(node):
         return _describe(node)
     described = [_describe_disk(disk) for disk in node.get("disks", ()) if disk["disk"] in disks]
     return ", ".join(described or node.get("alarms", ())) or _describe(node)
 
 
-def _describe_disk(disk: Mapping[str, Any]) -> str:
+def _describe_disk(disk: DiskStatus) -> str:
     if disk["state"] == "serving":
         return f"disk {disk['disk']} has {disk['free_bytes'] >> 20} MiB free"
     return f"disk {disk['disk']} is {disk['state']}"
 
 
-def _describe(node: Status) -> str:
+def _describe(node: ActorStatus) -> str:
     reason = node.get("reason") or "no reason given"
     if works(node) or reason == node["state"]:
-        return str(reason)
+        return reason
     return f"{node['state']}: {reason}"
 
 

@@ -3,33 +3,33 @@
 | call | needs |
 |---|---|
 | read | a majority of the bucket's storage group votes |
-| write | a majority of it also has room |
+| write | a majority of that group also has free disk space |
 | read of an item that has sunk | also one node of the cold group with the disk of its file |
 | sink | one disk with room on all nodes of the cold group |
-| both, in an object store | one node of the cold group that the store answers |
+| the last two, with an object store | one node of the cold group that can reach the store |
 | connect | the Router |
 
-No call needs a cache node, since storage nodes serve reads too, nor a group that has no data.
+No call needs a cache node, since storage nodes serve reads too. No call needs a group that has no data.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Iterable, Iterator, Sequence
+from typing import NamedTuple, cast
 
 from ...cluster.config.defaults import SINK_FILE_MB
 from ...cluster.placement.rebalancing import moving_buckets
 from ...cluster.placement.routing import Routing
 from ...cluster.placement.topology import Topology
+from ...cluster.status.actors import ActorStatus
+from ...cluster.status.cluster import Outage
+from ...cluster.status.nodes import NodeStatus
+from ...cluster.status.router import RouterStatus
 from ..runtime.names import SERVING, SERVING_STATES
 
-Status = Mapping[str, Any]
-"""Status of an actor: `node`, `state`, `reason` and metrics."""
-
 COLD_ROOM_BYTES = SINK_FILE_MB << 20  # default size of a file of the sink
-ABSENT = {"state": "absent", "reason": "the actor is not running"}
-FAILURES = ("calls", "writes", "timelines", "cold reads", "slow cold reads", "connections")  # see `outages_of`
+FAILURES = ("calls", "writes", "timelines", "cold reads", "slow cold reads", "connections")  # see `Outage`
 _IN_QUARANTINE = " is in quarantine"  # follows the timeline or bucket in a replica's alarm
 
 
@@ -42,7 +42,7 @@ class Group(NamedTuple):
 
     tier: str
     number: int
-    nodes: list[Status]
+    nodes: list[NodeStatus]
     has_data: bool
     gets_data: bool
     url: str = ""
@@ -61,14 +61,17 @@ class Group(NamedTuple):
         return len(self.nodes) // 2 + 1
 
 
-def groups_of(nodes: Iterable[Status], topology: Topology | None) -> list[Group]:
-    """Return the storage groups, then the cold groups. Without a topology: those of `nodes`, as if all had data."""
+def groups_of(nodes: Iterable[NodeStatus], topology: Topology | None) -> list[Group]:
+    """Return the storage groups, then the cold groups.
+
+    Without a topology, the groups are derived from `nodes`, and all are assumed to have data.
+    """
     known = {node["node"]: node for node in nodes}
     owners = None if topology is None else _owning_groups(topology, known.values())
-    members: dict[tuple[str, int], list[Status]] = {}
+    members: dict[tuple[str, int], list[NodeStatus]] = {}
     for name in known if topology is None else dict.fromkeys([*topology.node_names(), *known]):
         tier, number, _ = name.split("-")
-        members.setdefault((tier, int(number)), []).append(known.get(name, {"node": name, **ABSENT}))
+        members.setdefault((tier, int(number)), []).append(known.get(name) or cast("NodeStatus", absent_status(name)))
     groups = []
     for (tier, index), own in members.items():
         if tier == "storage":
@@ -81,14 +84,14 @@ def groups_of(nodes: Iterable[Status], topology: Topology | None) -> list[Group]
     return sorted(groups, key=lambda group: (group.tier == "cold", group.number))
 
 
-def _url_of(group: int, nodes: Iterable[Status], topology: Topology | None) -> str:
+def _url_of(group: int, nodes: Iterable[NodeStatus], topology: Topology | None) -> str:
     if topology is not None and (prefix := topology.prefix_of(group)) is not None:
         return prefix.url
     return next((node["object_store"]["url"] for node in nodes if "object_store" in node), "")
 
 
-def _owning_groups(topology: Topology, nodes: Iterable[Status]) -> set[int]:
-    """Return the storage groups that own buckets, and those that a sealed batch waits for."""
+def _owning_groups(topology: Topology, nodes: Iterable[NodeStatus]) -> set[int]:
+    """Return the storage groups that own buckets, or are about to take over a sealed batch of moving buckets."""
     growth = topology.growth
     if growth is None:
         return set(range(topology.storage_groups))
@@ -104,23 +107,28 @@ def _owning_groups(topology: Topology, nodes: Iterable[Status]) -> set[int]:
 # ---------------------------------------------------------------- nodes
 
 
-def works(node: Status) -> bool:
-    """Return whether an actor serves, or as a replica votes."""
+def absent_status(name: str) -> ActorStatus:
+    """Return the status of an actor that is not running."""
+    return {"node": name, "state": "absent", "reason": "the actor is not running"}
+
+
+def works(node: ActorStatus) -> bool:
+    """Return whether an actor is serving or, if it is a storage replica, voting."""
     return node["state"] in SERVING_STATES
 
 
-def takes_writes(node: Status) -> bool:
+def takes_writes(node: NodeStatus) -> bool:
     """Return whether a storage replica accepts writes."""
-    return works(node) and bool(node.get("takes_writes", True))
+    return works(node) and node.get("takes_writes", True)
 
 
-def trouble_of(node: Status, request: str) -> str:
+def trouble_of(node: NodeStatus, request: str) -> str:
     """Return whether a kind of request to a node's object store "fails" or is "slow"; "" if neither."""
-    return str(node.get("object_store", {}).get("troubled", {}).get(request, ""))
+    return node.get("object_store", {}).get("troubled", {}).get(request, "")
 
 
-def usable_disks(node: Status, room_bytes: int = 0) -> set[int]:
-    """Return the disks of a cold node that serve all their files, and have this much room for others.
+def usable_disks(node: NodeStatus, room_bytes: int = 0) -> set[int]:
+    """Return the disks of a cold node that serve all their files, and have at least `room_bytes` free.
 
     The copies of a file are on the disks of the same number. An object store that can be read counts as disk 0.
     """
@@ -146,7 +154,7 @@ def takes_files(group: Group) -> bool:
 
 
 def lost_by(group: Group) -> str:
-    """Return what fails because of a group, as `fails` of `outages_of`; "" if nothing does."""
+    """Return what fails because of a group, as one of `FAILURES`; "" if nothing does."""
     if not group.has_data:
         return ""
     if group.tier == "cold":
@@ -162,18 +170,14 @@ def lost_by(group: Group) -> str:
     return "timelines" if len(voting) - max(shut_out.values(), default=0) < group.majority else ""
 
 
-def _in_quarantine(node: Status) -> Iterator[str]:
+def _in_quarantine(node: NodeStatus) -> Iterator[str]:
     return (alarm.partition(_IN_QUARANTINE)[0] for alarm in node.get("quarantine", ()) if _IN_QUARANTINE in alarm)
 
 
-def outages_of(router: Status, nodes: Sequence[Status], topology: Topology | None = None) -> list[dict[str, Any]]:
-    """Return what can't be done. `fails`: what; `actors`: because of which groups, object stores, or the Router.
-
-    `fails` is `calls` (reads and writes), `writes`, `timelines` (calls for those in quarantine), `cold reads`, `slow
-    cold reads` (some time out) or `connections`. `everywhere`: no group of the tier that has data is spared.
-    """
+def outages_of(router: RouterStatus, nodes: Sequence[NodeStatus], topology: Topology | None = None) -> list[Outage]:
+    """Return the kinds of calls that can't be served, each with its cause."""
     groups = [group for group in groups_of(nodes, topology) if group.has_data]
-    outages: list[dict[str, Any]] = []
+    outages: list[Outage] = []
     for fails in FAILURES:
         if blocked := [group for group in groups if lost_by(group) == fails]:
             everywhere = len(blocked) == sum(group.tier == blocked[0].tier for group in groups)

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any
-
 from ...cluster.admin.tiers import Survey, TableTiers
+from ...cluster.status.actors import ActorStatus
+from ...cluster.status.cluster import ClusterStatus
+from ...cluster.status.scaling import BlockMoveStatus, BucketMoveStatus
 from ...cluster.timelines.ages import AGES_S
 from ..runtime.metrics import TaggedGauges
 from ..runtime.names import SERVING_STATES
@@ -17,16 +17,16 @@ class ClusterMetrics(TaggedGauges):
     """Which nodes serve, alarms, unfinished moves between groups, and the ages of data in each tier."""
 
     def set_status(
-        self, status: Mapping[str, Any], rebalancing: Mapping[str, Any], cold_rebalancing: Mapping[str, Any]
+        self, status: ClusterStatus, rebalancing: BucketMoveStatus, cold_rebalancing: BlockMoveStatus
     ) -> None:
-        """Export a `cluster_status`, and the progress of the last rebalancing of each tier ({} for none)."""
-        actors = [status["router"], *status["nodes"], *status.get("gateways", ())]
-        names = [(str(actor["node"]), float(actor["state"] in SERVING_STATES)) for actor in actors]
+        """Export a `cluster_status`, and the progress of the last rebalancing of each tier."""
+        actors: list[ActorStatus] = [status["router"], *status["nodes"], *status.get("gateways", ())]
+        names = [(actor["node"], float(actor["state"] in SERVING_STATES)) for actor in actors]
         self.put("serves", [({"tier": name.partition("-")[0], "node": name}, serves) for name, serves in names])
         self.put("alarms", [({"kind": kind}, count) for kind, count in count_by_kind(status["alarms"]).items()])
         failing = {outage["fails"]: len(outage["actors"]) for outage in status.get("outages", ())}
         self.put("outages", [({"fails": fails}, failing.get(fails, 0)) for fails in FAILURES])
-        left = {"storage": _buckets_left(rebalancing), "cold": _buckets_left(cold_rebalancing)}
+        left = {"storage": _buckets_left(rebalancing), "cold": _cold_buckets_left(cold_rebalancing)}
         self.put("buckets_to_move", [({"tier": tier}, count) for tier, count in left.items() if count is not None])
 
     def set_survey(self, survey: Survey) -> None:
@@ -41,7 +41,7 @@ class ClusterMetrics(TaggedGauges):
         self.put("tier_bytes_bucket", values)
 
     def drop_status(self) -> None:
-        """Drop the status, since the current one is unknown: missing values raise an alert, stale ones would not."""
+        """Remove the status metrics after a failed poll. Missing values raise an alert, but stale values would not."""
         for name in ("serves", "alarms", "outages", "buckets_to_move"):
             self.values.pop(name, None)
 
@@ -50,11 +50,13 @@ def _bytes_of(tiers: TableTiers, tier: str) -> list[int]:
     return {"memory": tiers.memory_bytes, "storage": tiers.storage_bytes, "cold": tiers.cold_bytes}[tier]
 
 
-def _buckets_left(rebalancing: Mapping[str, Any]) -> int | None:
+def _buckets_left(rebalancing: BucketMoveStatus) -> int | None:
     """Return how many buckets have yet to move; None while that is unknown."""
-    if rebalancing.get("state", "none") in ("none", "done"):
+    if rebalancing["state"] in ("none", "done"):
         return 0
-    if "buckets_left" in rebalancing:  # of the cold tier
-        left: int | None = rebalancing["buckets_left"]
-        return left
     return rebalancing["buckets"] - rebalancing["buckets_moved"] if "buckets" in rebalancing else None
+
+
+def _cold_buckets_left(rebalancing: BlockMoveStatus) -> int | None:
+    """Return how many buckets have blocks that have yet to move; None while that is unknown."""
+    return 0 if rebalancing["state"] in ("none", "done") else rebalancing.get("buckets_left")

@@ -1,6 +1,7 @@
 """Reads the logs of all machines of the connected Ray. All functions block.
 
-A Ray task reads the folder of each other machine. So it needs no node there to be alive, and costs none of them time.
+On every other machine, a Ray task reads the log folder. This works even if no node is alive there, and puts no load
+on the nodes.
 """
 
 from __future__ import annotations
@@ -19,8 +20,9 @@ from ..runtime.ray_internals import uses_client
 
 _LAST_EVENTS_S = 5.0
 _read_there: Any = ray.remote(read_folder)
-# By machine: a task that was given up. While it runs, no other is started there, or workers would pile up behind a hung
-# disk. It is not cancelled: Ray 2.61 aborts the caller's process if the task ends just then.
+# Tasks that have timed out, by machine. No new task starts on a machine while its late task runs, or workers would pile
+# up behind a hung disk. Late tasks are not cancelled, because Ray 2.61 aborts the caller's process if a task ends
+# during its cancellation.
 _late: dict[str, Any] = {}
 
 
@@ -30,7 +32,7 @@ def last_events(data_dir: Path, count: int) -> list[Event]:
 
 
 class ClusterLogs:
-    """Reads the logs again and again, each time what is new. `missing`: machines that the last read lacks, with why."""
+    """Follows the logs of all machines. `missing`: the machines that the last read skipped, each with the reason."""
 
     def __init__(self, data_dir: Path, merger: Merger) -> None:
         self._data_dir = data_dir
@@ -58,7 +60,7 @@ class ClusterLogs:
                 self.missing[alive.pop(machine)] = "it does not respond"
         tasks = {machine: _start_on(machine, *arguments) for machine in alive if machine != own}
         found: list[Found] = []
-        for machine in sorted(alive, key=lambda machine: machine in tasks):  # this one first, while the others work
+        for machine in sorted(alive, key=lambda machine: machine in tasks):  # the local one first, while tasks run
             try:
                 if machine in tasks:
                     found.append(ray.get(tasks[machine], timeout=max(0.1, deadline - time.monotonic())))
@@ -67,7 +69,7 @@ class ClusterLogs:
             except ray.exceptions.GetTimeoutError:
                 _late[machine] = tasks[machine]
                 self.missing[alive[machine]] = "it does not respond"
-            except OSError as error:  # also that of a task
+            except OSError as error:  # raised here or in a task
                 self.missing[alive[machine]] = str(getattr(error, "cause", error))
             except ray.exceptions.RayError:
                 self.missing[alive[machine]] = "Ray can't run a task there"

@@ -8,7 +8,8 @@ from typing import Any, TypeVar, cast
 
 import ray
 
-from ..runtime.ray_internals import Worker, WorkerEnd, named_actors, worker_end
+from ...cluster.status.actors import ProcessEnd, Restarts
+from ..runtime.ray_internals import ActorRecord, WorkerEnd, named_actors, worker_end
 from ..runtime.ray_session import is_ray_client
 from ..runtime.stranded_actors import restart_stranded
 
@@ -21,7 +22,7 @@ REASONS = {
     "error": "it ended with an error",
     "unknown": "Ray does not tell why",
 }
-"""The causes of an end, and the same for people."""
+"""Why a process can end: each cause with its description."""
 
 _ASK_S = 10.0
 
@@ -31,16 +32,33 @@ logger = logging.getLogger(__name__)
 _ray: Any = ray
 
 
-def node_ends(namespace: str) -> dict[str, dict[str, Any]]:
-    """Return `restarts` and `last_end` of each actor, by name; nothing if Ray does not tell. Blocks.
+def node_ends(namespace: str) -> dict[str, Restarts]:
+    """Return the restarts of each actor, by name. The result is empty if Ray does not respond. Blocks."""
 
-    `last_end`: None before the first restart, else `at` (seconds since 1970, or None), `cause` and `reason`.
-    """
-    return _ask(_read, namespace) or {}
+    # Over `ray://` this runs as a task in Ray's own environment, which after an upgrade still has an earlier release.
+    # A nested function is pickled by value, so that release does not need this module. The function must refer only
+    # to Ray and to `ray_internals`.
+    def read(namespace: str) -> list[tuple[ActorRecord, WorkerEnd | None, bool]]:
+        records = []
+        for actor in named_actors(namespace, "ALIVE", "RESTARTING"):
+            end, is_lost = None, False
+            if actor.restarts and (worker := actor.previous) is not None:
+                end = worker_end(worker)
+                is_lost = any(node["NodeID"] == worker.node_id and not node["Alive"] for node in _ray.nodes())
+            records.append((actor, end, is_lost))
+        return records
+
+    return {
+        actor.name: {
+            "restarts": actor.restarts,
+            "last_end": describe_end(end, is_machine_lost=is_lost) if actor.restarts else None,
+        }
+        for actor, end, is_lost in _ask(read, namespace) or ()
+    }
 
 
 def revive_stranded(namespace: str) -> None:
-    """`restart_stranded`, also over `ray://`."""
+    """Call `restart_stranded` in a way that also works over `ray://`."""
     _ask(restart_stranded, namespace)
 
 
@@ -55,22 +73,7 @@ def _ask(read: Callable[[str], T], namespace: str) -> T | None:
         return None
 
 
-def _read(namespace: str) -> dict[str, dict[str, Any]]:
-    return {
-        actor.name: {"restarts": actor.restarts, "last_end": _last_end(actor.previous) if actor.restarts else None}
-        for actor in named_actors(namespace, "ALIVE", "RESTARTING")
-    }
-
-
-def _last_end(worker: Worker | None) -> dict[str, Any]:
-    if worker is None:
-        return describe_end(None, is_machine_lost=False)
-    end = worker_end(worker)
-    is_lost = any(node["NodeID"] == worker.node_id and not node["Alive"] for node in _ray.nodes())
-    return describe_end(end, is_machine_lost=is_lost)
-
-
-def describe_end(end: WorkerEnd | None, *, is_machine_lost: bool) -> dict[str, Any]:
+def describe_end(end: WorkerEnd | None, *, is_machine_lost: bool) -> ProcessEnd:
     """Return the `last_end` of a process. `end`: None if Ray has no record of it."""
     kind, detail, at_ms = end or WorkerEnd("")
     if kind == "NODE_OUT_OF_MEMORY":
@@ -79,7 +82,7 @@ def describe_end(end: WorkerEnd | None, *, is_machine_lost: bool) -> dict[str, A
         cause = "ray_node_lost"
     elif end is None:
         cause = "unknown"
-    elif "connection error" in detail:  # all that Ray sees of a process that had no time for a last word
+    elif "connection error" in detail:  # Ray sees only a broken connection when a process dies abruptly
         cause = "killed"
     elif "SIGTERM" in detail or "by a signal" in detail:
         cause = "signal"

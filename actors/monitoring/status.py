@@ -9,7 +9,7 @@ import contextlib
 import logging
 import time
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any
+from typing import Any, cast
 
 import ray
 
@@ -21,6 +21,12 @@ from ...cluster.placement.cold_rebalancing import describe_cold
 from ...cluster.placement.rebalancing import describe, moving_buckets
 from ...cluster.placement.routing import Routing
 from ...cluster.placement.topology import Topology
+from ...cluster.status.actors import ActorStatus, NamedProcess, ProcessFacts
+from ...cluster.status.cluster import ClusterStatus, GroupStore
+from ...cluster.status.gateways import GatewayStatus
+from ...cluster.status.nodes import NodeStatus
+from ...cluster.status.router import Hello, RouterStatus
+from ...cluster.status.scaling import AutoscalerStatus, BlockMoveStatus, BucketMoveStatus
 from ...cluster.version import check_version, needs_outage
 from ..lifecycle.actor_calls import call_actor, current_topology, find_actor, running_actors, running_router
 from ..router.stub import decode_topology
@@ -39,12 +45,13 @@ from ..runtime.ray_errors import root_cause
 from ..runtime.ray_nodes import nodes_away
 from ..runtime.ray_session import connect_ray
 from .alarms import alarms_of, state_of
-from .availability import ABSENT, groups_of, outages_of
+from .availability import absent_status, groups_of, outages_of
 from .node_ends import node_ends
 from .versions import versions_of
 
 STATUS_S = 10.0
-_AWAY_S = 0.05  # time-out for a node whose place has no Ray node: only a process that outlived its raylet can respond
+# The time-out for a node whose place has no Ray node. Only a process that has outlived its raylet could respond.
+_AWAY_S = 0.05
 _ASK_S = 2.0
 
 logger = logging.getLogger(__name__)
@@ -52,18 +59,11 @@ logger = logging.getLogger(__name__)
 
 def cluster_status(
     namespace: str = "timetier", *, address: str | None = None, patience_s: float = STATUS_S
-) -> dict[str, Any]:
-    """Return `namespace`, `state` (`serving`, `degraded`, `down`), `router` and `nodes`: the status of each actor.
+) -> ClusterStatus:
+    """Ask all actors for their status, and derive the state, the alarms and the outages of the cluster.
 
-    `alarms`: problems that need attention, even if all nodes serve; each has `actor` and `alarm`, a text. `outages`:
-    what can't be done, see `outages_of`. `autoscaler`: the status of that actor, None if the number of cache nodes does
-    not follow the load. `object_stores`: `group` and `url` of each cold group that is in one. `gateways`: the status
-    of each that was started, with its `url` while it serves; `state` does not depend on them. `versions`: see
-    `versions_of`.
-
-    Nodes of a cluster with zones have `zone` and `host` ("" = any machine of the zone); they are `away` while their
-    place has no live Ray node. Without the Router only running nodes are listed. An actor that does not respond within
-    `patience_s` seconds is `unreachable`.
+    An actor that does not respond within `patience_s` seconds is `unreachable`. A node whose zone or machine has no
+    live Ray node is `away`. If the Router does not respond, only running nodes are listed.
 
     It works on a cluster of any earlier release, and of the next cluster version. Raises ConfigError for later ones.
     """
@@ -76,7 +76,7 @@ def cluster_status(
     zones: ZonesConfig | None = None
     follows_load = False
     places: dict[str, NodePlace] = {}
-    hello = {} if router is None else _hello(router, patience_s)
+    hello = None if router is None else _hello(router, patience_s)
     if hello:
         try:
             topology, places = _layout(router, hello, patience_s)
@@ -94,27 +94,36 @@ def cluster_status(
     states = actor_statuses(namespace, [ROUTER, *[AUTOSCALER] * follows_load, *names, *gateways], away, patience_s)
     for name, ends in node_ends(namespace).items():
         if name in states:
-            states[name] |= ends
+            states[name] = {**states[name], **ends}
     for name, place in places.items():
         if name in states:  # nodes may have been admitted since the topology was read
             states[name] |= {"zone": place.zone, "host": place.host}
-    nodes = [states[name] for name in names]
+    router_status = cast("RouterStatus", states[ROUTER])
+    autoscaler = cast("AutoscalerStatus | None", states.get(AUTOSCALER))
+    nodes = [cast("NodeStatus", states[name]) for name in names]
     for node in nodes:
         if hello and "pid" in node:
-            node.setdefault("version", hello["version"])  # in release 0.1 only the Router tells it
+            node.setdefault("version", hello["version"])  # in release 0.1 only the Router reports it
     topology = topology or _topology_of_nodes(namespace, nodes, patience_s)
-    found = assess(states[ROUTER], nodes, states.get(AUTOSCALER), topology, [states[name] for name in gateways])
-    others = [state for name, state in states.items() if name != ROUTER]
+    found = assess(
+        router_status, nodes, autoscaler, topology, [cast("GatewayStatus", states[name]) for name in gateways]
+    )
+    others: list[NamedProcess] = [state for name, state in states.items() if name != ROUTER]
     others += _helper_facts(namespace, [name for name in helpers if name in actors and name not in states])
-    found["versions"] = versions_of(states[ROUTER], others, is_changing=find_actor(CHANGE_LOCK, namespace) is not None)
-    return {"namespace": namespace, **found, **({} if running else {"state": "down"})}
+    found["versions"] = versions_of(router_status, others, is_changing=find_actor(CHANGE_LOCK, namespace) is not None)
+    return {"namespace": namespace, **found, "state": found["state"] if running else "down"}
 
 
-def gateway_statuses(namespace: str, zones: ZonesConfig | None) -> dict[str, dict[str, Any]]:
+def node_statuses(namespace: str, names: Iterable[str], away: Mapping[str, str] | None = None) -> dict[str, NodeStatus]:
+    """Return the `actor_statuses` of actors that are known to be nodes."""
+    return cast("dict[str, NodeStatus]", actor_statuses(namespace, names, away))
+
+
+def gateway_statuses(namespace: str, zones: ZonesConfig | None) -> dict[str, GatewayStatus]:
     """Return the status of each gateway that was started, by name."""
     places = _gateway_places(running_actors(namespace))
-    states = actor_statuses(namespace, places, nodes_away(zones, places))
-    return {name: states[name] | {"zone": place.zone} for name, place in places.items()}
+    states = cast("dict[str, GatewayStatus]", actor_statuses(namespace, places, nodes_away(zones, places)))
+    return {name: {**states[name], "zone": place.zone} for name, place in places.items()}
 
 
 def _gateway_places(actors: Iterable[str]) -> dict[str, NodePlace]:
@@ -123,14 +132,14 @@ def _gateway_places(actors: Iterable[str]) -> dict[str, NodePlace]:
 
 
 def assess(
-    router: dict[str, Any],
-    nodes: list[dict[str, Any]],
-    autoscaler: dict[str, Any] | None,
+    router: RouterStatus,
+    nodes: list[NodeStatus],
+    autoscaler: AutoscalerStatus | None,
     topology: Topology | None,
-    gateways: Sequence[dict[str, Any]] = (),
-) -> dict[str, Any]:
+    gateways: Sequence[GatewayStatus] = (),
+) -> ClusterStatus:
     """Return the actors' reports together with what follows from them: `state`, `alarms` and `outages`."""
-    stores = [{"group": group.number, "url": group.url} for group in groups_of(nodes, topology) if group.url]
+    stores = [GroupStore(group=group.number, url=group.url) for group in groups_of(nodes, topology) if group.url]
     return {
         "state": state_of(router, nodes, topology),
         "alarms": alarms_of(router, nodes, autoscaler, topology, gateways),
@@ -143,8 +152,8 @@ def assess(
     }
 
 
-def _topology_of_nodes(namespace: str, nodes: list[dict[str, Any]], timeout_s: float) -> Topology | None:
-    """Return the newest topology that a node has, if any: without the Router it tells which nodes are missing."""
+def _topology_of_nodes(namespace: str, nodes: list[NodeStatus], timeout_s: float) -> Topology | None:
+    """Return the newest topology that any node has. While the Router is away, it shows which nodes are missing."""
     newest = max((node for node in nodes if "epoch" in node), key=lambda node: node["epoch"], default=None)
     handle = None if newest is None else find_actor(newest["node"], namespace)
     if handle is None:
@@ -156,47 +165,48 @@ def _topology_of_nodes(namespace: str, nodes: list[dict[str, Any]], timeout_s: f
         return None
 
 
-def _hello(router: Any, timeout_s: float) -> dict[str, Any]:
-    """Return the Router's `hello`, {} if it does not respond. Raises ConfigError if this release is too old for it."""
+def _hello(router: Any, timeout_s: float) -> Hello | None:
+    """Return the Router's `hello`, or None if it does not respond. Raises ConfigError if this release is too old."""
     try:
-        hello: dict[str, Any] = call_actor(router, "hello", timeout_s=timeout_s)
+        hello: Hello = call_actor(router, "hello", timeout_s=timeout_s)
     except TimeTierError:
-        return {}
+        return None
     if not needs_outage(hello):
         check_version(hello, is_client=True)
     return hello
 
 
-def _layout(router: Any, hello: Mapping[str, Any], timeout_s: float) -> tuple[Topology, dict[str, NodePlace]]:
+def _layout(router: Any, hello: Hello, timeout_s: float) -> tuple[Topology, dict[str, NodePlace]]:
     """Return the topology, and the place of each node. Raises the errors of `call_actor`."""
     if not needs_outage(hello):
         return current_topology(router, timeout_s), call_actor(router, "places", timeout_s=timeout_s)
-    # The classes of such a release can't be imported here. Ray then takes only arguments by name, and only answers
-    # of built-in types can be read.
+    # The Router runs an old release whose classes can't be imported here. Ray then accepts only keyword arguments, and
+    # only results of built-in types can be unpickled.
     named = {"known_epoch": -1, "timeout_s": 1.0}
     topology = decode_topology(call_actor(router, "topology", named=named, timeout_s=timeout_s))
-    places = call_actor(router, "status", timeout_s=timeout_s).get("places", {})
-    return topology, {name: NodePlace(**place) for name, place in places.items()}
+    status: RouterStatus = call_actor(router, "status", timeout_s=timeout_s)
+    return topology, {name: NodePlace(**place) for name, place in status.get("places", {}).items()}
 
 
-def _helper_facts(namespace: str, names: Iterable[str]) -> list[dict[str, Any]]:
-    """Return the `process_facts` of those of these actors that tell them in a moment."""
-    found = []
+def _helper_facts(namespace: str, names: Iterable[str]) -> list[NamedProcess]:
+    """Return the `process_facts` of the named actors, leaving out any that don't respond quickly."""
+    found: list[NamedProcess] = []
     for name in names:
         if (handle := find_actor(name, namespace)) is not None:
             with contextlib.suppress(TimeTierError):
-                found.append({"node": name, **call_actor(handle, "process_facts", timeout_s=_ASK_S, who=name)})
+                facts: ProcessFacts = call_actor(handle, "process_facts", timeout_s=_ASK_S, who=name)
+                found.append({"node": name, **facts})
     return found
 
 
 def actor_statuses(
     namespace: str, names: Iterable[str], away: Mapping[str, str] | None = None, patience_s: float = STATUS_S
-) -> dict[str, dict[str, Any]]:
+) -> dict[str, ActorStatus]:
     """Return the status of each named actor, requested concurrently.
 
     `away`: nodes whose place has no live Ray node, with the reason; these are not waited for.
     """
-    found: dict[str, dict[str, Any]] = {}
+    found: dict[str, ActorStatus] = {}
     pending: dict[str, Any] = {}
     absent = away or {}
     for name in names:
@@ -204,7 +214,7 @@ def actor_statuses(
         if handle is not None:
             pending[name] = handle.status.remote()
         elif name not in absent:
-            found[name] = {"node": name, **ABSENT}
+            found[name] = absent_status(name)
         else:
             found[name] = {"node": name, "state": AWAY, "reason": absent[name]}
     deadline = time.monotonic() + patience_s
@@ -221,42 +231,44 @@ def actor_statuses(
     return found
 
 
-def rebalancing_status(namespace: str = "timetier", *, address: str | None = None) -> dict[str, Any]:
+def rebalancing_status(namespace: str = "timetier", *, address: str | None = None) -> BucketMoveStatus:
     """Return the progress of the last change of the number of storage groups; `state` is "none" if there was none."""
     router = running_router(namespace, address)
     topology = current_topology(router)
     rebalancing = topology.growth
     if rebalancing is None:
         return {"state": "none", "storage_groups": topology.storage_groups}
-    if not rebalancing.done and (progress := _progress_of(MOVER, namespace)):
+    progress: BucketMoveStatus | None = None if rebalancing.done else _progress_of(MOVER, namespace)
+    if progress:
         return progress
     static_map = Routing(topology).static_map
     return describe(rebalancing, len(moving_buckets(static_map, rebalancing.low, rebalancing.high)))
 
 
-def cold_rebalancing_status(namespace: str = "timetier", *, address: str | None = None) -> dict[str, Any]:
+def cold_rebalancing_status(namespace: str = "timetier", *, address: str | None = None) -> BlockMoveStatus:
     """Return the progress of the last change of the number of cold groups; `state` is "none" if there was none."""
     router = running_router(namespace, address)
     topology = current_topology(router)
     rebalancing = topology.cold_growth
     if rebalancing is None:
-        return {"state": "none", "cold_groups": topology.cold_groups, **_cold_stores(topology)}
-    progress = _progress_of(BLOCK_MOVER, namespace) if rebalancing.is_under_way else {}
-    return progress | describe_cold(rebalancing) | _cold_stores(topology)
+        return _with_stores({"state": "none", "cold_groups": topology.cold_groups}, topology)
+    progress: BlockMoveStatus | None = _progress_of(BLOCK_MOVER, namespace) if rebalancing.is_under_way else None
+    recorded = describe_cold(rebalancing)
+    return _with_stores(progress | recorded if progress else recorded, topology)
 
 
-def _cold_stores(topology: Topology) -> dict[str, str]:
-    """Return the `store` that blocks move to and `from_store`, each a URL or "disks"; {} if both are disks."""
+def _with_stores(move: BlockMoveStatus, topology: Topology) -> BlockMoveStatus:
+    """Add where the blocks move to and from, if an object store is involved."""
     goal, growth = topology.goal_prefix, topology.cold_growth
     before = goal if growth is None else topology.prefix_of(growth.before_start)
-    return {"store": name_of(goal), "from_store": name_of(before)} if goal or before else {}
+    return {**move, "store": name_of(goal), "from_store": name_of(before)} if goal or before else move
 
 
-def _progress_of(mover: str, namespace: str) -> dict[str, Any]:
-    """Return the status of a mover; {} if it does not run or respond."""
+def _progress_of(mover: str, namespace: str) -> Any:
+    """Return the status of a mover; None if it does not run or respond."""
     handle = find_actor(mover, namespace)
     try:
-        return {} if handle is None else dict(call_actor(handle, "status", timeout_s=_ASK_S, who=f"the {mover}"))
+        return None if handle is None else call_actor(handle, "status", timeout_s=_ASK_S, who=f"the {mover}")
     except TimeTierError as error:
         logger.info("%s", error.message)
-        return {}
+        return None

@@ -4,20 +4,17 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable
-from typing import Any
 
+from ...cluster.status.actors import NamedProcess
+from ...cluster.status.cluster import UpgradeStatus, Versions
+from ...cluster.status.router import RouterStatus
 from ...cluster.version import UPGRADE_WITH_OUTAGE, __version__, needs_outage
-from .availability import Status
 
 _UPGRADE, _UNDO, _FINISH = "timetier upgrade", "timetier upgrade --undo", "timetier upgrade --finish"
 
 
-def versions_of(router: Status, others: Iterable[Status], *, is_changing: bool = False) -> dict[str, Any]:
-    """Return `releases`, `cluster_version` and `upgrade`. `is_changing`: a command holds the `change_lock`.
-
-    `releases`: the actors that have reported each, the earliest release first. `cluster_version`: None if no actor
-    reports one. `upgrade`: None if there is nothing to do; else its `state`, the `next` command, and both as `text`.
-    """
+def versions_of(router: RouterStatus, others: Iterable[NamedProcess], *, is_changing: bool = False) -> Versions:
+    """Return the releases in use and the state of an upgrade. `is_changing`: a command holds the `change_lock`."""
     actors = [actor for actor in (router, *others) if actor.get("version")]
     releases: dict[str, list[str]] = {}
     for actor in sorted(actors, key=lambda actor: [int(part) for part in re.findall(r"\d+", actor["version"])[:3]]):
@@ -25,7 +22,7 @@ def versions_of(router: Status, others: Iterable[Status], *, is_changing: bool =
     in_force = max(filter(None, (actor.get("cluster_version") for actor in actors)), default=None)
     if any(map(needs_outage, actors)):
         text = f"This is timetier {__version__}, which can only show and stop this cluster: {UPGRADE_WITH_OUTAGE}."
-        upgrade: dict[str, str] | None = {"state": "needs_outage", "next": "timetier down", "text": text}
+        upgrade: UpgradeStatus | None = {"state": "needs_outage", "next": "timetier down", "text": text}
     elif len(releases) > 1:
         upgrade = _in_part(router, releases, is_changing)
     else:
@@ -33,7 +30,7 @@ def versions_of(router: Status, others: Iterable[Status], *, is_changing: bool =
     return {"releases": releases, "cluster_version": in_force, "upgrade": upgrade}
 
 
-def _in_part(router: Status, releases: dict[str, list[str]], is_changing: bool) -> dict[str, str]:
+def _in_part(router: RouterStatus, releases: dict[str, list[str]], is_changing: bool) -> UpgradeStatus:
     own, latest = router.get("version"), list(releases)[-1]
     is_undo = own not in (None, latest) and router.get("former_version") == own  # see `EnvironmentRecord.moved_to`
     goal = router["version"] if is_undo else latest
@@ -46,12 +43,12 @@ def _in_part(router: Status, releases: dict[str, list[str]], is_changing: bool) 
     return {"state": "incomplete", "next": command, "text": text}
 
 
-def _unfinished(router: Status) -> dict[str, str] | None:
-    if not router.get("cluster_version"):
-        return None  # it does not serve
+def _unfinished(router: RouterStatus) -> UpgradeStatus | None:
+    if not (in_force := router.get("cluster_version")):
+        return None  # the Router does not serve
     own, former = router["version"], router.get("former_version")
     can_return = former not in (None, own)
-    if not can_return and router["cluster_version"] >= router["newest_cluster_version"]:
+    if not can_return and in_force >= router["newest_cluster_version"]:
         return None
     text = f"The upgrade to timetier {own} is not finished. Next: that release's `{_FINISH}`, once you trust it"
     text += f"; `{_UNDO}` returns to {former}." if can_return else "."

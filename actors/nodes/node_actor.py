@@ -28,7 +28,7 @@ from dataclasses import dataclass
 from functools import partial
 from hashlib import blake2b
 from pathlib import Path
-from typing import Any, ClassVar, TypeVar
+from typing import Any, ClassVar, TypeVar, cast
 
 import msgspec
 
@@ -58,6 +58,7 @@ from ...cluster.messages import (
 from ...cluster.placement.address import Address
 from ...cluster.placement.topology import Topology
 from ...cluster.service import Service
+from ...cluster.status.nodes import NodeStatus, StartOutcome
 from ...cluster.support.counters import Counters
 from ...cluster.support.durable_file import make_folder_durably, write_durably
 from ...cluster.support.event_loop import new_event_loop
@@ -77,7 +78,7 @@ from ..router.stub import (
 from ..runtime.actor_log import start_actor_log
 from ..runtime.metrics import CountersExporter, Exporter, LatencyExporter, export_metrics
 from ..runtime.names import FINAL_STATES, REFUSED, SERVING, SERVING_STATES, STARTING, STOPPED
-from ..runtime.process_facts import process_facts
+from ..runtime.process_facts import with_process_facts
 from ..runtime.processes import become_session_leader
 from ..runtime.ray_errors import root_cause
 from ..runtime.ray_nodes import own_host, ray_session, was_restarted
@@ -163,21 +164,20 @@ class NodeActor:
         """Handle one frame of the Ray carrier; return the response (b"" for none). Raises ProtocolError."""
         return await _run_on(self._loop, answer_frame(partial(_handle_from_ray, self), frame))
 
-    async def settled(self, timeout_s: float) -> dict[str, str]:
-        """Wait for a final state, for up to `timeout_s` seconds; return `state`, `reason`, `version`, `cluster_id`."""
+    async def settled(self, timeout_s: float) -> StartOutcome:
+        """Wait for a final state, for up to `timeout_s` seconds, and return the state reached."""
         deadline = time.monotonic() + timeout_s
         status = await self.status()
         while status["state"] not in FINAL_STATES and time.monotonic() < deadline:
             await asyncio.sleep(_SETTLE_POLL_S)
             status = await self.status()
         cluster_id = self.topology.cluster_id if hasattr(self, "topology") else ""
-        state = {"state": status["state"], "reason": status["reason"]}
-        return {**state, **release_facts(), "cluster_id": cluster_id}
+        return {"state": status["state"], "reason": status["reason"], **release_facts(), "cluster_id": cluster_id}
 
-    async def status(self) -> dict[str, Any]:
+    async def status(self) -> NodeStatus:
         """Return state and metrics as a JSON object."""
 
-        async def read() -> dict[str, Any]:
+        async def read() -> NodeStatus:
             return self._status()
 
         return await _run_on(self._loop, read())
@@ -449,15 +449,14 @@ class NodeActor:
         except OSError as error:
             logger.warning("%s can't save its topology: %s", self.spec.name, error)
 
-    def _status(self) -> dict[str, Any]:
-        status: dict[str, Any] = {
+    def _status(self) -> NodeStatus:
+        status: NodeStatus = {
             "node": self.spec.name,
             "tier": self.tier,
             "zone": self.spec.zone,
             "state": self._state,
             "reason": self._reason,
             "pid": os.getpid(),
-            **process_facts(),
             "niceness": os.getpriority(os.PRIO_PROCESS, 0),
             "rss_mb": resident_mb(),
             "budget_mb": budget_mb(self.tier, self.config),
@@ -474,11 +473,12 @@ class NodeActor:
             inner = self._service.status()
             if self._state == SERVING:
                 status["state"], status["reason"] = inner.get("state", SERVING), inner.get("reason", "")
-            status.update({k: v for k, v in inner.items() if k not in status and k not in _REPORTED_BY_ACTOR})
+            added = {k: v for k, v in inner.items() if k not in status and k not in _REPORTED_BY_ACTOR}
+            status.update(cast("NodeStatus", added))
         status["latencies"] = self._latencies.read()
         status["slow_calls"] = self._slow_calls.read()
         status["figures"] = self._figures()
-        return status
+        return with_process_facts(status)
 
     def _figures(self) -> dict[str, float]:
         figures = self.counters.read()

@@ -35,7 +35,7 @@ from ...cluster.version import release_facts
 from ..runtime.actor_log import start_actor_log
 from ..runtime.environments import pinned_python
 from ..runtime.names import ROUTER
-from ..runtime.process_facts import process_facts
+from ..runtime.process_facts import with_process_facts
 from ..runtime.processes import become_session_leader
 from .removals import Removals
 from .sink_jobs import SinkOptions
@@ -98,8 +98,8 @@ class Router:
         await startup.has_tried.wait()
         if startup.service is None:
             word = "starting" if startup.is_waiting else "refused"
-            return {"node": ROUTER, "state": word, "reason": startup.reason, **process_facts()}
-        return startup.service.status()
+            return with_process_facts(RouterStatus(node=ROUTER, state=word, reason=startup.reason))
+        return with_process_facts(startup.service.status())
 
     async def stop(self) -> None:
         """Stop background tasks; the state is already on disk."""

@@ -23,7 +23,6 @@ from ...cluster.support.counters import Counters
 from ..runtime.environments import EnvironmentRecord, note_environment
 from ..runtime.metrics import CountersExporter, export_metrics
 from ..runtime.names import ROUTER
-from ..runtime.process_facts import process_facts
 from .background import BackgroundTasks
 from .backup_runs import BackupRuns
 from .long_polls import LongPolls
@@ -93,7 +92,6 @@ class RouterService:
             "state": "serving",
             "reason": "",
             "pid": os.getpid(),
-            **process_facts(),
             "cluster_id": state.cluster_id,
             "cluster_version": state.settings.cluster_version,
             "former_version": self._former_version,

@@ -15,6 +15,7 @@ from typing import Any
 
 import ray
 
+from ...cluster.status.actors import ActorProcess
 from .process_facts import process_facts
 
 _PACKAGE = __name__.rsplit(".", 2)[0] + "."
@@ -45,7 +46,7 @@ def __getattr__(name: str) -> type:
 
 
 class _Reporting:
-    def process_facts(self) -> dict[str, Any]:
+    def process_facts(self) -> ActorProcess:
         """Return the facts of this process, its `ray_node`, and the `reserved_cpus` that Ray keeps free for it."""
         context: Any = ray.get_runtime_context()
         cpus = round(context.get_assigned_resources().get("CPU", 0))

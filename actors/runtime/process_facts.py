@@ -6,16 +6,19 @@ import os
 import socket
 import sys
 import time
-from typing import Any
+from typing import TypeVar, cast
 
+from ...cluster.status.actors import ProcessFacts
 from ...cluster.version import release_facts
 from .ray_nodes import own_actor_id
 
 _STARTED_S = time.monotonic()  # each actor has a process of its own
 
+S = TypeVar("S", bound=ProcessFacts)
 
-def process_facts() -> dict[str, Any]:
-    """Return the facts as JSON fields. `cpu_s`: processor time of all threads. `load_average`: of the last minute."""
+
+def process_facts() -> ProcessFacts:
+    """Return the facts of this process."""
     return {
         "machine": socket.gethostname(),
         **release_facts(),
@@ -26,3 +29,9 @@ def process_facts() -> dict[str, Any]:
         "cpus": os.cpu_count(),
         "load_average": round(os.getloadavg()[0], 2),
     }
+
+
+def with_process_facts(status: S) -> S:
+    """Return an actor's status with the facts of this process added."""
+    # Strict mypy rejects `**` in a literal that leaves out optional keys, as every actor's status does.
+    return cast("S", {**status, **process_facts()})

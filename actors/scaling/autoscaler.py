@@ -1,8 +1,8 @@
 """The actor that adds cache nodes when the load rises, and removes them afterwards.
 
 It exists only if `cache.nodes` in the configuration has bounds. Every second it asks the cache nodes how busy they are;
-`cluster/scaling/cache_load.py` decides, and `node_lifecycle.py` starts and stops nodes. No request depends on it:
-without it the number stays as it is.
+`cluster/scaling/cache_load.py` decides, and `lifecycle/node_lifecycle.py` starts and stops nodes. No request depends
+on this actor. While it is down, the number of cache nodes stays as it is.
 
 Ray restarts it when it dies. A change that was under way is not continued: nodes that are not in the published
 topology are stopped, and the load decides again.
@@ -22,19 +22,21 @@ from ...cluster.config.model import CacheRange, Config
 from ...cluster.errors import ConfigError, TimeTierError, Unavailable
 from ...cluster.placement.topology import Topology
 from ...cluster.scaling.cache_load import LoadMonitor, LoopUsage, ScalingRules
+from ...cluster.status.nodes import NodeStatus
+from ...cluster.status.scaling import ActorChanges, AutoscalerStatus, ScalingEvent
 from ..lifecycle.actor_calls import CALL_S, call_actor, current_topology, find_actor, start_actor, wait_until_gone
 from ..lifecycle.node_lifecycle import set_cache_nodes, stop_unpublished
 from ..runtime.actor_log import start_actor_log
 from ..runtime.names import AUTOSCALER, ROUTER, SERVING, SERVING_STATES
-from ..runtime.process_facts import process_facts
+from ..runtime.process_facts import with_process_facts
 from ..runtime.processes import become_session_leader
 from ..runtime.ray_errors import root_cause
 
 POLL_S = 1.0
-START_S = 120.0  # for added nodes; meanwhile Ray's own autoscaler may add a machine
-CPUS = 1  # that Ray reserves for an added node
+START_S = 120.0  # the time-out for added nodes, during which Ray's own autoscaler may add a machine
+CPUS = 1  # processors that Ray reserves for an added node
 MAX_CHANGES = 20
-_REPORT_S = 10.0  # nodes that do not report in this time don't work, even if they are overloaded
+_REPORT_S = 10.0  # the time-out for a status call; long enough for an overloaded node to respond
 _TOPOLOGY_S = 10.0
 
 logger = logging.getLogger(__name__)
@@ -55,13 +57,13 @@ class Autoscaler:
         self._nodes: int | None = None
         self._load: float | None = None
         self._reason = self._alarm = ""
-        self._changes: list[dict[str, Any]] = []
+        self._changes: list[ScalingEvent] = []
         self._all_published = False  # whether every running cache node is known to be in the topology
         self._retry_s = 0.0
         self._one_at_a_time = asyncio.Lock()
         self._task = asyncio.get_running_loop().create_task(self._run())
 
-    async def scale(self, cache_nodes: int, timeout_s: float) -> dict[str, list[str]]:
+    async def scale(self, cache_nodes: int, timeout_s: float) -> ActorChanges:
         """Set the number of cache nodes per storage group by hand, until the load changes it. Return what has changed.
 
         Raises InvalidRequest if it is outside the bounds, Unavailable when an added node does not serve in time.
@@ -70,18 +72,14 @@ class Autoscaler:
         async with self._one_at_a_time:
             return await asyncio.to_thread(self._set, cache_nodes, deadline, "by hand")
 
-    async def status(self) -> dict[str, Any]:
-        """Return bounds, current number, load and the last changes as a JSON object.
-
-        `load`: the busy share of the cache nodes' event loops, in the busiest storage group.
-        """
+    async def status(self) -> AutoscalerStatus:
+        """Return the bounds, the current number of nodes, the load and the last changes."""
         bounds = self._bounds
-        return {
+        status: AutoscalerStatus = {
             "node": AUTOSCALER,
             "state": SERVING,
             "reason": self._reason,
             "pid": os.getpid(),
-            **process_facts(),
             "min": None if bounds is None else bounds.min,
             "max": None if bounds is None else bounds.max,
             "cache_nodes": self._nodes,
@@ -89,6 +87,7 @@ class Autoscaler:
             "alarm": self._alarm,
             "changes": list(self._changes),
         }
+        return with_process_facts(status)
 
     async def stop(self) -> None:
         """Stop the background task."""
@@ -102,7 +101,7 @@ class Autoscaler:
             except TimeTierError as error:
                 self._reason = error.message
                 logger.info("the number of cache nodes stays: %s", self._reason)
-            except Exception as error:  # of any kind: the next attempt may succeed
+            except Exception as error:  # retry after any error
                 self._reason = root_cause(error)
                 logger.exception("the number of cache nodes stays")
             await asyncio.sleep(POLL_S)
@@ -136,7 +135,7 @@ class Autoscaler:
             self._add(nodes, wanted)
 
     def _add(self, nodes: int, wanted: int) -> None:
-        """Add as many nodes as Ray has room for, up to `wanted`. If that is none, raise the alarm and pause."""
+        """Add as many nodes as Ray has room for, up to `wanted`. If no node fits, raise the alarm and pause."""
         try:
             self._set(wanted, time.monotonic() + self._start_s, "high load")
             return
@@ -156,7 +155,7 @@ class Autoscaler:
             f"{CPUS} free processor in Ray (`ray status`); tried again every few minutes: {reason}"
         )
 
-    def _set(self, count: int, deadline: float, why: str) -> dict[str, list[str]]:
+    def _set(self, count: int, deadline: float, why: str) -> ActorChanges:
         router = self._router()
         before = current_topology(router, _TOPOLOGY_S).cache_nodes
         self._all_published = False
@@ -165,7 +164,7 @@ class Autoscaler:
         self._nodes = count
         if count != before:
             self._monitor.changed(time.monotonic(), before, count)
-            change = {"at": round(time.time(), 3), "from": before, "to": count, "why": why}
+            change: ScalingEvent = {"at": round(time.time(), 3), "from": before, "to": count, "why": why}
             self._changes = [*self._changes, change][-MAX_CHANGES:]
             logger.info("%d cache nodes per storage group instead of %d: %s", count, before, why)
         return changed
@@ -190,7 +189,7 @@ class Autoscaler:
             nodes += 1
         return nodes
 
-    def _states(self, names: list[str], timeout_s: float) -> dict[str, dict[str, Any]]:
+    def _states(self, names: list[str], timeout_s: float) -> dict[str, NodeStatus]:
         """Return the status of those nodes that respond in time."""
         handles = {name: find_actor(name, self._namespace) for name in names}
         pending = {handle.status.remote(): name for name, handle in handles.items() if handle is not None}
@@ -210,7 +209,7 @@ class Autoscaler:
         return router
 
 
-def _usage(state: dict[str, Any]) -> LoopUsage:
+def _usage(state: NodeStatus) -> LoopUsage:
     return LoopUsage(state["pid"], state["loop"]["computed_s"], state["loop"]["waited_s"])
 
 

@@ -22,6 +22,8 @@ from ...cluster.scripting.drive import drive
 from ...cluster.sink.block_moves import MoveReport, move_blocks
 from ...cluster.sink.settings import settings_of
 from ...cluster.status.job_states import ENDED
+from ...cluster.status.scaling import BlockMoveStatus
+from ...cluster.status.sink_runs import SinkRun
 from ...cluster.support.formatting import size
 from ..client.connection import ClusterStore, connect_async
 from ..lifecycle.actor_calls import start_actor
@@ -32,7 +34,7 @@ from ..runtime.names import BLOCK_MOVER
 from ..runtime.processes import become_session_leader
 from ..runtime.ray_errors import root_cause
 
-_NICENESS = 10  # as for the sink: readers come first
+_NICENESS = 10  # the same low priority as the sink, so that reads are not slowed down
 _FIRST_PAUSE_S = 0.5
 _LONGEST_PAUSE_S = 30.0
 
@@ -54,7 +56,7 @@ class BlockMover:
         self._is_exiting = False
         self._task = asyncio.get_running_loop().create_task(self._run())
 
-    async def status(self) -> dict[str, Any]:
+    async def status(self) -> BlockMoveStatus:
         """Return the progress, ready for JSON."""
         if self._growth is None:
             return {"state": "starting", "reason": self._reason}
@@ -96,7 +98,7 @@ class BlockMover:
             except TimeTierError as error:
                 self._reason = error.message
                 logger.warning("can't move blocks, will retry: %s", self._reason)
-            except Exception as error:  # of any kind: the next attempt may succeed
+            except Exception as error:  # retry after any error
                 self._reason = root_cause(error)
                 logger.exception("can't move blocks, will retry")
             pause_s = min(2 * pause_s, _LONGEST_PAUSE_S)
@@ -151,12 +153,12 @@ class BlockMover:
         self._report = report
 
 
-def _active_sink(runs: list[dict[str, Any]], now_s: float) -> str:
+def _active_sink(runs: list[SinkRun], now_s: float) -> str:
     """Return the name of the active sink run, "" if there is none. `runs`: as the Router lists them."""
     for run in reversed(runs):
         last_report_at = max(run.get("reported_at", 0.0), run.get("started_at", 0.0))
         if run["state"] not in ENDED and now_s < last_report_at + SILENT_S:
-            return str(run["run"])
+            return run["run"]
     return ""
 
 

@@ -25,6 +25,7 @@ from ...cluster.placement.routing import Routing
 from ...cluster.scaling.mover import Mover, move_buckets
 from ...cluster.scaling.placement_log import change, paused, resumed, to_groups, turned_back, with_rate
 from ...cluster.scripting.drive import drive
+from ...cluster.status.scaling import BucketMoveStatus
 from ...cluster.support.formatting import count
 from ..client.connection import ClusterStore, connect_async
 from ..lifecycle.actor_calls import start_actor
@@ -37,9 +38,8 @@ from ..runtime.ray_errors import root_cause
 
 RETRY_S = 1.0
 IDLE_S = 30.0
-FORECAST_SHARE = (
-    0.05  # of the buckets must have moved before the remaining time is estimated: the first batches are tiny
-)
+# The remaining time is estimated only after this share of the buckets has moved, because the first batches are tiny.
+FORECAST_SHARE = 0.05
 CALL_S = 60.0
 _ORDERS: dict[str, Callable[[Rebalancing | None], Rebalancing]] = {
     "pause": paused,
@@ -71,11 +71,12 @@ class BucketMover:
         """Announce an order, so that this actor waits for it (see `idle_exit.py`). Return False if it is exiting."""
         return self._exit.expect(ticket, asyncio.get_running_loop().time() + within_s)
 
-    async def order(self, what: str, groups: int = 0, mb_per_s: float = 0.0, ticket: str = "") -> dict[str, Any]:
+    async def order(self, what: str, groups: int = 0, mb_per_s: float = 0.0, ticket: str = "") -> BucketMoveStatus:
         """Begin a change to a number of storage groups ("scale"), or "pause", "resume" or "roll back" the current one.
 
-        `mb_per_s`: limit of copying for each replica, 0 for the configured one; "rate" changes only that. `ticket`: see
-        `expect`. Return the state of the rebalancing. Raises InvalidRequest if that is impossible, Unavailable.
+        `mb_per_s` is the rate limit of each replica, or 0 for the configured limit. The order "rate" changes only
+        this limit. `ticket` is the one passed to `expect`. Returns the state of the rebalancing. Raises InvalidRequest
+        if the order is impossible, and Unavailable.
         """
         if not self._exit.expect(ticket, math.inf):
             raise Unavailable("the mover is ending: try again")
@@ -83,9 +84,9 @@ class BucketMover:
             return await self._execute(what, groups, mb_per_s)
         finally:
             self._exit.forget(ticket)
-            self._has_order.set()  # an order that has failed may have changed the log, too
+            self._has_order.set()  # even a failed order may have changed the placement log
 
-    async def _execute(self, what: str, groups: int, mb_per_s: float) -> dict[str, Any]:
+    async def _execute(self, what: str, groups: int, mb_per_s: float) -> BucketMoveStatus:
         store = await self._connected()
         if what == "scale":
             to = to_groups(Routing(await store.router_topology()), groups, mb_per_s)
@@ -96,7 +97,7 @@ class BucketMover:
         await self._publish(growth)
         return self._state()
 
-    async def status(self) -> dict[str, Any]:
+    async def status(self) -> BucketMoveStatus:
         """Return the progress, ready for JSON."""
         return self._state()
 
@@ -131,7 +132,7 @@ class BucketMover:
                 self._reason = error.message
                 logger.warning("can't move buckets, will retry: %s", self._reason)
                 await asyncio.sleep(RETRY_S)
-            except Exception as error:  # of any kind: the next attempt may succeed
+            except Exception as error:  # retry after any error
                 self._reason = root_cause(error)
                 logger.exception("can't move buckets, will retry")
                 await asyncio.sleep(RETRY_S)
@@ -165,28 +166,31 @@ class BucketMover:
             moved = f"{state['buckets_moved']:,} of {state['buckets']:,}"
             logger.info("%s buckets have moved, for %s", moved, count(state["storage_groups"], "storage group"))
 
-    def _state(self) -> dict[str, Any]:
+    def _state(self) -> BucketMoveStatus:
         growth, store = self._growth, self._store
         if growth is None or store is None:
             return {"state": "starting", "reason": self._reason}
         reason = self._reason or ("" if self._mover is None else self._mover.reason)
-        return describe(growth, len(moving_buckets(store.view.routing.static_map, growth.low, growth.high))) | {
+        buckets_per_s, left_s = self._rate(growth)
+        return {
+            **describe(growth, len(moving_buckets(store.view.routing.static_map, growth.low, growth.high))),
             "reason": reason,
             "moved_bytes": 0 if self._mover is None else self._mover.copied_bytes,
-            **self._rate(growth),
+            "buckets_per_s": buckets_per_s,
+            "left_s": left_s,
         }
 
-    def _rate(self, growth: Rebalancing) -> dict[str, Any]:
+    def _rate(self, growth: Rebalancing) -> tuple[float | None, float | None]:
         """Return buckets a second, and the seconds left at that rate; None while they are unknown."""
         if self._began is None or growth.moved == self._began[1]:
-            return {"buckets_per_s": None, "left_s": None}
+            return None, None
         since, moved = self._began
         rate = abs(growth.moved - moved) / max(time.monotonic() - since, 0.001)
         assert self._store is not None, "a state was published"
         moving = len(moving_buckets(self._store.view.routing.static_map, growth.low, growth.high))
         is_known = abs(growth.moved - moved) >= FORECAST_SHARE * moving
         left_s = round(growth.left_of(moving) / rate, 1) if is_known else None
-        return {"buckets_per_s": round(rate, 1), "left_s": left_s}
+        return round(rate, 1), left_s
 
 
 def start_bucket_mover(namespace: str) -> Any:

@@ -15,7 +15,7 @@ import contextlib
 import logging
 import os
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
@@ -44,6 +44,9 @@ from ...cluster.logs.busiest import Busiest, Counts
 from ...cluster.logs.lines import Event
 from ...cluster.logs.writer import hide
 from ...cluster.scripting.drive import drive
+from ...cluster.status.actors import ActorStatus
+from ...cluster.status.cluster import ClusterStatus
+from ...cluster.status.scaling import BlockMoveStatus, BucketMoveStatus
 from ...cluster.support.durable_file import make_folder_durably, write_durably
 from ..client.connection import ClusterStore, connect_async
 from ..lifecycle.actor_calls import find_actor, start_actor
@@ -68,7 +71,7 @@ _DISKS_EVERY_S = 60.0
 _LOOK_UP_S = 15.0
 _NEWEST_S = 5.0
 _EVENTS = 50
-_AGES_EVERY_S = 3_600.0  # for the metrics
+_AGES_EVERY_S = 3_600.0  # how often the age of the data is measured for the metrics
 _AGES_RETRY_S = 300.0
 _AGES_ERROR = 0.25  # relative error; a few buckets are then enough, however much data there is
 _LONGEST_NAME = 1_024
@@ -85,10 +88,18 @@ class Dashboard:
         os.nice(_NICENESS)
         self._namespace = namespace
         self._history = History()
-        router = {"node": ROUTER, "state": "starting"}  # until the first poll
-        self._status: dict[str, Any] = {"state": "starting", "router": router, "nodes": [], "alarms": []}
+        self._status: ClusterStatus = {  # until the first poll
+            "state": STARTING,
+            "alarms": [],
+            "outages": [],
+            "router": {"node": ROUTER, "state": STARTING, "reason": ""},
+            "nodes": [],
+            "gateways": [],
+            "autoscaler": None,
+            "object_stores": [],
+        }
         self._status_at_s = 0.0
-        self._logs: dict[str, str] = {}  # address, by node
+        self._logs: dict[str, str] = {}  # the URL of each actor's page in Ray's dashboard
         self._loads: dict[str, NodeLoad] = {}
         self._busiest = Busiest()
         self._events: list[Event] = []
@@ -99,8 +110,8 @@ class Dashboard:
         self._backups = BackupLog()
         self._backups_file: Path
         self._saving = asyncio.Lock()
-        self._rebalancing: dict[str, Any] = {}
-        self._cold_rebalancing: dict[str, Any] = {}
+        self._rebalancing: BucketMoveStatus = {"state": "none"}
+        self._cold_rebalancing: BlockMoveStatus = {"state": "none"}
         self._problem = ""
         self._survey: Survey | None = None
         self._survey_problem = ""
@@ -118,14 +129,14 @@ class Dashboard:
         self._tasks = [asyncio.get_running_loop().create_task(each) for each in work]
 
     async def place(self) -> dict[str, str]:
-        """Return `address`, `token` and `login`, an address that logs in once. Waits until the server listens."""
+        """Return `address`, `token` and `login` (a one-time login URL). Waits until the server listens."""
         address = await asyncio.shield(self._place)
         assert self._site is not None
         access = self._site.access
         return {"address": address, "token": access.token, "login": f"{address}?login={access.new_code()}"}
 
     async def rotate_token(self) -> dict[str, str]:
-        """Replace the token, which ends all sessions and addresses that log in; return `place`. Raises Unavailable."""
+        """Replace the token, which invalidates all sessions and login URLs. Return `place`. Raises Unavailable."""
         await asyncio.shield(self._place)
         assert self._site is not None
         async with self._saving:
@@ -174,8 +185,9 @@ class Dashboard:
                 logger.warning("the dashboard can't start yet: %s", error)
                 await asyncio.sleep(backoff.next_s())
         while True:
-            is_soon_over = any(one["reason"] == STARTING for one in self._status.get("gateways", ()))  # as after `up`
-            await asyncio.sleep(1.0 if is_soon_over else POLL_S)
+            # Right after `timetier up` the gateways are still starting. Show them as soon as they serve.
+            is_starting = any(gateway["reason"] == STARTING for gateway in self._status["gateways"])
+            await asyncio.sleep(1.0 if is_starting else POLL_S)
             await self._poll_status()
 
     async def _serve(self, config: Config) -> str:
@@ -230,7 +242,7 @@ class Dashboard:
             self._metrics.set_status(found, self._rebalancing, self._cold_rebalancing)
             await asyncio.to_thread(self._find_logs, pages.actors_of(found))
             self._busiest.add(time.monotonic(), await asyncio.to_thread(self._take_samples, found["nodes"]))
-        except Exception as error:  # of any kind: pages show it, with the last known status
+        except Exception as error:  # the pages show any error beside the last known status
             self._problem = root_cause(error)
             self._metrics.drop_status()
             logger.warning("can't get the cluster's status: %s", self._problem)
@@ -256,21 +268,21 @@ class Dashboard:
             self._on_disk, self._on_disk_at_s = {node: space.nbytes for node, space in spaces.items()}, began_s
             await asyncio.sleep(_DISKS_EVERY_S)
 
-    def _find_logs(self, nodes: Iterable[Mapping[str, Any]]) -> None:
+    def _find_logs(self, nodes: Iterable[ActorStatus]) -> None:
         """Find the page of each actor in the Ray dashboard; it has the log."""
         self._ray = self._ray or dashboard_url() or ""
         for node in nodes:
             if self._ray and node.get("actor_id"):
                 self._logs[node["node"]] = f"{self._ray}/#/actors/{node['actor_id']}"
 
-    def _take_samples(self, nodes: Iterable[Mapping[str, Any]]) -> list[Counts]:
-        """Take the counts of timelines from the nodes that clients call, as far as they answer."""
+    def _take_samples(self, nodes: Iterable[ActorStatus]) -> list[Counts]:
+        """Collect the sampled calls per timeline from the cache and storage nodes that respond."""
         names = [node["node"] for node in nodes if node.get("tier") in ("cache", "storage")]
         pending = [actor.take_sample.remote() for name in names if (actor := find_actor(name, self._namespace))]
         taken = []
         deadline = time.monotonic() + _STATUS_TIMEOUT_S
         for answer in pending:
-            with contextlib.suppress(ray.exceptions.RayError):  # the status tells
+            with contextlib.suppress(ray.exceptions.RayError):  # the status already shows such a node
                 taken.append(ray.get(answer, timeout=max(0.05, deadline - time.monotonic())))
         return taken
 
@@ -319,7 +331,7 @@ class Dashboard:
         return self._frame(request, pages.memory(self._status, self._history, self._span(request), time.time()))
 
     async def _activity(self, request: web.Request) -> dict[str, Any]:
-        async with self._reading_events:  # once for all who look
+        async with self._reading_events:  # concurrent viewers share one read
             if time.monotonic() >= self._events_due_s:
                 try:
                     self._events = await asyncio.to_thread(last_events, Path(self._store.config.data_dir), _EVENTS)
@@ -395,7 +407,7 @@ class Dashboard:
         return timeline(found, now_us) | await self._newest(table, owner, found.per_second)
 
     async def _newest(self, table: str, owner: str, per_second: int) -> dict[str, Any]:
-        """Read the newest items. If that fails, the rest of the page may tell why."""
+        """Read the newest items. If that fails, the rest of the page may show why."""
         view = self._store.view
         queries = ReadQueries(
             [timeline_key(table.encode(), owner.encode(), view.routing.topology.buckets)], [b""], [NEWEST]

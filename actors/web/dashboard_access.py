@@ -1,7 +1,7 @@
-"""Who may read the dashboard: its token, the sessions of browsers, and the codes of addresses that log in.
+"""Who may read the dashboard: its token, the sessions of browsers, and one-time login codes.
 
-Every request has to prove the token, also one from this machine: it may come from another user, or through a proxy.
-Addresses get into logs, histories and lists of processes, so they carry a code that works once, and not the token.
+Every request must be authenticated. Even a request from this machine may come from another user, or through a proxy.
+URLs end up in logs, browser histories and process lists, so a login URL carries a one-time code instead of the token.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from pathlib import Path
 
 from ...cluster.support.durable_file import make_folder_durably, write_durably
 
-COOKIE = "timetier_token"  # in which a program may send the token itself
+COOKIE = "timetier_token"  # the cookie in which a program may send the token itself
 CODE_S = 3_600.0
 MOST_CODES = 100
 
@@ -24,20 +24,23 @@ logger = logging.getLogger(__name__)
 
 
 class Access:
-    """What one token admits. Sessions derive from it, so they outlive a restart, and end when it is replaced."""
+    """Authenticates requests against one token.
+
+    The session cookie is derived from the token. Sessions therefore survive a restart, and end with a new token.
+    """
 
     def __init__(self, token: str) -> None:
         self.token = token
         # Browsers send a cookie to all ports of a host, so each dashboard needs a name of its own.
         self.cookie = f"timetier_{self._derive(b'name')[:12]}"
         self.session = self._derive(b"session")
-        self._codes: dict[str, float] = {}  # when each ends, oldest first
+        self._codes: dict[str, float] = {}  # the expiry time of each code, oldest first
 
     def _derive(self, purpose: bytes) -> str:
         return hmac.digest(self.token.encode(), purpose, "sha256").hex()
 
     def new_code(self) -> str:
-        """Return a code that logs in once, within `CODE_S`."""
+        """Return a one-time login code that expires after `CODE_S`."""
         if len(self._codes) >= MOST_CODES:
             del self._codes[next(iter(self._codes))]
         code = secrets.token_hex(16)
@@ -45,7 +48,7 @@ class Access:
         return code
 
     def spend(self, code: str) -> bool:
-        """Return whether a code logs in; it never does again."""
+        """Return whether a login code is valid, and invalidate it."""
         return code in self._codes and time.monotonic() < self._codes.pop(code)
 
     def is_token(self, given: str) -> bool:
@@ -67,7 +70,7 @@ def _equal(given: str, wanted: str) -> bool:
 
 
 def load_token(path: Path) -> str:
-    """Return the token of a file; a new one if that is missing or damaged."""
+    """Read the token from a file. Create a new token if the file is missing or damaged."""
     try:
         if re.fullmatch("[0-9a-f]{32}", token := path.read_text(errors="replace").strip()):
             return token

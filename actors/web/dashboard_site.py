@@ -39,7 +39,7 @@ class DashboardSite:
         self._runner: web.AppRunner | None = None
 
     async def start(self, host: str, port: int) -> int:
-        """Listen at an address, and return the port: another one if `port` is in use. Raises OSError."""
+        """Listen at an address, or on a free port if `port` is in use. Return the port. Raises OSError."""
         application = web.Application(client_max_size=_MAX_BODY_BYTES)
         application.router.add_get("/static/{name}", self._static)
         application.router.add_post("/token", self._submit_token)
@@ -73,10 +73,10 @@ class DashboardSite:
         if any(name in query for name in _CREDENTIALS):
             if access.spend(query.get("login", "")) or access.is_token(query.get("token", "")) or is_admitted:
                 rest = urlencode([pair for pair in query.items() if pair[0] not in _CREDENTIALS])
-                return self._log_in(request.path + (f"?{rest}" if rest else ""))  # which clears the address bar
+                return self._log_in(request.path + (f"?{rest}" if rest else ""))  # hides the credentials
             return self._ask(spent="login" in query, wrong="token" in query)
         if not is_admitted:
-            # A browser keeps the cookie back if another site has linked here, but sends it after a link of our own.
+            # With SameSite=Strict, a browser omits the cookie after a link from another site, but not after our own.
             return self._ask(from_elsewhere=request.headers.get("Sec-Fetch-Site") == "cross-site")
         template, content = self._pages[request.path]
         try:

@@ -1,7 +1,8 @@
-"""The actor around one HTTP gateway (`cluster/http/gateway/`). `gateways.py` starts and stops these.
+"""The actor around one HTTP gateway (`cluster/http/gateway/`). `control/gateways.py` starts and stops gateways.
 
-It is a client of the cluster: it needs the Router only to start, and follows topology and secret like any other. As a
-node does, it runs on an event loop of its own, and keeps running to report why it can't serve.
+A gateway is a client of the cluster. It needs the Router only to start, and then follows changes of the topology and
+the secret like any other client. Like a node, it runs its own event loop. If it can't serve, it keeps running so that
+its status can report why.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ import time
 from concurrent.futures import Future
 from hashlib import blake2b
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 import ray
 
@@ -26,6 +27,7 @@ from ...cluster.config.model import Config, GatewayConfig
 from ...cluster.config.placement import NodePlace
 from ...cluster.errors import ConfigError, TimeTierError
 from ...cluster.logs.writer import flush_log
+from ...cluster.status.gateways import GatewayStatus
 from ...cluster.support.durable_file import make_folder_durably, write_durably
 from ...cluster.support.event_loop import new_event_loop
 from ...cluster.support.garbage_collector import freeze_start
@@ -45,13 +47,13 @@ if TYPE_CHECKING:
 _DRAIN_S = 10.0  # less than `STOP_S`
 _OWN_PORT_S = 60.0  # the former process of this actor may outlive its raylet, and hold the port
 _PORT_POLL_S = 0.05  # an upgrade hands the port from one process to the next
-_GAUGES = ("connections", "streams", "in_flight", "queued_bytes")
+_GAUGES: Final = ("connections", "streams", "in_flight", "queued_bytes")
 
 logger = logging.getLogger(__name__)
 
 
 def gateway_fingerprint(config: Config) -> str:
-    """Return a short name for what a gateway takes from a configuration."""
+    """Return a short hash of the configuration keys that affect a gateway."""
     text = config.model_dump_json(include={"gateway", "client", "network"}, exclude={"gateway": {"count"}})
     return blake2b(text.encode(), digest_size=6).hexdigest()
 
@@ -72,7 +74,7 @@ class GatewayActor:
         self._rays_handler = signal.signal(signal.SIGTERM, self._on_sigterm)
         threading.Thread(target=self._loop.run_forever, name=name, daemon=True).start()
 
-    def status(self) -> dict[str, Any]:
+    def status(self) -> GatewayStatus:
         """Return state, `url` and figures as a JSON object."""
         return asyncio.run_coroutine_threadsafe(self._runner.status(), self._loop).result()
 
@@ -91,7 +93,7 @@ class GatewayActor:
         return asyncio.run_coroutine_threadsafe(self._runner.drain(reason), self._loop)
 
     def _on_sigterm(self, number: int, _frame: object) -> None:
-        """Drain, and then let Ray end the process. It does not wait: this thread also takes Ray's calls."""
+        """Drain, and then let Ray end the process. This must not block, because the main thread handles Ray's calls."""
         if self._terminating is None:
             self._terminating = self._begin_drain("it got SIGTERM")
             self._terminating.add_done_callback(lambda _: signal.raise_signal(number))
@@ -110,7 +112,7 @@ class _Runner:
         self._router = RouterStub(namespace)
         self._places: dict[str, NodePlace] = {}
         self._port_file = Path(data_dir) / "gateways" / name
-        self._facts = {"state": STARTING, "reason": STARTING, "url": ""}
+        self._facts: GatewayStatus = {"node": name, "tier": GATEWAY, "state": STARTING, "reason": STARTING, "url": ""}
         self._gateway: Gateway | None = None
         self._metrics = TaggedGauges()
         self._draining = asyncio.Lock()
@@ -118,7 +120,7 @@ class _Runner:
     async def run(self) -> None:
         try:
             await self._serve()
-        except Exception as error:  # of any kind: if the process ended, Ray would restart it forever
+        except Exception as error:  # report any error: if the process exited, Ray would restart it forever
             self._facts |= {"state": REFUSED, "reason": root_cause(error)}
             logger.error("does not serve: %s", self._facts["reason"], exc_info=not isinstance(error, TimeTierError))
             return
@@ -133,7 +135,8 @@ class _Runner:
         while store is None:
             try:
                 if self._zone:
-                    self._places = await self._router.call("places")  # now: probes also come while the head is away
+                    # Fetch these in advance, because readiness probes also arrive while the head is down.
+                    self._places = await self._router.call("places")
                 store = await connect_async(namespace=self._namespace)
             except TimeTierError as error:
                 self._facts["reason"] = f"waiting for the Router: {error.message}"
@@ -141,7 +144,8 @@ class _Runner:
         self._facts["config"] = gateway_fingerprint(store.config)
         gateway = Gateway(store, store.config.gateway)
         gateway.api.health.in_own_zone = self._in_own_zone if self._zone else None
-        freeze_start()  # the thresholds stay: garbage of a failed request may hold a body of many MB
+        # Keep the garbage collector's default thresholds: a failed request may leave a body of many MB in a cycle.
+        freeze_start()
         port = await self._listen(gateway, store.config.gateway)
         self._gateway = gateway
         try:
@@ -153,7 +157,7 @@ class _Runner:
         logger.info("serves at %s", self._facts["url"])
 
     async def _in_own_zone(self, nodes: list[str]) -> list[str]:
-        """Return the nodes in this gateway's zone, and any whose zone the Router is not there to tell."""
+        """Return the nodes in this gateway's zone, and those whose zone is unknown because the Router is down."""
         if not self._places.keys() >= set(nodes):
             with contextlib.suppress(TimeTierError):
                 self._places = await self._router.call("places")
@@ -162,7 +166,8 @@ class _Runner:
     async def _listen(self, gateway: Gateway, settings: GatewayConfig) -> int:
         """Listen, and return the port. Raises ConfigError.
 
-        It waits only for a port that was its own: else it would take that of another cluster whose gateway restarts.
+        It waits for a busy port only if this gateway had that port before. Otherwise it could take the port of another
+        cluster's gateway while that gateway restarts.
         """
         own = 0
         with contextlib.suppress(OSError, ValueError):
@@ -193,14 +198,14 @@ class _Runner:
         logger.info("stopped: %s", reason)
         await asyncio.to_thread(flush_log)
 
-    async def status(self) -> dict[str, Any]:
-        figures = {}
+    async def status(self) -> GatewayStatus:
+        figures: dict[str, float] = {}
         if self._gateway is not None:
             found = self._gateway.figures()
-            figures = {name: found[name] for name in (*_GAUGES, "refused_connections")}
+            figures = {name: found[name] for name in _GAUGES}
+            figures["refused_connections"] = found["refused_connections"]
             figures["server_calls"] = sum(sum(counts.values()) for counts in found["requests"].values())
-        process = {"pid": os.getpid(), **process_facts(), "rss_mb": resident_mb()}
-        return {"node": self._name, "tier": GATEWAY, **self._facts, **process, "figures": figures}
+        return {**self._facts, "pid": os.getpid(), **process_facts(), "rss_mb": resident_mb(), "figures": figures}
 
     def _measure(self) -> None:
         assert self._gateway is not None

@@ -144,7 +144,9 @@ async def measure(folder: Path, mb: int, seconds: float, seed: int) -> dict[str,
         await group.begin_round(NO_LIMIT_MB_PER_S)
         await group.wait_for("scrub_rounds", 1)
         took_s, cpu_s = time.perf_counter() - began, time.process_time() - cpu
-        nbytes = node.status()["scrub"]["last"]["bytes"]
+        last = node.status()["scrub"]["last"]
+        assert last is not None, "a round has ended"
+        nbytes = last["bytes"]
         reads: dict[str, Any] = {}
         progress("reading")
         reads["quiet"] = _percentiles(await group.read_latencies_ms(seconds, seed))

@@ -344,7 +344,9 @@ def _derive_rules() -> None:
     from timetier.actors.monitoring.status import cluster_status
     from timetier.actors.scaling.autoscaler import start_autoscaler, stop_autoscaler
 
-    calm = cluster_status(NAMESPACE)["autoscaler"]["load"] or 0.05
+    autoscaler = cluster_status(NAMESPACE)["autoscaler"]
+    assert autoscaler is not None, "the number of cache nodes follows the load"
+    calm = autoscaler["load"] or 0.05
     high = min(2.0 * calm, (1.0 + calm) / 2)  # on a machine that is busy with other programs twice may be impossible
     rules = ScalingRules(grow_at=high, aim=0.75 * high, shrink_at=0.8 * high, grow_after_s=3.0, shrink_after_s=10.0)
     stop_autoscaler(NAMESPACE)

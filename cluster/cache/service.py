@@ -13,7 +13,6 @@ import random
 import time
 from collections.abc import Callable, Collection, Sequence
 from functools import partial
-from typing import Any
 
 from ..blocks.block import DecodedBlock
 from ..blocks.block_cache import BlockCache
@@ -41,6 +40,7 @@ from ..messages import (
 from ..placement.routing import Routing
 from ..placement.topology import TablePolicy, Topology
 from ..scripting.drive import ScriptRun
+from ..status.nodes import CacheStatus
 from ..support.admission import overloaded
 from ..support.counters import Counters
 from ..support.shared_timer import SharedTimer
@@ -189,7 +189,7 @@ class CacheService:
             self._reader.update(self._routing)
             self._stats.read_ages.forget_policies()
 
-    def status(self) -> dict[str, Any]:
+    def status(self) -> CacheStatus:
         """Return the node's state and counters."""
         self._update_gauges()
         return {

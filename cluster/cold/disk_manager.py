@@ -19,6 +19,7 @@ from ..errors import InvalidRequest, TimeTierError, Unavailable
 from ..messages import DiskList, DiskReplace, DiskRetry, Disks, Files, Pong, pack_i64
 from ..messages.cold import DISK_ABSENT, DISK_FAILED, DISK_REPLACING, DISK_SERVES
 from ..scripting.rate_limits import TokenBucket
+from ..status.cold import DiskStatus, RebuildStatus
 from ..support.counters import Counters
 from ..support.formatting import seconds
 from .disk import OPENING, RETRY_AFTER_S, STATES, Disk
@@ -146,7 +147,7 @@ class DiskManager:
         """Return a disk by its ordinal. Raises InvalidRequest."""
         return self._store.disk(ordinal)
 
-    def status(self) -> list[dict[str, Any]]:
+    def status(self) -> list[DiskStatus]:
         """Return the state of each disk, ready for JSON."""
         disks = self._store.disks
         self._counters.set("disks_out", sum(disk.state != DISK_SERVES for disk in disks))
@@ -154,21 +155,23 @@ class DiskManager:
         if sizes:
             free, size = map(sum, zip(*sizes, strict=True))
             self._counters.set("disk_free_share", round(free / size, 4))
-        return [
-            {
-                "disk": disk.ordinal,
-                "folder": str(disk.folder),
-                "state": STATES[disk.state],
-                "reason": disk.reason,
-                "files": disk.files,
-                "bytes": disk.nbytes,
-                "free_bytes": disk.free_bytes,
-                **({"rebuild": self._rebuild_of(disk)} if disk.state == DISK_REPLACING else {}),
-            }
-            for disk in disks
-        ]
+        return [self._status_of(disk) for disk in disks]
 
-    def _rebuild_of(self, disk: Disk) -> dict[str, Any]:
+    def _status_of(self, disk: Disk) -> DiskStatus:
+        status: DiskStatus = {
+            "disk": disk.ordinal,
+            "folder": str(disk.folder),
+            "state": STATES[disk.state],
+            "reason": disk.reason,
+            "files": disk.files,
+            "bytes": disk.nbytes,
+            "free_bytes": disk.free_bytes,
+        }
+        if disk.state == DISK_REPLACING:
+            status["rebuild"] = self._rebuild_of(disk)
+        return status
+
+    def _rebuild_of(self, disk: Disk) -> RebuildStatus:
         rebuild = self._rebuilds.get(disk.ordinal)
         return rebuild.progress.to_json() if rebuild is not None and rebuild.disk is disk else {"phase": WAITING}
 

@@ -9,9 +9,9 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
-from typing import Any
 
 from ..errors import Corrupt, TimeTierError
+from ..status.cold import FailingRepair, FileChecks, ScrubStatus
 from ..support.counters import Counters
 from .damage_record import WHOLE_FILE, DamageRecord
 from .file_layout import parts_to_read
@@ -53,10 +53,10 @@ class ObjectScrubber:
             self._task.cancel()
             await asyncio.gather(self._task, return_exceptions=True)
 
-    def status(self, files: int, nbytes: int) -> dict[str, Any]:
+    def status(self, files: int, nbytes: int) -> FileChecks:
         """Return `scrub` and `repairs` as a node with disks does. `files`, `nbytes`: of the group."""
         now, last, count = self._now, self._last, len(self._damage)
-        scrub: dict[str, Any] = {
+        scrub: ScrubStatus = {
             "state": "running" if now else "off",
             "mb_per_s_limit": now.mb_per_s if now else 0.0,
             "next_at": None,
@@ -64,7 +64,7 @@ class ObjectScrubber:
         }
         if now is not None:
             scrub["round"] = now.progress(files, nbytes, now.nbytes / max(self._wall_s() - now.began_at, 1e-3) / 1e6)
-        shown = [
+        shown: list[FailingRepair] = [
             {"file": file, "offset": offset, "attempts": 0, "next_s": 0.0, "reason": f"{why}; there is no other copy"}
             for (file, offset), why in list(self._damage.reasons.items())[:_SHOWN]
         ]

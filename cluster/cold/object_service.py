@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from ..blocks.block import checksum
 from ..carriers.base import Reply, call_fast_path
@@ -56,6 +56,8 @@ from ..object_stores.guarded import GuardedStore
 from ..object_stores.markers import answer_markers, require_owner
 from ..object_stores.store import ObjectStore, store_error
 from ..placement.topology import Topology
+from ..status.cold import ObjectStoreStatus
+from ..status.nodes import ColdStatus
 from ..support.counters import Counters
 from .base_service import FILE_OVERHEAD_BYTES, BaseColdService, Decoding, facts_of, listing_of
 from .damage_record import NO_FILE, DamageRecord
@@ -128,14 +130,20 @@ class ObjectColdService(BaseColdService):
         await self._uploads.stop()
         await self._files.stop()
 
-    def status(self) -> dict[str, Any]:
+    def status(self) -> ColdStatus:
         """Return what a node with disks does, with the group's files as of `listed_at`, and `object_store`."""
         files, size = self._totals
         self.counters.set("files", files)
         self.counters.set("file_bytes", size)
         self.counters.set("repairs_failing", len(self._damage))
         counted_s = round(self._clock() - self._began, 3)
-        store = {"url": self._url, **self.store.status(), "troubled": self.store.troubled, "counted_s": counted_s}
+        checks = self._scrubber.status(files, size)
+        store: ObjectStoreStatus = {
+            "url": self._url,
+            **self.store.status(),
+            "troubled": self.store.troubled,
+            "counted_s": counted_s,
+        }
         return {
             "name": self.name,
             "tier": "cold",
@@ -148,7 +156,8 @@ class ObjectColdService(BaseColdService):
             "disks": [],
             "object_store": store,
             "repair_queue": len(self._damage),
-            **self._scrubber.status(files, size),
+            "scrub": checks["scrub"],
+            "repairs": checks["repairs"],
             "reads": self.counters.totals.get("block_reads", 0),
             "crc_failures": self.counters.totals.get("crc_failures", 0),
             "counters": self.counters.read(),

@@ -17,13 +17,14 @@ import logging
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass
-from typing import Any, TypeVar
+from typing import TypeVar, cast
 
 from ..carriers.base import Carrier
 from ..errors import Corrupt, TimeTierError, Unavailable
 from ..messages import DiskList, Files, raise_failure, unpack_i64
 from ..messages.cold import DISK_REASON, DISK_REPLACING
 from ..scripting.rate_limits import TokenBucket
+from ..status.cold import RebuildStatus
 from .disk import Disk
 from .disk_lanes import DiskLanes
 from .file_store import FileStore
@@ -59,9 +60,9 @@ class RebuildProgress:
     mb_per_s: float = 0.0
     reason: str = ""
 
-    def to_json(self) -> dict[str, Any]:
+    def to_json(self) -> RebuildStatus:
         """Return the fields, ready for JSON."""
-        return asdict(self)
+        return cast("RebuildStatus", asdict(self))
 
 
 class _FillingWork(DiskWork):

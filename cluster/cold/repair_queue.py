@@ -16,10 +16,10 @@ import asyncio
 import logging
 import time
 from collections.abc import Callable
-from typing import Any
 
 from ..carriers.base import Carrier
 from ..errors import TimeTierError
+from ..status.cold import RepairStatus
 from ..support.counters import Counters
 from .disk_lanes import DiskLanes
 from .file_store import FileStore
@@ -140,7 +140,7 @@ class RepairQueue:
         """The file that is being repaired, "" for none."""
         return self._under_way
 
-    def status(self) -> dict[str, Any]:
+    def status(self) -> RepairStatus:
         """Return how many repairs are queued, how many have failed, and some of these with their last reason."""
         failing = [one for one in self._open.values() if one.attempts >= QUICK_ATTEMPTS]
         now = self._clock()

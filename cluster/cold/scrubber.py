@@ -17,7 +17,7 @@ import logging
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import msgspec
 
@@ -27,6 +27,7 @@ from ..config import defaults
 from ..errors import Corrupt, TimeTierError
 from ..messages import FileList, unpack_i64
 from ..messages import Files as FilesAnswer
+from ..status.cold import FinishedRound, RunningRound, ScrubStatus
 from ..support.counters import Counters
 from .disk_lanes import DiskLanes
 from .file_layout import GUESSED_TAIL_BYTES, Piece, parts_to_read
@@ -85,7 +86,7 @@ class ScrubRound(msgspec.Struct):
     compared: bool = False
     mb_per_s: float = 0.0
 
-    def progress(self, files: int, nbytes: int, mb_per_s: float) -> dict[str, Any]:
+    def progress(self, files: int, nbytes: int, mb_per_s: float) -> RunningRound:
         """Return the figures that `status` shows of a round in progress. `files`, `nbytes`: of all files."""
         return {
             "began_at": round(self.began_at, 3),
@@ -99,7 +100,7 @@ class ScrubRound(msgspec.Struct):
             "errors": self.errors,
         }
 
-    def figures(self) -> dict[str, Any]:
+    def figures(self) -> FinishedRound:
         """Return the figures that `status` shows of a finished round."""
         return {
             "began_at": round(self.began_at, 3),
@@ -201,12 +202,12 @@ class Scrubber:
         self._asked.set()
         return fresh
 
-    def status(self) -> dict[str, Any]:
+    def status(self) -> ScrubStatus:
         """Return the progress of the current round, the figures of the last one, and when the next one begins."""
         state = self._state
         files, nbytes = self._store.totals() if self._store is not None else (0, 0)
         now = state.now
-        figures: dict[str, Any] = {
+        figures: ScrubStatus = {
             "state": ("paused" if self._is_waiting else "running") if now and self._rate() else self._idle_state(),
             "mb_per_s_limit": self._rate(),
             "next_at": round(state.next_at, 3) if self.settings.mb_per_s else None,

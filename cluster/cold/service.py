@@ -16,7 +16,7 @@ import time
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from ..blocks.block import DecodedBlock, checksum, decode_block
 from ..carriers.base import Carrier, call_fast_path
@@ -50,6 +50,7 @@ from ..messages import (
 )
 from ..placement.topology import Topology
 from ..scripting.rate_limits import TokenBucket
+from ..status.nodes import ColdStatus
 from ..support.background_work import LONGEST_DELAY_S, BackgroundWork
 from ..support.counters import Counters
 from ..support.folder_size import FolderSize, folder_size
@@ -210,7 +211,7 @@ class ColdService(BaseColdService):
         for lane in (self._reads, self._writes, self._upkeep):
             await lane.close()
 
-    def status(self) -> dict[str, Any]:
+    def status(self) -> ColdStatus:
         """Return state, files, bytes, queues and counters."""
         files, size = self._store.totals() if self._store is not None else (0, 0)
         self.counters.set("files", files)

@@ -2,23 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import Any
 from urllib.parse import urlencode
 
 from ..logs.busiest import Busiest
+from ..status.nodes import NodeStatus
 from ..support import formatting
 from .charts import milliseconds, rate
 
 _SLOWEST = 10
 
 
-def activity(nodes: Sequence[Mapping[str, Any]], busiest: Busiest) -> dict[str, Any]:
+def activity(nodes: Sequence[NodeStatus], busiest: Busiest) -> dict[str, Any]:
     """Return the busiest timelines and the slowest calls. `nodes`: the status of each node."""
     rows = busiest.rows()
     most = max((row["reads_per_s"] + row["writes_per_s"] for row in rows), default=1.0)
-    calls = [{**call, "node": node["node"]} for node in nodes for call in node.get("slow_calls", ())]
-    calls.sort(key=lambda call: -call["seconds"])
+    calls = [(node["node"], call) for node in nodes for call in node.get("slow_calls", ())]
+    calls.sort(key=lambda pair: -pair[1]["seconds"])
     return {
         "busiest": [
             {
@@ -32,10 +33,11 @@ def activity(nodes: Sequence[Mapping[str, Any]], busiest: Busiest) -> dict[str, 
         "slowest": [
             {
                 **call,
+                "node": node,
                 **_named(call["table"], call["owner"].encode(errors="backslashreplace")),
                 "took": milliseconds(call["seconds"]),
             }
-            for call in calls[:_SLOWEST]
+            for node, call in calls[:_SLOWEST]
         ],
     }
 

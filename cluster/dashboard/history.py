@@ -7,11 +7,12 @@ changes nothing that was counted before.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from itertools import pairwise
-from typing import Any
 
+from ..status.actors import ActorStatus
+from ..status.nodes import NodeStatus
 from ..support.latencies import quantile_s
 
 MINUTES, HOUR, DAY = "minutes", "hour", "day"
@@ -76,7 +77,7 @@ class NodeLoad:
     calls_per_s: float | None
 
 
-def node_loads(before: Iterable[Mapping[str, Any]], after: Iterable[Mapping[str, Any]]) -> dict[str, NodeLoad]:
+def node_loads(before: Iterable[ActorStatus], after: Iterable[ActorStatus]) -> dict[str, NodeLoad]:
     """Return the load of each actor that has two reports of one process. Arguments: the status of each actor."""
     known = {(node["node"], node.get("pid")): node for node in before if "cpu_s" in node}
     loads = {}
@@ -97,7 +98,7 @@ class History:
         self._seen: dict[str, tuple[dict[str, float], dict[str, list[float]]]] = {}
         self._kept = {span: deque[Totals](maxlen=int(SPANS_S[span] / _STEPS_S[span]) + 1) for span in SPANS_S}
 
-    def add(self, at_s: float, nodes: Iterable[Mapping[str, Any]]) -> None:
+    def add(self, at_s: float, nodes: Iterable[NodeStatus]) -> None:
         """Add a report. `nodes`: the status of each node; `at_s`: seconds since 1970."""
         caches = 0
         for node in nodes:
@@ -109,16 +110,16 @@ class History:
             if not kept or at_s - kept[-1].at_s >= 0.9 * _STEPS_S[span] or at_s < kept[-1].at_s:
                 kept.append(self._now.copy(at_s))
 
-    def _add_node(self, node: Mapping[str, Any]) -> None:
+    def _add_node(self, node: NodeStatus) -> None:
         names = _FIGURES.get(str(node.get("tier")), {})
         figures = {total: float(node["figures"].get(name, 0)) for name, total in names.items()}
         bins: dict[str, list[float]] = {}
         for kind, latency in node.get("latencies", {}).items():
             bins[kind] = [float(count) for count in latency["bins"]]
             figures[f"failed_{kind}"] = float(latency["errors"])
-        before, bins_before = self._seen.get(str(node["node"]), ({}, {}))
+        before, bins_before = self._seen.get(node["node"], ({}, {}))
         first = not before  # what it did before its first report can't be assigned to a time
-        self._seen[str(node["node"])] = figures, bins
+        self._seen[node["node"]] = figures, bins
         for name, value in figures.items():
             increase = 0.0 if first else value - before.get(name, 0.0)
             self._now.figures[name] = self._now.figures.get(name, 0.0) + (increase if increase >= 0 else value)

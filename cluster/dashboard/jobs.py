@@ -2,37 +2,48 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import Any
 
+from ..status.backups import LoggedBackup
+from ..status.cluster import ClusterStatus
+from ..status.job_states import ENDED
+from ..status.nodes import NodeStatus
+from ..status.router import RouterStatus
+from ..status.scaling import BlockMoveStatus, BucketMoveStatus
+from ..status.sink_runs import SinkRun
 from ..support import formatting
-
-Status = Mapping[str, Any]
-
-ENDED = frozenset({"succeeded", "failed", "interrupted"})
 
 
 def jobs(
-    found: Status, backups: Sequence[Status], storage_growth: Status, cold_growth: Status, now_s: float
+    found: ClusterStatus,
+    backups: Sequence[LoggedBackup],
+    storage_growth: BucketMoveStatus,
+    cold_growth: BlockMoveStatus,
+    now_s: float,
 ) -> dict[str, Any]:
     """Return what runs in the background. `backups`: as `BackupLog` lists them."""
     router = found["router"]
+    moves = (
+        ("storage", storage_growth.get("storage_groups"), storage_growth),
+        ("cold", cold_growth.get("cold_groups"), cold_growth),
+    )
     return {
         "sink": router.get("sink", {}),
         "next": next_sink(router, now_s),
         "runs": [_run(run, now_s) for run in reversed(router.get("runs", []))],
         "backups": [_backup(backup, now_s) for backup in backups],
         "moves": [
-            {"what": f"{tier} groups", "to": move[f"{tier}_groups"], **move}
-            for tier, move in (("storage", storage_growth), ("cold", cold_growth))
-            if f"{tier}_groups" in move and move.get("state") not in (None, "none", "done")
+            {"what": f"{tier} groups", "to": goal, **move}
+            for tier, goal, move in moves
+            if goal is not None and move["state"] not in ("none", "done")
         ],
         "scrubs": [_scrub(node) for node in found["nodes"] if node.get("scrub")],
         "rejoining": [node for node in found["nodes"] if node.get("rejoin")],
     }
 
 
-def next_sink(router: Status, now_s: float) -> dict[str, Any]:
+def next_sink(router: RouterStatus, now_s: float) -> dict[str, Any]:
     """Return what the sink does next: `value`, a few words, `more`, and `share` of a run that is at work."""
     running = [run for run in router.get("runs", []) if run["state"] not in ENDED]
     sink = router.get("sink", {})
@@ -41,19 +52,19 @@ def next_sink(router: Status, now_s: float) -> dict[str, Any]:
         share = run["done"] / run["total"] if run.get("total") else None
         more = f"{run.get('rows') or 0:,} items have sunk"
         return {"value": "The sink is at work", "more": more, "share": share}
-    if sink.get("next_at"):
-        left = formatting.duration(max(0.0, sink["next_at"] - now_s))
+    if next_at := sink.get("next_at"):
+        left = formatting.duration(max(0.0, next_at - now_s))
         return {"value": f"The sink runs in {left}", "more": f"schedule: {sink['schedule']}"}
     return {"value": "The sink runs by hand", "more": '"timetier sink" starts it, or set sink.cron or sink.every'}
 
 
-def _seconds(job: Status, now_s: float) -> str:
+def _seconds(job: SinkRun | LoggedBackup, now_s: float) -> str:
     """Return how long a job took, or has taken so far."""
     began, ended = job.get("started_at"), job.get("ended_at")
     return "" if not began else formatting.duration(max(0.0, (ended or now_s) - began))
 
 
-def _run(run: Status, now_s: float) -> dict[str, Any]:
+def _run(run: SinkRun, now_s: float) -> dict[str, Any]:
     return {
         **run,
         "took": _seconds(run, now_s),
@@ -62,11 +73,11 @@ def _run(run: Status, now_s: float) -> dict[str, Any]:
     }
 
 
-def _backup(backup: Status, now_s: float) -> dict[str, Any]:
+def _backup(backup: LoggedBackup, now_s: float) -> dict[str, Any]:
     return {**backup, "took": _seconds(backup, now_s)}
 
 
-def _scrub(node: Status) -> dict[str, Any]:
+def _scrub(node: NodeStatus) -> dict[str, Any]:
     """Return the present check of a cold node's files, or else the last one."""
     scrub, repairs = node["scrub"], node["repairs"]
     current, last = scrub.get("round"), scrub.get("last")

@@ -5,12 +5,14 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from ..status.actors import ActorStatus
+from ..status.cluster import ClusterStatus
+from ..status.gateways import is_gateway_status
+from ..status.nodes import NodeStatus, is_node_status
 from ..support import formatting
 from .charts import Chart, Formatter, line_chart, milliseconds, percent, rate
 from .history import HOUR, SPANS_S, History, NodeLoad
 from .summary import STATES, WORKS, urls_of
-
-Status = Mapping[str, Any]
 
 _TIERS = (
     ("cache", "Memory", "pages of recent items, in the memory of cache nodes"),
@@ -36,7 +38,7 @@ class _Charts:
         return line_chart(title, named, formatter, self._span_s, self._now_s)
 
 
-def overview(found: Status, history: History, span: str, now_s: float) -> dict[str, Any]:
+def overview(found: ClusterStatus, history: History, span: str, now_s: float) -> dict[str, Any]:
     """Return how much the cluster does, now and over time, and where its nodes are."""
     draw = _Charts(history, span, now_s).draw
     return {
@@ -71,16 +73,16 @@ def _quantiles(p50_s: float | None, p99_s: float | None) -> str:
     return f"p50 {milliseconds(p50_s)}, p99 {milliseconds(p99_s)}"
 
 
-def _map(nodes: Sequence[Status], urls: Mapping[int, str]) -> list[dict[str, Any]]:
+def _map(nodes: Sequence[NodeStatus], urls: Mapping[int, str]) -> list[dict[str, Any]]:
     """Return the nodes by tier, group and zone, in the order in which a read meets them. `urls`: see `urls_of`."""
     tiers = []
     for tier, name, what in _TIERS:
-        own = [{**node, "works": node["state"] in WORKS} for node in nodes if node["node"].startswith(f"{tier}-")]
+        own = [node for node in nodes if node["node"].startswith(f"{tier}-")]
         zones = sorted({node.get("zone") or "" for node in own})
-        groups: dict[int, dict[str, list[Status]]] = {}
+        groups: dict[int, dict[str, list[dict[str, object]]]] = {}
         for node in own:
             by_zone = groups.setdefault(int(node["node"].split("-")[1]), {zone: [] for zone in zones})
-            by_zone[node.get("zone") or ""].append(node)
+            by_zone[node.get("zone") or ""].append({**node, "works": node["state"] in WORKS})
         rows = [(number, list(by_zone.values())) for number, by_zone in sorted(groups.items())]
         text = what.format(cold=_cold_places(sorted(groups), urls))
         tiers.append({"name": name, "tier": tier, "what": text, "zones": zones if any(zones) else [], "groups": rows})
@@ -96,7 +98,7 @@ def _cold_places(groups: Sequence[int], urls: Mapping[int, str]) -> str:
     return " and ".join(f"{place} ({', '.join(its)})" if len(places) > 1 else place for place, its in places.items())
 
 
-def memory(found: Status, history: History, span: str, now_s: float) -> dict[str, Any]:
+def memory(found: ClusterStatus, history: History, span: str, now_s: float) -> dict[str, Any]:
     """Return how well the memory tier works."""
     draw = _Charts(history, span, now_s).draw
     rows = [
@@ -109,10 +111,10 @@ def memory(found: Status, history: History, span: str, now_s: float) -> dict[str
         for node in found["nodes"]
         if node.get("tier") == "cache" and "figures" in node
     ]
-    scaler = found.get("autoscaler") or {}
+    scaler = found.get("autoscaler")
     return {
         "caches": rows,
-        "scaler": scaler if scaler.get("cache_nodes") is not None else None,
+        "scaler": scaler if scaler and scaler.get("cache_nodes") is not None else None,
         "charts": [
             draw("Reads answered from memory", percent, share="hit_share"),
             draw("Reads for each message to the storage tier", rate, reads="reads_per_message"),
@@ -122,13 +124,13 @@ def memory(found: Status, history: History, span: str, now_s: float) -> dict[str
     }
 
 
-def actors_of(found: Status) -> list[Status]:
+def actors_of(found: ClusterStatus) -> list[ActorStatus]:
     """Return the status of each actor that the page of nodes lists."""
     return [found["router"], *filter(None, [found.get("autoscaler")]), *found["nodes"], *found.get("gateways", ())]
 
 
 def nodes(
-    found: Status, logs: Mapping[str, str], on_disk: Mapping[str, int], loads: Mapping[str, NodeLoad]
+    found: ClusterStatus, logs: Mapping[str, str], on_disk: Mapping[str, int], loads: Mapping[str, NodeLoad]
 ) -> dict[str, Any]:
     """Return each node with its state, process, load, memory and disks.
 
@@ -141,7 +143,7 @@ def nodes(
                 "works": node["state"] in WORKS,
                 "means": "" if node.get("tier") == "gateway" else STATES.get(node["state"], ""),  # it has no data
                 "doing": _doing(node),
-                "disks": _disks(node, on_disk.get(node["node"])),
+                "disks": _disks(node, on_disk.get(node["node"])) if is_node_status(node) else [],
                 "log": logs.get(node["node"], ""),
                 "work": _work(loads.get(node["node"])),
             }
@@ -156,7 +158,7 @@ def _work(load: NodeLoad | None) -> dict[str, str]:
     return {"processor": percent(load.processor), "calls": "" if load.calls_per_s is None else rate(load.calls_per_s)}
 
 
-def _disks(node: Status, nbytes: int | None) -> list[dict[str, str]]:
+def _disks(node: NodeStatus, nbytes: int | None) -> list[dict[str, str]]:
     """Return each disk of a node: what the node has on it, and how much is free."""
     figures = node.get("figures", {})
     if store := node.get("object_store"):
@@ -176,10 +178,12 @@ def _disks(node: Status, nbytes: int | None) -> list[dict[str, str]]:
     ]
 
 
-def _doing(node: Status) -> str:
+def _doing(node: ActorStatus) -> str:
     """Return what a node does besides serving."""
-    if node.get("url") and node["state"] in WORKS:
+    if is_gateway_status(node) and node.get("url") and node["state"] in WORKS:
         return "at {url}; connections: {figures[connections]:,}, event streams: {figures[streams]:,}".format(**node)
+    if not is_node_status(node):
+        return ""
     if rejoin := node.get("rejoin"):
         return f"copies its lost data: {rejoin['buckets_done']:,} of {rejoin['buckets']:,} buckets"
     if (growth := node.get("growth")) and growth.get("buckets_missing"):

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from typing import Any
+from collections.abc import Sequence
+
+from ..status.cluster import ClusterStatus
+from ..status.nodes import NodeStatus
 
 WORKS = frozenset({"serving", "voting"})  # states of nodes that do their work
 
@@ -58,13 +60,13 @@ _ADVICE_BY_TROUBLE = {
 _STORE_ADVICE = "Check the store, and the network between it and the cold nodes."
 
 
-def urls_of(found: Mapping[str, Any]) -> dict[int, str]:
-    """Return the URL of each cold group that is in an object store. `found`: the result of `cluster_status`."""
+def urls_of(found: ClusterStatus) -> dict[int, str]:
+    """Return the URL of each cold group that is in an object store."""
     return {one["group"]: one["url"] for one in found.get("object_stores", ())}
 
 
-def headline(found: Mapping[str, Any]) -> str:
-    """Return the state of the cluster in one sentence. `found`: the result of `cluster_status`."""
+def headline(found: ClusterStatus) -> str:
+    """Return the state of the cluster in one sentence."""
     if found["state"] == "down" or not found.get("router"):
         return "No cluster is running."
     nodes, alarms = found["nodes"], found.get("alarms", [])
@@ -87,8 +89,8 @@ def headline(found: Mapping[str, Any]) -> str:
     return f"All data can be read and written; {counted}, the others are starting."
 
 
-def advice(actor: str, found: Mapping[str, Any]) -> str:
-    """Return what to do about an alarm of `actor`; "" if its text says so. `found`: the result of `cluster_status`."""
+def advice(actor: str, found: ClusterStatus) -> str:
+    """Return what to do about an alarm of `actor`; "" if its text says so."""
     kind, _, which = actor.rpartition(" ")
     if kind == "cold group":
         nodes = [node for node in found["nodes"] if node["node"].startswith(f"cold-{which}-")]
@@ -98,12 +100,12 @@ def advice(actor: str, found: Mapping[str, Any]) -> str:
         trouble = next((store["state"] for store in stores if store["url"] == which and store["reason"]), "")
         todo = _ADVICE_BY_TROUBLE.get(trouble, _STORE_ADVICE)
         return f"{todo} Recent items don't need it, and the next run of the sink catches up." if trouble else ""
-    actors = [found["router"], found.get("autoscaler"), *found["nodes"], *found.get("gateways", ())]
+    actors = (found["router"], found.get("autoscaler"), *found["nodes"], *found.get("gateways", ()))
     state = next((one["state"] for one in actors if one and one["node"] == actor), "")
     return _ADVICE.get(kind or actor, "") or _ADVICE_BY_STATE.get(state, "")
 
 
-def _cold_advice(nodes: Sequence[Mapping[str, Any]], *, in_object_store: bool) -> str:
+def _cold_advice(nodes: Sequence[NodeStatus], *, in_object_store: bool) -> str:
     """Return the advice for the worst of what the nodes of a cold group lack."""
     disks = [disk for node in nodes for disk in node.get("disks", ())]
     if any(disk["state"] == "failed" for disk in disks):

@@ -8,13 +8,13 @@ from __future__ import annotations
 import asyncio
 import logging
 import re
-from collections.abc import Callable, Collection, Mapping
-from typing import Any
+from collections.abc import Callable, Collection
 
 from ..carriers.base import Carrier
 from ..errors import TimeTierError
 from ..messages import Ping
 from ..placement.topology import Topology
+from ..status.nodes import NodeStatus
 from ..support.formatting import duration
 
 STATUS_PERIOD_S = 2.0
@@ -32,7 +32,7 @@ class StateLog:
     `status`: returns that of the node. `usual`: states that are no warning.
     """
 
-    def __init__(self, status: Callable[[], Mapping[str, Any]], usual: Collection[str]) -> None:
+    def __init__(self, status: Callable[[], NodeStatus], usual: Collection[str]) -> None:
         self._status = status
         self._usual = usual
         self._state = "starting: starting"

@@ -10,6 +10,7 @@ from typing import Any
 
 from ..errors import InvalidRequest
 from ..keys import main_table, split_timeline
+from ..status.nodes import SlowCall
 from ..support.formatting import count, seconds
 from ..support.latencies import Latencies
 
@@ -26,18 +27,15 @@ class SlowCalls:
     def __init__(self, latencies: Latencies, wall_s: Callable[[], float] = time.time) -> None:
         self._latencies = latencies
         self._wall_s = wall_s
-        self._minutes: dict[int, list[dict[str, Any]]] = {}
+        self._minutes: dict[int, list[SlowCall]] = {}
         latencies.on_slow, latencies.slow_s = self._add, 0.0
 
-    def read(self) -> list[dict[str, Any]]:
-        """Return the slowest calls of the last minutes, slowest first, ready for JSON.
-
-        `table`, `owner`: of the first of the call's `timelines`.
-        """
+    def read(self) -> list[SlowCall]:
+        """Return the slowest calls of the last minutes, slowest first, ready for JSON."""
         self._this_minute()
         return sorted((call for calls in self._minutes.values() for call in calls), key=_by_seconds)[::-1][:KEPT]
 
-    def _this_minute(self) -> list[dict[str, Any]]:
+    def _this_minute(self) -> list[SlowCall]:
         now = int(self._wall_s() // 60)
         if now not in self._minutes:
             kept = {minute: calls for minute, calls in self._minutes.items() if now - KEPT_MINUTES < minute < now}

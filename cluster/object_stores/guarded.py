@@ -16,9 +16,10 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from ..errors import Unavailable
+from ..status.cold import StoreTraffic
 from ..support.admission import overloaded
 from ..support.counters import Counters
 from .store import LIST_PAGE, TRANSIENT, NoSuchKey, ObjectInfo, ObjectPart, ObjectStore, store_error
@@ -121,7 +122,7 @@ class GuardedStore:
                 key = streak.key if streak else _NO_OBJECT
                 await self._send("get", key, partial(self._store.get, key, 0, 1))
 
-    def status(self) -> dict[str, Any]:
+    def status(self) -> StoreTraffic:
         """Return the store's state, and the requests and bytes since the start."""
         trouble, totals = self.trouble, self._counters.totals
         self._counters.set("object_store_trouble", int(trouble is not None))

@@ -12,6 +12,7 @@ from typing import Any
 import msgspec
 
 from ..errors import InvalidRequest
+from ..status.scaling import BlockMoveStatus
 from .rebalancing import checked_rate
 
 BY_THE_MAP = -1  # marks a link that names no cold group: use the static map for the initial number of groups
@@ -109,7 +110,7 @@ def _next(last: ColdRebalancing, **changes: Any) -> ColdRebalancing:
     return msgspec.structs.replace(last, version=last.version + 1, **changes)
 
 
-def describe_cold(rebalancing: ColdRebalancing) -> dict[str, Any]:
+def describe_cold(rebalancing: ColdRebalancing) -> BlockMoveStatus:
     """Return a state of the change as a JSON object for users."""
     state = "done" if not rebalancing.is_under_way else "paused" if rebalancing.paused else "moving"
     return {

@@ -16,11 +16,11 @@ import math
 from collections.abc import Set
 from functools import lru_cache
 from itertools import pairwise
-from typing import Any
 
 import msgspec
 
 from ..errors import InvalidRequest
+from ..status.scaling import BucketMoveStatus
 from ..support.lazy_numpy import np, npt
 from .bucket_set import BucketSet
 from .static_map.map import StaticMap
@@ -191,7 +191,7 @@ def checked_rate(mb_per_s: float) -> float:
     return mb_per_s
 
 
-def describe(rebalancing: Rebalancing, moving: int) -> dict[str, Any]:
+def describe(rebalancing: Rebalancing, moving: int) -> BucketMoveStatus:
     """Return a state of the rebalancing as a JSON object for users. `moving`: number of buckets that change groups."""
     state = "done" if rebalancing.done else "paused" if rebalancing.paused else "moving"
     moved = moving - rebalancing.left_of(moving)

@@ -16,7 +16,7 @@ class ProcessFacts(ReleaseFacts, total=False):
 
     machine: str  # the host name
     python: str  # the path of the interpreter
-    actor_id: str  # in Ray
+    actor_id: str | None  # in Ray
     uptime_s: float
     cpu_s: float  # processor time of all threads
     cpus: int | None  # of the machine

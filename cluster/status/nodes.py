@@ -45,7 +45,7 @@ class StorageStatus(ServiceStatus, total=False):
     chores: int  # pending background work, such as deleting rows that have sunk
     followed_timelines: int  # timelines that clients watch
     versions: VersionCacheStatus
-    lives: dict[str, list[int]]  # the last known incarnation and boot, by number of the replica
+    lives: dict[str, list[int]]  # the last known [replica, incarnation, boot], by replica
 
 
 class ColdStatus(ServiceStatus, FileChecks, total=False):

@@ -69,7 +69,7 @@ class RouterStatus(ActorStatus, total=False):
     gateways: int  # per zone
     nodes: int
     registered: int  # nodes whose address is known
-    folders: dict[str, str]  # the state of each node's data folder
+    folders: dict[str, str]  # "granted", "formatted" or "lost", for the data folder of each node
     growth: RebalancingFields | None  # the last change of the number of storage groups
     restoring: RestoringFields | None  # a restore in progress
     places: dict[str, PlaceFields]  # by node

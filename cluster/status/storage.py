@@ -29,7 +29,7 @@ class RejoinStatus(TypedDict):
 class SpaceStatus(TypedDict):
     """How far compactions have removed deleted data from the database's files."""
 
-    waiting_bytes: int  # deleted, but not yet compacted away
+    waiting_bytes: int  # an estimate of what is deleted, but not yet compacted away
     erased_until_us: int  # data that was deleted before this time has left the files
     waits_for: str  # what delays the next compaction or purge, or ""
 

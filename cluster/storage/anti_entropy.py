@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from typing import Any
 
 from ..errors import TimeTierError
 from ..replica.paxos.member import VOTING
 from ..replica.paxos.round_zero import OFFERS
 from ..scripting.drive import drive
+from ..status.storage import CatchUpStatus
 from .catch_up import catch_up
 from .context import NodeContext
 from .life_cycle import LifeCycle
@@ -22,15 +22,10 @@ logger = logging.getLogger(__name__)
 
 
 class AntiEntropy:
-    """Periodic catch-up of a replica with its peers, active while `run` runs.
-
-    `figures`: for the status: complete `rounds`, timelines that were `behind` in the last one, and the `reason` why a
-    peer could not be compared. `is_caught_up`: the last round has reached enough peers to make a majority with this
-    replica, which is all that it can do while another one is lost.
-    """
+    """Periodic catch-up of a replica with its peers, active while `run` runs. `figures`: for the status."""
 
     def __init__(self, node: NodeContext, life: LifeCycle, steps: Steps) -> None:
-        self.figures: dict[str, Any] = {"rounds": 0, "behind": 0, "is_caught_up": False}
+        self.figures: CatchUpStatus = {"rounds": 0, "behind": 0, "is_caught_up": False}
         self._node = node
         self._life = life
         self._steps = steps

@@ -10,7 +10,7 @@ import asyncio
 import logging
 from collections.abc import Callable
 from functools import partial
-from typing import Any, TypeVar
+from typing import TypeVar
 
 import msgspec
 
@@ -23,6 +23,7 @@ from ..replica.upkeep.handover import PLACEMENT_KEY, stored_growth
 from ..scripting.drive import drive
 from ..scripting.effects import Script, Sleep
 from ..scripting.rate_limits import TokenBucket
+from ..status.storage import HandoverStatus
 from .bucket_copies import BucketCopy
 from .context import NodeContext
 from .life_cycle import LifeCycle
@@ -212,21 +213,19 @@ class BucketPlacement:
         except TimeoutError:
             return
 
-    def status(self) -> dict[str, Any]:
-        """Return the progress for display, empty if the number of groups never changed."""
+    def status(self) -> HandoverStatus | None:
+        """Return the progress for display, None if the number of groups never changed."""
         replica = self._life.replica
         if replica is None or replica.handover.placement is None:
-            return {}
+            return None
         placement = replica.handover.placement
         moving = moving_buckets(self._node.routing.static_map, placement.growth.low, placement.growth.high)
         return {
-            "growth": {
-                "version": placement.growth.version,
-                "buckets_moved": placement.growth.moved,
-                "buckets": len(moving),
-                "buckets_missing": len(placement.missing),
-                "is_sealed": placement.growth.sealed,
-                "is_emptied": not replica.owned,
-                "reason": self.reason,
-            }
+            "version": placement.growth.version,
+            "buckets_moved": placement.growth.moved,
+            "buckets": len(moving),
+            "buckets_missing": len(placement.missing),
+            "is_sealed": placement.growth.sealed,
+            "is_emptied": not replica.owned,
+            "reason": self.reason,
         }

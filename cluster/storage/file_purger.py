@@ -16,7 +16,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable
-from typing import Any
 
 from ..errors import InvalidRequest, TimeTierError, Unavailable
 from ..messages import AskCompactionTurn, Message, Purge, Purged, PurgeRows
@@ -24,6 +23,7 @@ from ..replica.paxos.member import VOTING
 from ..replica.replica import Replica
 from ..scripting.drive import drive
 from ..scripting.effects import Call, Script, Sleep
+from ..status.storage import SpaceStatus
 from .catch_up import catch_up
 from .compactions import Compactions
 from .context import NodeContext
@@ -88,7 +88,7 @@ class FilePurger:
         if (space := self._compactions.space) is not None:
             space.set_automatic(not self._disk.full)
 
-    def status(self) -> dict[str, Any]:
+    def status(self) -> SpaceStatus:
         """Return the figures for the node's status."""
         space = self._compactions.space
         waiting, erased_until_us = (space.waiting_bytes(), space.ledger.erased_until_us) if space else (0, 0)

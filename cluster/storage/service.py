@@ -15,7 +15,7 @@ import time
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from ..blocks.erasure_rounds import POPPED_SHARE
 from ..cache.service import CacheService
@@ -71,6 +71,8 @@ from ..replica.replica import Replica
 from ..replica.state import native
 from ..replica.state.quarantine import Quarantine
 from ..replica.state.settings import ReplicaSettings
+from ..status.nodes import StorageStatus
+from ..status.storage import RejoinStatus
 from ..support.background_work import LONGEST_DELAY_S
 from ..support.counters import Counters
 from ..support.folder_size import folder_size
@@ -395,7 +397,7 @@ class StorageService:
         if self._life.replica is not None:
             self._life.replica.intake.time_bounds = TimeBounds(topology)
 
-    def status(self) -> dict[str, Any]:
+    def status(self) -> StorageStatus:
         replica, engine = self._life.replica, self._life.engine
         state, reason = ("failed", self._life.failed) if replica is None else (replica.state, replica.reason)
         if replica is not None and not self._life.votes_allowed:
@@ -404,12 +406,12 @@ class StorageService:
             reason = self._disk.reason
         elif self._restore_gate.closed and not reason:
             reason = self._restore_gate.closed
-        figures: dict[str, Any] = {
+        figures: StorageStatus = {
             "state": state,
             "reason": reason,
             "incarnation": self._node.identity.incarnation,
             "boot": self._node.identity.boot,
-            "catch_up": dict(self._anti_entropy.figures),
+            "catch_up": self._anti_entropy.figures.copy(),
             "takes_writes": not (self._disk.full or self._restore_gate.closed),
             "alarms": [] if replica is None else list(self._clock_monitor.alarms(replica)),
             "quarantine": self._quarantine.alarms(),
@@ -418,7 +420,7 @@ class StorageService:
         if self._life.rejoining is not None:
             figures["state"] = LEARNING
             figures["reason"] = self._life.rejoining.reason or "copying lost data from its peers"
-            figures["rejoin"] = dataclasses.asdict(self._life.rejoining)
+            figures["rejoin"] = cast("RejoinStatus", dataclasses.asdict(self._life.rejoining))
         if replica is not None and engine is not None:
             figures |= {
                 "engine_bytes": engine.size_bytes(),
@@ -430,7 +432,9 @@ class StorageService:
                 "native": native.IN_USE,
                 "lives": {str(peer): list(life) for peer, life in replica.core.lives.items()},
             }
-        return figures | self._placement.status()
+        if handover := self._placement.status():
+            figures["growth"] = handover
+        return figures
 
     async def stop(self) -> None:
         await self._node.stop_tasks()

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from math import inf, log2
-from typing import Any
+
+from ..status.nodes import LatencyHistogram
 
 BINS_PER_DOUBLING = 4
 _BINS = 27 * BINS_PER_DOUBLING  # up to two minutes; the last bin has all longer calls, too
@@ -30,7 +31,7 @@ class Latencies:
         if seconds >= self.slow_s:
             self.on_slow(kind, seconds, failed, request)
 
-    def read(self) -> dict[str, dict[str, Any]]:
+    def read(self) -> dict[str, LatencyHistogram]:
         """Return `errors` and `bins` of each kind since the start of the process, ready for JSON."""
         return {kind: {"errors": self._errors[kind], "bins": list(bins)} for kind, bins in self._bins.items()}
 

@@ -9,6 +9,7 @@ import time
 import weakref
 from pathlib import Path
 
+from ..status.nodes import LoopTimes
 from .system_calls import peak_resident_bytes
 
 
@@ -33,7 +34,7 @@ def cpu_wait_s() -> float:
         return 0.0
 
 
-def loop_times() -> dict[str, float]:
+def loop_times() -> LoopTimes:
     """Return how long the calling thread has computed (`computed_s`) and waited for a processor (`waited_s`)."""
     return {"computed_s": round(time.thread_time(), 3), "waited_s": round(cpu_wait_s(), 3)}
 

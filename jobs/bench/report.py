@@ -7,6 +7,7 @@ import statistics
 from collections.abc import Iterable, Mapping
 from typing import Any
 
+from ...cluster.status.nodes import NodeStatus
 from .workloads import Timing
 
 MICROSECONDS = 1e6
@@ -44,7 +45,7 @@ def sample(timing: Timing) -> dict[str, Any]:
     return {**found, "items_per_s": round(timing.items_per_s, 1)}
 
 
-def storage_counters(nodes: Mapping[str, Mapping[str, Any]]) -> dict[str, dict[str, float]]:
+def storage_counters(nodes: Mapping[str, NodeStatus]) -> dict[str, dict[str, float]]:
     """Return the metrics of the storage nodes, by node. `nodes`: status of all nodes by name."""
     return {name: dict(node.get("figures", {})) for name, node in nodes.items() if name.startswith("storage-")}
 

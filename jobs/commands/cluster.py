@@ -6,7 +6,6 @@ import contextlib
 import os
 import tempfile
 from pathlib import Path
-from typing import Any
 
 import click
 
@@ -15,6 +14,7 @@ from ...actors.runtime.local_ray import find_local_ray, note_ending, remark_on_c
 from ...actors.runtime.ray_session import default_data_dir, is_connected, locate_ray
 from ...actors.runtime.supervisor_lock import find_supervisor, supervisor_dismissed
 from ...cluster.errors import ConfigError, TimeTierError, Unavailable
+from ...cluster.status.cluster import ClusterStatus
 from ...cluster.support import formatting
 from ...cluster.support.durable_file import make_folder_durably
 from .common import NAMESPACE, ClusterOptions, cluster_options, enter, json_option, note, one_line, progress, show
@@ -180,7 +180,7 @@ def _create_gateways(namespace: str) -> None:
         note(f"the gateways are not started: {one_line(error.message)}")
 
 
-def _with_gateways(found: dict[str, Any], timeout_s: float) -> dict[str, Any]:
+def _with_gateways(found: ClusterStatus, timeout_s: float) -> ClusterStatus:
     """Wait for the gateways, and return the status with them. One that can't serve is an alarm, not a failure."""
     from ...actors.control.gateways import wait_for_gateways
     from ...actors.monitoring.status import cluster_status

@@ -20,7 +20,7 @@ import re
 import sys
 import time
 import warnings
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Callable, Coroutine, Iterator, Mapping
 from functools import wraps
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, TextIO, TypeVar
@@ -184,7 +184,7 @@ def results() -> TextIO:
     return _results or sys.stdout
 
 
-def show(result: dict[str, Any], text: str, *, as_json: bool) -> None:
+def show(result: Mapping[str, object], text: str, *, as_json: bool) -> None:
     """Print a result to stdout: as one JSON object, or as text."""
     text, file = formatting.json_line(result) if as_json else text, results()
     if file.isatty():

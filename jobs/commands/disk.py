@@ -5,13 +5,15 @@ from __future__ import annotations
 import json
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, TypedDict
 
 import click
 
 from ...cluster.errors import InvalidRequest, TimeTierError, Unavailable
+from ...cluster.status.cold import DiskStatus, RebuildStatus
+from ...cluster.status.nodes import NodeStatus
 from .common import ClusterOptions, cluster_options, note, one_line, progress, run_async, show, table_of
 
 if TYPE_CHECKING:
@@ -25,10 +27,29 @@ _ERASE_TIMEOUT_S = 600.0  # removing many files takes a while
 _RESTART_WAIT_S = 120.0  # maximum wait for a node that does not respond; it resumes by itself after a restart
 ALL = None
 
-Disk = dict[str, Any]
-DiskProgress = Callable[[list[Disk]], None]
+DiskProgress = Callable[[list[DiskStatus]], None]
 
 _MIB = 1 << 20
+
+
+class ListedDisk(DiskStatus):
+    """A disk with the name of its node."""
+
+    node: str
+
+
+class SilentNode(TypedDict):
+    """Stands in a list of disks for a node that does not report its disks."""
+
+    node: str
+    disk: None
+    state: str  # "unknown"
+    reason: str
+
+
+def listed_disk(node: str, status: DiskStatus) -> ListedDisk:
+    """Return the status of a disk with the name of its node."""
+    return {"node": node, **status}
 
 
 @click.group()
@@ -130,7 +151,7 @@ def _follow(namespace: str, node: str, ordinal: int | None, *, erase: bool, wait
 
     with progress(f"filling disks of {node}, bytes") as draw:
 
-        def on_poll(disks: list[dict[str, Any]]) -> None:
+        def on_poll(disks: list[DiskStatus]) -> None:
             rebuilds = [one.get("rebuild") for one in disks]
             known = [r for r in rebuilds if r is not None and r.get("bytes")]
             if known:
@@ -153,11 +174,11 @@ class Replacement:
 
     node: str
     replaced: list[int] = field(default_factory=list)
-    disks: list[Disk] = field(default_factory=list)
+    disks: list[DiskStatus] = field(default_factory=list)
     seconds: float = 0.0
 
     @property
-    def failed(self) -> list[Disk]:
+    def failed(self) -> list[DiskStatus]:
         """Disks that were taken out of service meanwhile, other than by a restart of the node."""
         from ...cluster.cold.disk import OPENING
 
@@ -169,7 +190,7 @@ class Replacement:
         return all(disk["state"] == "serving" for disk in self.disks)
 
 
-async def _list_disks(namespace: str) -> tuple[list[Disk], dict[int, str]]:
+async def _list_disks(namespace: str) -> tuple[list[ListedDisk | SilentNode], dict[int, str]]:
     """List all disks of all cold nodes, each with its `node`; a node that does not respond has one without a disk.
 
     Also return the URL of each group that is in an object store. Raises Unavailable when there is no such cluster.
@@ -220,7 +241,7 @@ async def _replace_disks(
         return result
 
 
-async def _retry_disk(namespace: str, node: str, ordinal: int) -> list[Disk]:
+async def _retry_disk(namespace: str, node: str, ordinal: int) -> list[DiskStatus]:
     """Make a node check a disk that is out of service again; return the new state of all its disks.
 
     Raises InvalidRequest, Unavailable.
@@ -249,28 +270,27 @@ async def _ask(store: ClusterStore, node: str, message: Message) -> Message:
     return answer
 
 
-async def _disks_of(store: ClusterStore, node: str) -> list[Disk]:
+async def _disks_of(store: ClusterStore, node: str) -> list[DiskStatus]:
     """Return the disks of a node. Raises Unavailable, with the node's reason, when it does not serve."""
     from ...cluster.messages import Status, StatusRequest
 
     answer = await _ask(store, node, StatusRequest())
     if not isinstance(answer, Status):
         raise Unavailable(f"{node} responded to StatusRequest with {type(answer).__name__}")
-    status = json.loads(answer.body)
+    status: NodeStatus = json.loads(answer.body)
     if "disks" not in status:
         raise Unavailable(f"{node} is {status['state']}: {status.get('reason', '')}")
-    disks: list[Disk] = status["disks"]
-    return disks
+    return status["disks"]
 
 
-async def _disks_or_reason(store: ClusterStore, node: str) -> list[Disk]:
+async def _disks_or_reason(store: ClusterStore, node: str) -> list[ListedDisk | SilentNode]:
     try:
-        return [{"node": node, **disk} for disk in await _disks_of(store, node)]
+        return [listed_disk(node, disk) for disk in await _disks_of(store, node)]
     except TimeTierError as error:
-        return [{"node": node, "disk": None, "state": "unknown", "reason": error.message}]
+        return [SilentNode(node=node, disk=None, state="unknown", reason=error.message)]
 
 
-async def _disks_with_retries(store: ClusterStore, node: str) -> list[Disk]:
+async def _disks_with_retries(store: ClusterStore, node: str) -> list[DiskStatus]:
     """Return the disks of a node, retrying while it restarts: it resumes its work then. Raises Unavailable."""
     import asyncio
 
@@ -289,20 +309,20 @@ async def _disks_with_retries(store: ClusterStore, node: str) -> list[Disk]:
 
 
 def _replacement_text(result: Replacement) -> str:
-    text = disks_table([{"node": result.node, **one} for one in result.disks])
+    text = disks_table([listed_disk(result.node, one) for one in result.disks])
     if result.done:
         held = sum(one["bytes"] for one in result.disks) / _MIB
         text += f"\n\ndone after {result.seconds:.1f} s: {held:,.1f} MiB on the disks"
     return text
 
 
-def disks_table(disks: list[dict[str, Any]]) -> str:
+def disks_table(disks: Sequence[ListedDisk | SilentNode]) -> str:
     """Format a table of disks, one per line, with the progress of those that are being refilled."""
     headings = ["node", "disk", "state", "files", "MiB", "free MiB", "folder", "remark"]
     return table_of(headings, [_row(one) for one in disks])
 
 
-def _row(one: dict[str, Any]) -> list[str]:
+def _row(one: ListedDisk | SilentNode) -> list[str]:
     if one["disk"] is None:
         return [one["node"], "", one["state"], "", "", "", "", one_line(one["reason"])]
     figures = [f"{one['files']:,}", f"{one['bytes'] / _MIB:,.1f}", f"{one['free_bytes'] / _MIB:,.0f}"]
@@ -310,10 +330,10 @@ def _row(one: dict[str, Any]) -> list[str]:
     return [one["node"], str(one["disk"]), one["state"], *figures, one["folder"], one_line(remark)]
 
 
-def _progress(rebuild: dict[str, Any]) -> str:
+def _progress(rebuild: RebuildStatus) -> str:
     """Describe the progress of refilling a disk."""
     if not rebuild.get("files"):
-        text = str(rebuild["phase"])
+        text = rebuild["phase"]
     else:
         text = (
             f"{rebuild['files_done']:,} of {rebuild['files']:,} files, {rebuild['bytes_done'] / _MIB:,.1f} of "

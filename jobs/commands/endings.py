@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import time
 from pathlib import Path
-from typing import Any
 
 from ...actors.runtime.endings import REBOOT, crashes_folder
 from ...actors.runtime.local_ray import last_ending, remark_on_copy
 from ...actors.runtime.supervisor_lock import find_supervisor
+from ...cluster.status.cluster import ClusterStatus, LocalHistory
 
 
-def local_history(folder: Path) -> dict[str, Any]:
+def local_history(folder: Path) -> LocalHistory:
     """Return the JSON fields `supervised` and `last_end` of the cluster in a data folder's own Ray."""
-    found: dict[str, Any] = {"supervised": find_supervisor(folder) is not None, "last_end": None}
+    found: LocalHistory = {"supervised": find_supervisor(folder) is not None, "last_end": None}
     if (last := last_ending(folder)) is not None:
         logs = crashes_folder(folder) / last.logs
         found["last_end"] = {
@@ -26,14 +26,14 @@ def local_history(folder: Path) -> dict[str, Any]:
     return found
 
 
-def not_running_text(folder: Path, history: dict[str, Any]) -> str:
+def not_running_text(folder: Path, history: LocalHistory) -> str:
     """Format the state of a data folder whose Ray does not run. `history`: see `local_history`."""
     advice = "it is being started" if history["supervised"] else "start it with `timetier up`"
     return "\n".join([f"no cluster is running in {folder}{remark_on_copy(folder)}: {advice}", *_cluster_lines(history)])
 
 
-def ending_lines(found: dict[str, Any]) -> list[str]:
-    """Format the last end of each restarted actor, and of the cluster. `found`: the JSON of `timetier status`."""
+def ending_lines(found: ClusterStatus, *, can_manage: bool = True) -> list[str]:
+    """Format the last end of each restarted actor, and of the cluster. `can_manage`: commands may be suggested."""
     lines = []
     for actor in (found["router"], *found["nodes"], *found.get("gateways", ())):
         if last := actor.get("last_end"):
@@ -41,12 +41,12 @@ def ending_lines(found: dict[str, Any]) -> list[str]:
             when = f" at {_time(last['at'])}" if last["at"] else ""
             lines.append(f"{actor['node']} was restarted {times}; it last ended{when}: {last['reason']}")
     lines += _cluster_lines(found)
-    if found.get("supervised") is False and found["state"] != "down":
+    if can_manage and found.get("supervised") is False and found["state"] != "down":
         lines.append("nothing restarts the local Ray if it crashes: `timetier up` starts a supervisor")
     return ["", *lines] if lines else []
 
 
-def _cluster_lines(history: dict[str, Any]) -> list[str]:
+def _cluster_lines(history: LocalHistory) -> list[str]:
     last = history.get("last_end")
     if last is None:
         return []

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any
 
 import click
 
 from ...cluster.cold_placement import ObjectPrefix, checked_endpoint, checked_region, prefix_at
 from ...cluster.errors import InvalidRequest
+from ...cluster.status.scaling import ActorChanges, BlockMoveStatus, BucketMoveStatus
 from ...cluster.support import formatting
 from .common import ByteRate, ClusterOptions, cluster_options, one_line, progress, show, timeout_option
 
@@ -163,7 +163,7 @@ def _scale_cache(cache_nodes: int, timeout_s: float, cluster: ClusterOptions) ->
             timeout_s=timeout_s,
             progress=lambda done, total, what: advance(done, total),
         )
-    changes = [f"{what}: {', '.join(found[what])}" for what in ("added", "removed") if found[what]]
+    changes = _change_lines(found)
     text = "\n".join([f"{cache_nodes} cache nodes per storage group", *(changes or ["nothing to change"])])
     show(found, text, as_json=cluster.as_json)
     return 0 if found["state"] == "serving" else 1
@@ -174,13 +174,18 @@ def _scale_gateways(count: int, timeout_s: float, cluster: ClusterOptions) -> in
 
     found = scale_gateways(cluster.namespace, count, timeout_s)
     lines = [f"{count} gateway{'s' * (count != 1)} per zone"]
-    lines += [f"{what}: {', '.join(found[what])}" for what in ("added", "removed") if found[what]]
+    lines += _change_lines(found)
     lines += [f"{one['node']}: {one['state']}: {one_line(one['reason'] or one['url'])}" for one in found["gateways"]]
     show(found, "\n".join(lines), as_json=cluster.as_json)
     return 0 if all(one["state"] == "serving" for one in found["gateways"]) else 1
 
 
-def _storage_text(found: dict[str, Any]) -> str:
+def _change_lines(changes: ActorChanges) -> list[str]:
+    parts = {"added": changes["added"], "removed": changes["removed"]}
+    return [f"{what}: {', '.join(names)}" for what, names in parts.items() if names]
+
+
+def _storage_text(found: BucketMoveStatus) -> str:
     """Return the progress of a change of storage groups as text."""
     groups = found.get("storage_groups")
     if found["state"] in ("none", "done"):
@@ -195,14 +200,14 @@ def _storage_text(found: dict[str, Any]) -> str:
         lines[0] += f", {formatting.size(found['moved_bytes'])}"
     if found.get("max_mb_per_s"):
         lines.append(f"limit: {found['max_mb_per_s']:g} MiB/s per node")
-    if found.get("left_s") and found["state"] == "moving":
-        lines.append(f"about {formatting.duration(found['left_s'])} left, {found['buckets_per_s']:,.0f} buckets/s")
+    if (left_s := found.get("left_s")) and found["state"] == "moving":
+        lines.append(f"about {formatting.duration(left_s)} left, {found['buckets_per_s']:,.0f} buckets/s")
     if found.get("reason") and found["state"] == "moving":
         lines.append(f"waits: {found['reason']}")
     return "\n".join(lines)
 
 
-def _cold_text(found: dict[str, Any]) -> str:
+def _cold_text(found: BlockMoveStatus) -> str:
     """Return the progress of a change of cold groups as text."""
     groups = found.get("cold_groups")
     store, from_store = found.get("store"), found.get("from_store")

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import click
 
 from ...cluster.errors import InvalidRequest, Unavailable
+from ...cluster.status.cold import FileChecks, ObjectStoreStatus, RepairStatus, RoundFigures, ScrubStatus
+from ...cluster.status.nodes import NodeStatus
 from .common import ByteRate, ClusterOptions, cluster_options, one_line, progress, run_async, show, table_of
 from .verify import check_files
 
@@ -34,6 +36,13 @@ SCRUB_HEADINGS = [
     "last round",
     "next",
 ]
+
+
+class ScrubState(FileChecks, total=False):
+    """What the command shows of a node's status."""
+
+    object_store: ObjectStoreStatus
+    reason: str  # the only field if the node does not serve
 
 
 @click.command()
@@ -70,16 +79,17 @@ def scrub(
     return 0 if good else 1
 
 
-def _is_good(state: dict[str, Any]) -> bool:
+def _is_good(state: ScrubState) -> bool:
     return "scrub" in state and not state["repairs"]["queued"] and not _unread(state)
 
 
-def _unread(state: dict[str, Any]) -> int:
+def _unread(state: ScrubState) -> int:
     """Return the errors of the last round in an object store, which no schedule makes up for."""
-    return int((state["scrub"]["last"] or {}).get("errors", 0)) if "object_store" in state else 0
+    last = state["scrub"]["last"]
+    return last.get("errors", 0) if last and "object_store" in state else 0
 
 
-def scrub_text(states: dict[str, dict[str, Any]]) -> str:
+def scrub_text(states: dict[str, ScrubState]) -> str:
     """Format the state of each node."""
     rows = [scrub_row(name, state["scrub"], state["repairs"]) for name, state in states.items() if has_scrubbing(state)]
     lines = [table_of(SCRUB_HEADINGS, rows)] if rows else []
@@ -101,7 +111,7 @@ def scrub_text(states: dict[str, dict[str, Any]]) -> str:
 # ---------------------------------------------------------------- work
 
 
-async def _run(namespace: str, node: str | None, begin: bool, mb_per_s: float) -> dict[str, dict[str, Any]]:
+async def _run(namespace: str, node: str | None, begin: bool, mb_per_s: float) -> dict[str, ScrubState]:
     from ...actors.client.connection import connect_async
 
     async with await connect_async(namespace=namespace) as store:
@@ -118,7 +128,7 @@ async def _run(namespace: str, node: str | None, begin: bool, mb_per_s: float) -
 
 async def scrub_now(
     store: AsyncStore, nodes: Sequence[str], mb_per_s: float, progress: Callable[[int, int], None]
-) -> dict[str, dict[str, Any]]:
+) -> dict[str, ScrubState]:
     """Start rounds and follow them. Each node of an object store would read all files of its group, so one does.
 
     Or those that are in a round, or know of damage or errors: only a round of their own clears these.
@@ -147,15 +157,19 @@ def _selected_nodes(store: AsyncStore, node: str | None) -> list[str]:
     return [node]
 
 
-async def _scrub_states(store: AsyncStore, nodes: Sequence[str]) -> dict[str, dict[str, Any]]:
+async def _scrub_states(store: AsyncStore, nodes: Sequence[str]) -> dict[str, ScrubState]:
     """Return the state of scrubbing and repairs by node; only a `reason` for a node that does not respond."""
     found = (await store.status())["nodes"]
-    return {
-        name: {part: found[name][part] for part in ("scrub", "repairs", "object_store") if part in found[name]}
-        if "scrub" in found[name]
-        else {"reason": found[name].get("reason") or found[name]["state"]}
-        for name in nodes
-    }
+    return {name: _scrub_state(found[name]) for name in nodes}
+
+
+def _scrub_state(node: NodeStatus) -> ScrubState:
+    if "scrub" not in node:
+        return {"reason": node.get("reason") or node["state"]}
+    state: ScrubState = {"scrub": node["scrub"], "repairs": node["repairs"]}
+    if "object_store" in node:
+        state["object_store"] = node["object_store"]
+    return state
 
 
 async def _start_rounds(carrier: Carrier, nodes: Sequence[str], mb_per_s: float) -> None:
@@ -175,7 +189,7 @@ async def _start_rounds(carrier: Carrier, nodes: Sequence[str], mb_per_s: float)
 
 async def follow_rounds(
     store: AsyncStore, nodes: Sequence[str], progress: Callable[[int, int], None]
-) -> dict[str, dict[str, Any]]:
+) -> dict[str, ScrubState]:
     """Wait until the rounds have ended and all damage is repaired or can't be; return the state of each node then.
 
     `progress` is called with the bytes done and the total. Raises Unavailable when a node stops responding.
@@ -192,12 +206,14 @@ async def follow_rounds(
                 raise Unavailable(
                     f"{name} has stopped responding ({state['reason']}); it continues its round when it is back"
                 )
-            scrub = state.get("scrub") or {}
-            current, last = scrub.get("round"), scrub.get("last") or {}
-            repairs = state.get("repairs") or {"queued": 0, "failing": 0}
-            busy += current is not None or silent[name] > 0 or repairs["queued"] > repairs["failing"]
-            done += current["bytes"] if current else last.get("bytes", 0)
-            total += current["bytes_total"] if current else last.get("bytes", 0)
+            if "scrub" not in state:
+                busy += 1
+                continue
+            current, last = state["scrub"].get("round"), state["scrub"]["last"]
+            last_bytes = last["bytes"] if last else 0
+            busy += current is not None or state["repairs"]["queued"] > state["repairs"]["failing"]
+            done += current["bytes"] if current else last_bytes
+            total += current["bytes_total"] if current else last_bytes
         progress(done, total)
         if not busy:
             return states
@@ -207,7 +223,7 @@ async def follow_rounds(
 # ---------------------------------------------------------------- output
 
 
-def has_scrubbing(node: dict[str, Any]) -> bool:
+def has_scrubbing(node: ScrubState | NodeStatus) -> bool:
     """Return whether the status of a node is worth a row: most nodes of an object store never check anything."""
     scrub = node.get("scrub")
     if not scrub or "object_store" not in node:
@@ -215,28 +231,28 @@ def has_scrubbing(node: dict[str, Any]) -> bool:
     return bool(scrub.get("round") or scrub["last"] or node["repairs"]["queued"])
 
 
-def scrub_row(node: str, scrub: dict[str, Any], repairs: dict[str, Any]) -> list[str]:
+def scrub_row(node: str, scrub: ScrubStatus, repairs: RepairStatus) -> list[str]:
     """Return a node's row of a table with `SCRUB_HEADINGS`: the current round, or else the last one."""
     current, last = scrub.get("round"), scrub.get("last")
-    shown = current or last or {}
-    files, size = f"{shown.get('files', 0):,}", f"{shown.get('bytes', 0) / 1e6:,.1f}"
+    shown = current or last or RoundFigures(began_at=0.0, files=0, bytes=0, found=0, repaired=0, errors=0)
+    files, size = f"{shown['files']:,}", f"{shown['bytes'] / 1e6:,.1f}"
     if current:
         files, size = f"{files} of {current['files_total']:,}", f"{size} of {current['bytes_total'] / 1e6:,.1f}"
         speed = f"{current['mb_per_s']:,.1f}"
     else:
-        speed = f"{shown['bytes'] / 1e6 / max(shown['seconds'], 1e-3):,.1f}" if shown else ""
+        speed = f"{last['bytes'] / 1e6 / max(last['seconds'], 1e-3):,.1f}" if last else ""
     return [
         node,
         scrub["state"],
         files,
         size,
         speed,
-        str(shown.get("found", 0)),
-        str(shown.get("repaired", 0)),
+        str(shown["found"]),
+        str(shown["repaired"]),
         str(repairs["queued"]),
         str(repairs["failing"]),
         f"{_time(last['ended_at'])} ({last['seconds']:,.0f} s)" if last else "never",
-        _time(scrub["next_at"]) if scrub.get("next_at") else "on request",
+        _time(next_at) if (next_at := scrub.get("next_at")) else "on request",
     ]
 
 

@@ -3,16 +3,22 @@
 from __future__ import annotations
 
 import time
-from typing import Any
 
 import click
 
 from ...actors.runtime.local_ray import find_local_ray
 from ...actors.runtime.ray_session import default_data_dir
 from ...cluster.dashboard.summary import advice, headline, urls_of
+from ...cluster.status.actors import ActorStatus
+from ...cluster.status.cluster import ClusterStatus, UpgradeStatus
+from ...cluster.status.gateways import GatewayStatus
+from ...cluster.status.nodes import NodeStatus
+from ...cluster.status.router import RouterStatus
+from ...cluster.status.scaling import AutoscalerStatus
+from ...cluster.status.sink_runs import SinkRun
 from ...cluster.support import formatting
 from .common import ClusterOptions, cluster_options, enter, one_line, show, table_of
-from .disk import disks_table
+from .disk import disks_table, listed_disk
 from .endings import ending_lines, local_history, not_running_text
 from .scrub import SCRUB_HEADINGS, has_scrubbing, scrub_row
 from .sink import STARTED_BY
@@ -33,19 +39,22 @@ def status(figures: bool, cluster: ClusterOptions) -> int:
     """
     folder = cluster.data_dir or default_data_dir()
     if cluster.address is None and find_local_ray(folder) is None:
-        found: dict[str, Any] = {"namespace": cluster.namespace, "state": "down", "router": None, "nodes": []}
-        found |= {"gateways": [], "versions": None, **local_history(folder)}
-        show(found, not_running_text(folder, found), as_json=cluster.as_json)
+        history = local_history(folder)
+        no_actors: dict[str, object] = {"router": None, "nodes": [], "gateways": [], "versions": None}
+        result = {"namespace": cluster.namespace, "state": "down", **no_actors, **history}
+        show(result, not_running_text(folder, history), as_json=cluster.as_json)
         return 1
     enter(folder, cluster.address)
     from ...actors.monitoring.status import cluster_status
 
-    found = cluster_status(cluster.namespace) | (local_history(folder) if cluster.address is None else {})
+    found = cluster_status(cluster.namespace)
+    if cluster.address is None:
+        found = {**found, **local_history(folder)}
     show(found, status_text(found, figures=figures), as_json=cluster.as_json)
     return 0 if found["state"] == "serving" else 1
 
 
-def headline_and_alarms(found: dict[str, Any]) -> list[str]:
+def headline_and_alarms(found: ClusterStatus) -> list[str]:
     """Return one line on the whole cluster, and one for each alarm; each advice follows the last alarm that has it."""
     alarms = found.get("alarms", ())
     last = {advice(alarm["actor"], found): alarm for alarm in alarms}
@@ -56,10 +65,10 @@ def headline_and_alarms(found: dict[str, Any]) -> list[str]:
     return lines
 
 
-def status_text(found: dict[str, Any], *, figures: bool = False) -> str:
+def status_text(found: ClusterStatus, *, figures: bool = False) -> str:
     """Format the result of `cluster_status`, what matters most first. `figures`: with the counters of all nodes."""
     gateways = found.get("gateways", [])
-    actors = [found["router"], *found["nodes"], *gateways]
+    actors: list[ActorStatus] = [found["router"], *found["nodes"], *gateways]
     headings = ["actor", "state", "pid", "version", "reason"]
     rows = [[actor["node"], *(str(actor.get(field, "")) for field in headings[1:])] for actor in actors]
     if any(actor.get("zone") for actor in actors):
@@ -69,13 +78,14 @@ def status_text(found: dict[str, Any], *, figures: bool = False) -> str:
     lines = [*headline_and_alarms(found), *_version_lines(found), "", table_of(headings, rows)]
     if urls := [f"{one['node']}: {one['url']}" for one in gateways if one["state"] == "serving"]:
         lines += ["", *urls]
-    can_manage = _upgrade_of(found).get("state") != "needs_outage"  # else don't advise commands that are refused
-    lines += ending_lines(found if can_manage else {**found, "supervised": None})
+    upgrade = _upgrade_of(found)
+    can_manage = not upgrade or upgrade["state"] != "needs_outage"  # else don't advise commands that are refused
+    lines += ending_lines(found, can_manage=can_manage)
     if learners := [actor for actor in found["nodes"] if actor.get("rejoin")]:
         headings = ["learner", "phase", "from", "timelines", "bytes", "buckets"]
         lines += ["", table_of(headings, [_rejoin_row(actor) for actor in learners])]
     if out := [
-        {"node": actor["node"], **disk}
+        listed_disk(actor["node"], disk)
         for actor in found["nodes"]
         for disk in actor.get("disks", ())
         if disk["state"] != "serving"
@@ -87,16 +97,16 @@ def status_text(found: dict[str, Any], *, figures: bool = False) -> str:
         lines += ["", table_of(SCRUB_HEADINGS, rows)]
     lines += _autoscaler_lines(found.get("autoscaler"))
     lines += _sink_lines(found["router"])
-    lines += _figures([*found["nodes"], *gateways]) if figures else []
+    lines += _figures(found["nodes"], gateways) if figures else []
     lines += ["", _SEE_ALSO] if can_manage else []
     return "\n".join(lines)
 
 
-def _upgrade_of(found: dict[str, Any]) -> dict[str, str]:
-    return found.get("versions", {}).get("upgrade") or {}
+def _upgrade_of(found: ClusterStatus) -> UpgradeStatus | None:
+    return found.get("versions", {}).get("upgrade")
 
 
-def _version_lines(found: dict[str, Any]) -> list[str]:
+def _version_lines(found: ClusterStatus) -> list[str]:
     """Format the releases that run, the cluster version, and what an upgrade needs next."""
     versions, upgrade = found.get("versions", {}), _upgrade_of(found)
     if not versions.get("releases"):
@@ -106,7 +116,7 @@ def _version_lines(found: dict[str, Any]) -> list[str]:
     return ["", line, *([upgrade["text"]] if upgrade else [])]
 
 
-def _store_lines(found: dict[str, Any]) -> list[str]:
+def _store_lines(found: ClusterStatus) -> list[str]:
     """Format each cold group in an object store, with its files by the latest listing of any of its nodes."""
     rows = []
     for group, url in urls_of(found).items():
@@ -117,11 +127,11 @@ def _store_lines(found: dict[str, Any]) -> list[str]:
     return ["", table_of(["cold group", "object store", "files", "size", "listed"], rows)] if rows else []
 
 
-def _figures(nodes: list[dict[str, Any]]) -> list[str]:
+def _figures(nodes: list[NodeStatus], gateways: list[GatewayStatus]) -> list[str]:
     """Format the metrics of all nodes that are not 0, sorted by name so that nodes can be compared."""
     rows = [
         [name, actor["node"], f"{value:,.15g}"]
-        for actor in nodes
+        for actor in (*nodes, *gateways)
         for name, value in actor.get("figures", {}).items()
         if value
     ]
@@ -133,7 +143,7 @@ def _figures(nodes: list[dict[str, Any]]) -> list[str]:
     return lines
 
 
-def _rejoin_row(actor: dict[str, Any]) -> list[str]:
+def _rejoin_row(actor: NodeStatus) -> list[str]:
     """Return the table row of a replica that copies its lost data from its peers."""
     rejoin = actor["rejoin"]
     peer = f"replica {rejoin['peer']}" if rejoin["peer"] >= 0 else ""
@@ -141,7 +151,7 @@ def _rejoin_row(actor: dict[str, Any]) -> list[str]:
     return [actor["node"], rejoin["phase"], peer, f"{rejoin['timelines']:,}", f"{rejoin['bytes']:,}", buckets]
 
 
-def _autoscaler_lines(autoscaler: dict[str, Any] | None) -> list[str]:
+def _autoscaler_lines(autoscaler: AutoscalerStatus | None) -> list[str]:
     """Format the number of cache nodes if it follows the load."""
     if autoscaler is None or autoscaler.get("cache_nodes") is None:
         return []
@@ -154,7 +164,7 @@ def _autoscaler_lines(autoscaler: dict[str, Any] | None) -> list[str]:
     return ["", line + (f"; {autoscaler['reason']}" if autoscaler["reason"] else "")]
 
 
-def _sink_lines(router: dict[str, Any]) -> list[str]:
+def _sink_lines(router: RouterStatus) -> list[str]:
     """Format the schedule of the sink, and the results of its last runs."""
     sink, runs = router.get("sink", {}), router.get("runs", [])
     lines = []
@@ -178,8 +188,8 @@ def _sink_lines(router: dict[str, Any]) -> list[str]:
     return lines
 
 
-def _run_row(run: dict[str, Any]) -> list[str]:
-    figures = [_number(run.get(name)) for name in ("rows", "raw_bytes", "cold_bytes", "blocks", "seconds")]
+def _run_row(run: SinkRun) -> list[str]:
+    figures = run.get("rows"), run.get("raw_bytes"), run.get("cold_bytes"), run.get("blocks"), run.get("seconds")
     error = str(next(iter(run.get("errors") or []), ""))
     shown = one_line(error if len(error) <= _SHOWN_ERROR_CHARS else error[: _SHOWN_ERROR_CHARS - 3] + "...")
     return [
@@ -187,7 +197,7 @@ def _run_row(run: dict[str, Any]) -> list[str]:
         STARTED_BY.get(run.get("by", ""), ""),
         _time(run.get("started_at")),
         run["state"],
-        *figures,
+        *map(_number, figures),
         shown,
     ]
 

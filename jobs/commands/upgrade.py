@@ -37,12 +37,13 @@ def upgrade(finish: bool, undo: bool, timeout_s: float, cluster: ClusterOptions)
         note(formatting.one_line(text))
 
     if finish:
-        found = finish_upgrade(cluster.namespace, timeout_s=timeout_s, tell=tell)
-        text = f"the upgrade to timetier {found['version']} is finished: cluster version {found['cluster_version']}"
-    else:
-        found = upgrade_cluster(cluster.namespace, undo=undo, timeout_s=timeout_s, tell=tell)
-        restarted = formatting.count(len(found["restarted"]), "actor")
-        text = f"restarted {restarted}; the cluster runs timetier {found['version']} from {found['python']}"
-        if found["restarted"] and not undo:
-            text += "\nnext: `timetier upgrade --finish` once you trust it, or `timetier upgrade --undo`"
+        done = finish_upgrade(cluster.namespace, timeout_s=timeout_s, tell=tell)
+        text = f"the upgrade to timetier {done['version']} is finished: cluster version {done['cluster_version']}"
+        show(done, text, as_json=cluster.as_json)
+        return
+    found = upgrade_cluster(cluster.namespace, undo=undo, timeout_s=timeout_s, tell=tell)
+    restarted = formatting.count(len(found["restarted"]), "actor")
+    text = f"restarted {restarted}; the cluster runs timetier {found['version']} from {found['python']}"
+    if found["restarted"] and not undo:
+        text += "\nnext: `timetier upgrade --finish` once you trust it, or `timetier upgrade --undo`"
     show(found, text, as_json=cluster.as_json)

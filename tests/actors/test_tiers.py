@@ -26,6 +26,7 @@ from timetier.actors.web.dashboard import start_dashboard
 from timetier.cluster.blocks.block import read_index
 from timetier.cluster.config.model import Config, NetworkConfig, load_config
 from timetier.cluster.status.job_states import ENDED, SUCCEEDED
+from timetier.cluster.status.nodes import NodeStatus
 from timetier.jobs.commands.sink import follow_sink
 
 NAMESPACE = "test-tiers"
@@ -61,7 +62,7 @@ def table(store: Store) -> Table:
     return store.table(TABLE)
 
 
-def nodes() -> dict[str, dict[str, Any]]:
+def nodes() -> dict[str, NodeStatus]:
     return {node["node"]: node for node in cluster_status(NAMESPACE)["nodes"]}
 
 

@@ -12,7 +12,8 @@ from typing import Any, NamedTuple
 import pytest
 from clusters.in_process import PREFIX
 from support.client_settings import client_settings
-from timetier.actors.monitoring.availability import ABSENT
+from support.statuses import actor_status
+from timetier.actors.monitoring.availability import absent_status
 from timetier.actors.monitoring.status import assess
 from timetier.actors.router.sink_alarms import alarm_of
 from timetier.cluster.client.store import AsyncStore
@@ -33,6 +34,7 @@ from timetier.cluster.sink.ownership import NotOwner, check_prefix
 from timetier.cluster.sink.plan import chosen_cut_offs
 from timetier.cluster.sink.script import SinkReport, TableSink, sink
 from timetier.cluster.sink.settings import SinkSettings
+from timetier.cluster.status.cluster import ClusterStatus
 from timetier.cluster.storage.service import StorageService
 
 from .cluster import Cluster, Shape
@@ -142,11 +144,12 @@ class Failing(Cluster):
                 self.network.register(name, _starting)
         await asyncio.sleep(3.0 if how == "full" else 0.0)  # until replicas have measured their disks
 
-    def status(self, *, has_router: bool = True) -> dict[str, Any]:
+    def status(self, *, has_router: bool = True) -> ClusterStatus:
         told = {name: {**node.status(), "native": True} for name, node in self.nodes.items()} | self._told
         names = self.topology.node_names() if has_router else list(told)
-        nodes = [{"node": name, **told.get(name, ABSENT)} for name in names]
-        return assess(self.router if has_router else {"node": "router", **ABSENT}, nodes, None, self.topology)
+        nodes = [actor_status(name, **told.get(name, absent_status(name))) for name in names]
+        router = actor_status("router", **(self.router if has_router else absent_status("router")))
+        return assess(router, nodes, None, self.topology)
 
     async def errors(self) -> dict[str, list[str]]:
         """Make each kind of call for all owners. Return the errors by kind."""

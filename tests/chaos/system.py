@@ -110,7 +110,7 @@ class System:
 
         found = cluster_status(self.namespace)
         nodes = [*found["nodes"], *found["gateways"]]
-        return {**{node["node"]: node for node in nodes}, "router": {"node": "router", **found["router"]}}
+        return {**{node["node"]: dict(node) for node in nodes}, "router": {"node": "router", **found["router"]}}
 
     def troubles(self) -> dict[str, str]:
         """Nodes that do not serve, each with its state and reason."""

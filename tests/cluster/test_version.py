@@ -13,6 +13,7 @@ from timetier.cluster.config.model import Config, StorageConfig
 from timetier.cluster.gates import Gate, GatedFormat
 from timetier.cluster.identity import folder_identity as identity
 from timetier.cluster.identity.folder_identity import Refused, open_identity
+from timetier.cluster.status.actors import ReleaseFacts
 from timetier.cluster.version import CLUSTER_VERSION, check_version
 
 OWN, NEXT = CLUSTER_VERSION, CLUSTER_VERSION + 1
@@ -40,7 +41,7 @@ class NextConfig(Config):
 )
 @pytest.mark.parametrize("who", ["client", "command"])
 def test_only_neighbours_work_together(newest, in_force, admitted, who):
-    hello = {"version": "9.9", "newest_cluster_version": newest, "cluster_version": in_force}
+    hello: ReleaseFacts = {"version": "9.9", "newest_cluster_version": newest, "cluster_version": in_force}
     if who in admitted:
         check_version(hello, is_client=who == "client")
     else:

@@ -23,6 +23,7 @@ from ...client.transport.reads_and_writes import query_status
 from ...errors import TimeTierError
 from ...messages import Status
 from ...scripting.drive import drive
+from ...status.nodes import StorageStatus
 from .tokens import read_version
 
 if TYPE_CHECKING:
@@ -71,8 +72,8 @@ class Health:
 
 
 def _has_caught_up(answer: Status) -> bool:
-    status = json.loads(answer.body)
-    return bool(status["state"] == "voting" and status["catch_up"]["is_caught_up"])
+    status: StorageStatus = json.loads(answer.body)
+    return status["state"] == "voting" and status["catch_up"]["is_caught_up"]
 
 
 class _CachedCheck:

@@ -8,11 +8,12 @@ import logging
 import socket
 import time
 from collections import Counter, defaultdict
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from aiohttp import web
 
 from ...errors import Corrupt, OutcomeUnknown, TimeTierError, Unavailable
+from ...status.gateways import GatewayFigures
 from . import connections
 from .api import Api
 from .connections import Listener, allowed_connections
@@ -90,7 +91,7 @@ class Gateway:
                 connection.force_close()
         await self.api.close()
 
-    def figures(self) -> dict[str, Any]:
+    def figures(self) -> GatewayFigures:
         """Return gauges and counters as JSON values. `seconds` leaves out streams."""
         return {
             "connections": len(self._listener.connections),

@@ -15,10 +15,10 @@ it, and lost only the record of it. Without that a replica's answers would go ba
 from __future__ import annotations
 
 from collections.abc import Iterable, Set
-from typing import Any
 
 from ...errors import InvalidRequest
 from ...keys import timeline_digest
+from ...status.storage import VersionCacheStatus
 from .loops import changes
 from .native import loops, open_cache
 from .timeline import NOT_NOTED, Timeline
@@ -122,7 +122,7 @@ class VersionTracker:
         self.known += len(found) - found.count(DIRTY)
         return found
 
-    def status(self, where: str) -> dict[str, Any]:
+    def status(self, where: str) -> VersionCacheStatus:
         """Return statistics for display. `warm`: entries that were there when this life began."""
         cache = self.cache
         return {

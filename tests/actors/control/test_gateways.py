@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 import pytest
 import yaml
 from on_ray.gateway_calls import ITEMS, assert_serves, new_token
+from support.statuses import actor_status, assert_has_type
 from support.waiting import until
 from timetier.actors.control.gateways import start_gateways
 from timetier.actors.control.launch import start_cluster, stop_cluster
@@ -27,6 +28,8 @@ from timetier.actors.runtime.local_ray import LocalRay
 from timetier.actors.runtime.names import ACTOR_NAMES, gateway_name, place_of_gateway
 from timetier.cluster.config.model import Config, GatewayConfig
 from timetier.cluster.dashboard import pages
+from timetier.cluster.status.cluster import ClusterStatus
+from timetier.cluster.status.gateways import GatewayStatus
 from timetier.jobs.command_line import commands
 from timetier.jobs.commands.common import run_command
 from timetier.jobs.commands.status import status_text
@@ -64,8 +67,8 @@ class Cluster(NamedTuple):
             yield connection
 
 
-def gateways() -> list[dict[str, Any]]:
-    return list(cluster_status(NAMESPACE)["gateways"])
+def gateways() -> list[GatewayStatus]:
+    return cluster_status(NAMESPACE)["gateways"]
 
 
 def is_free(port: int) -> bool:
@@ -107,6 +110,7 @@ def test_ray_restarts_it_on_its_port_and_it_follows_a_new_secret(cluster: Cluste
     until(lambda: (now := gateways()[0])["state"] == "serving" and now["pid"] != before["pid"], "it is back")
     assert_serves(before["url"], cluster.token)
     assert "gateway-0 was restarted once" in cluster.run("status")
+    assert_has_type(json.loads(cluster.run("status", "--json")), ClusterStatus)
     cluster.run("config", "rotate-secret")
     assert_serves(before["url"], cluster.token)
 
@@ -172,18 +176,17 @@ def test_a_name_tells_zone_and_number(zone: str) -> None:
 
 
 def test_status_metrics_and_pages_show_each_and_only_one_in_trouble_is_an_alarm() -> None:
-    well = {"url": "https://a:1", "figures": {"connections": 3, "streams": 2}}
-    listed: list[dict[str, Any]] = [
-        {"node": "gateway-a-0", "state": "serving", "reason": "", **well},
+    listed: list[GatewayStatus] = [
+        actor_status("gateway-a-0", url="https://a:1", figures={"connections": 3, "streams": 2}),
         {"node": "gateway-b-0", "state": "away", "reason": "no machine"},
         {"node": "gateway-c-0", "state": "starting", "reason": "starting"},
     ]
-    nodes = [{"node": "storage-0-0", "state": "voting"}]
-    found = assess({"node": "router", "state": "serving"}, nodes, None, None, listed)
+    nodes = [actor_status("storage-0-0", "voting")]
+    found = assess(actor_status("router"), nodes, None, None, listed)
     assert (found["state"], found["alarms"]) == ("serving", [{"actor": "gateway-b-0", "alarm": "away: no machine"}])
     assert "Start a machine of this zone" in status_text(found)
     assert "https://a:1" in pages.nodes(found, {}, {}, {})["nodes"][2]["doing"]
     metrics = ClusterMetrics()
-    metrics.set_status(found, {}, {})
+    metrics.set_status(found, {"state": "none"}, {"state": "none"})
     assert ({"kind": "gateway"}, 1) in metrics.values["alarms"]
     assert [value for tags, value in metrics.values["serves"] if tags["tier"] == "gateway"] == [1, 0, 0]

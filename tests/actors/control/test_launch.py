@@ -34,6 +34,8 @@ from timetier.actors.runtime.local_ray import LocalRay
 from timetier.actors.runtime.names import SERVING_STATES
 from timetier.cluster.config.model import Config, load_config
 from timetier.cluster.status.job_states import ENDED, FAILED, SUCCEEDED
+from timetier.cluster.status.nodes import NodeStatus, StartOutcome
+from timetier.cluster.status.sink_runs import SinkRun
 from timetier.cluster.version import release_facts
 from timetier.jobs.commands import dashboard
 from timetier.jobs.commands.common import ClusterOptions
@@ -70,22 +72,22 @@ def in_store(work: Callable[[ClusterStore], Any], **options: Any) -> Any:
     return asyncio.run(asyncio.wait_for(body(), 600))
 
 
-def states() -> dict[str, dict[str, Any]]:
+def states() -> dict[str, NodeStatus]:
     return {node["node"]: node for node in cluster_status(NAMESPACE)["nodes"]}
 
 
 until = partial(waiting.until, state=states)
 
 
-def kill_and_wait(node: str) -> dict[str, Any]:
+def kill_and_wait(node: str) -> NodeStatus:
     """kill -9 the process of an actor, wait until its successor serves; its status."""
     before = states()[node]["pid"]
     os.kill(before, signal.SIGKILL)
-    found: dict[str, Any] = until(lambda: _successor(node, before), f"{node} is back")
+    found: NodeStatus = until(lambda: _successor(node, before), f"{node} is back")
     return found
 
 
-def _successor(node: str, before: int) -> dict[str, Any] | None:
+def _successor(node: str, before: int) -> NodeStatus | None:
     found = states()[node]
     return found if found["state"] in SERVING_STATES and found["pid"] != before else None
 
@@ -105,10 +107,10 @@ class EndsOnce:
     def __init__(self, mark: Path) -> None:
         self._mark = mark
 
-    def settled(self, timeout_s: float) -> dict[str, str]:
+    def settled(self, timeout_s: float) -> StartOutcome:
         return {**self.status(), "state": "serving"}
 
-    def status(self) -> dict[str, str]:
+    def status(self) -> StartOutcome:
         if not self._mark.exists():
             self._mark.touch()
             os._exit(1)
@@ -211,7 +213,7 @@ def test_a_ray_client_needs_no_open_ports(cluster: None, local_ray: LocalRay) ->
 
 @pytest.mark.parametrize("node", ["storage-0-1", "cache-0-0"])
 def test_nothing_acknowledged_is_lost_when_an_actor_is_killed_under_load(cluster: None, node: str) -> None:
-    async def work(store: ClusterStore) -> tuple[dict[str, Any], int]:
+    async def work(store: ClusterStore) -> tuple[NodeStatus, int]:
         table = store.table("moments")
         acknowledged: list[tuple[str, int]] = []
         stop = asyncio.Event()
@@ -407,7 +409,7 @@ def test_a_restart_of_the_whole_cluster_keeps_everything_ends_no_other_actor_and
     items = in_store(read)
     assert [item.value for item in items] == [b"v%d" % n for n in range(2_000)]
 
-    def later() -> list[dict[str, Any]]:
+    def later() -> list[SinkRun]:
         runs = cluster_status(NAMESPACE)["router"]["runs"]
         return [run for run in runs if run["run"] not in known and run["state"] == "succeeded"]
 

@@ -7,7 +7,6 @@ import time
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 import msgspec
 import pytest
@@ -157,7 +156,7 @@ def test_a_group_whose_nodes_did_not_start_is_taken_back(cluster: Config) -> Non
 def test_a_group_comes_and_goes_while_everything_is_read_and_written(cluster: Config, folder: Path) -> None:
     with Load() as load:
         load.goes_on()
-        found: dict[str, Any] = scale_storage(NAMESPACE, groups=2, mb_per_s=CRAWL)
+        found = scale_storage(NAMESPACE, groups=2, mb_per_s=CRAWL)
         assert (found["from_groups"], found["storage_groups"], found["buckets"]) == (1, 2, BUCKETS // 2)
         assert order_bucket_mover(NAMESPACE, "pause")["state"] == "paused"
         assert len(of_the_second_group()) == 4

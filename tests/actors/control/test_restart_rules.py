@@ -6,19 +6,21 @@ from typing import Any
 
 import msgspec
 import pytest
+from support.statuses import actor_status
 from timetier.actors.control.restart_rules import in_order, why_not_now
 from timetier.cluster.config.model import Config
 from timetier.cluster.placement.address import Address
 from timetier.cluster.placement.rebalancing import Rebalancing
 from timetier.cluster.placement.topology import COPYING, Restoring
+from timetier.cluster.status.nodes import NodeStatus
 
 SHAPE = Config().topology(cluster_id="c", namespace="n", epoch=5, addresses={}, secret="")
 TOPOLOGY = msgspec.structs.replace(SHAPE, addresses={name: Address(name, tcp_port=1) for name in SHAPE.node_names()})
 
 
-def states(name: str = "", **changes: Any) -> dict[str, dict[str, Any]]:
+def states(name: str = "", **changes: Any) -> dict[str, NodeStatus]:
     found = {
-        node: {"node": node, "state": "serving", "epoch": 5, "address": msgspec.to_builtins(address)}
+        node: actor_status(node, epoch=5, address=msgspec.to_builtins(address))
         for node, address in TOPOLOGY.addresses.items()
     }
     return {node: state | changes if node == name else state for node, state in found.items()}

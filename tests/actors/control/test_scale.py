@@ -6,7 +6,6 @@ import os
 import signal
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
 from support.waiting import until
@@ -16,6 +15,7 @@ from timetier.actors.monitoring.status import cluster_status
 from timetier.actors.router.state.router_state import RouterState
 from timetier.cluster.config.model import Config, load_config
 from timetier.cluster.errors import InvalidRequest, Unavailable
+from timetier.cluster.status.nodes import NodeStatus
 
 from ...helpers.on_ray.read_load import OWNERS, ReadLoad
 
@@ -44,7 +44,7 @@ def cluster(module_cluster: None, config: Config) -> None:
     assert scale_cluster(NAMESPACE, cache_nodes=1)["state"] == "serving"
 
 
-def nodes() -> dict[str, dict[str, Any]]:
+def nodes() -> dict[str, NodeStatus]:
     return {node["node"]: node for node in cluster_status(NAMESPACE)["nodes"]}
 
 

@@ -31,6 +31,7 @@ from timetier.cluster.config.model import (
 )
 from timetier.cluster.errors import Unavailable
 from timetier.cluster.identity.folder_identity import Refused
+from timetier.cluster.status.cluster import ClusterStatus
 from timetier.jobs.commands.status import status_text
 
 pytestmark = pytest.mark.long
@@ -57,11 +58,11 @@ class Zones:
             default_table=TableConfig(),
         )
 
-    def status(self) -> dict[str, dict[str, Any]]:
+    def status(self) -> dict[str, Any]:
         found = self.driver.call(cluster_status, NAMESPACE)
         return {state["node"]: state for state in [found["router"], *found["nodes"]]}
 
-    def until(self, condition: Callable[[dict[str, dict[str, Any]]], bool], what: str, timeout_s: float = 300.0) -> Any:
+    def until(self, condition: Callable[[dict[str, Any]], bool], what: str, timeout_s: float = 300.0) -> Any:
         """The status that meets a condition."""
 
         def states() -> object:
@@ -86,13 +87,13 @@ def zones(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Zones]:
 
 
 @pytest.fixture(scope="module")
-def started(zones: Zones) -> dict[str, Any]:
+def started(zones: Zones) -> ClusterStatus:
     """The status of the cluster when it had just begun."""
     return zones.driver.call(start_cluster, zones.config)
 
 
 @pytest.fixture
-def serving(zones: Zones, started: dict[str, Any]) -> dict[str, Any]:
+def serving(zones: Zones, started: ClusterStatus) -> ClusterStatus:
     """The status of the cluster with all zones; what an earlier test has ended is started again."""
     for machine in set(MACHINES) - set(zones.ray.running):
         zones.ray.start(machine)
@@ -112,7 +113,7 @@ def test_a_cluster_does_not_begin_while_one_of_its_zones_has_no_machine(zones: Z
 
 
 def test_each_replica_runs_in_its_zone_and_the_machines_of_a_zone_share_it(
-    zones: Zones, started: dict[str, Any]
+    zones: Zones, started: ClusterStatus
 ) -> None:
     assert started["state"] == "serving"
     where = {node["node"]: zones.ray.zone_of(node["pid"]) for node in started["nodes"]}
@@ -128,7 +129,7 @@ def test_each_replica_runs_in_its_zone_and_the_machines_of_a_zone_share_it(
     assert zones.ray.zone_of(started["router"]["pid"]) == HEAD, "where its state lies"
 
 
-def test_status_shows_the_zone_and_the_machine_of_each_node(started: dict[str, Any]) -> None:
+def test_status_shows_the_zone_and_the_machine_of_each_node(started: ClusterStatus) -> None:
     nodes = {node["node"]: (node["zone"], node["host"]) for node in started["nodes"]}
     assert nodes["storage-1-2"] == ("a", "a2")
     assert nodes["cache-1-0"] == ("b", "")
@@ -137,7 +138,7 @@ def test_status_shows_the_zone_and_the_machine_of_each_node(started: dict[str, A
 
 
 def test_a_lost_zone_is_survived_and_its_nodes_come_back_to_their_own_data(
-    zones: Zones, serving: dict[str, Any]
+    zones: Zones, serving: ClusterStatus
 ) -> None:
     before = {node["node"]: node for node in serving["nodes"]}
     lost = {node for node, state in before.items() if state["zone"] == "a"}
@@ -179,7 +180,7 @@ def test_a_lost_zone_is_survived_and_its_nodes_come_back_to_their_own_data(
 
 
 def test_a_cluster_starts_again_with_a_zone_missing_and_the_zone_joins_later(
-    zones: Zones, serving: dict[str, Any]
+    zones: Zones, serving: ClusterStatus
 ) -> None:
     call = zones.driver.call
     call(zone_traffic.begin_traffic, NAMESPACE)
@@ -200,7 +201,7 @@ def test_a_cluster_starts_again_with_a_zone_missing_and_the_zone_joins_later(
     assert call(zone_traffic.lost, NAMESPACE, written) == []
 
 
-def test_a_router_that_loses_its_folder_recovers_it_from_the_zones(zones: Zones, serving: dict[str, Any]) -> None:
+def test_a_router_that_loses_its_folder_recovers_it_from_the_zones(zones: Zones, serving: ClusterStatus) -> None:
     before = zones.until(lambda now: len(now["router"]["copies"]["current"]) == 3, "each zone has a copy")
     zones.driver.call(zone_traffic.begin_traffic, NAMESPACE)
     _more_writes(zones, 100)
@@ -220,7 +221,7 @@ def test_a_router_that_loses_its_folder_recovers_it_from_the_zones(zones: Zones,
 
 
 def test_the_head_is_killed_under_load_and_comes_back_without_a_restart_of_a_node_or_a_failed_call(
-    zones: Zones, serving: dict[str, Any]
+    zones: Zones, serving: ClusterStatus
 ) -> None:
     pids = {node["node"]: node["pid"] for node in serving["nodes"]}
     zones.driver.call(create_gateways, NAMESPACE)
@@ -245,7 +246,7 @@ def test_the_head_is_killed_under_load_and_comes_back_without_a_restart_of_a_nod
     assert {node: after[node]["pid"] for node in pids} == pids
     assert after["router"]["cluster_id"] == serving["router"]["cluster_id"]
 
-    def has_restarted(now: dict[str, dict[str, Any]]) -> bool:
+    def has_restarted(now: dict[str, Any]) -> bool:
         return _state_of(now, set(), set()) and now["cache-0-0"]["pid"] != pids["cache-0-0"]
 
     os.kill(pids["cache-0-0"], signal.SIGKILL)
@@ -261,7 +262,7 @@ def test_the_head_is_killed_under_load_and_comes_back_without_a_restart_of_a_nod
     assert (report.wrong, report.failed) == ([], [])
 
 
-def _state_of(now: dict[str, dict[str, Any]], nodes: set[str], states: set[str]) -> bool:
+def _state_of(now: dict[str, Any], nodes: set[str], states: set[str]) -> bool:
     """Whether these nodes are in one of `states`, and all others serve."""
     return all(found["state"] in (states if node in nodes else SERVING_STATES) for node, found in now.items())
 

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 from clusters.in_process import PREFIX, in_object_store
 from clusters.storage_cluster import StorageCluster
+from support.statuses import actor_status
 from support.topologies import small_topology
 from support.waiting import wait_for
 from timetier.actors.monitoring.alarms import alarms_of, count_by_kind, state_of
@@ -18,9 +19,11 @@ from timetier.cluster.config.model import StorageConfig
 from timetier.cluster.dashboard.summary import advice, headline
 from timetier.cluster.placement.cold_rebalancing import ColdRebalancing
 from timetier.cluster.placement.rebalancing import Rebalancing
+from timetier.cluster.status.cluster import ClusterStatus
+from timetier.cluster.status.router import RouterStatus
 from timetier.jobs.commands.status import status_text
 
-ROUTER = {"node": "router", "state": "serving", "reason": ""}
+ROUTER = actor_status("router")
 MIB = 1 << 20
 
 
@@ -28,7 +31,7 @@ def disk(number: int = 0, free: int = COLD_ROOM_BYTES, state: str = "serving") -
     return {"disk": number, "state": state, "reason": "I/O error", "free_bytes": free, "files": 0, "bytes": 0}
 
 
-def healthy() -> dict[str, dict[str, Any]]:
+def healthy() -> dict[str, Any]:
     """Two storage groups, a cache node each, a cold group with two disks a node."""
     names = [f"storage-{group}-{replica}" for group in range(2) for replica in range(3)]
     found: dict[str, dict[str, Any]] = {name: {"state": "voting", "takes_writes": True} for name in names}
@@ -66,7 +69,7 @@ def test_a_healthy_cluster_raises_no_alarm() -> None:
     ],
 )
 def test_an_autoscaler_that_can_not_work_raises_an_alarm(autoscaler: dict[str, Any] | None, alarms: list[str]) -> None:
-    status = None if autoscaler is None else {"node": "autoscaler", **autoscaler}
+    status = None if autoscaler is None else actor_status("autoscaler", **autoscaler)
     assert [one["alarm"] for one in alarms_of(ROUTER, healthy().values(), status)] == alarms
 
 
@@ -122,14 +125,14 @@ def test_a_cold_disk_that_is_out_and_a_cold_node_that_is_away_are_said() -> None
 
 
 def test_a_router_that_is_gone_is_an_alarm() -> None:
-    router = {"node": "router", "state": "absent", "reason": "the actor is not running"}
+    router: RouterStatus = {"node": "router", "state": "absent", "reason": "the actor is not running"}
     nodes = list(healthy().values())
     assert alarms_of(router, nodes) == [{"actor": "router", "alarm": "absent: the actor is not running"}]
     assert state_of(router, nodes) == "degraded"
     assert headline(assess(router, nodes, None, None)).startswith(
         "Connected clients can read and write all data; new clients can't connect: see router;"
     )
-    lagging = {**ROUTER, "copies": {"alarm": "too few copies"}}
+    lagging = actor_status("router", copies={"alarm": "too few copies"})
     assert alarms_of(lagging, nodes) == [{"actor": "router", "alarm": "too few copies"}]
 
 
@@ -143,7 +146,7 @@ def test_real_replicas_on_full_disks_raise_the_alarm_until_there_is_room(tmp_pat
         async with StorageCluster(tmp_path, config, free_bytes=lambda _: free_mib * MIB) as cluster:
 
             def text() -> str:
-                nodes = [{"node": one.name, **one.status(), "native": True} for one in cluster.services.values()]
+                nodes = [actor_status(one.name, **one.status()) | {"native": True} for one in cluster.services.values()]
                 return status_text(assess(ROUTER, nodes, None, None))
 
             await wait_for(lambda: "ALARM" not in text(), "all replicas to vote", 60)
@@ -168,7 +171,7 @@ def test_nodes_that_ray_has_niced_are_an_alarm_with_the_remedy() -> None:
     assert alarms == {}
 
 
-def assessed(changes: dict[str, dict[str, Any]], router: dict[str, Any] = ROUTER, **shape: object) -> dict[str, Any]:
+def assessed(changes: dict[str, dict[str, Any]], router: RouterStatus = ROUTER, **shape: object) -> ClusterStatus:
     """The status of the cluster when some nodes tell something else. `shape`: changes of its topology."""
     nodes = [status | changes.get(name, {}) for name, status in healthy().items()]
     return assess(router, nodes, None, small_topology(buckets=128, storage_groups=2, cache_nodes=1, **shape))
@@ -194,7 +197,7 @@ def test_a_paused_move_is_shown_with_the_command_that_continues_it(shape: dict[s
 
 
 def test_an_overdue_backup_and_missing_c_modules_are_alarms_of_their_own_kinds() -> None:
-    router = {**ROUTER, "backup": {"alarm": "the last backup is 3 days old"}}
+    router = ROUTER | {"backup": {"alarm": "the last backup is 3 days old"}}
     found = assessed({"storage-0-1": {"native": False}, "cache-0-0": {"native": False}}, router)
     assert found["state"] == "serving"
     assert {kind for kind, count in count_by_kind(found["alarms"]).items() if count} == {"backup", "installation"}
@@ -203,7 +206,7 @@ def test_an_overdue_backup_and_missing_c_modules_are_alarms_of_their_own_kinds()
     assert lines[1] == "ALARM backup: the last backup is 3 days old"
     assert lines[3].endswith("are slower: storage-0-1, cache-0-0")
     assert "Install a C compiler" in lines[4]
-    assert assessed({}, {**ROUTER, "backup": {"alarm": ""}})["alarms"] == []
+    assert assessed({}, ROUTER | {"backup": {"alarm": ""}})["alarms"] == []
 
 
 def test_cold_items_can_be_read_while_each_disk_serves_on_some_node() -> None:
@@ -219,7 +222,7 @@ def test_cold_items_can_be_read_while_each_disk_serves_on_some_node() -> None:
 STORE = f"object store {PREFIX.url}"
 
 
-def with_store(troubled: list[dict[str, str]], router: dict[str, Any] = ROUTER) -> dict[str, Any]:
+def with_store(troubled: list[dict[str, str]], router: RouterStatus = ROUTER) -> ClusterStatus:
     """The status of a cluster with two cold groups in a store. `troubled`: what its first cold nodes tell."""
     nodes = [node for name, node in healthy().items() if not name.startswith("cold")]
     for at, kinds in enumerate([*troubled, *[{}] * (6 - len(troubled))]):
@@ -243,7 +246,7 @@ def with_store(troubled: list[dict[str, str]], router: dict[str, Any] = ROUTER) 
 def test_a_store_has_one_alarm_that_says_what_fails(
     troubled: list[dict[str, str]], alarm: str, fails: list[str]
 ) -> None:
-    waiting = {**ROUTER, "sink": {"alarm": f"run r failed: the sink waits for {PREFIX.url}: cold-0-0: it denies"}}
+    waiting = ROUTER | {"sink": {"alarm": f"run r failed: the sink waits for {PREFIX.url}: cold-0-0: it denies"}}
     (with_sink,) = with_store(troubled, waiting)["alarms"]
     assert "the sink waits" in with_sink["alarm"]
     found = with_store(troubled)
@@ -256,8 +259,8 @@ def test_a_store_has_one_alarm_that_says_what_fails(
 
 
 def test_a_cold_group_that_is_being_emptied_needs_no_room_but_is_read() -> None:
-    def leaving(status: dict[str, Any]) -> dict[str, Any]:
-        nodes = [*healthy().values(), *({"node": f"cold-1-{n}", **status} for n in range(3))]
+    def leaving(status: dict[str, Any]) -> ClusterStatus:
+        nodes = [*healthy().values(), *(actor_status(f"cold-1-{n}", **status) for n in range(3))]
         change = ColdRebalancing(2, 2, 2, 1)
         return assess(ROUTER, nodes, None, small_topology(storage_groups=2, cold_groups=2, cold_growth=change))
 

@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+import io
 import os
+import pickle
 import signal
 from pathlib import Path
 from typing import Any
 
 import pytest
 import ray
+from ray import cloudpickle
 from support.waiting import until
 from timetier.actors.lifecycle.actor_calls import start_actor
 from timetier.actors.monitoring.node_ends import REASONS, describe_end, node_ends
 from timetier.actors.runtime.ray_internals import WorkerEnd
+from timetier.cluster.status.actors import ProcessEnd
 
 
 def test_each_end_of_an_actor_is_told_and_the_kernel_does_not_prefer_it(ray_session: None, namespace: str) -> None:
@@ -25,11 +29,16 @@ def test_each_end_of_an_actor_is_told_and_the_kernel_does_not_prefer_it(ray_sess
     def pid() -> int:
         return int(ray.get(node.pid.options(max_task_retries=-1).remote(), timeout=600))
 
-    def end_after(restarts: int) -> Any:
+    def last_end() -> ProcessEnd:
+        end = node_ends(namespace)["cache-0-0"]["last_end"]
+        assert end is not None
+        return end
+
+    def end_after(restarts: int) -> str:
         until(lambda: node_ends(namespace).get("cache-0-0", {}).get("restarts") == restarts)
         pid()
-        until(lambda: node_ends(namespace)["cache-0-0"]["last_end"]["at"])
-        return node_ends(namespace)["cache-0-0"]["last_end"]["cause"]
+        until(lambda: last_end()["at"])
+        return last_end()["cause"]
 
     try:
         assert Path(f"/proc/{pid()}/oom_score_adj").read_text() in ("0\n", Path("/proc/self/oom_score_adj").read_text())
@@ -42,6 +51,24 @@ def test_each_end_of_an_actor_is_told_and_the_kernel_does_not_prefer_it(ray_sess
         assert end_after(3) == "signal"
     finally:
         ray.kill(node)
+
+
+def test_the_task_for_a_ray_client_needs_only_names_that_earlier_releases_have(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The task runs in Ray's own environment, which keeps its release during an upgrade."""
+    tasks, needed = [], set()
+
+    class Recorder(pickle.Unpickler):
+        def find_class(self, module: str, name: str) -> Any:
+            needed.add(f"{module}.{name}")
+            return super().find_class(module, name)
+
+    monkeypatch.setattr("timetier.actors.monitoring.node_ends._ask", lambda read, namespace: tasks.append(read))
+    node_ends("any")
+    Recorder(io.BytesIO(cloudpickle.dumps(tasks))).load()
+    assert {name for name in needed if name.startswith("timetier")} == {
+        "timetier.actors.runtime.ray_internals.named_actors",
+        "timetier.actors.runtime.ray_internals.worker_end",
+    }
 
 
 @pytest.mark.parametrize(

@@ -5,10 +5,12 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+from support.statuses import actor_status
 from timetier.actors.monitoring.status import assess
 from timetier.actors.monitoring.versions import versions_of
 from timetier.cluster.dashboard import pages
 from timetier.cluster.dashboard.rendering import Renderer
+from timetier.cluster.status.nodes import NodeStatus
 from timetier.cluster.version import CLUSTER_VERSION
 from timetier.jobs.commands.status import status_text
 
@@ -16,7 +18,7 @@ OLD, PATCH, NEW = "0.9.0", "0.9.1", "0.10.0"
 OWN, NEXT = CLUSTER_VERSION, CLUSTER_VERSION + 1
 
 
-def actor(name: str, release: str, in_force: int = OWN, **more: Any) -> dict[str, Any]:
+def actor(name: str, release: str, in_force: int = OWN, **more: Any) -> Any:
     facts = {"version": release, "newest_cluster_version": NEXT if release == NEW else OWN, "cluster_version": in_force}
     return {"node": name, "state": "serving", "reason": "", "pid": 7, **facts, **more}
 
@@ -39,23 +41,25 @@ def test_each_step_names_the_next_command(router, former, node, in_force, comman
     found = versions_of(actor("router", router, in_force, former_version=former), [actor("cold-0-0", node)])
     assert found["cluster_version"] == in_force
     assert (found["upgrade"] and found["upgrade"]["next"]) == command
-    assert command is None or f"`{command}`" in found["upgrade"]["text"]
+    assert found["upgrade"] is None or f"`{command}`" in found["upgrade"]["text"]
 
 
 def test_a_running_upgrade_is_told_while_the_router_is_replaced() -> None:
-    absent, nodes = {"node": "router", "state": "absent"}, [actor("cold-0-0", NEW), actor("cold-0-1", OLD)]
-    assert versions_of(absent, nodes, is_changing=True)["upgrade"]["state"] == "running"
+    absent, nodes = actor_status("router", "absent"), [actor("cold-0-0", NEW), actor("cold-0-1", OLD)]
+    upgrade = versions_of(absent, nodes, is_changing=True)["upgrade"]
+    assert upgrade is not None and upgrade["state"] == "running"
     assert versions_of(absent, []) == {"releases": {}, "cluster_version": None, "upgrade": None}
 
 
 def test_text_and_page_show_versions_and_bear_what_only_a_neighbour_reports() -> None:
     router = actor("router", NEW, former_version=OLD, motto={"new": []})
-    nodes = [
+    nodes: list[NodeStatus] = [
         actor("storage-0-0", NEW, state="dozing", figures={"naps": 1}),
         actor("storage-0-1", OLD),
         {"node": "storage-0-2", "state": "unreachable", "reason": "no response"},
     ]
-    found = assess(router, nodes, None, None) | {"versions": versions_of(router, nodes)}
+    found = assess(router, nodes, None, None)
+    found["versions"] = versions_of(router, nodes)
     text = status_text(found, figures=True)
     page = Renderer().render("nodes.html", {**found, **pages.nodes(found, {}, {}, {})})
     for shown in (text, page):

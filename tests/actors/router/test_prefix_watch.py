@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 from click.testing import CliRunner, Result
 from clusters.prefix_cluster import URL, PrefixCluster, new_stores
+from support.statuses import actor_status
 from support.waiting import wait_for
 from timetier.actors.client import connection
 from timetier.actors.monitoring.alarms import alarms_of
@@ -75,7 +76,7 @@ def test_a_copy_has_an_alarm_until_its_operator_agrees_to_adopt(
         async with PrefixCluster(shutil.copytree(tmp_path / "a", tmp_path / "b"), stores) as copy:
             watch, loop = watch_of(copy), asyncio.get_running_loop()
             assert await watch.check() == {URL: watch.alarm}
-            (alarm,) = alarms_of({"node": "router", "state": "serving", "prefix": {"alarm": watch.alarm}}, [])
+            (alarm,) = alarms_of(actor_status("router", prefix={"alarm": watch.alarm}), [])
             assert alarm["alarm"].startswith(f"this cluster does not own {URL}")
 
             async def connect_async(namespace: str) -> Any:

@@ -7,10 +7,12 @@ from pathlib import Path
 
 import msgspec
 import pytest
+from support.statuses import status_with
 from timetier.actors.runtime import endings
 from timetier.actors.runtime.endings import DOWN, SIGNAL, crash_reason, crashes_folder, keep_logs, note_start
 from timetier.actors.runtime.local_ray import LocalRay, find_local_ray, last_ending, note_ending, stop_local_ray
 from timetier.actors.runtime.processes import start_time
+from timetier.cluster.status.cluster import ClusterEnd
 from timetier.jobs.commands.endings import ending_lines, local_history, not_running_text
 
 NO_PID = 2**22 + 1
@@ -27,14 +29,21 @@ def record(data: Path, pid: int, started: str, **parts: tuple[int, str]) -> Path
     return logs
 
 
+def last_end(folder: Path) -> ClusterEnd:
+    end = local_history(folder)["last_end"]
+    assert end is not None
+    return end
+
+
 def test_a_restart_of_the_machine_is_told_before_and_after_the_clean_up(tmp_path: Path) -> None:
     (record(tmp_path, NO_PID, "another-boot:1") / "raylet.out").write_text("last words")
     os.utime(tmp_path / "ray" / "head.log", (1e9, 1e9))
     before = local_history(tmp_path)
+    assert before["last_end"] is not None
     assert (before["last_end"]["cause"], before["last_end"]["at"]) == ("reboot", 1e9)
     assert "ended after 2001-09-0" in not_running_text(tmp_path, before)
     assert not stop_local_ray(tmp_path)
-    after = local_history(tmp_path)["last_end"]
+    after = last_end(tmp_path)
     assert after | {"logs": ""} == before["last_end"]
     assert (Path(after["logs"]) / "raylet.out").read_text() == "last words"
     endings.note_failed_restart(tmp_path)
@@ -45,7 +54,7 @@ def test_a_ray_without_its_raylet_is_lost_though_its_head_runs(tmp_path: Path) -
     record(tmp_path, os.getpid(), start_time(os.getpid()), raylet=(NO_PID, "gone"))
     assert find_local_ray(tmp_path) is None
     note_ending(tmp_path, DOWN, "too late")
-    assert local_history(tmp_path)["last_end"]["reason"] == "Ray's raylet ended"
+    assert last_end(tmp_path)["reason"] == "Ray's raylet ended"
 
 
 def test_the_first_cause_counts_until_the_cluster_starts_again(tmp_path: Path) -> None:
@@ -53,10 +62,10 @@ def test_the_first_cause_counts_until_the_cluster_starts_again(tmp_path: Path) -
     assert last_ending(tmp_path) is None
     note_ending(tmp_path, SIGNAL, "a signal")
     note_ending(tmp_path, DOWN, "the command that the signal has led to")
-    assert local_history(tmp_path)["last_end"]["cause"] == "signal"
+    assert last_end(tmp_path)["cause"] == "signal"
     note_start(tmp_path)
     note_ending(tmp_path, DOWN, "down")
-    assert local_history(tmp_path)["last_end"]["cause"] == "down"
+    assert last_end(tmp_path)["cause"] == "down"
     (tmp_path / "ray" / "ended.json").write_text("{")
     assert last_ending(tmp_path) is None
 
@@ -97,10 +106,8 @@ def test_only_the_ends_of_the_logs_of_the_last_crashes_are_kept(
 
 def test_status_lists_restarted_actors_and_a_missing_supervisor() -> None:
     router = {"node": "router", "restarts": 0, "last_end": None}
-    assert ending_lines({"state": "serving", "router": router, "nodes": []}) == []
+    assert ending_lines(status_with(router=router)) == []
     node = {"node": "cold-0-1", "restarts": 2, "last_end": {"at": None, "reason": "why"}}
-    _, restarted, unsupervised = ending_lines(
-        {"state": "serving", "router": router, "nodes": [node], "supervised": False}
-    )
+    _, restarted, unsupervised = ending_lines(status_with(router=router, nodes=[node], supervised=False))
     assert restarted == "cold-0-1 was restarted 2 times; it last ended: why"
     assert "`timetier up` starts a supervisor" in unsupervised

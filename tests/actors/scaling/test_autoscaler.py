@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 import ray
 from support import waiting
+from support.statuses import assert_has_type
 from timetier.actors.control.launch import start_cluster, stop_cluster
 from timetier.actors.control.scale import scale_cluster
 from timetier.actors.lifecycle.actor_calls import running_actors
@@ -19,6 +20,7 @@ from timetier.actors.scaling.autoscaler import start_autoscaler, stop_autoscaler
 from timetier.cluster.config.model import CacheRange, Config, load_config
 from timetier.cluster.errors import InvalidRequest
 from timetier.cluster.scaling.cache_load import ScalingRules
+from timetier.cluster.status.scaling import AutoscalerStatus
 
 from ...helpers.on_ray.read_load import ReadLoad
 
@@ -50,8 +52,9 @@ def follow(*options: Any) -> None:
     start_autoscaler(NAMESPACE, *options)
 
 
-def state() -> dict[str, Any]:
-    found: dict[str, Any] = cluster_status(NAMESPACE)["autoscaler"]
+def state() -> AutoscalerStatus:
+    found = cluster_status(NAMESPACE)["autoscaler"]
+    assert found is not None
     return found
 
 
@@ -107,3 +110,4 @@ def test_a_number_set_by_hand_stays_within_the_bounds(cluster: Config) -> None:
     with pytest.raises(InvalidRequest, match="cache_nodes=3: pass 1 to 2, the configured bounds"):
         scale_cluster(NAMESPACE, cache_nodes=3)
     assert scale_cluster(NAMESPACE, cache_nodes=1, timeout_s=600.0)["removed"] == ["cache-0-1"]
+    assert_has_type(state(), AutoscalerStatus)

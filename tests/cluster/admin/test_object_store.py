@@ -15,6 +15,7 @@ from clusters.in_process import PREFIX
 from clusters.storage_cluster import DAY_US, topology
 from clusters.three_tiers import NOW_US, POLICY, SINK, ThreeTiers
 from fakes.memory_objects import MemoryObjects
+from support.statuses import actor_status, assert_has_type
 from timetier.actors.control.rebuild import check_cold_node
 from timetier.actors.monitoring.status import assess
 from timetier.cluster.admin.costs import costs_of
@@ -40,6 +41,7 @@ from timetier.cluster.scripting.drive import drive
 from timetier.cluster.scripting.effects import Script
 from timetier.cluster.sink.block_moves import move_blocks
 from timetier.cluster.sink.storage_calls import strong_links
+from timetier.cluster.status.cluster import ClusterStatus
 from timetier.jobs.commands import disk, scrub
 from timetier.jobs.commands.explain import explanation_text
 from timetier.jobs.commands.status import status_text
@@ -79,9 +81,11 @@ def flip(objects: MemoryObjects, key: str, offset: int) -> None:
     objects.objects[key] = bytes(data)
 
 
-def status_of(tiers: ThreeTiers) -> dict[str, Any]:
-    nodes = [{"node": name, **node.status(), "native": True} for name, node in tiers.storage.nodes.items()]
-    return assess({"node": "router", "state": "serving"}, nodes, None, tiers.storage.topology)
+def status_of(tiers: ThreeTiers) -> ClusterStatus:
+    nodes = [actor_status(name, **node.status()) | {"native": True} for name, node in tiers.storage.nodes.items()]
+    found = assess(actor_status("router"), nodes, None, tiers.storage.topology)
+    assert_has_type(found, ClusterStatus)
+    return found
 
 
 async def look(tiers: ThreeTiers, table: str | None = None) -> Survey:
@@ -90,7 +94,7 @@ async def look(tiers: ThreeTiers, table: str | None = None) -> Survey:
 
 def words(template: str, content: dict[str, Any]) -> str:
     """Return the words of a page."""
-    page = Renderer().render(template, {"next": next_sink({}, 0.0), "span": HOUR, **content})
+    page = Renderer().render(template, {"next": next_sink(actor_status("router"), 0.0), "span": HOUR, **content})
     return " ".join(re.sub("<[^>]*>", " ", page).split())
 
 
@@ -270,13 +274,14 @@ def test_one_node_scrubs_and_damage_is_one_alarm(tmp_path: Path, monkeypatch: py
         objects = tiers.storage.objects
         ((key, data),) = files_of(objects).items()
 
-        async def round_() -> dict[str, dict[str, Any]]:
+        async def round_() -> dict[str, scrub.ScrubState]:
             store = cast(AsyncStore, _Statuses(tiers))
             return await scrub.scrub_now(store, tiers.storage.topology.cold_nodes(0), 1e3, lambda done, total: None)
 
         assert not re.search("^scrub", status_text(status_of(tiers)), re.MULTILINE)
         await tiers.storage.stop_nodes("cold-0-0")
-        assert {name: state["scrub"]["last"]["files"] for name, state in (await round_()).items()} == {"cold-0-1": 1}
+        rounds = {name: state["scrub"]["last"] for name, state in (await round_()).items()}
+        assert {name: last and last["files"] for name, last in rounds.items()} == {"cold-0-1": 1}
         await tiers.storage.start_cold_nodes()
 
         flip(objects, key, (await tiers.table.explain("alice")).links[0].blocks[0].offset + 10)
@@ -285,7 +290,9 @@ def test_one_node_scrubs_and_damage_is_one_alarm(tmp_path: Path, monkeypatch: py
             await tiers.table.get("alice", OLD)  # which shows it to the other nodes
         found = status_of(tiers)
         assert [alarm["actor"] for alarm in found["alarms"]] == [f"object store {PREFIX.url}"]
-        assert "1 need a backup's copy" in words("jobs.html", jobs(found, [], {}, {}, 0.0))
+        assert "1 need a backup's copy" in words(
+            "jobs.html", jobs(found, [], {"state": "none"}, {"state": "none"}, 0.0)
+        )
         objects.objects[key] = data
         await round_()
         assert status_of(tiers)["alarms"] == []

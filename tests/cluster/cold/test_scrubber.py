@@ -80,7 +80,8 @@ def test_a_round_goes_on_after_a_restart_where_it_was(tmp_path: Path, monkeypatc
         await group.call(0, ScrubNow(100_000.0))
         await group.wait_for(lambda: group.total(0, "scrub_rounds") == 1)
         assert group.total(0, "scrub_files") < 3, "what was done before is not done again"
-        assert group.nodes[0].status()["scrub"]["last"]["files"] == 3
+        last = group.nodes[0].status()["scrub"]["last"]
+        assert last is not None and last["files"] == 3
 
     run(tmp_path, body)
 
@@ -94,7 +95,7 @@ def test_rounds_begin_by_themselves_and_status_says_when(tmp_path: Path) -> None
         group.nodes[0].scrubber._asked.set()
         await group.wait_for(lambda: group.total(0, "scrub_rounds") == 1)
         told = group.nodes[0].status()["scrub"]
-        assert told["last"]["files"] == 3
+        assert told["last"] is not None and told["last"]["files"] == 3
         assert told["next_at"] == pytest.approx(told["last"]["began_at"] + 3_600.0)
 
     run(tmp_path, body, FAST._replace(mb_per_s=50.0))

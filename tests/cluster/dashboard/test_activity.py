@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from typing import Any
 
+from support.statuses import actor_status, status_with
 from timetier.cluster.dashboard.activity import activity
 from timetier.cluster.dashboard.history import NodeLoad
 from timetier.cluster.dashboard.pages import nodes
@@ -27,13 +28,13 @@ def words_of(template: str, content: dict[str, Any]) -> str:
 
 def test_the_slowest_calls_of_all_nodes_come_first_and_names_stay_text() -> None:
     call = {"time_us": 0, "call": "read", "table": "t", "owner": NASTY, "timelines": 3, "failed": True}
-    reports: list[dict[str, Any]] = [
-        {"node": f"cache-0-{n}", "slow_calls": [{**call, "seconds": n + at / 10} for at in range(8)]} for n in (0, 1)
+    reports = [
+        actor_status(f"cache-0-{n}", slow_calls=[{**call, "seconds": n + at / 10} for at in range(8)]) for n in (0, 1)
     ]
     busiest = Busiest()
     for at_s in (0.0, 10.0):
         busiest.add(at_s, [{timeline_key(b"t", owner, 64): [50, 20, 70] for owner in (NASTY.encode(), b"\xff")}])
-    content = activity([*reports, {"node": "cold-0-0"}], busiest)
+    content = activity([*reports, actor_status("cold-0-0")], busiest)
     assert [call["node"] for call in content["slowest"]] == ["cache-0-1"] * 8 + ["cache-0-0"] * 2
     assert [bool(row["link"]) for row in content["busiest"]] == [True, False]
     text = words_of("activity.html", {**content, "events": [Event(0, "router", "warning", NASTY)]})
@@ -45,7 +46,7 @@ def test_a_node_is_shown_with_its_process_and_why_it_last_ended() -> None:
     facts = {"machine": NASTY, "version": "1.2", "pid": 7, "uptime_s": 7_200, "cpus": 4, "load_average": 0.5}
     ends = {"restarts": 1, "last_end": {"at": 60.0, "reason": "it was killed"}}
     node = {"node": "cache-0-0", "state": "serving", **facts, **ends}
-    found = {"router": {"node": "router", "state": "absent"}, "nodes": [node]}
+    found = status_with(router=actor_status("router", "absent"), nodes=[node])
     text = words_of("nodes.html", nodes(found, {}, {}, {"cache-0-0": NodeLoad(0.25, 30.0)}))
     for words in ("up 2 hours, 1 restart version 1.2", "25% of a core, 30 calls/s", "0.5 on 4 cores"):
         assert words in text

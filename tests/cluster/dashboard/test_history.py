@@ -2,19 +2,26 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import pytest
+from support.statuses import actor_status
 from timetier.cluster.dashboard.history import DAY, HOUR, MINUTES, History, NodeLoad, node_loads
+from timetier.cluster.status.nodes import NodeStatus
 from timetier.cluster.support.latencies import Latencies, quantile_s
 
 
-def cache(name: str, reads: int, *, hits: int = 0, slow: bool = False) -> dict[str, Any]:
+def cache(name: str, reads: int, *, hits: int = 0, slow: bool = False) -> NodeStatus:
     latencies = Latencies({int: "reads"})
     for at in range(reads):
         latencies.add("reads", 0.1 if slow and at % 10 == 0 else 0.001, failed=at == 0)
-    figures = {"requests": reads, "hits": hits, "misses": reads - hits, "items": reads}
-    return {"node": name, "tier": "cache", "figures": figures, "latencies": latencies.read()}
+    figures: dict[str, float] = {"requests": reads, "hits": hits, "misses": reads - hits, "items": reads}
+    return {
+        "node": name,
+        "state": "serving",
+        "reason": "",
+        "tier": "cache",
+        "figures": figures,
+        "latencies": latencies.read(),
+    }
 
 
 def test_rates_are_the_growth_of_the_totals_of_all_nodes() -> None:
@@ -34,7 +41,7 @@ def test_a_node_that_restarts_or_leaves_takes_nothing_back() -> None:
     history.add(10.0, [cache("cache-0-0", 300)])
     history.add(20.0, [cache("cache-0-0", 50)])
     history.add(30.0, [])
-    history.add(40.0, [{"node": "cache-0-0", "tier": "cache", "state": "unreachable"}])
+    history.add(40.0, [actor_status("cache-0-0", "unreachable", tier="cache")])
     assert [point.reads_per_s for point in history.points(HOUR)] == [20.0, 5.0, 0.0, 0.0]
 
 
@@ -63,9 +70,17 @@ def test_only_a_day_is_kept() -> None:
 
 
 def test_the_load_of_a_node_is_that_between_two_reports_of_one_process() -> None:
-    def report(name: str, pid: int, uptime_s: float, cpu_s: float, **figures: int) -> dict[str, Any]:
-        return {"node": name, "pid": pid, "uptime_s": uptime_s, "cpu_s": cpu_s, "figures": figures}
+    def report(name: str, pid: int, uptime_s: float, cpu_s: float, **figures: float) -> NodeStatus:
+        return {
+            "node": name,
+            "state": "serving",
+            "reason": "",
+            "pid": pid,
+            "uptime_s": uptime_s,
+            "cpu_s": cpu_s,
+            "figures": figures,
+        }
 
     before = [report("a", 1, 10, 4, server_calls=50), report("b", 2, 1, 1), report("c", 3, 1, 1), report("d", 4, 1, 1)]
-    after = [report("a", 1, 20, 9, server_calls=250), report("b", 2, 11, 2), report("c", 9, 5, 0), {"node": "d"}]
+    after = [report("a", 1, 20, 9, server_calls=250), report("b", 2, 11, 2), report("c", 9, 5, 0), actor_status("d")]
     assert node_loads(before, after) == {"a": NodeLoad(0.5, 20.0), "b": NodeLoad(0.1, None)}

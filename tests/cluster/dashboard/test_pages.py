@@ -7,6 +7,7 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
+from support.statuses import actor_status, status_with
 from timetier.cluster.admin.disk_use import DiskUse
 from timetier.cluster.admin.explanation import AGREES, ErasureView, Explanation, ReplicaView, WindowView
 from timetier.cluster.admin.tiers import Survey, TableTiers
@@ -20,6 +21,8 @@ from timetier.cluster.dashboard.rendering import Renderer
 from timetier.cluster.dashboard.summary import advice, headline
 from timetier.cluster.dashboard.tiers import AGES, tiers, totals
 from timetier.cluster.dashboard.timeline import timeline
+from timetier.cluster.status.backups import LoggedBackup
+from timetier.cluster.status.cluster import ClusterStatus
 
 NASTY = "<script>alert(1)</script> \x1b[31m \u202e \"'&"
 CONFIG = Config(default_table=TableConfig())
@@ -27,19 +30,14 @@ SHAPE = CONFIG.topology(cluster_id="c", namespace="test", epoch=1, addresses={},
 DAY_US = 86_400_000_000
 
 
-def cluster(**changes: Any) -> dict[str, Any]:
+def cluster(**changes: Any) -> ClusterStatus:
     router = {"node": "router", "state": "serving", "pid": 1, "runs": [], "sink": {"schedule": "", "next_at": None}}
     names = ["storage-0-0", "storage-0-1", "storage-0-2", "cache-0-0", "cold-0-0"]
-    found = {
-        "state": "serving",
-        "router": router,
-        "alarms": [],
-        "nodes": [{"node": name, "tier": name.split("-")[0], "state": "serving", "figures": {}} for name in names],
-    }
-    return {**found, **changes}
+    nodes = [actor_status(name, tier=name.split("-")[0], figures={}) for name in names]
+    return status_with(**{"router": router, "nodes": nodes, **changes})
 
 
-def frame(found: dict[str, Any], /, **content: Any) -> dict[str, Any]:
+def frame(found: ClusterStatus, /, **content: Any) -> dict[str, Any]:
     about = {"namespace": "test", "page": "./", "span": HOUR, "is_well": True, "as_of": "12:00", "problem": ""}
     return {**about, "headline": headline(found), "alarms": found["alarms"], "refresh_s": 10, **content}
 
@@ -104,8 +102,17 @@ def test_texts_of_users_and_nodes_stay_text() -> None:
     found = cluster(alarms=[{"actor": NASTY, "alarm": NASTY, "advice": NASTY}])
     found["nodes"][0] |= {"reason": NASTY, "zone": NASTY}
     found["router"]["runs"] = [{"run": NASTY, "state": "failed", "errors": [NASTY]}]
-    backup = {"name": NASTY, "place": NASTY, "error": NASTY, "state": "failed", "items": 0, "bytes": 0}
-    backup |= {"started_at": 0.0, "ended_at": 1.0}
+    backup: LoggedBackup = {
+        "name": NASTY,
+        "place": NASTY,
+        "error": NASTY,
+        "state": "failed",
+        "items": 0,
+        "bytes": 0,
+        "started_at": 0.0,
+        "told_at": 1.0,
+        "ended_at": 1.0,
+    }
     renderer, history, prices = Renderer(), History(), CONFIG.prices
     todo = next_sink(found["router"], 0.0)
     for template, content in (
@@ -117,7 +124,7 @@ def test_texts_of_users_and_nodes_stay_text() -> None:
         ("memory.html", memory(found, history, HOUR, 0.0)),
         ("tiers.html", tiers(measured(), prices, SHAPE, 0.0)),
         ("tiers.html", {**tiers(None, prices, SHAPE, 0.0), "waits": NASTY}),
-        ("jobs.html", jobs(found, [backup], {}, {}, 0.0)),
+        ("jobs.html", jobs(found, [backup], {"state": "none"}, {"state": "none"}, 0.0)),
         ("nodes.html", nodes(found, {}, {}, {})),
         ("timeline.html", {"table": NASTY, "owner": NASTY, "tables": [NASTY], "error": NASTY}),
         ("timeline.html", {"table": NASTY, "owner": NASTY, "tables": [], **timeline(explained(), 100 * DAY_US)}),
@@ -141,7 +148,7 @@ def text_of(template: str, survey: Survey, now_s: float) -> str:
     """Return the words of a page."""
     found = cluster()
     content = {**overview(found, History(), HOUR, now_s), **tiers(survey, CONFIG.prices, SHAPE, now_s)}
-    page = Renderer().render(template, frame(found, next=next_sink({}, now_s), **content))
+    page = Renderer().render(template, frame(found, next=next_sink(actor_status("router"), now_s), **content))
     return " ".join(re.sub("<[^>]*>", " ", page).split())
 
 
@@ -182,9 +189,9 @@ def test_an_old_item_of_the_storage_tier_may_sink() -> None:
 def test_the_next_run_of_the_sink_is_told() -> None:
     sink = {"schedule": "every 1 day", "next_at": 7_200.0}
     running = {"run": "a", "state": "running", "done": 25, "total": 100, "rows": 7}
-    assert next_sink({"sink": sink, "runs": []}, 0.0)["value"] == "The sink runs in 2 hours"
-    assert next_sink({"sink": sink, "runs": [running]}, 0.0)["share"] == 0.25
-    assert "by hand" in next_sink({}, 0.0)["value"]
+    assert next_sink(actor_status("router", sink=sink, runs=[]), 0.0)["value"] == "The sink runs in 2 hours"
+    assert next_sink(actor_status("router", sink=sink, runs=[running]), 0.0)["share"] == 0.25
+    assert "by hand" in next_sink(actor_status("router"), 0.0)["value"]
 
 
 def test_alarms_come_with_advice() -> None:
@@ -203,7 +210,7 @@ def test_the_picture_of_a_timeline_shows_the_age_at_which_items_sink() -> None:
 
 def test_the_page_of_a_timeline_says_what_is_still_to_be_erased() -> None:
     told = timeline(explained(to_erase=ErasureView(cold_rows=20, cold_files=["a.arrow"])), 100 * DAY_US)
-    content = {"table": "t", "owner": "alice", "tables": [], "next": next_sink({}, 0.0), **told}
+    content = {"table": "t", "owner": "alice", "tables": [], "next": next_sink(actor_status("router"), 0.0), **told}
     assert "Still to be erased: 20 rows in 1 cold file." in Renderer().render(
         "timeline.html", frame(cluster(), **content)
     )

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 from support import virtual_time
+from support.statuses import actor_status
 from support.topologies import small_topology
 from timetier.cluster.carriers.base import CallError
 from timetier.cluster.carriers.direct import DirectCarrier, DirectServer
@@ -35,7 +36,7 @@ def test_a_state_or_alarm_is_logged_when_more_than_its_numbers_change(caplog: py
         {"state": "learning", "reason": "1.5 MB left", "alarms": ["1,000 blocks are damaged"]},
         {"state": "learning", "reason": "1 MB left", "alarms": []},
     ]
-    log = StateLog(iter(statuses).__next__, {"voting"})
+    log = StateLog((actor_status("storage-0-0", **fields) for fields in statuses).__next__, {"voting"})
     for _ in statuses:
         log.check()
     assert [(record.levelname, record.message) for record in caplog.records] == [

@@ -11,6 +11,7 @@ import pytest
 from clusters.storage_cluster import BUCKETS, DAY_US, POLICY
 from clusters.sync_tiers import OpenTiers, open_tiers
 from support import fast_forward
+from support.statuses import actor_status
 from support.waiting import wait_for
 from timetier.actors.monitoring.alarms import alarms_of, count_by_kind, state_of
 from timetier.cluster.blocks.link import Link
@@ -149,8 +150,8 @@ def plant(
 
 def alarms(tiers: OpenTiers) -> list[list[str]]:
     """Return the alarms of each replica, as `timetier status` has them."""
-    nodes = [{"node": service.name, **service.status()} for _, service in sorted(tiers.storage.services.items())]
-    told = alarms_of({"node": "router", "state": "serving"}, nodes)
+    nodes = [actor_status(service.name, **service.status()) for _, service in sorted(tiers.storage.services.items())]
+    told = alarms_of(actor_status("router"), nodes)
     return [[one["alarm"] for one in told if one["actor"] == node["node"]] for node in nodes]
 
 
@@ -231,7 +232,7 @@ def test_a_purge_that_fails_everywhere_takes_out_its_timeline_until_a_restart(
 
         services = list(tiers.storage.services.values())
         await wait_for(lambda: all(one.counters.gauges["quarantined"] == 1 for one in services), "the metric")
-        router, nodes = {"state": "serving"}, [{"node": one.name, **one.status()} for one in services]
+        router, nodes = actor_status("router"), [actor_status(one.name, **one.status()) for one in services]
         assert (state_of(router, nodes), count_by_kind(alarms_of(router, nodes))["node"]) == ("serving", 3)
 
         monkeypatch.undo()

@@ -21,6 +21,7 @@ from timetier.cluster.blocks.block import checksum
 from timetier.cluster.cold.disk_markers import MARKER_FILE
 from timetier.cluster.config.model import Config, load_config
 from timetier.cluster.messages import FileWrite, FileWritten
+from timetier.cluster.status.nodes import NodeStatus
 from timetier.jobs.command_line import commands
 from timetier.jobs.commands.common import run_command
 from timetier.jobs.commands.status import status_text
@@ -89,8 +90,8 @@ def restart(node: str) -> None:
     until(lambda: node_status(node)["state"] in ("serving", "refused"), "the node to be up")
 
 
-def node_status(node: str) -> dict[str, Any]:
-    nodes: list[dict[str, Any]] = cluster_status(NAMESPACE)["nodes"]
+def node_status(node: str) -> NodeStatus:
+    nodes = cluster_status(NAMESPACE)["nodes"]
     return next(one for one in nodes if one["node"] == node)
 
 

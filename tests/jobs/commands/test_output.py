@@ -14,6 +14,7 @@ from typing import Any
 
 import pytest
 from fakes.client_model import open_store
+from support.statuses import status_with
 from timetier.cluster.client.sync_store import Store
 from timetier.cluster.support import formatting
 from timetier.jobs.command_line import commands
@@ -169,7 +170,7 @@ def test_tables_and_alarms_keep_their_lines_and_columns(monkeypatch: pytest.Monk
         assert len({line.index("end") for line in lines[1:]}) == 1
     actor = {"node": "storage-0-0", "state": "failed", "reason": ACTS}
     alarms = [{"actor": "storage-0-0", "alarm": ACTS}]
-    found = {"namespace": "t", "state": "degraded", "alarms": alarms, "router": actor, "nodes": [actor]}
+    found = status_with(state="degraded", alarms=alarms, router=actor, nodes=[actor])
     seen = on_a_terminal(monkeypatch, lambda: note(status_text(found)))
     assert not HARMFUL & set(seen)
     assert seen.count(SHOWN) == 3

@@ -28,4 +28,4 @@ def test_a_round_is_followed_until_what_it_has_found_is_repaired_or_can_t_be(mon
     monkeypatch.setattr(scrub, "_POLL_S", 0.0)
     store = Telling(state(1, 0, round={"bytes": 5, "bytes_total": 9}), state(2, 0), state(2, 1), state(1, 1))
     told = asyncio.run(scrub.follow_rounds(cast(AsyncStore, store), ["cold-0-0"], lambda done, total: None))
-    assert told["cold-0-0"]["repairs"] == {"queued": 1, "failing": 1}
+    assert dict(told["cold-0-0"]["repairs"]) == {"queued": 1, "failing": 1}

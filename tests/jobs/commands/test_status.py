@@ -5,24 +5,21 @@ from __future__ import annotations
 import asyncio
 import shutil
 from pathlib import Path
-from typing import Any
 
 import pytest
 from clusters.storage_cluster import BUCKETS, StorageCluster
+from support.statuses import actor_status, assert_has_type, status_with
 from support.waiting import wait_for
 from timetier.cluster.keys import timeline_key
-from timetier.cluster.storage.service import StorageService
+from timetier.cluster.status.cluster import ClusterStatus
 from timetier.jobs.commands.status import status_text
 
 
-def node(service: StorageService) -> dict[str, Any]:
-    return {"node": service.name, **service.status()}
-
-
 def text_of(cluster: StorageCluster) -> str:
-    router = {"node": "router", "state": "serving"}
-    nodes = [node(service) for service in cluster.services.values()]
-    return status_text({"namespace": "test", "state": "degraded", "router": router, "nodes": nodes})
+    nodes = [actor_status(service.name, **service.status()) for service in cluster.services.values()]
+    found = status_with(state="degraded", nodes=nodes)
+    assert_has_type(found, ClusterStatus)
+    return status_text(found)
 
 
 @pytest.mark.long
@@ -58,9 +55,8 @@ def test_status_shows_a_learner_with_what_it_waits_for_and_how_far_it_is(tmp_pat
 
 def test_what_needs_a_look_comes_first_and_figures_only_on_request() -> None:
     nodes = [{"node": f"storage-0-{n}", "state": "voting", "figures": {"fsyncs": 3, "bytes": 5}} for n in range(3)]
-    router = {"node": "router", "state": "serving"}
     alarms = [{"actor": "sink", "alarm": "run r failed"}]
-    found = {"namespace": "t", "state": "serving", "alarms": alarms, "router": router, "nodes": nodes}
+    found = status_with(alarms=alarms, nodes=nodes)
     lines = status_text(found).splitlines()
     assert lines[0] == "All data can be read and written, but 1 thing needs attention; 3 of 3 nodes work."
     assert lines[1] == "ALARM sink: run r failed"
@@ -70,12 +66,11 @@ def test_what_needs_a_look_comes_first_and_figures_only_on_request() -> None:
 
 
 def test_status_shows_the_number_of_cache_nodes_and_its_bounds_if_it_follows_the_load() -> None:
-    found: dict[str, Any] = {"namespace": "t", "state": "serving", "router": {"node": "router", "state": "serving"}}
-    assert "cache nodes" not in status_text({**found, "nodes": [], "autoscaler": None})
+    assert "cache nodes" not in status_text(status_with(autoscaler=None))
     silent = {"node": "autoscaler", "state": "unreachable", "reason": "no response within 10 s"}
-    assert "cache nodes" not in status_text({**found, "nodes": [], "autoscaler": silent})
+    assert "cache nodes" not in status_text(status_with(autoscaler=silent))
     told = {"node": "autoscaler", "state": "serving", "reason": "", "min": 1, "max": 4, "cache_nodes": 2, "load": 0.314}
     line = "cache nodes per storage group: 2, by load from 1 to 4"
-    assert f"{line}, 31% busy" in status_text({**found, "nodes": [], "autoscaler": told}).splitlines()
+    assert f"{line}, 31% busy" in status_text(status_with(autoscaler=told)).splitlines()
     waits = {**told, "load": None, "reason": "waits for something"}
-    assert f"{line}; waits for something" in status_text({**found, "nodes": [], "autoscaler": waits}).splitlines()
+    assert f"{line}; waits for something" in status_text(status_with(autoscaler=waits)).splitlines()

@@ -1,0 +1,35 @@
+"""Builds statuses for tests, and compares real statuses with their declared types."""
+
+from __future__ import annotations
+
+import json
+from typing import Any, cast
+
+import msgspec
+from timetier.cluster.status.cluster import ClusterStatus
+
+
+def actor_status(name: str, /, state: str = "serving", **fields: Any) -> Any:
+    """Return the status of an actor of any kind, with only the fields that a test needs."""
+    return {"node": name, "state": state, "reason": "", **fields}
+
+
+def status_with(**fields: Any) -> ClusterStatus:
+    """Return the status of a serving cluster that has only a Router, with these fields replaced."""
+    empty: ClusterStatus = {
+        "state": "serving",
+        "alarms": [],
+        "outages": [],
+        "router": actor_status("router"),
+        "nodes": [],
+        "gateways": [],
+        "autoscaler": None,
+        "object_stores": [],
+    }
+    return cast("ClusterStatus", {**empty, **fields})
+
+
+def assert_has_type(status: object, kind: type) -> None:
+    """Fail if a field at any depth is missing, undeclared or of the wrong type. mypy can't see through Ray's calls."""
+    plain = json.loads(json.dumps(status))
+    assert msgspec.convert(plain, kind) == plain  # `convert` drops undeclared fields
