@@ -97,7 +97,7 @@ class Connection(web.RequestHandler):
         self.call: Call | None = None
         self.ticks_left: float = READ_TIMEOUT_TICKS  # until the connection times out
         self.head_bytes = 0  # bytes received so far of an incomplete request line and headers
-        # Aiohttp keeps the last request and its response in memory until the next request.
+        # aiohttp keeps the last request and its response in memory until the next request.
         self._request: web.BaseRequest | None = None
         self._response_bytes = 0
 
