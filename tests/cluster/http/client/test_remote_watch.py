@@ -53,7 +53,7 @@ def cut_when_full(gateway: ServedGateway) -> None:
     """Break the connection whose reader is behind."""
     connections = list(gateway.server._listener.connections)
     (stalled,) = until(lambda: [one for one in connections if one.writing_paused], "a full socket")
-    stalled.cut()
+    stalled.shutdown_socket()
 
 
 @pytest.mark.parametrize("after", [None, 0, 1, 99, "1@another-cluster"])

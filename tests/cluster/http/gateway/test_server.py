@@ -327,7 +327,7 @@ def test_announced_bodies_take_nothing_and_the_greatest_holder_gives_way(serve: 
 @both_ways
 def test_connections_that_buffer_most_are_closed_beyond_the_budget(serve: Serve, tls: bool) -> None:
     site = serve(tls)
-    site.gateway.server._listener._room = MIB
+    site.gateway.server._listener._buffer_budget = MIB
     modest = site.wire()
     for _ in range(20):
         with contextlib.suppress(OSError):
