@@ -138,9 +138,8 @@ class SinkRuns:
             if not options.take_over:
                 self._refuse_if_active()
             run = run_name(self._wall_s())
-            self._record(
-                {"run": run, "state": PENDING, "by": by, "started_at": self._wall_s(), **options.non_default()}
-            )
+            pending: SinkRun = {"run": run, "state": PENDING, "by": by, "started_at": self._wall_s()}
+            self._record({**pending, **options.non_default()})
             try:
                 kind = await self._scheduler.launch(run, lambda: self._start(self._namespace, options, run))
             except Exception as error:  # a run that stayed pending would block all later runs

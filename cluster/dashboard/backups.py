@@ -54,7 +54,8 @@ class BackupLog:
             backup = cast(LoggedBackup, {"started_at": now_s, "state": ""})  # completed below
             self._backups = [*self._backups, backup][-_KEPT:]
         has_changed = checked["state"] != backup["state"]
-        backup.update({**checked, "told_at": now_s, "ended_at": None if checked["state"] == RUNNING else now_s})
+        ended_at = None if checked["state"] == RUNNING else now_s
+        backup.update({**checked, "started_at": backup["started_at"], "told_at": now_s, "ended_at": ended_at})
         return has_changed
 
     def latest(self, now_s: float) -> list[LoggedBackup]:

@@ -10,7 +10,6 @@ import threading
 import time
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
 import ray
@@ -27,6 +26,7 @@ from timetier.cluster.blocks.block import read_index
 from timetier.cluster.config.model import Config, NetworkConfig, load_config
 from timetier.cluster.status.job_states import ENDED, SUCCEEDED
 from timetier.cluster.status.nodes import NodeStatus
+from timetier.cluster.status.sink_runs import SinkResult
 from timetier.jobs.commands.sink import follow_sink
 
 NAMESPACE = "test-tiers"
@@ -73,7 +73,7 @@ def fill(table: Table, prefix: str, model: Model) -> None:
     table.put_many([(owner, at, value) for owner, items in model.items() for at, value in items.items()])
 
 
-def sink(before: int) -> dict[str, Any]:
+def sink(before: int) -> SinkResult:
     """Run the sink by event time and wait; its report."""
     options = SinkOptions(before=before, by_event_time=True, table=TABLE)
     found = asyncio.run(follow_sink(NAMESPACE, options, lambda done, total: None))

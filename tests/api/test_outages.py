@@ -35,6 +35,7 @@ from timetier.cluster.sink.plan import chosen_cut_offs
 from timetier.cluster.sink.script import SinkReport, TableSink, sink
 from timetier.cluster.sink.settings import SinkSettings
 from timetier.cluster.status.cluster import ClusterStatus
+from timetier.cluster.status.sink_runs import SinkRun
 from timetier.cluster.storage.service import StorageService
 
 from .cluster import Cluster, Shape
@@ -104,7 +105,7 @@ class Failing(Cluster):
         """Return whether another old item sinks. If not, the Router has its alarm."""
         await self.store.table(TABLE).put("dave", OLD_US, b"x")
         report = await self.sink("second")
-        runs = [{"run": "second", "state": "failed" if report.errors else "succeeded", "errors": report.errors}]
+        runs = [SinkRun(run="second", state="failed" if report.errors else "succeeded", errors=report.errors)]
         self.router["sink"] = {"alarm": alarm_of(runs, None, 0.0, 0.0)}
         return report.rows == 1
 

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import json
-from typing import Any
+from collections.abc import Mapping
+from typing import cast
 from unittest.mock import AsyncMock
 
 import msgspec
@@ -14,6 +15,7 @@ from timetier.cluster.errors import InvalidRequest
 from timetier.cluster.keys import MAX_TIMESTAMP
 from timetier.cluster.sink.plan import CutOffs
 from timetier.cluster.sink.report import SinkReport
+from timetier.cluster.status.sink_runs import SinkResult
 from timetier.jobs.commands.sink import report_text
 from timetier.jobs.sink import main, name_for_files, run_name, tables_to_sink
 
@@ -65,22 +67,26 @@ def test_files_can_be_named_after_any_ray_job(run: str, name: str) -> None:
     assert name_for_files(run) == name
 
 
+def text_of(fields: Mapping[str, object]) -> str:
+    return report_text(cast(SinkResult, fields))
+
+
 def test_a_report_for_people_says_what_moved_and_why_nothing_did() -> None:
-    ended: Any = {"id": "sink-1", "run": "sink-1", "state": "succeeded", "started_at": 1.5, "done": 9, "total": 9}
+    ended = {"id": "sink-1", "run": "sink-1", "state": "succeeded", "started_at": 1.5, "done": 9, "total": 9}
     figures = SinkReport("sink-1", rows=1_200, raw_bytes=64_000, cold_bytes=9_000, blocks=3, files=1, seconds=2.0)
-    assert report_text({**ended, **figures.to_dict()}).splitlines() == [
+    assert text_of({**ended, **figures.to_dict()}).splitlines() == [
         "sink-1: succeeded after 2.0 s",
         "1,200 rows left the storage tier",
         "wrote 3 blocks in 1 cold file: 64 kB of data, 9 kB encoded",
     ]
-    nothing: Any = {**ended, **SinkReport("sink-1").to_dict()}
-    assert "older than the table's cold_after" in report_text(nothing)
-    assert "cold_after" not in report_text({**nothing, "before": 5}), "who names a cut-off goes by no rule"
-    assert report_text({**ended, "state": "failed", "errors": ["killed"]}) == "sink-1: failed\nerror: killed"
+    nothing = {**ended, **SinkReport("sink-1").to_dict()}
+    assert "older than the table's cold_after" in text_of(nothing)
+    assert "cold_after" not in text_of({**nothing, "before": 5}), "who names a cut-off goes by no rule"
+    assert text_of({**ended, "state": "failed", "errors": ["killed"]}) == "sink-1: failed\nerror: killed"
 
 
 def test_a_report_for_people_has_words_and_units_instead_of_field_names() -> None:
-    options: Any = {"by": "hand", "table": "t", "before": "2024-01-15", "by_event_time": True}
+    options = {"by": "hand", "table": "t", "before": "2024-01-15", "by_event_time": True}
     figures = SinkReport(
         "sink-1",
         epoch=7,
@@ -93,7 +99,7 @@ def test_a_report_for_people_has_words_and_units_instead_of_field_names() -> Non
         erasure_waits_for=["cold-0-1 does not respond"],
         step_seconds={"scan": 0.5},
     )
-    assert report_text({"id": "sink-1", "state": "failed", **options, **figures.to_dict()}).splitlines() == [
+    assert text_of({"id": "sink-1", "state": "failed", **options, **figures.to_dict()}).splitlines() == [
         "sink-1: failed after 0.0 s, started by an operator",
         "selected: table t, items before 2024-01-15, by timestamp alone, whenever they were written",
         "0 rows left the storage tier",
@@ -114,10 +120,10 @@ def test_the_program_explains_its_options() -> None:
 
 
 def test_the_report_claims_erasure_only_after_a_purge() -> None:
-    report: Any = {**SinkReport("a", erased_before=86_400.0).to_dict(), "id": "a", "state": "succeeded"}
-    assert "cold files are erased up to 1970-01-02" in report_text(report)
-    assert "no file of the cluster" not in report_text(report)
-    assert "no file of the cluster" in report_text({**report, "purged": True})
+    report = {**SinkReport("a", erased_before=86_400.0).to_dict(), "id": "a", "state": "succeeded"}
+    assert "cold files are erased up to 1970-01-02" in text_of(report)
+    assert "no file of the cluster" not in text_of(report)
+    assert "no file of the cluster" in text_of({**report, "purged": True})
 
 
 @pytest.mark.parametrize("purge", [False, True])

@@ -60,7 +60,7 @@ def sink_all(table: str, rows: int, namespace: str = NAMESPACE) -> None:
     sunk = runs = 0
     while sunk < rows:
         assert runs < 5, f"{sunk} of {rows} rows sank"
-        found: dict[str, Any] = asyncio.run(follow_sink(namespace, options, lambda done, total: None))
+        found = asyncio.run(follow_sink(namespace, options, lambda done, total: None))
         assert found["state"] == SUCCEEDED, found["reason"]
         sunk, runs = sunk + found["rows"], runs + 1
 

@@ -45,14 +45,14 @@ def test_a_restarted_router_knows_what_it_knew(tmp_path: Path) -> None:
     assert first.nodes.register(address)
     assert first.nodes.may_format("storage-0-1")
     first.nodes.formatted("storage-0-1")
-    first.sink.report_run({"run": "r1", "state": "done", "items": 12})
+    first.sink.report_run({"run": "r1", "state": "done", "rows": 12})
 
     again = open_state(tmp_path)
     assert again.topology() == first.topology()
     assert again.topology().addresses == {"storage-0-1": address}
     assert len(bytes.fromhex(again.topology().secret)) == 32
     assert again.nodes.folders == {"storage-0-1": "formatted"}
-    assert again.sink.runs[0]["items"] == 12
+    assert again.sink.runs[0]["rows"] == 12
     assert again.config == first.config
 
 

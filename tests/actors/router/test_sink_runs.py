@@ -376,7 +376,7 @@ def test_a_run_that_is_due_while_another_is_at_work_follows_it_at_once(tmp_path:
         await wait_for(lambda: book.runs.status()["next_at"])
         book.now += 3_601
         await asyncio.sleep(0.1)
-        assert book.runs.status()["next_at"] < book.now, "it stays due"
+        assert (book.runs.status()["next_at"] or book.now) < book.now, "it stays due"
         book.jobs.states[long] = (SUCCEEDED, "")
         await wait_for(lambda: book.state.sink.runs[-1]["by"] == "schedule")
         book.runs.stop()
@@ -530,7 +530,7 @@ def test_late_erasure_raises_an_alarm_whether_a_run_says_so_or_none_comes(tmp_pa
         book = Book(tmp_path)
 
         def alarm_after(run: str, **figures: Any) -> str:
-            book.runs.report({**SinkReport(run, epoch=1, **figures).to_dict(), "state": SUCCEEDED})
+            book.runs.report({**SinkRun(run=run, state=SUCCEEDED), **SinkReport(run, epoch=1, **figures).to_dict()})
             return str(book.runs.status()["alarm"])
 
         assert alarm_after("in-time", erased_before=book.now) == ""
