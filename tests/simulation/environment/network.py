@@ -14,7 +14,6 @@ from dataclasses import dataclass
 from random import Random
 
 from timetier.cluster.carriers.base import (
-    Address,
     CallError,
     Handler,
     Then,
@@ -24,6 +23,7 @@ from timetier.cluster.carriers.base import (
 )
 from timetier.cluster.errors import ProtocolError
 from timetier.cluster.messages import Message, PeerBatch, encode
+from timetier.cluster.placement.address import Address
 
 from ..trace import Trace
 from .loop import WORLD, Life, SimLoop

@@ -27,7 +27,7 @@ BUGS = [
     Bug(
         "object store asked throughout an outage",
         "after some failures a node lets only a few requests through",
-        [Edit("GuardedStore._admit", "streak.failures >= _REFUSE_AFTER", "False")],
+        [Edit("GuardedStore._admit", "streak.failures >= _BREAKER_FAILURES", "False")],
         plans="store outages",
     ),
     Bug(
