@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 import threading
@@ -21,11 +22,16 @@ ROOT = Path(__file__).parents[2]
 
 
 @pytest.fixture(scope="module")
-def url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    """The address of a server with a new build of the site. The build needs the extra `docs`."""
-    folder = str(tmp_path_factory.mktemp("site"))
+def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A new build of the site, which needs the extra `docs`."""
+    folder = tmp_path_factory.mktemp("site")
     subprocess.run([sys.executable, "-m", "mkdocs", "build", "-d", folder], cwd=ROOT, check=True, timeout=TIMEOUT_S)
-    with ThreadingHTTPServer(("127.0.0.1", 0), partial(SimpleHTTPRequestHandler, directory=folder)) as server:
+    return folder
+
+
+@pytest.fixture(scope="module")
+def url(site: Path) -> Iterator[str]:
+    with ThreadingHTTPServer(("127.0.0.1", 0), partial(SimpleHTTPRequestHandler, directory=str(site))) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
         yield f"http://127.0.0.1:{server.server_port}/"
         server.shutdown()
@@ -49,14 +55,16 @@ def page(url: str) -> Iterator[Page]:
     assert problems == []
 
 
-def test_no_page_needs_another_host(page: Page, url: str) -> None:
-    page.route("**/search_index.json", lambda route: route.abort())  # else each page spends a second on indexing
-    for source in sorted((ROOT / "docs").rglob("*.md")):
-        page.goto(str(source.relative_to(ROOT / "docs").with_suffix(".html")))
-        # This also finds what causes no request yet, such as `<link rel=preconnect>` and lazy images.
-        resources = page.eval_on_selector_all("link, [src]", "all => all.map(one => one.href || one.src)")
-        assert resources, source
-        assert [address for address in resources if not address.startswith(url)] == [], source
+def test_no_page_embeds_anything_from_another_host(site: Path) -> None:
+    """To open each page in the browser would take minutes. All have the same scripts, which the next tests run."""
+    pages = list(site.rglob("*.html"))
+    assert len(pages) > len(list((ROOT / "docs").rglob("*.md")))
+    for path in pages:
+        html = path.read_text(encoding="utf-8")
+        resources = re.findall(r'<(?!a )\w+[^>]*\s(?:href|src)="([^"]*)"', html)
+        assert resources, path
+        assert [address for address in resources if "//" in address] == [], path
+        assert 'class="mermaid"' not in html, "the theme would fetch Mermaid"
 
 
 def test_a_search_for_an_option_leads_to_its_command(page: Page) -> None:

@@ -74,7 +74,8 @@ def _content(message: Json) -> str:
     ((media_type, content),) = message["content"].items()
     if media_type == "application/octet-stream":
         return "the bytes of the value"
-    return "server-sent events with " * (media_type == "text/event-stream") + _type(content["schema"])
+    kind = _type(content["schema"])
+    return f"server-sent events with {kind}" if media_type == "text/event-stream" else kind
 
 
 def _parameters(parameters: list[Json]) -> str:
