@@ -157,7 +157,7 @@ def _type(kind: Any, constraints: Sequence[Any]) -> str:
 def _number(kind: type, constraints: Sequence[Any]) -> str:
     low = max([*_bounds(constraints, "ge"), *_bounds(constraints, "gt")], default=None)
     high = min(_bounds(constraints, "le"), default=None)
-    above = low in _bounds(constraints, "gt")
+    above = low is not None and low in _bounds(constraints, "gt")
     if any(map(_is_duration, constraints)):
         limits = [f"{'above' if above else 'at least'} {_duration(low or 0)}"] if low or above else []
         limits += [f"at most {_duration(high)}"] if high and high < MAX_DURATION_S else []
