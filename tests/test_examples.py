@@ -276,7 +276,7 @@ def test_a_sink_whose_task_dies_midway_writes_each_row_once(store: timetier.Stor
 
 def test_the_program_of_the_readme_prints_what_its_comments_say(typed, tmp_path):
     code = examples(page=ROOT / "README.md")
-    (tmp_path / "readme.py").write_text(code)
+    (tmp_path / "readme.py").write_text(code.replace("connect()", f"connect(namespace={NAMESPACE!r})"))
     promised = re.findall(r"print\(.*# (.*)", code)
     assert len(promised) == 2
     assert typed("python readme.py", tmp_path).splitlines() == promised
