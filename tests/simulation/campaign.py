@@ -10,12 +10,12 @@ from itertools import islice
 
 from .biased_plans import OBJECT_PLANS, PLANS, TABLE_PLANS, Planner
 from .plan import Plan, make_plan
-from .runner import Outcome, run_plan
+from .runner import Outcome, Violation, run_plan
 
 Patch = Callable[[], None]
 Run = tuple[str, int]  # kind of plan ("" for the campaign's own), and seed
 
-HANG_S = 300  # per run; a healthy one takes less than a second
+HANG_S = 300  # of processor time, per run; a healthy one takes about a second
 
 SPECIAL_EVERY = 5  # seeds
 
@@ -92,15 +92,22 @@ class Hangs(BaseException):
 
 
 def _one(plan: Plan) -> Outcome:
-    """Execute one run, and abort it if one of its steps does not end; the loop records that as an error."""
+    """Execute one run, and interrupt a step that does not end.
+
+    The limit counts processor time, because on a busy machine a healthy run can take any wall time.
+    """
+    hangs: list[Violation] = []
 
     def stop(*_: object) -> None:
-        raise Hangs(f"a run takes more than {HANG_S} s")
+        hangs.append(Violation("everything completes", f"a run takes more than {HANG_S} s of processor time", 0.0))
+        raise Hangs(hangs[0].how)
 
-    before = signal.signal(signal.SIGALRM, stop)
-    signal.alarm(HANG_S)
+    before = signal.signal(signal.SIGPROF, stop)
+    signal.setitimer(signal.ITIMER_PROF, HANG_S)
     try:
-        return run_plan(plan)
+        outcome = run_plan(plan)
     finally:
-        signal.alarm(0)
-        signal.signal(signal.SIGALRM, before)
+        signal.setitimer(signal.ITIMER_PROF, 0)
+        signal.signal(signal.SIGPROF, before)
+    outcome.violations[:0] = hangs  # the interrupted task may have died in silence, and caused the other violations
+    return outcome
