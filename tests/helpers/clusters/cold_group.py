@@ -122,8 +122,7 @@ class ColdGroup:
 
     def disk(self, replica: int, disk: int) -> dict[str, Any]:
         """Return the entry of a disk in the node's `status`."""
-        found: dict[str, Any] = self.nodes[replica].status()["disks"][disk]
-        return found
+        return dict(self.nodes[replica].status()["disks"][disk])
 
     async def wait_for(self, condition: Callable[[], bool], what: str, seconds: float = 15.0) -> None:
         """Wait for a condition; a failure shows the state of all disks."""

@@ -77,7 +77,7 @@ class HealingGroup:
         await self.wait_for(lambda: self.at_rest(replica))
         last = self.nodes[replica].status()["scrub"]["last"]
         assert isinstance(last, dict)
-        return last
+        return dict(last)
 
 
 def run(folder: Path, test: Callable[[HealingGroup], Awaitable[None]], scrub: ScrubSettings = FAST) -> None:
