@@ -56,7 +56,8 @@ class SinkOptions:
 
     def non_default(self) -> SinkRunOptions:
         """Return the options that differ from the defaults, as a JSON object."""
-        return cast(SinkRunOptions, {name: value for name, value in asdict(self).items() if value not in (None, False)})
+        defaults = asdict(SinkOptions())
+        return cast(SinkRunOptions, {name: value for name, value in asdict(self).items() if value != defaults[name]})
 
     def arguments(self, namespace: str, run: str) -> list[str]:
         """Return the command line of the run with this name, including the program."""

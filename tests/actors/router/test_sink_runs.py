@@ -118,6 +118,10 @@ def in_loop(body: Callable[[], Awaitable[None]]) -> None:
     asyncio.run(bounded())
 
 
+def test_a_cut_off_at_timestamp_zero_is_not_taken_for_the_default() -> None:
+    assert SinkOptions(before=0).non_default() == {"before": 0}
+
+
 def test_a_run_is_named_by_its_time_followed_and_remembered_with_its_figures(tmp_path: Path) -> None:
     async def body() -> None:
         book = Book(tmp_path)
