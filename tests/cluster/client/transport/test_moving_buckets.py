@@ -10,6 +10,7 @@ from clusters.rebalancing_cluster import RebalancingCluster
 from timetier.cluster.client.transport.read_requests import ReadQueries, ReadQuery
 from timetier.cluster.client.transport.reads_and_writes import WriteRequest, read_pages, write
 from timetier.cluster.client.types import to_pages
+from timetier.cluster.errors import OutcomeUnknown, Unavailable
 from timetier.cluster.keys import bucket_of, item_key
 from timetier.cluster.messages import PUT
 from timetier.cluster.scripting.drive import drive
@@ -68,6 +69,31 @@ def test_no_call_fails_while_its_bucket_moves(tmp_path: Path) -> None:
             stops = True
             await asyncio.gather(*tasks)
             assert min(calls.values()) > 10
+
+    asyncio.run(body())
+
+
+def test_only_calls_to_a_sealed_batch_wait_and_those_that_time_out_write_nothing(tmp_path: Path) -> None:
+    async def body() -> None:
+        async with RebalancingCluster(tmp_path) as cluster:
+            growth = await cluster.move(2, batches=0, stop_sealed=True)
+            batch = cluster.moving()[growth.span]
+            names = [cluster.key("t", b"owner-%d" % number) for number in range(1_000)]
+            sealed = next(name for name in names if bucket_of(name) in batch)
+            other = next(name for name in names if bucket_of(name) not in batch)
+
+            async def put(timeline: bytes, timeout_s: float) -> object:
+                request = WriteRequest(timeline, bytes((PUT,)), [item_key(1)], [b"x"])
+                (outcome,) = await drive(write(cluster.view, [request], timeout_s), cluster.client)
+                return outcome
+
+            patient = asyncio.create_task(put(sealed, 60))
+            assert await put(other, 60) == 1
+            assert isinstance(await put(sealed, 1), Unavailable | OutcomeUnknown)
+            assert not patient.done()
+            await cluster.move(2)
+            assert await patient == 1
+            assert await put(sealed, 60) == 2
 
     asyncio.run(body())
 
