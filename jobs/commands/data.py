@@ -194,6 +194,8 @@ def delete(
             version = opened.delete_timeline(os.fsencode(owner), if_version=if_version)
         else:
             version = opened.delete(os.fsencode(owner), timestamp, id=os.fsencode(item_id), if_version=if_version)
+    if version == 1 and not is_span:  # the deletion was the first write; that of a span may not be a write at all
+        note(f"timetier: nothing was deleted: owner {owner!r} had no timeline in table {table!r}. Check both names")
     show({"version": version}, f"version {version}", as_json=cluster.as_json)
 
 

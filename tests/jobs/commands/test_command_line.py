@@ -256,6 +256,16 @@ def test_a_timeline_is_paged_newest_first_and_deleted(shell: Shell) -> None:
     assert shell.quick("timeline", "bob")["items"] == []
 
 
+def test_deleting_from_a_misspelt_timeline_succeeds_with_a_warning(shell: Shell) -> None:
+    shell.quick("put", "dorothy", "1", "x")
+    for owner, *what in (["doroty", "--all"], ["dorthy", "1"]):
+        misspelt = shell.run("delete", owner, *what)
+        assert misspelt.returncode == 0
+        assert f"nothing was deleted: owner '{owner}'" in misspelt.stderr.decode()
+    for what in (["--keep-last", "5"], ["--all"]):
+        assert b"nothing was deleted" not in shell.run("delete", "dorothy", *what).stderr
+
+
 def test_a_conditional_write_that_conflicts_fails_with_the_present_version(shell: Shell) -> None:
     version = shell.quick("put", "carol", "1", "first", "--if-version", "0")["version"]
     assert_one_error_line(shell.run("put", "carol", "2", "x", "--if-version", "0"), 1, "VersionConflict", str(version))
