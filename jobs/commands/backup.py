@@ -422,8 +422,9 @@ def _backup_text(report: BackupReport) -> str:
     )
     removed = f"; removed {count(len(report.removed), 'backup')} and {count(report.cold_files_removed, 'cold file')}"
     return (
-        f"backup {report.name} in {report.uri}: {report.timelines:,} timelines, {report.items:,} items in the storage "
-        f"tier ({_size(report.storage_bytes)}), {report.files:,} cold files ({_size(report.cold_bytes)}; "
+        f"backup {report.name} in {report.uri}: {count(report.timelines, 'timeline')}, "
+        f"{count(report.items, 'item')} in the storage tier ({_size(report.storage_bytes)}), "
+        f"{count(report.files, 'cold file')} ({_size(report.cold_bytes)}; "
         f"{report.files_copied:,} copied, {report.files_kept:,} kept){again}\n"
         f"{report.seconds:.1f} s, {report.mb_per_s:.1f} MB/s{removed if report.removed else ''}"
     )
@@ -432,8 +433,9 @@ def _backup_text(report: BackupReport) -> str:
 def _restore_text(report: RestoreReport) -> str:
     """Describe what a restore has written, and how long it took."""
     return (
-        f"restored backup {report.name}: {report.timelines:,} timelines, {report.items:,} items in the storage tier, "
-        f"{report.files:,} cold files ({report.files_written:,} written); every replica was read back and compared\n"
+        f"restored backup {report.name}: {count(report.timelines, 'timeline')}, "
+        f"{count(report.items, 'item')} in the storage tier, {count(report.files, 'cold file')} "
+        f"({report.files_written:,} written); every replica was read back and compared\n"
         f"{_size(report.bytes)} in {report.seconds:.1f} s, {report.mb_per_s:.1f} MB/s"
     )
 
@@ -462,14 +464,15 @@ def _table_text(report: TableRestoreReport) -> str:
 
 def _check_text(report: CheckReport) -> str:
     """Describe the result of checking a backup."""
-    cold = f"{report.files:,} cold files"
+    cold = count(report.files, "cold file")
     if report.files_not_checked:
         cold = f"{report.files_not_checked:,} cold files that it only references (check them, too, with --cold-from)"
     large = f"{count(report.large_values, 'large value')}, " if report.large_values else ""
     verdict = "is intact" if report.ok else "is DAMAGED"
     lines = [
-        f"backup {report.name} in {report.uri} {verdict}: {report.timelines:,} timelines, {report.items:,} items, "
-        f"{report.links:,} links, {large}{cold}; {_size(report.bytes)} in {report.seconds:.1f} s",
+        f"backup {report.name} in {report.uri} {verdict}: {count(report.timelines, 'timeline')}, "
+        f"{count(report.items, 'item')}, {count(report.links, 'link')}, {large}{cold}; "
+        f"{_size(report.bytes)} in {report.seconds:.1f} s",
         *report.errors,
     ]
     return "\n".join(lines)

@@ -233,7 +233,7 @@ def _difference_json(difference: Difference) -> dict[str, Any]:
 def _summary_text(report: VerifyReport) -> str:
     """Format the result in one line, followed by a line for each thing left to do."""
     lines = [
-        f"{report.timelines:,} timelines in {report.buckets_done:,} of {report.buckets:,} buckets compared in "
+        f"{count(report.timelines, 'timeline')} in {report.buckets_done:,} of {report.buckets:,} buckets compared in "
         f"{report.seconds:.1f} s: {report.equal:,} equal, {report.differing:,} differing, {report.behind:,} behind, "
         f"{report.undecided:,} undecided" + (f", {report.mended:,} repaired" if report.mended else "")
     ]
