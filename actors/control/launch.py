@@ -17,7 +17,7 @@ from ...cluster.config.model import Config
 from ...cluster.errors import ConfigError, TimeTierError, Unavailable
 from ...cluster.identity.folder_identity import Refused
 from ...cluster.status.cluster import ClusterStatus
-from ...cluster.status.router import Hello
+from ...cluster.status.router import RouterGreeting
 from ..lifecycle.actor_calls import (
     CALL_S,
     CONCURRENT_CALLS,
@@ -188,14 +188,14 @@ def _start_router(namespace: str, folder: Path, config: Config | None, deadline:
     return router
 
 
-def _greet(router: Any, deadline: float, report: Progress) -> Hello:
+def _greet(router: Any, deadline: float, report: Progress) -> RouterGreeting:
     """Return the Router's `hello`. Raises Unavailable, and ConfigError if it runs another version."""
     greeting = router.hello.options(max_task_retries=-1).remote()  # else it fails at once while the Router restarts
     while (left_s := deadline - time.monotonic()) > REPORT_EVERY_S:
         if ray.wait([greeting], timeout=REPORT_EVERY_S)[0]:
             break
         report(0, 1, f"waiting for the Router, up to {left_s:.0f} s")
-    hello: Hello = call_actor(router, "hello", timeout_s=max(1.0, left_s))
+    hello: RouterGreeting = call_actor(router, "hello", timeout_s=max(1.0, left_s))
     check_version(hello)
     return hello
 

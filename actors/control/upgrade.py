@@ -19,7 +19,7 @@ import ray
 from ...cluster.errors import InvalidRequest, TimeTierError, Unavailable
 from ...cluster.status.actors import ActorProcess, ActorStatus
 from ...cluster.status.job_states import ENDED
-from ...cluster.status.router import Hello, RouterStatus
+from ...cluster.status.router import RouterGreeting, RouterStatus
 from ...cluster.version import CLUSTER_VERSION, __version__
 from ..lifecycle.actor_calls import (
     CALL_S,
@@ -248,7 +248,7 @@ class _Upgrade(RollingRestart):
         def obstacle() -> str:
             nonlocal failure
             try:
-                hello: Hello = call_actor(self._router, "hello", timeout_s=STATUS_S)
+                hello: RouterGreeting = call_actor(self._router, "hello", timeout_s=STATUS_S)
             except Unavailable as error:
                 hello = {"reason": error.message, "waits": find_actor(ROUTER, self._namespace) is not None}
             failure = hello["reason"]

@@ -14,7 +14,7 @@ from ray.util import list_named_actors
 
 from ...cluster.errors import TimeTierError, Unavailable
 from ...cluster.placement.topology import Topology
-from ...cluster.status.router import Hello
+from ...cluster.status.router import RouterGreeting
 from ..router.stub import check_version, decode_topology
 from ..runtime.actor_classes import remote_class
 from ..runtime.environments import pin_options
@@ -60,7 +60,7 @@ def cluster_python(namespace: str) -> str:
         try:
             if router is None:
                 raise Unavailable("the Router is being replaced: try again")
-            hello: Hello = call_actor(router, "hello")
+            hello: RouterGreeting = call_actor(router, "hello")
             return hello.get("pinned_python", "")
         except Unavailable:
             if time.monotonic() > deadline:
@@ -94,7 +94,7 @@ def running_router(namespace: str, address: str | None = None, *, must_respond: 
     if router is None:
         raise Unavailable(f"no cluster is running in the Ray namespace {namespace!r}: start one with `timetier up`")
     try:
-        hello: Hello = call_actor(router, "hello", timeout_s=CALL_S if must_respond else _HELLO_S)
+        hello: RouterGreeting = call_actor(router, "hello", timeout_s=CALL_S if must_respond else _HELLO_S)
     except Unavailable:
         if must_respond:
             raise

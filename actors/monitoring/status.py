@@ -25,7 +25,7 @@ from ...cluster.status.actors import ActorStatus, NamedProcess, ProcessFacts
 from ...cluster.status.cluster import ClusterStatus, GroupStore
 from ...cluster.status.gateways import GatewayStatus
 from ...cluster.status.nodes import NodeStatus
-from ...cluster.status.router import Hello, RouterStatus
+from ...cluster.status.router import RouterGreeting, RouterStatus
 from ...cluster.status.scaling import AutoscalerStatus, BlockMoveStatus, BucketMoveStatus
 from ...cluster.version import check_version, needs_outage
 from ..lifecycle.actor_calls import call_actor, current_topology, find_actor, running_actors, running_router
@@ -165,10 +165,10 @@ def _topology_of_nodes(namespace: str, nodes: list[NodeStatus], timeout_s: float
         return None
 
 
-def _hello(router: Any, timeout_s: float) -> Hello | None:
+def _hello(router: Any, timeout_s: float) -> RouterGreeting | None:
     """Return the Router's `hello`, or None if it does not respond. Raises ConfigError if this release is too old."""
     try:
-        hello: Hello = call_actor(router, "hello", timeout_s=timeout_s)
+        hello: RouterGreeting = call_actor(router, "hello", timeout_s=timeout_s)
     except TimeTierError:
         return None
     if not needs_outage(hello):
@@ -176,7 +176,7 @@ def _hello(router: Any, timeout_s: float) -> Hello | None:
     return hello
 
 
-def _layout(router: Any, hello: Hello, timeout_s: float) -> tuple[Topology, dict[str, NodePlace]]:
+def _layout(router: Any, hello: RouterGreeting, timeout_s: float) -> tuple[Topology, dict[str, NodePlace]]:
     """Return the topology, and the place of each node. Raises the errors of `call_actor`."""
     if not needs_outage(hello):
         return current_topology(router, timeout_s), call_actor(router, "places", timeout_s=timeout_s)

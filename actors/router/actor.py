@@ -29,7 +29,7 @@ from ...cluster.errors import OutcomeUnknown, TimeTierError, Unavailable
 from ...cluster.logs.writer import flush_log
 from ...cluster.placement.rebalancing import Rebalancing
 from ...cluster.status.backups import BackupUpdate
-from ...cluster.status.router import Hello, RouterStatus
+from ...cluster.status.router import RouterGreeting, RouterStatus
 from ...cluster.status.sink_runs import RunState, SinkRun, StartedRun
 from ...cluster.version import release_facts
 from ..runtime.actor_log import start_actor_log
@@ -75,7 +75,7 @@ class Router:
         self._removals = Removals()
         self._startup = Startup(namespace, Path(data_dir), config, machines, storage_access, copies)
 
-    async def hello(self) -> Hello:
+    async def hello(self) -> RouterGreeting:
         """Return the `release_facts`, and the `reason` why the Router does not serve ("" if it serves).
 
         `waits`: the Router will serve once other machines have joined. `cluster_version`: None unless it serves.

@@ -24,7 +24,7 @@ from ...cluster.status.job_states import ENDED, FAILED, INTERRUPTED, RUNNING, SU
 from ...cluster.support import formatting
 from ...cluster.support.counters import Counters
 from ...cluster.support.durable_file import write_durably
-from .scheduler import POLL_S, JobScheduler, Outcome, Poll
+from .scheduler import POLL_S, JobScheduler, RunOutcome, RunPoll
 from .sink_jobs import JOB, JobHandle, find_job, start_program
 from .state.router_state import RouterState
 
@@ -192,25 +192,25 @@ class BackupRuns:
             try:
                 kind = await self._scheduler.launch(run, lambda: self._start(self._namespace, run))
             except Exception:
-                self.record_end(run, Outcome(FAILED, "Ray did not start it; `timetier logs router` has the reason"))
+                self.record_end(run, RunOutcome(FAILED, "Ray did not start it; `timetier logs router` has the reason"))
                 raise
             self._record.kind = kind
             self._save()
 
     # ------------------------------------------------------------ following
 
-    def outcome(self, run: str, poll: Poll) -> Outcome | None:
+    def outcome(self, run: str, poll: RunPoll) -> RunOutcome | None:
         """See `JobPolicy`. If Ray does not give the state, a run ends with its final report or after a long silence."""
         has_reported = self._record.has_reported
         if poll.state == FAILED and not has_reported:
             logger.warning("%s ended without a report: %s", run, self._uri().clear(poll.output))
         if poll.state in ENDED:
-            return Outcome(poll.state, "its process ended early; `timetier logs router` has its last output")
+            return RunOutcome(poll.state, "its process ended early; `timetier logs router` has its last output")
         if not poll.state and (has_reported or self._wall_s() - self._heard_at > SILENT_S):
-            return Outcome(INTERRUPTED)
+            return RunOutcome(INTERRUPTED)
         return None
 
-    def record_end(self, run: str, outcome: Outcome) -> None:
+    def record_end(self, run: str, outcome: RunOutcome) -> None:
         """See `JobPolicy`. `outcome` matters only if the run has sent no final report."""
         record = self._record
         if outcome.state == INTERRUPTED and not record.has_reported:
@@ -223,7 +223,7 @@ class BackupRuns:
     def record_interruption(self) -> None:
         """See `JobPolicy`."""
         if self._record.run:
-            self.record_end(self._record.run, Outcome(INTERRUPTED))
+            self.record_end(self._record.run, RunOutcome(INTERRUPTED))
 
     def _fail(self, reason: str) -> None:
         record = self._record

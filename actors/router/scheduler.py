@@ -22,7 +22,7 @@ POLL_S = 1.0
 logger = logging.getLogger(__name__)
 
 
-class Poll(NamedTuple):
+class RunPoll(NamedTuple):
     """What Ray says about a run."""
 
     state: str = ""  # "" if it is unknown
@@ -30,7 +30,7 @@ class Poll(NamedTuple):
     is_orphan: bool = False  # an earlier Router started the run as a Ray task, so Ray can't be asked about it
 
 
-class Outcome(NamedTuple):
+class RunOutcome(NamedTuple):
     """How a run has ended."""
 
     state: str
@@ -55,10 +55,10 @@ class JobPolicy(Protocol):
     async def start_scheduled(self, now: float) -> None:
         """Record the run that is due, and start it with `JobScheduler.launch`."""
 
-    def outcome(self, run: str, poll: Poll) -> Outcome | None:
+    def outcome(self, run: str, poll: RunPoll) -> RunOutcome | None:
         """Return how a run has ended; None if it may still be active."""
 
-    def record_end(self, run: str, outcome: Outcome) -> None:
+    def record_end(self, run: str, outcome: RunOutcome) -> None:
         """Record the result of `outcome`. The run is not polled again."""
 
     def record_interruption(self) -> None:
@@ -123,7 +123,7 @@ class JobScheduler:
     # ------------------------------------------------------------ following
 
     def follow(self, run: str, handle: JobHandle | None) -> None:
-        """Poll a run until it has ended. `handle`: None for an orphan; see `Poll`."""
+        """Poll a run until it has ended. `handle`: None for an orphan; see `RunPoll`."""
         if run not in self._followed:
             self._followed[run] = handle
             self._tasks.spawn(self._until_ended(run, handle))
@@ -164,10 +164,10 @@ class JobScheduler:
                 logger.warning("can't stop the %s run %s: %s", self._name, run, error.message)
 
 
-async def _poll(handle: JobHandle | None) -> Poll:
+async def _poll(handle: JobHandle | None) -> RunPoll:
     if handle is None:
-        return Poll(is_orphan=True)
+        return RunPoll(is_orphan=True)
     try:
-        return Poll(*await asyncio.to_thread(handle.state))
+        return RunPoll(*await asyncio.to_thread(handle.state))
     except Exception as error:  # a failed query does not mean that the run has failed
-        return Poll(output=root_cause(error))
+        return RunPoll(output=root_cause(error))

@@ -24,7 +24,7 @@ from ...cluster.status.sink_runs import RunState, SinkRun, SinkStatus, StartedRu
 from ...cluster.support.counters import Counters
 from ...cluster.support.iso_times import iso_ns
 from ..runtime.ray_errors import root_cause
-from .scheduler import POLL_S, JobScheduler, Outcome, Poll
+from .scheduler import POLL_S, JobScheduler, RunOutcome, RunPoll
 from .sink_alarms import alarm_of, erasure_alarm, overdue_alarm
 from .sink_jobs import JOB, JobHandle, SinkOptions, find_job, start_sink
 from .state.router_state import RouterState
@@ -311,25 +311,25 @@ class SinkRuns:
             return {"state": RUNNING, "reason": ""}  # it has sent its final report, but its process has not ended
         return {"state": entry["state"], "reason": "; ".join(entry.get("errors", []))}
 
-    def outcome(self, run: str, poll: Poll) -> Outcome | None:
+    def outcome(self, run: str, poll: RunPoll) -> RunOutcome | None:
         """See `JobPolicy`. If Ray does not give the state, the time since the run's last report decides."""
         if poll.state:  # a job that is slow to start needs no time-out here, because Ray has one
-            return Outcome(poll.state, poll.output) if poll.state in ENDED else None
+            return RunOutcome(poll.state, poll.output) if poll.state in ENDED else None
         entry = self._entry(run)
         if entry is None:
-            return Outcome("")  # newer runs have pushed it out of the history
+            return RunOutcome("")  # newer runs have pushed it out of the history
         heard_at = max(entry.get("reported_at", 0.0), entry.get("started_at", 0.0))
         if poll.is_orphan:
             if entry["state"] in ENDED:
-                return Outcome(entry["state"])
+                return RunOutcome(entry["state"])
             # The run's process may have outlived its Ray task, and then goes on reporting.
-            return Outcome(INTERRUPTED) if self._wall_s() - max(heard_at, self._began) > ORPHAN_SILENT_S else None
+            return RunOutcome(INTERRUPTED) if self._wall_s() - max(heard_at, self._began) > ORPHAN_SILENT_S else None
         if self._wall_s() - heard_at > SILENT_S:
             why = f" ({poll.output})" if poll.output else ""
-            return Outcome(FAILED, f"it has sent no report for {SILENT_S:.0f} s{why}")
+            return RunOutcome(FAILED, f"it has sent no report for {SILENT_S:.0f} s{why}")
         return None
 
-    def record_end(self, run: str, outcome: Outcome) -> None:
+    def record_end(self, run: str, outcome: RunOutcome) -> None:
         """See `JobPolicy`. The run's own final report stands, unless its process has failed afterwards."""
         entry = self._entry(run)
         if entry is not None and entry["state"] not in ENDED:

@@ -8,7 +8,7 @@ from .backups import BackupStatus
 from .sink_runs import SinkRun, SinkStatus
 
 
-class Hello(ReleaseFacts):
+class RouterGreeting(ReleaseFacts):
     """The result of `Router.hello`, the first call of every client and command."""
 
     reason: str  # why the Router does not serve, or ""
