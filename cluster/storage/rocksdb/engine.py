@@ -57,8 +57,6 @@ _SHUT_DOWN = "Shutdown in progress"  # prefix of its error for a flush after its
 _SMALL_BLOCK_BYTES = 4 << 10  # partitions of indexes and filters; the block cache has enough slots for these
 _FAMILY = "default"  # the column family of all rows
 _LOCKED_HERE = "lock hold by current process"  # part of RocksDB's error where this process has a database open
-# A file with 2,048 deletions among any 4,096 rows, or with as many deletions as rows, is compacted soon.
-_COMPACT_WHERE_DELETED = (4_096, 2_048, 0.5)
 _RECORD_FILE_BYTES = 1 << 20  # RocksDB's MANIFEST and LOG grow with each flush and compaction: then they roll over
 
 
@@ -145,7 +143,8 @@ class RocksEngine:
         options.set_advise_random_on_open(False)
         # Else a new file goes to the disk all at once, and flushes of the log wait behind it for a tenth of a second.
         options.set_bytes_per_sync(1 << 20)
-        options.add_compact_on_deletion_collector_factory(*_COMPACT_WHERE_DELETED)
+        # RocksDB's own compaction of files with many deletions stays off. It ignores the cost: a small file that also
+        # has writes to scattered timelines takes the whole last level with it. `garbage.py` weighs cost and gain.
         table = BlockBasedOptions()
         table.set_format_version(6)  # a later RocksDB has a later default, after which an upgrade could not be undone
         # The usual cache has up to 64 shards, and keeps no block that is larger than one. A seek reads the block of the

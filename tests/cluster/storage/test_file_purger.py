@@ -127,8 +127,6 @@ def test_a_deletion_is_erased_that_a_crash_kept_out_of_the_ledger(tmp_path: Path
             await group.wipe(owner(1))
             rows = b"R" + owner(1), b"R" + owner(1) + b"\xff"
             await wait_for(lambda: not list(group.engine(0).scan(*rows)), "the deletion of its row")
-            for number in range(100):  # so few tombstones among the rows that RocksDB does not compact by itself
-                group.engine(0).put(b"Nfilling %d" % number, b"")
             await group.stop(0)
             ledger.write_bytes(before)
             await group.start(0)

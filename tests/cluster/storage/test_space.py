@@ -76,6 +76,25 @@ def test_a_few_large_rows_among_many_small_ones_are_counted_by_their_bytes(tmp_p
     engine.close()
 
 
+def test_deletions_in_one_bucket_beside_writes_to_others_do_not_rewrite_the_database(tmp_path: Path) -> None:
+    """A sink beside clients flushes such files one after the other."""
+    engine = engine_in(tmp_path)
+    buckets = [fill(engine, bucket, 3_000, 20) for bucket in range(20)]
+    engine.space.compact(ALL)
+    files = set(tmp_path.glob("*.sst"))
+    engine.put_all([key(0, 5_000), key(19, 5_000)], [b"new", b"new"])
+    delete(engine, buckets[7])
+    engine._db.flush(wait=True)
+
+    def is_idle() -> bool:
+        return not (engine.space._figure("compaction-pending") or engine.space._figure("num-running-compactions"))
+
+    asyncio.run(wait_for(is_idle, "the end of RocksDB's compactions"))
+    assert engine.space.waiting_bytes() > 0, "the ledger decides when this space is worth a compaction"
+    engine.close()
+    assert files < set(tmp_path.glob("*.sst"))
+
+
 def test_the_ledger_survives_a_restart_and_tells_when_it_may_lack_deletions(tmp_path: Path) -> None:
     engine = engine_in(tmp_path / "a")
     small = fill(engine, 1, 10, 10)
