@@ -22,7 +22,7 @@ from typing import NamedTuple
 from ...blocks.link import hold_key, horizon_key
 from ...errors import InvalidRequest, TimeTierError, Unavailable, VersionConflict
 from ...keys import bucket_of, bucket_prefix, is_parts_table, system_timeline, timestamp_floor
-from ...messages import DELETE, PUT, AskVersions, Versions, unpack_i64
+from ...messages import DELETE, PUT, AskVersions, ClockReading, Versions, unpack_i64
 from ...scripting.clocks import cluster_time
 from ...scripting.effects import Script, Sleep, reason_of
 from ...scripting.view import View
@@ -51,6 +51,14 @@ class _Record(NamedTuple):
     version: int
 
 
+def latest_present(reading: ClockReading, per_second: int) -> int:
+    """Return the timestamp beyond which a horizon lies in the future.
+
+    Horizons follow the group's time for deletions. A replica whose own clock is a little slow has not reached that yet.
+    """
+    return max(reading.now_us, reading.deletion_time_us) * per_second // 1_000_000
+
+
 def reset_horizon(view: View, name: str) -> Script[HorizonReset]:
     """Give a table the horizon of its retention, or 1970 if it has none, wherever its horizon lies in the future.
 
@@ -61,7 +69,7 @@ def reset_horizon(view: View, name: str) -> Script[HorizonReset]:
     if policy is None or is_parts_table(name):
         raise InvalidRequest(f"table {name!r} is not configured; known: {', '.join(sorted(topology.tables))}")
     reading = yield from cluster_time(view)
-    now, passed = (time_us * policy.per_second // 1_000_000 for time_us in (reading.now_us, reading.deletion_time_us))
+    now, passed = latest_present(reading, policy.per_second), reading.deletion_time_us * policy.per_second // 1_000_000
     reset = _Reset(view, name.encode(), now, passed - policy.retention if policy.retention else 0)
     for first in range(0, topology.buckets, _BUCKETS_AT_ONCE):
         yield from reset.run(range(first, min(first + _BUCKETS_AT_ONCE, topology.buckets)))

@@ -32,7 +32,7 @@ from ..transport.reads_and_writes import WriteRequest, write
 from ..transport.write_requests import OutdatedGuard, wipe_of
 from .drop_links import BucketLinks, note_files, read_links, without_blocks
 from .drop_record import DropRecord
-from .horizon_reset import reset_horizon
+from .horizon_reset import latest_present, reset_horizon
 from .new_tables import similar_names
 from .table_listing import written_tables
 from .timeline_listing import ListedTimeline, is_well_formed, list_timelines, patient_call
@@ -94,7 +94,7 @@ def drop_table(view: View, name: str, progress: OnProgress, record: DropRecord |
     policy = view.routing.topology.policy(name)
     if drop.horizon != MIN_TIMESTAMP and policy is not None:
         reading = yield from cluster_time(view)
-        if drop.horizon > reading.now_us * policy.per_second // 1_000_000:
+        if drop.horizon > latest_present(reading, policy.per_second):
             drop.horizon = (yield from reset_horizon(view, name)).horizon
     progress(total, total)
     return DroppedTable(drop.wiped, None if drop.horizon == MIN_TIMESTAMP else drop.horizon)
