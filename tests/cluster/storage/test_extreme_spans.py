@@ -63,7 +63,7 @@ async def chores_are_done(tiers: OpenTiers) -> None:
 
 def test_folders_with_an_entry_that_overflowed_open_and_heal(tmp_path: Path) -> None:
     async def main() -> None:
-        async with open_tiers(tmp_path, seed=2) as tiers:  # other request ids than those in the folders
+        async with open_tiers(tmp_path) as tiers:
             await chores_are_done(tiers)
             table = tiers.client.table("t")
             page = await table.timeline("alice")

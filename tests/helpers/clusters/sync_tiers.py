@@ -79,6 +79,11 @@ class OpenTiers:
         return self.storage.cold_files(replica)
 
 
+def _client_random(folder: Path, seed: int) -> Random:
+    """The seed decides the request ids, and nodes that have run before take a write with a used id for a retry."""
+    return Random() if any(folder.glob("storage-*")) else Random(seed)
+
+
 @asynccontextmanager
 async def open_tiers(
     folder: Path,
@@ -90,6 +95,7 @@ async def open_tiers(
     prefix: ObjectPrefix = PREFIX,
 ) -> AsyncIterator[OpenTiers]:
     """Run the tiers on the running event loop. `store`: of the cold group, at `prefix`; None for disks."""
+    random = _client_random(folder, seed)
     storage = StorageCluster(folder)
     if store is not None:
         storage.use_object_store(store, prefix)
@@ -98,7 +104,7 @@ async def open_tiers(
     storage.topology = msgspec.structs.replace(storage.topology, default_table=default_table)
     async with storage:
         cold, cache = await storage.start_cold_group(), await storage.start_cache_node("cache-0-0")
-        tiers = OpenTiers(storage, cold, cache, Random(seed))
+        tiers = OpenTiers(storage, cold, cache, random)
         try:
             yield tiers
         finally:

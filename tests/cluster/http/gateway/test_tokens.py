@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -14,6 +15,7 @@ import pytest
 from clusters.rebalancing_cluster import RebalancingCluster
 from clusters.scripted_cluster import POLICY, QUICK, ScriptedCluster
 from fakes.client_model import PATIENT, FixedSource
+from servers.gateway import serve_gateway
 from timetier.cluster.backup.reader import find_backup
 from timetier.cluster.backup.restore import restore_backup
 from timetier.cluster.backup.take import take_backup
@@ -26,6 +28,8 @@ from timetier.cluster.http.gateway.token_cache import TokenCache
 from timetier.cluster.http.gateway.tokens import create_token, read_tokens, revoke_token
 from timetier.cluster.keys import bucket_of, item_key
 from timetier.cluster.replica.queries import owners as owner_lists
+from timetier.cluster.scripting import view
+from timetier.cluster.timelines.request_stamps import stamp_at
 
 pytestmark = pytest.mark.long
 
@@ -181,3 +185,14 @@ def test_listings_and_errors_name_nothing_of_others(tmp_path: Path, monkeypatch:
                 await scoped.drop_table(store, rights(tables=("*",)), "kepts")
 
     asyncio.run(run())
+
+
+def test_old_and_new_tokens_work_after_a_restart_within_one_second(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    stamp = stamp_at(time.time())
+    monkeypatch.setattr(view, "stamp_at", lambda _: stamp)
+    with serve_gateway(tmp_path) as gateway:
+        old = gateway.token
+    with serve_gateway(tmp_path) as gateway:
+        assert [gateway.request("GET", "/v1/token", token=token).status for token in (old, gateway.token)] == [200, 200]
