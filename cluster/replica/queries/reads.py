@@ -7,7 +7,7 @@ reports what it has: `chosen`, whether entry chosen+1 is open here, and data as 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Set
+from collections.abc import Callable, Iterator, Set
 from itertools import islice
 from typing import cast
 
@@ -63,6 +63,7 @@ from ..state.rows import (
     end_of_rows,
     keys_with_rows,
     log_key,
+    row_key,
     rows_prefix,
     version_of,
 )
@@ -70,6 +71,10 @@ from ..state.sink_bounds import table_prefix, table_prefix_of
 from ..state.timeline import Timeline
 from ..state.version_cache import DIRTY
 from .timeline_blocks import TimelineBlocks
+
+# In a timeline of up to this many versions, an item is looked up under each version. A scan reads a block from every
+# level of RocksDB, while Bloom filters lead a lookup to the one file that has the row.
+MAX_PROBED_VERSIONS = 8
 
 
 class CheckAnswer:
@@ -579,27 +584,30 @@ class Reads:
         if refs:
             answer.links.append(Links(index, refs))
 
-    def _versions_of(self, prefix: bytes) -> Iterable[tuple[bytes, bytes]]:
-        """Return the rows of one item, newest first.
-
-        Most items have one or none, and scanning upwards is quicker: it never meets the evicted rows of other items.
-        """
+    def _newest_row(self, timeline: Timeline, key: bytes) -> tuple[int, bytes] | None:
+        """Return the version and the content of an item's newest chosen row, if it has one."""
+        engine = self.core.engine
+        if timeline.chosen <= MAX_PROBED_VERSIONS:
+            for version in range(timeline.chosen, 0, -1):
+                if (row := engine.get(row_key(timeline.key, key, version))) is not None:
+                    return version, row
+            return None
+        prefix = rows_prefix(timeline.key) + key
         end = prefix + b"\xff" * VERSION_BYTES
-        oldest = list(islice(self.core.engine.scan(prefix, end), 2))
-        return oldest if len(oldest) < 2 else self.core.engine.scan(prefix, end, reverse=True)
+        # Most items have one row or none. Scanning upwards is quicker: it never meets the evicted rows of other items.
+        oldest = list(islice(engine.scan(prefix, end), 2))
+        for name, row in oldest if len(oldest) < 2 else engine.scan(prefix, end, reverse=True):
+            if len(name) == len(prefix) + VERSION_BYTES and version_of(name) <= timeline.chosen:
+                return version_of(name), row
+        return None
 
     def _point(self, answer: CheckAnswer, index: int, timeline: Timeline, blocks: TimelineBlocks, key: bytes) -> None:
         """Append the newest chosen row of one item; if there is none, list the blocks that may hold it."""
-        prefix = rows_prefix(timeline.key) + key
-        for name, row in self._versions_of(prefix):
-            version = version_of(name)
-            if len(name) != len(prefix) + VERSION_BYTES or version > timeline.chosen:
-                continue
-            written, kind, value = decode_row(row)
+        if found := self._newest_row(timeline, key):
+            version, row = found
             if not timeline.hides(key, version):
-                answer.add_row(key, version, written, kind, value)
+                answer.add_row(key, version, *decode_row(row))
                 return
-            break
         refs = blocks.within(key, key + b"\x00")
         if refs:
             answer.links.append(Links(index, refs))

@@ -93,6 +93,11 @@ BUGS = [
         [Edit("_other_rows", "if version > timeline.chosen or key == last:", "if key == last:")],
     ),
     Bug(
+        "lookups skip the newest version",
+        "the read of one item sees every chosen entry",
+        [Edit("Reads._newest_row", "range(timeline.chosen, 0, -1)", "range(timeline.chosen - 1, 0, -1)")],
+    ),
+    Bug(
         "accepted rows taken for plain ones",
         "a row above the chosen version is invisible",
         [Edit("plain_rows", "cleared < version <= chosen", "cleared < version")],

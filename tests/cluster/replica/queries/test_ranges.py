@@ -1,4 +1,4 @@
-"""The short loop over plain rows gives exactly the answers of the scan that handles any row."""
+"""The shortcuts for plain rows and for single items give exactly the answers of the scans that handle any row."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from groups.replica_group import ReplicaGroup, key_of, write_message
 from timetier.cluster.keys import item_key, timestamp_floor
-from timetier.cluster.messages import DELETE, ERASE, PUT, RANGE, WIPE, Check, Write, pack_i64, pack_u32
+from timetier.cluster.messages import DELETE, ERASE, POINT, PUT, RANGE, WIPE, Check, Write, pack_i64, pack_u32
 from timetier.cluster.replica.queries import reads
 from timetier.cluster.replica.replica import Replica
 from timetier.cluster.timelines.erasures import span_key
@@ -64,3 +64,25 @@ def test_both_ways_give_the_same_answers(monkeypatch: pytest.MonkeyPatch, seed: 
                 answers.append(group.replica(0).reads.check(question, group.now))
             assert answers[0] == answers[1]
     assert ends == {(False, None), (False, False), (True, None), (True, False), (True, True)}
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_lookups_by_version_find_the_same_item_as_a_scan(monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
+    rng, group, writes = random.Random(seed), ReplicaGroup(seed), 60
+    monkeypatch.setattr(Replica, "run_maintenance", lambda *_: False)  # hidden rows stay
+    keys = [item_key(at, item_id) for at in range(INSTANTS) for item_id in (b"", b"\0id")]
+    count = len(keys)
+    question = Check(
+        TIMELINES[:1] * count, pack_i64([-1] * count), bytes([POINT]) * count, keys, pack_u32([1] * count), []
+    )
+    kinds: set[int] = set()
+    for _ in range(writes):
+        group.send(0, a_write(rng, TIMELINES[0]))
+        group.run(rng.choice([0.0, 0.05]))  # without time its entry stays open
+        answers = []
+        for most in (0, writes):
+            monkeypatch.setattr(reads, "MAX_PROBED_VERSIONS", most)
+            answers.append(group.replica(0).reads.check(question, group.now))
+        assert answers[0] == answers[1]
+        kinds.update(answers[0][0].kinds)
+    assert kinds == {PUT, DELETE}
