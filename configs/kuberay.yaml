@@ -33,7 +33,7 @@ spec:
           fsGroup: 1000         # lets the user of the image write to the volumes
         containers:
           - name: ray-head
-            image: &image timetier:0.4.1   # <- the image of step 1
+            image: &image timetier:0.5.0   # <- the image of step 1
             # KubeRay runs this before `ray start`. Once Ray and all zones are there, it starts what does not run yet.
             command: ["(until timetier up --config /etc/timetier/timetier.yaml; do sleep 20; done &)"]
             env:
