@@ -158,6 +158,7 @@ class BadValue(TimeTierError):
     """A stored value is not of the kind that the table was opened with, or a large one lacks parts.
 
     `owner`, `timestamp`, `id`: of the item; the error can be passed as `before` or `after`. `value`: the stored bytes.
+    To get the other items of a page as well, open the table with `bad_values="return"`.
     """
 
     owner: str | bytes = ""

@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any, Literal, TypeVar, overload
 from uuid import UUID
 
 from ..carriers.base import Carrier
-from ..errors import Corrupt, InvalidRequest, TimeTierError
+from ..errors import BadValue, Corrupt, InvalidRequest, TimeTierError
 from ..keys import bucket_of
 from ..messages import Failure, Message, Status
 from ..placement.topology import Topology
@@ -143,15 +143,27 @@ class AsyncStore(TableStore):
         self._carrier = carrier
 
     @overload
-    def table(self, name: str, *, values: Literal["bytes"] = ...) -> AsyncTable: ...
+    def table(self, name: str, *, values: Literal["bytes"] = ..., bad_values: Literal["raise"] = ...) -> AsyncTable: ...
     @overload
-    def table(self, name: str, *, values: Literal["text"]) -> AsyncTable[str]: ...
+    def table(self, name: str, *, values: Literal["text"], bad_values: Literal["raise"] = ...) -> AsyncTable[str]: ...
     @overload
-    def table(self, name: str, *, values: type[T]) -> AsyncTable[T]: ...
+    def table(self, name: str, *, values: type[T], bad_values: Literal["raise"] = ...) -> AsyncTable[T]: ...
     @overload
-    def table(self, name: str, *, values: object = ...) -> AsyncTable[Any]: ...
-    def table(self, name: str, *, values: object = "bytes") -> AsyncTable[Any]:
-        return with_values(self._plain_table(name), values)
+    def table(
+        self, name: str, *, values: Literal["bytes"] = ..., bad_values: Literal["return"]
+    ) -> AsyncTable[bytes | BadValue]: ...
+    @overload
+    def table(
+        self, name: str, *, values: Literal["text"], bad_values: Literal["return"]
+    ) -> AsyncTable[str | BadValue]: ...
+    @overload
+    def table(self, name: str, *, values: type[T], bad_values: Literal["return"]) -> AsyncTable[T | BadValue]: ...
+    @overload
+    def table(
+        self, name: str, *, values: object = ..., bad_values: Literal["raise", "return"] = ...
+    ) -> AsyncTable[Any]: ...
+    def table(self, name: str, *, values: object = "bytes", bad_values: str = "raise") -> AsyncTable[Any]:
+        return with_values(self._plain_table(name), values, bad_values)
 
     def _plain_table(self, name: str) -> AsyncTable:
         if self._closed:

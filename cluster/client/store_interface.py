@@ -46,7 +46,7 @@ class TableStore(Protocol):
     is_abandoned: bool  # it is closed by the garbage collector or at exit, not by the program
 
     @abstractmethod
-    def table(self, name: str, *, values: object = "bytes") -> Any:  # an `AsyncTable`, whose file imports this one
+    def table(self, name: str, *, values: object = "bytes", bad_values: str = "raise") -> Any:  # AsyncTable imports us
         """Return the table called `name`. Raises InvalidRequest, which lists the known tables, if it is not configured.
 
         If the configuration has a `default_table`, any name is accepted, and the table exists from its first item on. A
@@ -54,8 +54,11 @@ class TableStore(Protocol):
 
         `values`: what this table's calls take and give. "bytes"; "text": `str`, stored as UTF-8; "json": dicts, lists
         and the like, stored as JSON; or a Pydantic model or a type that msgspec can encode, such as a dataclass, stored
-        as JSON too. A value that would not be read back equal, such as NaN, raises InvalidRequest; a stored one that
-        doesn't decode, `BadValue`.
+        as JSON too. A value that would not be read back equal, such as NaN, raises InvalidRequest.
+
+        `bad_values`: what a read does with a stored value that doesn't decode. "raise": it raises `BadValue`.
+        "return": the item or change comes in its place, with that error as its `value`. Choose this if writers may
+        store what you don't expect: then no value can keep you from reading the others.
         """
 
     @abstractmethod

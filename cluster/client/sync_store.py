@@ -16,7 +16,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Generic, Literal, Self, TypeVar, overload
 from uuid import UUID
 
-from ..errors import InvalidRequest, OutcomeUnknown, TimeTierError
+from ..errors import BadValue, InvalidRequest, OutcomeUnknown, TimeTierError
 from ..placement.topology import TablePolicy
 from ..timelines.packed_items import V
 from .batches import Applied, Batch
@@ -130,16 +130,24 @@ class Store:
             return vars(self)[name]
 
     @overload
-    def table(self, name: str, *, values: Literal["bytes"] = ...) -> Table: ...
+    def table(self, name: str, *, values: Literal["bytes"] = ..., bad_values: Literal["raise"] = ...) -> Table: ...
     @overload
-    def table(self, name: str, *, values: Literal["text"]) -> Table[str]: ...
+    def table(self, name: str, *, values: Literal["text"], bad_values: Literal["raise"] = ...) -> Table[str]: ...
     @overload
-    def table(self, name: str, *, values: type[T]) -> Table[T]: ...
+    def table(self, name: str, *, values: type[T], bad_values: Literal["raise"] = ...) -> Table[T]: ...
     @overload
-    def table(self, name: str, *, values: object) -> Table[Any]: ...
+    def table(
+        self, name: str, *, values: Literal["bytes"] = ..., bad_values: Literal["return"]
+    ) -> Table[bytes | BadValue]: ...
+    @overload
+    def table(self, name: str, *, values: Literal["text"], bad_values: Literal["return"]) -> Table[str | BadValue]: ...
+    @overload
+    def table(self, name: str, *, values: type[T], bad_values: Literal["return"]) -> Table[T | BadValue]: ...
+    @overload
+    def table(self, name: str, *, values: object = ..., bad_values: Literal["raise", "return"] = ...) -> Table[Any]: ...
     @documented_by(TableStore.table)
-    def table(self, name: str, *, values: object = "bytes") -> Table[Any]:
-        return Table(self, self._store.table(name, values=values))
+    def table(self, name: str, *, values: object = "bytes", bad_values: str = "raise") -> Table[Any]:
+        return Table(self, self._store.table(name, values=values, bad_values=bad_values))
 
     @documented_by(TableStore.tables)
     def tables(self) -> list[TableFacts]:
@@ -248,11 +256,11 @@ class Table(Generic[V]):
 
     def __init__(self, store: Store, table: AsyncTable[V]) -> None:
         self.store = store
-        self._name, self._values = table.name, table._values
+        self._name, self._options = table.name, getattr(table, "options", (table._values,))
         self._table = table
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _unpickled_table, (self.store, self._name, self._values)
+        return _unpickled_table, (self.store, self._name, *self._options)
 
     if not TYPE_CHECKING:
 
@@ -260,7 +268,7 @@ class Table(Generic[V]):
             """Open an unpickled table when it is first used."""
             if name != "_table" or "_name" not in vars(self):
                 raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
-            self._table = self.store.table(self._name, values=self._values).asynchronous
+            self._table = self.store.table(self._name, **self._named_options()).asynchronous
             return self._table
 
     @property
@@ -279,8 +287,11 @@ class Table(Generic[V]):
         return self._table.policy
 
     def __repr__(self) -> str:
-        values = "" if self._values == "bytes" else f", values={self._values!r}"
-        return f"{type(self).__name__}({self.name!r}{values})"
+        options = "".join(f", {name}={given!r}" for name, given in self._named_options().items() if given != "bytes")
+        return f"{type(self).__name__}({self.name!r}{options})"
+
+    def _named_options(self) -> dict[str, Any]:
+        return dict(zip(("values", "bad_values"), self._options, strict=False))
 
     # ------------------------------------------------------------ calls that write
 
@@ -462,9 +473,12 @@ class Table(Generic[V]):
         after: Bound | None = None,
         oldest_first: bool = False,
     ) -> Iterator[Item[V]]:
+        # A typed table decodes one item at a time, so that the items before a bad one come.
+        typed: Any = self._table if hasattr(self._table, "plain") else None
+        stored: Table[Any] = self if typed is None else Table(self.store, typed.plain)
         while True:
-            page = self.timeline(owner, limit=limit_per_page, before=before, after=after, oldest_first=oldest_first)
-            yield from page.items
+            page = stored.timeline(owner, limit=limit_per_page, before=before, after=after, oldest_first=oldest_first)
+            yield from page.items if typed is None else (typed.decode(owner, item) for item in page.items)
             if page.next is None:
                 return
             before, after = (before, page.next) if oldest_first else (page.next, after)
@@ -587,9 +601,9 @@ class Watch(Generic[V]):
         self.close()
 
 
-def _unpickled_table(store: Store, name: str, values: Any = "bytes") -> Table:
+def _unpickled_table(store: Store, name: str, *options: Any) -> Table:
     table: Table = Table.__new__(Table)
-    table.store, table._name, table._values = store, name, values
+    table.store, table._name, table._options = store, name, options
     return table
 
 

@@ -1,13 +1,16 @@
 """Reads of a timeline that may have values in chunks (`chunks.py`), by the public calls of a table.
 
-Chunks never change, so a reader that finds all of them has the value, however much later it reads them.
+Chunks never change, so a reader that finds all of them has the value, however much later it reads them. An item
+that lacks chunks is returned with a `BadValue` as its value.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable
+from typing import Any
 
+from ...errors import BadValue
 from ...keys import MAX_BATCH_ITEMS, encode_token, item_key
 from ...timelines.chunks import MAX_ID_BYTES, REFERENCE, Place, chunks_around, chunks_of, is_reserved, unescaped
 from ..bounds import Bound, after_key, before_key
@@ -72,7 +75,7 @@ class PageReader:
                     self._reserved.add((item.timestamp, item.id))
                 elif not self._is_full(items, size) and (whole := await _joined(self._table, self._owner, item)):
                     items.append(whole)
-                    size += len(whole.value)
+                    size += 0 if isinstance(whole.value, BadValue) else len(whole.value)
                 else:
                     return _short_page(items, version) if items else None
             end = 1 if self._oldest_first else 0
@@ -120,7 +123,7 @@ def without(span: Span, holes: Iterable[tuple[Place, Place]], per_second: int) -
     return [*parts, (after, before)]
 
 
-async def _joined(table: AsyncTable, owner: str | bytes, item: Item) -> Item | None:
+async def _joined(table: AsyncTable, owner: str | bytes, item: Item[Any]) -> Item[Any] | None:
     """Return an item with the value that it refers to; None if it has been replaced or deleted meanwhile."""
     chunks = chunks_of(item)
     if chunks is None:
@@ -132,7 +135,7 @@ async def _joined(table: AsyncTable, owner: str | bytes, item: Item) -> Item | N
                 if chunks_of(await table.get(owner, item.timestamp, id=item.id)) != chunks:
                     return None
                 problem = "lacks parts: they were deleted without LargeValues, or are not loaded yet"
-                raise bad_value(table.name, owner, item, problem)
+                return item._replace(value=bad_value(table.name, owner, item, problem))
             values.append(chunk.value)
     return item._replace(value=b"".join(values))
 

@@ -7,7 +7,7 @@ from functools import wraps
 from typing import Any, Concatenate, Generic, ParamSpec, TypeVar
 from uuid import UUID
 
-from ...errors import InvalidRequest
+from ...errors import BadValue, InvalidRequest
 from ...keys import check_id
 from ...timelines.chunks import chunks_at, escaped, span_above
 from ...timelines.packed_items import V
@@ -34,7 +34,7 @@ class AsyncLargeValues(Generic[V]):
     def __init__(self, table: AsyncTable[V]) -> None:
         self.table = table
         self._plain: AsyncTable[Any] = table.plain if isinstance(table, TypedTable) else table
-        self._encoding = table.encoding if isinstance(table, TypedTable) else None
+        self._typed = table if isinstance(table, TypedTable) else None
 
     async def put(
         self,
@@ -85,7 +85,7 @@ class AsyncLargeValues(Generic[V]):
         idempotency_key: str | UUID | None = None,
     ) -> Applied:
         """See `Table.apply`."""
-        stored = batch if self._encoding is None else encoded_batch(self._encoding, batch)
+        stored = batch if self._typed is None else encoded_batch(self._typed.encoding, batch)
         if isinstance(stored, Batch):  # else the table refuses it
             stored = Batch([safe for one in stored.operations for safe in self._apart_from_chunks(one)])
         return await self._plain.apply(owner, stored, if_version=if_version, idempotency_key=idempotency_key)
@@ -119,11 +119,9 @@ class AsyncLargeValues(Generic[V]):
     ) -> AsyncIterator[Item[V]]:
         """See `Table.iterate`."""
         while True:
-            page = await self.timeline(
-                owner, limit=limit_per_page, before=before, after=after, oldest_first=oldest_first
-            )
+            page = await PageReader(self._plain, owner, limit_per_page, oldest_first).read((after, before))
             for item in page.items:
-                yield item
+                yield self._decoded(owner, item)
             if page.next is None:
                 return
             before, after = (before, page.next) if oldest_first else (page.next, after)
@@ -148,7 +146,11 @@ class AsyncLargeValues(Generic[V]):
         return await self._plain.delete_timeline(owner, if_version=if_version, idempotency_key=idempotency_key)
 
     def _decoded(self, owner: str | bytes, item: Item[Any]) -> Item[V]:
-        return item if self._encoding is None else self._encoding.decode(self._plain.name, owner, item)
+        if not isinstance(item.value, BadValue):
+            return item if self._typed is None else self._typed.decode(owner, item)
+        if self._typed is None or self._typed.bad_values == "raise":
+            raise item.value
+        return item
 
     def _apart_from_chunks(self, one: Operation) -> list[Operation]:
         """Return operations with the same effect that neither tear a value in chunks nor look like one."""
@@ -196,9 +198,11 @@ class LargeValues(Generic[V]):
         oldest_first: bool = False,
     ) -> Iterator[Item[V]]:
         """See `Table.iterate`."""
+        view = AsyncLargeValues(self.table.asynchronous)
         while True:
-            page = self.timeline(owner, limit=limit_per_page, before=before, after=after, oldest_first=oldest_first)
-            yield from page.items
+            reader = PageReader(view._plain, owner, limit_per_page, oldest_first)
+            page = self.table.store.run(reader.read((after, before)))
+            yield from (view._decoded(owner, item) for item in page.items)
             if page.next is None:
                 return
             before, after = (before, page.next) if oldest_first else (page.next, after)

@@ -2,25 +2,31 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
 from itertools import islice
 from operator import attrgetter
 from typing import Any
 
-from ...errors import BadValue, Corrupt
+from ...errors import BadValue, Corrupt, InvalidRequest
 from ...keys import MAX_BATCH_ITEMS
 from ...timelines.chunks import REFERENCE, chunks_around
 from ..batches import Batch
 from ..changes import BaseWatch, Change
 from ..table import AsyncTable
 from ..types import Item, Page, in_put_order
-from .encodings import Encoding, encoding_of
+from .encodings import Encoding, bad_value, encoding_of
+
+_UNCHANGED = Encoding("bytes", lambda value: value, lambda stored: stored)
 
 
-def with_values(plain: AsyncTable, values: Any) -> AsyncTable[Any]:
-    """Return a table for the argument `values` of `store.table`. Raises InvalidRequest."""
+def with_values(plain: AsyncTable, values: Any, bad_values: str = "raise") -> AsyncTable[Any]:
+    """Return a table for the arguments `values` and `bad_values` of `store.table`. Raises InvalidRequest."""
+    if bad_values not in ("raise", "return"):
+        raise InvalidRequest(f"bad_values={bad_values!r}: pass 'raise' or 'return'")
     encoding = encoding_of(values)
-    return plain if encoding is None else TypedTable(plain, values, encoding)
+    if encoding is None and bad_values == "raise":
+        return plain
+    return TypedTable(plain, values, encoding or _UNCHANGED, bad_values)  # bytes in chunks can be bad, too
 
 
 def _of_plain(name: str) -> Any:
@@ -30,7 +36,7 @@ def _of_plain(name: str) -> Any:
 class TypedTable(AsyncTable[Any]):
     """Calls with values convert them; all others are those of `plain`. Arguments are left for `plain` to check."""
 
-    # `iterate` and `write` are inherited: they make other calls.
+    # `write` is inherited: it makes other calls.
     delete = _of_plain("delete")
     delete_many = _of_plain("delete_many")
     delete_timeline = _of_plain("delete_timeline")
@@ -45,19 +51,23 @@ class TypedTable(AsyncTable[Any]):
     cold_ray_dataset = _of_plain("cold_ray_dataset")
     explain = _of_plain("explain")
 
-    def __init__(self, plain: AsyncTable, values: Any, encoding: Encoding) -> None:
+    def __init__(self, plain: AsyncTable, values: Any, encoding: Encoding, bad_values: str = "raise") -> None:
         self.plain = plain
         self.encoding = encoding
+        self.bad_values = bad_values
         self._values = values
+        # The arguments of `store.table`, without a default that earlier releases could not unpickle.
+        self.options = (values,) if bad_values == "raise" else (values, bad_values)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self.plain, name)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return with_values, (self.plain, self._values)
+        return with_values, (self.plain, *self.options)
 
     def __repr__(self) -> str:
-        return f"{AsyncTable.__name__}({self.name!r}, values={self._values!r})"
+        bad_values = "" if self.bad_values == "raise" else f", bad_values={self.bad_values!r}"
+        return f"{AsyncTable.__name__}({self.name!r}, values={self._values!r}{bad_values})"
 
     async def put(self, owner: Any, timestamp: Any, value: Any, **options: Any) -> Any:
         return await self.plain.put(owner, timestamp, self.encoding.encode(value), **options)
@@ -93,12 +103,28 @@ class TypedTable(AsyncTable[Any]):
         owners = _listed(owners)
         return await self._each(self.plain.timelines(owners, **options), lambda: owners)
 
+    async def iterate(self, owner: Any, **options: Any) -> AsyncIterator[Any]:
+        async for item in self.plain.iterate(owner, **options):
+            yield self.decode(owner, item)  # one at a time, so that the items before a bad one come
+
     async def feed(self, owners: Any, **options: Any) -> Any:
         feed = await self.plain.feed(owners, **options)
-        return feed._replace(items=[self.encoding.decode(self.name, item.owner, item) for item in feed.items])
+        return feed._replace(items=[self.decode(item.owner, item) for item in feed.items])
 
     def watch(self, owners: Any, **options: Any) -> BaseWatch[Any]:
-        return TypedWatch(self.plain.watch(owners, **options), self.name, self.encoding)
+        return TypedWatch(self.plain.watch(owners, **options), self.decode)
+
+    def decode(self, owner: Any, item: Any) -> Any:
+        """Return an `Item`, `FeedItem` or `Change` with its value decoded. Raises BadValue, or returns it in there."""
+        if self.bad_values == "raise":
+            return self.encoding.decode(self.name, owner, item)
+        try:
+            return self.encoding.decode(self.name, owner, item)
+        except BadValue as error:
+            bad = BadValue(error.message, **error.fields)  # without the traceback, which would keep the page alive
+        except Exception as error:  # a validator of the program's type can raise anything at a value it doesn't expect
+            bad = bad_value(self.name, owner, item, f"is not {self.encoding.name}: it raises {type(error).__name__}")
+        return item._replace(value=bad)
 
     def check_stored(self, item_id: bytes, value: bytes) -> None:
         """Raise InvalidRequest for an item that no read could decode. Parts of large values don't decode alone."""
@@ -120,10 +146,9 @@ class TypedTable(AsyncTable[Any]):
 
     def _decoded(self, owner: Any, found: Any) -> Any:
         """Decode an item or a page; None and errors stay as they are."""
-        decode, name = self.encoding.decode, self.name
         if isinstance(found, Page):
-            return found._replace(items=[decode(name, owner, item) for item in found.items])
-        return decode(name, owner, found) if isinstance(found, Item) else found
+            return found._replace(items=[self.decode(owner, item) for item in found.items])
+        return self.decode(owner, found) if isinstance(found, Item) else found
 
     async def _each(self, reading: Awaitable[Iterable[Any]], owners: Callable[[], list[Any]]) -> list[Any]:
         """Decode the results of a read of many, also those that come with `Corrupt`."""
@@ -162,10 +187,9 @@ def _listed(many: Any, most: int = MAX_BATCH_ITEMS) -> Any:
 class TypedWatch(BaseWatch[Any]):
     """Decodes the changes of a plain watch. One that raises `BadValue` counts as returned, and the watch goes on."""
 
-    def __init__(self, plain: BaseWatch, table: str, encoding: Encoding) -> None:
+    def __init__(self, plain: BaseWatch, decode: Callable[[Any, Any], Any]) -> None:
         self._plain = plain
-        self._table = table
-        self._encoding = encoding
+        self._decode = decode
 
     @property
     def is_over(self) -> bool:
@@ -191,5 +215,5 @@ class TypedWatch(BaseWatch[Any]):
     def take(self) -> Change[Any] | None:
         change: Change[Any] | None = self._plain.take()
         if change is not None and change.kind == "put":
-            change = self._encoding.decode(self._table, change.owner, change)
+            change = self._decode(change.owner, change)
         return change

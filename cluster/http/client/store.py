@@ -131,7 +131,7 @@ class RemoteStore(TableStore):
     async def ray_dataset(self, data: object, parallelism: int) -> NoReturn:
         self.require_direct("ray_dataset")
 
-    def table(self, name: str, *, values: object = "bytes") -> AsyncTable[Any]:
+    def table(self, name: str, *, values: object = "bytes", bad_values: str = "raise") -> AsyncTable[Any]:
         if self._closed:
             raise InvalidRequest("the store is closed: connect again")
         raw, facts = arguments.table_bytes(name), self._facts
@@ -141,7 +141,7 @@ class RemoteStore(TableStore):
         if policy is None:
             known = ", ".join(sorted(facts.policies)) or "none"
             raise InvalidRequest(f"table={name!r} is not configured; known tables: {known}")
-        return with_values(AsyncTable(self, name, raw, _policy(policy)), values)
+        return with_values(AsyncTable(self, name, raw, _policy(policy)), values, bad_values)
 
     async def tables(self) -> list[TableFacts]:
         found = (await self._call("GET", "/v1/tables", types.Tables)).tables
