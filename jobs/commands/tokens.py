@@ -1,4 +1,4 @@
-"""Commands that create, list and revoke the tokens of the HTTP gateway."""
+"""Commands that create, list, rotate and revoke the tokens of the HTTP gateway."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ _without_ray_option = click.option(
 
 @click.group()
 def token() -> None:
-    """Create, list or revoke tokens of the HTTP gateway."""
+    """Create, list, rotate or revoke tokens of the HTTP gateway."""
 
 
 @token.command()
@@ -122,8 +122,50 @@ def list_command(without_ray: bool, cluster: ClusterOptions) -> None:
     _, tokens = _on_store(cluster, read_tokens, without_ray=without_ray)
     headings = ["name", "tables", "owners", "may", "created", "expires", "max ahead", "max behind"]
     text = table_of(headings, [_row(one) for one in tokens])
-    listed = [{**_fields(one), "created": one.created, "expired": one.has_expired(time.time())} for one in tokens]
+    listed = [
+        {
+            **_fields(one),
+            "created": one.created,
+            "expired": one.has_expired(time.time()),
+            "old_secrets_expire": _end_of_old_secrets(one),
+        }
+        for one in tokens
+    ]
     show({"tokens": listed}, text if tokens else "there is no token yet", as_json=cluster.as_json)
+
+
+@token.command()
+@click.argument("name")
+@click.option(
+    "--grace",
+    metavar="DURATION",
+    default="1h",
+    show_default=True,
+    help="How long the old secret works; 0s ends it now.",
+)
+@click.option("--expires", metavar="WHEN", help="A duration such as 12h or 90d, or an ISO date.  [default: as before]")
+@_without_ray_option
+@cluster_options
+def rotate(name: str, grace: str, expires: str | None, without_ray: bool, cluster: ClusterOptions) -> None:
+    """Give a token a new secret, and print it this one time.
+
+    The token keeps its name, its rights, its idempotency keys and the tokens that it has issued. Nothing else goes to
+    stdout:
+
+    \b
+      T=$(timetier token rotate web --grace 1d)
+    """
+    from ...cluster.http.gateway.tokens import rotate_token
+
+    grace_s, expires_s = _grace_s(grace), _expiry(expires)
+    rights, secret = _on_store(
+        cluster, lambda store: rotate_token(store, name, grace_s, expires_s()), without_ray=without_ray
+    )
+    end = _end_of_old_secrets(rights)
+    show({"token": secret, **_fields(rights), "old_secrets_expire": end}, secret, as_json=cluster.as_json)
+    if not cluster.as_json:
+        old = "within 5 s" if end is None else f"from {formatting.instant(int(end * 1e6))} on"
+        note(f"rotated token {name}: keep the secret now, it can't be shown again. Gateways refuse the old one {old}")
 
 
 @token.command()
@@ -202,6 +244,18 @@ def _expiry(text: str | None) -> Callable[[], float | None]:
     return lambda: time.time() + lasts_s if at_ns is None else at_ns / 1e9
 
 
+def _grace_s(text: str) -> float:
+    from ...cluster.config.fields import MAX_DURATION_S, parse_duration
+
+    try:
+        grace_s = parse_duration(text)
+    except (ValueError, OverflowError):
+        grace_s = -1.0
+    if not 0 <= grace_s <= MAX_DURATION_S:
+        raise click.UsageError(f"--grace={text!r}: pass a duration such as 0s, 10m or 7d")
+    return grace_s
+
+
 def _bound_s(option: str, text: str | None) -> float | None:
     """Return the seconds of `--max-ahead` or `--max-behind`; None for no bound."""
     if text is None or text == _ANY:
@@ -224,9 +278,16 @@ def _fields(rights: Rights) -> dict[str, Any]:
     return fields | {"max_ahead_s": rights.max_ahead_s, "max_behind_s": rights.max_behind_s}
 
 
+def _end_of_old_secrets(rights: Rights) -> float | None:
+    """Return when the last secret that a rotation has replaced stops working; None if none works any more."""
+    return max((end for _, end in rights.old_secrets if end > time.time()), default=None)
+
+
 def _row(rights: Rights) -> list[str]:
     owners = f"only {bytes_text(rights.owner)}" if rights.owner else f"prefix {bytes_text(rights.prefix)}"
     expires = "never" if rights.expires is None else formatting.instant(int(rights.expires * 1e6))
+    if (end := _end_of_old_secrets(rights)) is not None:
+        expires += f" (old secret: {formatting.instant(int(end * 1e6))})"
     return [
         rights.name,
         ",".join(rights.tables),

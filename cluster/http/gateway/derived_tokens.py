@@ -54,4 +54,4 @@ def verify(token: str, parents: Mapping[str, Rights]) -> DerivedRights | None:
         number, rights = msgspec.msgpack.decode(payload, type=tuple[int, DerivedRights])
     except (jwt.PyJWTError, msgspec.DecodeError):
         return None
-    return msgspec.structs.replace(rights, digest=parent.digest) if number == _FORMAT else None
+    return msgspec.structs.replace(rights, digest=parent.family) if number == _FORMAT else None

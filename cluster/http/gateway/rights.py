@@ -6,11 +6,12 @@ Rights are checked before the store is accessed, so a refusal reveals nothing ab
 from __future__ import annotations
 
 from collections.abc import Hashable, Iterable
-from typing import Literal
+from typing import Annotated, Literal
 
 import msgspec
 
 from ...errors import Forbidden, InvalidRequest
+from ...gates import Gate
 from ...keys import is_internal, owner_bytes, owner_text
 from ...support.formatting import duration, instant
 
@@ -18,16 +19,19 @@ Verb = Literal["read", "write", "append", "delete", "list", "issue"]
 VERBS: tuple[Verb, ...] = ("read", "write", "delete", "list")  # all rights to data; "write" includes "append"
 MAX_SUBJECT_CHARACTERS = 255
 ALL_TABLES = "*"  # no table has this name
+ROTATION = Gate(3)  # an earlier gateway would refuse every secret of a rotated token
 
 
 class Rights(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
     """The stored form of a token. Unknown fields make the token invalid, because they might restrict it.
 
-    - `digest`: the token's SHA-256.
+    - `digest`: the SHA-256 of the token's secret.
     - `owner`: the only owner that the token can access, or b"" for all owners that begin with `prefix`.
     - `created`, `expires`: seconds since 1970. `expires` is None if the token never expires.
     - `max_ahead_s`, `max_behind_s`: how far from now the timestamp of a written item may be, or None for no limit.
     - `signing_key`: signs derived tokens. Empty unless the token may issue them.
+    - `first_digest`: `digest` before the first rotation, or b"" if there was none.
+    - `old_secrets`: the digest and the end of each secret that a rotation has replaced with a grace.
     """
 
     name: str
@@ -41,6 +45,8 @@ class Rights(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     max_ahead_s: float | None = None
     max_behind_s: float | None = None
     signing_key: bytes = b""
+    first_digest: Annotated[bytes, ROTATION] = b""
+    old_secrets: Annotated[tuple[tuple[bytes, float], ...], ROTATION] = ()
 
     def __repr__(self) -> str:
         return f"<{self.title}>"  # keep the signing key out of logs
@@ -52,7 +58,7 @@ class Rights(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
 
     @property
     def key_scope(self) -> str:
-        """The namespace of the token's idempotency keys. It stays the same when the token is renewed."""
+        """The namespace of the token's idempotency keys. It stays the same when the token is renewed or rotated."""
         return self.name
 
     @property
@@ -63,12 +69,12 @@ class Rights(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     @property
     def account(self) -> Hashable:
         """The key for rate limits and quotas. All tokens that one parent issues to one subject share an account."""
-        return self.digest
+        return self.family
 
     @property
     def family(self) -> bytes:
-        """The key that a stored token shares with all tokens derived from it."""
-        return self.digest
+        """The key that a stored token shares with all tokens derived from it. A rotation keeps it."""
+        return self.first_digest or self.digest
 
     @property
     def has_all_owners(self) -> bool:
@@ -82,6 +88,11 @@ class Rights(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
 
     def has_expired(self, now_s: float) -> bool:
         return self.expires is not None and now_s >= self.expires
+
+    def by_secret(self) -> dict[bytes, Rights]:
+        """Return what each secret of a stored token may do, by its digest. An old one expires with its grace."""
+        old = {digest: msgspec.structs.replace(self, digest=digest, expires=end) for digest, end in self.old_secrets}
+        return old | {self.digest: self}
 
     def require(self, table: str | None, verb: Verb, owners: Iterable[str | bytes] = ()) -> None:
         """Raise Forbidden unless the token allows `verb` on `table` and all `owners`. None skips the table check."""
@@ -120,7 +131,7 @@ class Rights(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
 
 
 class DerivedRights(Rights, frozen=True, kw_only=True):
-    """The rights of a token that was issued by a stored *parent* token. `name` and `digest` are the parent's.
+    """The rights of a token that was issued by a stored *parent* token. `name` and `family` are the parent's.
 
     - `issued_at`: the version of the parent's revocation log when the token was issued.
     - `owners`: the only owners that the token can access, or () for all owners that begin with `prefix`.
@@ -146,7 +157,7 @@ class DerivedRights(Rights, frozen=True, kw_only=True):
 
     @property
     def account(self) -> Hashable:
-        return self.digest, self.subject
+        return self.family, self.subject
 
     @property
     def has_all_owners(self) -> bool:

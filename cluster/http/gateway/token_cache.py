@@ -104,11 +104,12 @@ class TokenCache:
     def __init__(self, store: AsyncStore, now: Callable[[], float] = time.monotonic) -> None:
         self._store = store
         self._now = now
-        self._known: dict[bytes, Rights] = {}  # by digest
+        self._known: dict[bytes, Rights] = {}  # by the digest of each secret
+        self._stored: dict[bytes, Rights] = {}  # by family
         self._parents: dict[str, Rights] = {}  # the tokens that may issue others, by name
         self._version = -1
         self._refresher = _Refresher("the tokens", self._update, now)
-        self._families: dict[bytes, _Family] = {}  # by the parent's digest
+        self._families: dict[bytes, _Family] = {}
         self._verified: OrderedDict[str, DerivedRights] = OrderedDict()  # oldest first
         self._verified_characters = 0
         self._listeners: dict[Rights, set[Callable[[], object]]] = {}
@@ -136,7 +137,7 @@ class TokenCache:
         Raises the same errors as `check`, and rarely has to wait.
         """
         await self._refresher.refresh()
-        if isinstance(rights, DerivedRights) and rights.family in self._known:
+        if isinstance(rights, DerivedRights) and rights.family in self._stored:
             await self.refresh_revocations(rights)
         if why := self._refusal_reason(rights):
             raise Unauthorized(why)
@@ -186,12 +187,14 @@ class TokenCache:
 
     def _refusal_reason(self, rights: Rights) -> str:
         """Return why the token is invalid according to the caches, or "" if it is valid."""
-        stored, now_s = self._known.get(rights.family), time.time()
-        is_gone = stored is None or stored.has_expired(now_s)
+        now_s = time.time()
         if not isinstance(rights, DerivedRights):
-            return _REFUSED if is_gone else ""
+            known = self._known.get(rights.digest)
+            return _REFUSED if known is None or known.has_expired(now_s) else ""
         if rights.has_expired(now_s):
             return _EXPIRED
+        parent = self._stored.get(rights.family)
+        is_gone = parent is None or parent.has_expired(now_s)
         return _REVOKED if is_gone or self.revocations_of(rights).has_revoked(rights.subject, rights.issued_at) else ""
 
     def _family(self, rights: Rights) -> _Family:
@@ -204,11 +207,12 @@ class TokenCache:
     async def _update(self) -> None:
         if await read_version(self._store) != self._version:
             self._version, tokens = await read_tokens(self._store)
-            self._known = {rights.digest: rights for rights in tokens}
+            self._known = {digest: one for rights in tokens for digest, one in rights.by_secret().items()}
+            self._stored = {rights.family: rights for rights in tokens}
             self._parents = {rights.name: rights for rights in tokens if rights.signing_key}
-        for digest, (_, refresher) in list(self._families.items()):
-            if digest not in self._known and (refresher.read_task is None or refresher.read_task.done()):
-                del self._families[digest]
+        for family, (_, refresher) in list(self._families.items()):
+            if family not in self._stored and (refresher.read_task is None or refresher.read_task.done()):
+                del self._families[family]
 
     async def _notify_listeners(self) -> None:
         while self._listeners:

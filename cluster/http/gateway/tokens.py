@@ -11,6 +11,7 @@ import hashlib
 import re
 import secrets
 import time
+from math import inf
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -20,17 +21,18 @@ from ...client.times import MICROSECONDS
 from ...client.transport.read_requests import ReadQueries
 from ...client.transport.reads_and_writes import read_pages
 from ...client.types import Item, Page, to_pages
-from ...errors import InvalidRequest, TooLarge, Unavailable, VersionConflict
+from ...errors import ConfigError, InvalidRequest, TooLarge, Unavailable, VersionConflict
 from ...keys import decode_token, owner_bytes, timeline_key
 from ...scripting.drive import drive
 from .revocations import Revocations
-from .rights import ALL_TABLES, Rights, check_subject
+from .rights import ALL_TABLES, ROTATION, Rights, check_subject
 
 if TYPE_CHECKING:
     from ...client.store import AsyncStore
 
 MAX_TOKENS = 10_000  # each gateway has all of them in memory
 MAX_TABLES = 32  # per token
+MAX_OLD_SECRETS = 10  # per token
 TOKEN = re.compile(r"tt_[A-Za-z0-9_-]{43}")
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.@:-]{0,63}")
 _TABLE, _OWNER = b"_timetier", b"tokens"
@@ -49,7 +51,7 @@ async def create_token(store: AsyncStore, rights: Rights) -> str:
     Raises InvalidRequest, also if the name is taken, TooLarge, and the errors of a write.
     """
     _check(store, rights)
-    token = "tt_" + secrets.token_urlsafe(32)
+    token = _new_secret()
     key = secrets.token_bytes(32) if "issue" in rights.verbs else b""
     stored = msgspec.structs.replace(rights, digest=digest_of(token), created=time.time(), signing_key=key)
     value = msgspec.json.encode(stored)
@@ -66,7 +68,7 @@ async def create_token(store: AsyncStore, rights: Rights) -> str:
             if expired:
                 for parent in map(_decoded, expired):
                     if parent is not None and parent.signing_key:
-                        await Revocations(store, parent.digest).remove_all()
+                        await Revocations(store, parent.family).remove_all()
                 keys = [(_OWNER, 0, item.id) for item in expired]
                 (request,) = arguments.delete_requests(_TABLE, buckets, keys, MICROSECONDS).conditional(version)
                 version = await store.write_one(request)
@@ -78,26 +80,54 @@ async def create_token(store: AsyncStore, rights: Rights) -> str:
     raise Unavailable("other calls keep changing the tokens: try again")
 
 
+async def rotate_token(
+    store: AsyncStore, name: str, grace_s: float, expires: float | None = None
+) -> tuple[Rights, str]:
+    """Give a token a new secret. Return the token as it is stored now, and the secret.
+
+    All earlier secrets end within `grace_s`. `expires`: the token's new end, if it is to change. Raises InvalidRequest
+    if there is no such token or it has expired, ConfigError, TooLarge, and the errors of a write.
+    """
+    topology = store.view.routing.topology
+    if not ROTATION.is_open(topology.cluster_version):
+        raise ConfigError("tokens can be rotated once the upgrade is finished: `timetier upgrade --finish`")
+    token = _new_secret()
+    for _ in range(_ATTEMPTS):
+        version, item = await _find(store, name)
+        rotated = _rotated(_decoded(item), name, digest_of(token), grace_s, expires)
+        value = msgspec.json.encode(rotated)
+        try:  # conditional, or it could bring back a token that is revoked meanwhile
+            await store.write_one(
+                arguments.put_request(_TABLE, topology.buckets, (_OWNER, 0, value, name), version, MICROSECONDS)
+            )
+        except VersionConflict:
+            continue
+        return rotated, token
+    raise Unavailable("other calls keep changing the tokens: try again")
+
+
 async def revoke_token(store: AsyncStore, name: str) -> None:
     """Remove the token of this name. Raises InvalidRequest if there is none, and the errors of a write."""
-    rights = _decoded(await _find(store, name))
+    _, item = await _find(store, name)
+    rights = _decoded(item)
     buckets = store.view.routing.topology.buckets
     if rights is not None and rights.signing_key:
         # Expire the token first. If this call is interrupted, the token is already refused, and the next `create_token`
         # removes its revocation log.
-        ended = msgspec.json.encode(msgspec.structs.replace(rights, expires=0.0))
+        ended = msgspec.json.encode(msgspec.structs.replace(rights, expires=0.0, old_secrets=()))
         await store.write_one(arguments.put_request(_TABLE, buckets, (_OWNER, 0, ended, name), None, MICROSECONDS))
-        await Revocations(store, rights.digest).remove_all()
+        await Revocations(store, rights.family).remove_all()
     await store.write_one(arguments.delete_request(_TABLE, buckets, (_OWNER, 0, name), None, MICROSECONDS))
 
 
 async def revoke_subject(store: AsyncStore, name: str, subject: str) -> None:
     """Revoke the tokens that the token `name` has issued to a subject. Raises the same errors as `revoke_token`."""
     check_subject(subject)
-    parent = _decoded(await _find(store, name))
+    _, item = await _find(store, name)
+    parent = _decoded(item)
     if parent is None or not parent.signing_key:
         raise InvalidRequest(f"token {name!r} has no subjects: it was created without --issue")
-    revocations = Revocations(store, parent.digest)
+    revocations = Revocations(store, parent.family)
     await revocations.catch_up()
     await revocations.revoke(subject)
 
@@ -116,11 +146,38 @@ async def read_version(store: AsyncStore) -> int:
     return (await _read_page(store, b"", 1)).version
 
 
-async def _find(store: AsyncStore, name: str) -> Item:
+def _new_secret() -> str:
+    return "tt_" + secrets.token_urlsafe(32)
+
+
+def _rotated(rights: Rights | None, name: str, digest: bytes, grace_s: float, expires: float | None) -> Rights:
+    if rights is None:
+        raise InvalidRequest(f"token {name!r} was created by a later release: rotate it with that release")
+    now_s = time.time()
+    if rights.has_expired(now_s):
+        raise InvalidRequest(f"token {name!r} has expired: create it again")
+    expires = rights.expires if expires is None else expires
+    # Secrets from earlier rotations stay too: applications still use one of them if the last new secret was lost.
+    ends = {old: min(now_s + grace_s, one.expires or inf, expires or inf) for old, one in rights.by_secret().items()}
+    old_secrets = tuple((old, end) for old, end in ends.items() if end > now_s)
+    if len(old_secrets) > MAX_OLD_SECRETS:
+        raise TooLarge(
+            f"token {name!r} has {MAX_OLD_SECRETS} old secrets in their grace, which is the limit: wait until one "
+            "ends, or end them all with `--grace 0s`",
+            limit=MAX_OLD_SECRETS,
+        )
+    return msgspec.structs.replace(
+        rights, digest=digest, first_digest=rights.family, old_secrets=old_secrets, expires=expires
+    )
+
+
+async def _find(store: AsyncStore, name: str) -> tuple[int, Item]:
+    """Return the timeline's version, and the item of a token, which is at least as recent."""
     _check_name(name)
-    for item in (await _read_all(store))[1]:
+    version, items = await _read_all(store)
+    for item in items:
         if item.id == name.encode():
-            return item
+            return version, item
     raise InvalidRequest(f"there is no token {name!r}: `timetier token list` shows those that exist")
 
 

@@ -187,6 +187,26 @@ def test_a_token_is_printed_once_listed_and_revoked(shell: Shell, ray_folder: Pa
         token("revoke", "web")
 
 
+def test_a_token_is_rotated(shell: Shell) -> None:
+    def token(*arguments: str) -> subprocess.CompletedProcess[bytes]:
+        return replace(shell, options=[]).run("token", *arguments, *shell.options)
+
+    assert_one_error_line(token("rotate", "web"), 1, "there is no token 'web'")
+    for grace in ("", "30", "-1s", "9" * 400 + "y"):
+        assert_one_error_line(token("rotate", "web", "--grace", grace), 2, "--grace=")
+    made = json.loads(token("create", "web", "--table", "moments", "--read", "--json").stdout)
+    rotated = token("rotate", "web")
+    (secret,) = rotated.stdout.decode().splitlines()
+    assert secret.startswith("tt_") and secret != made.pop("token") and b"refuse the old one from 2" in rotated.stderr
+    (listed,) = json.loads(token("list", "--json").stdout)["tokens"]
+    assert made.items() <= listed.items() and listed["old_secrets_expire"] > listed["created"] + 3_600
+    assert b"never (old secret: 2" in token("list").stdout
+    again = json.loads(token("rotate", "web", "--grace=0s", "--expires=2100-01-01", "--without-ray", "--json").stdout)
+    assert again.pop("token") != secret
+    assert again == made | {"expires": 4_102_444_800, "old_secrets_expire": None}
+    token("revoke", "web")
+
+
 def test_a_parent_token_and_its_subjects_are_revoked_without_ray(shell: Shell, tmp_path: Path) -> None:
     def token(*arguments: str, options: list[str] = shell.options) -> subprocess.CompletedProcess[bytes]:
         return replace(shell, options=[]).run("token", *arguments, *options)
