@@ -16,11 +16,13 @@ the instant already has an id that sorts after this one, the new id begins with 
 
 **Instants that may have sunk.** A timeline can hold such ids from elsewhere, as after a copy, and the proposer does not
 read blocks to find them. So where blocks may have the instant, the id begins with `~z`, which sorts behind all plain
-ids, and ends with 64 random bits: `~zb42.5f0c9a1be2d47c03`.
+ids, and ends with 64 random bits: `~zb42.5f0c9a1be2d47c03`. The same goes where another operation of the request
+names the plain key: that one means the item from elsewhere.
 
 **Retries.** A request that was applied before is answered with the keys of that time. The log record of the entry has
 them. Where only request ids are left of it, their order gives the item's id, by which the row is found. A request
-with an idempotency key has them in its receipt.
+with an idempotency key has them in its receipt. The form of an id does not prove that an append has made it, so what
+the request names itself is left out, and so are the spans that the entry deletes.
 """
 
 from __future__ import annotations
@@ -30,7 +32,7 @@ from functools import cache
 from itertools import chain, compress, islice
 
 from ...keys import MAX_ID_BYTES, MAX_TIMESTAMP, MIN_TIMESTAMP, bucket_of, item_key, split_item_key, timestamp_floor
-from ...messages import PUT, WIPE, Ballot
+from ...messages import ERASE, PUT, WIPE, Ballot
 from ...timelines.request_stamps import is_keyed
 from ..state.core import Core
 from ..state.hidden_spans import LARGE_ROW_BYTES, DescendingScan
@@ -62,6 +64,11 @@ def is_time(time: bytes) -> bool:
 def appended_keys(waiter: Waiter, keys: list[bytes]) -> list[bytes]:
     """Return those of the keys, one for each mutation of a request, that belong to its appends."""
     return list(compress(keys, map(is_time, waiter.times or []))) if waiter.is_mixed else keys
+
+
+def _named_keys(request: Iterable[bytes]) -> set[bytes]:
+    """Return the keys that the other operations of a request name, given with the times of its appends."""
+    return {key for key in request if not is_time(key)}
 
 
 def append_id(entry: int, request: int = 0, item: int = 0) -> bytes:
@@ -153,6 +160,7 @@ class Appends:
         given = {_timestamp_of(time, 0) for request in requests for time in request if len(time) == TIMESTAMP_BYTES}
         lasts = self._last_ids(timeline, {timestamp for timestamp in given if timestamp < newest})
         lasts[newest] = last
+        named = _named_keys(requests[0]) if kinds else set()
         columns = []
         for place, (request, timestamps) in enumerate(zip(requests, times, strict=True)):
             keys = []
@@ -169,7 +177,8 @@ class Appends:
                     timestamp = max(timestamp, newest, horizon)
                 plain, last = append_id(entry, place, number), lasts.get(timestamp, b"")
                 own = id_behind(last, plain)
-                if timestamp <= sunk or own <= last:  # among ids that are not known here
+                is_named = bool(named) and item_key(timestamp, own) in named
+                if timestamp <= sunk or own <= last or is_named:  # among ids from elsewhere
                     own = id_behind(last, unique_id(plain, random_bits()))
                     if own <= last and len(time) == UNIT_BYTES and timestamp < MAX_TIMESTAMP:
                         timestamp, last = timestamp + 1, b""  # no id is left at the newest instant
@@ -263,12 +272,12 @@ class Appends:
         if waiter.request_id not in request_ids:
             return [b""] * len(times)
         place = request_ids.index(waiter.request_id)
-        wanted = {append_id(entry, place, number): number for number in range(len(times))}
-        found = [b""] * len(times)
-        missing = len(times)
-        for key in keys or self._keys_of_rows(timeline, entry, times):
+        wanted = {append_id(entry, place, number): number for number, time in enumerate(times) if is_time(time)}
+        found, named = [b""] * len(times), _named_keys(times)
+        missing = len(wanted)
+        for key in keys or self._keys_of_rows(timeline, entry, set(times) - named):
             number = wanted.get(_append_id_in(key))
-            if number is not None and not found[number]:
+            if number is not None and not found[number] and key not in named:
                 found[number] = key
                 missing -= 1
                 if not missing:
@@ -280,14 +289,16 @@ class Appends:
         if is_keyed(request_id) and (receipt := self._core.receipts.get(timeline.key, entry)):
             return receipt.request_ids, receipt.appended
         encoded = self._core.engine.get(log_key(timeline.key, entry))
-        record = None if encoded is None else decode_record(encoded)
-        return ([], []) if record is None else (record.request_ids, record.keys)
+        if encoded is None:
+            return [], []
+        record = decode_record(encoded)
+        return record.request_ids, [key for kind, key in zip(record.kinds, record.keys, strict=True) if kind != ERASE]
 
-    def _keys_of_rows(self, timeline: Timeline, entry: int, times: Iterable[bytes]) -> Iterator[bytes]:
+    def _keys_of_rows(self, timeline: Timeline, entry: int, times: Set[bytes]) -> Iterator[bytes]:
         """Return the keys of items that an entry has written, as far as they are at these times or among the newest."""
         scan, prefix, version = self._core.engine.scan, rows_prefix(timeline.key), entry.to_bytes(VERSION_BYTES, "big")
-        spans = [(_timestamp_of(time, 0),) * 2 for time in set(times) if len(time) == TIMESTAMP_BYTES]
-        if len(spans) < len(set(times)):
+        spans = [(_timestamp_of(time, 0),) * 2 for time in times if len(time) == TIMESTAMP_BYTES]
+        if len(spans) < len(times):
             spans.append((MIN_TIMESTAMP, MAX_TIMESTAMP))
         bounds = [(prefix + timestamp_floor(first), prefix + timestamp_floor(last + 1)) for first, last in spans]
         rows = chain.from_iterable(scan(low, high, reverse=True) for low, high in bounds)
