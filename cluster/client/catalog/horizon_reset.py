@@ -12,6 +12,9 @@ time:
 4. Remove the hold.
 
 It may be interrupted anywhere, and run again, also twice at once.
+
+An item that is written between steps 2 and 3 is hidden at first, and appears later. Whoever acts on the absence of
+items for good, as the collector of large values does, calls `fence_reset` before reading them.
 """
 
 from __future__ import annotations
@@ -19,9 +22,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from ...blocks.link import hold_key, horizon_key
+from ...blocks.link import FENCE_KEY, hold_key, horizon_key
 from ...errors import InvalidRequest, TimeTierError, Unavailable, VersionConflict
-from ...keys import bucket_of, bucket_prefix, is_parts_table, system_timeline, timestamp_floor
+from ...keys import bucket_of, bucket_prefix, is_parts_table, split_timeline, system_timeline, timestamp_floor
 from ...messages import DELETE, PUT, AskVersions, ClockReading, Versions, unpack_i64
 from ...scripting.clocks import cluster_time
 from ...scripting.effects import Script, Sleep, reason_of
@@ -29,6 +32,7 @@ from ...scripting.view import View
 from ..arguments import erase_request
 from ..transport.read_requests import ReadQueries
 from ..transport.reads_and_writes import WriteRequest, read_items, write
+from ..transport.single_calls import read_stored, write_one
 from .timeline_listing import list_timelines, patient_call
 
 _BUCKETS_AT_ONCE = 256
@@ -74,6 +78,25 @@ def reset_horizon(view: View, name: str) -> Script[HorizonReset]:
     for first in range(0, topology.buckets, _BUCKETS_AT_ONCE):
         yield from reset.run(range(first, min(first + _BUCKETS_AT_ONCE, topology.buckets)))
     return HorizonReset(reset.lowered, reset.horizon)
+
+
+def fence_reset(view: View, timeline: bytes, timeout_s: float) -> Script[None]:
+    """Make sure that an item which was written before this call, and is found expired after it, never appears.
+
+    Without a hold, all replicas have the result of earlier resets, and a later one deletes the item in step 2. With a
+    hold, any write to the system timeline sends a reset that is before step 3 back to its start; and once all replicas
+    have that write, no reader goes by a horizon that is lowered already. Raises Unavailable, OutcomeUnknown.
+    """
+    bucket, table, _ = split_timeline(timeline)
+    system = system_timeline(bucket)
+    if (yield from read_stored(view, [system], [hold_key(table)], timeout_s)).items[0] is None:
+        return
+    version = yield from write_one(view, WriteRequest(system, bytes((PUT,)), [FENCE_KEY], [b""]), timeout_s)
+    try:
+        yield from _await_versions(view, table, {system: version})
+    except Unavailable as error:
+        command = f"timetier clocks --reset-horizon {table.decode()}"
+        raise Unavailable(f"`{command}` has not ended: {error.message}") from None
 
 
 class _Reset:
@@ -172,24 +195,27 @@ class _Reset:
         return written, conflicts
 
     def _await_all_replicas(self, records: Mapping[bytes, _Record]) -> Script[None]:
-        """Wait until all replicas have applied these versions of system timelines. Raises Unavailable."""
-        view = self._view
-        growth = view.routing.topology.growth
-        if growth is not None and growth.is_under_way:
-            raise Unavailable("a horizon can't be reset while the number of storage groups changes: try again later")
-        by_node: dict[str, list[bytes]] = {}
-        for system, group in zip(records, view.routing.storage_groups(list(records)), strict=True):
-            for node in view.routing.storage_nodes(group):
-                by_node.setdefault(node, []).append(system)
-        for node, systems in by_node.items():
-            deadline, attempt = view.now() + _CATCH_UP_S, 0
-            while True:
-                (answer,) = yield [patient_call(view, node, AskVersions(systems, self._table))]
-                if not isinstance(answer, Versions) or view.now() > deadline:
-                    why = "it is behind its peers" if isinstance(answer, Versions) else reason_of(answer)
-                    raise Unavailable(f"a horizon can only be reset while all storage replicas serve ({node}: {why})")
-                applied = zip(systems, unpack_i64(answer.chosen), strict=True)
-                if all(version >= records[system].version for system, version in applied):
-                    break
-                attempt += 1
-                yield Sleep(view.back_off_s(attempt))
+        return _await_versions(self._view, self._table, {system: one.version for system, one in records.items()})
+
+
+def _await_versions(view: View, table: bytes, versions: Mapping[bytes, int]) -> Script[None]:
+    """Wait until all replicas have applied these versions of system timelines. Raises Unavailable."""
+    growth = view.routing.topology.growth
+    if growth is not None and growth.is_under_way:
+        raise Unavailable("a horizon can't be reset while the number of storage groups changes: try again later")
+    by_node: dict[str, list[bytes]] = {}
+    for system, group in zip(versions, view.routing.storage_groups(list(versions)), strict=True):
+        for node in view.routing.storage_nodes(group):
+            by_node.setdefault(node, []).append(system)
+    for node, systems in by_node.items():
+        deadline, attempt = view.now() + _CATCH_UP_S, 0
+        while True:
+            (answer,) = yield [patient_call(view, node, AskVersions(systems, table))]
+            if not isinstance(answer, Versions) or view.now() > deadline:
+                why = "it is behind its peers" if isinstance(answer, Versions) else reason_of(answer)
+                raise Unavailable(f"a horizon can only be reset while all storage replicas serve ({node}: {why})")
+            applied = zip(systems, unpack_i64(answer.chosen), strict=True)
+            if all(version >= versions[system] for system, version in applied):
+                break
+            attempt += 1
+            yield Sleep(view.back_off_s(attempt))

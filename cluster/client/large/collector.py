@@ -1,8 +1,16 @@
 """Deletes the parts that no item needs. *Pure* (scripts, see `effects.py`).
 
-It compares each manifest with the items that it names. So it does not matter how an item lost its head, or in which
-tier: by a new value, any kind of deletion, or expiry. A head that is gone never comes back, since every write of a
-large value has an upload of its own.
+**The rule.** The parts of a value go only when no state that can still be read, here or from a backup, has its head.
+Every write of a large value has an upload of its own, so a head enters one item, once. The collector establishes the
+rule anew in each pass, in this order:
+
+1. *The head can't arrive any more:* its commit is over, or fenced (`upload.py`).
+2. *It can't reappear:* no reset of the horizon will uncover it (`fence_reset`).
+3. *It is absent:* a strong read finds its item without it, for whatever reason, and no `pop` has left a note.
+4. *No backup has it without its parts:* those that are under way read the bucket again (`backup/dump.py`).
+
+A manifest says where a head was put, never that it is absent: a backup has its manifests from a later instant than its
+heads. Readers, watches and datasets hold nothing back: one that misses a part reads the item again (`reading.py`).
 
 An upload that has not moved for a while is stopped by fences (see `upload.py`). The clock decides when that happens,
 never whether it is safe. Any number of collectors may run at once, and each may die at any step.
@@ -33,6 +41,7 @@ from ...scripting.effects import Script, Sleep
 from ...scripting.view import View
 from ...timelines.fences import NO_ITEM_KEY, new_fence_id
 from ...timelines.heads import head_of
+from ..catalog.horizon_reset import fence_reset
 from ..catalog.timeline_listing import list_timelines
 from ..spans import TimelineSpan, read_span
 from ..transport.single_calls import read_stored, write_one
@@ -160,22 +169,23 @@ class Collector:
                 continue
             return [manifest]
 
-    def _settle(self, timeline: bytes, manifest: Manifest) -> Script[Manifest]:
-        """Make sure that no head of an upload is still on its way, and record where its items are."""
-        main = main_timeline(timeline)
+    def _end_commit(self, main: bytes, manifest: Manifest) -> Script[None]:
+        """Make sure that no head of a closed upload is still on its way."""
         located = yield from self._locate(main, manifest)
         # One head shows that the commit is over. That spares the timeline a version in which nothing changes.
-        if manifest.stage == Stage.CLOSED and not (yield from self._in_use(main, [located])):
+        if not (yield from self._in_use(main, [located])):
             yield from self._fence(WriteRequest(main, bytes((DELETE,)), [NO_ITEM_KEY], [b""]))
-        if manifest.stage == Stage.CLOSED:  # the commit may have come in the middle of the first search
-            located = yield from self._locate(main, manifest)
-        settled = replace(located, stage=Stage.SETTLED)
-        yield from write_one(self._view, settled.put(timeline), self._timeout_s)
+
+    def _settle(self, timeline: bytes, manifest: Manifest) -> Script[Manifest]:
+        """Record that the commit of an upload is over, and where its items are."""
+        settled = replace((yield from self._locate(main_timeline(timeline), manifest)), stage=Stage.SETTLED)
+        if settled != manifest:
+            yield from write_one(self._view, settled.put(timeline), self._timeout_s)
         return settled
 
     def _locate(self, main: bytes, manifest: Manifest) -> Script[Manifest]:
-        """Search the timeline for the appended items of an upload. Those that it lacks get `NO_ITEM_KEY`."""
-        keys = {value.first: value.key for value in manifest.values if value.key != UNKNOWN_PLACE}
+        """Search the timeline for the appended items of an upload. Those that it lacks keep `UNKNOWN_PLACE`."""
+        keys = {value.first: value.key for value in manifest.values if value.has_place}
         span = TimelineSpan(main, b"", b"")
         while len(keys) < len(manifest.values):
             page = yield from read_span(self._view, span, _PAGE_ITEMS, self._timeout_s)
@@ -185,7 +195,7 @@ class Collector:
             if page.next is None:
                 break
             span = span.beyond(decode_token(page.next))
-        values = tuple(value._replace(key=keys.get(value.first, NO_ITEM_KEY)) for value in manifest.values)
+        values = tuple(value._replace(key=keys.get(value.first, UNKNOWN_PLACE)) for value in manifest.values)
         return replace(manifest, values=values)
 
     def _fence(self, request: WriteRequest) -> Script[None]:
@@ -199,15 +209,21 @@ class Collector:
     # ------------------------------------------------------------ parts without a head
 
     def _collect_stopped(self, timeline: bytes, manifests: list[Manifest]) -> Script[None]:
-        settled = []
+        """Apply the rule to uploads whose writers can't go on."""
+        main = main_timeline(timeline)
         for manifest in manifests:
-            if manifest.stage == Stage.ABANDONED:
+            if manifest.stage == Stage.ABANDONED:  # no head was ever sent
                 yield from self._delete(timeline, manifest, range(manifest.parts))
-            elif manifest.stage == Stage.CLOSED or any(value.key == UNKNOWN_PLACE for value in manifest.values):
-                settled.append((yield from self._settle(timeline, manifest)))
-            else:
-                settled.append(manifest)
-        in_use = yield from self._in_use(main_timeline(timeline), settled)
+            elif manifest.stage == Stage.CLOSED:
+                yield from self._end_commit(main, manifest)
+        sealed = [manifest for manifest in manifests if manifest.stage != Stage.ABANDONED]
+        if not sealed:
+            return
+        yield from fence_reset(self._view, main, self._timeout_s)
+        settled = []
+        for manifest in sealed:
+            settled.append((yield from self._settle(timeline, manifest)))
+        in_use = yield from self._in_use(main, settled)
         in_use |= yield from self._popped(timeline, sorted(_values_of(settled) - in_use))
         garbage = []
         for manifest in settled:
@@ -231,7 +247,7 @@ class Collector:
 
     def _in_use(self, main: bytes, manifests: list[Manifest]) -> Script[set[_ValueName]]:
         """Return the values of these manifests whose heads are in their items now."""
-        keys = sorted({value.key for manifest in manifests for value in manifest.values} - {NO_ITEM_KEY})
+        keys = sorted({value.key for manifest in manifests for value in manifest.values if value.has_place})
         in_use = set()
         for start in range(0, len(keys), _HEADS_AT_ONCE):
             some = keys[start : start + _HEADS_AT_ONCE]

@@ -15,6 +15,7 @@ import msgspec
 
 from ...keys import MIN_TIMESTAMP, item_key
 from ...messages import DELETE, PUT
+from ...timelines.fences import NO_ITEM_KEY
 from ...timelines.heads import part_key
 from ..transport.write_requests import WriteRequest
 
@@ -43,6 +44,11 @@ class UploadedValue(NamedTuple):
     first: int
     parts: int
     key: bytes
+
+    @property
+    def has_place(self) -> bool:
+        """Whether its item is known. Releases up to 0.4 wrote `NO_ITEM_KEY` for "none", which a restore may undo."""
+        return self.key not in (UNKNOWN_PLACE, NO_ITEM_KEY)
 
 
 class Manifest(msgspec.Struct, frozen=True, array_like=True):

@@ -17,7 +17,7 @@ BUGS = [
     _bug(
         "sealed upload is not fenced",
         "the collector keeps a commit that is on its way from being applied",
-        [Edit("Collector._settle", "if manifest.stage == Stage.CLOSED and not", "if False and not")],
+        [Edit("Collector._end_commit", "if not (yield from", "if False and not (yield from")],
     ),
     _bug(
         "sealed upload counts as abandoned",

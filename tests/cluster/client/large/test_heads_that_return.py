@@ -1,0 +1,245 @@
+"""The collector's rule, held against what can bring a head back or misplace it: retries, restores, horizon resets."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+from clusters.clocked_cluster import YEAR_US, ClockedCluster, play
+from clusters.large_values import TIMEOUT_S, collect, parts_and_manifests, timeline_of
+from clusters.scripted_cluster import QUICK, ScriptedCluster
+from fakes.client_model import PATIENT, FixedSource
+from fakes.memory_network import MemoryCarrier
+from msgspec.structs import replace
+from support import fast_forward
+from timetier import Batch, Unavailable
+from timetier.cluster.backup.check import check_backup
+from timetier.cluster.backup.reader import find_backup
+from timetier.cluster.backup.restore import restore_backup
+from timetier.cluster.backup.table_restore import TableChoice, restore_table
+from timetier.cluster.backup.take import BackupSettings, take_backup
+from timetier.cluster.backup.target import Target
+from timetier.cluster.blocks.link import FENCE_KEY, hold_key, horizon_key
+from timetier.cluster.carriers.base import CallError
+from timetier.cluster.client.arguments import append_request
+from timetier.cluster.client.catalog.horizon_reset import reset_horizon
+from timetier.cluster.client.large.collector import Collector
+from timetier.cluster.client.large.manifests import Stage, decode_manifest
+from timetier.cluster.client.large.upload import write_large
+from timetier.cluster.client.spans import TimelineSpan, read_span
+from timetier.cluster.client.store import AsyncStore
+from timetier.cluster.client.transport.single_calls import write_one
+from timetier.cluster.client.transport.write_requests import WriteRequest
+from timetier.cluster.keys import bucket_of, is_system, parts_timeline, system_timeline
+from timetier.cluster.messages import APPEND, PUT, Dump, Message, Write
+from timetier.cluster.replica.paxos.appends import append_id, unique_id
+from timetier.cluster.scripting.drive import drive
+from timetier.cluster.scripting.effects import Script
+from timetier.cluster.sink.settings import SinkSettings
+from timetier.cluster.timelines.fences import NO_ITEM_KEY
+from timetier.cluster.timelines.heads import HEAD_BYTES, MARKER
+
+VALUE = MARKER.ljust(HEAD_BYTES)  # it looks like a head, so it is stored in a part
+
+
+class Stepped:
+    """A script that is run a piece at a time."""
+
+    def __init__(self, script: Script[Any]) -> None:
+        self.has_ended = False
+        self._script = script
+        self._effect: Any = next(script)
+
+    def until(self, is_due: Callable[[], bool]) -> Script[None]:
+        while not (self.has_ended or is_due()):
+            try:
+                self._effect = self._script.send((yield self._effect))
+            except StopIteration:
+                self.has_ended = True
+
+    def until_it_writes(self, key: bytes) -> Script[None]:
+        def is_next() -> bool:
+            calls = self._effect if isinstance(self._effect, list) else []
+            return any(isinstance(call.message, Write) and key in call.message.keys for call in calls)
+
+        return self.until(is_next)
+
+    def steps(self, count: int) -> Script[None]:
+        left = iter(range(count))
+        return self.until(lambda: next(left, None) is None)
+
+    def rest(self) -> Script[None]:
+        return self.until(lambda: False)
+
+
+# ---------------------------------------------------------------- retries
+
+
+def lose_the_answer_to_an_append(cluster: ClockedCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    carrier = cluster.store.carrier
+    call = carrier.call
+
+    async def lossy(node: str, message: Message, timeout_s: float) -> Message:
+        answer = await call(node, message, timeout_s)
+        if isinstance(message, Write) and APPEND in message.kinds:
+            monkeypatch.setattr(carrier, "call", call)
+            raise CallError("the connection ended", sent=True)
+        return answer
+
+    monkeypatch.setattr(carrier, "call", lossy)
+
+
+@pytest.mark.parametrize("key", [None, "key"])
+@pytest.mark.parametrize("call", ["batch", "keep_last"])
+def test_a_retried_append_beside_a_copy_keeps_its_parts(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, call: str, key: str | None
+) -> None:
+    async def steps(cluster: ClockedCluster) -> None:
+        table = cluster.table
+        await table.put("a", 1, b"copied", id=unique_id(append_id(2), 1))  # `keep_last` deletes a span up to it
+        lose_the_answer_to_an_append(cluster, monkeypatch)
+        if call == "batch":
+            batch = Batch[bytes]().put(2, b"copied", id=append_id(2, 0, 1)).append(VALUE)
+            (place,) = (await table.apply("a", batch, idempotency_key=key)).appended
+        else:
+            place = await table.append("a", VALUE, keep_last=1, idempotency_key=key)
+        assert await collect(cluster) == 0
+        (item,) = (await table.timeline("a", limit=1)).items
+        assert (item.timestamp, item.id, item.value) == (place.timestamp, place.id, VALUE)
+
+    play(tmp_path, steps)
+
+
+# ---------------------------------------------------------------- restores
+
+
+def client_of(cluster: ScriptedCluster) -> AsyncStore:
+    return AsyncStore(cluster.network.carrier("user"), cluster.topology, FixedSource(), settings=PATIENT)
+
+
+async def values_after_a_collection(cluster: ScriptedCluster, table: str = "t") -> list[bytes]:
+    await drive(Collector(cluster.view, TIMEOUT_S, abandoned_s=-1).collect(table.encode()), cluster.client)
+    async with client_of(cluster) as store:
+        return [item.value for item in (await store.table(table).timeline("a")).items]
+
+
+@pytest.mark.parametrize(("release", "is_incremental"), [("this", True), ("0.4", False)])
+def test_a_head_that_was_deleted_during_its_backup_keeps_its_parts_after_a_restore(
+    tmp_path: Path, release: str, is_incremental: bool
+) -> None:
+    """Its writer has died before it recorded the place, and a collector searches for it between two pages."""
+    target, row_by_row = Target.of(str(tmp_path / "backups")), BackupSettings(calls=SinkSettings(scan_bytes=1))
+
+    async def body() -> None:
+        async with ScriptedCluster(tmp_path / "old") as old, client_of(old) as store:
+            table, request = store.table("t"), append_request(b"t", old.topology.buckets, 1, ("a", VALUE, 1), None)
+            parts = parts_timeline(request.timeline)
+            writer = Stepped(write_large(old.view, request, TIMEOUT_S))
+            await drive(writer.until(lambda: bool(request.appended)), old.client)
+            if is_incremental:
+                await old.sink("t", 100, "run")
+                await take_backup(old.view, old.client, target, "before")
+
+            async def collect_until_the_warning() -> None:
+                collector = Stepped(Collector(old.view, TIMEOUT_S, abandoned_s=-1).collect(b"t"))
+                await drive(collector.until_it_writes(FENCE_KEY), old.client)
+                page = await drive(read_span(old.view, TimelineSpan(parts, b"", b""), 9, TIMEOUT_S), old.client)
+                manifest = decode_manifest(page.items[-1].value)
+                assert manifest.stage == Stage.SETTLED
+                if release == "0.4":
+                    noted = replace(manifest, values=(manifest.values[0]._replace(key=NO_ITEM_KEY),))
+                    await drive(write_one(old.view, noted.put(parts), TIMEOUT_S), old.client)
+
+            class Interrupted(MemoryCarrier):
+                async def call(self, node: str, message: Message, timeout_s: float) -> Message:
+                    if isinstance(message, Dump) and message.cursor == parts and await table.count("a"):
+                        await table.delete_timeline("a")
+                        await collect_until_the_warning()
+                    return await super().call(node, message, timeout_s)
+
+            report = await take_backup(old.view, Interrupted(old.network, "backup"), target, "one", settings=row_by_row)
+            backup = find_backup(target, "one")
+            assert (check_backup(target, backup).large_values, bool(report.files_kept)) == (1, is_incremental)
+            assert await values_after_a_collection(old) == []
+            for choice in TableChoice("t", into="u", undelete=True), TableChoice("t", owner="a", undelete=True):
+                await restore_table(old.view, old.client, target, backup, choice)
+                assert await values_after_a_collection(old, choice.into or "t") == [VALUE]
+        async with ScriptedCluster(tmp_path / "new", name="new") as new:
+            await restore_backup(new.view, new.client, new, target, backup, settings=QUICK)
+            assert await values_after_a_collection(new) == [VALUE]
+
+    fast_forward.run(body())
+
+
+# ---------------------------------------------------------------- horizon resets
+
+
+async def reset_that_uncovers_a_value(cluster: ClockedCluster, owner: str, *, is_located: bool = True) -> Stepped:
+    """Return a reset that is about to lower a horizon, which hides a large value that it has not deleted."""
+    view, now_us = cluster.store.view, cluster.now_us()
+    system, future = system_timeline(bucket_of(timeline_of(cluster, owner))), (now_us + YEAR_US).to_bytes(8, "little")
+    await cluster.run(write_one(view, WriteRequest(system, bytes((PUT,)), [horizon_key(b"t")], [future]), TIMEOUT_S))
+    reset = Stepped(reset_horizon(view, "t"))
+    await cluster.run(reset.until_it_writes(horizon_key(b"t")))
+    request = append_request(b"t", cluster.topology.buckets, 1_000_000, (owner, VALUE, now_us), None)
+    writer = Stepped(write_large(view, request, TIMEOUT_S))
+    await cluster.run(writer.until(lambda: bool(request.appended) and not is_located))
+    return reset
+
+
+@pytest.mark.parametrize("is_located", [True, False])
+def test_a_reset_that_ends_at_any_step_of_a_collection_leaves_all_or_nothing(tmp_path: Path, is_located: bool) -> None:
+    async def steps(cluster: ClockedCluster) -> None:
+        outcomes, count, has_ended = set(), 0, False
+        while not has_ended:
+            count += 1
+            reset = await reset_that_uncovers_a_value(cluster, "a", is_located=is_located)
+            collector = Stepped(Collector(cluster.store.view, TIMEOUT_S, abandoned_s=-1).collect(b"t"))
+            await cluster.run(collector.steps(count))
+            has_ended = collector.has_ended
+            await cluster.run(reset.rest())
+            await cluster.run(collector.rest())
+            await collect(cluster)
+            outcomes.add((*await cluster.values("a"), await parts_and_manifests(cluster, "a")))
+            await cluster.table.delete_timeline("a")
+            await collect(cluster)
+        assert outcomes == {(VALUE, 2), (0,)}
+
+    play(tmp_path, steps, retention=YEAR_US)
+
+
+def test_a_replica_that_still_has_the_old_horizon_does_not_mislead_the_collector(tmp_path: Path) -> None:
+    async def steps(cluster: ClockedCluster) -> None:
+        for name in cluster.names:
+            reset = await reset_that_uncovers_a_value(cluster, "a")
+            await asyncio.sleep(1)
+            cluster.withhold(name, is_system)
+            await cluster.run(reset.steps(1))  # lowers the horizon, unless its proposer is the one that is cut off
+            collection = asyncio.ensure_future(collect(cluster))
+            await asyncio.sleep(3)
+            cluster.intercept = lambda _node, _message: None
+            deleted = await collection
+            await cluster.run(reset.rest())
+            assert await cluster.values("a") == [VALUE] * (not deleted)
+            await cluster.table.delete_timeline("a")
+            await collect(cluster)
+
+    play(tmp_path, steps, retention=YEAR_US)
+
+
+def test_an_interrupted_reset_holds_up_the_collector_only_while_a_replica_is_away(tmp_path: Path) -> None:
+    async def steps(cluster: ClockedCluster) -> None:
+        reset = await reset_that_uncovers_a_value(cluster, "a")
+        await cluster.run(reset.until_it_writes(hold_key(b"t")))  # and is never heard of again
+        await cluster.table.put("a", cluster.now_us(), VALUE, id="gone")
+        await cluster.table.apply("a", Batch[bytes]().clear().append(VALUE))
+        await cluster.stop_nodes(cluster.names[2])
+        with pytest.raises(Unavailable, match="`timetier clocks --reset-horizon t` has not ended"):
+            await collect(cluster)
+        await cluster.start()
+        assert (await collect(cluster), await cluster.values("a")) == (2, [VALUE])
+
+    play(tmp_path, steps, retention=YEAR_US)
