@@ -5,7 +5,8 @@
     python -m tests.simulation --plans moves                only plans that are biased towards one kind of trouble
     python -m tests.simulation --replay SEED [--log FILE]   repeat a run, and log each event
     python -m tests.simulation --shrink SEED [--log FILE]   find the fewest faults and operations that still fail
-    python -m tests.simulation --planted [--only NAME]      find each planted bug, and show by which check
+    python -m tests.simulation --planted [--only NAME]      find each planted bug by its recorded check and seed
+    python -m tests.simulation --planted --record           the same, and renew the records that are stale or missing
 
 Exit status 1 on any violation, and if a planted bug is not found. A seed determines a run completely, given the same
 `--operations` or `--plans`. Without `--plans`, every fifth seed is also run with an object store.
@@ -116,7 +117,8 @@ def main(arguments: Sequence[str]) -> int:
             max_seeds=options.max_seeds,
             base_seed=options.base_seed,
             jobs=options.jobs,
-            save_seeds=options.save_seeds,
+            record=options.record,
+            any_check=options.any_check,
         )
     if options.shrink is not None:
         return _shrink(_planner(options)(options.shrink), options.seconds or 60.0, options.log)
@@ -137,9 +139,10 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--replay", type=int, metavar="SEED", help="run one seed and write its log")
     parser.add_argument("--shrink", type=int, metavar="SEED", help="reduce a failing seed")
     parser.add_argument(
-        "--planted", action="store_true", help="find planted bugs (saved seeds first, unless --base-seed)"
+        "--planted", action="store_true", help="find planted bugs (recorded seeds first, unless --base-seed)"
     )
-    parser.add_argument("--save-seeds", action="store_true", help="with --planted: save the seed that finds each bug")
+    parser.add_argument("--record", action="store_true", help="with --planted: save the check and seed of each bug")
+    parser.add_argument("--any-check", action="store_true", help="with --planted: accept another check than recorded")
     parser.add_argument("--only", action="append", default=[], metavar="NAME", help="bugs with this in their name")
     parser.add_argument("--max-seeds", type=_positive, default=MAX_SEEDS, help="runs for each planted bug")
     parser.add_argument("--log", type=Path, help="file for the log (default: standard output)")

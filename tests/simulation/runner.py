@@ -17,12 +17,14 @@ import pytest
 from timetier.cluster.carriers import base as carriers
 from timetier.cluster.client import subscriptions
 from timetier.cluster.client.catalog import table_changes
+from timetier.cluster.messages import Failure, failure
 from timetier.cluster.placement.cold_rebalancing import paused
 from timetier.cluster.replica.state.journal import Journal
 from timetier.cluster.scaling.placement_log import resumed
 
 from .checks.objects import ONE_OWNER
 from .checks.old_entries import at_work, hidden_rows, leftovers
+from .checks.unforeseen import UNFORESEEN, check_of, is_slip
 from .environment import earlier_release
 from .environment.loop import Stuck
 from .faults import Faults
@@ -46,17 +48,18 @@ CATCH_UP_S = 30.0  # until watchers have caught up after the last fault
 NEWS_S = 0.5  # until all nodes know a new topology
 LAST_SINKS = 6
 COMPARE_DAYS = 7  # the schedule on which the sink compares an object store with the links
-CONTESTED = (ONE_OWNER, "no unforeseen errors", "everything completes")
+CONTESTED = (ONE_OWNER, UNFORESEEN, "everything completes")
 LAST_DATASETS = 60  # even at rest the network loses frames, and a dataset takes a hundred calls
 
 
 @dataclass
 class Violation:
-    """A guarantee that was violated."""
+    """A guarantee that was violated. `check`: the check that has failed; "" for a crash or an interrupted run."""
 
     guarantee: str
     how: str
     at_s: float
+    check: str = ""
 
     def __str__(self) -> str:
         return f"{self.guarantee}: {self.how} (at {self.at_s:.3f} s)"
@@ -100,11 +103,16 @@ class Outcome:
 
 
 def run_plan(
-    plan: Plan, *, verbose: bool = False, patch: Callable[[], None] | None = None, first_only: bool = False
+    plan: Plan,
+    *,
+    verbose: bool = False,
+    patch: Callable[[], None] | None = None,
+    first_only: bool = False,
+    only_check: str = "",
 ) -> Outcome:
     """Run a plan. `patch` is applied before the cluster is created, and is not reverted.
 
-    `first_only`: end the run soon after its first violation.
+    `first_only`: end the run soon after its first violation. `only_check`: ignore all other checks, but no crash.
     """
     outcome = Outcome(plan.seed)
     began, cpu_began = time.perf_counter(), time.process_time()
@@ -124,16 +132,19 @@ def run_plan(
         if plan.shape.upgrades:
             patches.setattr(earlier_release.module("carriers.base"), "_begun", set())
             patches.setattr(earlier_release.module("replica.state.journal").Journal, "_old_enough", Journal._old_enough)
-        _Run(plan, outcome, verbose, first_only).go()
+        run = _Run(plan, outcome, verbose, first_only, only_check)
+        patches.setattr(carriers, "failure", run.failure)
+        run.go()
     outcome.seconds = time.perf_counter() - began
     outcome.cpu_s = time.process_time() - cpu_began
     return outcome
 
 
 class _Run:
-    def __init__(self, plan: Plan, outcome: Outcome, verbose: bool, first_only: bool) -> None:
+    def __init__(self, plan: Plan, outcome: Outcome, verbose: bool, first_only: bool, only_check: str) -> None:
         self.outcome = outcome
         self.first_only = first_only
+        self.only_check = only_check
         self.plan = plan
         self.world = (MixedWorld if plan.shape.upgrades else World)(plan, self.report, verbose=verbose)
         self.workload = Workload(self.world)
@@ -141,22 +152,35 @@ class _Run:
         self.faults = Faults(self.world, self.workload)
 
     def report(self, guarantee: str, how: str) -> None:
-        """Record a violation."""
+        """Record a violation. One that an exception has caused is reported while that is handled."""
+        for error in filter(is_slip, self.world.loop.errors_of_spawned()):  # a crashed client seems merely to hang
+            self._record(UNFORESEEN, f"a task raised {error!r}", "")
+        self._record(guarantee, how, check_of(guarantee, sys.exception()))
+
+    def failure(self, error: BaseException) -> Failure:
+        """Return the reply for a handler's error. Callers retry after it, which must not hide a crash."""
+        if is_slip(error) or isinstance(error, AssertionError):
+            self._record(UNFORESEEN, f"a handler raised {type(error).__name__}: {error}", check_of(UNFORESEEN, error))
+        return failure(error)
+
+    def _record(self, guarantee: str, how: str, check: str) -> None:
+        if self.only_check and check not in (self.only_check, ""):
+            return
         if self.world.checks.objects.is_contested and guarantee not in CONTESTED:
             return  # the other cluster may own the prefix, and remove what this one links
         self.world.trace.note("VIOLATION", f"{guarantee}: {how}")
         if len(self.outcome.violations) < MAX_VIOLATIONS:
-            self.outcome.violations.append(Violation(guarantee, how, self.world.loop.now))
+            self.outcome.violations.append(Violation(guarantee, how, self.world.loop.now, check))
 
     def go(self) -> None:
         """Run to the end, or to the first violation that makes continuing useless."""
         log = TraceLog(self.world.trace)
-        log.on_unforeseen = partial(self.report, "no unforeseen errors")
+        log.on_unforeseen = partial(self.report, UNFORESEEN)
         logging.getLogger("timetier").addHandler(log)
         try:
             self._phases()
         except Stuck as error:
-            self.report("everything completes", str(error))
+            self._record("everything completes", str(error), "")
         finally:
             logging.getLogger("timetier").removeHandler(log)
             self.world.close()

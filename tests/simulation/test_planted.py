@@ -1,41 +1,29 @@
-"""Planted bugs are found by the check that guards their rule, and are removed afterwards."""
+"""Only a real check finds a planted bug, an outdated one fails, and records are replayed and renewed.
+
+That each bug is found is shown by `python -m tests.simulation --planted`.
+"""
 
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from .biased_plans import PLANS
-from .planted import search
+from .environment import loop
+from .plan import make_plan
+from .planted import search, trials
 from .planted.bugs import BUGS, BY_NAME
 from .planted.planting import Bug, Edit, NotPlanted
-from .planted.search import find, passes, run_planted
+from .planted.search import Record, find, read_records, run_planted
+from .planted.trials import try_plan, try_schedule
 from .runner import run_plan
 
-QUICK = {
-    "answer before fsync": {"answers after the fsync"},
-    "one vote suffices": {"chosen by a majority", "acknowledged writes survive"},
-    "delta skips an entry": {"cached pages are true", "linearizable"},
-    "linked before all copies": {"G8: every item is hot or behind a link"},
-}
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("name", QUICK)
-def test_a_planted_bug_is_found_by_the_check_of_its_rule(name: str) -> None:
-    finding = find(BY_NAME[name], max_seeds=25)
-    print(finding)
-    assert finding.check in QUICK[name]
-    assert not finding.schedule
-
-
-@pytest.mark.parametrize("bug", [bug for bug in BUGS if bug.schedule], ids=lambda bug: bug.name)
-def test_a_rule_that_seeds_seldom_meet_has_a_directed_schedule(bug: Bug) -> None:
-    assert passes(bug.schedule)
-    with bug.planted():
-        assert not passes(bug.schedule)
+EASY, ITS_CHECK = "flush in place left out", "answers after the fsync"  # found by the first write of any seed
+MAJORITY = "majority = self._replicas // 2 + 1"
 
 
 def test_bugs_have_distinct_names() -> None:
@@ -55,17 +43,8 @@ def test_every_bug_can_be_planted_and_is_taken_back(bug: Bug) -> None:
     assert all(function.__code__ is code for function, code in before.items())
 
 
-@pytest.mark.parametrize(
-    "edit",
-    [
-        Edit("Votes.verdict", "majority=self._replicas//2\n    + 1", "majority = 1"),
-        Edit("FormerClass.verdict", "majority = self._replicas // 2 + 1", "majority = 1"),
-        Edit("Votes.former_method", "majority = self._replicas // 2 + 1", "majority = 1"),
-        Edit("Votes.verdict", "former_name = self._former_attribute // 2 + 1", "former_name = 1"),
-    ],
-    ids=["layout", "class", "method", "names in the quote"],
-)
-def test_an_edit_survives_a_change_of(edit: Edit) -> None:
+def test_an_edit_survives_a_change_of_layout() -> None:
+    edit = Edit("Votes.verdict", "majority=self._replicas//2\n    + 1", "majority = 1")
     assert Bug("", "", [edit]).sources() == BY_NAME["read from one replica"].sources()
 
 
@@ -74,7 +53,10 @@ def test_an_edit_survives_a_change_of(edit: Edit) -> None:
     [
         (Edit("Votes.verdict", "no such line", ""), "(?s)is not in Votes.verdict.*def verdict"),
         (Edit("Votes.verdict", "majority", "1"), "times in Votes.verdict"),
-        (Edit("NoClass.no_method", "pass", ""), "there is no function"),
+        (Edit("FormerClass.verdict", MAJORITY, "majority = 1"), "there is no function"),
+        (Edit("Votes.former_method", MAJORITY, "majority = 1"), "there is no function"),
+        (Edit("Votes.verdict", "former_name = self._replicas // 2 + 1", "former_name = 1"), "is not in"),
+        (Edit("Votes.verdict", MAJORITY, "majority ="), "does not fit in"),
         (Edit("Votes.verdict", "// 2 + 1", "// no_such_name"), "unknown name 'no_such_name'"),
         (Edit("Votes.verdict", "// 2 + 1", "// self.no_such_name"), "unknown name 'no_such_name'"),
     ],
@@ -94,20 +76,115 @@ def test_leaning_plans_violate_nothing(name: str) -> None:
     assert sum(outcome.operations for outcome in outcomes) > 100
 
 
-@pytest.mark.long
-def test_the_seed_that_finds_a_bug_is_saved_and_tried_first(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    name, saved = "one vote suffices", tmp_path / "seeds.json"
-    saved.write_text('{"a bug that is gone": 1}')
-    monkeypatch.setattr(search, "SAVED_SEEDS", saved)
-    assert run_planted([name], max_seeds=25, base_seed=7, jobs=1, save_seeds=True) == 0
-    assert list(json.loads(saved.read_text())) == [name]
-    assert run_planted([name], max_seeds=0, base_seed=None, jobs=1) == 0
-    assert run_planted([name], max_seeds=0, base_seed=0, jobs=1) == 1
+# ---------------------------------------------------------------- what counts as found
 
 
-@pytest.mark.long
-def test_a_bug_that_is_not_found_is_a_failure(capsys: pytest.CaptureFixture[str]) -> None:
-    assert run_planted(["evicted before the link"], max_seeds=30, base_seed=0, jobs=1) == 0
-    assert run_planted(["conditional write shares"], max_seeds=1, base_seed=0, jobs=1) == 1
-    lines = capsys.readouterr().out.splitlines()
-    assert json.loads(lines[-1])["missed"] == ["conditional write shares an entry"]
+def _before(where: str, quote: str, statement: str) -> Bug:
+    return Bug("slip", "", [Edit(where, quote, f"{statement}; {quote}")])
+
+
+@pytest.mark.parametrize(
+    "bug",
+    [
+        _before("Votes.verdict", MAJORITY, "len()"),
+        _before("Votes.verdict", MAJORITY, "self.chosen"),
+        Bug("wrong type", "", [Edit("Reads.check", "return answer.message(", "return None and answer.message(")]),
+        Bug("wrong type", "", [Edit("Votes.verdict", MAJORITY, "return None")]),
+    ],
+    ids=["TypeError", "AttributeError", "in a replica's caller", "in a reader's caller"],
+)
+def test_a_crash_is_a_violation_but_finds_nothing(bug: Bug) -> None:
+    trial = try_plan(make_plan(1, 20), bug)
+    assert not trial.passed
+    assert not trial.check
+    assert "TypeError" in trial.how or "AttributeError" in trial.how
+
+
+def test_a_crash_in_a_directed_schedule_finds_nothing() -> None:
+    real = BY_NAME["accepts below its promise"]
+    assert try_schedule(real.schedule, real).check == trials.SCRIPT
+    stale = Edit("Acceptor.on_accept", "self.accept(timeline, ballot, message.value)", "self.accept(timeline)")
+    finding = find(replace(real, changes=[stale]))
+    assert finding.record is None
+    assert "TypeError" in finding.how
+
+
+def test_an_assertion_of_the_product_is_a_check() -> None:
+    bug = _before("Reads.check", "answer = CheckAnswer()", "assert not message")
+    assert try_plan(make_plan(1, 20), bug).check == "assertion in reads.py: check"
+
+
+def test_an_interrupted_run_finds_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(trials, "HANG_S", 0.3)
+    endless = _before("Votes.verdict", MAJORITY, "all(True for _ in iter(int, 1))")
+    assert try_plan(make_plan(1, 20), endless) == trials.Trial(how="interrupted after 0.3 s")
+
+
+def test_a_run_with_too_many_steps_finds_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(loop, "MAX_STEPS", 100)
+    trial = try_plan(make_plan(1, 20))
+    assert not trial.check
+    assert "more than 100 steps" in trial.how
+
+
+def test_a_seed_that_fails_without_the_bug_finds_nothing() -> None:
+    with BY_NAME[EASY].planted():
+        finding = find(BY_NAME["read from one replica"], [0])
+    assert finding.record is None
+    assert "fails without a bug" in finding.how
+
+
+# ---------------------------------------------------------------- records
+
+
+@pytest.fixture
+def records(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """An empty file of records, and short plans."""
+    monkeypatch.setattr(search, "RECORDS", tmp_path / "records.json")
+    monkeypatch.setitem(PLANS, "everything", lambda seed: make_plan(seed, 5))
+    search.RECORDS.write_text("{}")
+    return search.RECORDS
+
+
+def _summary(capsys: pytest.CaptureFixture[str]) -> Any:
+    return json.loads(capsys.readouterr().out.splitlines()[-1])
+
+
+def test_a_bug_without_a_record_fails_until_it_is_recorded(records: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    records.write_text('{"a bug that is gone": {"check": "linearizable", "plans": "everything", "seed": 1}}')
+    assert run_planted([EASY]) == 1
+    assert _summary(capsys)["unrecorded"] == [EASY]
+    assert run_planted([EASY], base_seed=7, record=True) == 0
+    assert read_records() == {EASY: Record(ITS_CHECK, "everything", 7)}
+    assert run_planted([EASY], max_seeds=0) == 0
+
+
+def test_a_stale_seed_is_followed_by_a_search(
+    records: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    stale = json.dumps({EASY: {"check": ITS_CHECK, "plans": "everything", "seed": 9}})
+    records.write_text(stale)
+    monkeypatch.setattr(
+        search, "try_plan", lambda plan, *a, **k: trials.Trial() if plan.seed == 9 else try_plan(plan, *a, **k)
+    )
+    assert run_planted([EASY], max_seeds=0) == 1
+    assert run_planted([EASY]) == 0
+    assert _summary(capsys)["stale"] == [EASY]
+    assert records.read_text() == stale
+    assert run_planted([EASY], record=True) == 0
+    assert read_records()[EASY] == Record(ITS_CHECK, "everything", 0)
+
+
+def test_another_check_counts_only_on_request(records: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    records.write_text(json.dumps({EASY: {"check": "garbage goes", "plans": "everything", "seed": 0}}))
+    assert run_planted([EASY], max_seeds=2, record=True) == 1
+    assert _summary(capsys)["missed"] == [EASY]
+    assert run_planted([EASY], record=True, any_check=True) == 0
+    assert read_records()[EASY].check == ITS_CHECK
+
+
+def test_an_outdated_bug_fails(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
+    renamed = Bug("renamed", "", [Edit("Votes.former_method", MAJORITY, "majority = 1")])
+    monkeypatch.setattr(search, "BUGS", [renamed, replace(BY_NAME[EASY], schedule="test_that_is_gone")])
+    assert run_planted([]) == 1
+    assert _summary(capsys)["outdated"] == ["renamed", EASY]

@@ -6,6 +6,7 @@ Two runs of one seed have equal hashes; otherwise the simulation is not determin
 from __future__ import annotations
 
 import logging
+import sys
 from collections import deque
 from collections.abc import Callable
 from typing import Any
@@ -16,6 +17,8 @@ from timetier.cluster.keys import is_system, split_item_key, split_timeline
 from timetier.cluster.messages import decode
 from timetier.cluster.replica.state import quarantine
 from timetier.cluster.storage import life_cycle
+
+from .checks.unforeseen import is_slip
 
 MAX_LINES = 400_000
 _MAX_CHARS = 600
@@ -56,7 +59,7 @@ class Trace:
 
 
 class TraceLog(logging.Handler):
-    """Adds the services' log messages to the trace. `on_unforeseen`: called with exceptions that a replica survives."""
+    """Adds the services' log messages to the trace. `on_unforeseen`: called with exceptions that a node survives."""
 
     def __init__(self, trace: Trace) -> None:
         super().__init__(logging.INFO)
@@ -72,6 +75,8 @@ class TraceLog(logging.Handler):
         self._trace.note("log", f"{record.levelname.lower()}: {text}")
         if record.name == quarantine.__name__ or (record.name == life_cycle.__name__ and record.exc_info):
             self.on_unforeseen(text)
+        elif is_slip(error := record.exc_info[1] if record.exc_info else sys.exception()):
+            self.on_unforeseen(f"{text} after {type(error).__name__}")
 
 
 def show_timeline(key: bytes) -> str:

@@ -118,6 +118,7 @@ class SimLoop(asyncio.AbstractEventLoop):
         self._timer_number = 0
         self._closed = False
         self._workers: dict[Executor | None, list[float]] = {}
+        self._spawned: list[asyncio.Task[Any]] = []
 
     # ------------------------------------------------------------ lives
 
@@ -158,7 +159,13 @@ class SimLoop(asyncio.AbstractEventLoop):
 
     def spawn(self, life: Life, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Run a coroutine in a life."""
-        return self.create_task(work, context=life.context)
+        task = self.create_task(work, context=life.context)
+        self._spawned.append(task)
+        return task
+
+    def errors_of_spawned(self) -> list[BaseException]:
+        """Return the exceptions that have ended coroutines of `spawn`."""
+        return [error for task in self._spawned if task.done() and not task.cancelled() and (error := task.exception())]
 
     # ------------------------------------------------------------ running
 

@@ -3,6 +3,7 @@
 They show that the checks can find bugs at all, and which check finds which. Some rules guard against schedules so rare
 that only a directed one triggers them.
 
-Read `planting.py` first: how a bug is written down and applied. `search.py` runs the simulation with each bug, and
-`bugs.py` collects the other files, which are tables of bugs by subject.
+Read `planting.py` first: how a bug is written down and applied. `trials.py` makes one run with a bug, and decides
+whether it counts. `search.py` replays `records.json`, and searches for what is stale or missing there. `bugs.py`
+collects the other files, which are tables of bugs by subject.
 """

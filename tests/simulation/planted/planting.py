@@ -2,15 +2,12 @@
 
 The function object stays the same and only its code is replaced, so existing references to it run the bug too.
 
-An edit is meant to survive refactoring:
+An edit names its function without the module, so files can be moved and merged. It is matched token by token against a
+normal form of the function, so line breaks and comments don't count. Nothing else may differ: the quote must fit
+exactly one place, and the replacement may use only names that exist. Otherwise `NotPlanted` is raised.
 
-- It names its function without the module, so files can be moved and merged.
-- It is matched token by token against a normal form of the function, so line breaks and comments don't count.
-- If the class or the method was renamed (not both), the function is recognised by the other name and the quote.
-- A name of the quote that the function no longer uses stands for its new name, in the replacement too.
-
-In each case exactly one place must fit, and the replacement may use only names that exist. Otherwise `NotPlanted` is
-raised, so a bug can't silently become outdated, or be "found" through a `NameError`.
+A replacement can also be outdated in ways that show only when it runs, such as a call that lacks a new argument. So an
+edited function notes each slip that leaves it, since its callers may well swallow that.
 """
 
 from __future__ import annotations
@@ -21,7 +18,6 @@ import builtins
 import dis
 import importlib
 import inspect
-import keyword
 import re
 import sys
 import textwrap
@@ -37,6 +33,9 @@ from unittest import mock
 from timetier import cluster
 from timetier.cluster.replica.state import loops, native
 
+from ..checks.unforeseen import is_slip
+
+_NOTE = "_note_slip"  # a global of each edited module
 _TOKEN = re.compile(r"\w+|\S")
 _DEFINITION = re.compile(r"^(?:class (\w+)|( {4})?(?:async )?def (\w+))", re.MULTILINE)
 
@@ -55,29 +54,23 @@ class Edit:
 
     def function(self) -> FunctionType:
         """Return the function to edit. Raises NotPlanted."""
-        named = _functions(lambda name: name == self.where)
-        candidates = named or _functions(self._may_be_renamed_to)
-        for renamed in (False, True):
-            found = [one for one in candidates if _matches(self.old, _source(one), renamed=renamed)]
-            if len(found) == 1:
-                return found[0]
-            if found:
-                raise NotPlanted(f"{self.old!r} fits {', '.join(one.__qualname__ for one in found)}")
+        named = _functions(self.where)
         if not named:
             raise NotPlanted(f"there is no function {self.where}")
-        raise NotPlanted(f"{self.old!r} is not in {self.where}:\n\n" + "\n\n".join(map(_source, named)))
+        found = [one for one in named if _matches(self.old, _source(one))]
+        if not found:
+            raise NotPlanted(f"{self.old!r} is not in {self.where}:\n\n" + "\n\n".join(map(_source, named)))
+        if len(found) > 1:
+            raise NotPlanted(f"{self.old!r} fits {self.where} of {', '.join(one.__module__ for one in found)}")
+        return found[0]
 
     def apply(self, source: str) -> str:
         """Return the source of the function with the edit. Raises NotPlanted."""
-        found = _matches(self.old, source, renamed=False) or _matches(self.old, source, renamed=True)
+        found = _matches(self.old, source)
         if len(found) != 1:
             raise NotPlanted(f"{self.old!r} is {len(found)} times in {self.where}:\n\n{source}")
-        ((start, end, new_names),) = found
-        return source[:start] + _TOKEN.sub(lambda token: new_names.get(token[0], token[0]), self.new) + source[end:]
-
-    def _may_be_renamed_to(self, name: str) -> bool:
-        (owner, _, function), (other_owner, _, other) = self.where.rpartition("."), name.rpartition(".")
-        return function == other or (owner == other_owner != "")
+        ((start, end),) = found
+        return source[:start] + self.new + source[end:]
 
 
 @dataclass(frozen=True)
@@ -94,7 +87,7 @@ class Bug:
 
     `plans`: the kind of plans to run, a key of `PLANS`. `schedule`: a directed schedule that finds it, where seeds
     seldom do: the name of a test in `tests/cluster` with no fixture but `tmp_path`, or of an interaction script
-    without its number.
+    without its number. A bug that has one is not looked for with seeds.
     """
 
     name: str
@@ -113,8 +106,14 @@ class Bug:
         return sources
 
     @contextmanager
-    def planted(self) -> Iterator[None]:
-        """Apply the bug to the production code within the block. Raises NotPlanted."""
+    def planted(self) -> Iterator[list[str]]:
+        """Apply the bug within the block, and give the list of the slips in edited functions. Raises NotPlanted."""
+        slips: list[str] = []
+
+        def note() -> None:
+            if is_slip(error := sys.exception()):
+                slips.append(repr(error))
+
         try:
             codes = {function: _compile(function, source) for function, source in self.sources().items()}
         except NotPlanted as error:
@@ -123,6 +122,7 @@ class Bug:
             for function, code in codes.items():
                 stack.callback(setattr, function, "__code__", function.__code__)
                 function.__code__ = code
+                stack.enter_context(mock.patch.object(sys.modules[function.__module__], _NOTE, note, create=True))
             for wrap in self.changes:
                 if isinstance(wrap, Wrap):
                     owner, name = wrap.method.__qualname__.split(".")
@@ -130,7 +130,7 @@ class Bug:
                     stack.enter_context(mock.patch.object(cls, name, wrap.wrapper(wrap.method)))
             if any(function.__module__ == loops.__name__ for function in codes):
                 stack.enter_context(loops_in_python())
-            yield
+            yield slips
 
 
 @contextmanager
@@ -171,10 +171,10 @@ def _index() -> list[tuple[str, str]]:
     return list(dict.fromkeys(index))
 
 
-def _functions(is_wanted: Callable[[str], bool]) -> list[FunctionType]:
+def _functions(wanted: str) -> list[FunctionType]:
     functions = []
     for module, name in _index():
-        if is_wanted(name):
+        if name == wanted:
             found: Any = importlib.import_module(module)
             for part in name.split("."):
                 found = inspect.getattr_static(found, part, None)
@@ -206,42 +206,41 @@ def _source(function: FunctionType) -> str:
 # ---------------------------------------------------------------- editing it
 
 
-def _matches(quote: str, source: str, *, renamed: bool) -> list[tuple[int, int, dict[str, str]]]:
-    """Return start and end of each place where the source has the tokens of the quote, and new names by old ones.
-
-    `renamed`: a name that the source lacks matches any name that the quote lacks, the same one throughout.
-    """
+def _matches(quote: str, source: str) -> list[tuple[int, int]]:
+    """Return start and end of each place where the source has the tokens of the quote."""
     wanted = _TOKEN.findall(quote.replace('"', "'"))
     tokens = list(_TOKEN.finditer(source.replace('"', "'")))
     texts = [token[0] for token in tokens]
-    gone = set(filter(_is_name, wanted)) - set(texts) if renamed else set()
-    found = []
-    for first in range(len(tokens) - len(wanted) + 1):
-        new_names: dict[str, str] = {}
-        for at, old in enumerate(wanted, first):
-            if old in gone and _is_name(texts[at]) and texts[at] not in wanted:
-                new_names.setdefault(old, texts[at])
-            if new_names.get(old, old) != texts[at]:
-                break
-        else:
-            found.append((tokens[first].start(), tokens[first + len(wanted) - 1].end(), new_names))
-    return found
+    return [
+        (tokens[first].start(), tokens[first + len(wanted) - 1].end())
+        for first in range(len(tokens))
+        if texts[first : first + len(wanted)] == wanted
+    ]
 
 
-def _is_name(token: str) -> bool:
-    return token.isidentifier() and not keyword.iskeyword(token)
+def _noting_slips(source: str, first_line: int) -> ast.Module:
+    """Return the tree of a function that passes each exception that leaves it to `_NOTE`. Raises NotPlanted."""
+    try:
+        module = ast.parse(source)
+    except SyntaxError as error:
+        raise NotPlanted(f"its replacement does not fit in ({error.msg}):\n\n{source}") from None
+    (definition,) = module.body
+    (guard,) = ast.parse(f"try: pass\nexcept Exception: {_NOTE}(); raise").body
+    assert isinstance(definition, ast.FunctionDef | ast.AsyncFunctionDef) and isinstance(guard, ast.Try)
+    guard.body, definition.body = definition.body, [guard]
+    return ast.increment_lineno(module, first_line - 1)  # so that tracebacks point into the function
 
 
 def _compile(function: FunctionType, source: str) -> CodeType:
     """Return the code of an edited function. Raises NotPlanted if it uses a name that does not exist."""
     before = function.__code__
-    lines_before = "\n" * (before.co_firstlineno - 1)  # so that tracebacks point into the function
+    tree = _noting_slips(source, before.co_firstlineno)
     flags = __future__.annotations.compiler_flag
-    module = compile(lines_before + source, before.co_filename, "exec", flags, dont_inherit=True)
+    module = compile(tree, before.co_filename, "exec", flags, dont_inherit=True)
     (code,) = (one for one in module.co_consts if isinstance(one, CodeType) and one.co_name == function.__name__)
     for operation, name in _names_read(code) - _names_read(before):
         if operation == "LOAD_GLOBAL":
-            exists = name in function.__globals__ or hasattr(builtins, name)
+            exists = name == _NOTE or name in function.__globals__ or hasattr(builtins, name)
         else:
             exists = any(re.search(rf"\.{name}\b|\n    (def )?{name}[:(]", text) for text in _modules().values())
         if not exists:

@@ -98,6 +98,16 @@ BUGS = [
         [Edit("Reads._newest_row", "range(timeline.chosen, 0, -1)", "range(timeline.chosen - 1, 0, -1)")],
     ),
     Bug(
+        "a lookup shows an open entry",
+        "a row above the chosen version is invisible",
+        [Edit("Reads._newest_row", "range(timeline.chosen, 0, -1)", "range(timeline.chosen + 1, 0, -1)")],
+    ),
+    Bug(
+        "a scan for one item shows an open entry",
+        "a row above the chosen version is invisible",
+        [Edit("Reads._newest_row", " and version_of(name) <= timeline.chosen", "")],
+    ),
+    Bug(
         "accepted rows taken for plain ones",
         "a row above the chosen version is invisible",
         [Edit("plain_rows", "cleared < version <= chosen", "cleared < version")],

@@ -1,224 +1,193 @@
-"""Looks for each planted bug until a check fails that passes without it, and prints which check that was.
+"""Replays the record of each planted bug: the check that must fail, and the seed or directed schedule that makes it.
 
-The cheapest attempts come first: the bug's directed schedule, the seed that found it last time (`seeds.json`, written
-by `--save-seeds`), then one seed after the other. A saved seed is only a hint: it is run like any other.
+A finding counts only if the same run passes without the bug. Any change of the product may change what a seed does, so
+a seed that no longer finds its bug is merely stale: the seeds from 0 are then searched for the same check.
 """
 
 from __future__ import annotations
 
-import importlib.util
-import inspect
 import json
 import multiprocessing
 import multiprocessing.connection
-import signal
-import sys
-import tempfile
 import time
 from collections import defaultdict
 from collections.abc import Callable, Container, Iterator, Mapping, Sequence
-from contextlib import contextmanager
-from dataclasses import asdict, dataclass
-from functools import cache, partial
+from dataclasses import dataclass
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
 
+import msgspec
+
 from ..biased_plans import PLANS
-from ..plan import Plan
-from ..runner import run_plan
 from .bugs import BUGS
-from .planting import Bug
+from .planting import Bug, NotPlanted
+from .trials import player, try_plan, try_schedule
 
 MAX_SEEDS = 200
-HANG_S = 60.0  # of processor time, per run; a healthy one takes about a second
-TESTS = Path(__file__).parents[2]
-SAVED_SEEDS = Path(__file__).with_name("seeds.json")
+RECORDS = Path(__file__).with_name("records.json")
+
+
+class Record(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
+    """The check that finds a bug, either with a `seed` of its `plans` or in a directed `schedule`."""
+
+    check: str
+    plans: str = ""
+    seed: int | None = None
+    schedule: str = ""
 
 
 @dataclass
 class Finding:
-    """How a bug was found. `check`: the guarantee that failed, "" if none did. `runs`: number of seeds tried.
-
-    It was found either by `seed` or by the directed `schedule`.
-    """
+    """The result of a search. `how`: the check's message; without a `record`, the last thing that went wrong."""
 
     bug: str
-    rule: str
-    plans: str
-    runs: int = 0
-    check: str = ""
+    record: Record | None = None
     how: str = ""
-    seed: int | None = None
-    schedule: str = ""
+    runs: int = 0
     seconds: float = 0.0
 
 
-class Hangs(BaseException):
-    """A run does not end."""
+def find(bug: Bug, seeds: Sequence[int] = range(MAX_SEEDS), *, check: str = "", clean: Container[int] = ()) -> Finding:
+    """Look for a bug with its directed schedule, or else with these seeds.
 
-
-def find(
-    bug: Bug, *, max_seeds: int = MAX_SEEDS, base_seed: int = 0, hint: int | None = None, clean: Container[int] = ()
-) -> Finding:
-    """Look for a bug. `hint`: a seed to try first. `clean`: seeds of its plans known to pass without any bug."""
-    began = time.perf_counter()
-    finding = Finding(bug.name, bug.rule, bug.plans)
-    if bug.schedule and _fails_only_with(bug):
-        finding.schedule, finding.check = bug.schedule, f"directed schedule {bug.schedule}"
-    else:
-        for seed in dict.fromkeys([*([] if hint is None else [hint]), *range(base_seed, base_seed + max_seeds)]):
-            finding.runs += 1
-            plan = PLANS[bug.plans](seed)
-            with bug.planted():
-                check, how = _violation(plan)
-            if check and (seed in clean or not _violation(plan)[0]):
-                finding.seed, finding.check, finding.how = seed, check, how
-                break
-    finding.seconds = time.perf_counter() - began
+    `check`: the one that must fail; "" for any. `clean`: seeds of its plans that are known to pass without a bug.
+    """
+    began = time.process_time()
+    finding = _by_schedule(bug, check) if bug.schedule else _by_seeds(bug, seeds, check, clean)
+    finding.seconds = time.process_time() - began
     return finding
 
 
-def _fails_only_with(bug: Bug) -> bool:
-    with bug.planted():
-        fails = not passes(bug.schedule)
-    return fails and passes(bug.schedule)
+def _by_schedule(bug: Bug, check: str) -> Finding:
+    trial = try_schedule(bug.schedule, bug)
+    if not trial.check or check not in ("", trial.check):
+        return Finding(bug.name, how=f"{trial.check} {trial.how}".strip() or "its schedule passes", runs=1)
+    if not (without := try_schedule(bug.schedule)).passed:
+        return Finding(bug.name, how=f"its schedule fails without the bug: {without.how}", runs=1)
+    return Finding(bug.name, Record(trial.check, schedule=bug.schedule), trial.how, runs=1)
 
 
-def passes(schedule: str) -> bool:
-    """Return whether a directed schedule (see `Bug`) ends as it should. Raises LookupError if there is none."""
-    play = _player(schedule)
+def _by_seeds(bug: Bug, seeds: Sequence[int], check: str, clean: Container[int]) -> Finding:
+    finding = Finding(bug.name)
+    for seed in seeds:
+        finding.runs += 1
+        plan = PLANS[bug.plans](seed)
+        trial = try_plan(plan, bug, only_check=check)
+        finding.how = trial.how or finding.how
+        if not trial.check:
+            continue
+        if seed in clean or (without := try_plan(plan)).passed:
+            finding.record = Record(trial.check, bug.plans, seed)
+            break
+        finding.how = f"seed {seed} of the plans {bug.plans!r} fails without a bug: {without.how}"
+        print(_one_line(finding.how), flush=True)
+    return finding
+
+
+def read_records() -> dict[str, Record]:
+    """Return the records by the name of their bug."""
+    return msgspec.json.decode(RECORDS.read_bytes(), type=dict[str, Record])
+
+
+def _write_records(records: Mapping[str, Record]) -> None:
+    """Write a line for each bug that exists, in the order of the tables."""
+    names = [bug.name for bug in BUGS if bug.name in records]
+    lines = [f"  {json.dumps(name)}: {json.dumps(msgspec.to_builtins(records[name]))}" for name in names]
+    RECORDS.write_text("{\n" + ",\n".join(lines) + "\n}\n")
+
+
+def run_planted(
+    names: Sequence[str],
+    *,
+    max_seeds: int = MAX_SEEDS,
+    base_seed: int | None = None,
+    jobs: int = 1,
+    record: bool = False,
+    any_check: bool = False,
+) -> int:
+    """Find the bugs whose names contain one of `names` (default: all). Print a table and finally JSON.
+
+    `base_seed`: None for the recorded seed first, then seeds from 0. `record`: save the findings. `any_check`: accept
+    another check than the recorded one. Return the exit status: 1 if a bug is outdated, not found, or left without a
+    record.
+    """
+    bugs = [bug for bug in BUGS if not names or any(name in bug.name for name in names)]
+    records = read_records()
+    clean: defaultdict[str, set[int]] = defaultdict(set)  # by kind of plans: seeds that have passed without a bug
+
+    def search(bug: Bug) -> Finding:
+        known = records.get(bug.name, Record(""))
+        first = [known.seed] if base_seed is None and known.seed is not None else []
+        seeds = list(dict.fromkeys([*first, *range(base_seed or 0, (base_seed or 0) + max_seeds)]))
+        return find(bug, seeds, check="" if any_check else known.check, clean=clean[bug.plans])
+
+    outdated = [bug.name for bug in bugs if not _fits(bug)]
+    missed, stale, unrecorded = [], [], []
+    width = max((len(bug.name) for bug in bugs), default=0)
+    print(f"{'bug':{width}}  {'runs':>4}  {'s':>5}  found by", flush=True)
+    for one in _in_processes(search, [bug for bug in bugs if bug.name not in outdated], jobs):
+        known = records.get(one.bug)
+        print(f"{one.bug:{width}}  {one.runs:4}  {one.seconds:5.1f}  {_described(one, known)}", flush=True)
+        if one.record is None:
+            missed.append(one.bug)
+            continue
+        if one.record.seed is not None:
+            clean[one.record.plans].add(one.record.seed)
+        if one.record != known:
+            (stale if known else unrecorded).append(one.bug)
+        if record:  # at once, so that an interrupted search is not lost
+            records[one.bug] = one.record
+            _write_records(records)
+    if (stale or unrecorded) and not record and base_seed is None:
+        print("Renew the records: python -m tests.simulation --planted --record")
+    found = [bug for bug in bugs if bug.name not in (*outdated, *missed)]
+    counts = {"planted": len(bugs), "found": len(found), "directed": sum(bool(bug.schedule) for bug in found)}
+    print(json.dumps({**counts, "outdated": outdated, "missed": missed, "stale": stale, "unrecorded": unrecorded}))
+    return 1 if outdated or missed or (unrecorded and not record) or not bugs else 0
+
+
+def _fits(bug: Bug) -> bool:
+    """Return whether a bug can be planted and its schedule exists. Forked processes inherit the imports of this."""
     try:
-        with _at_most(HANG_S):
-            play()
-    except KeyboardInterrupt:
-        raise
-    except BaseException:  # `pytest.fail` raises no `Exception`
+        with bug.planted():
+            pass
+        if bug.schedule:
+            player(bug.schedule)
+    except (NotPlanted, LookupError) as error:
+        print(f"OUTDATED {bug.name}: {error}", flush=True)
         return False
     return True
 
 
-@cache
-def _player(schedule: str) -> Callable[[], object]:
-    """Return a function that plays a directed schedule, and raises if that ends differently."""
-    if schedule.startswith("test_"):
-        path = _only(schedule, [path for path, text in _test_files().items() if f"\ndef {schedule}(" in text])
-        return partial(_run_test, getattr(_imported(path), schedule))
-    path = _only(schedule, list(TESTS.glob(f"cluster/**/testdata/[0-9]*_{schedule}.txt")))
-    script, play = path.read_text(), _imported(path.parents[1] / "test_interactions.py").play
-
-    def play_script() -> None:
-        assert play(script) == script
-
-    return play_script
+def _described(finding: Finding, known: Record | None) -> str:
+    record = finding.record
+    if record is None:
+        return _one_line(f"NOT FOUND by {repr(known.check) if known else 'any check'}: {finding.how or 'all pass'}")
+    note = "" if record == known else "NO RECORD; " if known is None else "STALE RECORD; "
+    if known is not None and known.check != record.check:
+        note += f"was {known.check!r}; "
+    return f"{note}{record.check} ({record.schedule or f'{record.plans}, seed {record.seed}'})"
 
 
-def _run_test(test: Callable[..., object]) -> None:
-    """Run a test that needs no fixture, or only `tmp_path`."""
-    with tempfile.TemporaryDirectory() as folder:
-        test(*[Path(folder)] * ("tmp_path" in inspect.signature(test).parameters))
+def _one_line(text: str) -> str:
+    return " ".join(text.split())[:400]
 
 
-def _only(schedule: str, paths: list[Path]) -> Path:
-    if len(paths) != 1:
-        raise LookupError(f"{len(paths)} directed schedules in tests/cluster are called {schedule}")
-    return paths[0]
-
-
-@cache
-def _test_files() -> dict[Path, str]:
-    return {path: path.read_text() for path in TESTS.glob("cluster/**/test_*.py")}
-
-
-@cache
-def _imported(path: Path) -> Any:
-    """Return a module of tests, which imports the test helpers by their short names."""
-    if str(TESTS / "helpers") not in sys.path:
-        sys.path.append(str(TESTS / "helpers"))
-    spec = importlib.util.spec_from_file_location(path.stem, path)
-    assert spec is not None and spec.loader is not None
-    module = importlib.util.module_from_spec(spec)
-    spec.loader.exec_module(module)
-    return module
-
-
-def _violation(plan: Plan) -> tuple[str, str]:
-    try:
-        with _at_most(HANG_S):
-            outcome = run_plan(plan, first_only=True)
-    except Hangs:
-        return "everything completes", f"a run takes more than {HANG_S:g} s"
-    except Exception as error:  # the bug broke the simulation itself, which counts as detected
-        return "no unforeseen errors", f"{type(error).__name__}: {error}"
-    if not outcome.violations:
-        return "", ""
-    return outcome.violations[0].guarantee, outcome.violations[0].how
-
-
-@contextmanager
-def _at_most(seconds: float) -> Iterator[None]:
-    def stop(number: int, frame: Any) -> None:
-        raise Hangs
-
-    before = signal.signal(signal.SIGPROF, stop)
-    signal.setitimer(signal.ITIMER_PROF, seconds)
-    try:
-        yield
-    finally:
-        signal.setitimer(signal.ITIMER_PROF, 0)
-        signal.signal(signal.SIGPROF, before)
-
-
-def run_planted(
-    names: Sequence[str], *, max_seeds: int, base_seed: int | None, jobs: int, save_seeds: bool = False
-) -> int:
-    """Find the bugs whose names contain one of `names` (default: all). Print a table and finally JSON.
-
-    `base_seed`: None for the saved seeds first, then seeds from 0. Return the exit status: 1 if a bug is not found.
-    """
-    bugs = [bug for bug in BUGS if not names or any(name in bug.name for name in names)]
-    for bug in bugs:  # an outdated bug fails at once, and the forked processes inherit all imports
-        with bug.planted():
-            pass
-        if bug.schedule:
-            _player(bug.schedule)
-    saved: dict[str, int] = json.loads(SAVED_SEEDS.read_text())
-    width = max((len(bug.name) for bug in bugs), default=0)
-    print(f"{'bug':{width}}  {'plans':17}  {'runs':>4}  {'s':>6}  found by", flush=True)
-    findings = []
-    for one in _all_findings(bugs, max_seeds, base_seed or 0, dict(saved) if base_seed is None else {}, jobs):
-        findings.append(one)
-        print(f"{one.bug:{width}}  {one.plans:17}  {one.runs:4}  {one.seconds:6.1f}  {one.check or 'NOT FOUND'}")
-        sys.stdout.flush()
-        if save_seeds and one.seed is not None:  # at once, so that an interrupted search is not lost
-            saved[one.bug] = one.seed
-            kept = {bug.name: saved[bug.name] for bug in BUGS if bug.name in saved}
-            SAVED_SEEDS.write_text(json.dumps(kept, indent=2) + "\n")
-    missed = [finding.bug for finding in findings if not finding.check]
-    directed = [finding.bug for finding in findings if finding.schedule]
-    rows = [{**asdict(finding), "how": finding.how[:200], "seconds": round(finding.seconds, 1)} for finding in findings]
-    summary = {"planted": len(bugs), "found": len(bugs) - len(missed), "directed": directed, "missed": missed}
-    print(json.dumps({**summary, "base_seed": base_seed or 0, "bugs": rows}), flush=True)
-    return 1 if missed or not bugs else 0
-
-
-def _all_findings(
-    bugs: Sequence[Bug], max_seeds: int, base_seed: int, hints: Mapping[str, int], jobs: int
-) -> Iterator[Finding]:
+def _in_processes(search: Callable[[Bug], Finding], bugs: Sequence[Bug], jobs: int) -> Iterator[Finding]:
     """Yield the findings as they finish; each bug runs in its own process, up to `jobs` at a time."""
     context = multiprocessing.get_context("fork")
     waiting = list(bugs)
-    running: dict[Connection, Any] = {}
-    clean: defaultdict[str, set[int]] = defaultdict(set)  # by kind of plans: seeds that have passed without a bug
+    running: dict[Connection, tuple[Bug, Any]] = {}
 
-    def search(pipe: Connection, bug: Bug) -> None:
-        pipe.send(find(bug, max_seeds=max_seeds, base_seed=base_seed, hint=hints.get(bug.name), clean=clean[bug.plans]))
+    def send(pipe: Connection, bug: Bug) -> None:
+        pipe.send(search(bug))
 
     while waiting or running:
         while waiting and len(running) < jobs:
             bug = waiting.pop(0)
             ours, theirs = context.Pipe(duplex=False)
-            process = context.Process(target=search, args=(theirs, bug))
+            process = context.Process(target=send, args=(theirs, bug))
             process.start()
             theirs.close()
             running[ours] = bug, process
@@ -228,9 +197,7 @@ def _all_findings(
             try:
                 finding: Finding = ours.recv()
             except EOFError:
-                finding = Finding(bug.name, bug.rule, bug.plans, how="its process died")
+                finding = Finding(bug.name, how="its process died")
             process.join()
             ours.close()
-            if finding.seed is not None:
-                clean[bug.plans].add(finding.seed)
             yield finding
