@@ -16,7 +16,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from ...cluster.placement.topology import Topology
-from ...cluster.status.actors import ActorStatus
+from ...cluster.status.actors import ActorStatus, NamedProcess
 from ...cluster.status.cluster import Alarm
 from ...cluster.status.cold import DiskStatus
 from ...cluster.status.gateways import GatewayStatus
@@ -36,6 +36,7 @@ from .availability import (
     usable_disks,
     works,
 )
+from .task_alarms import erasure_alarms, explains_waits, task_alarms
 
 _NICENESS_REMEDY = "start Ray without `nice`, and with RAY_worker_niceness=0 in its environment, on every machine"
 KINDS = (
@@ -50,6 +51,8 @@ KINDS = (
     "gateway",
     "processor",
     "installation",
+    "task",
+    "erasure",
     "node",
 )
 """Kinds of alarms, for the metric. The kind is the prefix of an alarm's `actor`, or "node" if none matches."""
@@ -73,10 +76,11 @@ def alarms_of(
     autoscaler: AutoscalerStatus | None = None,
     topology: Topology | None = None,
     gateways: Sequence[GatewayStatus] = (),
+    helpers: Sequence[NamedProcess] = (),
 ) -> list[Alarm]:
-    """Return the alarms, the most severe first."""
+    """Return the alarms, the most severe first. `helpers`: the dashboard and the movers, as far as they run."""
     listed = list(nodes)
-    reports = _Reports(router, listed, autoscaler, topology, groups_of(listed, topology), gateways)
+    reports = _Reports(router, listed, autoscaler, topology, groups_of(listed, topology), gateways, helpers)
     return [{"actor": actor, "alarm": alarm} for rule in _RULES for actor, alarm in rule(reports)]
 
 
@@ -100,6 +104,7 @@ class _Reports(NamedTuple):
     topology: Topology | None
     groups: list[Group]
     gateways: Sequence[GatewayStatus]
+    helpers: Sequence[NamedProcess]
 
 
 _Alarms = Iterator[tuple[str, str]]
@@ -137,10 +142,21 @@ def _jobs(reports: _Reports) -> _Alarms:
     stores = _by_store(reports)
     explained = [url for url, groups in stores.items() if _store_reasons(groups) or _why_foreign(reports, url)]
     is_sink_explained = any(_sink_waits(reports, url) for url in explained)  # by the alarm of an object store
-    if not is_sink_explained and (alarm := reports.router.get("sink", {}).get("alarm")):
+    sink = reports.router.get("sink", {})
+    if not is_sink_explained and (alarm := sink.get("alarm")) and alarm != sink.get("erasure_alarm"):  # see `_erasure`
         yield "sink", alarm
     if alarm := reports.router.get("backup", {}).get("alarm"):
         yield "backup", alarm
+
+
+def _erasure(reports: _Reports) -> _Alarms:
+    return erasure_alarms(reports.router, reports.nodes)
+
+
+def _tasks(reports: _Reports) -> _Alarms:
+    actors: list[NamedProcess] = [reports.router, *reports.nodes, *reports.gateways, *reports.helpers]
+    actors += [reports.autoscaler] if reports.autoscaler else []
+    return task_alarms(actors, are_waits_explained=explains_waits(reports.router, reports.nodes, reports.topology))
 
 
 def _paused_moves(reports: _Reports) -> _Alarms:
@@ -214,6 +230,8 @@ _RULES = (
     _jobs,
     _autoscaler,
     _single_nodes,
+    _erasure,
+    _tasks,
     _paused_moves,
     _low_priority,
     _without_c_modules,

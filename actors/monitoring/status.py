@@ -105,11 +105,10 @@ def cluster_status(
         if hello and "pid" in node:
             node.setdefault("version", hello["version"])  # in release 0.1 only the Router reports it
     topology = topology or _topology_of_nodes(namespace, nodes, patience_s)
-    found = assess(
-        router_status, nodes, autoscaler, topology, [cast("GatewayStatus", states[name]) for name in gateways]
-    )
-    others: list[NamedProcess] = [state for name, state in states.items() if name != ROUTER]
-    others += _helper_facts(namespace, [name for name in helpers if name in actors and name not in states])
+    helping = _helper_facts(namespace, [name for name in helpers if name in actors and name not in states])
+    serving = [cast("GatewayStatus", states[name]) for name in gateways]
+    found = assess(router_status, nodes, autoscaler, topology, serving, helping)
+    others: list[NamedProcess] = [*(state for name, state in states.items() if name != ROUTER), *helping]
     found["versions"] = versions_of(router_status, others, is_changing=find_actor(CHANGE_LOCK, namespace) is not None)
     return {"namespace": namespace, **found, "state": found["state"] if running else "down"}
 
@@ -137,18 +136,20 @@ def assess(
     autoscaler: AutoscalerStatus | None,
     topology: Topology | None,
     gateways: Sequence[GatewayStatus] = (),
+    helpers: Sequence[NamedProcess] = (),
 ) -> ClusterStatus:
     """Return the actors' reports together with what follows from them: `state`, `alarms` and `outages`."""
     stores = [GroupStore(group=group.number, url=group.url) for group in groups_of(nodes, topology) if group.url]
     return {
         "state": state_of(router, nodes, topology),
-        "alarms": alarms_of(router, nodes, autoscaler, topology, gateways),
+        "alarms": alarms_of(router, nodes, autoscaler, topology, gateways, helpers),
         "outages": outages_of(router, nodes, topology),
         "router": router,
         "nodes": nodes,
         "gateways": list(gateways),
         "autoscaler": autoscaler,
         "object_stores": stores,
+        "helpers": list(helpers),
     }
 
 

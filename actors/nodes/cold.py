@@ -23,7 +23,7 @@ from ...cluster.logs.writer import flush_log
 from ...cluster.object_stores.cloud import open_store
 from ...cluster.placement.topology import Topology
 from ...cluster.service import Service
-from ..router.stub import TOPOLOGY_FILE, Backoff
+from ..router.stub import TOPOLOGY_FILE, jittered_backoff
 from .node_actor import NodeActor, NodeSpec
 
 logger = logging.getLogger(__name__)
@@ -87,7 +87,7 @@ class ColdNode(NodeActor):
             return
         await asyncio.to_thread(_remove_if_unused, self.folder)  # a node of an object store may have had this name
         await super()._open_folder()
-        backoff = Backoff()
+        backoff = jittered_backoff()
         for place in self.config.cold.disk_dirs or ():
             while (claim := _claim(Path(place) / self.spec.name)) is None:
                 self._reason = (
@@ -135,7 +135,7 @@ class ColdNode(NodeActor):
     def _on_refilled(self) -> None:
         """Record that all disks are refilled: from now on an empty folder counts as a loss again."""
         if self.identity is not None and self.identity.learning:
-            self._spawn(asyncio.to_thread(self.identity.end_learning))
+            self._tasks.spawn("end-of-refill", asyncio.to_thread(self.identity.end_learning))
 
 
 def _remove_if_unused(folder: Path) -> None:

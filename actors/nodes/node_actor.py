@@ -66,14 +66,15 @@ from ...cluster.support.garbage_collector import collect_rarely
 from ...cluster.support.huge_pages import keep_in_huge_pages
 from ...cluster.support.latencies import Latencies
 from ...cluster.support.process_usage import loop_times, resident_mb
+from ...cluster.support.task_runner import TaskRunner
 from ...cluster.version import release_facts, why_too_old
 from ..router.stub import (
     TOPOLOGY_FILE,
-    Backoff,
     RouterStub,
     decode_topology,
     decode_topology_file,
     encode_topology_file,
+    jittered_backoff,
 )
 from ..runtime.actor_log import start_actor_log
 from ..runtime.metrics import CountersExporter, Exporter, LatencyExporter, export_metrics
@@ -140,9 +141,9 @@ class NodeActor:
         self._address = Address(spec.name, actor=spec.name)
         self._state, self._reason = STARTING, "starting"
         self._router = RouterStub(spec.namespace)
-        self._background: set[asyncio.Task[None]] = set()
+        self._tasks = TaskRunner(spec.name)
         self._loop = new_event_loop()
-        self._loop.call_soon(self._spawn, self._run())
+        self._loop.call_soon(self._tasks.spawn, "start", self._run())
         threading.Thread(target=self._loop.run_forever, name=spec.name, daemon=True).start()
 
     # ------------------------------------------------------------ hooks of the tiers
@@ -233,7 +234,7 @@ class NodeActor:
     # ------------------------------------------------------------ start-up
 
     async def _run(self) -> None:
-        self._spawn(self._state_log.run())
+        self._state_log.start(self._tasks)
         try:
             await self._bring_up()
         except Exception as error:
@@ -253,8 +254,7 @@ class NodeActor:
 
     async def _stop(self) -> None:
         self._state, self._reason = STOPPED, "the cluster was stopped"
-        for task in self._background - {asyncio.current_task()}:
-            task.cancel()
+        self._tasks.cancel()
         if self._server is not None:
             await self._server.stop()
             _remove_socket_folder(Path(self._address.unix_path))
@@ -282,8 +282,8 @@ class NodeActor:
         self.carrier.update(self.topology.addresses)
         await self._listen(self._certificates)
         can_wait = self.tier != "cache"  # the mover notifies storage nodes directly
-        self._spawn(self._router.follow(self.topology.epoch, self._update_topology, self._register, can_wait=can_wait))
-        self._spawn(export_metrics(self._metrics(), self.measure))
+        self._router.follow(self._tasks, self.topology.epoch, self._update_topology, self._register, can_wait=can_wait)
+        export_metrics(self._tasks, self._metrics(), self.measure)
         if self.keeps_identity:
             await self._open_folder()
             self.topology = self._with_folder_format(self.topology)
@@ -299,10 +299,11 @@ class NodeActor:
                 await asyncio.to_thread(self.identity.mark_formatted)
             self.allow_votes()
         self._state, self._reason = SERVING, ""
-        self._state_log.check()
+        with contextlib.suppress(Exception):  # its task reports an error that lasts; the node serves all the same
+            self._state_log.check()
         for peer in peers_of(self.spec.name, self.topology):
-            self._spawn(watch_peer(self.carrier, peer))
-        self._spawn(keep_in_huge_pages())
+            watch_peer(self._tasks, self.carrier, peer)
+        keep_in_huge_pages(self._tasks)
 
     async def _find_topology(self) -> None:
         """Read the topology saved beside the data, or else request it from the Router, however long that takes."""
@@ -328,7 +329,7 @@ class NodeActor:
         self._fingerprint = fingerprint(self.config)
 
     async def _open_folder(self) -> None:
-        backoff = Backoff()
+        backoff = jittered_backoff()
         while self.identity is None:
             may_format = not await asyncio.to_thread(has_identity, self.folder)
             if may_format:
@@ -354,7 +355,7 @@ class NodeActor:
 
     async def _start(self, service: Service) -> None:
         """Start the service, and retry while its disk fails: a node that gave up would need manual intervention."""
-        backoff = Backoff()
+        backoff = jittered_backoff()
         while True:
             try:
                 await service.start()
@@ -397,7 +398,7 @@ class NodeActor:
 
     async def _call_router(self, method: str, *arguments: Any) -> Any:
         """Call the Router, and retry until it responds. Raises the errors that it returns."""
-        backoff = Backoff()
+        backoff = jittered_backoff()
         while True:
             try:
                 return await self._router.call(method, *arguments)
@@ -415,7 +416,7 @@ class NodeActor:
             # The Router has lost its state and created another cluster, which this node's data does not belong to.
             raise Unavailable(f"the Router belongs to another cluster ({topology.cluster_id})")
         if reason := why_too_old(topology.cluster_version):  # it has started from its saved topology
-            self._spawn(self._refuse(reason))
+            self._tasks.spawn("refusal", self._refuse(reason))
             return
         topology = self._with_folder_format(topology)
         known, self.topology = self.topology, topology
@@ -475,6 +476,7 @@ class NodeActor:
                 status["state"], status["reason"] = inner.get("state", SERVING), inner.get("reason", "")
             added = {k: v for k, v in inner.items() if k not in status and k not in _REPORTED_BY_ACTOR}
             status.update(cast("NodeStatus", added))
+        status["tasks"] = [*status.get("tasks", ()), *self._tasks.status()]
         status["latencies"] = self._latencies.read()
         status["slow_calls"] = self._slow_calls.read()
         status["figures"] = self._figures()
@@ -498,12 +500,6 @@ class NodeActor:
         if self.tier != "cold":  # clients don't call cold nodes
             found.append(LatencyExporter(self.tier, self.spec.name, self._latencies))
         return found
-
-    def _spawn(self, work: Any) -> None:
-        """Run a background task, and keep a reference to it: the loop itself keeps only weak ones."""
-        task = asyncio.get_running_loop().create_task(work)
-        self._background.add(task)
-        task.add_done_callback(self._background.discard)
 
 
 async def _run_on(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, T]) -> T:

@@ -23,7 +23,7 @@ class StorageNode(NodeActor):
 
     async def _bring_up(self) -> None:
         if self.spec.zone and self.spec.group == 0:
-            self._spawn(watch_router(self._router, self.spec.namespace))
+            watch_router(self._tasks, self._router, self.spec.namespace)
         await super()._bring_up()
 
     def make_service(self) -> Service:

@@ -87,10 +87,11 @@ class BackupRuns:
         self._began = self._heard_at = wall_s()
         self._other, self._other_heard_at = "", 0.0  # a backup that this Router has not started
         self._scheduler = JobScheduler("backup", self, wall_s, poll_s)
+        self.tasks = self._scheduler.tasks
 
     def begin(self) -> None:
         """Start runs on schedule, and follow the run that was active before a restart of the Router."""
-        self._scheduler.set_planner(self._scheduler.start_when_due())
+        self._scheduler.plan(self._scheduler.start_if_due)
         if run := self._record.run:
             # Without a kind, the former Router ended while it was starting the run, which may exist as a job.
             self._scheduler.follow(run, self._find(run) if self._record.kind in (JOB, "") else None)

@@ -25,6 +25,8 @@ from ...cluster.config.placement import NodePlace, selector
 from ...cluster.errors import OutcomeUnknown, TimeTierError, Unavailable
 from ...cluster.identity.folder_identity import Refused
 from ...cluster.status.router import CopiesStatus
+from ...cluster.support.backoff import Backoff
+from ...cluster.support.task_runner import TaskRunner
 from ..runtime.blocking_calls import in_thread
 from ..runtime.store_trial import try_object_store
 from .copy_files import Found
@@ -179,23 +181,22 @@ class Copies:
             with contextlib.suppress(TimeTierError):
                 await self.copy()
 
-    async def keep_current(self, on_copied: Callable[[], Awaitable[None]]) -> None:
-        """Copy what needed no majority, and refill keepers that were away or have lost their disk. Runs forever."""
-        while True:
+    def keep_current(self, tasks: TaskRunner, on_copied: Callable[[], Awaitable[None]]) -> None:
+        """Start a task that copies what needed no majority, and refills keepers that were away or lost their disk."""
+
+        async def copy() -> float:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(CHECK_S):
                     await self._is_behind.wait()
             await asyncio.sleep(COPY_AFTER_S)
-            try:
-                if self._is_behind.is_set() and not self._alarm:
-                    await self.copy()
-                else:
-                    await self._check()
-                await on_copied()
-            except Unavailable:
-                pass  # the status has the alarm
-            except Exception:  # whatever the error, the next attempt may succeed
-                logger.exception("can't copy the Router's state, will retry")
+            if self._is_behind.is_set() and not self._alarm:
+                await self.copy()
+            else:
+                await self._check()
+            await on_copied()
+            return 0.0
+
+        tasks.repeat("state-copies", copy, backoff=Backoff(0.0, 0.0))  # each attempt begins with a pause
 
     async def _check(self) -> None:
         """Run a round if a keeper is out of date. Reading first avoids disk writes that are needless or must fail."""

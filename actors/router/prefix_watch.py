@@ -14,12 +14,13 @@ import logging
 from collections.abc import Callable
 
 from ...cluster.carriers.base import Carrier
-from ...cluster.errors import TimeTierError
 from ...cluster.placement.topology import Topology
 from ...cluster.scripting.drive import drive
 from ...cluster.scripting.view import View
 from ...cluster.sink.ownership import NotOwner, check_prefix, follow_folders
 from ...cluster.sink.settings import SinkSettings
+from ...cluster.support.backoff import Backoff
+from ...cluster.support.task_runner import TaskRunner
 
 CHECK_S = 60.0  # two GETs each time
 FOLLOW_S = 1.0  # while a node of storage group 0 is silent
@@ -74,27 +75,22 @@ class PrefixWatch:
             self._reasons = reasons
         return reasons
 
-    async def keep_checking(self) -> None:
-        """Check regularly, and follow the folders. Runs forever."""
-        await asyncio.gather(self._keep_alarm(), self._keep_stamps())
+    def keep_checking(self, tasks: TaskRunner) -> None:
+        """Start the tasks that check regularly, and follow the folders."""
+        soon_s = CHECK_S / 6  # a restarted Router knows of no alarm
+        tasks.repeat("prefix-owner", self._update_alarm, after_s=soon_s, backoff=Backoff(soon_s, CHECK_S))
+        tasks.repeat("folder-stamps", self._record_stamps, wake=self._has_started, backoff=Backoff(FOLLOW_S, FOLLOW_S))
 
-    async def _keep_alarm(self) -> None:
-        while True:
-            await asyncio.sleep(CHECK_S if self._reasons else CHECK_S / 6)  # a restarted Router knows of no alarm
-            with contextlib.suppress(TimeTierError):  # unreachable nodes and stores have their own alarms
-                await self.check()
+    async def _update_alarm(self) -> float:
+        await self.check()
+        return CHECK_S if self._reasons else CHECK_S / 6
 
-    async def _keep_stamps(self) -> None:
-        while True:
-            self._has_started.clear()
-            is_complete = not (self._prefixes() or self._has_backups())
-            if not is_complete:
-                with contextlib.suppress(TimeTierError):
-                    async with self._connect() as (view, carrier):
-                        is_complete = await drive(follow_folders(view, _CALLS), carrier)
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(CHECK_S if is_complete else FOLLOW_S):
-                    await self._has_started.wait()
+    async def _record_stamps(self) -> float:
+        self._has_started.clear()
+        if not (self._prefixes() or self._has_backups()):
+            return CHECK_S
+        async with self._connect() as (view, carrier):
+            return CHECK_S if await drive(follow_folders(view, _CALLS), carrier) else FOLLOW_S
 
     def _prefixes(self) -> dict[int, str]:
         return {one.start: one.prefix.url for one in self._topology().placements if one.prefix is not None}

@@ -9,15 +9,19 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Coroutine
-from typing import Any, NamedTuple, Protocol
+from collections.abc import Callable
+from functools import partial
+from typing import NamedTuple, Protocol
 
 from ...cluster.errors import Unavailable
+from ...cluster.support.backoff import Backoff
+from ...cluster.support.task_runner import Attempt, TaskRunner
+from ..runtime.names import ROUTER
 from ..runtime.ray_errors import root_cause
-from .background import BackgroundTasks
 from .sink_jobs import JobHandle
 
 POLL_S = 1.0
+_PLAN_WITHIN_S = 3_600.0  # the search for overdue items asks a busy cluster about all its buckets
 
 logger = logging.getLogger(__name__)
 
@@ -68,51 +72,47 @@ class JobPolicy(Protocol):
 class JobScheduler:
     """Starts, follows and stops the runs of one kind of job. All methods run on one event loop.
 
-    `name`: the kind of job, for the log. `wall_s` returns seconds since 1970. `poll_s`: the poll interval.
+    `name`: the kind of job, for the log and the names of `tasks`. `wall_s` returns seconds since 1970. `poll_s`: the
+    poll interval.
     """
 
     def __init__(self, name: str, policy: JobPolicy, wall_s: Callable[[], float], poll_s: float) -> None:
         self.starting = asyncio.Lock()  # held while a run is recorded and launched, so that `interrupt` can't miss it
         self.is_stopping = False
+        self.tasks = TaskRunner(ROUTER)
         self._name = name
         self._policy = policy
         self._wall_s = wall_s
         self._poll_s = poll_s
         self._followed: dict[str, JobHandle | None] = {}
-        self._tasks = BackgroundTasks()
-        self._planner: asyncio.Task[None] | None = None
 
     # ------------------------------------------------------------ starting
 
-    def set_planner(self, loop: Coroutine[Any, Any, None] | None) -> None:
-        """Replace the task that watches the schedule, which usually runs `start_when_due`.
+    def plan(self, attempt: Attempt, after_s: float = 0.0) -> None:
+        """Replace the task that watches the schedule, whose `attempt` is usually `start_if_due`.
 
-        The former task is not cancelled, because it may be starting a run. It ends when `is_planner` returns false.
+        The former task is not cancelled, because it may be starting a run. It ends after that.
         """
-        self._planner = None if loop is None else self._tasks.spawn(loop)
+        backoff = Backoff(self._poll_s, max(self._poll_s, after_s))
+        self.tasks.repeat(f"{self._name}-schedule", attempt, after_s=after_s, backoff=backoff, within_s=_PLAN_WITHIN_S)
 
-    def is_planner(self) -> bool:
-        """Return whether the calling task is still the one that watches the schedule."""
-        return self._planner is asyncio.current_task()
-
-    async def start_when_due(self) -> None:
-        """Start each run when it is due, for as long as the calling task is the planner."""
+    async def start_if_due(self) -> float:
+        """Start a run if one is due. Return the pause until the next check."""
         policy = self._policy
-        while self.is_planner():
-            policy.export_metrics()
-            now = self._wall_s()
-            due_at = policy.due_at(now)
-            if due_at is None or due_at > now:
-                longest_s = policy.polls_between_checks() * self._poll_s
-                await asyncio.sleep(longest_s if due_at is None else min(due_at - now, longest_s))
-            elif not policy.may_start(due_at):
-                await asyncio.sleep(self._poll_s)
-            else:
-                try:
-                    await policy.start_scheduled(now)
-                except Exception as error:  # no error may end the schedule
-                    logger.warning("the scheduled %s did not start: %s", self._name, error)
-                    await asyncio.sleep(self._poll_s)  # errors may be immediate, and must not keep the event loop busy
+        policy.export_metrics()
+        now = self._wall_s()
+        due_at = policy.due_at(now)
+        if due_at is None or due_at > now:
+            longest_s = policy.polls_between_checks() * self._poll_s
+            return longest_s if due_at is None else min(due_at - now, longest_s)
+        if not policy.may_start(due_at):
+            return self._poll_s
+        try:
+            await policy.start_scheduled(now)
+        except Exception as error:
+            logger.warning("the scheduled %s did not start: %s", self._name, error)
+            raise
+        return 0.0
 
     async def launch(self, run: str, start: Callable[[], JobHandle]) -> str:
         """Call `start` in a thread, follow the run, and return its kind. The caller holds the lock `starting`."""
@@ -126,28 +126,28 @@ class JobScheduler:
         """Poll a run until it has ended. `handle`: None for an orphan; see `RunPoll`."""
         if run not in self._followed:
             self._followed[run] = handle
-            self._tasks.spawn(self._until_ended(run, handle))
+            self.tasks.repeat(
+                f"run-{run}", partial(self._check, run, handle), backoff=Backoff(self._poll_s, self._poll_s)
+            )
 
     def is_following(self, run: str) -> bool:
         """Return whether a run is still being polled."""
         return run in self._followed
 
-    async def _until_ended(self, run: str, handle: JobHandle | None) -> None:
-        try:
-            while True:
-                outcome = self._policy.outcome(run, await _poll(handle))
-                if outcome is not None:
-                    break
-                await asyncio.sleep(self._poll_s)
-        finally:
-            del self._followed[run]
+    async def _check(self, run: str, handle: JobHandle | None) -> float | None:
+        outcome = self._policy.outcome(run, await _poll(handle))
+        if outcome is None:
+            return self._poll_s
+        self._followed.pop(run, None)
         self._policy.record_end(run, outcome)
+        return None
 
     # ------------------------------------------------------------ stopping
 
     def stop(self) -> None:
         """Stop following and starting runs. Active runs continue."""
-        self._tasks.cancel()
+        self.tasks.cancel()
+        self._followed.clear()
 
     async def interrupt(self) -> None:
         """Like `stop`, but also record the active runs as interrupted, and then ask Ray to end them."""

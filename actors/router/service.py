@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import os
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
@@ -19,11 +21,12 @@ from ...cluster.errors import InvalidRequest
 from ...cluster.placement.address import Address
 from ...cluster.placement.rebalancing import Rebalancing
 from ...cluster.status.router import RouterStatus
+from ...cluster.support.backoff import Backoff
 from ...cluster.support.counters import Counters
+from ...cluster.support.task_runner import TaskRunner
 from ..runtime.environments import EnvironmentRecord, note_environment
 from ..runtime.metrics import CountersExporter, export_metrics
 from ..runtime.names import ROUTER
-from .background import BackgroundTasks
 from .backup_runs import BackupRuns
 from .long_polls import LongPolls
 from .sink_runs import SinkRuns
@@ -34,6 +37,8 @@ if TYPE_CHECKING:
     from .storage_access import StorageAccess
 
 T = TypeVar("T")
+
+_RETRY_S = 1.0
 
 logger = logging.getLogger(__name__)
 
@@ -47,7 +52,7 @@ class RouterService:
         state: RouterState,
         copies: Copies | None,
         storage_access: type[StorageAccess] | None,
-        tasks: BackgroundTasks,
+        tasks: TaskRunner,
     ) -> None:
         self.state = state
         self.polls = LongPolls(state)
@@ -56,7 +61,7 @@ class RouterService:
         self._tasks = tasks
         self._counters = Counters()
         self._publishing = asyncio.Lock()
-        self._supervisor: asyncio.Task[None] | None = None
+        self._supervises_moves = False
         self._former_version: str | None = None  # the release that `timetier upgrade --undo` returns to
         try:
             self.note_environment(state.config.data_dir)
@@ -67,7 +72,7 @@ class RouterService:
         find_overdue = None if self.storage is None else self.storage.find_overdue
         self.sinks = SinkRuns(namespace, state, self._counters, find_overdue=find_overdue)
         self.backups = BackupRuns(namespace, state, self._counters)
-        tasks.spawn(export_metrics([CountersExporter(ROUTER, ROUTER, "", self._counters)]))
+        export_metrics(tasks, [CountersExporter(ROUTER, ROUTER, "", self._counters)])
         self._begin_work()
 
     def note_environment(self, folder: Path, *, is_finished: bool = False) -> EnvironmentRecord:
@@ -109,6 +114,7 @@ class RouterService:
             "runs": state.sink.runs,
             "sink": self.sinks.status(),
             "backup": self.backups.status(),
+            "tasks": [*self._tasks.status(), *self.sinks.tasks.status(), *self.backups.tasks.status()],
             "figures": self._counters.read(),
         }
 
@@ -180,12 +186,19 @@ class RouterService:
         self.sinks.begin()
         self.backups.begin()
         if self.storage is not None:
-            self._tasks.spawn(self.storage.prefixes.keep_checking())
+            self.storage.prefixes.keep_checking(self._tasks)
         self._supervise_moves()
 
     def _supervise_moves(self) -> None:
         """While buckets move, be ready to finish a step if the actor `mover` dies."""
         growth = self.state.topology().growth
         moves = growth is not None and growth.is_under_way and not growth.paused
-        if moves and self.storage is not None and (self._supervisor is None or self._supervisor.done()):
-            self._supervisor = self._tasks.spawn(self.storage.finish_moves(self.publish_growth))
+        if moves and self.storage is not None and not self._supervises_moves:
+            self._supervises_moves = True
+            finish = partial(self._finish_moves, self.storage)
+            self._tasks.repeat("move-watch", finish, backoff=Backoff(_RETRY_S, _RETRY_S), within_s=math.inf)
+
+    async def _finish_moves(self, storage: StorageAccess) -> None:
+        """One attempt lasts as long as the move."""
+        await storage.finish_moves(self.publish_growth)
+        self._supervises_moves = False

@@ -9,7 +9,6 @@ Running one at a time saves work, but safety does not depend on it: concurrent r
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import secrets
 import time
@@ -69,6 +68,7 @@ class SinkRuns:
         self._wall_s = wall_s
         self._poll_s = poll_s
         self._scheduler = JobScheduler("sink", self, wall_s, poll_s)
+        self.tasks = self._scheduler.tasks
         self._began = wall_s()
         self._planned: Schedule | None = None  # the schedule that the scheduler follows
         self._last_start = self._began  # the time from which that schedule counts
@@ -119,6 +119,7 @@ class SinkRuns:
             "schedule": "" if schedule is None else str(schedule),
             "next_at": self._next_at,
             "alarm": self._alarm(),
+            "erasure_alarm": self._erasure_alarm(),
         }
 
     # ------------------------------------------------------------ starting
@@ -193,11 +194,12 @@ class SinkRuns:
     def _plan(self) -> None:
         self._planned, self._next_at, self._overdue = self.schedule, None, []
         if self._planned is not None:
-            self._scheduler.set_planner(self._start_on_schedule(self._planned))
+            self._count_from_last_run(self._planned)
+            self._scheduler.plan(self._scheduler.start_if_due)
         else:
-            self._scheduler.set_planner(None if self._find_overdue is None else self._check_overdue(self._find_overdue))
+            self._scheduler.plan(self._check_overdue, after_s=self._overdue_pause_s())
 
-    async def _start_on_schedule(self, schedule: Schedule) -> None:
+    def _count_from_last_run(self, schedule: Schedule) -> None:
         last_start = self._state.sink.scheduled_at
         if last_start is None:
             # Saved, because a cluster that restarts more often than the sink is due would otherwise never run it.
@@ -207,7 +209,6 @@ class SinkRuns:
         if runs and runs[-1]["state"] == INTERRUPTED and runs[-1].get("by") == "schedule":
             last_start -= schedule.every_s or 0.0  # an interrupted run counts as missed
         self._last_start = last_start
-        await self._scheduler.start_when_due()
 
     def due_at(self, now: float) -> float | None:
         """See `JobPolicy`. The result is kept for `status`."""
@@ -236,36 +237,34 @@ class SinkRuns:
 
     # ------------------------------------------------------------ alarms
 
-    async def _check_overdue(self, find: Callable[[float], Awaitable[list[str]]]) -> None:
-        """Look regularly for items that should have sunk. Without a schedule, nothing else warns that SSDs fill up."""
-        while self._scheduler.is_planner():
-            topology = self._state.topology()
-            policies = [one for one in (*topology.tables.values(), topology.default_table) if one is not None]
-            shortest_s = min([one.cold_after / one.per_second for one in policies], default=_OVERDUE_POLLS[1])
-            await asyncio.sleep(self._poll_s * min(max(shortest_s, _OVERDUE_POLLS[0]), _OVERDUE_POLLS[1]))
-            self.export_metrics()
-            if self.under_way() is not None:
-                continue
+    async def _check_overdue(self) -> float | None:
+        """Look for items that should have sunk. Without a schedule, nothing else warns that SSDs fill up."""
+        if self._find_overdue is None:
+            return None
+        self.export_metrics()
+        if self.under_way() is None:
             max_wait_s, runs = self._state.config.sink.max_wait, self._state.sink.runs
             # A run may leave small windows unsunk for up to `max_wait`.
             has_run = any(_is_regular(run) and run["started_at"] > self._wall_s() - max_wait_s for run in runs)
-            try:
-                found = await find(max_wait_s if has_run else 0.0)
-            except Exception as error:  # nodes that do not respond have their own alarms
-                logger.info("can't check for overdue items, will retry: %s", error)
-                continue
+            found = await self._find_overdue(max_wait_s if has_run else 0.0)
             if self._state.sink.runs == runs and self.schedule is None:  # otherwise the result is out of date
                 self._overdue = found
                 self.export_metrics()
+        return self._overdue_pause_s()
+
+    def _overdue_pause_s(self) -> float:
+        topology = self._state.topology()
+        policies = [one for one in (*topology.tables.values(), topology.default_table) if one is not None]
+        shortest_s = min([one.cold_after / one.per_second for one in policies], default=_OVERDUE_POLLS[1])
+        return self._poll_s * min(max(shortest_s, _OVERDUE_POLLS[0]), _OVERDUE_POLLS[1])
+
+    def _erasure_alarm(self) -> str:
+        return erasure_alarm(self._state.sink.runs, self._state.config.erase_within, self._wall_s())
 
     def _alarm(self) -> str:
         since = max(self._state.sink.scheduled_at or 0.0, self._began)
         runs, now = self._state.sink.runs, self._wall_s()
-        return (
-            alarm_of(runs, self.schedule, since, now)
-            or erasure_alarm(runs, self._state.config.erase_within, now)
-            or overdue_alarm(self._overdue)
-        )
+        return alarm_of(runs, self.schedule, since, now) or self._erasure_alarm() or overdue_alarm(self._overdue)
 
     def export_metrics(self) -> None:
         """Export the alarm and the last run as metrics."""

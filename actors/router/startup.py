@@ -20,9 +20,10 @@ from ...cluster.config.model import Config
 from ...cluster.config.placement import NodePlace
 from ...cluster.errors import TimeTierError, Unavailable
 from ...cluster.identity.folder_identity import Refused
+from ...cluster.support.task_runner import TaskRunner
+from ..runtime.names import ROUTER
 from ..runtime.ray_errors import root_cause
 from ..runtime.ray_nodes import ray_session
-from .background import BackgroundTasks
 from .service import RouterService
 from .state.router_state import RouterState
 
@@ -54,14 +55,14 @@ class Startup:
         self.has_tried = asyncio.Event()
         self._namespace, self._storage_access = namespace, storage_access
         self._copies: Copies | None = None
-        self._tasks = BackgroundTasks()
+        self._tasks = TaskRunner(ROUTER)
         try:
             parsed = None if config is None else Config.from_json(config)
             if copies is None:
                 self._serve(RouterState.open(data_dir, namespace, parsed, machines, ray_session()))
             else:
                 self._copies = copies(data_dir)
-                self._tasks.spawn(self._recover(self._copies, parsed, machines))
+                self._tasks.spawn("start", self._recover(self._copies, parsed, machines))
         except (TimeTierError, OSError) as error:
             self._refuse(error)
 
@@ -106,7 +107,7 @@ class Startup:
             except Exception as error:  # catch everything, or callers would wait forever
                 self._refuse(error)
                 return
-        await copies.keep_current(self.service.on_change)
+        copies.keep_current(self._tasks, self.service.on_change)
 
     def _serve(self, state: RouterState) -> None:
         self.service = RouterService(self._namespace, state, self._copies, self._storage_access, self._tasks)

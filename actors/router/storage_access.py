@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from random import Random
@@ -19,7 +18,6 @@ from ...cluster.carriers.direct import DirectCarrier, host_id
 from ...cluster.client.catalog.table_listing import written_tables
 from ...cluster.client.transport.probes import Prober
 from ...cluster.client.transport.topology_poller import TopologyPoller
-from ...cluster.errors import TimeTierError
 from ...cluster.placement.rebalancing import Rebalancing
 from ...cluster.placement.topology import Topology
 from ...cluster.scaling.mover import Mover, finish_steps
@@ -30,10 +28,6 @@ from ..runtime.tls import client_tls
 from .prefix_watch import PrefixWatch
 from .state.router_state import RouterState
 from .stub import decode_topology
-
-RETRY_S = 1.0
-
-logger = logging.getLogger(__name__)
 
 
 class StorageAccess:
@@ -55,15 +49,12 @@ class StorageAccess:
             return await drive(written_tables(view, with_emptied=True), carrier)
 
     async def finish_moves(self, publish: Callable[[Rebalancing], Awaitable[None]]) -> None:
-        """While buckets move, finish the steps that a dead mover leaves unfinished: Ray takes seconds to restart it."""
-        while True:
-            try:
-                async with self.connect() as (view, carrier):
-                    await finish_steps(Mover(view), carrier, publish)
-                return
-            except TimeTierError as error:
-                logger.info("can't check for interrupted bucket moves, will retry: %s", error.message)
-                await asyncio.sleep(RETRY_S)
+        """While buckets move, finish the steps that a dead mover leaves unfinished: Ray takes seconds to restart it.
+
+        Raises TimeTierError.
+        """
+        async with self.connect() as (view, carrier):
+            await finish_steps(Mover(view), carrier, publish)
 
     @contextlib.asynccontextmanager
     async def connect(self) -> AsyncIterator[tuple[View, Carrier]]:

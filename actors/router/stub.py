@@ -15,6 +15,8 @@ import msgspec
 from ...cluster.errors import TimeTierError, Unavailable
 from ...cluster.placement.topology import FORMAT, Topology
 from ...cluster.support import formatting
+from ...cluster.support.backoff import Backoff
+from ...cluster.support.task_runner import TaskRunner
 from ...cluster.version import check_version as check_version
 from ..runtime.blocking_calls import in_thread, ray_future
 from ..runtime.names import ROUTER
@@ -74,21 +76,9 @@ def _decode(data: bytes, decoder: msgspec.msgpack.Decoder[Topology] | msgspec.js
     return topology
 
 
-class Backoff:
-    """Exponential back-off with jitter, up to a limit."""
-
-    def __init__(self) -> None:
-        self._next_s = _FIRST_PAUSE_S
-
-    def next_s(self) -> float:
-        """Return the seconds to wait before the next attempt."""
-        pause_s = self._next_s * random.uniform(0.5, 1.0)
-        self._next_s = min(self._next_s * 2, _LONGEST_PAUSE_S)
-        return pause_s
-
-    def reset(self) -> None:
-        """Start again with the shortest pause, after a successful attempt."""
-        self._next_s = _FIRST_PAUSE_S
+def jittered_backoff() -> Backoff:
+    """Return a back-off for an actor's start, or for calls of the Router, which all actors retry at the same time."""
+    return Backoff(_FIRST_PAUSE_S, _LONGEST_PAUSE_S, random=random.Random())
 
 
 class RouterStub:
@@ -128,35 +118,36 @@ class RouterStub:
         """Return the current topology. Raises the errors of `call`."""
         return decode_topology(await self.call("topology", -1, 1.0))
 
-    async def follow(
+    def follow(
         self,
+        tasks: TaskRunner,
         known_epoch: int,
         on_change: Callable[[Topology], None],
         on_connect: Callable[[], Awaitable[None]] | None = None,
         *,
         can_wait: bool = False,
     ) -> None:
-        """Pass each newer topology to `on_change`, forever. `on_connect` runs at the start and after each outage.
+        """Start a task that passes each newer topology to `on_change`. `on_connect` runs first, and after each outage.
 
-        `can_wait`: see `Router.topology`.
+        While the Router is unavailable the task waits, and the last topology stays in use. `can_wait`: see
+        `Router.topology`.
         """
-        backoff = Backoff()
         is_connected = False
-        while True:
-            try:
-                if not is_connected and on_connect is not None:
-                    await on_connect()
-                is_connected = True
-                data = await self.call("topology", known_epoch, _POLL_S, can_wait, timeout_s=_POLL_S + _SLACK_S)
-                backoff.reset()
-                if data is not None:
-                    topology = decode_topology(data)
-                    known_epoch = topology.epoch
-                    on_change(topology)
-            except TimeTierError:
-                # An unavailable Router is a normal state: nodes and clients keep using their last topology.
-                is_connected = False
-                await asyncio.sleep(backoff.next_s())
+
+        async def poll() -> float:
+            nonlocal is_connected, known_epoch
+            was_connected, is_connected = is_connected, False
+            if not was_connected and on_connect is not None:
+                await on_connect()
+            data = await self.call("topology", known_epoch, _POLL_S, can_wait, timeout_s=_POLL_S + _SLACK_S)
+            if data is not None:
+                topology = decode_topology(data)
+                on_change(topology)
+                known_epoch = topology.epoch
+            is_connected = True
+            return 0.0
+
+        tasks.repeat("topology", poll, backoff=jittered_backoff())
 
 
 def find_router(namespace: str) -> Any:

@@ -16,6 +16,7 @@ from typing import Any
 import ray
 
 from ...cluster.status.actors import ActorProcess
+from ...cluster.support.task_runner import TaskRunner
 from .process_facts import process_facts
 
 _PACKAGE = __name__.rsplit(".", 2)[0] + "."
@@ -47,10 +48,16 @@ def __getattr__(name: str) -> type:
 
 class _Reporting:
     def process_facts(self) -> ActorProcess:
-        """Return the facts of this process, its `ray_node`, and the `reserved_cpus` that Ray keeps free for it."""
+        """Return the facts of this process, its `ray_node`, and the `reserved_cpus` that Ray keeps free for it.
+
+        An actor whose `status` is no `ActorStatus` reports its background work here, by an attribute `tasks`.
+        """
         context: Any = ray.get_runtime_context()
         cpus = round(context.get_assigned_resources().get("CPU", 0))
-        return {**process_facts(), "ray_node": context.get_node_id(), "reserved_cpus": cpus}
+        facts: ActorProcess = {**process_facts(), "ray_node": context.get_node_id(), "reserved_cpus": cpus}
+        if isinstance(tasks := getattr(self, "tasks", None), TaskRunner):
+            facts["tasks"] = tasks.status()
+        return facts
 
 
 def _derive(actor_class: type) -> tuple[Any, type]:

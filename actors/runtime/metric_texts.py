@@ -146,6 +146,7 @@ _STORAGE = {
     "timelines_in_memory": "timelines whose state is in memory",
     "item_counts": "timelines whose items were counted for `keep_last`",
     "appends_not_shortened": "appends with `keep_last` that were written before the items could be counted",
+    "erasure_overdue_s": "seconds by which erasure from the node's files is later than `erase_within` allows",
     "quarantined": "timelines, buckets and chores that are out of service after an error, until the node restarts",
     "link_cache_bytes": "memory of links to cold blocks",
     "chores": "background work left, such as rows to delete",

@@ -7,15 +7,16 @@ or a key would create a time series for every user.
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import accumulate
 from typing import Protocol
 
 from ray.util import metrics
 
+from ...cluster.support.backoff import Backoff
 from ...cluster.support.counters import Counters
 from ...cluster.support.latencies import BINS_PER_DOUBLING, Latencies
+from ...cluster.support.task_runner import TaskRunner
 from .metric_texts import describe
 
 PERIOD_S = 5.0  # Ray forwards values every ten seconds, but only those that were set since the last time
@@ -23,8 +24,6 @@ PERIOD_S = 5.0  # Ray forwards values every ten seconds, but only those that wer
 _PREFIX = "timetier_"
 _TAGS = ("tier", "node")
 _DOUBLINGS = range(7, 24)  # bounds of latencies: 2**n - 1 microseconds, from 127 us to 8.4 s
-
-logger = logging.getLogger(__name__)
 
 Values = Iterable[tuple[Mapping[str, str], float]]
 """Values of a metric, each with its tags."""
@@ -116,14 +115,14 @@ _BOUNDS = [(f"{(2**n - 1) / 1e6:g}", n * BINS_PER_DOUBLING) for n in _DOUBLINGS]
 """Upper bounds of the exported buckets in seconds, and how many bins lie below each."""
 
 
-async def export_metrics(exports: Sequence[Exporter], measure: Callable[[], None] = lambda: None) -> None:
-    """Update Ray's metrics every few seconds, until cancelled. `measure`: called before each update."""
-    while True:
-        try:
-            measure()
-            for export in exports:
-                await asyncio.sleep(0)  # calls come first
-                export.update()
-        except Exception:  # of any kind, such as that of a database that is being reopened
-            logger.exception("can't export metrics at the moment")
-        await asyncio.sleep(PERIOD_S)
+def export_metrics(tasks: TaskRunner, exports: Sequence[Exporter], measure: Callable[[], None] = lambda: None) -> None:
+    """Start a task that updates Ray's metrics every few seconds. `measure`: called before each update."""
+
+    async def update() -> float:
+        measure()
+        for export in exports:
+            await asyncio.sleep(0)  # calls come first
+            export.update()
+        return PERIOD_S
+
+    tasks.repeat("metrics", update, backoff=Backoff(PERIOD_S, PERIOD_S))

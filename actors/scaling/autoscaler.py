@@ -24,6 +24,8 @@ from ...cluster.placement.topology import Topology
 from ...cluster.scaling.cache_load import LoadMonitor, LoopUsage, ScalingRules
 from ...cluster.status.nodes import NodeStatus
 from ...cluster.status.scaling import ActorChanges, AutoscalerStatus, ScalingEvent
+from ...cluster.support.backoff import Backoff
+from ...cluster.support.task_runner import TaskRunner
 from ..lifecycle.actor_calls import CALL_S, call_actor, current_topology, find_actor, start_actor, wait_until_gone
 from ..lifecycle.node_lifecycle import set_cache_nodes, stop_unpublished
 from ..runtime.actor_log import start_actor_log
@@ -33,6 +35,7 @@ from ..runtime.processes import become_session_leader
 from ..runtime.ray_errors import root_cause
 
 POLL_S = 1.0
+_WITHIN_S = 3_600.0
 START_S = 120.0  # the time-out for added nodes, during which Ray's own autoscaler may add a machine
 CPUS = 1  # processors that Ray reserves for an added node
 MAX_CHANGES = 20
@@ -61,7 +64,9 @@ class Autoscaler:
         self._all_published = False  # whether every running cache node is known to be in the topology
         self._retry_s = 0.0
         self._one_at_a_time = asyncio.Lock()
-        self._task = asyncio.get_running_loop().create_task(self._run())
+        self._tasks = TaskRunner(AUTOSCALER)
+        # An attempt may wait for the start of nodes, and for an operator's change before that.
+        self._tasks.repeat("scaling", self._look, backoff=Backoff(POLL_S, POLL_S), within_s=_WITHIN_S)
 
     async def scale(self, cache_nodes: int, timeout_s: float) -> ActorChanges:
         """Set the number of cache nodes per storage group by hand, until the load changes it. Return what has changed.
@@ -85,26 +90,27 @@ class Autoscaler:
             "cache_nodes": self._nodes,
             "load": None if self._load is None else round(self._load, 3),
             "alarm": self._alarm,
+            "tasks": self._tasks.status(),
             "changes": list(self._changes),
         }
         return with_process_facts(status)
 
     async def stop(self) -> None:
         """Stop the background task."""
-        self._task.cancel()
+        self._tasks.cancel()
 
-    async def _run(self) -> None:
-        while True:
-            try:
-                async with self._one_at_a_time:
-                    await asyncio.to_thread(self._adjust)
-            except TimeTierError as error:
-                self._reason = error.message
-                logger.info("the number of cache nodes stays: %s", self._reason)
-            except Exception as error:  # retry after any error
-                self._reason = root_cause(error)
-                logger.exception("the number of cache nodes stays")
-            await asyncio.sleep(POLL_S)
+    async def _look(self) -> float:
+        try:
+            async with self._one_at_a_time:
+                await asyncio.to_thread(self._adjust)
+        except TimeTierError as error:
+            self._reason = error.message
+            logger.info("the number of cache nodes stays: %s", self._reason)
+            raise
+        except Exception as error:
+            self._reason = root_cause(error)
+            raise
+        return POLL_S
 
     def _adjust(self) -> None:
         """Measure the load, and change the number of nodes if needed."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import os
 import secrets
 import time
@@ -24,7 +25,9 @@ from ...cluster.sink.settings import settings_of
 from ...cluster.status.job_states import ENDED
 from ...cluster.status.scaling import BlockMoveStatus
 from ...cluster.status.sink_runs import SinkRun
+from ...cluster.support.backoff import Backoff
 from ...cluster.support.formatting import size
+from ...cluster.support.task_runner import TaskRunner
 from ..client.connection import ClusterStore, connect_async
 from ..lifecycle.actor_calls import start_actor
 from ..lifecycle.node_lifecycle import remove_surplus
@@ -37,6 +40,8 @@ from ..runtime.ray_errors import root_cause
 _NICENESS = 10  # the same low priority as the sink, so that reads are not slowed down
 _FIRST_PAUSE_S = 0.5
 _LONGEST_PAUSE_S = 30.0
+
+_TASK = "move"
 
 logger = logging.getLogger(__name__)
 
@@ -54,7 +59,10 @@ class BlockMover:
         self._reason = "starting"
         self._wake = asyncio.Event()
         self._is_exiting = False
-        self._task = asyncio.get_running_loop().create_task(self._run())
+        self._pause_s = _FIRST_PAUSE_S
+        self.tasks = TaskRunner(BLOCK_MOVER)
+        # A run takes as long as its data and its rate need. After an error it pauses by itself, to be woken.
+        self.tasks.repeat(_TASK, self._run, backoff=Backoff(0.0, 0.0), within_s=math.inf)
 
     async def status(self) -> BlockMoveStatus:
         """Return the progress, ready for JSON."""
@@ -76,40 +84,38 @@ class BlockMover:
 
     async def stop(self) -> None:
         """Stop the background task."""
-        self._task.cancel()
+        self.tasks.cancel()
 
-    async def _run(self) -> None:
-        pause_s = _FIRST_PAUSE_S
-        while True:
-            self._wake.clear()
-            try:
-                async with await connect_async(namespace=self._namespace) as store:
-                    start_actor_log(store.config.data_dir, BLOCK_MOVER)
-                    while await self._move(store):
-                        pause_s = _FIRST_PAUSE_S if self._report.moved_bytes else min(2 * pause_s, _LONGEST_PAUSE_S)
-                        self._moved_bytes += self._report.moved_bytes
-                        self._report.moved_bytes = 0
-                        await self._pause(pause_s)
-                await asyncio.to_thread(remove_surplus, self._namespace)
-                if self._wake.is_set():
-                    continue  # another change has begun meanwhile
-                self._is_exiting = True
-                break
-            except TimeTierError as error:
-                self._reason = error.message
-                logger.warning("can't move blocks, will retry: %s", self._reason)
-            except Exception as error:  # retry after any error
-                self._reason = root_cause(error)
-                logger.exception("can't move blocks, will retry")
-            pause_s = min(2 * pause_s, _LONGEST_PAUSE_S)
-            await self._pause(pause_s)
+    async def _run(self) -> float | None:
+        """Do runs until nothing is left to move, and then end the actor."""
+        self._wake.clear()
+        try:
+            async with await connect_async(namespace=self._namespace) as store:
+                start_actor_log(store.config.data_dir, BLOCK_MOVER)
+                while await self._move(store):
+                    self.tasks.note_success(_TASK)
+                    has_moved = bool(self._report.moved_bytes)
+                    self._moved_bytes += self._report.moved_bytes
+                    self._report.moved_bytes = 0
+                    await self._pause(has_moved=has_moved)
+            await asyncio.to_thread(remove_surplus, self._namespace)
+        except Exception as error:
+            self._reason = error.message if isinstance(error, TimeTierError) else root_cause(error)
+            logger.warning("can't move blocks, will retry: %s", self._reason)
+            await self._pause(has_moved=False)
+            raise
+        if self._wake.is_set():
+            return 0.0  # another change has begun meanwhile
+        self._is_exiting = True
         logger.info("ends: nothing is left to move")
         flush_log()
         ray.kill(ray.get_runtime_context().current_actor, no_restart=True)
+        return None
 
-    async def _pause(self, pause_s: float) -> None:
+    async def _pause(self, *, has_moved: bool) -> None:
+        self._pause_s = _FIRST_PAUSE_S if has_moved else min(2 * self._pause_s, _LONGEST_PAUSE_S)
         try:
-            async with asyncio.timeout(pause_s):
+            async with asyncio.timeout(self._pause_s):
                 await self._wake.wait()
         except TimeoutError:
             return

@@ -26,7 +26,9 @@ from ...cluster.scaling.mover import Mover, move_buckets
 from ...cluster.scaling.placement_log import change, paused, resumed, to_groups, turned_back, with_rate
 from ...cluster.scripting.drive import drive
 from ...cluster.status.scaling import BucketMoveStatus
+from ...cluster.support.backoff import Backoff
 from ...cluster.support.formatting import count
+from ...cluster.support.task_runner import TaskRunner
 from ..client.connection import ClusterStore, connect_async
 from ..lifecycle.actor_calls import start_actor
 from ..lifecycle.idle_exit import IdleExit
@@ -47,6 +49,8 @@ _ORDERS: dict[str, Callable[[Rebalancing | None], Rebalancing]] = {
     "roll back": turned_back,
 }
 
+_TASK = "move"
+
 logger = logging.getLogger(__name__)
 
 
@@ -65,7 +69,9 @@ class BucketMover:
         self._has_order = asyncio.Event()
         self._logged_tenths = -1
         self._exit = IdleExit()
-        self._task = asyncio.get_running_loop().create_task(self._run())
+        self.tasks = TaskRunner(MOVER)
+        # A move takes as long as its data and its rate need, and waits for nodes that are down.
+        self.tasks.repeat(_TASK, self._run, backoff=Backoff(RETRY_S, RETRY_S), within_s=math.inf)
 
     async def expect(self, ticket: str, within_s: float) -> bool:
         """Announce an order, so that this actor waits for it (see `idle_exit.py`). Return False if it is exiting."""
@@ -103,7 +109,7 @@ class BucketMover:
 
     async def stop(self) -> None:
         """Stop the background task, and disconnect."""
-        self._task.cancel()
+        self.tasks.cancel()
         if self._store is not None:
             await self._store.close()
 
@@ -114,31 +120,31 @@ class BucketMover:
                 start_actor_log(self._store.config.data_dir, MOVER)
             return self._store
 
-    async def _run(self) -> None:
-        while True:
-            self._has_order.clear()
-            try:
-                store = await self._connected()
-                self._mover = self._mover or Mover(store.view)
-                self._reason = ""
-                last = await move_buckets(self._mover, store.carrier, self._publish)
-                if last is None or last.done:
-                    if await self._is_idle():
-                        break
-                    continue
+    async def _run(self) -> float | None:
+        """Move until the move is done or paused. End the actor when nothing is left to do."""
+        self._has_order.clear()
+        try:
+            store = await self._connected()
+            self._mover = self._mover or Mover(store.view)
+            self._reason = ""
+            last = await move_buckets(self._mover, store.carrier, self._publish)
+            if last is not None and not last.done:
                 self._reason = "paused"
                 await self._has_order.wait()
-            except TimeTierError as error:
-                self._reason = error.message
-                logger.warning("can't move buckets, will retry: %s", self._reason)
-                await asyncio.sleep(RETRY_S)
-            except Exception as error:  # retry after any error
-                self._reason = root_cause(error)
-                logger.exception("can't move buckets, will retry")
-                await asyncio.sleep(RETRY_S)
+                return 0.0
+            if not await self._is_idle():
+                return 0.0
+        except TimeTierError as error:
+            self._reason = error.message
+            logger.warning("can't move buckets, will retry: %s", self._reason)
+            raise
+        except Exception as error:
+            self._reason = root_cause(error)
+            raise
         logger.info("ends: nothing is left to move")
         flush_log()
         ray.kill(ray.get_runtime_context().current_actor, no_restart=True)
+        return None
 
     async def _is_idle(self) -> bool:
         """Wait for another order for a while. Return whether none has come, and none is announced."""
@@ -157,6 +163,7 @@ class BucketMover:
         if self._began is None and growth.batch:
             self._began = time.monotonic(), growth.moved
         await store.router_call("publish_growth", msgspec.msgpack.encode(growth), timeout_s=CALL_S)
+        self.tasks.note_success(_TASK)
         self._log_progress()
 
     def _log_progress(self) -> None:

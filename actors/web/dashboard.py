@@ -47,14 +47,16 @@ from ...cluster.scripting.drive import drive
 from ...cluster.status.actors import ActorStatus
 from ...cluster.status.cluster import ClusterStatus
 from ...cluster.status.scaling import BlockMoveStatus, BucketMoveStatus
+from ...cluster.support.backoff import Backoff
 from ...cluster.support.durable_file import make_folder_durably, write_durably
+from ...cluster.support.task_runner import TaskRunner
 from ..client.connection import ClusterStore, connect_async
 from ..lifecycle.actor_calls import find_actor, start_actor
 from ..monitoring.cluster_metrics import ClusterMetrics
 from ..monitoring.logs import last_events
 from ..monitoring.status import cluster_status, cold_rebalancing_status, rebalancing_status
 from ..router.sink_jobs import dashboard_url
-from ..router.stub import Backoff
+from ..router.stub import jittered_backoff
 from ..runtime.actor_log import start_actor_log
 from ..runtime.metrics import export_metrics
 from ..runtime.names import DASHBOARD, ROUTER, STARTING
@@ -125,8 +127,9 @@ class Dashboard:
         self._store: ClusterStore
         self._place: asyncio.Future[str] = asyncio.get_running_loop().create_future()  # the address
         self._metrics = ClusterMetrics()
-        work = (self._run(), self._measure_ages(), self._measure_disks(), export_metrics([self._metrics]))
-        self._tasks = [asyncio.get_running_loop().create_task(each) for each in work]
+        self.tasks = TaskRunner(DASHBOARD)
+        self.tasks.repeat("start", self._start, backoff=jittered_backoff())
+        export_metrics(self.tasks, [self._metrics])
 
     async def place(self) -> dict[str, str]:
         """Return `address`, `token` and `login` (a one-time login URL). Waits until the server listens."""
@@ -164,31 +167,32 @@ class Dashboard:
 
     async def stop(self) -> None:
         """Stop the background tasks and the web server."""
-        for task in self._tasks:
-            task.cancel()
+        self.tasks.cancel()
         if self._site is not None:
             await self._site.stop()
 
     # ------------------------------------------------------------ polling
 
-    async def _run(self) -> None:
-        backoff = Backoff()
-        while not self._place.done():
-            try:
-                self._store = await connect_async(namespace=self._namespace)
-                start_actor_log(Path(self._store.config.data_dir), DASHBOARD)
-                await asyncio.to_thread(self._read_backups, self._store.config)
-                place = await self._serve(self._store.config)
-                await self._poll_status()  # so that the first page that anybody sees is complete
-                self._place.set_result(place)
-            except (TimeTierError, OSError) as error:
-                logger.warning("the dashboard can't start yet: %s", error)
-                await asyncio.sleep(backoff.next_s())
-        while True:
-            # Right after `timetier up` the gateways are still starting. Show them as soon as they serve.
-            is_starting = any(gateway["reason"] == STARTING for gateway in self._status["gateways"])
-            await asyncio.sleep(1.0 if is_starting else POLL_S)
-            await self._poll_status()
+    async def _start(self) -> None:
+        try:
+            self._store = await connect_async(namespace=self._namespace)
+            start_actor_log(Path(self._store.config.data_dir), DASHBOARD)
+            await asyncio.to_thread(self._read_backups, self._store.config)
+            place = await self._serve(self._store.config)
+        except (TimeTierError, OSError) as error:
+            logger.warning("the dashboard can't start yet: %s", error)
+            raise Unavailable(str(error)) from error
+        with contextlib.suppress(Exception):  # the pages show it, and the task repeats it
+            await self._poll_status()  # so that the first page that anybody sees is complete
+        self._place.set_result(place)
+        self.tasks.repeat("status", self._poll_status, after_s=self._poll_pause_s(), backoff=Backoff(POLL_S, POLL_S))
+        retries = Backoff(_AGES_RETRY_S, _AGES_RETRY_S)
+        self.tasks.repeat("ages", self._measure_ages, backoff=retries, within_s=_AGES_EVERY_S)
+        self.tasks.repeat("disk-use", self._measure_disks)
+
+    def _poll_pause_s(self) -> float:
+        # Right after `timetier up` the gateways are still starting. Show them as soon as they serve.
+        return 1.0 if any(gateway["reason"] == STARTING for gateway in self._status["gateways"]) else POLL_S
 
     async def _serve(self, config: Config) -> str:
         self._token_file = Path(config.data_dir) / DASHBOARD / "token"
@@ -227,8 +231,8 @@ class Dashboard:
         except OSError as error:
             logger.warning("can't save the list of backups: %s", error)
 
-    async def _poll_status(self) -> None:
-        """Ask the cluster for its status, and add it to the history."""
+    async def _poll_status(self) -> float:
+        """Ask the cluster for its status, and add it to the history. Return the pause until the next time."""
         try:
             found = await asyncio.to_thread(cluster_status, self._namespace, patience_s=_STATUS_TIMEOUT_S)
             topology = self._store.view.routing.topology
@@ -246,27 +250,20 @@ class Dashboard:
             self._problem = root_cause(error)
             self._metrics.drop_status()
             logger.warning("can't get the cluster's status: %s", self._problem)
+            raise
+        return self._poll_pause_s()
 
-    async def _measure_ages(self) -> None:
+    async def _measure_ages(self) -> float:
         """Measure roughly how old the data in each tier is, once an hour."""
-        await asyncio.shield(self._place)
-        while True:
-            pause_s = _AGES_EVERY_S
-            try:
-                script = survey(self._store.view, now_us=time.time_ns() // 1_000, error=_AGES_ERROR)
-                self._metrics.set_survey(await drive(script, self._store.carrier))
-            except TimeTierError as error:
-                logger.info("the ages of data can't be measured at the moment: %s", error.message)
-                pause_s = _AGES_RETRY_S
-            await asyncio.sleep(pause_s)
+        script = survey(self._store.view, now_us=time.time_ns() // 1_000, error=_AGES_ERROR)
+        self._metrics.set_survey(await drive(script, self._store.carrier))
+        return _AGES_EVERY_S
 
-    async def _measure_disks(self) -> None:
-        await asyncio.shield(self._place)
-        while True:
-            began_s = time.time()
-            spaces = await drive(ask_space(self._store.view), self._store.carrier)
-            self._on_disk, self._on_disk_at_s = {node: space.nbytes for node, space in spaces.items()}, began_s
-            await asyncio.sleep(_DISKS_EVERY_S)
+    async def _measure_disks(self) -> float:
+        began_s = time.time()
+        spaces = await drive(ask_space(self._store.view), self._store.carrier)
+        self._on_disk, self._on_disk_at_s = {node: space.nbytes for node, space in spaces.items()}, began_s
+        return _DISKS_EVERY_S
 
     def _find_logs(self, nodes: Iterable[ActorStatus]) -> None:
         """Find the page of each actor in the Ray dashboard; it has the log."""
@@ -365,7 +362,7 @@ class Dashboard:
         """Start measuring the tiers, unless the last measurement is recent."""
         is_idle = self._surveying is None or self._surveying.done()
         if is_idle and self._survey_times.is_due(time.monotonic(), outdated=self._is_outdated()):
-            self._surveying = asyncio.create_task(self._measure())
+            self._surveying = self.tasks.spawn("survey", self._measure())
 
     def _is_outdated(self) -> bool:
         if self._survey is None:

@@ -32,7 +32,7 @@ from ...cluster.support.durable_file import make_folder_durably, write_durably
 from ...cluster.support.event_loop import new_event_loop
 from ...cluster.support.garbage_collector import freeze_start
 from ...cluster.support.process_usage import resident_mb
-from ..router.stub import Backoff, RouterStub
+from ..router.stub import RouterStub, jittered_backoff
 from ..runtime.actor_log import start_actor_log
 from ..runtime.metrics import TaggedGauges, export_metrics
 from ..runtime.names import GATEWAY, REFUSED, SERVING, STARTING, STOPPED, place_of_gateway
@@ -124,14 +124,15 @@ class _Runner:
             self._facts |= {"state": REFUSED, "reason": root_cause(error)}
             logger.error("does not serve: %s", self._facts["reason"], exc_info=not isinstance(error, TimeTierError))
             return
-        await export_metrics([self._metrics], self._measure)
+        assert self._gateway is not None, "it serves"
+        export_metrics(self._gateway.tasks, [self._metrics], self._measure)
 
     async def _serve(self) -> None:
         # Not at the top: Ray imports this module in each process that looks up the actor, such as `timetier status`.
         from ...cluster.http.gateway.server import Gateway
         from ..client.connection import connect_async
 
-        backoff, store = Backoff(), None
+        backoff, store = jittered_backoff(), None
         while store is None:
             try:
                 if self._zone:
@@ -205,7 +206,9 @@ class _Runner:
             figures = {name: found[name] for name in _GAUGES}
             figures["refused_connections"] = found["refused_connections"]
             figures["server_calls"] = sum(sum(counts.values()) for counts in found["requests"].values())
-        return {**self._facts, "pid": os.getpid(), **process_facts(), "rss_mb": resident_mb(), "figures": figures}
+        tasks = [] if self._gateway is None else self._gateway.tasks.status()
+        own: GatewayStatus = {**self._facts, "pid": os.getpid(), **process_facts(), "rss_mb": resident_mb()}
+        return {**own, "figures": figures, "tasks": tasks}
 
     def _measure(self) -> None:
         assert self._gateway is not None

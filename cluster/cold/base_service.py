@@ -16,6 +16,7 @@ from ..errors import Corrupt, InvalidRequest, Unavailable
 from ..messages import DISK_LEAVES, BlockBytes, BlockRead, Disks, FileFacts, Files, Message, pack_i64, pack_u32
 from ..placement.topology import Topology
 from ..support.counters import Counters
+from ..support.task_runner import TaskRunner
 from .file_store import FileEntry
 
 FILE_OVERHEAD_BYTES = 1_700  # of a file: its schema, twice
@@ -59,6 +60,7 @@ class BaseColdService(ABC):
         self.topology = topology
         self.counters = counters
         self._clock = clock
+        self._tasks = TaskRunner(name, clock)
         self._state, self._reason = "starting", ""
         self._decoded: BlockCache[DecodedBlock] = BlockCache(block_cache_bytes)
         self._decoding: dict[tuple[str, int, int, int], Decoding] = {}

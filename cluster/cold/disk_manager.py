@@ -9,10 +9,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import time
 from collections import Counter
 from collections.abc import Callable, Sequence
-from typing import Any
 
 from ..carriers.base import Carrier
 from ..errors import InvalidRequest, TimeTierError, Unavailable
@@ -20,8 +20,10 @@ from ..messages import DiskList, DiskReplace, DiskRetry, Disks, Files, Pong, pac
 from ..messages.cold import DISK_ABSENT, DISK_FAILED, DISK_REPLACING, DISK_SERVES
 from ..scripting.rate_limits import TokenBucket
 from ..status.cold import DiskStatus, RebuildStatus
+from ..support.backoff import Backoff
 from ..support.counters import Counters
 from ..support.formatting import seconds
+from ..support.task_runner import TaskRunner
 from .disk import OPENING, RETRY_AFTER_S, STATES, Disk
 from .disk_lanes import DiskLanes
 from .file_store import FileStore
@@ -50,6 +52,7 @@ class DiskManager:
         upkeep: DiskLanes,
         carrier: Carrier,
         counters: Counters,
+        tasks: TaskRunner,
         *,
         peers: Callable[[], Sequence[str]],
         bucket: TokenBucket,
@@ -73,13 +76,14 @@ class DiskManager:
         self._bucket = bucket
         self._rebuilds: dict[int, Rebuild] = {}
         self._disks_changed = asyncio.Event()
-        self._background: set[asyncio.Task[Any]] = set()
+        self._tasks = tasks
+        self._ticks = 0
         self._replacing = asyncio.Lock()
         self._replaced: Counter[int] = Counter()  # how often, by ordinal
         self._erasing: int | None = None  # ordinal of a disk that is about to be erased
         store.on_failure = lambda: counters.add("disk_failures")
 
-    # ------------------------------------------------------------ start and stop
+    # ------------------------------------------------------------ start
 
     async def open(self, *, lost: bool) -> None:
         """Open the disks in parallel; one that takes long is opened while the others serve. See `FileStore.begin`.
@@ -87,17 +91,10 @@ class DiskManager:
         Raises Unavailable; InvalidRequest if it is unknown which disks there should be.
         """
         await self._writes.run(lambda: self._store.begin(lost=lost))
-        opening = [self._spawn(self._open(disk, lost=lost)) for disk in self._store.disks]
+        opening = [self._tasks.spawn("disk-open", self._open(disk, lost=lost)) for disk in self._store.disks]
         await asyncio.wait(opening, timeout=self._timeout_s)
-        self._spawn(self._monitor())
-        self._spawn(self._rebuild_for_ever())
-
-    async def stop(self) -> None:
-        """End background work."""
-        tasks = tuple(self._background)
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        self._tasks.repeat("disk-monitor", self._monitor, after_s=TICK_S, backoff=Backoff(TICK_S, TICK_S))
+        self._tasks.repeat("disk-rebuilds", self._begin_rebuilds, wake=self._disks_changed)
 
     async def _open(self, disk: Disk, *, lost: bool) -> None:
         try:
@@ -108,23 +105,15 @@ class DiskManager:
         if lost:  # the node may have crashed between the last file and its report
             self._report_if_whole()
 
-    def _spawn(self, work: Any) -> asyncio.Task[Any]:
-        task = asyncio.create_task(work)
-        self._background.add(task)
-        task.add_done_callback(self._background.discard)
-        return task
-
     # ------------------------------------------------------------ monitoring
 
-    async def _monitor(self) -> None:
-        ticks = 0
-        while True:
-            await asyncio.sleep(TICK_S)
-            ticks += 1
-            for disk in self._store.disks:
-                self._check_for_hang(disk)
-                if ticks % MEASURE_TICKS == 0 and disk.readable:
-                    self._spawn(self._measure(disk))
+    async def _monitor(self) -> float:
+        self._ticks += 1
+        for disk in self._store.disks:
+            self._check_for_hang(disk)
+            if self._ticks % MEASURE_TICKS == 0 and disk.readable:
+                self._tasks.spawn("disk-space", self._measure(disk))
+        return TICK_S
 
     def _check_for_hang(self, disk: Disk) -> None:
         """Take out a disk that hangs, and fail the requests that wait for it, even if it has failed before."""
@@ -288,20 +277,15 @@ class DiskManager:
                 f"is copied to the others when it is read{''.join(f'; {reason}' for reason in reasons)}"
             )
 
-    async def _rebuild_for_ever(self) -> None:
-        """Fill each disk that waits for it."""
-        while True:
-            for disk in self._store.disks:
-                known = self._rebuilds.get(disk.ordinal)
-                if (
-                    disk.state == DISK_REPLACING
-                    and disk.marker is not None
-                    and (known is None or known.disk is not disk)
-                ):
-                    rebuild = self._rebuilds[disk.ordinal] = self._rebuild_for(disk)
-                    self._spawn(self._fill(rebuild))
-            self._disks_changed.clear()
-            await self._disks_changed.wait()
+    async def _begin_rebuilds(self) -> float:
+        """Start to fill each disk that waits for it."""
+        self._disks_changed.clear()
+        for disk in self._store.disks:
+            known = self._rebuilds.get(disk.ordinal)
+            if disk.state == DISK_REPLACING and disk.marker is not None and (known is None or known.disk is not disk):
+                rebuild = self._rebuilds[disk.ordinal] = self._rebuild_for(disk)
+                self._tasks.spawn("disk-fill", self._fill(rebuild))
+        return math.inf
 
     def _rebuild_for(self, disk: Disk) -> Rebuild:
         return Rebuild(

@@ -19,6 +19,7 @@ from ..object_stores.store import (
     group_folder,
     store_error,
 )
+from ..support.task_runner import TaskRunner
 from .file_layout import FileLayout
 from .file_store import FileEntry, check_name, check_range, is_name, missing
 from .repair import layout_of
@@ -39,13 +40,11 @@ class ObjectFiles:
         self._wall_s = wall_s
         self._gathering: dict[str, list[_Span]] = {}  # by file: wanted, and not yet requested
         self._reading: dict[tuple[str, _Span], asyncio.Future[bytes]] = {}
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = TaskRunner(f"cold group {group}")
 
     async def stop(self) -> None:
         """End all reads."""
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await self._tasks.stop()
         for answer in self._reading.values():
             answer.cancel()
 
@@ -65,9 +64,7 @@ class ObjectFiles:
         if answer is None:
             answer = self._reading[file, span] = asyncio.get_running_loop().create_future()
             if file not in self._gathering:
-                task = asyncio.create_task(self._read_gathered(file, gather_s))
-                self._tasks.add(task)
-                task.add_done_callback(self._tasks.discard)
+                self._tasks.spawn("object-read", self._read_gathered(file, gather_s))
             self._gathering.setdefault(file, []).append(span)
         return await asyncio.shield(answer)
 

@@ -13,6 +13,7 @@ from collections.abc import Callable
 from ..errors import Corrupt, TimeTierError
 from ..status.cold import FailingRepair, FileChecks, ScrubStatus
 from ..support.counters import Counters
+from ..support.task_runner import TaskRunner
 from .damage_record import WHOLE_FILE, DamageRecord
 from .file_layout import parts_to_read
 from .object_files import JOINED_BYTES, ObjectFiles
@@ -28,7 +29,13 @@ class ObjectScrubber:
     """The scrubber of one node."""
 
     def __init__(
-        self, name: str, files: ObjectFiles, damage: DamageRecord, counters: Counters, wall_s: Callable[[], float]
+        self,
+        name: str,
+        files: ObjectFiles,
+        damage: DamageRecord,
+        counters: Counters,
+        tasks: TaskRunner,
+        wall_s: Callable[[], float],
     ) -> None:
         self._damage = damage
         self._name = name
@@ -37,21 +44,15 @@ class ObjectScrubber:
         self._wall_s = wall_s
         self._now: ScrubRound | None = None
         self._last: ScrubRound | None = None
-        self._task: asyncio.Task[None] | None = None
+        self._tasks = tasks
 
     def begin(self, mb_per_s: float) -> None:
         """Start a round, or continue the current one, at this rate; 0 for the usual one."""
         if self._now is None:
             self._now = ScrubRound(self._wall_s(), mb_per_s=USUAL_MB_PER_S)
-            self._task = asyncio.create_task(self._round(self._now))
+            self._tasks.spawn("scrub", self._round(self._now))
         if mb_per_s > 0:
             self._now.mb_per_s = mb_per_s
-
-    async def stop(self) -> None:
-        """End the round."""
-        if self._task is not None:
-            self._task.cancel()
-            await asyncio.gather(self._task, return_exceptions=True)
 
     def status(self, files: int, nbytes: int) -> FileChecks:
         """Return `scrub` and `repairs` as a node with disks does. `files`, `nbytes`: of the group."""

@@ -12,7 +12,7 @@ import json
 import math
 import time
 from collections.abc import Callable
-from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
@@ -58,6 +58,7 @@ from ..object_stores.store import ObjectStore, store_error
 from ..placement.topology import Topology
 from ..status.cold import ObjectStoreStatus
 from ..status.nodes import ColdStatus
+from ..support.backoff import Backoff
 from ..support.counters import Counters
 from .base_service import FILE_OVERHEAD_BYTES, BaseColdService, Decoding, facts_of, listing_of
 from .damage_record import NO_FILE, DamageRecord
@@ -69,6 +70,7 @@ from .repair import MISSING
 from .uploads import ABANDONED_S, Uploads
 
 UPKEEP_S = 5.0
+_COUNT_TASK = "object-count"
 _COUNT_S = 60.0  # between two counts of the group's files, for each page of the listing
 _ASKED_COUNT_S = 10.0  # the same, while somebody asks for the space
 _GATHER_S = 0.002  # for which a whole block waits for its neighbours; a page waits for nothing
@@ -106,27 +108,25 @@ class ObjectColdService(BaseColdService):
         self._files = ObjectFiles(self.store, group, wall_s)
         self._uploads = Uploads(spool, self._put, clock)
         self._damage = DamageRecord(name, spool)
-        self._scrubber = ObjectScrubber(name, self._files, self._damage, counters, wall_s)
+        self._scrubber = ObjectScrubber(name, self._files, self._damage, counters, self._tasks, wall_s)
         self._epoch = 0
         self._totals = (0, 0)  # files and bytes of the group
         self._pages = 1  # of its listing
         self._counted, self._listed_at = -math.inf, 0.0  # when: by `clock`, and by `wall_s`
         self._has_changed = False  # since then, as far as this node knows
         self._counting = asyncio.Lock()
-        self._upkeep: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
         """Start serving, whether or not the store answers."""
         self._state = "serving"
-        self._upkeep = asyncio.create_task(self._keep_up(), name=f"{self.name}-upkeep")
+        backoff = partial(Backoff, UPKEEP_S, UPKEEP_S)
+        self._tasks.repeat(_COUNT_TASK, self._recount, backoff=backoff())
+        self._tasks.repeat("object-upkeep", self._keep_up, after_s=UPKEEP_S, backoff=backoff())
 
     async def stop(self) -> None:
         """Stop all work."""
         self._state, self._reason = "stopped", "stopped"
-        if self._upkeep is not None:
-            self._upkeep.cancel()
-            await asyncio.gather(self._upkeep, return_exceptions=True)
-        await self._scrubber.stop()
+        await self._tasks.stop()
         await self._uploads.stop()
         await self._files.stop()
 
@@ -150,6 +150,7 @@ class ObjectColdService(BaseColdService):
             "state": self._state,
             "reason": self._reason,
             "alarms": ([store["reason"]] if store["reason"] else []) + self._scrubber.alarms(),
+            "tasks": self._tasks.status(),
             "files": files,
             "bytes": size,
             "listed_at": round(self._listed_at, 3),
@@ -300,19 +301,25 @@ class ObjectColdService(BaseColdService):
 
     # ------------------------------------------------------------ upkeep
 
-    async def _keep_up(self) -> None:
-        while True:
-            with suppress(Unavailable):  # `store` has recorded it
-                await self._count(UPKEEP_S if self._has_changed else _COUNT_S)
-            await asyncio.sleep(UPKEEP_S)
-            self._uploads.drop(ABANDONED_S)
-            await self.store.check()
+    async def _keep_up(self) -> float:
+        self._uploads.drop(ABANDONED_S)
+        await self.store.check()
+        return UPKEEP_S
 
-    async def _count(self, each_s: float) -> None:
-        """Count the group's files, at most once in `each_s` for each page. That also shows an outage when idle."""
+    async def _recount(self) -> float:
+        while not await self._count(UPKEEP_S if self._has_changed else _COUNT_S):
+            self._tasks.note_progress(_COUNT_TASK)
+            await asyncio.sleep(UPKEEP_S)
+        return UPKEEP_S
+
+    async def _count(self, each_s: float) -> bool:
+        """Count the group's files, at most once in `each_s` for each page. Return whether it was time to.
+
+        That also shows an outage when idle.
+        """
         async with self._counting:
             if self._clock() < self._counted + each_s * self._pages:
-                return
+                return False
             self._has_changed, self._counted, began = False, self._clock(), self._wall_s()
             files = size = pages = 0
             cursor, more = "", True
@@ -321,7 +328,9 @@ class ObjectColdService(BaseColdService):
                     entries, more = await self._files.list_files(cursor)
                     files, size, pages = files + len(entries), size + sum(one.size for one in entries), pages + 1
                     cursor = entries[-1].name if entries else cursor
+                    self._tasks.note_progress(_COUNT_TASK)
             except BaseException:
                 self._has_changed = True  # the totals are not as new as `_counted` says
                 raise
             self._totals, self._pages, self._listed_at = (files, size), pages, began
+            return True

@@ -14,13 +14,17 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import time
 from collections.abc import Callable
+from functools import partial
 
 from ..carriers.base import Carrier
-from ..errors import TimeTierError
+from ..errors import TimeTierError, Unavailable
 from ..status.cold import RepairStatus
+from ..support.backoff import Backoff
 from ..support.counters import Counters
+from ..support.task_runner import TaskRunner
 from .disk_lanes import DiskLanes
 from .file_store import FileStore
 from .file_system import FileSystem
@@ -34,6 +38,7 @@ _LONGEST_BACK_OFF_S = 900.0
 _WANTED_AGAIN_S = 5.0  # until the next attempt, when its bytes are read again
 _REST_TIMES = 10  # but at least this many times the last attempt's duration: it may have copied much before it failed
 _RETRY_LOG_S = 5.0
+_REPAIR_WITHIN_S = 6 * 3_600.0  # it may copy a whole file, at a rate limit that it shares with rebuilds
 _SHOWN = 10  # failing repairs that `status` lists
 
 logger = logging.getLogger(__name__)
@@ -51,6 +56,7 @@ class RepairQueue:
         name: str,
         carrier: Carrier,
         counters: Counters,
+        tasks: TaskRunner,
         lanes: DiskLanes,
         *,
         peers: Callable[[], list[str]],
@@ -72,7 +78,9 @@ class RepairQueue:
         self._under_way = ""
         self._work = asyncio.Event()
         self._to_write = asyncio.Event()
-        self._tasks: list[asyncio.Task[None]] = []
+        self._tasks = tasks
+        self._is_started = False
+        self._must_rewrite = True  # nothing is appended to an end that a crash may have torn
 
     def __len__(self) -> int:
         return len(self._open)
@@ -93,17 +101,15 @@ class RepairQueue:
             found = []
         for one in found[:MAX_REPAIRS]:
             self._open.setdefault(one.repair.place, one)
-        self._tasks = [
-            asyncio.create_task(self._repair_for_ever(DiskWork(store, self._lanes)), name=f"{self.name}-repair"),
-            asyncio.create_task(self._write_for_ever(self._log), name=f"{self.name}-repair-log"),
-        ]
+        self._is_started = True
+        repair = partial(self._repair_next, DiskWork(store, self._lanes))
+        self._tasks.repeat("repair", repair, wake=self._work, within_s=_REPAIR_WITHIN_S)
+        write, backoff = partial(self._write_log, self._log), Backoff(_RETRY_LOG_S, _RETRY_LOG_S)
+        self._tasks.repeat("repair-log", write, after_s=math.inf, wake=self._to_write, backoff=backoff)
 
     async def stop(self) -> None:
-        """Stop background work, and write what is not on disk yet."""
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
-        if self._log is not None and self._tasks:
+        """Write what is not on disk yet, after the node's tasks have ended."""
+        if self._is_started:
             try:
                 await self._lanes.run(lambda: self._rewrite(list(self._open.values())))
             except (OSError, TimeTierError) as error:
@@ -171,19 +177,16 @@ class RepairQueue:
 
     # ------------------------------------------------------------ repairing
 
-    async def _repair_for_ever(self, work: DiskWork) -> None:
-        while True:
-            one = min(self._open.values(), key=lambda one: one.due_s, default=None)
-            wait_s = None if one is None else one.due_s - self._clock()
-            if one is not None and wait_s is not None and wait_s <= 0:
-                await self._attempt(work, one)
-                continue
-            self._work.clear()
-            try:
-                async with asyncio.timeout(wait_s):
-                    await self._work.wait()
-            except TimeoutError:
-                continue  # the next one is due
+    async def _repair_next(self, work: DiskWork) -> float:
+        """Attempt the repair that is due. Return the pause until the next."""
+        self._work.clear()
+        one = min(self._open.values(), key=lambda one: one.due_s, default=None)
+        if one is None:
+            return math.inf
+        if (wait_s := one.due_s - self._clock()) > 0:
+            return wait_s
+        await self._attempt(work, one)
+        return 0.0
 
     async def _attempt(self, work: DiskWork, one: OpenRepair) -> None:
         repair, began_s = one.repair, self._clock()
@@ -197,8 +200,9 @@ class RepairQueue:
         except TimeTierError as error:
             self._postpone(one, error.message)
         except Exception as error:  # whatever the error, the next repair must get its turn
-            logger.exception("%s: repair of %s failed", self.name, repair.file)
-            self._postpone(one, f"{type(error).__name__}: {error}")
+            if not one.attempts:
+                logger.exception("%s: repair of %s failed", self.name, repair.file)
+            self._postpone(one, f"{type(error).__name__}: {error}")  # `alarms` reports it if it goes on
         else:
             self._counters.add(did)
             if did != NOTHING:
@@ -229,26 +233,19 @@ class RepairQueue:
         self._lines.append(line)
         self._to_write.set()
 
-    async def _write_for_ever(self, log: RepairLog) -> None:
-        anew = True  # nothing is appended to an end that a crash may have torn
-        while True:
-            await self._to_write.wait()
-            self._to_write.clear()
-            lines, self._lines = self._lines, []
-            repairs = list(self._open.values())
-            try:
-                if anew or log.is_long():
-                    anew = True
-                    await self._lanes.run(lambda repairs=repairs: log.rewrite(repairs))  # type: ignore[misc]
-                    anew = False
-                else:
-                    await self._lanes.run(lambda lines=lines: log.append(lines))  # type: ignore[misc]
-            except (OSError, TimeTierError) as error:
-                anew = True
-                self._counters.add("repair_log_errors")
-                logger.error("%s: the repair queue can't be written: %s", self.name, error)
-                await asyncio.sleep(_RETRY_LOG_S)
-                self._to_write.set()
+    async def _write_log(self, log: RepairLog) -> float:
+        self._to_write.clear()
+        lines, self._lines = self._lines, []
+        repairs = list(self._open.values())
+        anew, self._must_rewrite = self._must_rewrite or log.is_long(), True
+        try:
+            await self._lanes.run(lambda: log.rewrite(repairs) if anew else log.append(lines))
+        except (OSError, TimeTierError) as error:
+            self._counters.add("repair_log_errors")
+            logger.error("%s: the repair queue can't be written: %s", self.name, error)
+            raise Unavailable(f"the repair queue can't be written: {error}") from error
+        self._must_rewrite = False
+        return math.inf
 
     def _rewrite(self, repairs: list[OpenRepair]) -> None:
         assert self._log is not None, "it was started"

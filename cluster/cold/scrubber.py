@@ -14,8 +14,10 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
+import math
 import time
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -28,7 +30,9 @@ from ..errors import Corrupt, TimeTierError
 from ..messages import FileList, unpack_i64
 from ..messages import Files as FilesAnswer
 from ..status.cold import FinishedRound, RunningRound, ScrubStatus
+from ..support.backoff import Backoff
 from ..support.counters import Counters
+from ..support.task_runner import TaskRunner
 from .disk_lanes import DiskLanes
 from .file_layout import GUESSED_TAIL_BYTES, Piece, parts_to_read
 from .file_store import FileStore
@@ -44,6 +48,8 @@ _STEP_BYTES = 1 << 20
 _PATIENCE_S = 1.0  # maximum wait of a step for reads
 _POLL_S = 0.01
 _BURST_S = 0.1  # of idle time that may be made up for
+_TASK = "scrub"
+_STEP_WITHIN_S = 6 * 3_600.0  # for a read at the lowest rate, or the comparison of all names with the peers
 _SAVE_EVERY_S = 10.0
 _PEER_TIMEOUT_S = 10.0
 _PAGE = 1_000
@@ -137,6 +143,7 @@ class Scrubber:
         name: str,
         carrier: Carrier,
         counters: Counters,
+        tasks: TaskRunner,
         reads: DiskLanes,
         lanes: DiskLanes,
         repairs: RepairQueue,
@@ -168,7 +175,8 @@ class Scrubber:
         self._saved_at = 0.0
         self._began = (0.0, 0)  # monotonic seconds, and bytes done, when this process took up the round
         self._is_waiting = False
-        self._task: asyncio.Task[None] | None = None
+        self._tasks = tasks
+        self._is_started = self._has_saved_plan = False
 
     async def start(self, store: FileStore, files: FileSystem) -> None:
         """Start, and resume an unfinished round. `files`: where the state is stored, in the folder of `store`."""
@@ -179,13 +187,13 @@ class Scrubber:
             logger.error("%s: the state of scrubbing can't be read: %s", self.name, error)
         self._plan()
         self._repairs.on_end = self._repaired
-        self._task = asyncio.create_task(self._scrub_for_ever(DiskWork(store, self._lanes)), name=f"{self.name}-scrub")
+        self._is_started = True
+        scrub, backoff = partial(self._scrub, DiskWork(store, self._lanes)), Backoff(_SAVE_EVERY_S, _SAVE_EVERY_S)
+        self._tasks.repeat(_TASK, scrub, wake=self._asked, backoff=backoff, within_s=_STEP_WITHIN_S)
 
     async def stop(self) -> None:
-        """Stop background work."""
-        if self._task is not None:
-            self._task.cancel()
-            await asyncio.gather(self._task, return_exceptions=True)
+        """Save the progress, after the node's tasks have ended."""
+        if self._is_started:
             await self._save()
 
     def begin(self, mb_per_s: float = 0.0) -> bool:
@@ -238,28 +246,23 @@ class Scrubber:
             self._state.next_at = now + every_s * self._share
         self._state.next_at = min(self._state.next_at, now + every_s)
 
-    async def _scrub_for_ever(self, work: DiskWork) -> None:
-        await self._save()
-        while True:
-            try:
-                await self._until_due()
-                await self._round(work)
-            except TimeTierError as error:  # the node does not serve at the moment
-                logger.warning("%s: scrubbing is postponed: %s", self.name, error)
-                await asyncio.sleep(_SAVE_EVERY_S)
-
-    async def _until_due(self) -> None:
-        while not (self._state.now is not None and self._rate()):
-            self._asked.clear()
-            wait_s = self._state.next_at - self._wall_s() if self.settings.mb_per_s else None
-            if wait_s is not None and wait_s <= 0:
-                self.begin()
-                return
-            try:
-                async with asyncio.timeout(wait_s):
-                    await self._asked.wait()
-            except TimeoutError:
-                continue  # the round is due
+    async def _scrub(self, work: DiskWork) -> float:
+        """Do the round that is due. Return the pause until the next."""
+        if not self._has_saved_plan:
+            self._has_saved_plan = True
+            await self._save()
+        self._asked.clear()
+        if self._state.now is None or not self._rate():
+            wait_s = self._state.next_at - self._wall_s() if self.settings.mb_per_s else math.inf
+            if wait_s > 0:
+                return wait_s
+            self.begin()
+        try:
+            await self._round(work)
+        except TimeTierError as error:  # the node does not serve at the moment
+            logger.warning("%s: scrubbing is postponed: %s", self.name, error)
+            raise
+        return 0.0
 
     async def _round(self, work: DiskWork) -> None:
         now = self._state.now
@@ -345,6 +348,7 @@ class Scrubber:
 
     async def _wait_for_turn(self, nbytes: int) -> None:
         """Wait until no reads are pending, and the rate allows `nbytes`."""
+        self._tasks.note_progress(_TASK)
         deadline = self._clock() + _PATIENCE_S
         while self._reads.waiting and self._clock() < deadline:
             self._is_waiting = True

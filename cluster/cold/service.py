@@ -155,6 +155,7 @@ class ColdService(BaseColdService):
             self._upkeep,
             self.carrier,
             self.counters,
+            self._tasks,
             peers=self._peers,
             bucket=copying,
             timeout_s=timeout_s,
@@ -168,6 +169,7 @@ class ColdService(BaseColdService):
             self.name,
             RateLimitedCarrier(self.carrier, copying, self._clock),
             self.counters,
+            self._tasks,
             self._upkeep,
             peers=self._peers,
             clock=self._clock,
@@ -179,6 +181,7 @@ class ColdService(BaseColdService):
             self.name,
             self.carrier,
             self.counters,
+            self._tasks,
             self._reads,
             self._upkeep,
             self.repairs,
@@ -205,9 +208,9 @@ class ColdService(BaseColdService):
     async def stop(self) -> None:
         """Stop background work; reads in progress end first."""
         self._state, self._reason = "stopped", "stopped"
+        await self._tasks.stop()
         await self.scrubber.stop()
         await self.repairs.stop()
-        await self.disk_manager.stop()
         for lane in (self._reads, self._writes, self._upkeep):
             await lane.close()
 
@@ -228,6 +231,7 @@ class ColdService(BaseColdService):
             "state": state,
             "reason": reason,
             "alarms": self.disk_manager.alarms() + self.repairs.alarms(),
+            "tasks": self._tasks.status(),
             "files": files,
             "bytes": size,
             "disks": disks,

@@ -37,6 +37,8 @@ _ADVICE = {
     "sink": 'The next run does what this one has left; "timetier sink" starts one now.',
     "backup": "Until a backup succeeds, a restore loses everything since the last one.",
     "move": '"timetier scale --resume" continues it, "timetier scale --roll-back" undoes it.',
+    "task": '"timetier logs" has the traceback; if a restart does not help, report it as a bug.',
+    "erasure": 'When the cause is gone, "timetier sink --purge" erases at once, and checks every node.',
     "installation": "Install a C compiler and then timetier again, unset TIMETIER_NATIVE, and restart these nodes.",
 }
 _ADVICE_BY_STATE = {

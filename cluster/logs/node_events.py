@@ -16,6 +16,7 @@ from ..messages import Ping
 from ..placement.topology import Topology
 from ..status.nodes import NodeStatus
 from ..support.formatting import duration
+from ..support.task_runner import TaskRunner
 
 STATUS_PERIOD_S = 2.0
 PING_PERIOD_S = 1.0
@@ -39,19 +40,18 @@ class StateLog:
         self._alarms: dict[str, str] = {}
         self._suspected: set[str] = set()
 
-    async def run(self) -> None:
-        """Check every few seconds, until cancelled."""
-        while True:
-            await asyncio.sleep(STATUS_PERIOD_S)
+    def start(self, tasks: TaskRunner) -> None:
+        """Check every few seconds."""
+
+        async def check() -> float:
             self.check()
+            return STATUS_PERIOD_S
+
+        tasks.repeat("state-log", check, after_s=STATUS_PERIOD_S)
 
     def check(self) -> None:
         """Log what has changed since the last check."""
-        try:
-            status = self._status()
-        except Exception:  # of any kind, such as that of a database that is being reopened
-            logger.exception("can't determine its state at the moment")
-            return
+        status = self._status()
         state = status["state"] + (f": {status['reason']}" if status["reason"] else "")
         if _gist(state) != self._state:
             self._state = _gist(state)
@@ -84,12 +84,14 @@ def peers_of(node: str, topology: Topology) -> list[str]:
     return [name for name in names if name != node]
 
 
-async def watch_peer(carrier: Carrier, peer: str) -> None:
-    """Log when a peer stops and begins to respond, until cancelled. Nothing else depends on what this finds."""
+def watch_peer(tasks: TaskRunner, carrier: Carrier, peer: str) -> None:
+    """Start a task that logs when a peer stops and begins to respond. Nothing else depends on what it finds."""
     now = asyncio.get_running_loop().time
     heard_s = now()
     responds: bool | None = None
-    while True:
+
+    async def ping() -> float:
+        nonlocal heard_s, responds
         try:
             await carrier.call(peer, Ping(), PING_S)
         except TimeTierError as error:
@@ -101,4 +103,6 @@ async def watch_peer(carrier: Carrier, peer: str) -> None:
                 again = "" if responds is None else f" after {duration(now() - heard_s)}"
                 logger.info("found its peer %s%s", peer, again)
             responds, heard_s = True, now()
-        await asyncio.sleep(PING_PERIOD_S)
+        return PING_PERIOD_S
+
+    tasks.repeat(f"ping-{peer}", ping)

@@ -2,6 +2,8 @@
 
 from typing import Required, TypedDict
 
+from .tasks import TaskStatus
+
 
 class ReleaseFacts(TypedDict, total=False):
     """The release that a process runs. `cluster/version.py` explains cluster versions."""
@@ -21,6 +23,7 @@ class ProcessFacts(ReleaseFacts, total=False):
     cpu_s: float  # processor time of all threads
     cpus: int | None  # of the machine
     load_average: float  # of the machine, over the last minute
+    tasks: list[TaskStatus]  # its background work; releases before 0.5 don't report it
 
 
 class ActorProcess(ProcessFacts, total=False):

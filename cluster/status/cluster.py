@@ -2,6 +2,7 @@
 
 from typing import NotRequired, TypedDict
 
+from .actors import NamedProcess
 from .gateways import GatewayStatus
 from .nodes import NodeStatus
 from .router import RouterStatus
@@ -78,6 +79,7 @@ class ClusterStatus(LocalHistory):
     gateways: list[GatewayStatus]  # all that were started
     autoscaler: AutoscalerStatus | None  # None if the number of cache nodes is fixed
     object_stores: list[GroupStore]
+    helpers: NotRequired[list[NamedProcess]]  # the dashboard and the movers, as far as they run and respond
 
     # `cluster_status` adds these to the result of `assess`.
     namespace: NotRequired[str]

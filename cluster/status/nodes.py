@@ -5,6 +5,7 @@ from typing import Required, TypedDict, TypeGuard
 from .actors import ActorStatus, ReleaseFacts
 from .cold import DiskStatus, FileChecks, ObjectStoreStatus
 from .storage import CatchUpStatus, HandoverStatus, RejoinStatus, SpaceStatus, VersionCacheStatus
+from .tasks import TaskStatus
 
 
 class ServiceStatus(TypedDict, total=False):
@@ -13,6 +14,7 @@ class ServiceStatus(TypedDict, total=False):
     state: Required[str]
     reason: Required[str]
     alarms: list[str]  # problems that need attention, even if the node serves
+    tasks: list[TaskStatus]  # an actor adds its own
     native: bool  # the modules in C are in use
     name: str  # an actor reports this as `node` instead
     counters: dict[str, float]  # an actor reports these in `figures` instead

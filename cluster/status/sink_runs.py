@@ -1,6 +1,6 @@
 """What the Router records and reports about the runs of the sink. Times are seconds since 1970."""
 
-from typing import Required, TypedDict
+from typing import NotRequired, Required, TypedDict
 
 
 class SinkRunOptions(TypedDict, total=False):
@@ -99,3 +99,4 @@ class SinkStatus(TypedDict):
     schedule: str  # "" if runs are only started manually
     next_at: float | None
     alarm: str  # "" if there is none
+    erasure_alarm: NotRequired[str]  # about cold files, also while `alarm` is about something else; since 0.5

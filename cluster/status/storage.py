@@ -32,6 +32,7 @@ class SpaceStatus(TypedDict):
     waiting_bytes: int  # an estimate of what is deleted, but not yet compacted away
     erased_until_us: int  # data that was deleted before this time has left the files
     waits_for: str  # what delays the next compaction or purge, or ""
+    erasure_overdue_s: NotRequired[float]  # by how much it is later than `erase_within` allows, or 0; since 0.5
 
 
 class VersionCacheStatus(TypedDict):

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import Callable
 from functools import partial
 from typing import TypeVar
@@ -20,16 +21,17 @@ from ..replica.paxos.member import VOTING
 from ..replica.replica import Replica
 from ..replica.state.engine import Engine
 from ..replica.upkeep.handover import PLACEMENT_KEY, stored_growth
-from ..scripting.drive import drive
 from ..scripting.effects import Script, Sleep
 from ..scripting.rate_limits import TokenBucket
 from ..status.storage import HandoverStatus
+from ..support.backoff import Backoff
 from .bucket_copies import BucketCopy
 from .context import NodeContext
 from .life_cycle import LifeCycle
 from .rejoin import ReplicaStep
 from .steps import Steps
 
+TASK = "bucket-copy"
 ROUND_S = 0.05  # pause between two rounds of copying, while the buckets are still served elsewhere
 FEW = 100  # with at most this many timelines behind, the next round waits until the batch is about to be sealed
 POLL_S = 0.1  # between two checks for that, or for a changed rate limit
@@ -135,20 +137,23 @@ class BucketPlacement:
 
     # ------------------------------------------------------------ copying
 
-    async def run(self) -> None:
+    def start(self) -> None:
         """Copy the buckets that move to this group, whenever there are any."""
-        while True:
-            replica = self._life.replica
-            self._changed.clear()
-            if replica is None or replica.state != VOTING or not replica.handover.wanted():
-                await self._pause(RETRY_S if self._latest is not None and not self._latest.done else None)
-                continue
-            try:
-                await self._copy(replica)
-                self.reason = ""
-            except Exception as error:  # of any kind: the next round may succeed
-                self.reason = error.message if isinstance(error, TimeTierError) else repr(error)
-                await self._pause(RETRY_S)
+        self._node.tasks.repeat(TASK, self._copy_wanted, wake=self._changed, backoff=Backoff(0.0, 0.0))
+
+    async def _copy_wanted(self) -> float:
+        replica = self._life.replica
+        self._changed.clear()
+        if replica is None or replica.state != VOTING or not replica.handover.wanted():
+            return RETRY_S if self._latest is not None and not self._latest.done else math.inf
+        try:
+            await self._copy(replica)
+        except Exception as error:
+            self.reason = error.message if isinstance(error, TimeTierError) else repr(error)
+            await self._pause(RETRY_S)  # unlike a back-off, it ends when a batch is sealed, for which clients wait
+            raise
+        self.reason = ""
+        return 0.0
 
     async def _copy(self, replica: Replica) -> None:
         """Run one round: complete what was sealed, else preview."""
@@ -161,18 +166,19 @@ class BucketPlacement:
         }
         late = {bucket: group for bucket, group in wanted.items() if bucket not in handover.share.coming}
         if late:
-            await drive(BucketCopy(step, self._node.now, nodes, late).complete(version), self._node.carrier)
+            await self._node.drive(TASK, BucketCopy(step, self._node.now, nodes, late).complete(version))
         coming = {bucket: group for bucket, group in wanted.items() if bucket in handover.share.coming}
         if coming and handover.is_sealed:
-            await drive(BucketCopy(step, self._node.now, nodes, coming).complete(version), self._node.carrier)
+            await self._node.drive(TASK, BucketCopy(step, self._node.now, nodes, coming).complete(version))
         elif coming:
             copy = BucketCopy(self._charged(replica), self._node.now, nodes, coming, partial(self._throttle, replica))
-            behind = await drive(copy.preview(version), self._node.carrier)
+            behind = await self._node.drive(TASK, copy.preview(version))
             step(lambda r: r.handover.record_comparison(version, behind, self._node.now()))
             if behind > FEW:
                 await self._pause(ROUND_S)
                 return
             while self._life.replica is replica and not (handover.wants_comparison or self._changed.is_set()):
+                self._node.tasks.note_progress(TASK)  # the move may be paused
                 await self._pause(POLL_S)
 
     def _charged(self, replica: Replica) -> ReplicaStep:
@@ -205,7 +211,7 @@ class BucketPlacement:
         requested = 0.0 if self._latest is None else self._latest.mb_per_s
         return (requested or self._node.config.rejoin_mb_per_s or 0) * (1 << 20)
 
-    async def _pause(self, seconds: float | None) -> None:
+    async def _pause(self, seconds: float) -> None:
         """Wait for a new state of the rebalancing, at most `seconds`."""
         try:
             async with asyncio.timeout(seconds):

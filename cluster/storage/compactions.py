@@ -13,12 +13,14 @@ import logging
 import math
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
+from dataclasses import dataclass
 from itertools import chain
 
-from ..errors import Unavailable
+from ..errors import TimeTierError, Unavailable
 from ..messages import AskCompactionTurn, CompactionTurn
 from ..scripting.drive import drive
 from ..scripting.effects import Call, Script
+from ..support.backoff import Backoff
 from .context import NodeContext
 from .disk_space import DiskSpace
 from .life_cycle import LifeCycle
@@ -28,6 +30,7 @@ from .rocksdb.garbage import KeyRange, SstLayout
 
 logger = logging.getLogger(__name__)
 
+TASK = "compaction"
 LOOK_S = 1.0
 QUIET_S = 3.0  # without deletions, before a job begins
 BUSY_S = 60.0  # or after this time, if they go on
@@ -36,6 +39,7 @@ SPARE_BYTES_PER_S = 256 << 10  # may be written on average for ranges with littl
 # While clients write, each piece also merges the upper levels anew: so a large database has few, large pieces.
 PIECE_BYTES, MOST_PIECES = 256 << 20, 32
 RETRY_S = 5.0
+PIECE_WITHIN_S = 12 * 3_600.0  # for a 32nd of a large database, on a busy node that gives it a tenth of its time
 OLD_FILES_S = 0.05  # between checks whether replaced files are gone
 COLLECT_AFTER_POLLS = 100
 
@@ -44,8 +48,20 @@ TURN_RETRY_S = 0.1
 LONGEST_WAIT_S = 300.0  # for a turn: a peer's disk may hang
 
 
+@dataclass
+class _Activity:
+    """What the last looks at one engine have seen, which decides when a job begins. Times are monotonic seconds."""
+
+    space: EngineSpace
+    deletions: int
+    deleted_at: float
+    weighed_at: float
+    spare_since: float
+    last_write: int = -1
+
+
 class Compactions:
-    """The flushes and compactions of one node, active while `run` runs. `waits_for`: text for users, "" if idle."""
+    """The flushes and compactions of one node, from `start` on. `waits_for`: text for users, "" if idle."""
 
     def __init__(
         self,
@@ -71,6 +87,7 @@ class Compactions:
         self._asked: tuple[EngineSpace | None, int] = None, 0  # the arguments of the next sweep
         self._sweeps_begun = self._sweeps_done = 0
         self._is_asked = asyncio.Event()
+        self._seen: _Activity | None = None
 
     @property
     def space(self) -> EngineSpace | None:
@@ -83,59 +100,65 @@ class Compactions:
         self._is_asked.set()
         return lambda: self._sweeps_done >= needed
 
-    async def run(self) -> None:
+    def start(self) -> None:
         """Work on the engine of each life."""
-        while True:
-            space = self.space
+        self._node.tasks.repeat(TASK, self._work, backoff=Backoff(RETRY_S, RETRY_S), within_s=PIECE_WITHIN_S)
+
+    async def _work(self) -> float:
+        """Wait a moment, and do the job that is due. After an error the job stays in the ledger."""
+        space = self.space
+        if space is not None:
             try:
-                if space is not None:
-                    await self._run_jobs(space)
-            except Exception as error:  # of any kind: the job stays in the ledger
+                await self._look(space)
+                return 0.0
+            except Exception as error:
+                self._seen = None
                 if self.space is space:
                     self._record_failure(error)
-            has_failed = space is not None and self.space is space
-            self.waits_for = self.waits_for if has_failed else ""
-            await asyncio.sleep(RETRY_S if has_failed else LOOK_S)
+                if self.space is space:  # else the error has come with the end of the life, which reports it
+                    raise
+        self.waits_for, self._seen = "", None
+        return LOOK_S
 
     def _record_failure(self, error: Exception) -> None:
-        if str(error) != self.waits_for:
+        if isinstance(error, TimeTierError) and str(error) != self.waits_for:  # the runner logs the others
             logger.warning("%s can't free the space of deleted rows yet: %s", self._node.name, str(error))
         self.waits_for = str(error)
         if isinstance(error, EngineDamaged):
             self._life.end_after_error(error)
 
-    async def _run_jobs(self, space: EngineSpace) -> None:
-        """Do the jobs of one engine, until its life ends."""
+    async def _look(self, space: EngineSpace) -> None:
         ledger, now = space.ledger, self._node.now
-        ledger.swept_us = ledger.swept_us or self._wall_us()
-        deletions, last_write = space.deletions, -1
-        deleted_at = weighed_at = spare_since = now()
-        while True:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(LOOK_S):
-                    await self._is_asked.wait()
-            self._require_open(space)
-            if space.deletions != deletions:
-                deletions, deleted_at = space.deletions, now()
-            is_full = self._disk.full  # then space is worth any cost, and tombstones must not use up the reserve
-            if ledger.job is not None:
-                if self._disk.compaction_needs:
-                    ledger.widen_job()  # with what was deleted since, there is less to rewrite
+        if self._seen is None or self._seen.space is not space:
+            ledger.swept_us = ledger.swept_us or self._wall_us()
+            self._seen = _Activity(space, space.deletions, now(), now(), now())
+        seen = self._seen
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(LOOK_S):
+                await self._is_asked.wait()
+        self._require_open(space)
+        if space.deletions != seen.deletions:
+            seen.deletions, seen.deleted_at = space.deletions, now()
+        is_full = self._disk.full  # then space is worth any cost, and tombstones must not use up the reserve
+        if ledger.job is not None:
+            if self._disk.compaction_needs:
+                ledger.widen_job()  # with what was deleted since, there is less to rewrite
+            await self._do_job(space)
+        elif self._is_asked.is_set() or self._is_overdue(space):
+            await self._sweep(space)
+        elif ledger.pending()[0] < LEAST_BYTES:
+            seen.spare_since = seen.weighed_at = now()
+        elif is_full or seen.weighed_at < seen.deleted_at + QUIET_S <= now() or seen.weighed_at + BUSY_S <= now():
+            spare_bytes = math.inf if is_full else SPARE_BYTES_PER_S * (now() - seen.spare_since)
+            seen.weighed_at = now()
+            if cells := space.layout().worth_compacting(ledger.spans(), space.compression(), spare_bytes):
+                ledger.begin_job(cells)
                 await self._do_job(space)
-            elif self._is_asked.is_set() or self._is_overdue(space):
-                await self._sweep(space)
-            elif ledger.pending()[0] < LEAST_BYTES:
-                spare_since = weighed_at = now()
-            elif is_full or weighed_at < deleted_at + QUIET_S <= now() or weighed_at + BUSY_S <= now():
-                spare_bytes, weighed_at = math.inf if is_full else SPARE_BYTES_PER_S * (now() - spare_since), now()
-                if cells := space.layout().worth_compacting(ledger.spans(), space.compression(), spare_bytes):
-                    ledger.begin_job(cells)
-                    await self._do_job(space)
-                    spare_since = now()
-            if last_write == space.last_write() and not space.is_saved:
-                space.save()  # so that a node that is killed while it is idle need not sweep everything
-            last_write = space.last_write()
-            self._update_gauges(space)
+                seen.spare_since = now()
+        if seen.last_write == space.last_write() and not space.is_saved:
+            space.save()  # so that a node that is killed while it is idle need not sweep everything
+        seen.last_write = space.last_write()
+        self._update_gauges(space)
 
     def _update_gauges(self, space: EngineSpace) -> None:
         self._node.counters.set("bytes_to_free", space.waiting_bytes())
@@ -171,6 +194,7 @@ class Compactions:
                 await self._compact(space, piece)
                 is_flushed = True
             ledger.compacted(piece)
+            self._node.tasks.note_progress(TASK)
             space.save()
             self._update_gauges(space)
         await self._wait_for_old_files(space)

@@ -2,22 +2,27 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Callable, Coroutine
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from contextlib import closing
+from typing import TYPE_CHECKING, TypeVar, cast
 
 from ..carriers.base import Carrier
 from ..identity.folder_identity import Identity
 from ..placement.routing import Routing
 from ..placement.topology import Topology
+from ..scripting.drive import drive
+from ..scripting.effects import Script
 from ..support.background_work import BackgroundWork
 from ..support.counters import Counters
 from ..support.process_usage import cpu_wait_s
+from ..support.task_runner import TaskRunner
 from .flusher import Flusher
 from .pending_requests import PendingRequests
 
 if TYPE_CHECKING:
     from ..config.model import StorageConfig
+
+T = TypeVar("T")
 
 
 class NodeContext:
@@ -56,7 +61,7 @@ class NodeContext:
         self.pending = PendingRequests(
             name, counters, max_requests=config.max_queued_requests, max_bytes=config.max_queued_mb << 20
         )
-        self.tasks: set[asyncio.Task[None]] = set()
+        self.tasks = TaskRunner(name, now)
 
     @property
     def topology(self) -> Topology:
@@ -68,15 +73,21 @@ class NodeContext:
         replicas = range(self.topology.storage_replicas)
         return {peer: self.topology.storage_node(self.group, peer) for peer in replicas if peer != self.number}
 
-    def keep(self, work: Coroutine[Any, Any, None]) -> None:
-        """Run a coroutine in the background until the node stops."""
-        task: asyncio.Task[None] = asyncio.get_running_loop().create_task(work)
-        self.tasks.add(task)
-        task.add_done_callback(self.tasks.discard)
+    async def drive(self, task: str, script: Script[T]) -> T:
+        """Run a script for one of `tasks`. However long it takes, the task does not hang while the script goes on."""
+        return await drive(self._with_progress(task, script), self.carrier)
 
-    async def stop_tasks(self) -> None:
-        """Cancel the background tasks and wait until they have ended."""
-        tasks, self.tasks = self.tasks, set()
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+    def _with_progress(self, task: str, script: Script[T]) -> Script[T]:
+        with closing(script):
+            try:
+                effect = next(script)
+                while True:
+                    self.tasks.note_progress(task)
+                    try:
+                        result = yield effect
+                    except Exception as error:  # of a call, for the script to handle
+                        effect = script.throw(error)
+                    else:
+                        effect = script.send(result)
+            except StopIteration as stop:
+                return cast("T", stop.value)

@@ -30,7 +30,7 @@ class CountReads:
 
     def begin(self, replica: Replica, count: PendingCount, read: PartRead) -> None:
         """Start a read, whose answer goes to the replica."""
-        self._node.keep(self._run(replica, count, read))
+        self._node.tasks.spawn("item-count", self._run(replica, count, read))
 
     async def _run(self, replica: Replica, count: PendingCount, read: PartRead) -> None:
         async with self._room:

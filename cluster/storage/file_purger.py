@@ -14,7 +14,7 @@ erased what was deleted before the oldest of them.
 from __future__ import annotations
 
 import asyncio
-import contextlib
+import math
 from collections.abc import Awaitable, Callable
 
 from ..errors import InvalidRequest, TimeTierError, Unavailable
@@ -24,6 +24,8 @@ from ..replica.replica import Replica
 from ..scripting.drive import drive
 from ..scripting.effects import Call, Script, Sleep
 from ..status.storage import SpaceStatus
+from ..support.backoff import Backoff
+from ..support.task_runner import TaskRunner
 from .catch_up import catch_up
 from .compactions import Compactions
 from .context import NodeContext
@@ -38,6 +40,8 @@ MAX_TICKETS = 64  # beyond that, the least recently polled one is dropped
 MAX_TICKET_BYTES = 64
 RETRY_S = 0.5
 LONGEST_RETRY_S = 5.0
+GRACE_S = 600.0  # for the first round of a node that has been down for longer than `erase_within`
+LEAST_WITHIN_S = 86_400.0  # a round may rewrite the whole database: it hangs after `erase_within`, but not before this
 
 
 class FilePurger:
@@ -57,6 +61,7 @@ class FilePurger:
         self._steps = steps
         self._disk = disk
         self._wall_us = wall_us
+        self._within_s = erase_within_s
         self._every_s = erase_within_s / ROUNDS
         # Even while the rounds are blocked, as by a rebalancing, sweeps remove what the replica has deleted.
         self._compactions: Compactions = Compactions(
@@ -66,16 +71,25 @@ class FilePurger:
         self._rows: TicketedRounds = TicketedRounds(lambda: self._purge_rows(self._rows))  # for peers
         self._attempts = 0
         self._due = 0.0
+        # When erasure becomes overdue. On the monotonic clock, so that a jump of the wall clock is no delay.
+        self._deadline = math.inf
+        self._grace_ends = math.inf
 
     def start(self) -> None:
         """Begin the background work, once the first life has begun or failed."""
         space = self._compactions.space
         swept_us = space.ledger.swept_us if space is not None else 0
         age_s = abs(self._wall_us() - swept_us) / 1e6 if swept_us else 0.0
-        self._due = self._node.now() + self._every_s - age_s
-        self._node.keep(self._compactions.run())
-        self._node.keep(self._rows.run())
-        self._node.keep(self._files.run(lambda: max(POLL_S, self._due - self._node.now())))
+        now = self._node.now()
+        erased_until_us = space.ledger.erased_until_us if space is not None else 0
+        self._deadline = now + self._within_s - (_seconds(erased_until_us, self._wall_us()) if erased_until_us else 0)
+        self._grace_ends = now + GRACE_S
+        # Sweeps without a round count for `swept_us` too, and must not postpone the rounds beyond the deadline.
+        self._due = min(now + self._every_s - age_s, self._deadline - self._within_s / 2)
+        tasks, within_s = self._node.tasks, max(self._within_s, LEAST_WITHIN_S)
+        self._compactions.start()
+        self._rows.start(tasks, "erasure-for-peers", within_s)
+        self._files.start(tasks, "erasure", within_s, lambda: max(POLL_S, self._due - self._node.now()))
 
     def answer(self, message: Purge | PurgeRows | AskCompactionTurn) -> Message:
         """Respond to a request, in any state of the node. Raises InvalidRequest."""
@@ -93,7 +107,15 @@ class FilePurger:
         space = self._compactions.space
         waiting, erased_until_us = (space.waiting_bytes(), space.ledger.erased_until_us) if space else (0, 0)
         waits_for = self._files.waits_for or self._compactions.waits_for
-        return {"waiting_bytes": waiting, "erased_until_us": erased_until_us, "waits_for": waits_for}
+        now = self._node.now()
+        overdue_s = round(max(0.0, now - self._deadline), 1) if now >= self._grace_ends else 0.0
+        self._node.counters.set("erasure_overdue_s", overdue_s)
+        return {
+            "waiting_bytes": waiting,
+            "erased_until_us": erased_until_us,
+            "waits_for": waits_for,
+            "erasure_overdue_s": overdue_s,
+        }
 
     # ------------------------------------------------------------ a round
 
@@ -110,9 +132,11 @@ class FilePurger:
         await self._life.remove_old_engines()
         if self._life.keeps_old_engines:
             raise Unavailable("the removal of its database from before a loss of data, which fails: see its log")
-        await self._sweep(replica, min(began_us, replica.purges.oldest_popped_us or began_us))
+        until_us = min(began_us, replica.purges.oldest_popped_us or began_us)
+        await self._sweep(replica, until_us)
         self._node.counters.add("purges")
         self._due = began + self._every_s
+        self._deadline = began + self._within_s - _seconds(until_us, began_us)
 
     def _replica(self) -> Replica:
         """Return the replica. Raises Unavailable while it can't purge, with what it waits for."""
@@ -174,6 +198,11 @@ class FilePurger:
             await asyncio.sleep(POLL_S)
 
 
+def _seconds(from_us: int, to_us: int) -> float:
+    """Return the time between two readings of the wall clock; 0 if it was set back."""
+    return max(0, to_us - from_us) / 1e6
+
+
 class TicketedRounds:
     """Runs work in rounds, on the request of callers that poll with a ticket.
 
@@ -205,24 +234,24 @@ class TicketedRounds:
             self._wanted.set()
         return Purged(True) if needed <= self._done else Purged(False, self.waits_for or "the start of the work")
 
-    async def run(self, due_in_s: Callable[[], float | None] = lambda: None) -> None:
-        """Do a round whenever one is asked for, or after `due_in_s()` seconds without one."""
-        while True:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(due_in_s()):
-                    await self._wanted.wait()
-            pause_s = RETRY_S
-            while not await self._attempt():
-                await asyncio.sleep(pause_s)
-                pause_s = min(1.5 * pause_s, LONGEST_RETRY_S)
+    def start(
+        self, tasks: TaskRunner, name: str, within_s: float, due_in_s: Callable[[], float] = lambda: math.inf
+    ) -> None:
+        """Do a round whenever one is asked for, or after `due_in_s()` seconds without one. See `TaskRunner.repeat`."""
 
-    async def _attempt(self) -> bool:
+        async def attempt() -> float:
+            await self._round()
+            return due_in_s()
+
+        backoff = Backoff(RETRY_S, LONGEST_RETRY_S)
+        tasks.repeat(name, attempt, after_s=due_in_s(), wake=self._wanted, backoff=backoff, within_s=within_s)
+
+    async def _round(self) -> None:
         self._wanted.clear()
         self._begun += 1
         try:
             await self._work()
-        except Exception as error:  # of any kind: the next attempt may succeed
+        except Exception as error:
             self.waits_for = error.message if isinstance(error, TimeTierError) else repr(error)
-            return False
+            raise
         self._done, self.waits_for = self._begun, ""
-        return True

@@ -85,9 +85,9 @@ class LifeCycle:
             if not self._may_rejoin:
                 raise
             self.failed = error.message
-            self._node.keep(self._reopen(None, error))
+            self._node.tasks.spawn("reopen", self._reopen(None, error))
         if not self._identity.learning:
-            self._node.keep(self.remove_old_engines())  # a crash may have prevented it
+            self._node.tasks.spawn("old-databases", self.remove_old_engines())  # a crash may have prevented it
 
     async def stop(self) -> None:
         """End the last life, after writing all its state to disk as far as possible."""
@@ -121,7 +121,7 @@ class LifeCycle:
             exc_info=None if expected else error,
         )
         self._node.counters.add("lives_ended_by_errors")
-        self._node.keep(self._reopen(self._end(str(error)), error))
+        self._node.tasks.spawn("reopen", self._reopen(self._end(str(error)), error))
 
     def rejoin_if_fenced(self) -> None:
         """Rejoin as a learner if the peers have recorded a later life than this one."""
@@ -141,7 +141,7 @@ class LifeCycle:
             raise
         self.engine, self.replica, self.failed = engine, replica, ""
         if self._identity.learning:
-            self._node.keep(self._learn(replica))
+            self._node.tasks.spawn("rejoin", self._learn(replica))
 
     def _end(self, reason: str) -> DurableEngine | None:
         """End the life and fail all pending requests. Return the engine, which the caller has to abandon."""
@@ -221,7 +221,7 @@ class LifeCycle:
             engine = self._end(reason)
             self._begins_incarnation = True
             self.rejoining = RejoinProgress(reason=reason)
-            self._node.keep(self._begin_incarnation(self.rejoining, engine))
+            self._node.tasks.spawn("new-incarnation", self._begin_incarnation(self.rejoining, engine))
 
     async def _begin_incarnation(self, progress: RejoinProgress, engine: DurableEngine | None) -> None:
         """Begin an incarnation with a number that no peer has seen.

@@ -74,6 +74,7 @@ from ..replica.state.settings import ReplicaSettings
 from ..status.nodes import StorageStatus
 from ..status.storage import RejoinStatus
 from ..support.background_work import LONGEST_DELAY_S
+from ..support.backoff import Backoff
 from ..support.counters import Counters
 from ..support.folder_size import folder_size
 from ..support.system_calls import uptime_s
@@ -217,10 +218,10 @@ class StorageService:
         await self._reader.start()
         self._life.start()
         self._restore_gate.update(self._node.topology, self._life.replica)
-        self._node.keep(self._run_maintenance())
-        self._node.keep(self._monitor())
-        self._node.keep(self._anti_entropy.run())
-        self._node.keep(self._placement.run())
+        self._node.tasks.repeat("maintenance", self._maintain)
+        self._node.tasks.repeat("monitor", self._monitor, backoff=Backoff(POLL_S, 1.0))
+        self._anti_entropy.start()
+        self._placement.start()
         self._purger.start()
         self._steps.schedule_end()
 
@@ -334,7 +335,7 @@ class StorageService:
         """Apply a state of the rebalancing, whether this replica votes or not."""
         self._require_replica()
         if message.growth.sealed:
-            self._node.keep(self._seal_batch(message, reply))
+            self._node.tasks.spawn("bucket-seal", self._seal_batch(message, reply))
         else:
             self._apply_now(message, reply)
         return True
@@ -416,6 +417,7 @@ class StorageService:
             "alarms": [] if replica is None else list(self._clock_monitor.alarms(replica)),
             "quarantine": self._quarantine.alarms(),
             "space": self._purger.status(),
+            "tasks": self._node.tasks.status(),
         }
         if self._life.rejoining is not None:
             figures["state"] = LEARNING
@@ -437,7 +439,7 @@ class StorageService:
         return figures
 
     async def stop(self) -> None:
-        await self._node.stop_tasks()
+        await self._node.tasks.stop()
         await self._reader.stop()
         self._steps.stop()
         await self._life.stop()
@@ -545,13 +547,10 @@ class StorageService:
 
     # ------------------------------------------------------------ background
 
-    async def _run_maintenance(self) -> None:
-        """Run the replica's maintenance, in slices of a millisecond or two."""
-        while True:
-            async with self._node.background.slice():
-                more = self._maintenance_slice()
-            if not more:
-                await asyncio.sleep(POLL_S)
+    async def _maintain(self) -> float:
+        """Run the replica's maintenance for a slice of a millisecond or two. Return the pause until the next."""
+        async with self._node.background.slice():
+            return 0.0 if self._maintenance_slice() else POLL_S
 
     def _maintenance_slice(self) -> bool:
         """Do one slice. Return whether there is more."""
@@ -570,12 +569,11 @@ class StorageService:
         self._steps.schedule_end()
         return more
 
-    async def _monitor(self) -> None:
-        while True:
-            self._update_gauges()
-            self._purger.adapt_to_free_space()
-            self._fail_stalled_writes()
-            await asyncio.sleep(POLL_S)
+    async def _monitor(self) -> float:
+        self._update_gauges()
+        self._purger.adapt_to_free_space()
+        self._fail_stalled_writes()
+        return POLL_S
 
     def _fail_stalled_writes(self) -> None:
         """Fail the waiting writes when this replica makes no progress, so that they can go to the next replica."""

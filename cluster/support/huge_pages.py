@@ -23,6 +23,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from .process_usage import resident_mb
+from .task_runner import TaskRunner
 
 SETTINGS = Path("/sys/kernel/mm/transparent_hugepage")
 HUGE_BYTES = 2 << 20
@@ -30,6 +31,7 @@ CHECK_S = 2.0
 GROWTH_MB = 8  # memory is collapsed again after it has grown by this much, or by a 32nd if that is more
 
 _SLICE_S, _REST_S = 0.002, 0.03  # a request that needs the memory which is being copied waits for that
+_WITHIN_S = 6 * 3_600.0  # it rests most of the time, and a node may have hundreds of gigabytes
 _MADV_COLLAPSE = 25
 _PAGES = HUGE_BYTES // mmap.PAGESIZE
 _LEAST_IN_USE = _PAGES * 7 // 8  # the others would take memory from then on
@@ -48,17 +50,21 @@ def are_allowed(settings: Path = SETTINGS) -> bool:
     return size.strip() == str(HUGE_BYTES) and "[never]" not in mode
 
 
-async def keep_in_huge_pages() -> None:
-    """Collapse the memory of this process, and again whenever it has grown, until cancelled."""
+def keep_in_huge_pages(tasks: TaskRunner) -> None:
+    """Start a task that collapses the memory of this process, and again whenever it has grown."""
     collapsed_mb = 0
-    while True:
-        await asyncio.sleep(CHECK_S)
+
+    async def check() -> float:
+        nonlocal collapsed_mb
         now_mb = resident_mb()
         collapsed_mb = min(collapsed_mb, now_mb)
         if now_mb - collapsed_mb >= max(GROWTH_MB, collapsed_mb // 32):
-            collapsed_mb = now_mb
             if are_allowed():  # each time: the files may be unreadable for a moment
                 await collapse()
+            collapsed_mb = now_mb
+        return CHECK_S
+
+    tasks.repeat("huge-pages", check, after_s=CHECK_S, within_s=_WITHIN_S)
 
 
 async def collapse() -> None:

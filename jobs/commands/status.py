@@ -17,6 +17,7 @@ from ...cluster.status.router import RouterStatus
 from ...cluster.status.scaling import AutoscalerStatus
 from ...cluster.status.sink_runs import SinkRun
 from ...cluster.support import formatting
+from ...cluster.support.task_runner import OK, WAITING
 from .common import ClusterOptions, cluster_options, enter, one_line, show, table_of
 from .disk import disks_table, listed_disk
 from .endings import ending_lines, local_history, not_running_text
@@ -30,8 +31,9 @@ _SEE_ALSO = "to see where data is stored, and why: `timetier tiers`, `timetier e
 
 @click.command()
 @click.option("--figures", is_flag=True, help="Also show the counters of all nodes.")
+@click.option("--tasks", is_flag=True, help="List all background tasks, not only those that fail or hang.")
 @cluster_options
-def status(figures: bool, cluster: ClusterOptions) -> int:
+def status(figures: bool, tasks: bool, cluster: ClusterOptions) -> int:
     """Show the health of the cluster and its alarms.
 
     Lists the state and release of every actor, an unfinished upgrade, disks that are out of service, scrubbing, and the
@@ -50,7 +52,7 @@ def status(figures: bool, cluster: ClusterOptions) -> int:
     found = cluster_status(cluster.namespace)
     if cluster.address is None:
         found = {**found, **local_history(folder)}
-    show(found, status_text(found, figures=figures), as_json=cluster.as_json)
+    show(found, status_text(found, figures=figures, tasks=tasks), as_json=cluster.as_json)
     return 0 if found["state"] == "serving" else 1
 
 
@@ -65,8 +67,11 @@ def headline_and_alarms(found: ClusterStatus) -> list[str]:
     return lines
 
 
-def status_text(found: ClusterStatus, *, figures: bool = False) -> str:
-    """Format the result of `cluster_status`, what matters most first. `figures`: with the counters of all nodes."""
+def status_text(found: ClusterStatus, *, figures: bool = False, tasks: bool = False) -> str:
+    """Format the result of `cluster_status`, what matters most first.
+
+    `figures`: with the counters of all nodes. `tasks`: with the background tasks that are well, too.
+    """
     gateways = found.get("gateways", [])
     actors: list[ActorStatus] = [found["router"], *found["nodes"], *gateways]
     headings = ["actor", "state", "pid", "version", "reason"]
@@ -97,6 +102,7 @@ def status_text(found: ClusterStatus, *, figures: bool = False) -> str:
         lines += ["", table_of(SCRUB_HEADINGS, rows)]
     lines += _autoscaler_lines(found.get("autoscaler"))
     lines += _sink_lines(found["router"])
+    lines += _task_lines(found, is_complete=tasks)
     lines += _figures(found["nodes"], gateways) if figures else []
     lines += ["", _SEE_ALSO] if can_manage else []
     return "\n".join(lines)
@@ -125,6 +131,29 @@ def _store_lines(found: ClusterStatus) -> list[str]:
         figures = [f"{last['files']:,}", formatting.size(last["bytes"]), _time(last["listed_at"])] if last else None
         rows.append([str(group), url, *(figures or ["", "", "unknown"])])
     return ["", table_of(["cold group", "object store", "files", "size", "listed"], rows)] if rows else []
+
+
+def _task_lines(found: ClusterStatus, *, is_complete: bool) -> list[str]:
+    """Format the background tasks of all actors; unless `is_complete`, only those in trouble."""
+    actors = (found["router"], *found["nodes"], *found.get("gateways", ()), found.get("autoscaler"))
+    rows = [
+        [
+            actor["node"],
+            task["name"],
+            task["state"],
+            _ago(task["succeeded_s_ago"]),
+            one_line(f"{_ago(task['last_error_s_ago'])}: {task['last_error']}") if task["last_error"] else "",
+        ]
+        for actor in (*actors, *found.get("helpers", ()))
+        if actor is not None
+        for task in actor.get("tasks", ())
+        if is_complete or task["state"] not in (OK, WAITING)
+    ]
+    return ["", table_of(["actor", "task", "state", "last success", "last error"], rows)] if rows else []
+
+
+def _ago(seconds: float | None) -> str:
+    return "none yet" if seconds is None else f"{formatting.duration(seconds)} ago"
 
 
 def _figures(nodes: list[NodeStatus], gateways: list[GatewayStatus]) -> list[str]:

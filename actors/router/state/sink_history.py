@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from typing import cast
+from typing import Any, cast
 
 import msgspec
 
@@ -44,7 +44,7 @@ class SinkHistory:
         before = next((entry for entry in runs if entry.get("run") == run), None)
         entry = {**(before or {}), **report, "reported_at": time.time()}
         if before is None:
-            self._store.data.runs = [*runs, entry][-MAX_RUNS:]
+            self._store.data.runs = _trimmed([*runs, entry])
         else:
             runs[runs.index(before)] = entry
         if before is None or any(before.get(name) != entry.get(name) for name in ("state", "kind")):
@@ -62,3 +62,11 @@ class SinkHistory:
         """Record the reference time of the sink's schedule."""
         self._store.data.scheduled_at = at
         self._store.save()
+
+
+def _trimmed(runs: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Return the last `MAX_RUNS` runs. The last report on erasure stays among them: its alarm depends on it."""
+    erasing = [at for at, run in enumerate(runs) if "erased_before" in run and run.get("epoch")]
+    if erasing and erasing[-1] < len(runs) - MAX_RUNS:
+        return [runs[erasing[-1]], *runs[1 - MAX_RUNS :]]
+    return runs[-MAX_RUNS:]

@@ -30,6 +30,7 @@ from ...errors import InvalidRequest, OutcomeUnknown, TimeTierError, Unavailable
 from ...support.adaptive_timeout import AdaptiveTimeout
 from ...support.admission import RETRY_AFTER_S
 from ...support.formatting import seconds
+from ...support.task_runner import TaskRunner
 from .batch import MAX_TIMEOUT_FACTOR
 from .congestion_window import CongestionWindow, cost_of
 
@@ -181,7 +182,7 @@ class Lane(Generic[Q, R]):
         self._failing = False  # the last batch failed: then answered pings don't count as progress
         self._run_batch = run_batch
         self._queue: deque[_QueuedCall[Q, R]] = deque()
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = TaskRunner("client")
         self._timer: asyncio.TimerHandle | None = None
         self._idle = asyncio.Event()  # set when the last batch of a closed lane has ended
         self._closed = False
@@ -240,9 +241,7 @@ class Lane(Generic[Q, R]):
         try:
             await asyncio.wait_for(self._idle.wait(), grace_s)
         except TimeoutError:
-            for task in self._tasks:
-                task.cancel()
-            await asyncio.gather(*self._tasks, return_exceptions=True)
+            await self._tasks.stop()
 
     # ------------------------------------------------------------ admission
 
@@ -347,9 +346,7 @@ class Lane(Generic[Q, R]):
             cost = cost_of(items, size)
             timeout_s = max(0.0, self._max_wait_s() - (now - max(since, self._alive_at)))
             self._batch_started(cost)
-            task = asyncio.get_running_loop().create_task(self._send(pieces, cost, timeout_s))
-            self._tasks.add(task)
-            task.add_done_callback(self._tasks.discard)
+            self._tasks.spawn("batch", self._send(pieces, cost, timeout_s))
 
     def _take_whole(self) -> tuple[list[_Piece], int, int]:
         """Take the oldest calls while they fit whole; return them, their requests and their bytes.

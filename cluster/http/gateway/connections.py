@@ -21,6 +21,7 @@ from aiohttp.http import RawRequestMessage
 from aiohttp.http_exceptions import LineTooLong
 
 from ...errors import InvalidRequest, TimeTierError, TooLarge
+from ...support.task_runner import TaskRunner
 from ..schema.errors import SlowRequest
 from .responses import error_response
 
@@ -242,6 +243,7 @@ class Listener:
         certificate: Certificate,
         idle_ticks: int,
         buffer_budget: int,
+        tasks: TaskRunner,
     ) -> None:
         self.idle_ticks = idle_ticks  # keep-alive time-out between two requests
         self.server = server
@@ -254,7 +256,7 @@ class Listener:
         self._growth = 0  # upper bound on the bytes added since the buffers were last measured
         self.certificate = certificate
         self._loop = asyncio.get_running_loop()
-        self._openings: set[asyncio.Task[None]] = set()
+        self._tasks = tasks
         family = socket.AF_INET6 if ":" in address[0] else socket.AF_INET
         self._socket = socket.create_server(address, family=family, backlog=4_096)
         self._socket.setblocking(False)
@@ -315,9 +317,7 @@ class Listener:
             connection = Connection(self, sock)
             self.connections.add(connection)
             self.evictable[connection] = True
-            opening = self._loop.create_task(self._open(connection, sock))
-            self._openings.add(opening)
-            opening.add_done_callback(self._openings.discard)
+            self._tasks.spawn("handshake", self._open(connection, sock))
 
     async def _open(self, connection: Connection, sock: socket.socket) -> None:
         # Without this option, megabytes of send buffer would hide a slow reader's progress.

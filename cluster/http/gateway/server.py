@@ -14,6 +14,8 @@ from aiohttp import web
 
 from ...errors import Corrupt, OutcomeUnknown, TimeTierError, Unavailable
 from ...status.gateways import GatewayFigures
+from ...support.backoff import Backoff
+from ...support.task_runner import TaskRunner
 from . import connections
 from .api import Api
 from .connections import Listener, allowed_connections
@@ -43,11 +45,11 @@ class Gateway:
     """Serves a store over HTTP, from `start` until `drain`."""
 
     _listener: Listener
-    _ticker: asyncio.Task[None]
 
     def __init__(self, store: AsyncStore, config: GatewayConfig) -> None:
         self.api = Api(store, config.max_tables)
         self.url = ""
+        self.tasks = TaskRunner("gateway")
         self._config = config
         self._max_connections = allowed_connections(config.max_connections)
         self._limits = Limits(config, self._max_connections)
@@ -64,9 +66,10 @@ class Gateway:
         address = host, self._config.port if port is None else port
         idle_ticks, buffer_budget = self._config.idle_timeout_s, self._limits.connection_bytes
         self._listener = Listener(
-            web.Server(self._handle), address, self._max_connections, certificate, idle_ticks, buffer_budget
+            web.Server(self._handle), address, self._max_connections, certificate, idle_ticks, buffer_budget, self.tasks
         )
-        self._ticker = asyncio.create_task(self._keep_ticking())
+        tick_s = connections.TICK_S
+        self.tasks.repeat("time-outs", self._count_time, after_s=tick_s, backoff=Backoff(tick_s, tick_s))
         host = f"[{host}]" if ":" in host else host
         self.url = f"{'https' if certificate.context else 'http'}://{host}:{self._listener.port}"
         return self._listener.port
@@ -85,10 +88,10 @@ class Gateway:
                         connection.shutdown_socket(socket.SHUT_RD)
                 rounds += 1
                 await asyncio.sleep(_ROUND_S)
-            self._ticker.cancel()
             for connection in listener.connections:  # calls that are still running end when the store is closed
                 connection.shutdown_socket()
                 connection.force_close()
+            await self.tasks.stop()
         await self.api.close()
 
     def figures(self) -> GatewayFigures:
@@ -152,10 +155,9 @@ class Gateway:
         exposed = "ETag, Retry-After, *"
         return {"Access-Control-Allow-Origin": origin, "Access-Control-Expose-Headers": exposed, "Vary": "Origin"}
 
-    async def _keep_ticking(self) -> None:
-        while True:
-            await asyncio.sleep(connections.TICK_S)
-            self._tick()
+    async def _count_time(self) -> float:
+        self._tick()
+        return connections.TICK_S
 
     def _tick(self) -> None:
         for connection in self._listener.connections:

@@ -31,6 +31,7 @@ from timetier.cluster.placement.address import Address
 from timetier.cluster.placement.rebalancing import Rebalancing
 from timetier.cluster.placement.static_map import load_map
 from timetier.cluster.placement.topology import Topology
+from timetier.cluster.support.task_runner import TaskRunner
 
 
 def open_state(folder: Path, config: Config | None = None) -> RouterState:
@@ -250,7 +251,8 @@ def test_followers_learn_a_change_at_once_and_go_on_after_the_router_was_killed(
         async def greet() -> None:
             greeted.append(time.monotonic())
 
-        following = asyncio.create_task(link.follow(first.epoch, seen.append, greet))
+        following = TaskRunner("node")
+        link.follow(following, first.epoch, seen.append, greet)
         await wait_for(lambda: greeted)
         register = msgspec.msgpack.encode(Address("cache-0-0", tcp_port=5))
         started = time.monotonic()

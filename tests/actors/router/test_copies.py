@@ -76,9 +76,7 @@ class Folders(Machines):
 
     async def kill(self) -> None:
         for router in self.routers:
-            for task in router._startup._tasks.running:
-                task.cancel()
-            await asyncio.gather(*router._startup._tasks.running, return_exceptions=True)
+            await router._startup._tasks.stop()
             assert router._startup._copies is not None
             await asyncio.gather(*router._startup._copies._calls.values(), return_exceptions=True)
         self.routers.clear()

@@ -23,6 +23,7 @@ from timetier.actors.router.prefix_watch import PrefixWatch
 from timetier.cluster.carriers.base import Carrier
 from timetier.cluster.scripting.drive import run_from_thread
 from timetier.cluster.scripting.view import View
+from timetier.cluster.support.task_runner import TaskRunner
 from timetier.jobs.commands import adopt
 from timetier.jobs.commands.common import ClusterOptions
 
@@ -50,7 +51,7 @@ def test_all_machines_are_replaced_without_a_run_of_the_sink(tmp_path: Path, mon
             watch = watch_of(cluster, ended)
             assert await watch.check() == {URL: ""}
             ended.clear()
-            task = asyncio.create_task(watch.keep_checking())
+            watch.keep_checking(tasks := TaskRunner("router"))
             for replica in range(3):
                 await wait_for(lambda: bool(ended), "the stamps to be recorded")
                 await cluster.stop_nodes(name := f"storage-0-{replica}")
@@ -61,7 +62,7 @@ def test_all_machines_are_replaced_without_a_run_of_the_sink(tmp_path: Path, mon
                 await cluster.ready()
             await wait_for(lambda: bool(ended), "the stamps to be recorded")
             assert await watch.check() == {URL: ""}
-            task.cancel()
+            await tasks.stop()
 
     asyncio.run(body())
 

@@ -21,6 +21,7 @@ from timetier.actors.runtime.processes import send_signal, start_time
 from timetier.actors.runtime.ray_internals import named_actors, report_worker_end
 from timetier.actors.runtime.stranded_actors import restart_stranded, restart_stranded_from_head
 from timetier.cluster.errors import Unavailable
+from timetier.cluster.support.task_runner import TaskRunner
 
 
 def test_an_actor_that_is_alive_on_a_machine_that_is_gone_is_restarted_once(
@@ -82,6 +83,7 @@ def test_up_waits_for_a_router_that_restarts(
 def test_a_node_looks_after_a_failed_call_until_it_has_succeeded(monkeypatch: pytest.MonkeyPatch) -> None:
     calls: list[str] = []
     looked_after: list[int] = []
+    has_ended = asyncio.Event()
 
     class Stub(RouterStub):
         async def call(self, method: str, *arguments: Any, timeout_s: float = 10.0) -> None:
@@ -89,7 +91,7 @@ def test_a_node_looks_after_a_failed_call_until_it_has_succeeded(monkeypatch: py
             if len(calls) == 2:
                 raise Unavailable("the head is away")
             if len(calls) == 6:
-                raise EOFError
+                has_ended.set()
 
     def look(namespace: str) -> list[str]:
         looked_after.append(len(calls))
@@ -99,6 +101,12 @@ def test_a_node_looks_after_a_failed_call_until_it_has_succeeded(monkeypatch: py
 
     monkeypatch.setattr(router_watch, "PAUSE_S", 0.0)
     monkeypatch.setattr(router_watch, "restart_stranded_from_head", look)
-    with pytest.raises(EOFError):
-        asyncio.run(router_watch.watch_router(Stub("ns"), "ns"))
+
+    async def main() -> None:
+        tasks = TaskRunner("storage-0-0")
+        router_watch.watch_router(tasks, Stub("ns"), "ns")
+        await has_ended.wait()
+        await tasks.stop()
+
+    asyncio.run(main())
     assert looked_after == [2, 3]

@@ -11,6 +11,7 @@ from support.topologies import small_topology
 from timetier.actors.scaling.bucket_mover import BucketMover
 from timetier.cluster.placement.rebalancing import Rebalancing
 from timetier.cluster.scripting.view import View
+from timetier.cluster.support.task_runner import TaskRunner
 
 
 class Store:
@@ -32,6 +33,7 @@ class Mover(BucketMover):
         self._growth = self._began = self._mover = None
         self._reason = ""
         self._logged_tenths = -1
+        self.tasks = TaskRunner("mover")
 
 
 def test_a_state_that_is_published_late_does_not_hide_an_order() -> None:

@@ -214,7 +214,7 @@ def test_a_delayed_attempt_deletes_nothing_after_a_retry_has_found_nothing_to_de
 
 
 def test_a_replica_that_lags_answers_with_the_last_version(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(AntiEntropy, "run", lambda _: asyncio.sleep(0))  # it would catch up by itself
+    monkeypatch.setattr(AntiEntropy, "start", lambda _: None)  # it would catch up by itself
 
     async def body(tiers: ThreeTiers) -> None:
         timeline = timeline_key(b"t", b"alice", tiers.storage.topology.buckets)

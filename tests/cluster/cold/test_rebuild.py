@@ -122,7 +122,7 @@ def test_a_disk_that_is_erased_again_while_it_is_filled_is_filled_by_one(tmp_pat
 
 def fillings() -> list[str]:
     """Tasks that fill a disk."""
-    return [str(task) for task in asyncio.all_tasks() if "DiskKeeper._fill" in str(task.get_coro())]
+    return [str(task) for task in asyncio.all_tasks() if "DiskManager._fill" in str(task.get_coro())]
 
 
 @pytest.mark.parametrize("how", ["stop", "kill"])

@@ -22,6 +22,7 @@ from timetier.cluster.placement.address import Address
 from timetier.cluster.placement.cold_rebalancing import ColdRebalancing
 from timetier.cluster.placement.rebalancing import Rebalancing
 from timetier.cluster.support.latencies import Latencies
+from timetier.cluster.support.task_runner import TaskRunner
 
 
 @pytest.fixture(autouse=True)
@@ -61,7 +62,7 @@ def test_a_peer_is_lost_and_found_once_and_may_start_late(caplog: pytest.LogCapt
 
     async def main() -> None:
         network: Any = Network()
-        watching = asyncio.create_task(watch_peer(network, "cold-0-1"))
+        watch_peer(watching := TaskRunner("cold-0-0"), network, "cold-0-1")
         for pause_s in (late_s, 10, 20, 10):
             await asyncio.sleep(pause_s)
             network.is_up = not network.is_up

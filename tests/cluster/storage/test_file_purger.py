@@ -18,6 +18,7 @@ from timetier.cluster.messages import DELETE, PUT, Message, Purge, Purged
 from timetier.cluster.replica.paxos.proposer import ChosenNotices
 from timetier.cluster.storage.file_purger import MAX_TICKETS, TicketedRounds
 from timetier.cluster.storage.rocksdb.engine_space import LEDGER_FILE
+from timetier.cluster.support.task_runner import TaskRunner
 
 GONE, KEPT = marker(1), marker(2)
 ALL = [0, 1, 2]
@@ -82,9 +83,10 @@ def test_a_deletion_is_erased_that_only_its_dead_proposer_knew_to_be_chosen(
                 group.network.cut(peer, "storage-0-2")
             monkeypatch.setattr(ChosenNotices, "send", lambda *_: None)
             monkeypatch.setattr(ChosenNotices, "take", lambda *_: [])
-            for task in group.services[1]._node.tasks:
-                if task.get_coro().__qualname__ == "Comparisons.run":  # type: ignore[union-attr]
-                    task.cancel()
+            (catching_up,) = (
+                task for task, name in group.services[1]._node.tasks.running.items() if name == "catch-up"
+            )
+            catching_up.cancel()
             await group.write(owner(1), DELETE, [item_key(0)], [b""])
             await group.stop(0)
             replica = group.services[1]._life.replica
@@ -222,7 +224,7 @@ def test_a_ticket_needs_a_round_that_began_after_it_and_tickets_are_bounded() ->
             await may_end.acquire()
 
         rounds = TicketedRounds(work)
-        task = asyncio.create_task(rounds.run())
+        rounds.start(tasks := TaskRunner("node"), "rounds", 60.0)
         assert not rounds.ask(b"first").done
         await begun.acquire()
         assert not rounds.ask(b"late").done
@@ -235,6 +237,6 @@ def test_a_ticket_needs_a_round_that_began_after_it_and_tickets_are_bounded() ->
         for ticket in (b"", bytes(65)):
             with pytest.raises(InvalidRequest, match="pass 1 to 64 random bytes"):
                 rounds.ask(ticket)
-        task.cancel()
+        await tasks.stop()
 
     asyncio.run(scenario())

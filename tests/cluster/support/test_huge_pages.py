@@ -20,6 +20,7 @@ from timetier.cluster.support.huge_pages import (
     collapse,
     keep_in_huge_pages,
 )
+from timetier.cluster.support.task_runner import TaskRunner
 
 PIECES = 4
 
@@ -135,8 +136,9 @@ def test_memory_is_collapsed_at_the_start_and_after_it_has_grown_if_allowed(monk
         collapsed.append(looks[-1])
 
     async def scenario() -> None:
-        with pytest.raises(TimeoutError):
-            await asyncio.wait_for(keep_in_huge_pages(), CHECK_S * (len(sizes) + 0.5))
+        keep_in_huge_pages(tasks := TaskRunner("node"))
+        await asyncio.sleep(CHECK_S * (len(sizes) + 0.5))
+        await tasks.stop()
 
     monkeypatch.setattr(huge_pages, "are_allowed", lambda: looks[-1] != 3_200)
     monkeypatch.setattr(huge_pages, "resident_mb", resident_mb)

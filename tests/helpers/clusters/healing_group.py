@@ -39,11 +39,7 @@ class HealingGroup:
     async def kill(self, replica: int) -> None:
         """End a node as a kill does: nothing is written any more."""
         node = self.nodes.pop(replica)
-        for task in [*node.repairs._tasks, node.scrubber._task]:
-            if task is not None:
-                task.cancel()
-                await asyncio.gather(task, return_exceptions=True)
-        node.repairs._tasks, node.scrubber._task = [], None
+        node.repairs._is_started = node.scrubber._is_started = False
         await node.stop()
 
     async def call(self, replica: int, message: Message) -> Message:

@@ -87,7 +87,7 @@ class ThreeTiers:
     async def stop_chores(self) -> None:
         """Stop eviction and purging on all replicas."""
         for service in self.storage.services.values():
-            chores = [t for t in service._node.tasks if getattr(t.get_coro(), "__name__", "") == "_run_maintenance"]
+            chores = [task for task, name in service._node.tasks.running.items() if name == "maintenance"]
             assert chores, "the task that does chores has another name"
             for task in chores:
                 task.cancel()

@@ -116,7 +116,7 @@ def releases(tmp_path: Path) -> Iterator[tuple[Release, Release]]:
     package = next_release.write(new.packages)
     assert "def _commit_for_node" in (package / "actors/router/actor.py").read_text()
     for path in package.glob("actors/*/*.py"):  # so that each release's actors have a method that the other's lack
-        path.write_text(path.read_text().replace("_spawn", "_launch").replace("_commit_for_node", "_commit_again"))
+        path.write_text(path.read_text().replace("_bring_up", "_launch").replace("_commit_for_node", "_commit_again"))
     yield old, new
     stop_local_ray(data, kill=True)
 
