@@ -19,7 +19,7 @@ S = TypeVar("S", bound=ProcessFacts)
 
 def process_facts() -> ProcessFacts:
     """Return the facts of this process."""
-    return {
+    facts = {
         "machine": socket.gethostname(),
         **release_facts(),
         "python": sys.executable,
@@ -29,6 +29,7 @@ def process_facts() -> ProcessFacts:
         "cpus": os.cpu_count(),
         "load_average": round(os.getloadavg()[0], 2),
     }
+    return cast("ProcessFacts", facts)  # see below
 
 
 def with_process_facts(status: S) -> S:
