@@ -65,6 +65,26 @@ groups:
             They have met a bug: `timetier status` names them, and the node's log has the traceback. Calls for a
             timeline fail if most of its replicas have taken it out. A restart of the node tries again.
 
+      - alert: TimeTierTaskFails
+        expr: max(min_over_time({__name__=~"ray_timetier_alarms(_1)?", kind="task"}[2m])) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} background tasks keep failing, hang or are overdue"
+          description: >-
+            Work such as erasure, catch-up or repairs is not being done. `timetier status` names each task and its error,
+            and `timetier logs` has the traceback. If the cause is not in the machine, restart the node and report it.
+
+      - alert: TimeTierErasureOverdue
+        expr: max(min_over_time({__name__=~"ray_timetier_alarms(_1)?", kind="erasure"}[2m])) > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: Files may keep deleted values for longer than erase_within
+          description: >-
+            `timetier status` says where, and what erasure waits for. Remove that cause, then run `timetier sink
+            --purge`, which erases all tiers at once.
+
       - alert: TimeTierSinkFailed
         expr: max(min_over_time({__name__=~"ray_timetier_sink_alarm(_1)?"}[2m])) > 0
         for: 5m

@@ -73,6 +73,22 @@ tests:
         eval_time: 8m
         exp_samples: [{labels: '{alertname="TimeTierDataUnavailable"}', value: 1}]
 
+  - name: a background task fails for a moment and then for long, and erasure becomes overdue
+    interval: 1m
+    input_series:
+      - {series: 'ray_timetier_serves{node="router"}', values: 1x60}
+      - {series: 'ray_timetier_alarms{kind="task"}', values: 0x4 1x3 0x10 1x15 0x25}
+      - {series: 'ray_timetier_alarms_1{kind="erasure"}', values: 0x39 1x20}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 12m
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 30m
+        exp_samples: [{labels: '{alertname="TimeTierTaskFails"}', value: 1}]
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 50m
+        exp_samples: [{labels: '{alertname="TimeTierErasureOverdue"}', value: 1}]
+
   - name: a replica puts a timeline into quarantine
     interval: 30s
     input_series:

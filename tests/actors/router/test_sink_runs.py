@@ -18,6 +18,7 @@ from timetier.actors.router.sink_alarms import alarm_of
 from timetier.actors.router.sink_jobs import SinkOptions
 from timetier.actors.router.sink_runs import ORPHAN_SILENT_S, SILENT_S, SinkRuns, run_name
 from timetier.actors.router.state.router_state import RouterState
+from timetier.actors.router.state.sink_history import MAX_RUNS
 from timetier.actors.runtime.ray_errors import root_cause
 from timetier.cluster.config.model import Config, SinkConfig, TableConfig, load_config
 from timetier.cluster.config.schedule import Schedule
@@ -543,6 +544,12 @@ def test_late_erasure_raises_an_alarm_whether_a_run_says_so_or_none_comes(tmp_pa
         held_up = alarm_after("held-up", erasure_overdue_s=7_200.0, erasure_waits_for=["a disk is out"])
         assert re.match(r"erasure is 2 hours late.*a disk is out", held_up)
         assert alarm_after("purge", erased_before=book.now) == ""
+        book.now += 8 * 86_400
+        for number in range(2 * MAX_RUNS):
+            book.runs.report(SinkRun(run=f"failed-{number}", state=FAILED))
+        status = book.runs.status()
+        assert "failed" in status["alarm"] and status["erasure_alarm"].startswith("erasure is 1 day late")
+        assert len(book.state.sink.runs) == MAX_RUNS
         book.runs.stop()
 
     in_loop(body)

@@ -11,7 +11,8 @@ import msgspec
 import pytest
 from clusters.rebalancing_cluster import RebalancingCluster
 from support.waiting import wait_for
-from timetier.actors.router import startup, storage_access
+from timetier.actors.router import service as router_service
+from timetier.actors.router import startup
 from timetier.actors.router.actor import Router
 from timetier.actors.router.storage_access import StorageAccess
 from timetier.cluster.carriers.base import Carrier
@@ -61,7 +62,7 @@ def test_the_router_finishes_the_step_of_a_dead_mover(tmp_path: Path, monkeypatc
                 closed += 1
 
             monkeypatch.setattr(StorageAccess, "connect", connect)
-            monkeypatch.setattr(storage_access, "RETRY_S", 0.01)
+            monkeypatch.setattr(router_service, "_RETRY_S", 0.01)
             monkeypatch.setattr(startup, "ray_session", lambda: "session")
             config = load_config(None, data_dir=tmp_path).model_copy(update={"buckets": cluster.topology.buckets})
             router = Router("ns", str(tmp_path / "router"), config.to_json(), (), StorageAccess)
