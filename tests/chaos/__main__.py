@@ -3,7 +3,8 @@
     python -m tests.chaos --seconds 180 --seed 1       (from the root of the repository)
 
 Progress goes to stderr. The last line of stdout is the report, one JSON object; the exit status is 1 if it
-has a violation, a missing acknowledged write, or a timeline on which the checker gave up.
+has a violation, a missing acknowledged write, or a timeline on which the checker gave up. It is 3 if nothing
+was wrong, but the machine was too slow to judge.
 """
 
 from __future__ import annotations
@@ -19,14 +20,14 @@ import click
 
 from .faults import stop_signals
 from .plan import KINDS
-from .run import Options, run
+from .run import FAILED, PASSED, TOO_SLOW, Options, run
 
 
 @click.command(help=__doc__)
 @click.option("--seconds", default=180.0, type=click.FloatRange(5, 86_400), show_default=True)
 @click.option("--seed", type=int, help="What the plan of faults is made from.  [default: by chance, and told]")
 @click.option("--only", multiple=True, metavar="FAULT", help="Only this kind of fault; may be given several times.")
-@click.option("--per-second", default=75.0, type=click.FloatRange(3, 10_000), show_default=True, help="Operations.")
+@click.option("--per-second", type=click.FloatRange(3, 10_000), help="Operations.  [default: by the machine, up to 75]")
 @click.option("--folder", type=click.Path(path_type=Path), help="Keep histories, logs and data in this folder.")
 @click.option("--shared-only", is_flag=True, help="No scenarios, jobs or moves: for the latencies of faults alone.")
 @click.option("--grow", is_flag=True, help="Go from one to three, two and one storage groups all the time.")
@@ -36,7 +37,7 @@ def main(
     seconds: float,
     seed: int | None,
     only: tuple[str, ...],
-    per_second: float,
+    per_second: float | None,
     folder: Path | None,
     shared_only: bool,
     grow: bool,
@@ -55,7 +56,8 @@ def main(
     out = os.fdopen(os.dup(1), "w")
     os.dup2(2, 1)
     chosen = random.randrange(1 << 32) if seed is None else seed
-    options = Options(seconds, chosen, only, per_second, folder=folder, shared_only=shared_only, ballast=ballast)
+    options = Options(seconds, chosen, only, folder=folder, shared_only=shared_only, ballast=ballast)
+    options = replace(options, is_paced=True) if per_second is None else replace(options, per_second=per_second)
     if grow:
         options = replace(options, groups=(3, 2, 1), between_moves_s=15.0)
     elif not shared_only:
@@ -66,7 +68,7 @@ def main(
         click.echo("interrupted: everything that was started has been ended", err=True)
         sys.exit(130)
     print(json.dumps(report), file=out, flush=True)
-    sys.exit(0 if report["ok"] else 1)
+    sys.exit({PASSED: 0, FAILED: 1, TOO_SLOW: 3}[report["verdict"]])
 
 
 if __name__ == "__main__":

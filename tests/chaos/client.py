@@ -150,7 +150,8 @@ async def run(task: Task, ended: threading.Event, tell: Callable[[Progress], Non
             if task.owners is not None:
                 await _read_all(work, task.owners, recorder)
             else:
-                await _work(work, task.per_second, random, timings, ended, report)
+                notices = Notices(Path(task.folder))
+                await _work(work, lambda: task.per_second * notices.pace(), random, timings, ended, report)
     summary.wrong += [f"{task.client}, {kind}: {error}" for kind, error in work.wrong.items()]
     task.summary.write_bytes(msgspec.json.encode(summary))
 
@@ -199,7 +200,7 @@ async def _connect(connect: Callable[[], Awaitable[T]]) -> T:
 
 async def _work(
     work: Workload,
-    per_second: float,
+    per_second: Callable[[], float],
     random: Random,
     timings: Timings,
     ended: threading.Event,
@@ -209,7 +210,7 @@ async def _work(
     under_way: set[asyncio.Task[None]] = set()
     next_at = told_at = loop.time()
     while not ended.is_set():
-        next_at += random.expovariate(per_second)
+        next_at += random.expovariate(per_second())
         await asyncio.sleep(max(0.0, next_at - loop.time()))
         if len(under_way) < AT_ONCE:
             one = loop.create_task(work.one())

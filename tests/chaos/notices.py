@@ -1,4 +1,4 @@
-"""What the run tells its clients about sinks and moves, through small files. Times are monotonic seconds."""
+"""What the run tells its clients about sinks, moves and pace, through small files. Times are monotonic seconds."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ import threading
 from pathlib import Path
 from typing import Literal
 
-Notice = Literal["sink_began", "move_ended"]
-"""`sink_began`: of the last run that has succeeded. `move_ended`: infinite while buckets move."""
+Notice = Literal["sink_began", "move_ended", "pace"]
+"""`sink_began`: of the last run that has succeeded. `move_ended`: infinite while buckets move. `pace`: see `Pace`."""
 
 
 class Notices:
@@ -26,3 +26,7 @@ class Notices:
         """Return the time of a notice, or 0 if it was never posted."""
         path = self._folder / notice
         return float(path.read_text()) if path.exists() else 0.0
+
+    def pace(self) -> float:
+        """Return the share of the full rate at which clients are to work."""
+        return self.read("pace") or 1.0

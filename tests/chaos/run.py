@@ -7,6 +7,7 @@ import json
 import math
 import os
 import random
+import statistics
 import sys
 import threading
 import time
@@ -27,6 +28,7 @@ from .clients import Clients, read_all
 from .faults import Faults, Window
 from .jobs import Jobs
 from .notices import Notices
+from .pace import SLOWEST, Pace, load_now
 from .plan import Fault, plan
 from .report import figures, load_timings, missing_writes
 from .scenarios.runner import scenario_names
@@ -34,10 +36,12 @@ from .system import System
 from .workload import Timing, has_gaps
 from .zoned import ZonedSystem
 
+PASSED, FAILED, TOO_SLOW = "passed", "failed", "too slow to judge"
 HEALTHY_SHARE = 0.08  # of a run, before the first fault: what the faults are compared with
 _TELL_S = 5.0
 _WATCHER_S = 10.0
 _TURN_S = 1.0
+_LOADS_A_SECOND = 10
 _FINISH_S = 300.0  # after the last fault, for whatever has not succeeded once
 _MB_PER_S = 50.0
 _EFFORT = 4_000_000  # of the checker: after a stall one entry may have a dozen writes, in any order
@@ -50,8 +54,9 @@ class Options:
     """What a run is to do. `only`: kinds of faults, none = all. `folder`: keep everything there; None = nothing.
 
     `clients`: processes; every second one goes through the gateways, if there are any. `per_second`: operations of all
-    of them together. `warm_up_s`, `healthy_s`: rest before the run, and before each fault. `groups`: numbers of storage
-    groups that the cluster is to have in turn. `least_faults`: so many happen even if the seconds are over.
+    of them together; with `is_paced`, at most. `warm_up_s`, `healthy_s`: rest before the run, and before each fault.
+    `groups`: numbers of storage groups that the cluster is to have in turn.
+    `least_faults`: so many happen even if the seconds are over.
     `between_moves_s`: a purge can succeed only then. `turns_back`: the chance, each second, that a move does.
     `ballast`: timelines that fill the caches. `shared_only`: no scenarios, and no jobs but the sink of `kill-cold`.
     """
@@ -70,6 +75,7 @@ class Options:
     between_moves_s: float = 90.0
     turns_back: float = 0.05
     ballast: int = 80
+    is_paced: bool = False
 
 
 def tell(text: str) -> None:
@@ -90,7 +96,10 @@ def run(options: Options) -> dict[str, Any]:
 
 @dataclass(slots=True)
 class Observed:
-    """What is left when a run is over. `wrong`: the violations that were noticed without the history."""
+    """What is left when a run is over. `wrong`: the violations that were noticed without the history.
+
+    `late`: the deadlines that were missed. They are violations too, unless the machine `was_too_slow`.
+    """
 
     history: list[Operation]
     final: list[Operation]
@@ -98,6 +107,8 @@ class Observed:
     windows: list[Window]
     wrong: list[str]
     facts: dict[str, Any]
+    late: list[str]
+    was_too_slow: bool
 
 
 def observe(system: System, options: Options) -> Observed:
@@ -121,10 +132,14 @@ def judge(options: Options, observed: Observed) -> dict[str, Any]:
     tell(f"checked in {time.monotonic() - began:.1f} s")
     violations = [f"{violation.timeline}: not linearizable" for violation in checked.violations]
     undecided = [f"{timeline}: undecided" for timeline in checked.undecided]
-    violations += observed.wrong
+    too_slow = observed.late if observed.was_too_slow else []
+    violations += observed.wrong if too_slow else [*observed.late, *observed.wrong]
+    has_failed = bool(violations or undecided or missing)
     return {
         "seed": options.seed,
-        "ok": not (violations or undecided or missing),
+        "ok": not (has_failed or too_slow),
+        "verdict": FAILED if has_failed else TOO_SLOW if too_slow else PASSED,
+        "too_slow": too_slow,
         "violations": len(violations),
         "undecided": len(undecided),
         "acknowledged_missing": len(missing),
@@ -152,6 +167,8 @@ class _Run:
         self._ended = threading.Event()
         self._given_up = threading.Event()
         self._loads = [_load()]
+        self._pace = Pace()
+        self._is_loaded_on_purpose = False
         self._evictions: Counter[str] = Counter()  # the greatest count that each cache node has shown
 
     def carry_out(self, faults: list[Fault]) -> Observed:
@@ -168,6 +185,7 @@ class _Run:
         watchers = [
             threading.Thread(target=self._tell_progress, args=(clients,), daemon=True),
             threading.Thread(target=self._sample_figures, daemon=True),
+            threading.Thread(target=self._set_pace, daemon=True),
         ]
         for watcher in watchers:
             watcher.start()
@@ -184,18 +202,18 @@ class _Run:
             for watcher in watchers:
                 watcher.join(_WATCHER_S)
         seconds = time.monotonic() - started_at
-        wrong = [trouble] if trouble else []
+        late = [trouble] if trouble else []
         for event in self._events:
             event.join(_FINISH_S)
             if event.is_alive():
-                wrong.append(f"{event.name} has not ended {_FINISH_S:.0f} s after the run")
+                late.append(f"{event.name} has not ended {_FINISH_S:.0f} s after the run")
         self._given_up.set()
         summaries = {task.client: msgspec.json.decode(task.summary.read_bytes(), type=Summary) for task in tasks}
-        wrong += [*self._jobs.wrong, *(line for summary in summaries.values() for line in summary.wrong)]
+        wrong = [*self._jobs.wrong, *(line for summary in summaries.values() for line in summary.wrong)]
         ways = {"http" if task.gateways else "ray": summaries[task.client] for task in with_scenarios}
         for way, summary in ways.items():
             if missing := sorted(public_calls() - set(summary.calls)):
-                wrong.append(f"never called over {way}: {', '.join(missing)}")
+                (late if trouble else wrong).append(f"never called over {way}: {', '.join(missing)}")
         history = load_history([task.history for task in tasks])
         owners = sorted({operation.timeline for operation in history})
         history += self._jobs.backups_as_reads(owners)
@@ -211,6 +229,7 @@ class _Run:
             "left_out": {} if not system.no_network else {"cut-zone, flap-cut": system.no_network},
             "verify": system.verify(),
             "load_1min": [min(self._loads), max(self._loads)],
+            "pace": round(statistics.fmean(self._pace.shares or [1.0]), 2),
             "cpus": os.cpu_count(),
         }
         if over_http:  # apart, since their balancers add waits of their own
@@ -218,7 +237,7 @@ class _Run:
             found = figures(load_timings([task.timings for task in over_http]), self._windows)
             facts["over_http"] = {"requests": dict(requests), **found}
         timings = load_timings([task.timings for task in tasks if not task.gateways])
-        return Observed(history, final, timings, self._windows, wrong, facts)
+        return Observed(history, final, timings, self._windows, wrong, facts, late, self._pace.is_too_slow)
 
     def _task(self, client: str, started_at: float, owners: list[str] | None = None) -> Task:
         return Task(
@@ -252,7 +271,9 @@ class _Run:
             if fault.kind.name == "rolling-restart":
                 self._jobs.may_begin.clear()
             try:
+                self._is_loaded_on_purpose = fault.kind.name == "busy"
                 window = faults.inflict(fault)
+                self._is_loaded_on_purpose = False
                 self._now = f"healing from {window.kind}"
                 faults.heal(window)
             except (TimeoutError, LookupError) as error:
@@ -322,6 +343,17 @@ class _Run:
             self._moves.append(told)
             tell(f"growth: {told}")
 
+    def _set_pace(self) -> None:
+        """Let the clients work as hard as the machine allows. After the last fault, the jobs get the machine."""
+        notices, loads = Notices(self._system.folder), []
+        while self._options.is_paced and not self._ended.wait(1 / _LOADS_A_SECOND):
+            loads.append(load_now())
+            if len(loads) == _LOADS_A_SECOND:
+                if not self._is_loaded_on_purpose:
+                    self._pace.step(statistics.fmean(loads))
+                notices.post("pace", SLOWEST if self._faults_ended.is_set() else self._pace.share)
+                loads.clear()
+
     def _tell_progress(self, clients: Clients) -> None:
         while not self._ended.wait(_TELL_S):
             try:
@@ -332,7 +364,8 @@ class _Run:
             self._loads.append(_load())
             tell(
                 f"{self._now}: {told.reads / _TELL_S:.0f} reads/s, {told.writes / _TELL_S:.0f} writes/s, "
-                f"{told.errors} errors, {told.under_way} under way, load {self._loads[-1]}"
+                f"{told.errors} errors, {told.under_way} under way, load {self._loads[-1]:.1f}, "
+                f"pace {self._pace.share:.2f}"
             )
 
     def _sample_figures(self) -> None:

@@ -33,9 +33,10 @@ from ..simulation.histories.history import (
 from .faults import Faults, Window
 from .in_process import sink_all_tables
 from .network import NoNetwork, ZoneNetwork
+from .pace import OVERLOAD, SLOWEST, Pace, load_now
 from .plan import BUSY, KINDS, Fault, plan
 from .report import figures, missing_writes
-from .run import Options, judge, observe
+from .run import Observed, Options, judge, observe
 from .system import System
 from .workload import ALL, Timing
 
@@ -151,6 +152,40 @@ def test_a_machine_that_cuts_no_network_gets_all_other_faults() -> None:
 def test_a_flap_lasts_a_minute_at_most_and_everything_else_ten_seconds() -> None:
     for fault in first(5, 200):
         assert fault.hold_s <= (60.0 if fault.kind.name.startswith("flap") else 10.0)
+
+
+# ---------------------------------------------------------------- a slow machine
+
+
+def test_clients_ease_off_under_overload_and_only_a_lasting_one_makes_the_machine_too_slow() -> None:
+    pace = Pace()
+
+    def after(seconds: int, load: float) -> tuple[float, bool]:
+        for _ in range(seconds):
+            pace.step(load)
+        return pace.share, pace.is_too_slow
+
+    assert after(60, OVERLOAD) == (1, False)
+    assert after(10, 2 * OVERLOAD) == (SLOWEST, False)
+    assert after(30, 2 * OVERLOAD) == (SLOWEST, True)
+    assert after(60, 1) == (1, False)
+    assert load_now() >= 0
+
+
+@pytest.mark.parametrize(
+    ("wrong", "late", "was_too_slow", "verdict", "violations"),
+    [
+        ([], [], True, "passed", 0),
+        ([], ["no healing"], True, "too slow to judge", 0),
+        ([], ["no healing"], False, "failed", 1),
+        (["a wrong result"], ["no healing"], True, "failed", 1),
+    ],
+)
+def test_a_slow_machine_excuses_a_missed_deadline_and_nothing_else(wrong, late, was_too_slow, verdict, violations):
+    timings = [Timing(kind, kind, 1.0, 2.0, "ok") for kind in ("read", "write")]
+    report = judge(SHORT, Observed([], [], timings, [], wrong, {}, late, was_too_slow))
+    assert (report["verdict"], report["violations"], report["ok"]) == (verdict, violations, verdict == "passed")
+    assert report["too_slow"] == (late if was_too_slow else [])
 
 
 # ---------------------------------------------------------------- acknowledged writes

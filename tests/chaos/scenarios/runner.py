@@ -109,4 +109,4 @@ class Runner:
                     context.pause(_AGAIN_S)
                 else:
                     self.rounds[name]["completed"] += 1
-                    context.pause(pause_s)
+                    context.pause(pause_s / context.notices.pace())
