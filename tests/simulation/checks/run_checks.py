@@ -59,6 +59,7 @@ from ...helpers.groups.single_accepts import singles
 from ..environment.disk import SimDisk, SimEngine
 from ..plan import BUCKETS
 from ..trace import show_key, show_timeline
+from .answers import watch_answers
 from .datasets import DatasetChecks
 from .expiry import ExpiryChecks
 from .large_values import PARTS, TIMELINE, check_heads
@@ -119,6 +120,7 @@ class RunChecks:
             inner(timeline, number, request_ids)
 
         replica.core.on_chosen = on_chosen
+        watch_answers(name, replica.reads, self._report)
         engine.on_commit = lambda batch: self._on_commit(name, batch)
         self.versions.replica(name, replica.core.versions, engine, self._world.nodes[name].disk)
 
