@@ -57,20 +57,25 @@ def earlier_release(commit: str, folder: Path, data: Path, proxy_url: str) -> In
 
     `proxy_url`: gets whatever its Ray still sends to other hosts by HTTP.
     """
+    venv.create(folder, symlinks=True)
+    (packages,) = folder.glob("lib/*/site-packages")
+    (packages / "shared.pth").write_text("\n".join(site.getsitepackages()))
+    unpack(commit, packages / "timetier")
+    variables = _offline(this_release(data).variables, folder, proxy_url)
+    variables.pop("PYTHONPATH", None)
+    return Installation(str(folder / "bin/python"), variables)
+
+
+def unpack(commit: str, package: Path) -> None:
+    """Write the package of a commit into a new folder."""
     parts = ("__init__.py", "actors", "cluster", "configs", "jobs")
     archive = subprocess.run(["git", "-C", ROOT, "archive", commit, *parts], capture_output=True)
     assert archive.returncode == 0, (
         f"this test needs commit {commit} of the repository's history: run it in a whole clone "
         f"(`git fetch --unshallow`); {archive.stderr.decode()}"
     )
-    venv.create(folder, symlinks=True)
-    (packages,) = folder.glob("lib/*/site-packages")
-    (packages / "shared.pth").write_text("\n".join(site.getsitepackages()))
-    (packages / "timetier").mkdir()
-    subprocess.run(["tar", "-x", "-C", packages / "timetier"], input=archive.stdout, check=True)
-    variables = _offline(this_release(data).variables, folder, proxy_url)
-    variables.pop("PYTHONPATH", None)
-    return Installation(str(folder / "bin/python"), variables)
+    package.mkdir()
+    subprocess.run(["tar", "-x", "-C", package], input=archive.stdout, check=True)
 
 
 def _offline(variables: Mapping[str, str], home: Path, proxy_url: str) -> dict[str, str]:
