@@ -51,7 +51,7 @@ if sys.dont_write_bytecode:
 if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:  # by a shell that runs the tests in the background: so would
     signal.signal(signal.SIGINT, signal.default_int_handler)  # the commands that they start and interrupt
 
-_LONG = ("browser", "prometheus", "minio", "native")
+_LONG = ("browser", "prometheus", "minio", "native", "release")
 # Groups of tests: what takes longest begins first.
 _FIRST = ("tests/test_real_cluster.py", "ray", "tests/actors/", "tests/simulation/", "tests/cluster/")
 

@@ -19,6 +19,7 @@ def test_the_least_moves_are_those_that_give_each_group_its_share() -> None:
     assert least_moves(before, before[::-1]) == 0, "although four were moved"
 
 
+@pytest.mark.release
 def test_a_small_run_moves_half_of_the_buckets_and_fails_no_call(local_ray: LocalRay, ray_folder: Path) -> None:
     report = quick_report("growth", ray_folder=ray_folder)
     assert report["failed"] == 0, report["errors"]

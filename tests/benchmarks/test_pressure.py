@@ -337,6 +337,7 @@ class Nothing:
     def stop(self) -> None: ...
 
 
+@pytest.mark.release
 def test_a_small_run_measures_workloads_beside_nothing_and_beside_busy_processes(
     ray_session: None, ray_folder: Path, tmp_path: Path
 ) -> None:

@@ -50,6 +50,7 @@ def test_prefilled_replicas_are_alike_and_serve_every_item_and_take_writes(short
         asyncio.run(work(nodes))
 
 
+@pytest.mark.release
 def test_a_small_run_measures_a_configuration_and_every_start(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

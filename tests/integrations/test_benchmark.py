@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import pytest
 from timetier.benchmarks.checkpoints import measure, text
 
 
+@pytest.mark.release
 def test_each_saver_is_timed_or_said_to_be_missing(ray_session: None) -> None:
     report = measure(threads=1, turns=2)
     assert {*report["ms"]} == {"memory", "TimeTier", "TimeTier by HTTP", *([] if report["missing"] else ["PostgreSQL"])}
