@@ -20,11 +20,11 @@ from msgspec.structs import replace
 from ..errors import ItemExists, OutcomeUnknown, TimeTierError, Unavailable, VersionConflict
 from ..keys import split_item_key
 from ..timelines.heads import is_head
-from .keyed_writes import IdempotencyKey, nothing_instead_of
+from .keyed_writes import IdempotencyKey, after_doubt, nothing_instead_of
 from .large.whole_values import WholeValues
 from .store_interface import TableStore
 from .transport.batch import describe_timeline
-from .transport.write_requests import WriteRequest
+from .transport.write_requests import UnsureConflict, WriteRequest
 from .types import Item
 
 ReadStored = Callable[[bytes, bytes], Awaitable[tuple[Item[Any] | None, int]]]
@@ -105,22 +105,24 @@ async def _attempt_once(
     """Give a request its id, and send attempts of it until one is answered. Return that one, and the version."""
     request.by_item = True
     key.applied_to([request])
+    is_in_doubt = False
     try:
         if key.refusal is not None:
             attempt = nothing_instead_of(request)
             return attempt, await store.write_one(attempt)
         for _ in range(ROUNDS):
             attempt = await prepare()
-            with suppress(VersionConflict):
+            try:
                 return attempt, await store.write_one(attempt)
+            except VersionConflict as conflict:
+                is_in_doubt |= isinstance(conflict, UnsureConflict)
         raise _too_busy(request)
     except TimeTierError as error:
-        raise key.error_for(error) from None
+        raise after_doubt(key.error_for(error)) if is_in_doubt else key.error_for(error) from None
 
 
 def _too_busy(request: WriteRequest) -> Unavailable:
     return Unavailable(
-        f"{describe_timeline(request.timeline)}: others changed the item {ROUNDS} times between a read and the write; "
-        "the write was not applied",
+        f"{describe_timeline(request.timeline)}: others changed the item {ROUNDS} times between a read and the write",
         retry_after_s=_RETRY_AFTER_S,
     )

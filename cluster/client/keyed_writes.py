@@ -16,7 +16,7 @@ from uuid import UUID
 
 import msgspec
 
-from ..errors import InvalidRequest, OutcomeUnknown, TimeTierError, Unavailable, VersionConflict
+from ..errors import InvalidRequest, ItemExists, OutcomeUnknown, TimeTierError, Unavailable, VersionConflict
 from ..keys import MAX_VALUE_BYTES
 from ..messages import DELETE, ONLY_REPLAY
 from ..timelines.fences import NO_ITEM_KEY
@@ -81,10 +81,26 @@ class IdempotencyKey(str):
         if not isinstance(error, Unavailable) or self.is_first:
             return error
         return OutcomeUnknown(
-            f"this attempt failed ({error.message}), but another one with its idempotency key may have been applied: "
+            f"this attempt failed ({_cause_in(error)}), but another one with its idempotency key may have been applied: "
             "retry with the same key",
             retry_after_s=error.retry_after_s,
         )
+
+
+def after_doubt(error: TimeTierError, if_version: int = -1) -> TimeTierError:
+    """Return the error of a keyed write of which an earlier attempt may have been applied, or may still be.
+
+    Only the timeline's log speaks for all attempts. It has the receipt of an `ItemExists`, and it never returns to a
+    version that it has passed. But it may yet reach an `if_version` that lies ahead.
+    """
+    is_passed = isinstance(error, VersionConflict) and error.version > if_version
+    if is_passed or isinstance(error, ItemExists | OutcomeUnknown):
+        return error
+    return OutcomeUnknown(f"{_cause_in(error)}. The write may or may not have been applied: read before you retry")
+
+
+def _cause_in(error: TimeTierError) -> str:
+    return error.message.replace("; the write was not applied", "")
 
 
 def _content_of(requests: Sequence[WriteRequest]) -> object:
@@ -115,13 +131,15 @@ def nothing_instead_of(request: WriteRequest) -> WriteRequest:
 async def write_one_once(write: WriteOne, request: WriteRequest, key: IdempotencyKey) -> int:
     """Apply a request under a key, by a function that sends requests. Return its version, or raise its error."""
     (attempt,) = key.applied_to([request])
+    is_in_doubt = False
     try:
         try:
             version = await write(attempt)
         except UnsureConflict:
+            is_in_doubt = True
             version = await write(attempt := nothing_instead_of(request))
     except TimeTierError as error:
-        raise key.error_for(error) from None
+        raise after_doubt(key.error_for(error)) if is_in_doubt else key.error_for(error) from None
     if attempt.is_unchanged:
         raise version_conflict(request.timeline, version, request.if_version)
     return version

@@ -61,7 +61,7 @@ export class Transport {
       });
     const result = await this.retry(attempt, signal).catch((error: unknown) => {
       if (!(error instanceof TimeTierError)) throw error;
-      throw Object.assign(isInDoubt ? afterDoubt(error) : error, { idempotencyKey });
+      throw Object.assign(isInDoubt ? afterDoubt(error, ifVersion) : error, { idempotencyKey });
     });
     for (const warning of result.warnings ?? []) this.#options.onWarning(warning);
     return result;
@@ -146,9 +146,16 @@ export class Transport {
 }
 
 /** Return the error of a write of which some attempt may have been applied. */
-function afterDoubt(last: TimeTierError): TimeTierError {
-  // These come from the timeline's log, which knows the key, and so speak for all attempts.
-  if (["version_conflict", "item_exists", "write_many", "outcome_unknown"].includes(last.code)) return last;
+function afterDoubt(last: TimeTierError, ifVersion = -1): TimeTierError {
+  // Only the timeline's log speaks for all attempts. It knows the key, and never returns to a version that it has
+  // passed. But it may yet reach an `ifVersion` that lies ahead.
+  const isPassed = last.code === "version_conflict" && (last.version ?? -1) > ifVersion;
+  if (isPassed || last.code === "item_exists" || last.code === "outcome_unknown") return last;
+  if (last.code === "write_many") {
+    last.errors &&= last.errors.map((one) => one && afterDoubt(one));
+    last.message = "some items may not have been written: `errors` has the outcome of each";
+    return last;
+  }
   const message = `${last.message}. The write may have been applied: repeat it with this error's idempotencyKey`;
   return new TimeTierError("outcome_unknown", message, { cause: last });
 }

@@ -30,6 +30,22 @@ test("a refusal after a lost answer does not claim that nothing was written", as
   await assert.rejects(table.append("doubt", "a"), { code: "outcome_unknown" });
 });
 
+test("after a lost answer only a version that the timeline has passed is a conflict", async (context) => {
+  const { table, faults } = await proxy(context, [loseAnswer]);
+  await assert.rejects(table.put("ahead", 1n, "a", { ifVersion: 1 }), { code: "outcome_unknown" });
+  await assert.rejects(table.put("ahead", 1n, "a", { ifVersion: 1 }), { code: "version_conflict" });
+  await table.put("ahead", 1n, "a");
+  faults.push(loseAnswer);
+  await assert.rejects(table.put("ahead", 1n, "b", { ifVersion: 0 }), { code: "version_conflict", version: 1 });
+});
+
+test("after a lost answer no part of a batch counts as refused", async (context) => {
+  const inPart = { code: "write_many", message: "", results: [{}, { error: { code: "too_large", message: "" } }] };
+  const { table } = await proxy(context, [loseAnswer, respond(500, inPart)]);
+  const { errors } = await table.appendMany(["p", "q"].map((owner) => ({ owner, value: "a" }))).catch((error) => error);
+  assert.deepEqual([errors[0], errors[1].code], [null, "outcome_unknown"]);
+});
+
 test("what a retry can't mend is sent once", async (context) => {
   const faults = [respond(413), respond(307, {}, { Location: "/" }), respond(429, {}, { "Retry-After": "3600" })];
   const { table, requests } = await proxy(context, faults, { token: "wrong", retryMs: 600_000 });

@@ -3,8 +3,8 @@
 A response is *lost* if the request was sent but no gateway answered: the connection broke, or a proxy answered instead.
 Even a write that one gateway refused may have been applied by another, because proxies resend requests.
 
-All attempts of a write therefore carry the same `Idempotency-Key`. Once an attempt has been sent, the write no longer
-fails with `Unavailable`, which would promise that nothing was applied.
+All attempts of a write therefore carry the same `Idempotency-Key`. After an attempt whose outcome is unknown, no error
+says that nothing was applied, unless that holds for all attempts (`keyed_writes.after_doubt`).
 """
 
 from __future__ import annotations
@@ -22,18 +22,16 @@ from typing import Literal, NamedTuple, TypeVar, cast
 import h11
 import msgspec
 
-from ...client.keyed_writes import IdempotencyKey
+from ...client.keyed_writes import IdempotencyKey, after_doubt
 from ...config.defaults import CLIENT_TIMEOUT_S
 from ...errors import (
     Corrupt,
     InvalidRequest,
-    ItemExists,
     OutcomeUnknown,
     Rejected,
     TimeTierError,
     TooLarge,
     Unavailable,
-    VersionConflict,
     WriteManyError,
 )
 from ..schema.errors import Problem, error_of
@@ -74,6 +72,11 @@ class _ResponseLost(Unavailable):
 
 class _NotSent(Unavailable):
     """No connection could be made, so nothing was sent. `call` converts this to a public error."""
+
+
+def _each_after_doubt(failure: WriteManyError) -> WriteManyError:
+    results = [after_doubt(one) if isinstance(one, TimeTierError) else one for one in failure.results]
+    return WriteManyError(WriteManyError.of(results).message, **failure.fields | {"results": results})
 
 
 class GatewayClient:
@@ -134,7 +137,7 @@ class GatewayClient:
                     if not isinstance(first, TimeTierError) or not all(
                         type(one) is type(first) and getattr(one, "retry_after_s", None) for one in failure.results
                     ):
-                        raise
+                        raise _each_after_doubt(failure) if is_in_doubt else failure from None
                     error = first  # all items failed with the same retryable error, as under overload
                 is_lost = isinstance(error, _ResponseLost)
                 lost += is_lost
@@ -148,8 +151,8 @@ class GatewayClient:
                     break
                 await asyncio.sleep(max(hint_s, backoff_s) * random.uniform(1.0, 1.25))
                 backoff_s = min(2 * backoff_s, _MAX_BACKOFF_S)
-        if is_in_doubt and effect != "read" and not isinstance(error, VersionConflict | ItemExists | OutcomeUnknown):
-            raise OutcomeUnknown(f"{error.message}. The write may or may not have been applied: read before you retry")
+        if is_in_doubt and effect != "read":
+            raise after_doubt(error, if_version)
         if isinstance(error, _ResponseLost | _NotSent):
             error = Unavailable(error.message, **error.fields)
         raise error if key is None else key.error_for(error)

@@ -43,7 +43,13 @@ async def check_times(request: Request, items: Sequence[GivenTime]) -> None:
             request.key.refusal = error  # defer the error: an earlier attempt may have been within the bounds
             return
     if not request.query.any_unit:
-        await _check_units(request, items)
+        try:
+            await _check_units(request, items)
+        except InvalidRequest as error:
+            if request.key is None:
+                raise
+            request.key.refusal = error  # an earlier attempt may have met another policy
+            return
     if _is_beyond_retention(request, oldest, now_s):
         message = (
             f"timestamp={oldest} is {_date(request, oldest)}, and table {request.table_name!r} has a retention of "

@@ -290,6 +290,34 @@ def test_only_a_write_that_cannot_have_arrived_is_refused(
     assert len(proxy.keys) == 2 * len(statuses), "a Retry-After of an hour ends the call"
 
 
+def test_after_a_lost_write_only_a_version_that_the_timeline_has_passed_is_a_conflict(
+    proxy: Proxy, proxied: timetier.Table
+) -> None:
+    proxy.faults = [(False, 0)]
+    with pytest.raises(OutcomeUnknown, match="has version 0"):
+        proxied.append("ahead", b"", if_version=1)
+    with pytest.raises(VersionConflict):
+        proxied.append("ahead", b"", if_version=1)
+    proxied.append("ahead", b"")
+    proxy.faults = [(False, 0)]
+    with pytest.raises(VersionConflict):
+        proxied.append("ahead", b"", if_version=0)
+
+
+def test_after_a_lost_write_no_part_of_a_batch_counts_as_refused(
+    proxy: Proxy, proxied: timetier.Table, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def refuse_one(_requests: Any, _key: Any) -> Any:
+        return [1, TooLarge("too many keys")]
+
+    monkeypatch.setattr(proxy.gateway.store, "write_all", refuse_one)
+    for faults, kind in (([], TooLarge), ([(False, 0)], OutcomeUnknown)):
+        proxy.faults = faults
+        with pytest.raises(WriteManyError) as caught:
+            proxied.put_many([("a", 1, b""), ("b", 1, b"")])
+        assert list(map(type, caught.value.results)) == [int, kind]
+
+
 def test_retries_end(proxy: Proxy, proxied: timetier.Table, monkeypatch: pytest.MonkeyPatch) -> None:
     proxy.faults = [(False, 502)] * 100
     monkeypatch.setattr(remote_gateway, "RETRY_TIMEOUT_S", 0.0)
