@@ -32,6 +32,7 @@ class UnpickledTable(AsyncTable):
     # `iterate` and `write` are inherited: they stay on the caller's loop, and make these calls.
     put = _on_the_stores_loop(AsyncTable.put)
     put_many = _on_the_stores_loop(AsyncTable.put_many)
+    _agree_on_batch = _on_the_stores_loop(AsyncTable._agree_on_batch)
     append = _on_the_stores_loop(AsyncTable.append)
     append_many = _on_the_stores_loop(AsyncTable.append_many)
     apply = _on_the_stores_loop(AsyncTable.apply)

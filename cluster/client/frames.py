@@ -15,6 +15,7 @@ import pyarrow as pa
 
 from ..errors import InvalidRequest
 from ..support.arrow_cells import decoded, period_starts, period_unit
+from .times import Instant
 from .types import Put
 
 _PER_SECOND = {"s": 1, "ms": 1_000, "us": 1_000_000, "ns": 1_000_000_000}
@@ -25,10 +26,10 @@ ChooseColumns = Callable[[list[Any]], Sequence[str]]
 """Returns the names to read, given those of a frame. Raises InvalidRequest."""
 
 
-def rows_of_frame(data: Any, choose: ChooseColumns, per_second: int) -> Iterator[tuple[Any, ...]]:
+def rows_of_frame(data: Any, choose: ChooseColumns, per_second: int | None) -> Iterator[tuple[Any, ...]]:
     """Yield the cells of each row, None for missing ones. Values are copied one by one, as each may be large.
 
-    Raises InvalidRequest.
+    Times become timestamps in the unit `per_second`, or an `Instant` for None. Raises InvalidRequest.
     """
     if getattr(data, "ndim", 2) != 2:
         raise _no_columns(data)
@@ -51,7 +52,7 @@ def _unreadable(name: str, kind: object) -> InvalidRequest:
 # ---------------------------------------------------------------- Arrow
 
 
-def _arrow_rows(data: Any, choose: ChooseColumns, per_second: int) -> Iterator[tuple[Any, ...]]:
+def _arrow_rows(data: Any, choose: ChooseColumns, per_second: int | None) -> Iterator[tuple[Any, ...]]:
     try:
         batches = pa.RecordBatchReader.from_stream(data)
     except pa.ArrowInvalid:
@@ -73,8 +74,8 @@ def _check_range_index(schema: pa.Schema) -> None:
             raise InvalidRequest("the index 'id' of pandas is no column of this data: call reset_index() on the frame")
 
 
-def _arrow_cells(column: pa.Array, field: pa.Field, per_second: int) -> Iterator[Any]:
-    """Yield the cells of a column; times as timestamps in the table's unit."""
+def _arrow_cells(column: pa.Array, field: pa.Field, per_second: int | None) -> Iterator[Any]:
+    """Yield the cells of a column."""
     try:
         if field.name != "value":
             column = _unwrapped(column, field)
@@ -83,7 +84,10 @@ def _arrow_cells(column: pa.Array, field: pa.Field, per_second: int) -> Iterator
         if field.name == "timestamp" and pa.types.is_timestamp(column.type):
             # In every zone they count from 1970 in UTC. Python's integers don't overflow.
             unit, counts = _PER_SECOND[column.type.unit], column.cast(pa.int64()).to_pylist()
-            yield from (None if count is None else count * per_second // unit for count in counts)
+            if per_second is None:
+                yield from (None if count is None else Instant(count * _PER_SECOND["ns"] // unit) for count in counts)
+            else:
+                yield from (None if count is None else count * per_second // unit for count in counts)
         else:
             yield from (cell.as_py() for cell in column)
     except InvalidRequest:
@@ -103,7 +107,7 @@ def _unwrapped(column: pa.Array, field: pa.Field) -> pa.Array:
 # ---------------------------------------------------------------- Polars
 
 
-def _polars_rows(frame: Any, choose: ChooseColumns, per_second: int) -> Iterator[tuple[Any, ...]]:
+def _polars_rows(frame: Any, choose: ChooseColumns, per_second: int | None) -> Iterator[tuple[Any, ...]]:
     def cells(part: Any, name: str) -> Iterable[Any]:
         column: Iterable[Any] = part[name]
         if str(part.schema[name]) in ("Object", "Int128", "UInt128"):  # Arrow has no such types
@@ -121,7 +125,7 @@ def _polars_rows(frame: Any, choose: ChooseColumns, per_second: int) -> Iterator
 # ---------------------------------------------------------------- pandas
 
 
-def _pandas_rows(frame: Any, choose: ChooseColumns, per_second: int) -> Iterator[tuple[Any, ...]]:
+def _pandas_rows(frame: Any, choose: ChooseColumns, per_second: int | None) -> Iterator[tuple[Any, ...]]:
     if not len(frame):
         return
     names = list(frame.columns)
@@ -157,7 +161,7 @@ def _check_unused_index(index: Any, owners: Any, timestamps: Any) -> None:
             )
 
 
-def _pandas_cells(column: Any, name: str, per_second: int) -> Iterable[Any]:
+def _pandas_cells(column: Any, name: str, per_second: int | None) -> Iterable[Any]:
     """Return the cells of an array of pandas."""
     import pandas as pd
 

@@ -3,6 +3,10 @@
 The request id is a hash of the key, its scope and all that the call writes. So all attempts have the same id, and the
 log of each timeline decides which of them is applied. Another call with that key is simply another write.
 
+What a call writes may differ between its attempts: by the table's unit, and by the order of sets and dicts. Then it has
+an *alias* too, a second id that depends on neither (`call_digests.py`), and replicas recognise it by either one. The
+alias does not replace the id, because that is all that a client of cluster version 2 sends.
+
 An attempt that finds nothing to do still gets an entry, which changes no item. Otherwise a delayed attempt could take
 effect after the caller was told that none did.
 """
@@ -10,18 +14,21 @@ effect after the caller was told that none did.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
+from copy import copy
 from hashlib import sha256
-from typing import Self
+from typing import Any, Self
 from uuid import UUID
 
 import msgspec
+from msgspec.structs import replace
 
 from ..errors import InvalidRequest, ItemExists, OutcomeUnknown, TimeTierError, Unavailable, VersionConflict
 from ..keys import MAX_VALUE_BYTES
-from ..messages import DELETE, ONLY_REPLAY
+from ..messages import APPEND, DELETE, ONLY_REPLAY
 from ..timelines.fences import NO_ITEM_KEY
 from ..timelines.heads import HEAD_BYTES, Head, checksum_of, fingerprint
 from ..timelines.request_stamps import KEYED
+from .times import MICROSECONDS
 from .transport.batch import version_conflict
 from .transport.write_requests import PlainPuts, UnsureConflict, WriteRequest, mutations_in, timelines_in
 
@@ -29,6 +36,7 @@ Outcomes = list[int | TimeTierError]
 WriteOne = Callable[[WriteRequest], Awaitable[int]]
 
 _HASH_BYTES = 16 - len(KEYED)
+_USUAL_UNIT = MICROSECONDS.to_bytes(4, "big")  # as the key of an append without a time, see `messages.Write`
 _encode = msgspec.msgpack.Encoder().encode
 
 
@@ -36,12 +44,15 @@ class IdempotencyKey(str):
     """A checked key. Equal keys of another `scope` have nothing to do with it.
 
     `is_first`: the caller says that there is no other attempt. `refusal`: if set, the call is not allowed any more; it
-    gets the answer of an earlier attempt, or else this error.
+    gets the answer of an earlier attempt, or else this error. `digest`: of the call, if it needs one. `unordered_form`:
+    of the stored values of a typed table, see `values/unordered.py`.
     """
 
     scope = ""
     is_first = False
     refusal: TimeTierError | None = None
+    digest = b""
+    unordered_form: Callable[[bytes], bytes | None] | None = None
 
     @classmethod
     def of(cls, key: str | UUID | None) -> Self | None:
@@ -51,6 +62,12 @@ class IdempotencyKey(str):
         if not isinstance(key, str | UUID) or not key:
             raise InvalidRequest(f"idempotency_key={key!r}: pass a str that is not empty, or a UUID")
         return cls(key)
+
+    def with_(self, **changes: Any) -> Self:
+        """Return a copy with other attributes."""
+        changed = copy(self)
+        vars(changed).update(changes)
+        return changed
 
     def to_bytes(self) -> bytes:
         """Return the key as UTF-8."""
@@ -64,15 +81,31 @@ class IdempotencyKey(str):
     def applied_to(self, requests: Sequence[WriteRequest]) -> Sequence[WriteRequest]:
         """Give the requests of a call, at most one for each timeline, their id. Large values may be heads already."""
         request_id = self.request_id_for(_content_of(requests))
-        if type(requests) is PlainPuts and self.refusal is None:
+        alias = self._alias_for(requests)
+        if type(requests) is PlainPuts and self.refusal is None and not alias:
             requests.request_id = request_id
             return requests
         each = list(requests)
         for request in each:
-            request.request_id = request_id
+            request.request_id, request.alias = request_id, alias
             if self.refusal is not None:
                 request.if_version = ONLY_REPLAY
         return each
+
+    def _alias_for(self, requests: Sequence[WriteRequest]) -> bytes:
+        """Return the alias of a call, b"" if it needs none.
+
+        That of appends without a time is the id that they have in a table of microseconds. So there they need none.
+        """
+        if self.digest:
+            return self.request_id_for(("call", self.digest))
+        if type(requests) is PlainPuts or not any(APPEND in one.kinds and _has_other_unit(one) for one in requests):
+            return b""
+        usual = [
+            replace(one, keys=[_USUAL_UNIT if len(key) == len(_USUAL_UNIT) else key for key in one.keys])
+            for one in requests
+        ]
+        return self.request_id_for(_content_of(usual))
 
     def error_for(self, error: TimeTierError) -> TimeTierError:
         """Return the error of the call, given that of this attempt: "surely not applied" speaks for all attempts."""
@@ -81,8 +114,8 @@ class IdempotencyKey(str):
         if not isinstance(error, Unavailable) or self.is_first:
             return error
         return OutcomeUnknown(
-            f"this attempt failed ({_cause_in(error)}), but another one with its idempotency key may have been applied: "
-            "retry with the same key",
+            f"this attempt failed ({_cause_in(error)}), but another one with its idempotency key may have been "
+            "applied: retry with the same key",
             retry_after_s=error.retry_after_s,
         )
 
@@ -103,6 +136,10 @@ def _cause_in(error: TimeTierError) -> str:
     return error.message.replace("; the write was not applied", "")
 
 
+def _has_other_unit(request: WriteRequest) -> bool:
+    return any(len(key) == len(_USUAL_UNIT) and key != _USUAL_UNIT for key in request.keys)
+
+
 def _content_of(requests: Sequence[WriteRequest]) -> object:
     """Return all that a call writes. Ids made from it are on disk, so it must stay the same in later releases."""
     first = requests[0]
@@ -112,11 +149,11 @@ def _content_of(requests: Sequence[WriteRequest]) -> object:
     else:
         conditions, counts, kinds, keys, values = mutations_in(requests, range(len(requests)))
         columns = timelines_in(requests), conditions, counts, kinds, keys
-    values = [_shortened(one) if len(one) == HEAD_BYTES or len(one) > MAX_VALUE_BYTES else one for one in values]
+    values = [shortened(one) if len(one) == HEAD_BYTES or len(one) > MAX_VALUE_BYTES else one for one in values]
     return columns, values, first.keep_last, first.by_item
 
 
-def _shortened(value: bytes) -> bytes:
+def shortened(value: bytes) -> bytes:
     """Return the same bytes for a large value and for the head of any upload of it."""
     is_large = len(value) > MAX_VALUE_BYTES
     return fingerprint(Head(b"", 0, 0, len(value), checksum_of(value)).encode() if is_large else value)
@@ -125,7 +162,9 @@ def _shortened(value: bytes) -> bytes:
 def nothing_instead_of(request: WriteRequest) -> WriteRequest:
     """Return an attempt of a keyed request that changes nothing. It ends with `is_unchanged` unless another has won."""
     if_version = ONLY_REPLAY if request.if_version == ONLY_REPLAY else -1
-    return WriteRequest(request.timeline, bytes((DELETE,)), [NO_ITEM_KEY], [b""], if_version, request.request_id)
+    return WriteRequest(
+        request.timeline, bytes((DELETE,)), [NO_ITEM_KEY], [b""], if_version, request.request_id, alias=request.alias
+    )
 
 
 async def write_one_once(write: WriteOne, request: WriteRequest, key: IdempotencyKey) -> int:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import reprlib
 import warnings
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from numbers import Integral
 from typing import Any
 
 from ..errors import InvalidRequest
@@ -23,10 +24,14 @@ _KNOWN = frozenset(_DATASET_COLUMNS)
 
 
 class RowReader:
-    """Makes the items of one call of `write`. `typed`: the `TypedTable`, or None for a table of bytes."""
+    """Makes the items of one call of `write`. `typed`: the `TypedTable`, or None for a table of bytes.
 
-    def __init__(self, typed: Any) -> None:
+    `keeps_dates`: check them, but leave it to `put_many` to convert them, which needs them for `call_digests.py`.
+    """
+
+    def __init__(self, typed: Any, *, keeps_dates: bool = False) -> None:
         self._typed = typed
+        self._keeps_dates = keeps_dates
         self._has_warned = False
 
     def items_of(self, data: Any, per_second: int) -> Iterator[Put]:
@@ -35,9 +40,9 @@ class RowReader:
         if isinstance(data, tuple | list) and len(data) in (3, 4):
             self._warn_of_order(data)
             value = data[2] if self._typed is None else self._typed.encoding.encode(data[2])
-            yield _checked(per_second, data[0], data[1], value, *data[3:])
+            yield self._checked(per_second, data[0], data[1], value, *data[3:])
             return
-        for row in _rows(data, per_second):
+        for row in _rows(data, None if self._keeps_dates else per_second):
             for name, cell in zip(Put._fields, row, strict=False):
                 if cell is None:
                     raise InvalidRequest(f"{name} is null: fill it in, or leave that row out")
@@ -46,10 +51,15 @@ class RowReader:
                 value = value.encode() if isinstance(value, str) else value
             except UnicodeEncodeError:
                 raise InvalidRequest("value can't be encoded as UTF-8: pass bytes") from None
-            item = _checked(per_second, owner, timestamp, value, *rest)
+            item = self._checked(per_second, owner, timestamp, value, *rest)
             if self._typed is not None:
                 self._typed.check_stored(item.id, item.value)
             yield item
+
+    def _checked(self, per_second: int, owner: Any, time: Any, value: Any, item_id: Any = b"") -> Put:
+        owner, timestamp = owner_bytes(_identifier(owner, "owner")), checked_timestamp(time, per_second)
+        is_kept = self._keeps_dates and not isinstance(time, Integral)
+        return Put(owner, time if is_kept else timestamp, check_value(value), check_id(_identifier(item_id, "id")))
 
     def _warn_of_order(self, row: Sequence[Any]) -> None:
         """Warn once of a row that is valid in the order of `Put` and in that of datasets: nothing tells them apart."""
@@ -93,15 +103,6 @@ def _has_dataset_types(row: Sequence[Any]) -> bool:
     return isinstance(item_id, bytes) and isinstance(value, bytes) and hasattr(version, "__index__")
 
 
-def _checked(per_second: int, owner: Any, timestamp: Any, value: Any, item_id: Any = b"") -> Put:
-    return Put(
-        owner_bytes(_identifier(owner, "owner")),
-        checked_timestamp(timestamp, per_second),
-        check_value(value),
-        check_id(_identifier(item_id, "id")),
-    )
-
-
 def _identifier(cell: Any, name: str) -> Any:
     """Return a whole number or a UUID as the text that `timetier load` makes of it, and anything else as it is."""
     if isinstance(cell, str | bytes):
@@ -113,7 +114,7 @@ def _identifier(cell: Any, name: str) -> Any:
         raise InvalidRequest(f"{name}={cell!r} is {error}: pass integers or text") from None
 
 
-def _rows(data: Any, per_second: int) -> Iterator[tuple[Any, ...]]:
+def _rows(data: Any, per_second: int | None) -> Iterator[tuple[Any, ...]]:
     """Yield cells in the order of `Put`."""
     if isinstance(data, Mapping):
         yield tuple([data[name] for name in _columns(data)])

@@ -30,6 +30,7 @@ from .arguments import GroupedWrites
 from .batches import Applied, Batch, appends_of, batch_request
 from .bounds import Bound, after_key, before_key, feed_end, feed_position, is_one_bound, lies_outside
 from .bulk_writes import BulkWrite
+from .call_digests import append_rows, batch_rows, delete_rows, put_rows, remembered, with_digest
 from .catalog.owner_pages import OwnersPage, prefix_bytes, with_text_owner
 from .catalog.table_changes import ChangesPage, with_text_owners
 from .catalog.timeline_listing import list_timelines
@@ -116,7 +117,8 @@ class AsyncTable(Generic[V]):
             self._raw, self._buckets, (owner, timestamp, value, id), if_version, self.policy.per_second
         )
         check_timestamp(self, request.keys[0])
-        key = IdempotencyKey.of(idempotency_key)
+        rows = put_rows([(owner, timestamp, value, id)])
+        key = with_digest(IdempotencyKey.of(idempotency_key), self.name, rows, if_version, by_item=bool(if_absent))
         if not if_absent:
             return await self.store.write_one(request, key)
         if if_version is not None:
@@ -139,9 +141,13 @@ class AsyncTable(Generic[V]):
 
         `if_version`: see `put`; all items must be of one timeline, and its error is raised directly.
         """
+        key = IdempotencyKey.of(idempotency_key)
+        items, given = remembered(items, key)
         writes = arguments.put_requests(self._raw, self._buckets, items, self.policy.per_second)
         check_timestamps(self, writes)
-        return await self._write_many(writes, if_version, IdempotencyKey.of(idempotency_key))
+        if key is not None and (writes.span is None or key.unordered_form):  # with a span all times are integers
+            key = with_digest(key, self.name, put_rows(given), if_version)
+        return await self._write_many(writes, if_version, key)
 
     async def write(self, data: Any, *, idempotency_key: str | UUID | None = None) -> int:
         """Put any number of rows, some MB at a time, and return their number. Of two with one key the later wins.
@@ -160,6 +166,10 @@ class AsyncTable(Generic[V]):
         With an `idempotency_key`, a call that repeats the same rows in the same order writes only what is missing.
         """
         return await BulkWrite(self, idempotency_key).on_loop(data)
+
+    async def _agree_on_batch(self, key: IdempotencyKey, first: int, rows: int) -> int | None:
+        """See `TableStore.agree_on_batch`."""
+        return await self.store.agree_on_batch(self._raw, key, first, rows)
 
     async def append(
         self,
@@ -186,7 +196,9 @@ class AsyncTable(Generic[V]):
         )
         request.keep_last = arguments.checked_keep_last(keep_last)
         check_timestamp(self, request.keys[0])
-        version = await self.store.write_one(request, IdempotencyKey.of(idempotency_key))
+        rows = append_rows([(owner, value, timestamp)])
+        key = with_digest(IdempotencyKey.of(idempotency_key), self.name, rows, if_version, request.keep_last)
+        version = await self.store.write_one(request, key)
         (appended,) = arguments.appended_items(request, version)
         if isinstance(appended, TimeTierError):
             raise appended
@@ -207,12 +219,14 @@ class AsyncTable(Generic[V]):
         has an `Appended` for each item that was written. `keep_last`: as in `append`, for each timeline.
         `if_version`: see `put_many`.
         """
-        keep = arguments.checked_keep_last(keep_last)
+        keep, key = arguments.checked_keep_last(keep_last), IdempotencyKey.of(idempotency_key)
+        items, given = remembered(items, key)
         writes = arguments.append_requests(self._raw, self._buckets, self.policy.per_second, items)
         for request in writes.requests if keep else ():
             request.keep_last = keep
         check_timestamps(self, writes)
-        outcomes = await self._outcomes(writes, if_version, IdempotencyKey.of(idempotency_key))
+        key = with_digest(key, self.name, append_rows(given), if_version, keep)
+        outcomes = await self._outcomes(writes, if_version, key)
         pairs = zip(writes.requests, outcomes, strict=True)
         each = [iter(arguments.appended_items(request, outcome)) for request, outcome in pairs]
         check_appended(self, writes.requests)
@@ -237,7 +251,8 @@ class AsyncTable(Generic[V]):
         """
         address = owner, timestamp, id
         request = arguments.delete_request(self._raw, self._buckets, address, if_version, self.policy.per_second)
-        return await self.store.write_one(request, IdempotencyKey.of(idempotency_key))
+        key = with_digest(IdempotencyKey.of(idempotency_key), self.name, delete_rows([address]), if_version)
+        return await self.store.write_one(request, key)
 
     async def pop(
         self, owner: str | bytes, timestamp: Time, *, id: bytes | str = b"", idempotency_key: str | UUID | None = None
@@ -248,7 +263,8 @@ class AsyncTable(Generic[V]):
         """
         address = owner, timestamp, id
         request = arguments.delete_request(self._raw, self._buckets, address, None, self.policy.per_second)
-        if (key := IdempotencyKey.of(idempotency_key)) is not None:
+        key = with_digest(IdempotencyKey.of(idempotency_key), self.name, delete_rows([address]), by_item=True)
+        if key is not None:
             return await self.store.pop_once(request, key)
         return (await write_if(self.store, request, exists=True))[0]
 
@@ -259,8 +275,11 @@ class AsyncTable(Generic[V]):
 
         `keys`: each `(owner, timestamp)` or `(owner, timestamp, id)`. Rules, errors and `if_version`: see `put_many`.
         """
+        key = IdempotencyKey.of(idempotency_key)
+        keys, given = remembered(keys, key)
         writes = arguments.delete_requests(self._raw, self._buckets, keys, self.policy.per_second)
-        return await self._write_many(writes, if_version, IdempotencyKey.of(idempotency_key))
+        key = with_digest(key, self.name, delete_rows(given), if_version)
+        return await self._write_many(writes, if_version, key)
 
     async def delete_timeline(
         self, owner: str | bytes, *, if_version: int | None = None, idempotency_key: str | UUID | None = None
@@ -306,9 +325,10 @@ class AsyncTable(Generic[V]):
         check_bound(self, "before", before)
         if lies_outside(span.after, span.before):
             return await self._unchanged(span.timeline, version)
+        rows = [("delete_range", owner, after, b"", b"", before)]
         return await self.store.write_one(
             arguments.erase_request(span.timeline, span.after, span.before, version, keep),
-            IdempotencyKey.of(idempotency_key),
+            with_digest(IdempotencyKey.of(idempotency_key), self.name, rows, if_version, keep),
         )
 
     async def apply(
@@ -337,7 +357,9 @@ class AsyncTable(Generic[V]):
                 check_bound(self, "before", operation.before)
         if not request.keys:
             return Applied(await self._unchanged(timeline, request.if_version), [])
-        version = await self.store.write_one(request, IdempotencyKey.of(idempotency_key))
+        rows = batch_rows(owner, batch.operations)
+        once = with_digest(IdempotencyKey.of(idempotency_key), self.name, rows, if_version)
+        version = await self.store.write_one(request, once)
         appends = appends_of(request)
         appended = arguments.appended_items(appends, version)
         for one in appended:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import datetime
 import operator
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from ..errors import InvalidRequest
@@ -28,6 +29,13 @@ _ATTOSECONDS = {"as": 1, "fs": 10**3, "ps": 10**6, "ns": 10**9, "us": 10**12, "m
 _ATTOSECONDS |= {"m": 60 * 10**18, "h": 3_600 * 10**18, "D": 86_400 * 10**18, "W": 7 * 86_400 * 10**18}
 
 
+@dataclass(frozen=True, slots=True)
+class Instant:
+    """A time from a column of a frame, in nanoseconds since 1970."""
+
+    ns: int
+
+
 def checked_timestamp(time: Time, per_second: int = MICROSECONDS, name: str = "timestamp") -> int:
     """Return the time of an item as int64. Precision beyond the table's unit is cut off. Raises InvalidRequest."""
     if type(time) is int and MIN_TIMESTAMP <= time <= MAX_TIMESTAMP:
@@ -45,7 +53,7 @@ def timestamp_of(time: Any, per_second: int, name: str, *, round_up: bool = Fals
 
     Takes all types with `__index__` except bool. Raises InvalidRequest.
     """
-    if isinstance(time, (str, datetime.date)) or is_numpy(time, "datetime64"):
+    if isinstance(time, (str, datetime.date, Instant)) or is_numpy(time, "datetime64"):
         time_ns = _time_ns(time, name)
         if time_ns is None:
             return None
@@ -61,10 +69,12 @@ def timestamp_of(time: Any, per_second: int, name: str, *, round_up: bool = Fals
     return timestamp
 
 
-def _time_ns(time: str | datetime.date | np.datetime64, name: str) -> int | None:
+def _time_ns(time: str | datetime.date | np.datetime64 | Instant, name: str) -> int | None:
     """Return a time as nanoseconds since 1970, None for text that is not a time."""
     if isinstance(time, str):
         return iso_ns(str.__str__(time), name)
+    if isinstance(time, Instant):
+        return time.ns
     if time != time:  # NaT, of pandas or NumPy
         raise InvalidRequest(f"{name} is NaT, a missing time: leave that row out, or give it a time")
     if not isinstance(time, datetime.date):

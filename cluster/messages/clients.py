@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+from typing import Annotated
+
+from ..gates import Gate
 from ..timelines.packed_items import Item
 from .base import Message, Part, SplitCall
 
 ONLY_REPLAY = 1 << 62  # as `if_version`: no timeline reaches it, so only a receipt can make the request succeed
+ALIASES = Gate(3)
 
 
 class Write(Message):
@@ -30,6 +34,9 @@ class Write(Message):
 
     `guards`: int64 for each request, or b"" if all are -1. The request is FENCED if an entry after that version is a
     fence (`fences.py`), and STALE if the log can't tell.
+
+    `aliases`: for each request, or [] if all are b"": a second id of a request with a key. The receipt of either id
+    answers it, and its own receipt is found under both.
     """
 
     epoch: int
@@ -49,6 +56,7 @@ class Write(Message):
     any_time: bool = False
     guards: bytes = b""
     popped: list[bytes] = []
+    aliases: Annotated[list[bytes], ALIASES] = []
 
 
 class Written(Message):

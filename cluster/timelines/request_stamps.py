@@ -5,6 +5,8 @@ remembers the greatest stamp among the ids that it has trimmed. An id with a gre
 is safe with any clock. A wrong clock only makes requests look old, which costs a round trip.
 
 The id of a request with an idempotency key is a hash, without a stamp. Replicas look it up among their receipts.
+Such a request may have a second id of that kind, its *alias*. An entry then has only requests with aliases, and lists
+the aliases after the ids, in the same order and with another prefix.
 """
 
 from __future__ import annotations
@@ -13,6 +15,7 @@ from collections.abc import Collection, Iterable
 
 LAST_STAMP = (1 << 32) - 1
 KEYED = b"\xf7\x03"  # begins the ids of requests with an idempotency key
+_ALIAS = b"\xf7\x04"  # begins an alias in an entry
 _STAMPED = b"\xf7\x01"  # ids of earlier releases are random, and must not be read as a time
 
 
@@ -34,6 +37,25 @@ def is_keyed(request_id: bytes) -> bool:
 def any_keyed(request_ids: Collection[bytes]) -> bool:
     """Return whether any request has an idempotency key. It is quick if none has, since other ids sort lower."""
     return bool(request_ids) and max(request_ids) >= KEYED and any(map(is_keyed, request_ids))
+
+
+def listed_alias(alias: bytes) -> bytes:
+    """Return an alias as an entry lists it."""
+    return _ALIAS + alias[len(KEYED) :]
+
+
+def keyed_id_of(listed: bytes) -> bytes:
+    """Return the id under which a receipt is found, for an id or an alias of an entry; b"" if it has no key."""
+    return KEYED + listed[len(KEYED) :] if listed[:2] in (KEYED, _ALIAS) else b""
+
+
+def applied_id(listed: list[bytes], request_id: bytes, alias: bytes) -> bytes:
+    """Return which of the requests that an entry lists was an attempt of the same call as this one."""
+    if request_id not in listed:
+        for place, one in enumerate(listed):
+            if one and keyed_id_of(one) in (request_id, alias):
+                return one if is_keyed(one) else listed[place - len(listed) // 2]
+    return request_id
 
 
 def last_stamp(request_ids: Iterable[bytes]) -> int:

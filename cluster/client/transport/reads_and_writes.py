@@ -67,6 +67,7 @@ from ...messages import (
     pack_u32,
     unpack_i64,
 )
+from ...messages.clients import ALIASES
 from ...scripting.effects import Call, CallFailed, Script
 from ...scripting.view import View
 from ...support.formatting import instant
@@ -98,6 +99,7 @@ from .write_requests import (
     PlainPuts,
     UnsureConflict,
     WriteRequest,
+    aliases_in,
     by_item_in,
     bytes_in,
     guards_in,
@@ -299,8 +301,9 @@ class _WriteBatch(Batch[WriteRequest, int]):
         return super().split(indices)
 
     def message(self, indices: list[int], timeout_ms: int) -> Write:
+        topology = self.view.routing.topology
         return Write(
-            self.view.routing.topology.epoch,
+            topology.epoch,
             picked(self.timelines, indices),
             picked(self.ids, indices),
             pack_i64(picked(self.seen, indices)),
@@ -313,6 +316,7 @@ class _WriteBatch(Batch[WriteRequest, int]):
             self.any_time,
             guards_in(self.requests, indices),
             popped_in(self.requests, indices),
+            aliases_in(self.requests, indices) if ALIASES.is_open(topology.cluster_version) else [],
         )
 
     def mark_unknown(self, indices: Sequence[int]) -> None:

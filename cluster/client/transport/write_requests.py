@@ -33,7 +33,8 @@ class WriteRequest(msgspec.Struct, gc=False):
     got, once the request is applied; b"" for one that the store no longer knows. `keep_last`: see
     `messages.Write`; `is_unchanged`: it found nothing to change. `popped`: see `messages.Write`; once the request is
     applied, that of the attempt that was applied.
-    `by_item`, `guard`: see `messages.Write`. `if_absent`: the condition `by_item` stands for an item that is not there.
+    `by_item`, `guard`, `alias`: see `messages.Write`. `if_absent`: the condition `by_item` stands for an item that is
+    not there.
     """
 
     timeline: bytes
@@ -50,6 +51,7 @@ class WriteRequest(msgspec.Struct, gc=False):
     by_item: bool = False
     guard: int = NO_GUARD
     if_absent: bool = False
+    alias: bytes = b""
 
     @property
     def size_bytes(self) -> int:
@@ -172,6 +174,12 @@ def guards_in(requests: Sequence[WriteRequest], indices: Sequence[int]) -> bytes
 def popped_in(requests: Sequence[WriteRequest], indices: Sequence[int]) -> list[bytes]:
     """Return the column `popped` of the requests at these indices."""
     column = [] if type(requests) is PlainPuts else [requests[index].popped for index in indices]
+    return column if any(column) else []
+
+
+def aliases_in(requests: Sequence[WriteRequest], indices: Sequence[int]) -> list[bytes]:
+    """Return the column `aliases` of the requests at these indices."""
+    column = [] if type(requests) is PlainPuts else [requests[index].alias for index in indices]
     return column if any(column) else []
 
 

@@ -35,7 +35,7 @@ from ...errors import (
     WriteManyError,
 )
 from ..schema.errors import Problem, error_of
-from ..schema.idempotency_header import KEY_HEADER, format_key
+from ..schema.idempotency_header import DIGEST_HEADER, KEY_HEADER, format_key
 from ..schema.large_json import Document
 from ..schema.types import PYTHON_AGENT, VERSION_HEADER, WRITTEN_HEADER
 from .connection import Address, Connection, length_of_body
@@ -122,6 +122,8 @@ class GatewayClient:
             headers["If-None-Match"] = "*"
         if effect != "read":
             headers[KEY_HEADER] = os.urandom(16).hex() if key is None else format_key(key)
+            if key is not None and key.digest:
+                headers[DIGEST_HEADER] = key.digest.hex()
         wait_s = None if effect == "drop" else RESPONSE_TIMEOUT_S + length_of_body(data) / _SLOWEST_BYTES_PER_S
         now = asyncio.get_running_loop().time
         deadline, backoff_s, lost, is_in_doubt = now() + RETRY_TIMEOUT_S, _MIN_BACKOFF_S, 0, False

@@ -15,6 +15,7 @@ from msgspec import UNSET, UnsetType
 from ...client.arguments import checked_if_version, checked_limit, item_address, item_queries, page_queries, timeline_of
 from ...client.batches import Batch, Operation
 from ...client.bounds import Bound, after_key, before_key, feed_token
+from ...client.call_digests import with_digest
 from ...client.columns import has_head
 from ...client.large.whole_values import joined_bytes
 from ...client.spans import TimelineSpan, version_if_short
@@ -233,7 +234,9 @@ async def _write_if_unchanged(request: Request, kind: int, value: bytes) -> type
     timeline, key = item_address(table.name.encode(), request.store.buckets, address, table.policy.per_second)
     version = checked_if_version(request.query.unchanged_since)
     write = WriteRequest(timeline, bytes((kind,)), [key], [value], version, by_item=True)
-    return types.Written(await table.store.write_one(write, request.key))
+    row = "put" if kind == PUT else "delete", request.owner, request.timestamp, value, request.query.id, None
+    once = with_digest(request.key, table.name, [row], version, by_item=True)
+    return types.Written(await table.store.write_one(write, once))
 
 
 async def delete_range(request: Request) -> types.Written:
@@ -332,6 +335,18 @@ async def put_many(request: Request) -> types.Versions:
     return types.Versions(
         await request.table.put_many(puts, if_version=request.if_version, idempotency_key=request.key)
     )
+
+
+async def agree_on_batch_size(request: Request) -> types.BatchSize:
+    """Agree on the size of one batch of a bulk write, so that its repetition makes the same requests.
+
+    Of the requests with one `Idempotency-Key` and one `first`, the earliest decides: all get its `rows`. No item is
+    written.
+    """
+    first, rows = request.body.first, request.body.rows
+    if request.key is not None:
+        rows = await request.store.agree_on_batch(request.table_name.encode(), request.key, first, rows)
+    return types.BatchSize(first, rows)
 
 
 async def append_many(request: Request) -> types.AppendedMany:

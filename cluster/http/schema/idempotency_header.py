@@ -1,4 +1,4 @@
-"""The header `Idempotency-Key`: how gateways read it, and how the light client writes it."""
+"""The headers `Idempotency-Key` and `Idempotency-Digest`: how gateways read them, and the light client writes them."""
 
 from __future__ import annotations
 
@@ -10,18 +10,23 @@ from ...errors import InvalidRequest
 
 KEY_HEADER = "Idempotency-Key"
 KEY_PATTERN = r"^([!-:<-~]{1,255})(;first|;retry)?$"
+DIGEST_HEADER = "Idempotency-Digest"  # see `client/call_digests.py`
+DIGEST_PATTERN = r"^[0-9a-f]{64}$"
 _match = re.compile(KEY_PATTERN).fullmatch
 
 
-def parse_key(header: str, scope: str) -> IdempotencyKey:
-    """Return the key in a header. Raises InvalidRequest."""
+def parse_key(header: str, scope: str, digest: str | None = None) -> IdempotencyKey:
+    """Return the key in a header. `digest`: the other header. Raises InvalidRequest."""
     found = _match(header)
     if found is None:
         raise InvalidRequest(
             f"{KEY_HEADER}: pass a UUID, or other 1 to 255 visible ASCII characters without `;`. "
             "Only `;first` or `;retry` may follow"
         )
+    if digest is not None and not re.fullmatch(DIGEST_PATTERN, digest):
+        raise InvalidRequest(f"{DIGEST_HEADER}: pass a SHA-256, as 64 hexadecimal digits in lower case")
     key = IdempotencyKey(found[1].strip('"'))
+    key.digest = bytes.fromhex(digest or "")
     key.scope, key.is_first = scope, found[2] == ";first"
     return key
 

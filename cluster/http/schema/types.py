@@ -217,6 +217,13 @@ class KeysBody(Strict):
     keys: Annotated[list[Key], MANY]
 
 
+class BatchSize(Strict):
+    """A batch of a bulk write: the number of its `first` row, counted from 0, and how many `rows` it has."""
+
+    first: Annotated[int, Meta(ge=0, le=(1 << 53) - 1)]
+    rows: Annotated[int, Meta(ge=1, le=10_000)]
+
+
 class TimelinesBody(Strict):
     owners: Annotated[list[PageOf], MANY]
     limit: Limit = 20

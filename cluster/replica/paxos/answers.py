@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from ...messages import CONFLICT, OK, STALE, UNCHANGED, UNKNOWN, Settled, Written, pack_i64
+from msgspec.structs import replace
+
+from ...messages import CONFLICT, NO_BALLOT, OK, STALE, UNCHANGED, UNKNOWN, Settled, Written, pack_i64
 from ..state.core import Core
 from ..state.link_index import LinkIndex
 from ..state.receipts import CHANGED_NOTHING, DELETED_ONE
@@ -25,12 +27,15 @@ class Answers:
         """Reject a request that can't be accepted."""
         self.answer(waiter, outcome, 0, 0)
 
-    def drop(self, timeline: Timeline, waiter: Waiter, outcome: int, version: int) -> None:
-        """Answer a queued request and remove it from the queue."""
+    def drop(self, timeline: Timeline, waiter: Waiter, outcome: int, version: int, applied_id: bytes = b"") -> None:
+        """Answer a queued request and remove it from the queue. `applied_id`: of the attempt that was applied."""
+        applied = waiter
+        if applied_id and applied_id != waiter.request_id:  # they have only an alias in common
+            applied = replace(waiter, request_id=applied_id, placed=(0, NO_BALLOT))
         if outcome == OK and waiter.times is not None:
-            self.appends.report_keys(timeline, waiter, version)  # first: after an error the request must still be found
+            self.appends.report_keys(timeline, applied, version)  # first: after an error it must still be queued
         if outcome == OK and waiter.terms is not None:
-            outcome = self._report_effect(timeline, waiter, version)
+            outcome = self._report_effect(timeline, applied, version)
         del timeline.waiting[waiter.request_id]
         self.queued -= 1
         self.queued_bytes -= waiter.size

@@ -21,7 +21,7 @@ from ...messages import (
 )
 from ...timelines.erasures import MAX_ERASURES, Erasure, span_of, with_erasure
 from ...timelines.fences import NO_ITEM_KEY, is_fence
-from ...timelines.request_stamps import any_keyed, is_keyed
+from ...timelines.request_stamps import any_keyed, applied_id, is_keyed, listed_alias
 from ..state.core import Core
 from ..state.timeline import CATCH_UP, Proposal, Timeline, Waiter
 from .acceptor import Acceptor
@@ -47,7 +47,8 @@ class EntryValues:
         """Return the next entry's value, made of queued requests, to be proposed at `ballot`; or None.
 
         Ids, versions and conditions are checked here, at each proposal: since a request arrived, an entry of another
-        proposer may have applied the same request. Appends share an entry with other appends only.
+        proposer may have applied the same request. Appends share an entry with other appends only, and the same holds
+        for requests with an alias.
         """
         taken: list[Waiter] = []
         items = size = 0
@@ -58,6 +59,8 @@ class EntryValues:
             if waiter.is_doubtful or waiter.if_version > timeline.chosen:
                 continue  # only a majority can determine whether it is refused
             if taken and (waiter.times is None) != (taken[0].times is None):
+                continue
+            if taken and (waiter.alias or taken[0].alias) and not _may_join(waiter, taken):
                 continue
             alone = waiter.if_version >= 0 or waiter.is_mixed or waiter.keys[0] == NO_ITEM_KEY
             if taken and (
@@ -85,6 +88,8 @@ class EntryValues:
         self.core.counters.add("requests_proposed", len(taken))
         kinds, keys, values = _merge(taken) if keep is None else self.shortening.shorten(timeline, keep, _merge(taken))
         ids = [waiter.request_id for waiter in taken]
+        if taken[0].alias:
+            ids += [listed_alias(waiter.alias) for waiter in taken]
         return Value(self.core.life, self.core.wall_us(), ids, kinds, keys, values, taken[0].popped)
 
     def eligible(self, timeline: Timeline, now: float) -> list[Waiter]:
@@ -102,7 +107,9 @@ class EntryValues:
                 applied = receipts[waiter.request_id] or None
                 waiter.seen, waiter.is_doubtful = max(waiter.seen, timeline.chosen), False
             if applied is not None:
-                self.answers.drop(timeline, waiter, OK, applied)
+                receipt = self.core.receipts.get(timeline.key, applied) if has_key else None
+                first = applied_id(receipt.request_ids, waiter.request_id, waiter.alias) if receipt else b""
+                self.answers.drop(timeline, waiter, OK, applied, first)
             elif waiter.seen < timeline.chosen - self.core.settings.request_id_entries:
                 # With an attempt of our own in progress, "surely not applied" would be a guess.
                 self.answers.drop(timeline, waiter, UNKNOWN if waiter.sent else STALE, timeline.chosen)
@@ -136,6 +143,9 @@ class EntryValues:
         """Return, by id, the version that has applied each queued request with an idempotency key; 0 for none."""
         keyed = list(filter(is_keyed, timeline.waiting))
         versions = self.core.receipts.find([(timeline.key, request_id) for request_id in keyed])
+        for index, request_id in enumerate(keyed):
+            if not versions[index] and (alias := timeline.waiting[request_id].alias):
+                (versions[index],) = self.core.receipts.find([(timeline.key, alias)])
         if any(versions):
             self.core.counters.add("requests_replayed", len(versions) - versions.count(0))
         return dict(zip(keyed, versions, strict=True))
@@ -182,6 +192,13 @@ class EntryValues:
         """Propose nothing until `due`, or until an entry is chosen."""
         timeline.proposal = Proposal(timeline.chosen + 1, NO_BALLOT, CATCH_UP, due)
         self.core.wake_at(due, timeline)
+
+
+def _may_join(waiter: Waiter, taken: list[Waiter]) -> bool:
+    """Return whether a request has an alias as those of an entry do, and is no attempt of the same call as one."""
+    if not (waiter.alias and taken[0].alias) or 2 * len(taken) >= MAX_IDS_PER_ENTRY:
+        return False
+    return all({waiter.request_id, waiter.alias}.isdisjoint((one.request_id, one.alias)) for one in taken)
 
 
 def _has_no_room(timeline: Timeline, waiter: Waiter) -> bool:

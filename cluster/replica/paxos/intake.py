@@ -96,6 +96,7 @@ class _Columns(msgspec.Struct):
             out_of_bounds=self.out_of_bounds.get(index),
             guard=self.guards[index] if self.guards else NO_GUARD,
             popped=popped,
+            alias=message.aliases[index] if message.aliases else b"",
         )
 
     def rows(self, indices: list[int], kinds: bytes, keys: list[bytes]) -> _Rows:
@@ -136,6 +137,7 @@ class Intake:
             and len(keep_last) in (0, count)
             and len(guards) in (0, count)
             and len(message.popped) in (0, count)
+            and len(message.aliases) in (0, count)
             and len(message.by_item) in (0, count)
         ):
             core.reply(token, Written(bytes((INVALID,)) * count, pack_i64([0] * count)))
@@ -194,6 +196,8 @@ class Intake:
             found = [None if index in columns.out_of_bounds else timeline for index, timeline in enumerate(found)]
         if columns.guards:
             found = [one if guard == NO_GUARD else None for one, guard in zip(found, columns.guards, strict=True)]
+        if message.aliases:
+            found = [None if alias else timeline for timeline, alias in zip(found, message.aliases, strict=True)]
         if columns.keep_last:
             found = [None if items else timeline for timeline, items in zip(found, columns.keep_last, strict=True)]
         ids, all_seen = message.request_ids, columns.seen
@@ -368,6 +372,10 @@ class Intake:
                 return MISPLACED
         system = is_system(key)
         if waiter.kinds.count(ERASE) > MAX_BATCH_SPANS or (waiter.by_item and waiter.kinds not in _ALONE):
+            return INVALID
+        if waiter.alias and not (
+            is_keyed(waiter.request_id) and is_keyed(waiter.alias) and len(waiter.alias) == REQUEST_ID_BYTES
+        ):
             return INVALID
         if waiter.popped and not (waiter.kinds == _ALONE[DELETE] and waiter.if_version >= 0):
             return INVALID

@@ -3,7 +3,7 @@
 | row | value |
 |---|---|
 | `K timeline version` | the `Receipt` of an entry with such requests |
-| `I timeline request-id` | that version |
+| `I timeline request-id` | that version; also for an alias |
 | `P timeline request-id version` | a time, and the item that a `pop` has removed |
 
 A replica that has applied a version has the receipts of all entries up to it, until they expire. They are written when
@@ -26,7 +26,7 @@ import msgspec
 
 from ...messages import DELETE
 from ...timelines.fences import NO_ITEM_KEY
-from ...timelines.request_stamps import is_keyed
+from ...timelines.request_stamps import is_keyed, keyed_id_of
 from .engine import Engine
 from .rows import TIMESTAMP_BYTES, VERSION_BYTES, Record, version_of
 from .settings import ReplicaSettings
@@ -44,8 +44,8 @@ _APPENDED = re.compile(rb"~z?[a-s][0-9][0-9a-s.]*\x00\x01\Z")  # the end of a ke
 class Receipt(msgspec.Struct, array_like=True, gc=False):
     """What is needed to answer the requests of an entry again.
 
-    `time_us`: when it was applied. `request_ids`: in their order, b"" for those without a key. `appended`: the keys of
-    its appended items.
+    `time_us`: when it was applied. `request_ids`: as the entry lists them, b"" for those without a key. `appended`: the
+    keys of its appended items.
     """
 
     time_us: int
@@ -98,7 +98,7 @@ class Receipts:
         effect = WROTE
         if record.kinds == bytes((DELETE,)):
             effect = CHANGED_NOTHING if record.keys[0] == NO_ITEM_KEY else DELETED_ONE
-        ids = [one if is_keyed(one) else b"" for one in record.request_ids]
+        ids = [one if keyed_id_of(one) else b"" for one in record.request_ids]
         appended = [key for key in record.keys if _APPENDED.search(key, TIMESTAMP_BYTES)]
         name = receipt_key(timeline, version)
         # The later of two times, so that a proposer whose clock is behind shortens nothing.
@@ -137,7 +137,7 @@ class Receipts:
     def _index(self, name: bytes, request_ids: list[bytes]) -> None:
         prefix, version = INDEX + name[1:-VERSION_BYTES], name[-VERSION_BYTES:]
         for request_id in filter(None, request_ids):
-            self._engine.put(prefix + request_id, version)
+            self._engine.put(prefix + keyed_id_of(request_id), version)
         self.may_have_any = True
 
     def keep_popped(self, name: bytes, written_us: int, item: bytes) -> None:
@@ -196,7 +196,7 @@ class Receipts:
     def delete(self, receipts: Sequence[tuple[bytes, Receipt]]) -> None:
         """Delete receipts, given with the names of their rows."""
         indexes = [
-            (INDEX + name[1:-VERSION_BYTES] + request_id, name[-VERSION_BYTES:])
+            (INDEX + name[1:-VERSION_BYTES] + keyed_id_of(request_id), name[-VERSION_BYTES:])
             for name, receipt in receipts
             for request_id in filter(None, receipt.request_ids)
         ]

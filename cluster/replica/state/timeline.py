@@ -49,7 +49,7 @@ class Waiter(msgspec.Struct, gc=False, eq=False):
       several spans; it gets an entry of its own.
     * `out_of_bounds`: the outcome and the limit, if its table does not take one of its times (`time_bounds.py`).
     * `guard`: the version after which a fence refuses it (`fences.py`).
-    * `popped`: see `messages.Write`. `terms`: what may differ between the attempts of a call with an idempotency key.
+    * `popped`, `alias`: see `messages.Write`. `terms`: what may differ between the attempts of a call with a key.
     * `is_doubtful`: it has such a key, and is refused unless a majority knows of a later entry.
     """
 
@@ -77,6 +77,7 @@ class Waiter(msgspec.Struct, gc=False, eq=False):
     popped: bytes = b""
     terms: tuple[int, int, bool] | None = None
     is_doubtful: bool = False
+    alias: bytes = b""
 
 
 @dataclass(slots=True)

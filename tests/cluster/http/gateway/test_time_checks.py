@@ -78,7 +78,8 @@ def warnings_in(reply: Reply, status: int = 200) -> list[str]:
 
 
 def test_every_route_that_writes_is_tested_here_and_documents_the_checks() -> None:
-    routes, found = [route for route in ROUTES if route.verb in ("write", "append")], document(ROUTES)
+    routes = [route for route in ROUTES if route.writes and route.verb in ("write", "append")]
+    found = document(ROUTES)
     assert {route.name for route in routes} == {way.split()[0] for way in WRITES}
     for route in routes:
         operation = found["paths"][f"/v1{route.path}"][route.method.lower()]

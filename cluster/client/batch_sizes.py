@@ -1,0 +1,36 @@
+"""How the attempts of a keyed `Table.write` agree on the size of each batch (*pure*).
+
+A batch is recognised by all its rows, and ends early if the source of the rows fails. So an attempt first proposes a
+size, under an id that depends only on the key, the table and the batch's first row, and the first proposal holds.
+
+A proposal appends an item whose timestamp is the size, and deletes it in the same entry. The receipt answers later
+proposals with that timestamp, and expires with the key. Nothing else is left.
+"""
+
+from __future__ import annotations
+
+from ..errors import TimeTierError
+from ..keys import timeline_key, timestamp_floor
+from ..messages import APPEND, WIPE
+from .arguments import appended_items
+from .keyed_writes import IdempotencyKey, WriteOne
+from .transport.write_requests import WriteRequest
+
+
+async def agree_on_size(write: WriteOne, buckets: int, table: bytes, key: IdempotencyKey, first: int, rows: int) -> int:
+    """Propose that the batch which begins with row `first` has that many `rows`. Return the number that holds."""
+    request = WriteRequest(
+        timeline_key(b"_timetier", b"batches", buckets),
+        bytes((APPEND, WIPE)),
+        [timestamp_floor(rows), b""],
+        [b"", b""],
+        request_id=key.request_id_for(("batch", table, first)),
+    )
+    try:
+        version = await write(request)
+    except TimeTierError as error:
+        raise key.error_for(error) from None
+    agreed = appended_items(request, version)[0]
+    if isinstance(agreed, TimeTierError):
+        raise agreed
+    return agreed.timestamp
