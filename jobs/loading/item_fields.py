@@ -215,7 +215,7 @@ def values_of(batch: pa.RecordBatch, names: Sequence[str]) -> tuple[list[bytes],
             bad |= pc.fill_null(pc.is_inf(array), False).to_numpy(zero_copy_only=False)
     columns = [cells_of(array) for array in arrays]
     values: list[bytes] = []
-    if not any(pa.types.is_nested(array.type) for array in arrays):  # then there is no other infinity
+    if not any(_may_hide_floats(array.type) for array in arrays):  # then there is no other infinity
         try:
             values = [_encode(record) for record in map(_record_type(tuple(names)), *columns)]
         except (ValueError, TypeError, OverflowError, RecursionError):
@@ -225,6 +225,15 @@ def values_of(batch: pa.RecordBatch, names: Sequence[str]) -> tuple[list[bytes],
         bad |= np.fromiter((not value for value in values), dtype=bool, count=len(values))
     bad |= np.fromiter(map(len, values), dtype=np.int64, count=len(values)) > MAX_LARGE_VALUE_BYTES
     return values, bad
+
+
+def _may_hide_floats(kind: pa.DataType) -> bool:
+    """Return whether a column may have floats that are not its plain values."""
+    if isinstance(kind, pa.BaseExtensionType):
+        return pa.types.is_floating(kind.storage_type) or _may_hide_floats(kind.storage_type)
+    if pa.types.is_dictionary(kind):
+        return pa.types.is_floating(kind.value_type) or _may_hide_floats(kind.value_type)
+    return bool(pa.types.is_nested(kind))
 
 
 @lru_cache(maxsize=100)

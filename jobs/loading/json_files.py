@@ -7,6 +7,7 @@ finds the list within a document, by the columns that the user asks for.
 from __future__ import annotations
 
 import json
+import math
 import re
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, BinaryIO
@@ -31,6 +32,7 @@ _REMEDY = (
     "with their ids as names become a list by jq '[to_entries[] | {id: .key} + .value]'"
 )
 _NOT_FINITE = re.compile(rb"NaN|Infinity")
+_CONSTANTS = {"NaN": None, "Infinity": math.inf, "-Infinity": -math.inf}
 
 _decode = msgspec.json.Decoder().decode
 
@@ -39,14 +41,24 @@ Where = Path | None  # the names that lead to the list of records in a document;
 
 
 def decode_json(text: bytes) -> Any:
-    """Decode JSON. NaN and infinities, which Python and others write, become null. Raises ValueError."""
+    """Decode JSON, also the NaN and infinities that Python and others write. Raises ValueError.
+
+    NaN becomes null. Infinities, and numbers too large for a float, become infinite floats, for which a row is rejected
+    if an item needs them.
+    """
     try:
         return _decode(text)
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
-        if not _NOT_FINITE.search(text):
+        # Without a type to validate, only a number out of range raises ValidationError.
+        if not isinstance(error, msgspec.ValidationError) and not _NOT_FINITE.search(text):
             raise ValueError(str(error)) from None
-    # Encoding it again refuses what the stricter decoder would have refused, such as half a surrogate pair.
-    return _decode(msgspec.json.encode(json.loads(text, parse_constant=lambda name: None)))
+    try:
+        record = json.loads(text, parse_constant=_CONSTANTS.__getitem__)
+        # Encoding it again refuses what the stricter decoder would have refused, such as half a surrogate pair.
+        msgspec.json.encode(record)
+    except RecursionError as error:
+        raise ValueError(str(error)) from None
+    return record
 
 
 # ---------------------------------------------------------------- the form of a file

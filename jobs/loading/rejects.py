@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import math
 from pathlib import Path
 from types import TracebackType
 from typing import Any, BinaryIO
@@ -53,6 +55,9 @@ class Rejects:
         """Reject one row. `reason`: one of few texts, by which rows are counted; `detail`: specific to this row."""
         self.count += 1
         key = reason if reason in self.reasons or len(self.reasons) < MAX_REASONS else OTHER_REASONS
+        if key not in self.reasons or self._file is not None:
+            with contextlib.suppress(RecursionError):  # then it is shown as text
+                record = _with_named_infinities(record)
         if key not in self.reasons:
             shown = {"detail": _short(detail), "record": _short(_text(record))}
             self.examples.append({"reason": key, **self.file, "row": row, **shown})
@@ -60,6 +65,17 @@ class Rejects:
         if self._file is not None:
             text = f"{reason}: {detail}" if detail else reason
             self._file.write(_line({**self.file, "row": row, "reason": text, "record": record}))
+
+
+def _with_named_infinities(cell: Any) -> Any:
+    """Return a record with its infinities as text: as numbers they would be written as null, which hides the fault."""
+    if isinstance(cell, dict):
+        return {name: _with_named_infinities(inner) for name, inner in cell.items()}
+    if isinstance(cell, list | tuple):
+        return [_with_named_infinities(inner) for inner in cell]
+    if isinstance(cell, float) and math.isinf(cell):
+        return "Infinity" if cell > 0 else "-Infinity"
+    return cell
 
 
 def _text(record: Any) -> str:

@@ -357,7 +357,7 @@ def test_records_can_be_seen_as_columns(tmp_path: Path) -> None:
 
 
 def test_nan_becomes_null_in_json(tmp_path: Path) -> None:
-    text = '{"u":"a","at":1,"x":NaN}\n{"u":"a","at":1,"x":[-Infinity,"NaN"]}\n'
+    text = '{"u":"a","at":1,"x":NaN}\n{"u":"a","at":1,"x":[NaN,"NaN"]}\n'
     assert [row["x"] for row in Read(write(tmp_path / "rows.jsonl", text)).rows] == [None, [None, "NaN"]]
 
 

@@ -152,7 +152,7 @@ def test_a_bad_json_line_is_rejected_and_the_rest_is_loaded(tmp_path: Path) -> N
         (2, "malformed JSON"),
         (3, "not a JSON object"),
         (5, "malformed JSON"),
-        (6, "malformed JSON"),
+        (6, "time can't be read"),
         (7, "owner is neither text, bytes nor an integer"),
         (8, "time can't be read"),
         (9, "owner is missing"),

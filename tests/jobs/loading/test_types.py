@@ -97,7 +97,7 @@ def test_a_bad_owner_or_time_rejects_its_row_alone(tmp_path: Path, case: str, as
     owners, times, reason = BAD_ROWS[case]
     good = "7" if isinstance(times[0], str) else 7.0 if isinstance(times[0], float) else 7
     rows = {"who": ["x", *owners, "y"], "at": [good, *times, good], "id": ["1", "2", "3"], "n": [1, 2, 3]}
-    if as_json and case in ("time nan", "time infinite"):  # JSON has no such numbers: they are read as null
+    if as_json and case == "time nan":  # it is read as null
         reason = "time is missing"
     loaded = load_path(write_table(tmp_path, pa.table(rows), "rows.jsonl" if as_json else "rows.parquet"))
     assert list(loaded.items) == [(b"x", 7, b"1"), (b"y", 7, b"3")]
