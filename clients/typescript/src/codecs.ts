@@ -31,7 +31,14 @@ export const text: Codec<string> = {
 /** Values as JSON. `check` gets each value that is read, and returns it or throws. Without it, `V` is not verified. */
 export function json<V = unknown>(check: (parsed: unknown) => V = (parsed) => parsed as V): Codec<V> {
   return {
-    encode: (value) => text.encode(JSON.stringify(value)),
+    encode: (value) => text.encode(JSON.stringify(value, refuseLoss)),
     decode: (raw) => check(JSON.parse(text.decode(raw))),
   };
+}
+
+/** `JSON.stringify` would silently write these as `null` or `{}`. */
+function refuseLoss(_key: string, value: unknown): unknown {
+  if (typeof value === "number" && !Number.isFinite(value)) throw invalid(`JSON has no ${value}: pass null or text`);
+  if (value instanceof Map || value instanceof Set) throw invalid("JSON has no Map or Set: pass an object or an array");
+  return value;
 }

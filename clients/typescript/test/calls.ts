@@ -102,6 +102,9 @@ test("mistakes are refused, by the types and without them", async () => {
     () => table.delete("kept", ".."),
     () => table.append("\ud800", "a"),
     () => table.append("kept", "a", { idempotencyKey: "ж" }),
+    ...[NaN, { n: [Infinity] }, -Infinity, new Set([1]), { m: new Map([[1, 2]]) }].map(
+      (value) => () => store.table("t", json()).append("kept", value),
+    ),
     async () => store.table(".."),
     async () => connect(`${url}?a=b`, { token }),
     async () => connect(url, { token: "" }),
