@@ -13,22 +13,23 @@ from timetier.cluster.admin.explanation import BOTH, COLD, LIVE, STORAGE
 from timetier.cluster.client.types import Item, Page
 from timetier.cluster.errors import InvalidRequest
 
+from .bad_values import BadValues, stored
 from .model import DAY_S, POLICIES, START_S, Key, Owner, policy_of, raw
-from .session import CHOSEN_S, Session
+from .session import CHOSEN_S
 from .writes import key_of
 
 _LARGE_BYTES = 1 << 20  # of all values: from here on a page may be short of its limit
 
 
-class Reads(Session):
+class Reads(BadValues):
     def get(self, table: str, owner: Owner, timestamp: Any, **options: Any) -> None:
         with self._costs(table, [owner], 1, limit=1):
-            item = self.store.table(table).get(owner, timestamp, **options)
+            item = self._reader(table).get(owner, timestamp, **options)
         self._check_item(table, owner, item, key_of(table, timestamp, options.get("id", b"")))
 
     def get_many(self, table: str, keys: Sequence[Any]) -> None:
         with self._costs(table, [key[0] for key in keys], len(keys), limit=1):
-            items = self.store.table(table).get_many(keys)
+            items = self._reader(table).get_many(keys)
         for (owner, *rest), item in zip(keys, items, strict=True):
             self._check_item(table, owner, item, key_of(table, *rest))
 
@@ -37,7 +38,7 @@ class Reads(Session):
         keys, limit = self._keys(table, owner, options), options.get("limit", 20)
         for _ in range(pages):
             with self._costs(table, [owner], min(limit, len(keys)), limit=limit):
-                page = self.store.table(table).timeline(owner, **options)
+                page = self._reader(table).timeline(owner, **options)
             self._check_page(table, owner, page, keys, limit)
             if page.next is None:
                 return
@@ -49,14 +50,14 @@ class Reads(Session):
         bounds = before if isinstance(before, list) else [before] * len(owners)
         each = [self._keys(table, owner, {"before": bound}) for owner, bound in zip(owners, bounds, strict=True)]
         with self._costs(table, owners, sum(min(limit, len(keys)) for keys in each), limit=limit):
-            pages = self.store.table(table).timelines(owners, **options)
+            pages = self._reader(table).timelines(owners, **options)
         for owner, page, keys in zip(owners, pages, each, strict=True):
             self._check_page(table, owner, page, keys, limit)
 
     def iterate(self, table: str, owner: Owner, **options: Any) -> None:
         keys, limit = self._keys(table, owner, options), options.get("limit_per_page", 1_000)
         with self._costs(table, [owner], len(keys), pages=1 + len(keys) // limit, limit=limit):
-            items = list(self.store.table(table).iterate(owner, **options))
+            items = list(self._reader(table).iterate(owner, **options))
         self._check_items(table, owner, items, keys)
 
     def count(self, table: str, owner: Owner, **options: Any) -> None:
@@ -72,7 +73,7 @@ class Reads(Session):
         is_large = any(self._is_large(table, name) for name in names)
         for _ in range(pages):
             with self._costs(table, owners, min(limit * len(names), len(left)), limit=limit):
-                page = self.store.table(table).feed(owners, **options)
+                page = self._reader(table).feed(owners, **options)
             assert len(page.items) == min(limit, len(left)) or (is_large and 0 < len(page.items) < limit)
             told, left = left[: len(page.items)], left[len(page.items) :]
             assert [item.owner for item in page.items] == [names[name] for _, _, name in told]
@@ -221,7 +222,7 @@ class Reads(Session):
 
     def _check_items(self, table: str, owner: Owner, items: Iterable[Item], keys: list[Key]) -> None:
         rows = self.model.timeline(table, owner).states[-1]
-        found = [((item.timestamp, item.id), (item.value, item.version, day_of(item.written_us))) for item in items]
+        found = [((item.timestamp, item.id), (stored(item), item.version, day_of(item.written_us))) for item in items]
         assert all(key[0] >= self.model.horizons[table] for key, _ in found), "an expired item is read"
         assert found == [(key, rows[key]) for key in keys], "other items are read"
 

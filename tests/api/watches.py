@@ -9,9 +9,9 @@ from typing import Any
 
 from timetier.cluster.client.changes import BaseWatch, Change
 
+from .bad_values import BadValues, stored
 from .cluster import Shape
 from .model import GREATEST, Key, Owner, raw
-from .session import Session
 
 _QUIET_S = 0.3  # without a change: then there is none, unless replicas were away
 _PATIENT_S = 30.0
@@ -38,7 +38,7 @@ class _Watcher:
     later: list[tuple[dict[bytes, int], int]] = field(default_factory=list)
 
 
-class Watches(Session):
+class Watches(BadValues):
     def __init__(self, shape: Shape) -> None:
         self.watcher: _Watcher | None = None
         self.left_off: tuple[str, Mapping[Owner, int | str], dict[bytes, _Copy]] | None = None
@@ -93,7 +93,7 @@ class Watches(Session):
 
     def _watch(self, table: str, owners: Any, after: Any, copies: dict[bytes, _Copy]) -> None:
         self._close_watch()
-        watch = self.store.table(table).asynchronous.watch(owners, after=after)
+        watch = self._reader(table).asynchronous.watch(owners, after=after)
         self.watcher = _Watcher(table, watch, copies, self.model.horizons[table])
         self.loop.run(watch.begin())
 
@@ -140,7 +140,7 @@ class Watches(Session):
             horizons = [horizon for versions, horizon in watcher.later if versions[owner] < change.version]
             assert change.timestamp >= max([watcher.horizon, *horizons]), "a watch reports an expired item"
             assert copy.is_anew or key not in copy.told, f"{change} comes twice"
-            copy.items[key] = change.value
+            copy.items[key] = stored(change)
             copy.told.add(key)
         elif change.kind == "delete":
             copy.items.pop(key, None)

@@ -15,11 +15,11 @@ from timetier.cluster.client.types import Appended
 from timetier.cluster.errors import InvalidRequest, ItemExists, VersionConflict
 from timetier.cluster.keys import encode_token, item_key
 
+from .bad_values import BadValues, stored
 from .model import GREATEST, LEAST, POLICIES, Key, Owner, between, instant, parts_of, place, policy_of, raw
-from .session import Session
 
 
-class Writes(Session):
+class Writes(BadValues):
     _key: str | None = None  # the idempotency key of the present step: see `keys.py`
 
     def put(self, table: str, owner: Owner, timestamp: Any, value: bytes, **options: Any) -> None:
@@ -227,6 +227,9 @@ class Writes(Session):
             return call(*arguments, **options)
 
     def _call(self, table: str, method: str, /, *arguments: Any, **options: Any) -> Any:
+        if method == "pop":
+            item = self._reader(table).pop(*arguments, **options)
+            return item and item._replace(value=stored(item))
         return getattr(self.store.table(table), method)(*arguments, **options)
 
     def _looked_at(self, table: str, owners: list[Owner], kept: int | None) -> int:

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from typing import Any
 
-from timetier import AsyncLargeValues, BadValue, Item, LargeValues, Table, Unavailable
+from timetier import AsyncLargeValues, BadValue, Change, Item, LargeValues, Table, Unavailable
 from timetier.cluster.client.sync_store import Watch
 from timetier.cluster.keys import MAX_VALUE_BYTES
 
@@ -42,12 +42,36 @@ def plain_values(context: Context) -> None:
 
 
 def typed_values(context: Context) -> None:
-    """Do the same with text, JSON or a dataclass. Bytes that do not decode raise `BadValue`."""
+    """Do the same with text, JSON or a dataclass. Bytes that do not decode raise `BadValue`, or are returned as one."""
     kind, value = context.random.choice(_TYPES)
     table, owner = context.store.table(PRIVATE, values=kind), context.name()
     _all_steps(context, table, value)
-    context.retry(context.store.table(PRIVATE).put, owner, 0, b"\xff")
-    expect_error(BadValue, lambda: context.retry(table.get, owner, 0), f"get of bytes as {kind}")
+    context.retry(context.store.table(PRIVATE).put, owner, 1, b"\xff")
+    expect_error(BadValue, lambda: context.retry(table.get, owner, 1), f"get of bytes as {kind}")
+    _past_a_bad_value(context, context.store.table(PRIVATE, values=kind, bad_values="return"), owner, value)
+
+
+def _past_a_bad_value(context: Context, table: Table[Any], owner: str, value: Callable[[str], Any]) -> None:
+    """Put good items on both sides of the bad one at timestamp 1. Every reader gets all three."""
+
+    def expect_all(items: Iterable[Any], reader: str) -> None:
+        found = {item.timestamp: item.value.value if isinstance(item.value, BadValue) else item.value for item in items}
+        expect(found, {0: value("below"), 1: b"\xff", 2: value("above")}, f"{reader} of {owner} with a bad value")
+
+    version = context.retry(table.put_many, [(owner, 0, value("below")), (owner, 2, value("above"))])[0]
+    expect_all(context.retry(table.timeline, owner).items, "page")
+    expect_all(context.retry(table.feed, [owner]).items, "feed")
+    expect_all(context.retry(table.get_many, [(owner, at) for at in range(3)]), "get_many")
+    expect_all(context.retry(lambda: list(table.iterate(owner, limit_per_page=2))), "iterate")
+    changes: list[Change[Any]] = []
+    deadline = time.monotonic() + _WATCH_S
+    with closing(context.retry(table.watch, [owner], after=table.mark(0), timeout_s=1.0)) as watch:
+        while not (changes and changes[-1].is_last and changes[-1].version >= version):
+            assert time.monotonic() < deadline, f"the watch of {owner} never gets version {version}"
+            context.pause(0)
+            with suppress(TimeoutError, Unavailable):
+                changes.append(next(watch))
+    expect_all([change for change in changes if change.kind == "put"], "watch")
 
 
 def _all_steps(context: Context, table: Table[Any], value: Callable[[str], Any]) -> None:
