@@ -26,6 +26,7 @@ from support.page_examples import examples, guide_blocks, run_examples
 from support.waiting import TIMEOUT_S
 from timetier.actors.control.gateways import start_gateways
 from timetier.actors.runtime.local_ray import LocalRay
+from timetier.actors.runtime.ray_internals import job_client
 from timetier.actors.temporary import running_cluster
 from timetier.cluster.client.watch import Kind
 from timetier.cluster.config.model import GatewayConfig, load_config
@@ -119,6 +120,8 @@ def test_the_chat_of_the_page_shows_old_and_new_messages_once(store: timetier.St
         try:
             assert chat.stdout
             assert [chat.stdout.readline() for _ in range(2)] == ["bob: one\n", "bob: two\n"]
+            store.table("chat").append("lobby", b'{"author": "eve", "text": 1e999}')
+            assert chat.stdout.readline() == "(unreadable message)\n"
             room.append("lobby", {"author": "bob", "text": "three"})
             print("hello", file=chat.stdin, flush=True)
             assert [chat.stdout.readline() for _ in range(2)] == ["bob: three\n", "ann: hello\n"]
@@ -280,6 +283,27 @@ def test_the_program_of_the_readme_prints_what_its_comments_say(typed, tmp_path)
     promised = re.findall(r"print\(.*# (.*)", code)
     assert len(promised) == 2
     assert typed("python readme.py", tmp_path).splitlines() == promised
+
+
+def test_under_uv_run_programs_and_commands_connect_and_upload_nothing(typed, tmp_path, local_ray, ray_folder):
+    """Ray would make the current folder the job's code, and refuse one that does not have the `pyproject.toml`."""
+    (tmp_path / "pyproject.toml").write_text('[project]\nname = "app"\nversion = "1"\n')
+    (tmp_path / "data").symlink_to(ray_folder)
+    (tmp_path / "src").mkdir()
+    code = examples(page=ROOT / "README.md").replace("connect()", f"connect(namespace={NAMESPACE!r})")
+    (tmp_path / "src" / "readme.py").write_text(code.replace('"chats"', '"uv-chats"'))
+    # The project's own environment stays empty: uv finds the programs of this one.
+    uv_run = f"unset RAY_ADDRESS; TIMETIER_DATA={tmp_path}/data UV_PROJECT_ENVIRONMENT={tmp_path}/.venv"
+    uv_run += f" uv run --offline --no-cache --no-sync --python {sys.executable}"
+    jobs = job_client(f"http://127.0.0.1:{local_ray.dashboard_port}")
+    earlier = {job.job_id for job in jobs.list_jobs()}
+
+    printed = typed(f"{uv_run} {sys.executable} readme.py", tmp_path / "src")
+    assert printed.splitlines() == re.findall(r"print\(.*# (.*)", code)
+    assert "uv-chats" in typed(f"{uv_run} timetier tables", tmp_path)
+
+    ours = [job for job in jobs.list_jobs() if job.job_id not in earlier and job.submission_id is None]
+    assert len(ours) >= 2 and not any({"working_dir", "py_executable"} & set(job.runtime_env or {}) for job in ours)
 
 
 def test_the_figures_of_the_readme_are_the_measured_ones():

@@ -37,7 +37,7 @@ from .endings import CRASH, REBOOT, VITAL_PARTS, Ending, crash_reason, keep_logs
 from .ports import free_ports, require_client_port
 from .processes import children_named, is_of_earlier_boot, process_family, send_signal, start_time, wait_for_exit
 from .proxies import proxy_exceptions
-from .ray_internals import ADDRESS_FILE, reload_settings
+from .ray_internals import ADDRESS_FILE, UV_SETTING, reload_settings
 from .supervisor_lock import supervisor_dismissed
 
 _LONGEST_TEMP_DIR = 38  # bytes: Ray adds about 60 for its sockets, and a socket's path is limited to 107
@@ -414,6 +414,9 @@ def _child_environment(data_dir: Path, temp_dir: str) -> dict[str, str]:
     return {
         **_LOW_IDLE_CPU,
         **_SPARE_NODES,
+        # Ray's servers for jobs and for `ray://` call `ray.init` too. While a `uv run` that has started them is
+        # running, they would upload their folder, which is the data folder.
+        UV_SETTING: "0",
         **mine,
         **settings_of_local_ray(data_dir),
         "TMPDIR": str(_inner_tmp(temp_dir)),  # removed when the Ray is stopped, with the files of killed processes

@@ -1,7 +1,8 @@
 """Use Ray inside an application's process, without changing how that process behaves.
 
 `import ray` and `ray.init` take over the process: they set environment variables, replace `sys.excepthook`, print the
-warnings of the whole cluster, and install a handler that aborts the process three seconds after SIGTERM.
+warnings of the whole cluster, and install a handler that aborts the process three seconds after SIGTERM. Under
+`uv run` they upload the current folder, and have every worker build an environment from it.
 
 This module must not import Ray at the top, see `local_ray.py`.
 """
@@ -49,7 +50,7 @@ def _variables() -> dict[str, str]:
 
 @contextlib.contextmanager
 def quiet_start(own_ip: str = "") -> Iterator[None]:
-    """Keep a `ray.init` in the block from installing native signal handlers and printing warnings.
+    """Keep a `ray.init` in the block from installing native signal handlers, printing warnings and uploading files.
 
     `own_ip`: of this machine, if it is known. Else Ray looks for a route to the internet, and warns if there is none.
     """
@@ -59,6 +60,7 @@ def quiet_start(own_ip: str = "") -> Iterator[None]:
         with (
             ray_internals.without_signal_handler(),
             ray_internals.without_cluster_warnings(),
+            ray_internals.without_uv_hook(),
             ray_internals.with_own_ip(own_ip) if own_ip else contextlib.nullcontext(),
         ):
             yield

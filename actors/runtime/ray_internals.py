@@ -208,6 +208,8 @@ _TOKEN_LOADER = PrivateName(
 _NO_SIGNAL_HANDLER = PrivateName(
     StartupPhase.CONNECTION, "ray._private.ray_constants", "RAY_DISABLE_FAILURE_SIGNAL_HANDLER"
 )
+UV_SETTING = "RAY_ENABLE_UV_RUN_RUNTIME_ENV"
+_UV_HOOK = PrivateName(StartupPhase.CONNECTION, "ray._private.ray_constants", UV_SETTING)
 _PRINT_WARNINGS = PrivateName(StartupPhase.CONNECTION, "ray._private.worker", "listen_error_messages")
 _FIND_OWN_IP = PrivateName(StartupPhase.CONNECTION, "ray._private.services", "node_ip_address_from_perspective")
 _AUTO_INIT = PrivateName(StartupPhase.CONNECTION, "ray._private.auto_init_hook", "auto_init_ray")
@@ -230,6 +232,14 @@ def without_signal_handler() -> contextlib.AbstractContextManager[None]:
     The environment variable is read when Ray is imported, which the program may have done already.
     """
     return _NO_SIGNAL_HANDLER.replaced(True)
+
+
+def without_uv_hook() -> contextlib.AbstractContextManager[None]:
+    """Keep a `ray.init` in the block from uploading the current folder as the job's code if `uv run` is an ancestor.
+
+    That may be the data folder. The environment variable is read when Ray is imported, as above.
+    """
+    return _UV_HOOK.replaced(False)
 
 
 def without_cluster_warnings() -> contextlib.AbstractContextManager[None]:
