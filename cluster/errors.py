@@ -118,7 +118,8 @@ class WriteManyError(TimeTierError):
         failed = [result for result in results if isinstance(result, TimeTierError)]
         kinds = Counter(type(error).__name__ for error in failed)
         counts = ", ".join(f"{count} {kind}" for kind, count in kinds.most_common())
-        message = f"{len(failed)} of {len(results)} items were not written: {counts} (first: {failed[0]})"
+        fate = "were not confirmed" if OutcomeUnknown.__name__ in kinds else "were not written"
+        message = f"{len(failed)} of {len(results)} items {fate}: {counts} (first: {failed[0]})"
         return cls(message, results=list(results))
 
     @property

@@ -31,6 +31,7 @@ from ..scripting.effects import CallFailed, Script
 from ..scripting.view import ClientSettings, View
 from ..support.shared_timer import SharedTimer
 from . import arguments, feeds, spans
+from .batch_sizes import agree_on_size
 from .catalog.drop_record import AlreadyAnswered, DropAnswer, DropRecord
 from .catalog.new_tables import similar_to_new_table
 from .catalog.owner_pages import OwnersPage, cursor_of, facts_of, token_of
@@ -331,6 +332,9 @@ class AsyncStore(TableStore):
 
     async def pop_once(self, request: WriteRequest, key: IdempotencyKey) -> Item[Any] | None:
         return await pop_once(self, partial(self.read_with_version, heads=True), self.whole_values, request, key)
+
+    async def agree_on_batch(self, table: bytes, key: IdempotencyKey, first: int, rows: int) -> int:
+        return await agree_on_size(self.write_one, self.buckets, table, key, first, rows)
 
     async def read_all_pages(self, queries: ReadQueries, *, heads: bool = False) -> PageResults:
         results = await self._pages.submit(self._groups(queries.timelines), queries)

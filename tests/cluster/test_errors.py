@@ -60,7 +60,7 @@ def test_a_write_many_error_counts_by_reason_and_survives_pickling() -> None:
     error = WriteManyError.of([4, Unavailable("a"), OutcomeUnknown("b"), conflict, Unavailable("c"), 5])
     for one in (error, pickle.loads(pickle.dumps(error))):
         assert (one.written, one.unavailable, one.unknown, one.rejected) == (2, 2, 1, 1)
-        assert str(one).startswith("4 of 6 items were not written: 2 Unavailable, 1 OutcomeUnknown, 1 VersionConflict")
+        assert str(one).startswith("4 of 6 items were not confirmed: 2 Unavailable, 1 OutcomeUnknown, 1 VersionConfl")
         assert one.results[0] == 4 and one.results[5] == 5
         assert isinstance(one.results[3], VersionConflict) and one.results[3].version == 9
 

@@ -11,8 +11,10 @@ from ...errors import BadValue, InvalidRequest
 from ...keys import check_id
 from ...timelines.chunks import chunks_at, escaped, span_above
 from ...timelines.packed_items import V
-from ..batches import Applied, Batch, Operation
+from ..batches import Applied, Batch, Operation, batch_request
 from ..bounds import Bound, after_key
+from ..call_digests import batch_rows, with_digest
+from ..keyed_writes import IdempotencyKey
 from ..sync_store import Table
 from ..table import AsyncTable
 from ..times import Time
@@ -87,6 +89,7 @@ class AsyncLargeValues(Generic[V]):
         """See `Table.apply`."""
         stored = batch if self._typed is None else encoded_batch(self._typed.encoding, batch)
         if isinstance(stored, Batch):  # else the table refuses it
+            idempotency_key = self._key_for(owner, stored, if_version, IdempotencyKey.of(idempotency_key))
             stored = Batch([safe for one in stored.operations for safe in self._apart_from_chunks(one)])
         return await self._plain.apply(owner, stored, if_version=if_version, idempotency_key=idempotency_key)
 
@@ -151,6 +154,17 @@ class AsyncLargeValues(Generic[V]):
         if self._typed is None or self._typed.bad_values == "raise":
             raise item.value
         return item
+
+    def _key_for(
+        self, owner: str | bytes, batch: Batch[Any], if_version: int | None, key: IdempotencyKey | None
+    ) -> IdempotencyKey | None:
+        """Return the key with the digest of a batch as it was given: `_apart_from_chunks` depends on the unit."""
+        if key is None:
+            return None
+        batch_request(b"", batch, -1, self._plain.policy.per_second)  # checks the operations
+        if isinstance(self.table, TypedTable):
+            key = key.with_(unordered_form=self.table.encoding.unordered_form)
+        return with_digest(key, self._plain.name, batch_rows(owner, batch.operations), if_version)
 
     def _apart_from_chunks(self, one: Operation) -> list[Operation]:
         """Return operations with the same effect that neither tear a value in chunks nor look like one."""

@@ -70,19 +70,19 @@ class TypedTable(AsyncTable[Any]):
         return f"{AsyncTable.__name__}({self.name!r}, values={self._values!r}{bad_values})"
 
     async def put(self, owner: Any, timestamp: Any, value: Any, **options: Any) -> Any:
-        return await self.plain.put(owner, timestamp, self.encoding.encode(value), **options)
+        return await self.plain.put(owner, timestamp, self.encoding.encode(value), **self.encoding.keyed(options))
 
     async def put_many(self, items: Any, **options: Any) -> Any:
-        return await self.plain.put_many(self._encoded(items, 2), **options)
+        return await self.plain.put_many(self._encoded(items, 2), **self.encoding.keyed(options))
 
     async def append(self, owner: Any, value: Any, **options: Any) -> Any:
-        return await self.plain.append(owner, self.encoding.encode(value), **options)
+        return await self.plain.append(owner, self.encoding.encode(value), **self.encoding.keyed(options))
 
     async def append_many(self, items: Any, **options: Any) -> Any:
-        return await self.plain.append_many(self._encoded(items, 1), **options)
+        return await self.plain.append_many(self._encoded(items, 1), **self.encoding.keyed(options))
 
     async def apply(self, owner: Any, batch: Any, **options: Any) -> Any:
-        return await self.plain.apply(owner, encoded_batch(self.encoding, batch), **options)
+        return await self.plain.apply(owner, encoded_batch(self.encoding, batch), **self.encoding.keyed(options))
 
     async def pop(self, owner: Any, timestamp: Any, **options: Any) -> Any:
         return self._decoded(owner, await self.plain.pop(owner, timestamp, **options))

@@ -56,7 +56,7 @@ from ...messages import APPEND, DELETE, ERASE, PUT, WIPE
 from ...placement.topology import TablePolicy
 from ...timelines.erasures import span_of
 from ..schema import types
-from ..schema.errors import NoItem
+from ..schema.errors import NoItem, NoRoute
 from ..schema.large_json import Deferred
 from ..schema.names import joined, split
 from .connection import Address
@@ -280,6 +280,13 @@ class RemoteStore(TableStore):
         path = _path_of(request.timeline, f"/items/{timestamp}/pop", id=item_id)
         popped = await self._call("POST", path, types.Popped, effect="write", key=key)
         return None if popped.item is None else _item(popped.item)
+
+    async def agree_on_batch(self, table: bytes, key: IdempotencyKey, first: int, rows: int) -> int | None:
+        path, size = _path(table, "/batch-size"), types.BatchSize(first, rows)
+        try:
+            return (await self._call("POST", path, types.BatchSize, size, effect="write", key=key)).rows
+        except NoRoute:
+            return None
 
     async def _write_raw(self, request: WriteRequest, key: IdempotencyKey | None) -> int:
         """Put or append one value as a raw body, which the gateway passes on while it arrives."""
