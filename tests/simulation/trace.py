@@ -17,6 +17,7 @@ from timetier.cluster.keys import is_system, split_item_key, split_timeline
 from timetier.cluster.messages import decode
 from timetier.cluster.replica.state import quarantine
 from timetier.cluster.storage import life_cycle
+from timetier.cluster.support import task_runner
 
 from .checks.unforeseen import is_slip
 
@@ -68,12 +69,17 @@ class TraceLog(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         text = record.getMessage()
-        if record.name == quarantine.__name__:
+        if record.name in (quarantine.__name__, task_runner.__name__):
             text = text.partition("\n")[0]  # the traceback has paths, which differ between machines
         if record.exc_info and record.exc_info[1] is not None:
             text += f" [{record.exc_info[1]!r}]"
         self._trace.note("log", f"{record.levelname.lower()}: {text}")
-        if record.name == quarantine.__name__ or (record.name == life_cycle.__name__ and record.exc_info):
+        has_task_failed = record.name == task_runner.__name__ and record.levelno >= logging.ERROR  # or it hangs
+        if (
+            has_task_failed
+            or record.name == quarantine.__name__
+            or (record.name == life_cycle.__name__ and record.exc_info)
+        ):
             self.on_unforeseen(text)
         elif is_slip(error := record.exc_info[1] if record.exc_info else sys.exception()):
             self.on_unforeseen(f"{text} after {type(error).__name__}")
