@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import json
 from collections.abc import Callable
 from datetime import datetime, timezone
 from functools import partial
@@ -103,6 +104,8 @@ def _faithful_json(decode: Callable[[bytes], Any], value: Any) -> bytes:
     """Encode a value and read it back: msgspec checks types only when it decodes, and writes NaN as null."""
     stored = msgspec.json.encode(value, enc_hook=dump_model)
     back = decode(stored)
+    if b"null" in stored and not _is_finite(value):
+        raise ValueError("JSON has no NaN or infinity")
     kind: Any = type(value)
     if type(back) is type(value) and kind.__eq__ is object.__eq__:  # a class that can't compare its instances
         back, value = msgspec.to_builtins(back, enc_hook=dump_model), msgspec.to_builtins(value, enc_hook=dump_model)
@@ -112,6 +115,16 @@ def _faithful_json(decode: Callable[[bytes], Any], value: Any) -> bytes:
             "and keys other than str need a type that declares them, as `values`"
         )
     return stored
+
+
+def _is_finite(value: Any) -> bool:
+    """Return whether all floats in a value are finite, also those in fields that its `==` does not compare."""
+    plain = msgspec.to_builtins(value, str_keys=True, enc_hook=lambda _: None)  # Pydantic compares all fields
+    try:
+        json.dumps(plain, allow_nan=False)
+    except ValueError:
+        return False
+    return True
 
 
 def _comparable(value: Any) -> Any:
