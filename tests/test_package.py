@@ -85,7 +85,8 @@ def test_the_client_has_the_version_and_the_requirements_of_the_package() -> Non
     full, client = [
         tomllib.loads((folder / "pyproject.toml").read_text())["project"] for folder in (ROOT, ROOT / "clients/python")
     ]
-    assert (client["version"], client["requires-python"]) == (full["version"], full["requires-python"])
+    assert client["version"] == full["version"]
+    assert client["requires-python"] == full["requires-python"].partition(",<")[0]  # the upper bound is Ray's
     assert set(client["dependencies"]) < set(full["dependencies"])
     for extra, requirements in client["optional-dependencies"].items():
         assert set(requirements) <= set(full["optional-dependencies"].get(extra, full["dependencies"]))
