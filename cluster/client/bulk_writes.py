@@ -10,14 +10,14 @@ from typing import Any
 from uuid import UUID, uuid4
 
 from ..errors import OutcomeUnknown, Rejected, TimeTierError, Unavailable, WriteManyError
-from .keyed_writes import IdempotencyKey
+from .keyed_writes import IdempotencyKey, after_doubt
 from .row_sources import RowReader, parts_of
 from .types import Put
 
 BATCH_ROWS = 2_000  # an event loop handles as many in some milliseconds
 BATCH_BYTES = 4 << 20  # of values
 RETRY_S = 60.0  # how long a batch is retried without any success
-_MAX_PAUSE_S = 2.0
+_FIRST_PAUSE_S, _MAX_PAUSE_S = 0.05, 2.0
 # Keys are made from the rows of a request. So a repetition must cut them alike, whatever its proxy or its release.
 _HTTP_BODY_BYTES = 1_000_000  # nginx takes 1 MiB by default
 _HTTP_ROW_BYTES = 100  # JSON of a row, apart from its owner, id and value
@@ -32,12 +32,16 @@ class BulkWrite:
     """One call of `write` to an `AsyncTable`, whose file imports this one.
 
     `ordered`: never repeat a write whose outcome is unknown. It might yet be applied, on top of a later row. With an
-    idempotency `key` that can't happen: each batch has a key of its own, and is repeated as a whole.
+    idempotency `key` that can't happen: each batch has a key of its own, and is repeated as a whole. The attempts
+    of a call with the caller's key agree on the size of each batch (`batch_sizes.py`).
     """
 
     def __init__(self, table: Any, key: str | UUID | None = None, *, ordered: bool = True) -> None:
         self._table = getattr(table, "plain", table)
-        self._reader = RowReader(None if self._table is table else table)
+        typed = None if self._table is table else table
+        self._reader = RowReader(typed, keeps_dates=key is not None)
+        self._is_repeatable = key is not None
+        self._unordered_form = None if typed is None or key is None else typed.encoding.unordered_form
         store = getattr(self._table, "store", None)  # an unpickled table has none, and connects through Ray
         is_http = store is not None and store.keys_every_write
         self._has_own_key = is_http and key is None
@@ -100,7 +104,9 @@ class BulkWrite:
 
     async def _flush(self) -> None:
         while self._batch:
-            rows = self._next_rows()
+            rows = await self._agreed(self._next_rows())
+            if not rows:
+                break
             if await self._put(rows):
                 self._written += len(rows)
                 self._batch = self._batch[len(rows) :]
@@ -114,12 +120,31 @@ class BulkWrite:
             return self._batch
         return self._batch[: bisect(list(accumulate(map(_json_bytes, self._batch))), self._body_bytes) or 1]
 
+    async def _agreed(self, rows: list[Put]) -> list[Put]:
+        """Return the first rows that all attempts write as one batch; none if the source has failed within it."""
+        if not self._is_repeatable:
+            return rows
+        now = asyncio.get_running_loop().time
+        pause_s, deadline = _FIRST_PAUSE_S, now() + RETRY_S
+        while True:
+            try:
+                size = await self._table._agree_on_batch(self._key, self._written, len(rows))
+                break
+            except TimeTierError as error:
+                if not isinstance(error, self._retried) or now() >= deadline:
+                    raise self._with_position(f"row {self._written}", error) from None
+                pause_s = await _pause(pause_s, error)
+        is_cut_short = self._failure is not None and len(rows) == len(self._batch)
+        return [] if is_cut_short and (size is None or size > len(rows)) else rows[:size]
+
     async def _put(self, rows: list[Put]) -> bool:
         """Write rows. Return False if they are too many for a proxy, and no attempt can have passed it."""
         pending, now = rows, asyncio.get_running_loop().time
         may_split = self._has_own_key and len(rows) > 1
-        pause_s, deadline = 0.05, now() + RETRY_S
-        key, failed = None if self._key is None else f"{self._key}/rows/{self._written}", len(pending)
+        pause_s, deadline = _FIRST_PAUSE_S, now() + RETRY_S
+        key, failed, is_in_doubt = None, len(pending), False
+        if self._key is not None:
+            key = IdempotencyKey(f"{self._key}/rows/{self._written}").with_(unordered_form=self._unordered_form)
         while pending:
             try:
                 await self._table.put_many(pending, idempotency_key=key)
@@ -132,19 +157,19 @@ class BulkWrite:
             # The rows of a timeline share their outcome, so those that are left keep their order.
             left = [item for item, result in zip(pending, results, strict=True) if isinstance(result, TimeTierError)]
             if len(left) < failed:
-                pause_s, deadline, failed = 0.05, now() + RETRY_S, len(left)
+                pause_s, deadline, failed = _FIRST_PAUSE_S, now() + RETRY_S, len(left)
             errors = [result for result in results if isinstance(result, TimeTierError)]
             problem = next((error for error in errors if not isinstance(error, self._retried)), errors[0])
+            is_in_doubt |= any(isinstance(error, OutcomeUnknown) for error in errors)
             if not isinstance(problem, self._retried) or now() >= deadline:
                 span = f"rows {self._written} to {self._written + len(rows) - 1}, of which some may be written"
-                raise self._with_position(span, problem)
-            await asyncio.sleep(min(_MAX_PAUSE_S, max(pause_s, getattr(problem, "retry_after_s", None) or 0.0)))
-            pending, pause_s = left if key is None else pending, min(_MAX_PAUSE_S, 2 * pause_s)
+                raise self._with_position(span, after_doubt(problem) if is_in_doubt else problem)
+            pending, pause_s = left if key is None else pending, await _pause(pause_s, problem)
         return True
 
     def _result(self) -> int:
         if isinstance(self._failure, Rejected):
-            raise self._with_position(f"row {self._written}", self._failure)
+            raise self._with_position(f"row {self._written + len(self._batch)}", self._failure)
         if self._failure is not None:
             self._failure.add_note(f"The first {self._written} rows were written.")
             raise self._failure
@@ -153,6 +178,12 @@ class BulkWrite:
     def _with_position(self, rows: str, error: TimeTierError) -> TimeTierError:
         message = f"{rows}: {error.message}. The first {self._written} rows were written"
         return type(error)(message, **error.fields | {"written": self._written})
+
+
+async def _pause(pause_s: float, error: TimeTierError) -> float:
+    """Wait before a retry, and return the next pause."""
+    await asyncio.sleep(min(_MAX_PAUSE_S, max(pause_s, getattr(error, "retry_after_s", None) or 0.0)))
+    return min(_MAX_PAUSE_S, 2 * pause_s)
 
 
 def _json_bytes(row: Put) -> int:

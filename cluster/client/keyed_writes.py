@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from copy import copy
 from hashlib import sha256
-from typing import Any, Self
+from typing import Annotated, Any, Self
 from uuid import UUID
 
 import msgspec
@@ -27,7 +27,7 @@ from ..keys import MAX_VALUE_BYTES
 from ..messages import APPEND, DELETE, ONLY_REPLAY
 from ..timelines.fences import NO_ITEM_KEY
 from ..timelines.heads import HEAD_BYTES, Head, checksum_of, fingerprint
-from ..timelines.request_stamps import KEYED
+from ..timelines.request_stamps import ALIASES, KEYED
 from .times import MICROSECONDS
 from .transport.batch import version_conflict
 from .transport.write_requests import PlainPuts, UnsureConflict, WriteRequest, mutations_in, timelines_in
@@ -36,7 +36,7 @@ Outcomes = list[int | TimeTierError]
 WriteOne = Callable[[WriteRequest], Awaitable[int]]
 
 _HASH_BYTES = 16 - len(KEYED)
-_USUAL_UNIT = MICROSECONDS.to_bytes(4, "big")  # as the key of an append without a time, see `messages.Write`
+_USUAL_UNIT: Annotated[bytes, ALIASES] = MICROSECONDS.to_bytes(4, "big")  # the key of an append without a time
 _encode = msgspec.msgpack.Encoder().encode
 
 

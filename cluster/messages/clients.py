@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from typing import Annotated
 
-from ..gates import Gate
 from ..timelines.packed_items import Item
+from ..timelines.request_stamps import ALIASES
 from .base import Message, Part, SplitCall
 
 ONLY_REPLAY = 1 << 62  # as `if_version`: no timeline reaches it, so only a receipt can make the request succeed
-ALIASES = Gate(3)
 
 
 class Write(Message):

@@ -12,10 +12,14 @@ the aliases after the ids, in the same order and with another prefix.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
+from typing import Annotated
 
+from ..gates import Gate
+
+ALIASES = Gate(3)
 LAST_STAMP = (1 << 32) - 1
 KEYED = b"\xf7\x03"  # begins the ids of requests with an idempotency key
-_ALIAS = b"\xf7\x04"  # begins an alias in an entry
+_ALIAS: Annotated[bytes, ALIASES] = b"\xf7\x04"  # begins an alias in an entry
 _STAMPED = b"\xf7\x01"  # ids of earlier releases are random, and must not be read as a time
 
 

@@ -67,13 +67,12 @@ from ...messages import (
     pack_u32,
     unpack_i64,
 )
-from ...messages.clients import ALIASES
 from ...scripting.effects import Call, CallFailed, Script
 from ...scripting.view import View
 from ...support.formatting import instant
 from ...timelines.erasures import MAX_ERASURES
 from ...timelines.fences import NO_GUARD
-from ...timelines.request_stamps import is_keyed
+from ...timelines.request_stamps import ALIASES, is_keyed
 from .batch import (
     MAX_MESSAGE_BYTES,
     MAX_MESSAGE_ITEMS,

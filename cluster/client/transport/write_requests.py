@@ -7,13 +7,14 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from operator import countOf, itemgetter
-from typing import Any, TypeVar, overload
+from typing import Annotated, Any, TypeVar, overload
 
 import msgspec
 
 from ...errors import Rejected, VersionConflict
 from ...messages import PUT, WIPE, pack_i64, pack_u32
 from ...timelines.fences import NO_GUARD
+from ...timelines.request_stamps import ALIASES
 from .lanes import ListShape
 
 T = TypeVar("T")
@@ -51,7 +52,7 @@ class WriteRequest(msgspec.Struct, gc=False):
     by_item: bool = False
     guard: int = NO_GUARD
     if_absent: bool = False
-    alias: bytes = b""
+    alias: Annotated[bytes, ALIASES] = b""
 
     @property
     def size_bytes(self) -> int:

@@ -60,6 +60,8 @@ ROUTES = (
           query=t.BatchQuery, body=t.BatchBody, writes=True),
     Route("POST", _TABLE + "/put", "putMany", "write", h.put_many, t.Versions,
           query=t.WriteManyQuery, body=t.PutBody, writes=True),
+    Route("POST", _TABLE + "/batch-size", "agreeOnBatchSize", "write", h.agree_on_batch_size, t.BatchSize,
+          body=t.BatchSize),
     Route("POST", _TABLE + "/append", "appendMany", "append", h.append_many, t.AppendedMany,
           query=t.WriteManyQuery, body=t.AppendBody, writes=True),
     Route("POST", _TABLE + "/delete", "deleteMany", "delete", h.delete_many, t.Versions, body=t.KeysBody, writes=True),

@@ -10,14 +10,14 @@ import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from types import MappingProxyType
-from typing import Any, NamedTuple, cast
+from typing import Annotated, Any, NamedTuple, cast
 
 import msgspec
 
 from ...messages import ERASE, NO_BALLOT, NO_LIFE, WIPE, Accept, Ballot, Life, Prepare, Value
 from ...timelines.erasures import Erasure, Erasures, is_erased, last_version, span_of, with_erasure
 from ...timelines.fences import NO_GUARD
-from ...timelines.request_stamps import stamp_of
+from ...timelines.request_stamps import ALIASES, stamp_of
 from .rows import Record, TimelineMeta
 
 NOT_NOTED = -2  # of a timeline that was just loaded into memory
@@ -77,7 +77,7 @@ class Waiter(msgspec.Struct, gc=False, eq=False):
     popped: bytes = b""
     terms: tuple[int, int, bool] | None = None
     is_doubtful: bool = False
-    alias: bytes = b""
+    alias: Annotated[bytes, ALIASES] = b""
 
 
 @dataclass(slots=True)

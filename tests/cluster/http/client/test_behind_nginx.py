@@ -150,7 +150,7 @@ def test_a_write_in_doubt_is_not_split(narrow: Table, monkeypatch: pytest.Monkey
     owners = new_owners(2)
     with pytest.raises(WriteManyError, match="2 OutcomeUnknown"):
         narrow.append_many([(owner, bytes(2_000)) for owner in owners])
-    with pytest.raises(TooLarge, match="some may be written"):
+    with pytest.raises(OutcomeUnknown, match="some may be written"):
         narrow.write([(owner, NOW, bytes(2_000)) for owner in owners])
     assert [page.version for page in narrow.timelines(owners)] == [0, 0]
 

@@ -73,6 +73,7 @@ CALLS = [
     Call("POST", O + "/batch", "append", "owner", "", {"operations": [{"op": "append", "value": "new"}]}),
     Call("POST", O + "/batch", "append delete", "owner", "", {"operations": [{"op": "clear"}]}),
     Call("POST", T + "/put", "write", "owner", "", batch("items", timestamp=AT, value="new")),
+    Call("POST", T + "/batch-size", "write", "table", "", {"first": 0, "rows": 1}),
     Call("POST", T + "/append", "append", "owner", "", batch("items", value="new")),
     Call("POST", T + "/append", "append delete", "owner", "", {**batch("items", value="new"), "keep_last": 1}),
     Call("POST", T + "/delete", "delete", "owner", "", batch("keys", timestamp=AT)),
