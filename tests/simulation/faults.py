@@ -18,6 +18,7 @@ from .environment.network import NetworkConditions
 from .environment.object_store import REFUSALS, RELIABLE, StoreConditions
 from .mixed_world import MixedWorld
 from .plan import Fault, stream
+from .workloads.keyed_drops import KeyedDrop
 from .workloads.twin import run_twin
 from .workloads.workload import Workload
 from .world import MACHINES, World
@@ -153,6 +154,9 @@ class Faults:
 
     def _drop(self, fault: Fault) -> None:
         self._workload.jobs.drop_table(f"drop-{fault.number}", killed_after_s=fault.lasts_s)
+
+    def _keyed_drop(self, fault: Fault) -> None:
+        KeyedDrop(self._world, self._workload.jobs, f"drop-{fault.number}").start()
 
     def _scale(self, fault: Fault) -> None:
         to = to_groups(self._world.routing, int(fault.amount))
@@ -457,6 +461,7 @@ _HAPPENS: dict[str, Callable[[Faults, Fault], None]] = {
     "clock jump": Faults._clock_jump,
     "set clock": Faults._set_clock,
     "drop": Faults._drop,
+    "keyed drop": Faults._keyed_drop,
     "kill client": Faults._kill_client,
     "flip cold": Faults._flip_cold,
     "lose cold": Faults._lose_cold,

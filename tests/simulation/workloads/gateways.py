@@ -6,12 +6,23 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import count
 from random import Random
 from typing import Any
 
+from timetier.cluster.client.keyed_writes import IdempotencyKey
 from timetier.cluster.errors import ItemExists, OutcomeUnknown, VersionConflict, WriteManyError
 
 WRITES = {"put", "put_many", "append", "append_many", "delete", "delete_timeline", "delete_range", "apply", "pop"}
+
+
+class _KeyOfOtherBytes(IdempotencyKey):
+    """Gives each attempt an id of its own, as a value with a set does, so that they have only their alias in common."""
+
+    attempt = 0
+
+    def request_id_for(self, content: Any) -> bytes:
+        return super().request_id_for(content if content == ("call", self.digest) else (content, self.attempt))
 
 
 class TwoGateways:
@@ -45,11 +56,12 @@ class TwoGateways:
         first, second = random.sample(self._tables, 2)
         if not self.uses_keys:
             return await getattr(first, name)(*arguments, **options)
-        key, answers = random.randbytes(8).hex(), set[str]()
+        key, answers, numbers = random.randbytes(8), set[str](), count()
 
         async def attempt(table: Any) -> Any:
+            once = key.hex() if key[0] % 3 else _KeyOfOtherBytes(key.hex()).with_(digest=key, attempt=next(numbers))
             try:
-                answer = await getattr(table, name)(*arguments, **options, idempotency_key=key)
+                answer = await getattr(table, name)(*arguments, **options, idempotency_key=once)
             except (ItemExists, VersionConflict) as error:
                 self._compare(name, answers, type(error).__name__)
                 raise

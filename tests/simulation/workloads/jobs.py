@@ -147,13 +147,18 @@ class Jobs:
                 world.trace.note(name, f"gives up: {error}")
                 return
             world.counters["drops"] += 1
-            for key, version in before.items():
-                history, floor = world.checks.truth.of(key), timestamp_floor(world.checks.expiry.horizon_of(key))
-                items = history.items(history.version)
-                if left := [row for item, row in items.items() if row.version <= version and item >= floor]:
-                    world.report("a drop leaves no item", f"{name} has left {left}")
+            self.check_dropped(name, before)
 
         self.start(name, work, killed_after_s)
+
+    def check_dropped(self, name: str, before: dict[bytes, int]) -> None:
+        """Check that no item is left from these versions of timelines."""
+        world = self._world
+        for key, version in before.items():
+            history, floor = world.checks.truth.of(key), timestamp_floor(world.checks.expiry.horizon_of(key))
+            items = history.items(history.version)
+            if left := [row for item, row in items.items() if row.version <= version and item >= floor]:
+                world.report("a drop leaves no item", f"{name} has left {left}")
 
     # ------------------------------------------------------------ moves between groups
 

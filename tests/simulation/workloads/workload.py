@@ -17,9 +17,10 @@ from timetier.cluster.keys import (
     timeline_key,
 )
 from timetier.cluster.messages import Settle, pack_i64
+from timetier.cluster.timelines.fences import NO_ITEM_KEY
 
 from ..environment.loop import Life
-from ..histories.history import Expire, Recorder, Write, append, key_of, wipe
+from ..histories.history import Expire, Recorder, Write, append, delete, key_of, wipe
 from ..plan import BASE_US, BUCKETS, TABLE, PlannedOperation, stream
 from ..world import World
 from .gateways import TwoGateways
@@ -56,6 +57,7 @@ class Workload:
         self._world = world
         world.checks.expiry.on_chosen = self._expired
         world.clocks.on_wipe = self._wiped
+        world.clocks.on_fence = self._fenced
         shape = world.plan.shape
         self._clients = [
             Client(number, [one for one in world.plan.operations if one.client == number])
@@ -163,6 +165,10 @@ class Workload:
     def _wiped(self, job: str, owner: str, since_s: float) -> None:
         """Record that a job's deletion of a timeline was chosen between `since_s` and now."""
         self.history.happened(job, owner, "wipe", Write((wipe(),)), since_s)
+
+    def _fenced(self, job: str, owner: str, since_s: float) -> None:
+        """Record a job's fence, which takes a version and changes no item."""
+        self.history.happened(job, owner, "no change", Write((delete(*split_item_key(NO_ITEM_KEY)),)), since_s)
 
     def _expired(self, bucket: int, horizon: int, since_s: float) -> None:
         """Record a retention horizon that was chosen between `since_s` and now."""
