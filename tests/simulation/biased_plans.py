@@ -349,6 +349,15 @@ def drops(seed: int) -> Plan:
     return replace(plan, faults=faults)
 
 
+def keyed_drops(seed: int) -> Plan:
+    """Drops with an idempotency key are repeated beside writers; with every other seed they repeat their writes."""
+    plan, random = sinks(seed), stream(seed, "keyed drops")
+    faults = plan.faults[:8]
+    for _ in range(3):
+        faults.append(Fault(len(faults), random.uniform(0.2, plan.shape.duration_s - 0.5), "keyed drop"))
+    return replace(plan, shape=replace(plan.shape, has_keys=seed % 2 == 1), faults=faults)
+
+
 def copies(seed: int) -> Plan:
     """A timeline gets the items of another one, with the ids of its appends. They sink, and appends follow."""
     plan, random = sinks(seed), stream(seed, "copies")
@@ -784,6 +793,7 @@ TABLE_PLANS: dict[str, Planner] = {
     "clocks": clocks,
     "all with a wrong clock": all_with_a_wrong_clock,
     "drops": drops,
+    "keyed drops": keyed_drops,
     "copies": copies,
     "large values": large_values,
     "time bounds": time_bounds,

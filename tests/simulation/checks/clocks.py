@@ -26,6 +26,7 @@ class ClockChecks:
 
     def __init__(self, world: World) -> None:
         self.on_wipe: Callable[[str, str, float], None] = lambda _job, _owner, _since_s: None
+        self.on_fence = self.on_wipe  # the same for the fence by which an attempt of a drop stops another one
         self._world = world
         self._is_on = world.plan.shape.exact_clocks
         self._sent: dict[bytes, tuple[str, float]] = {}  # by request id: who has first sent it, and when
@@ -52,6 +53,8 @@ class ClockChecks:
         for sender, sent_s in senders if table == TABLE.encode() else ():
             if WIPE in entry.kinds and sender.startswith("drop"):
                 self.on_wipe(sender, owner.decode(), sent_s)
+            elif sender.startswith("drop"):
+                self.on_fence(sender, owner.decode(), sent_s)
             elif WIPE in entry.kinds and sender.startswith(("sink", "purge")):
                 self.on_wipe(sender, owner.decode(), sent_s)
                 world.counters["idle timelines"] += 1

@@ -33,7 +33,7 @@ class VersionCacheChecks:
         own = [run_timeline(BUCKETS), restore_record_timeline(BUCKETS), log_timeline(load_map(BUCKETS))]
         own += [
             notes_timeline(BUCKETS),
-            *(timeline_key(b"_timetier", name, BUCKETS) for name in (b"prefixes", b"chunks")),
+            *(timeline_key(b"_timetier", name, BUCKETS) for name in (b"prefixes", b"chunks", b"drops")),
         ]
         self._timelines = [*owners, TIMELINE, PARTS, *map(system_timeline, range(BUCKETS)), *own]
         self._by_digest: dict[bytes, bytes] = {}
