@@ -12,6 +12,7 @@ from random import Random
 
 from timetier.cluster.keys import timeline_hash
 
+RESET_TABLE = "reset"  # the only one whose horizon goes back
 BUCKETS = 128  # the minimum for two groups
 TABLE = "t"
 BASE_US = 1_700_000_000_000_000
@@ -59,6 +60,7 @@ class Shape:
     follows: bool = False  # clients watch all timelines
     has_keys: bool = False  # writes have idempotency keys, and are retried through another store
     has_large_values: bool = False  # see `workloads/large_values.py`
+    large_values_meet: str = ""  # "backups"; or "resets" of a horizon, and then they are in `RESET_TABLE`
     has_indexer: bool = False  # a client follows the changes of the table
     count_items: int = 10_000  # of one read for `keep_last`
     log_keep_s: float = LONG_KEEP_S

@@ -52,7 +52,7 @@ from .environment.loop import WORLD, Crashed, Life, SimLoop, io_times
 from .environment.network import NetworkConditions, SimNetwork
 from .environment.object_store import SimObjectStore
 from .environment.version_memory import SimVersionMemory
-from .plan import BASE_US, BUCKETS, LONG_KEEP_S, TABLE, Plan, stream
+from .plan import BASE_US, BUCKETS, LONG_KEEP_S, RESET_TABLE, TABLE, Plan, stream
 from .trace import Trace, show_timeline
 
 CLUSTER = "simulated"
@@ -633,7 +633,7 @@ def _topology(plan: Plan) -> Topology:
         cold_replicas=3,
         cold_disks=2,
         cache_nodes=shape.caches,
-        tables={TABLE: policy},
+        tables=dict.fromkeys([TABLE, RESET_TABLE] if shape.large_values_meet == "resets" else [TABLE], policy),
         default_table=None,
         addresses={},
         secret="00" * 32,

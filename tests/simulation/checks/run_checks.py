@@ -62,7 +62,7 @@ from ..trace import show_key, show_timeline
 from .answers import watch_answers
 from .datasets import DatasetChecks
 from .expiry import ExpiryChecks
-from .large_values import PARTS, TIMELINE, check_heads
+from .large_values import PARTS, RESET_TIMELINE, TIMELINE, check_heads
 from .moved_buckets import left_over
 from .objects import ObjectChecks
 from .sink import SinkChecks
@@ -314,6 +314,8 @@ class RunChecks:
             return True
         if timeline == PARTS and key not in history.items(history.version):
             return True  # the empty link of a deleted part may be gone
+        if timeline == RESET_TIMELINE:
+            return True  # a horizon in the future may have hidden any of its items
         timestamp = split_item_key(key)[0]
         for link in self.links(system, self.truth.of(system).version):
             if link.table == table and link.window_start <= timestamp < link.window_end:

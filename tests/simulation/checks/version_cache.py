@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from timetier.cluster.client.catalog.drop_links import notes_timeline
 from timetier.cluster.client.restore_record import restore_record_timeline
-from timetier.cluster.keys import system_timeline, timeline_key
+from timetier.cluster.keys import parts_timeline, system_timeline, timeline_key
 from timetier.cluster.placement.static_map import load_map
 from timetier.cluster.replica.state.rows import TimelineMeta, log_key, meta_key, prefix_end
 from timetier.cluster.replica.state.version_cache import DIGEST_BYTES, DIRTY, Ints
@@ -18,7 +18,7 @@ from ..environment.disk import SimDisk, SimEngine
 from ..environment.version_memory import clean_entries
 from ..plan import BUCKETS, TABLE, Plan
 from ..trace import show_timeline
-from .large_values import PARTS, TIMELINE
+from .large_values import RESET_TIMELINE, TIMELINE
 from .truth import Truth
 
 
@@ -35,7 +35,8 @@ class VersionCacheChecks:
             notes_timeline(BUCKETS),
             *(timeline_key(b"_timetier", name, BUCKETS) for name in (b"prefixes", b"chunks", b"drops")),
         ]
-        self._timelines = [*owners, TIMELINE, PARTS, *map(system_timeline, range(BUCKETS)), *own]
+        owners += [TIMELINE, RESET_TIMELINE]
+        self._timelines = [*owners, *map(parts_timeline, owners), *map(system_timeline, range(BUCKETS)), *own]
         self._by_digest: dict[bytes, bytes] = {}
 
     def replica(self, name: str, versions: VersionTracker, engine: SimEngine, disk: SimDisk) -> None:

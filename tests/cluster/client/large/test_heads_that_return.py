@@ -15,7 +15,7 @@ from fakes.client_model import PATIENT, FixedSource
 from fakes.memory_network import MemoryCarrier
 from msgspec.structs import replace
 from support import fast_forward
-from timetier import Batch, Unavailable
+from timetier import Appended, Batch, Unavailable
 from timetier.cluster.backup.check import check_backup
 from timetier.cluster.backup.reader import find_backup
 from timetier.cluster.backup.restore import restore_backup
@@ -78,37 +78,41 @@ class Stepped:
 # ---------------------------------------------------------------- retries
 
 
-def lose_the_answer_to_an_append(cluster: ClockedCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    carrier = cluster.store.carrier
+def lose_the_answer_to_an_append(cluster: ClockedCluster) -> None:
+    carrier: Any = cluster.store.carrier
     call = carrier.call
 
     async def lossy(node: str, message: Message, timeout_s: float) -> Message:
-        answer = await call(node, message, timeout_s)
+        answer: Message = await call(node, message, timeout_s)
         if isinstance(message, Write) and APPEND in message.kinds:
-            monkeypatch.setattr(carrier, "call", call)
+            carrier.call = call
             raise CallError("the connection ended", sent=True)
         return answer
 
-    monkeypatch.setattr(carrier, "call", lossy)
+    carrier.call = lossy
+
+
+async def check_place(cluster: ClockedCluster, place: Appended) -> None:
+    assert await collect(cluster) == 0
+    (item,) = (await cluster.table.timeline("a", limit=1)).items
+    assert (item.timestamp, item.id, item.value) == (place.timestamp, place.id, VALUE)
 
 
 @pytest.mark.parametrize("key", [None, "key"])
-@pytest.mark.parametrize("call", ["batch", "keep_last"])
-def test_a_retried_append_beside_a_copy_keeps_its_parts(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, call: str, key: str | None
-) -> None:
+def test_a_retried_batch_with_a_copy_keeps_the_parts_of_its_append(tmp_path: Path, key: str | None) -> None:
     async def steps(cluster: ClockedCluster) -> None:
-        table = cluster.table
-        await table.put("a", 1, b"copied", id=unique_id(append_id(2), 1))  # `keep_last` deletes a span up to it
-        lose_the_answer_to_an_append(cluster, monkeypatch)
-        if call == "batch":
-            batch = Batch[bytes]().put(2, b"copied", id=append_id(2, 0, 1)).append(VALUE)
-            (place,) = (await table.apply("a", batch, idempotency_key=key)).appended
-        else:
-            place = await table.append("a", VALUE, keep_last=1, idempotency_key=key)
-        assert await collect(cluster) == 0
-        (item,) = (await table.timeline("a", limit=1)).items
-        assert (item.timestamp, item.id, item.value) == (place.timestamp, place.id, VALUE)
+        batch = Batch[bytes]().put(1, b"copied", id=append_id(1, 0, 1)).append(VALUE)
+        lose_the_answer_to_an_append(cluster)
+        await check_place(cluster, *(await cluster.table.apply("a", batch, idempotency_key=key)).appended)
+
+    play(tmp_path, steps)
+
+
+def test_a_span_that_ends_at_a_copy_is_no_append(tmp_path: Path) -> None:
+    async def steps(cluster: ClockedCluster) -> None:
+        await cluster.table.put("a", 1, b"copied", id=unique_id(append_id(2), 1))
+        lose_the_answer_to_an_append(cluster)
+        await check_place(cluster, await cluster.table.append("a", VALUE, keep_last=1))
 
     play(tmp_path, steps)
 
@@ -223,6 +227,7 @@ def test_a_replica_that_still_has_the_old_horizon_does_not_mislead_the_collector
             cluster.intercept = lambda _node, _message: None
             deleted = await collection
             await cluster.run(reset.rest())
+            assert await cluster.table.count("a") + deleted == 1
             assert await cluster.values("a") == [VALUE] * (not deleted)
             await cluster.table.delete_timeline("a")
             await collect(cluster)

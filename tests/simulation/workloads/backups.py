@@ -1,0 +1,65 @@
+"""Backups beside the collectors of large values: the product's `take_backup`, into one folder in memory."""
+
+from __future__ import annotations
+
+import asyncio
+from random import Random
+from typing import Any
+
+import pyarrow.fs
+from timetier.cluster.backup.reader import find_backup
+from timetier.cluster.backup.take import BackupSettings, take_backup
+from timetier.cluster.backup.target import Target
+from timetier.cluster.carriers.base import Then
+from timetier.cluster.errors import Unavailable
+from timetier.cluster.messages import Dump, Message
+from timetier.cluster.sink.settings import SinkSettings
+
+from ...helpers.fakes.memory_files import MemoryFiles
+from ..checks.large_values import PARTS, check_backed_up_values
+from ..world import World
+
+
+class Backups:
+    """The backups of one run. Later ones use the cold files of earlier ones."""
+
+    def __init__(self, world: World) -> None:
+        self._world = world
+        self._target = Target(pyarrow.fs.PyFileSystem(MemoryFiles()), "backups")
+        self._begun = 0
+
+    async def take(self, store: Any, random: Random) -> None:
+        """Take a backup, and check it if it reports success."""
+        world = self._world
+        self._begun += 1
+        name = f"backup-{self._begun}"
+        calls = SinkSettings(scan_bytes=random.choice([1, 1, 1_000, 1 << 20]), call_timeout_s=0.3, back_off_s=0.05)
+        carrier: Any = _SlowBeforeParts(store.carrier, random)
+        try:
+            report = await take_backup(store.view, carrier, self._target, name, settings=BackupSettings(calls=calls))
+        except Unavailable as error:
+            world.trace.note(name, f"gives up: {error}")
+            return
+        values = check_backed_up_values(self._target, find_backup(self._target, name), world.report)
+        world.trace.note(name, f"has {values} large values")
+        world.counters["backups"] += 1
+        world.counters["large values in backups"] += values
+        world.counters["buckets that a backup read again"] += report.buckets_again
+
+
+class _SlowBeforeParts:
+    """A carrier that pauses between the heads and their parts, long enough for a collector to come between."""
+
+    def __init__(self, carrier: Any, random: Random) -> None:
+        self._carrier = carrier
+        self._random = random
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._carrier, name)
+
+    def begin(self, node: str, message: Message, timeout_s: float, then: Then) -> None:
+        if isinstance(message, Dump) and message.cursor == PARTS and message.at < 0:
+            pause_s = self._random.uniform(0.0, 0.6)
+            asyncio.get_running_loop().call_later(pause_s, self._carrier.begin, node, message, timeout_s, then)
+        else:
+            self._carrier.begin(node, message, timeout_s, then)
