@@ -174,6 +174,20 @@ def large_values(seed: int) -> Plan:
     return replace(plan, shape=shape, operations=plan.operations[::8])
 
 
+def backups(seed: int) -> Plan:
+    """Backups beside large values and their collectors."""
+    plan = large_values(seed)
+    return replace(plan, shape=replace(plan.shape, large_values_meet="backups"))
+
+
+def horizon_resets(seed: int) -> Plan:
+    """Resets of a horizon beside large values and their collectors, among few faults: a reset needs all replicas."""
+    planners: list[Planner] = [duels, transfers, restarts]
+    plan = planners[seed % len(planners)](seed)
+    shape = replace(plan.shape, has_large_values=True, large_values_meet="resets", retention_us=0)
+    return replace(plan, shape=shape, operations=plan.operations[::8], faults=plan.faults[::8])
+
+
 def batches(seed: int) -> Plan:
     """Mixed batches, and writes that depend on one of a few items, among the faults of other plans."""
     planners: list[Planner] = [appends, erasures, transfers, keys, watchers, old_entries, duels]
@@ -796,6 +810,8 @@ TABLE_PLANS: dict[str, Planner] = {
     "keyed drops": keyed_drops,
     "copies": copies,
     "large values": large_values,
+    "backups": backups,
+    "horizon resets": horizon_resets,
     "time bounds": time_bounds,
 }
 
