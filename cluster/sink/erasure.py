@@ -20,6 +20,10 @@ A round is due half of `erase_within` after the previous one began, so the cold 
 time, however often something is deleted. Each run rewrites `rewrite_bytes`, and more if the first two steps would
 otherwise take longer than an eighth of that time.
 
+With a long retention, each round would rewrite the oldest window of every bucket for a few days' worth of rows. So if a
+table's `rewrite_step` is longer than the time between two rounds, expired rows alone get a window rewritten only once
+the oldest of them is that far below the horizon. A purge spares none.
+
 A *purge* (`purge_all`) does a whole round at once, and has the storage nodes erase their files too.
 """
 
@@ -48,7 +52,7 @@ from .file_state import LinkedFile, files_on_disks, linked_files, read_footers, 
 from .file_writer import FileWriter, PendingLinks
 from .garbage import GarbageCollector
 from .hidden_rows import suspect_links, without_hidden
-from .plan import CutOffs, WindowPlan, expired_links
+from .plan import CutOffs, WindowPlan, expired_links, rewrite_step
 from .run import SinkRun, TableSink
 from .storage_calls import strong_links
 
@@ -216,22 +220,24 @@ class ColdErasure:
                     linked.setdefault(table, []).append(bucket)
             for table, buckets in sorted(linked.items()):
                 task = self._task(table)
-                yield from self._write_and_link(task, self._rewrite_table(task, sorted(buckets)))
+                yield from self._write_and_link(task, self._rewrite_table(task, sorted(buckets), hurry))
             self._advance(bucket=high)
             if self._spent > spent:
                 yield from self._save()
         self._advance(step=FILES)
 
-    def _rewrite_table(self, task: TableSink, buckets: Sequence[int]) -> Script[None]:
-        run = self._run
+    def _rewrite_table(self, task: TableSink, buckets: Sequence[int], hurry: bool) -> Script[None]:
+        run, step = self._run, rewrite_step(task.policy)
+        is_coarse = step * 1_000_000 > self._within_us * _PERIOD_SHARE * task.policy.per_second
+        spared = step if is_coarse and not hurry else 0
         settings = OverlaySettings(call_timeout_s=run.settings.call_timeout_s)
         for part in _parts(buckets):
             for facts in (yield from read_overlays(run.view, task.table, part, settings)):
-                yield from self._rewrite_bucket(task, facts)
+                yield from self._rewrite_bucket(task, facts, spared)
 
-    def _rewrite_bucket(self, task: TableSink, facts: HiddenRows) -> Script[None]:
+    def _rewrite_bucket(self, task: TableSink, facts: HiddenRows, spared: int) -> Script[None]:
         run = self._run
-        expired, suspects = expired_links(facts.links, facts.horizon), suspect_links(facts)
+        expired, suspects = expired_links(facts.links, facts.horizon), suspect_links(facts, spared)
         expired += [link for link in facts.links if _is_of_dead_parts(link) and link.run != run.run]
         if not expired and not suspects:
             return

@@ -16,12 +16,15 @@ import msgspec
 from ..blocks.link import Link
 from ..blocks.rows import Rows
 from ..datasets.overlays import HiddenRows
-from ..keys import split_item_key, timeline_hash, timestamp_floor
+from ..keys import MIN_TIMESTAMP, split_item_key, timeline_hash, timestamp_floor
 from ..timelines.erasures import Erasures, last_version
 
 
-def suspect_links(facts: HiddenRows) -> list[Link]:
-    """Return the links whose blocks may have hidden rows, oldest first, without those that have expired as a whole."""
+def suspect_links(facts: HiddenRows, spared: int) -> list[Link]:
+    """Return the links whose blocks may have hidden rows, oldest first, without those that have expired as a whole.
+
+    `spared`: expired rows that are no further than this below the horizon (table's unit) don't count.
+    """
     links = sorted(facts.links, key=lambda link: link.window_start)
     starts = [link.window_start for link in links]
     with_items: set[int] = set()
@@ -29,7 +32,7 @@ def suspect_links(facts: HiddenRows) -> list[Link]:
         at = bisect_right(starts, split_item_key(key)[0]) - 1
         if at >= 0 and at not in with_items and any(b.low <= key < b.high for b in links[at].blocks_of(owner)):
             with_items.add(at)
-    floor = timestamp_floor(facts.horizon)
+    floor = timestamp_floor(max(MIN_TIMESTAMP, facts.horizon - spared))
     return [
         link
         for at, link in enumerate(links)

@@ -67,6 +67,7 @@ from ..placement.topology import TablePolicy
 from ..timelines.erasures import Erasures
 
 MAX_CARRIED = 8
+HORIZON_STEP_S = 600  # a step costs a write in each bucket, which a frequent sink should not pay in every run
 
 
 class CutOffs(NamedTuple):
@@ -145,7 +146,7 @@ def wait_limit_of(policy: TablePolicy, now_us: int, max_wait_s: float) -> CutOff
 def next_horizon(present: int, policy: TablePolicy, now_us: int) -> int:
     """Return the horizon (table's unit) to use: the present one, unless a step worth recording has passed.
 
-    It never decreases. A step is a window or a hundredth of the retention, whichever is less.
+    It never decreases.
     """
     if not policy.retention:
         return present
@@ -159,7 +160,12 @@ def wanted_horizon(policy: TablePolicy, now_us: int) -> int:
 
 
 def horizon_step(policy: TablePolicy) -> int:
-    """Return the minimum step (table's unit) of the horizon."""
+    """Return the minimum step (table's unit) of the horizon: ten minutes, or a `rewrite_step` that is less."""
+    return min(HORIZON_STEP_S * policy.per_second, rewrite_step(policy))
+
+
+def rewrite_step(policy: TablePolicy) -> int:
+    """Return how much of a window (table's unit) has to expire before that is worth rewriting the rest of it."""
     return max(1, min(policy.window, policy.retention // 100))
 
 

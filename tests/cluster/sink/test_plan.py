@@ -382,6 +382,16 @@ def test_the_horizon_grows_in_steps_and_never_shrinks() -> None:
     assert next_horizon(3, POLICY, 1_000_000_000) == 3
 
 
+@pytest.mark.parametrize("days", [31, 365, 3_650, 36_500])
+def test_each_daily_run_moves_the_horizon_to_its_time(days: int) -> None:
+    day, horizon = 86_400, MIN_TIMESTAMP
+    policy = TablePolicy(per_second=1, cold_after=30 * day, window=30 * day, retention=days * day)
+    for now in range(40_000 * day, 40_040 * day, day - 3_600):  # the day on which summer time begins is that short
+        horizon = next_horizon(horizon, policy, now * 1_000_000)
+        assert horizon == now - policy.retention
+        assert next_horizon(horizon, policy, (now + 599) * 1_000_000) == horizon
+
+
 def test_an_answer_that_is_not_what_was_asked_for_is_refused() -> None:
     def scanned(**changes: Any) -> Scanned:
         fields: dict[str, Any] = {
