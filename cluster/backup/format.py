@@ -16,7 +16,7 @@ from __future__ import annotations
 import itertools
 import re
 from collections.abc import Iterable, Iterator
-from typing import Any
+from typing import Annotated, Any
 
 import google_crc32c
 import msgspec
@@ -24,7 +24,7 @@ import pyarrow as pa
 
 from ..errors import Corrupt, InvalidRequest
 from ..keys import bucket_of, item_ids, item_key, item_keys_timestamps, split_timeline, timeline_key
-from ..messages import DELETE, PUT, TimelineState
+from ..messages import DELETE, LASTING_JUMPS, PUT, TimelineState
 from ..placement.topology import TablePolicy, Topology
 from ..replica.state.rows import VERSION_BYTES, decode_row, encode_row, version_of
 from ..timelines.erasures import Erasure
@@ -98,7 +98,7 @@ class Manifest(msgspec.Struct, frozen=True):
 
     `cold`: `COPIED` or `REFERENCED`. `tables`, `default_table`: policies of the cluster when the backup was taken.
     `map_checksum`: of the cluster's map from buckets to groups. `first_cold_groups`: see `Topology`; 0: `cold_groups`;
-    `RENUMBERED` unless `has_plain_groups`.
+    `RENUMBERED` unless `has_plain_groups`. `expected_us`: the time that the cluster expected, if its clocks had jumped.
     """
 
     format: int
@@ -125,6 +125,7 @@ class Manifest(msgspec.Struct, frozen=True):
     cold_file_count: int
     cold_bytes: int
     first_cold_groups: int = 0
+    expected_us: Annotated[int | msgspec.UnsetType, LASTING_JUMPS] = msgspec.UNSET  # left out: see `restore_name`
 
     @property
     def cold_shape(self) -> tuple[int, int, str]:

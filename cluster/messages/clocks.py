@@ -2,15 +2,26 @@
 
 from __future__ import annotations
 
+from typing import Annotated
+
+from ..gates import Gate
 from .base import Message
 
 CLOCK_TOLERANCE_US = 5_000_000  # clocks that differ by less count as equal
 
+LASTING_JUMPS = Gate(3)
+"""A jump of the clocks outlasts restarts and restores, so a replica that has none has seen the time pass."""
+
 
 class AskClock(Message):
-    """Request for a storage node's time. `confirm`: an operator says that the clocks are right after a jump."""
+    """Request for a storage node's time. `confirm`: an operator says that the clocks are right after a jump.
+
+    `data_time_us`: unless 0, the time that the cluster of restored data had reached. The node expects no later one, and
+    has that on its disk before it responds.
+    """
 
     confirm: bool = False
+    data_time_us: Annotated[int, LASTING_JUMPS] = 0
 
 
 class ClockReading(Message):
@@ -26,3 +37,8 @@ class ClockReading(Message):
     deletion_time_us: int
     error_us: int
     jump_us: int
+
+    @property
+    def expected_us(self) -> int:
+        """The time that the node expects, provided that a majority of its group's clocks agree."""
+        return self.deletion_time_us - min(0, self.jump_us)

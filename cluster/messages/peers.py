@@ -192,5 +192,5 @@ class PeerBatch(Message):
     placed: int = 0  # version of the rebalancing that the sender has applied
     calls: list[SplitCall] = []  # those of the `Write` messages that the sender took since its last batch
     clock_us: int = 0  # the clock of the sender's machine, and the time that it expects (`storage/group_clock.py`)
-    expected_us: int = 0
+    expected_us: int = 0  # negative if the sender is not sure of it; earlier releases take that for a time long past
     critical: bool = False  # the sender's disk has no space even for deletions

@@ -110,6 +110,12 @@ class Topology(msgspec.Struct, frozen=True):
         return digest_seed(self.secret) if self.seed is None else self.seed
 
     @property
+    def deletes_by_time(self) -> bool:
+        """Whether any table has a `retention` or an `idle_after`."""
+        policies = filter(None, (*self.tables.values(), self.default_table))
+        return any(policy.retention or policy.idle_after for policy in policies)
+
+    @property
     def first_cold_groups(self) -> int:
         """The initial number of cold groups, which locates the blocks of links that name no group."""
         return self.cold_groups if self.cold_growth is None else self.cold_growth.first

@@ -1,4 +1,4 @@
-"""Scripts that ask storage nodes for the time (see `effects.py`). *Pure*."""
+"""Scripts that ask storage nodes for the time (see `effects.py`), and what counts as a jump of it. *Pure*."""
 
 from __future__ import annotations
 
@@ -9,6 +9,9 @@ from ..messages import AskClock, ClockReading
 from .effects import Call, Script, reason_of
 from .view import View
 
+MAX_STEP_US = 3_600_000_000  # of all clocks, while a replica runs; a larger one is a jump
+MAX_DOWNTIME_US = 26 * 3_600_000_000  # uptime says nothing about a stop; this is enough for a cluster that runs daily
+
 
 def read_clocks(view: View, nodes: Sequence[str], *, confirm: bool = False) -> Script[dict[str, ClockReading | str]]:
     """Return by node its reading, or why there is none. `confirm`: see `AskClock`."""
@@ -18,6 +21,17 @@ def read_clocks(view: View, nodes: Sequence[str], *, confirm: bool = False) -> S
         node: answer if isinstance(answer, ClockReading) else reason_of(answer)
         for node, answer in zip(nodes, answers, strict=True)
     }
+
+
+def unconfirmed_time(view: View) -> Script[int | None]:
+    """Return the earliest time that a storage node expects whose clocks have jumped forward; None if none has.
+
+    One such node is enough: a group that was stopped meanwhile, or a node of an earlier release, may not know of it.
+    """
+    groups = range(view.routing.topology.storage_groups)
+    nodes = [node for group in groups for node in view.routing.storage_nodes(group)]
+    answers = yield [Call(node, AskClock(), view.attempt_timeout_s()) for node in nodes]
+    return min((one.expected_us for one in answers if isinstance(one, ClockReading) and one.jump_us > 0), default=None)
 
 
 def cluster_time(view: View) -> Script[ClockReading]:

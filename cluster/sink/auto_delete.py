@@ -31,9 +31,10 @@ def delete_idle(run: SinkRun, task: TableSink) -> Script[None]:
     """Delete the idle timelines of a table, if its policy says so. A failure goes to the report."""
     idle_us = task.policy.idle_after * 1_000_000 // task.policy.per_second
     cursor = bucket_prefix(0) if task.policy.idle_after else b""
+    now_us = run.confirmed(run.now_us)
     try:
         while cursor:
-            idle, unsettled, cursor = yield from find_idle(run.view, task.table, cursor, idle_us, run.now_us)
+            idle, unsettled, cursor = yield from find_idle(run.view, task.table, cursor, idle_us, now_us)
             for start in range(0, len(idle), _WIPES_AT_ONCE):
                 requests = [wipe_of(one.timeline, one.version) for one in idle[start : start + _WIPES_AT_ONCE]]
                 outcomes = yield from write(run.view, requests, run.settings.write_timeout_s)

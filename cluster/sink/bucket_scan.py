@@ -108,7 +108,7 @@ def _scan_once(
             continue
         if found is None:
             links = yield from _links_of(run, task, page)
-            now_us = _agreed_now_us(run, task.policy, page.now_us)
+            now_us = _agreed_now_us(run, task.policy, run.confirmed(page.now_us))
             found = ScannedBucket(
                 page.scanned_bucket, page.next_bucket, [], links, page.system_version, page.horizon, now_us
             )

@@ -72,7 +72,8 @@ class SinkRun:
     some write is unknown. `unlinked`: buckets whose rows of the current table were read but may not be named by any
     link of this run. `scanning`: the bucket being read, as far as known. `is_ahead`: its clock is ahead of those of
     storage nodes. `collected_us`: large values that were deleted before this time have no parts any more, unless
-    `uncollected` says why they may; None if there are no large values.
+    `uncollected` says why they may; None if there are no large values. `unconfirmed_us`: nothing is deleted by a later
+    time, since some storage node has seen the clocks jump from there.
     """
 
     view: View
@@ -90,10 +91,15 @@ class SinkRun:
     is_ahead: bool = False
     collected_us: int | None = None
     uncollected: str = ""
+    unconfirmed_us: int | None = None
 
     def time_us(self) -> int:
         """Return microseconds since 1970."""
         return self.now_us + int((self.view.now() - self.began_s) * 1e6)
+
+    def confirmed(self, time_us: int) -> int:
+        """Return a time, or the earlier one that a storage node expects."""
+        return time_us if self.unconfirmed_us is None else min(time_us, self.unconfirmed_us)
 
     def collected_before(self, time_us: int) -> None:
         """Record that a large value which was deleted at this time or later may still have its bytes."""

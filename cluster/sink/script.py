@@ -31,6 +31,7 @@ from ..blocks.link import Link, horizon_key
 from ..errors import InvalidRequest, TimeTierError
 from ..keys import is_internal, main_table, timeline_key
 from ..messages import DELETE, PUT
+from ..scripting.clocks import unconfirmed_time
 from ..scripting.effects import Script
 from ..scripting.rate_limits import Traffic, rate_limited
 from ..scripting.view import View
@@ -122,6 +123,8 @@ class _Sinker:
             run.report.add_error(error.message)
             return
         run.report.epoch = run.epoch.number
+        if any(task.policy.retention or task.policy.idle_after for task in run.tables):
+            run.unconfirmed_us = yield from unconfirmed_time(run.view)
         self.garbage.recall()
         try:
             yield from run.timed("garbage", take_dropped_files(run, self.garbage))

@@ -70,7 +70,7 @@ def test_all_buckets_take_each_step_and_runs_between_steps_cost_nothing_more(tmp
         await world.run(policy=kept_for(1_000), now_us=1_121_000_000)
         plain = await world.run(policy=kept_for(0), now_us=1_125_000_000)
         idle = await world.run(policy=kept_for(1_000), now_us=1_125_000_000)
-        assert idle.calls <= plain.calls + 2, "those about the one bucket with links"
+        assert idle.calls <= plain.calls + 2 + 3, "those about the one bucket with links, and the replicas' clocks"
         assert horizons(world) == {120}
         await world.run(policy=kept_for(1_000), now_us=1_130_000_000)
         assert horizons(world) == {130}

@@ -3,18 +3,24 @@
 from __future__ import annotations
 
 import asyncio
+import shutil
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
 from pathlib import Path
 from random import Random
 from typing import Any, TypeVar
 
+import msgspec
 from support import virtual_time
 from timetier.cluster.carriers.base import Handler
 from timetier.cluster.client.store import AsyncStore
 from timetier.cluster.keys import timeline_key
 from timetier.cluster.messages import Message, PeerBatch, SingleMessage
-from timetier.cluster.placement.topology import TablePolicy
+from timetier.cluster.placement.rebalancing import Rebalancing
+from timetier.cluster.placement.topology import Restoring, TablePolicy
+from timetier.cluster.scaling.mover import Mover, move_buckets
+from timetier.cluster.scaling.placement_log import change, to_groups
+from timetier.cluster.scripting.clocks import read_clocks
 from timetier.cluster.scripting.drive import drive
 from timetier.cluster.scripting.effects import Script
 from timetier.cluster.sink.plan import chosen_cut_offs
@@ -33,6 +39,7 @@ HEARD_S = 7.0  # then each replica has new readings of its peers' clocks, and ha
 class ClockedCluster(InProcessCluster):
     """`skew_us`: by replica, the error of its clock. `frozen_us`: time that neither its clock nor its uptime has seen.
 
+    The replicas of further groups share the machines of `names`, the first group.
     `intercept`: may change each message before a node gets it.
     """
 
@@ -45,24 +52,26 @@ class ClockedCluster(InProcessCluster):
         self.intercept: Callable[[str, Message], None] = lambda _node, _message: None
         self._loop = asyncio.get_running_loop()
         self._random = Random(0)
+        self._formatted: set[str] = set()
         self.store = AsyncStore(self.network.carrier("user"), self.topology, self, random=Random(1))
         self.table = self.store.table("t")
 
     async def fetch(self, known_epoch: int, timeout_s: float) -> None:
-        """See `TopologySource`: the topology never changes."""
+        """See `TopologySource`: `change_topology` tells the client itself."""
         await asyncio.sleep(timeout_s)
 
     def now_us(self) -> int:
         """Return the true time."""
         return NOW_US + self.passed_us + int(self._loop.time() * 1e6)
 
-    async def start(self, *, wait: bool = True) -> None:
-        """Start the storage nodes that don't run. `wait`: until all of them vote."""
-        for number, name in enumerate(self.names):
-            if name not in self.storage:
+    async def start(self, *names: str, wait: bool = True) -> None:
+        """Start these storage nodes, or all that don't run. `wait`: until all that run vote."""
+        for name in names or self.topology.node_names():
+            if name.startswith("storage-") and name not in self.storage:
+                number = int(name.rpartition("-")[2])
                 await self.start_storage_node(
                     name,
-                    may_format=not self.cold,
+                    may_format=name not in self._formatted,
                     may_learn=True,
                     seed=self._random.getrandbits(32),
                     clock=self._loop.time,
@@ -70,9 +79,48 @@ class ClockedCluster(InProcessCluster):
                     uptime_s=lambda n=number: (self.now_us() - self.frozen_us[n] - NOW_US) / 1e6,
                     flush_in_place_s=1.0,
                 )
+                self._formatted.add(name)
         if wait:
             await self.ready()
             await asyncio.sleep(0.5)
+
+    async def restart(self, *names: str, wiped: bool = False) -> None:
+        """Stop storage nodes together and start them again, until all have heard one another."""
+        await self.stop_nodes(*names)
+        for name in names if wiped else ():
+            shutil.rmtree(self.folder / name)
+        await self.start(*names)
+        await asyncio.sleep(HEARD_S)
+
+    def change_topology(self, **changes: Any) -> None:
+        super().change_topology(**changes)
+        self.store.view.update(self.topology)
+
+    def change_policy(self, **changes: int) -> None:
+        """Change fields of the table's policy."""
+        self.policy = msgspec.structs.replace(self.policy, **changes)
+        self.change_topology(tables={"t": self.policy})
+
+    async def set_restoring(self, restore: str, phase: str) -> None:
+        """See `RestoreControl`."""
+        self.change_topology(restoring=Restoring(restore, phase) if phase else None)
+
+    async def add_group(self) -> None:
+        """Start a second storage group, and move its buckets to it."""
+
+        async def publish(growth: Rebalancing) -> None:
+            self.change_topology(growth=growth)
+
+        self.change_topology(storage_groups=2, growth=Rebalancing(0, 1, 2))
+        await self.start()
+        await self.start_cache_node("cache-1-0", clock=self._loop.time, seed=0)
+        await self.run(change(self.store.view, to_groups(self.store.view.routing, 2)))
+        await move_buckets(Mover(self.store.view), self.client, publish)
+
+    async def confirm(self, *names: str) -> None:
+        """Confirm the clocks as an operator does: at these storage nodes, or at all that run."""
+        await self.run(read_clocks(self.store.view, names or list(self.storage), confirm=True))
+        await asyncio.sleep(HEARD_S)
 
     async def set_all_clocks(self, skew_us: int) -> None:
         """Step every clock, as on a single machine."""
@@ -131,15 +179,20 @@ def play(
     *,
     replicas: int = 3,
     buckets: int = 2,
+    skew_us: int = 0,
     **policy: int,
 ) -> None:
-    """Take the steps of a test on a new cluster. `policy`: fields of the `TablePolicy` of its table."""
+    """Take the steps of a test on a new cluster.
+
+    `skew_us`: the error of all clocks at its birth. `policy`: fields of the `TablePolicy` of its table.
+    """
 
     async def main() -> None:
         loop: Any = asyncio.get_running_loop()
         loop.run_in_executor = _run_in_place  # virtual time would run ahead of a thread
         whole = TablePolicy(**{"per_second": 1_000_000, "cold_after": 30 * DAY_US, "window": 30 * DAY_US, **policy})
         async with ClockedCluster(folder, replicas, whole, buckets) as cluster, cluster.store:
+            cluster.skew_us = [skew_us] * replicas
             await cluster.start()
             await cluster.start_cold_nodes(clock=loop.time)
             await cluster.start_cache_node("cache-0-0", clock=loop.time, seed=0)

@@ -39,10 +39,12 @@ from timetier.cluster.messages import (
     RANGE,
     WIPE,
     AskChunks,
+    AskClock,
     AskTables,
     AskVersions,
     Check,
     Checked,
+    ClockReading,
     FoundChunks,
     FoundItems,
     Message,
@@ -185,6 +187,8 @@ class StorageModel:
             return Tables(
                 sorted({split_timeline(key)[1] for key, one in self.timelines.items() if one.rows} - {b""}), -1
             )
+        if isinstance(message, AskClock):
+            return ClockReading(self.now_us, self.now_us, self.now_us, 0, 0)
         if isinstance(message, AskChunks):
             return FoundChunks([], b"", 0, [])
         if isinstance(message, Settle):

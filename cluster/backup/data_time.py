@@ -1,0 +1,44 @@
+"""Carries the expected time (`storage/group_clock.py`) from a cluster to the one that is restored from its backup.
+
+An empty cluster has nothing but its clocks to go by. So the time since the backup counts as a stop of the cluster: if
+it is long, or the clocks had jumped before, nothing expires by the new time until an operator confirms it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from msgspec import UNSET, UnsetType
+
+from ..messages import LASTING_JUMPS, ClockReading
+from ..placement.topology import Topology
+from ..scripting.clocks import MAX_DOWNTIME_US, MAX_STEP_US, unconfirmed_time
+from ..scripting.effects import Script
+from ..scripting.view import View
+from ..support import formatting
+from .format import Manifest
+
+
+def time_for_manifest(view: View) -> Script[int | UnsetType]:
+    """Return the `expected_us` of a backup that ends now."""
+    if not LASTING_JUMPS.is_open(view.routing.topology.cluster_version):
+        return UNSET
+    return (yield from unconfirmed_time(view)) or UNSET
+
+
+def time_to_expect(topology: Topology, manifest: Manifest, readings: Iterable[ClockReading]) -> int:
+    """Return the time that the replicas with these readings have to go back to; 0 if their own is plausible."""
+    if not LASTING_JUMPS.is_open(topology.cluster_version):
+        return 0
+    now_us = max(reading.deletion_time_us for reading in readings)
+    if isinstance(manifest.expected_us, int):
+        return manifest.expected_us if now_us - manifest.expected_us > MAX_STEP_US else 0
+    return manifest.ended_us if now_us - manifest.ended_us > MAX_DOWNTIME_US else 0
+
+
+def warning_of(time_us: int) -> str:
+    """Return what an operator has to know after the replicas went back to this time."""
+    return (
+        f"items expire as of {formatting.instant(time_us)}, the time of the backup: if the clocks are right, run "
+        "`timetier clocks --confirm`"
+    )
