@@ -8,7 +8,7 @@
 3. Cold files are sent to the cold nodes and verified on their disks. States are sent to *all* replicas of their group,
    the links of a bucket before its timelines, and are durable there.
 4. Each replica reports its content by bucket, read back from its engine: counts and digest must match the backup.
-5. The Router opens the cluster.
+5. The replicas learn the time that the backup's cluster had reached (`data_time.py`). The Router opens the cluster.
 
 If interrupted, the cluster stays closed; run the same command again to resume. It compares what is already there.
 """
@@ -28,9 +28,11 @@ from ..config import defaults
 from ..errors import Corrupt, InvalidRequest, ProtocolError, TimeTierError, Unavailable
 from ..keys import bucket_of, is_system
 from ..messages import (
+    AskClock,
     AskRestore,
     AskRestored,
     BeginRestore,
+    ClockReading,
     Message,
     Pong,
     Restore,
@@ -51,6 +53,7 @@ from ..sink.ownership import NotOwner, claim_prefix, tokens_while_closed
 from ..sink.run_record import compare_all_next
 from ..sink.settings import SinkSettings
 from .cold_files import ColdTier, RateLimiter, rate_limiter
+from .data_time import time_to_expect, warning_of
 from .format import Manifest, has_plain_groups
 from .link_rewriter import FILE_BYTES, LinkRewriter
 from .reader import ColdSource, read_part, require_all
@@ -204,12 +207,22 @@ class _RestoreRun:
         finally:
             source.close()
         await self._verify()
+        await self._pass_on_time()
         await self.control.set_restoring(self.restore, "")
         await self.nodes.wait_for_phase("")
         await self._request_file_check()
         self.report.seconds = self.view.now() - began_s
         self.report.mb_per_s = self.report.bytes / 1e6 / max(self.report.seconds, 1e-9)
         return self.report
+
+    async def _pass_on_time(self) -> None:
+        """Keep the restored items from expiring by a time that nobody has confirmed."""
+        topology = self.view.routing.topology
+        readings = await self.nodes.ask_all(AskClock(), ClockReading)
+        if time_us := time_to_expect(topology, self.manifest, readings.values()):
+            await self.nodes.ask_all(AskClock(data_time_us=time_us), ClockReading)
+            if topology.deletes_by_time:
+                self.report.warnings.append(warning_of(time_us))
 
     async def _request_file_check(self) -> None:
         """Ask the sink again to compare all files: a run may have done so while the cluster was still empty."""

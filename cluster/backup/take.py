@@ -33,6 +33,7 @@ from ..scripting.view import View
 from ..sink.settings import SinkSettings
 from ..version import __version__
 from .cold_files import CheckedFile, ColdTier, RateLimiter, check_cold_file, pieces_of, rate_limiter, spool_file
+from .data_time import time_for_manifest
 from .dump import DumpPage, DumpPosition, GroupDump
 from .format import (
     COLD_FOLDER,
@@ -221,6 +222,7 @@ class _BackupRun:
         await self._inspect_target()
         groups = self.view.routing.topology.all_cold_groups
         await self._take_all()
+        expected_us = await drive(time_for_manifest(self.view), self.carrier)
         topology = self.view.routing.topology
         # Links that were read early may name groups that are gone by now.
         has_all = {*groups, *(file.group for file in self.files.values())} <= set(topology.all_cold_groups)
@@ -258,6 +260,7 @@ class _BackupRun:
             cold_file_count=report.files,
             cold_bytes=report.cold_bytes,
             first_cold_groups=topology.first_cold_groups if has_all and has_plain_groups(topology) else RENUMBERED,
+            expected_us=expected_us,
         )
         lease.check()
         await self._write(MANIFEST, [encode_manifest(manifest)])

@@ -4,52 +4,105 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from ..messages import AskClock, ClockReading
+from ..errors import Unavailable
+from ..messages import LASTING_JUMPS, AskClock, ClockReading
 from ..placement.topology import Topology
 from ..replica.replica import Replica
 from ..replica.state.engine import Engine
 from ..replica.state.rows import CLOCK_KEY
+from ..scripting.clocks import MAX_STEP_US
+from ..scripting.drive import drive
+from ..scripting.effects import Call, Script
 from ..support import formatting
+from .context import NodeContext
 from .group_clock import GroupClock
+from .life_cycle import LifeCycle
 
 ALARM_US = 30_000_000  # well above the delay of messages on an overloaded machine, which looks like a wrong clock
 _SAVE_EVERY_US = 1_800_000_000
+_ASK_TIMEOUT_S = 2.0
+_POLL_S = 0.1
+
+# The row is the expected time, and one byte wider after a jump. Earlier releases read the same number from either
+# width, so a jump is remembered during an upgrade too, when every node restarts and no gate is open yet.
+_ROW_BYTES, _ROW_BYTES_AFTER_JUMP = 8, 9
 
 
 class ClockMonitor:
-    """Keeps a `GroupClock` over the restarts of a node, and reports on it."""
+    """Keeps a `GroupClock` over the restarts of a node, gives a new group its first time, and reports on the clock."""
 
-    def __init__(self, clock: GroupClock, topology: Topology) -> None:
+    def __init__(self, clock: GroupClock, node: NodeContext, life: LifeCycle) -> None:
         self._clock = clock
+        self._node = node
+        self._life = life
         self._saved_us = 0
-        self.update(topology)
+        self._has_saved_jump = False
+        self._is_jump_durable = False
+        self.update(node.topology)
 
     def update(self, topology: Topology) -> None:
-        """Take the current policies of the tables."""
+        """Take the current policies of the tables, and the cluster version."""
         self._topology = topology
-        policies = filter(None, (*topology.tables.values(), topology.default_table))
-        self._clock.guards_jumps = any(policy.retention or policy.idle_after for policy in policies)
+        self._clock.guards_jumps = topology.deletes_by_time
+        self._clock.trusts_peers = LASTING_JUMPS.is_open(topology.cluster_version)
 
     def load(self, engine: Engine) -> None:
         """Read the expected time from an engine that was just opened."""
-        self._saved_us = int.from_bytes(engine.get(CLOCK_KEY) or b"", "little", signed=True)
+        row = engine.get(CLOCK_KEY) or b""
+        self._saved_us = int.from_bytes(row, "little", signed=True)
+        self._has_saved_jump, self._is_jump_durable = len(row) == _ROW_BYTES_AFTER_JUMP, False
         if self._saved_us and not self._clock.expected_us():
-            self._clock.resume(self._saved_us)
+            self._clock.resume(self._saved_us, is_sure=self._has_saved_jump)
 
     def save(self, engine: Engine) -> None:
         """Add the expected time to the engine's batch, if the stored one is outdated."""
-        self._clock.now_us()  # a replica without peers compares its clock only when it is read
-        expected_us = self._clock.expected_us()
-        if abs(expected_us - self._saved_us) >= _SAVE_EVERY_US:
-            engine.put(CLOCK_KEY, expected_us.to_bytes(8, "little", signed=True))
-            self._saved_us = expected_us
+        has_seen_jump, expected_us = self._clock.has_seen_jump(), self._clock.expected_us()
+        if abs(expected_us - self._saved_us) >= _SAVE_EVERY_US or has_seen_jump != self._has_saved_jump:
+            width = _ROW_BYTES_AFTER_JUMP if has_seen_jump else _ROW_BYTES
+            engine.put(CLOCK_KEY, expected_us.to_bytes(width, "little", signed=True))
+            self._saved_us, self._has_saved_jump, self._is_jump_durable = expected_us, has_seen_jump, False
 
-    def answer(self, message: AskClock) -> ClockReading:
-        """Return the node's times, after a confirmation if the message has one."""
+    def start(self) -> None:
+        """Begin the background task."""
+        self._node.tasks.repeat("clock", self._keep_up)
+
+    async def _keep_up(self) -> float:
+        """Get the first time of a new group, and make a jump durable. Return the pause until the next check."""
+        if self._node.group and self._clock.is_newborn():
+            expected_us = await drive(_time_of_first_group(self._node), self._node.carrier)
+            if expected_us and not self._clock.expected_us():
+                self._clock.resume(expected_us, is_sure=True)
+        if self._clock.has_seen_jump() and not (self._has_saved_jump and self._is_jump_durable):
+            await self._flush()
+        return _POLL_S
+
+    async def answer(self, message: AskClock) -> ClockReading:
+        """Return the node's times, after the change that the message asks for. Raises Unavailable."""
         clock = self._clock
         if message.confirm:
             clock.confirm()
-        return ClockReading(clock.own_us(), clock.now_us(), clock.deletion_time_us(), clock.error_us(), clock.jump_us())
+        if message.data_time_us:
+            clock.go_back(message.data_time_us)
+            if not await self._flush():
+                raise Unavailable(f"{self._node.name} can't store its time: {self._life.failed}")
+        return ClockReading(clock.own_us(), clock.now_us(), clock.passed_us(), clock.error_us(), clock.jump_us())
+
+    async def _flush(self) -> bool:
+        """Save, and wait for the disk: on an idle node nothing else would. Return whether that has succeeded."""
+        engine = self._life.engine
+        if engine is None or self._life.replica is None:
+            return False
+        try:
+            self.save(engine)
+            saved = self._saved_us, self._has_saved_jump
+            engine.commit()
+            await self._node.flusher.after(engine.sync)
+        except Exception as error:
+            if self._life.engine is engine:
+                self._life.end_after_error(error)
+            return False
+        self._is_jump_durable = self._life.engine is engine and saved == (self._saved_us, self._has_saved_jump)
+        return True
 
     def alarms(self, replica: Replica) -> Iterator[str]:
         """Yield what is wrong with the clocks, and with horizons that wrong clocks have left."""
@@ -59,7 +112,7 @@ class ClockMonitor:
                 f"its machine's clock is {formatting.duration(error_us / 1e6)} "
                 f"{'ahead of' if error_us > 0 else 'behind'} the rest of its group: synchronize the clocks"
             )
-        if jump_us:
+        if jump_us and self._clock.guards_jumps:
             yield (
                 f"the clock is {formatting.duration(jump_us / 1e6)} {'later' if jump_us > 0 else 'earlier'} than "
                 "expected, so items expire by the earlier time: correct the clock, or if it is right, run "
@@ -73,3 +126,11 @@ class ClockMonitor:
                     f"the retention horizon of table {name} lies in the future, and hides new items: "
                     f"run `timetier clocks --reset-horizon {name}`"
                 )
+
+
+def _time_of_first_group(node: NodeContext) -> Script[int]:
+    """Return the time that the first storage group expects; 0 if none of its replicas can say yet."""
+    answers = yield [Call(name, AskClock(), _ASK_TIMEOUT_S) for name in node.routing.storage_nodes(0)]
+    # A replica that knows only two clocks, which differ, reports no jump.
+    readings = [one for one in answers if isinstance(one, ClockReading) and abs(one.error_us) <= MAX_STEP_US]
+    return max(readings, key=lambda one: abs(one.jump_us)).expected_us if readings else 0

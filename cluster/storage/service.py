@@ -181,8 +181,7 @@ class StorageService:
         self._note_request = node.background.throttle.note_request
         self._versions = versions or PrivateVersions(config.version_cache_mb << 20)
         self._random = random.Random(seed)
-        self._clock = GroupClock(topology.storage_replicas, wall_us, uptime_s)
-        self._clock_monitor = ClockMonitor(self._clock, topology)
+        self._clock = GroupClock(topology.storage_replicas, wall_us, uptime_s, is_first=group == 0)
         self._wall_us = self._clock.now_us
         self._folder_stamp = folder_stamp
         self._settings = settings_of(config, erase_within_s)
@@ -196,6 +195,7 @@ class StorageService:
         self._disk = DiskSpace(name, folder, config.disk_reserve_mb << 20, free_bytes)
         data_folder = DataFolder(folder, identity, open_engine or rocks_opener(config, replica), remove_engine)
         self._life = LifeCycle(node, data_folder, self._make_replica, self._life_began)
+        self._clock_monitor = ClockMonitor(self._clock, node, self._life)
         self._create_workers(erase_within_s)
 
     def _create_workers(self, erase_within_s: float) -> None:
@@ -223,6 +223,7 @@ class StorageService:
         self._anti_entropy.start()
         self._placement.start()
         self._purger.start()
+        self._clock_monitor.start()
         self._steps.schedule_end()
 
     def allow_votes(self) -> None:
@@ -243,7 +244,7 @@ class StorageService:
                 return self._lives()
             case AskClock():
                 self._require_replica().require_voting()  # only then does it know the clock of a peer
-                return self._clock_monitor.answer(message)
+                return await self._clock_monitor.answer(message)
             case AskFolderStamp():
                 return FolderStamp(self._folder_stamp(self._node.identity.folder))
             case AskRestore():
@@ -482,7 +483,7 @@ class StorageService:
 
     def _send(self, peer: int, batch: PeerBatch) -> None:
         batch.full, batch.critical = self._disk.full, self._disk.critical
-        batch.clock_us, batch.expected_us = self._clock.own_us(), self._clock.expected_us()
+        batch.clock_us, batch.expected_us = self._clock.own_us(), self._clock.expected_for_peers_us()
         self._node.carrier.send(self._names[peer], batch)
 
     # ------------------------------------------------------------ queries

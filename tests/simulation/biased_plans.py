@@ -302,6 +302,33 @@ def clocks(seed: int) -> Plan:
     return Plan(seed, shape, operations, faults)
 
 
+def clock_jumps(seed: int) -> Plan:
+    """All clocks jump, by hours or by years. Then replicas restart and lose their data, and a new group gets buckets.
+
+    Some sleep through the jump, but one has time to see it: else it can't be told from a stop. Only after a jump
+    forward do all stop at once, since nobody knows how long that took while the clocks are behind.
+    """
+    random = stream(seed, "clock jumps")
+    shape = replace(_small(seed, random), owners=_movers(random), duration_s=16.0, timeout_s=2.0, exact_clocks=True)
+    shape = replace(shape, retention_us=random.choice([0, 9_000_000]), idle_after_us=9_000_000)
+    shape = replace(shape, grows=random.random() < 0.5, cold_grows=False)
+    operations = _operations(random, shape, 40, {"append": 10, "put": 3, "delete": 1, "page": 8})
+    error_s = random.choice([-1, 1, 1, 1]) * random.choice([2 * 3_600.0, 9 * 3_600.0, 25 * 3_600.0, 3e8])
+    jump_s, seen_s = 2.0, 7.0
+    faults = [Fault(0, jump_s, "set clock", amount=error_s)]
+    for replica in random.sample(range(3), random.choice([0, 1, 2] if error_s > 0 else [0, 1])):
+        faults.append(Fault(0, jump_s - 0.5, "crash", f"storage-0-{replica}", lasts_s=random.uniform(1.0, 2.5)))
+    if shape.grows:
+        faults += [Fault(0, 0.0, "late start", f"storage-1-{replica}", lasts_s=seen_s) for replica in range(3)]
+        faults.append(Fault(0, seen_s + random.uniform(0.5, 3.0), "scale", amount=2))
+    kinds = ["crash", "wipe", "sink", "sink", *(["crash all", "isolate", "pause"] if error_s > 0 else [])]
+    later = _faults_and_sinks(random, 14, kinds, replace(shape, duration_s=shape.duration_s - seen_s))
+    faults += [replace(one, at_s=seen_s + one.at_s) for one in later]
+    if random.random() < 0.3:
+        faults.append(Fault(0, random.uniform(seen_s, shape.duration_s), "set clock"))
+    return Plan(seed, shape, operations, _numbered(faults))
+
+
 def all_with_a_wrong_clock(seed: int) -> Plan:
     """A general plan, with its faults, in which one machine's clock steps by seconds to decades."""
     plan, random = make_plan(seed), stream(seed, "a wrong clock")
@@ -805,6 +832,7 @@ OBJECT_PLANS: dict[str, Planner] = {
 
 TABLE_PLANS: dict[str, Planner] = {
     "clocks": clocks,
+    "clock jumps": clock_jumps,
     "all with a wrong clock": all_with_a_wrong_clock,
     "drops": drops,
     "keyed drops": keyed_drops,

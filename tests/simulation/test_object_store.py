@@ -73,9 +73,10 @@ def test_a_listing_may_be_stale_but_a_get_is_not() -> None:
 
 
 def test_a_campaign_keeps_its_general_runs_and_adds_each_kind_of_plan_with_an_object_store() -> None:
-    runs = list(with_special_plans(iter(range(29))))
-    assert [seed for plans, seed in runs if not plans] == list(range(29))
-    assert [plans for plans, _ in runs if plans in OBJECT_PLANS] == list(OBJECT_PLANS)
+    seeds = range(5 * max(len(TABLE_PLANS), len(OBJECT_PLANS)))
+    runs = list(with_special_plans(iter(seeds)))
+    assert [seed for plans, seed in runs if not plans] == list(seeds)
+    assert [plans for plans, _ in runs if plans in OBJECT_PLANS][: len(OBJECT_PLANS)] == list(OBJECT_PLANS)
     assert {plans for plans, _ in runs} > set(TABLE_PLANS)
     assert not any(make_plan(seed, 1).shape.has_objects for seed in range(25))
 

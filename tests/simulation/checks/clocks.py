@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from timetier.cluster.keys import is_system, split_item_key, split_timeline
-from timetier.cluster.messages import CLOCK_TOLERANCE_US, DELETE, PUT, WIPE, Message, Write
+from timetier.cluster.messages import CLOCK_TOLERANCE_US, DELETE, PUT, WIPE, Message, PeerBatch, Write
 
 from ..plan import BASE_US, TABLE
 from ..trace import show_timeline
@@ -33,7 +33,11 @@ class ClockChecks:
         self._written_s: dict[bytes, float] = {}  # by timeline: when the request of its last write was sent
 
     def sends(self, source: str, message: Message) -> None:
-        """Record a message that a process sends."""
+        """Record a message that a process sends, and check the time that a replica passes on."""
+        if isinstance(message, PeerBatch) and self._is_on:
+            early_us = message.expected_us - _true_us(self._world.loop.now)
+            if early_us > _SLACK_US:
+                self._world.report(GUARANTEE, f"{source} would delete by a time that is {early_us} us ahead")
         for request_id in message.request_ids if isinstance(message, Write) else ():
             self._sent.setdefault(request_id, (source, self._world.loop.now))
 

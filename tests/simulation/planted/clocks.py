@@ -15,13 +15,13 @@ BUGS = [
     Bug(
         "deletions by the own clock",
         "items expire by a time that a majority of the clocks has reached",
-        [Edit("GroupClock.deletion_time_us", "self._compare()", "return self.own_us()")],
+        [Edit("GroupClock.passed_us", "self._compare()", "return self.own_us()")],
         plans="clocks",
     ),
     Bug(
         "jump of all clocks accepted",
         "a jump of all clocks deletes nothing until it is confirmed",
-        [Edit("GroupClock._compare", "not self._is_jump()", "True")],
+        [Edit("GroupClock._compare", "self._may_follow()", "True")],
         plans="clocks",
     ),
     Bug(
@@ -33,31 +33,67 @@ BUGS = [
     Bug(
         "restart confirms a jump",
         "the expected time outlasts the process",
-        [Edit("ClockMonitor.load", "self._clock.resume(self._saved_us)", "pass")],
+        [Edit("ClockMonitor.load", "self._clock.resume(self._saved_us, is_sure=self._has_saved_jump)", "pass")],
         schedule="test_only_an_operator_confirms_a_jump",
     ),
     Bug(
         "wiped replica confirms a jump",
         "a replica without an expected time takes that of a peer",
-        [Edit("GroupClock.hear", "expected_us and self._expected is None", "False")],
-        schedule="test_only_an_operator_confirms_a_jump",
+        [
+            Edit("GroupClock._may_learn", "return True", "return False"),
+            Edit("GroupClock._may_follow", "self._is_first and self.is_newborn()", "self._is_first"),
+        ],
+        plans="clock jumps",
+    ),
+    Bug(
+        "restart of all takes a jump for their stop",
+        "a jump that a replica has seen outlasts its process",
+        [Edit("ClockMonitor.load", "is_sure=self._has_saved_jump", "is_sure=False")],
+        plans="clock jumps",
+    ),
+    Bug(
+        "restart of one takes a jump for its stop",
+        "a replica allows for its stop only if no peer knows better",
+        [
+            Edit("GroupClock._may_follow", " and self._nobody_objects()", ""),
+            Edit("GroupClock._learn", "self._is_sure |= is_sure", "pass"),
+        ],
+        plans="clock jumps",
+    ),
+    Bug(
+        "new group confirms a jump",
+        "a new group expects the time that the first one does",
+        [Edit("GroupClock._may_follow", "self._is_first and self.is_newborn()", "self.is_newborn()")],
+        plans="clock jumps",
+    ),
+    Bug(
+        "sink goes by a group that has missed a jump",
+        "nothing is deleted by a time that any storage node doubts",
+        [Edit("SinkRun.confirmed", "min(time_us, self.unconfirmed_us)", "time_us")],
+        schedule="test_a_group_that_was_stopped_during_a_jump_loses_nothing_by_it",
+    ),
+    Bug(
+        "earlier release confirms a jump",
+        "no peer's word ends a jump before the upgrade is finished",
+        [Edit("ClockMonitor.update", "LASTING_JUMPS.is_open(topology.cluster_version)", "True")],
+        schedule="test_a_peer_of_an_earlier_release_confirms_no_jump",
     ),
     Bug(
         "restart during a jump sets the time back",
         "while the clocks are not believed, a replica takes the later expected time of a peer",
-        [Edit("GroupClock.hear", "max(self._expected, expected_us - uptime_us)", "self._expected")],
+        [Edit("GroupClock._learn", "max(self._expected, expected)", "self._expected")],
         schedule="test_a_restart_while_all_clocks_are_behind_dates_no_write_back",
     ),
     Bug(
         "two clocks taken the wrong way",
         "of two clocks that differ, writes go by the later and deletions by the earlier",
-        [Edit("GroupClock._compare", "offsets[-needed], offsets[needed - 1]", "offsets[needed - 1], offsets[-needed]")],
+        [Edit("GroupClock._measure", "offsets[-needed], offsets[needed - 1]", "offsets[needed - 1], offsets[-needed]")],
         schedule="test_of_two_clocks_writes_go_by_the_later_and_deletions_by_the_earlier",
     ),
     Bug(
         "delayed clock readings believed",
         "the greatest recent reading of a peer's clock counts",
-        [Edit("GroupClock._compare", "max(peer.current, peer.previous)", "peer.current")],
+        [Edit("GroupClock._measure", "max(peer.current, peer.previous)", "peer.current")],
         schedule="test_messages_that_have_waited_do_not_put_the_time_back",
     ),
     Bug(
