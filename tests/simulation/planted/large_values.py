@@ -44,4 +44,39 @@ BUGS = [
         "a page ends before an item whose parts are gone",
         [Edit("WholeValues.join", "return items[:index]", "continue")],
     ),
+    # ---- heads that are misplaced, or return
+    _bug(
+        "copy is taken for an append",
+        "a retried batch is answered with the place of its own append",
+        [Edit("Appends._keys_in_log", " and key not in named", "")],
+    ),
+    _bug(
+        "manifest records that a head is absent",
+        "a backup may have the manifest beside the head",
+        [Edit("Collector._locate", "keys.get(value.first, UNKNOWN_PLACE)", "keys.get(value.first, NO_ITEM_KEY)")],
+    ),
+    _bug(
+        "collector does not warn backups",
+        "a backup that has read a head reads the bucket again if its parts go",
+        [Edit("Collector._collect_stopped", "if garbage:", "if False:")],
+        plans="backups",
+    ),
+    _bug(
+        "collector ignores a horizon reset",
+        "a head that is hidden by a horizon keeps its parts while a reset may uncover it",
+        [Edit("Collector._collect_stopped", "yield from fence_reset(self._view, main, self._timeout_s)", "pass")],
+        plans="horizon resets",
+    ),
+    Bug(
+        "collector does not wait for a lowered horizon",
+        "readers go by the greatest horizon that any replica has",
+        [Edit("fence_reset", "yield from _await_versions(view, table, {system: version})", "pass")],
+        schedule="test_a_replica_that_still_has_the_old_horizon_does_not_mislead_the_collector",
+    ),
+    Bug(
+        "deleted span is taken for an append",
+        "a retried append is answered with the key of an item",
+        [Edit("Appends._ids_and_keys", " if kind != ERASE", "")],
+        schedule="test_a_span_that_ends_at_a_copy_is_no_append",
+    ),
 ]
