@@ -129,6 +129,17 @@ def write(
     return _WriteBatch(view, requests, timeout_s, any_time).run()
 
 
+def write_with_doubt(
+    view: View, request: WriteRequest, timeout_s: float, *, any_time: bool = False
+) -> Script[tuple[int, bool]]:
+    """Apply a request. Return its version, and whether another attempt may still be on its way. Raises its error."""
+    batch = _WriteBatch(view, [request], timeout_s, any_time)
+    (outcome,) = yield from batch.run()
+    if isinstance(outcome, TimeTierError):
+        raise outcome
+    return outcome, bool(batch.unknown)
+
+
 def read_pages(
     view: View, requests: ReadQueries, timeout_s: float, *, own: bool = False, values: bool = True
 ) -> Script[PageResults]:
