@@ -26,7 +26,7 @@ class ClockChecks:
 
     def __init__(self, world: World) -> None:
         self.on_wipe: Callable[[str, str, float], None] = lambda _job, _owner, _since_s: None
-        self.on_fence = self.on_wipe  # the same for the fence by which an attempt of a drop stops another one
+        self.on_fence: Callable[[str, str, float], None] = self.on_wipe  # when an attempt of a drop stops another
         self._world = world
         self._is_on = world.plan.shape.exact_clocks
         self._sent: dict[bytes, tuple[str, float]] = {}  # by request id: who has first sent it, and when
