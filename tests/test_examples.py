@@ -304,6 +304,8 @@ def test_under_uv_run_programs_and_commands_connect_and_upload_nothing(typed, tm
 
     ours = [job for job in jobs.list_jobs() if job.job_id not in earlier and job.submission_id is None]
     assert len(ours) >= 2 and not any({"working_dir", "py_executable"} & set(job.runtime_env or {}) for job in ours)
+    # Ray's own servers connect too, as descendants of the `uv run` that has started a Ray.
+    assert b"\0RAY_ENABLE_UV_RUN_RUNTIME_ENV=0\0" in b"\0" + Path(f"/proc/{local_ray.pid}/environ").read_bytes()
 
 
 def test_the_figures_of_the_readme_are_the_measured_ones():
