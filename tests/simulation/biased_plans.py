@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
+from itertools import permutations
 from random import Random
 
 from timetier.cluster.keys import timeline_hash
@@ -438,6 +439,120 @@ def datasets(seed: int) -> Plan:
     return Plan(seed, shape, operations, faults)
 
 
+def rivals(seed: int) -> Plan:
+    """All replicas propose to one timeline at once, over slow links that are often cut. Readers meet open entries."""
+    random = stream(seed, "rivals")
+    shape = replace(_plain(seed, random), clients=8, attempt_timeout_s=0.03, flight_entries=1)
+    faults = _split_views(random, shape, [0.0, 0.005, 0.03], [f"client-{number}" for number in range(shape.clients)])
+    for turn in range(6):
+        node, *peers = random.sample(shape.storage_nodes(), 3)
+        faults += [Fault(0, turn * 0.25, "one-way cut", node, peer, 0.08) for peer in peers]
+    keys = [(BASE_US + number, b"") for number in range(random.choice([4, 100]))]
+    operations = _operations(random, shape, 120, {"put": 8, "put_many": 3, "get": 6, "page": 3}, keys)
+    return Plan(seed, shape, operations, _numbered(faults))
+
+
+def doubts(seed: int) -> Plan:
+    """Items expire while replicas hear late of one another, and readers reach another two of them at each moment."""
+    random = stream(seed, "doubts")
+    shape = replace(_plain(seed, random), cold_after_us=100_000, window_us=300_000, retention_us=300_000, clients=6)
+    shape = replace(shape, duration_s=3.0, page_items=8, attempt_timeout_s=0.03)
+    reads = [replace(one, limit=30) for one in _operations(random, shape, 150, {"page": 1})]
+    fill = _fill(len(reads), shape, [(BASE_US + number * 150_000, b"") for number in range(20)])
+    faults = _split_views(random, shape, [0.0, 0.2], [])
+    faults += [Fault(0, 0.3 + number * 0.5, "sink") for number in range(5)]
+    return Plan(seed, shape, [fill, *reads], _numbered(faults))
+
+
+def late_links(seed: int) -> Plan:
+    """Blocks are replaced again and again, and readers keep nothing, while replicas hear late of the new links."""
+    random = stream(seed, "late links")
+    shape = replace(_plain(seed, random), cold_after_us=100_000, window_us=8_000_000, duration_s=3.0)
+    shape = replace(shape, cache_bytes=0, orphan_grace_s=3.0, block_rows=64)
+    faults = [Fault(0, 0.3 * number, "sink") for number in range(1, 10)]
+    faults += _split_views(random, shape, [0.0, 0.0, 0.0, 0.1], [])
+    return Plan(seed, shape, _operations(random, shape, 120, {"put": 2, "page": 5, "get": 3}), _numbered(faults))
+
+
+def sunk_deletions(seed: int) -> Plan:
+    """Many items sink. Then a few of them, or a few spans, are deleted, and nothing else makes the sink rewrite."""
+    random = stream(seed, "sunk deletions")
+    shape = replace(_plain(seed, random), cold_after_us=2_000_000, window_us=2_000_000, duration_s=1.0)
+    shape = replace(shape, block_rows=random.choice([3, 5]), cache_bytes=1 << 20, page_items=8)
+    keys = [(BASE_US - 20_000_000 + number * 250_000, b"") for number in range(24)]
+    late = _operations(random, shape, 20, {"page": 3, "get": 1, "span": 1}, keys)
+    for at in (0, 4, 8):
+        low = random.randrange(len(keys) - 3)
+        deletion = PlannedOperation(at, 0, late[at].at_s, "delete", shape.owners, (keys[low + 3],))
+        late[at] = replace(deletion, kind="erase", after=keys[low][0]) if seed % 2 else deletion
+    cached = PlannedOperation(21, 0, 0.0, "page", shape.owners, limit=3)
+    early = [_fill(20, shape, keys[:1]), cached, _fill(22, shape, keys[1:])]
+    faults = [Fault(0, at_s, "sink") for at_s in (4.0, 6.0, 6.3, 6.6, 6.9, 7.2)] + [Fault(0, 5.6, "cold dataset")]
+    return Plan(seed, shape, [*early, *(replace(one, at_s=one.at_s + 5.0) for one in late)], _numbered(faults))
+
+
+def stalled_sinks(seed: int) -> Plan:
+    """Runs of the sink pause right before they write links, longer than the grace of files; some are overtaken."""
+    random = stream(seed, "stalled sinks")
+    shape = replace(_plain(seed, random), cold_after_us=100_000, window_us=8_000_000, duration_s=3.5)
+    shape = replace(shape, orphan_grace_s=0.3, block_rows=64)
+    faults = [Fault(0, 0.3, "sink")]
+    for at_s in (0.5, 1.5, 2.5, 3.5):
+        faults.append(Fault(0, at_s, "sink", amount=0.5))
+        if random.random() < 0.6:
+            faults.append(Fault(0, at_s + random.uniform(0.2, 0.4), "sink"))
+    return Plan(seed, shape, _operations(random, shape, 70, {"put": 10, "delete": 2, "page": 4}), _numbered(faults))
+
+
+def conditions(seed: int) -> Plan:
+    """A few conditional writes among rivals, so that they wait together while their replica gathers promises."""
+    plan, random = rivals(seed), stream(seed, "conditions")
+    shape = replace(plan.shape, duration_s=0.6)
+    operations = _operations(random, shape, 50, {"put": 1, "put_if": 8, "page": 4})
+    return Plan(seed, shape, operations, [one for one in plan.faults if one.at_s < shape.duration_s])
+
+
+def busy_counts(seed: int) -> Plan:
+    """Rivals shorten a timeline, by counting an item at a time, while they write and delete among those items."""
+    plan, random = rivals(seed), stream(seed, "busy counts")
+    kinds = {"put": 4, "put_many": 3, "delete": 6, "erase": 5, "page": 5}
+    operations = [
+        replace(one, keep_last=3, keys=(), after=None, condition="") if one.kind == "erase" else one
+        for one in _operations(random, plan.shape, 70, kinds)
+    ]
+    return Plan(seed, replace(plan.shape, count_items=1), operations, plan.faults)
+
+
+def cut_states(seed: int) -> Plan:
+    """One replica is away twice, and crashes while it collects or moves the rows of its second state."""
+    random = stream(seed, "cut states")
+    shape = replace(_plain(seed, random), log_keep_entries=4, request_id_entries=3, transfer_bytes=1, slice_rows=1)
+    node = random.choice(shape.storage_nodes())
+    faults = [Fault(0, 0.1, "isolate", node, lasts_s=0.3), Fault(0, 1.0, "isolate", node, lasts_s=0.4)]
+    faults.append(Fault(0, 1.2, "crash while staging", node, lasts_s=0.05, amount=random.randint(2, 16)))
+    faults.append(Fault(0, 4.0, "pause", node, lasts_s=0.01))  # the faults end only after the transfer
+    operations = _operations(random, shape, 70, {"put": 6, "put_many": 3, "page": 1})
+    return Plan(seed, shape, operations, _numbered(faults))
+
+
+def lost_ends(seed: int) -> Plan:
+    """Logs are damaged, or lose their flushed end, soon after writes."""
+    random = stream(seed, "lost ends")
+    shape = replace(_plain(seed, random), duration_s=4.0)
+    faults = [_fault(random, number, "flip log", shape, []) for number in range(8)]
+    return Plan(seed, shape, _operations(random, shape, 60, {"put": 10, "put_many": 3, "page": 4}), faults)
+
+
+def torn_caches(seed: int) -> Plan:
+    """Version caches lack room for the timelines, so their entries keep moving, and replicas crash at any point."""
+    random = stream(seed, "torn caches")
+    shape = replace(_small(seed, random), owners=tuple(f"o{number}" for number in range(12)), grows=False)
+    operations = _operations(random, shape, 80, {"put": 10, "get": 3, "page": 5})
+    operations = [replace(one, owners=(random.choice(shape.owners),)) for one in operations]
+    faults = [_fault(random, number, "crash at disk", shape, []) for number in range(30)]
+    return Plan(seed, shape, operations, [replace(one, lasts_s=0.01) for one in faults])
+
+
 def crowds(seed: int) -> Plan:
     """Many clients access one timeline at the same moments, over slow links and slow disks; nothing crashes."""
     random = stream(seed, "crowds")
@@ -597,7 +712,8 @@ def dead_movers(seed: int) -> Plan:
     shape = replace(shape, log_keep_s=LONG_KEEP_S)
     operations = _operations(random, shape, 120, {"put": 10, "put_many": 4, "get": 6, "page": 6})
     moments = sorted(random.uniform(0.0, shape.duration_s) for _ in range(random.choice([1, 2])))
-    faults = [Fault(number, at_s, "dying mover", amount=random.randint(2, 8)) for number, at_s in enumerate(moments)]
+    steps = [*range(2, 9), *[4] * 7]  # the fourth state ends the first batch, which stays sealed without it
+    faults = [Fault(number, at_s, "dying mover", amount=random.choice(steps)) for number, at_s in enumerate(moments)]
     faults.append(Fault(len(faults), 0.0, "stand-in"))
     return Plan(seed, shape, operations, faults)
 
@@ -782,6 +898,29 @@ def _small(seed: int, random: Random) -> Shape:
     )
 
 
+def _plain(seed: int, random: Random) -> Shape:
+    """Return a small cluster in which nothing is lost, moves, expires or is trimmed, unless its plan says so."""
+    shape = replace(_small(seed, random), dropped=0.0, doubled=0.0, straggling=0.0, timeout_s=4.0, retention_us=0)
+    return replace(shape, grows=False, cold_grows=False, log_keep_s=LONG_KEEP_S, log_keep_entries=128)
+
+
+def _fill(number: int, shape: Shape, keys: Sequence[tuple[int, bytes]]) -> PlannedOperation:
+    """Return a write of these items at the start."""
+    values = tuple(b"f%d.%d" % (number, at) for at in range(len(keys)))
+    return PlannedOperation(number, 0, 0.0, "put_many", shape.owners * len(keys), tuple(keys), values)
+
+
+def _split_views(random: Random, shape: Shape, delays_s: list[float], clients: list[str]) -> list[Fault]:
+    """Return faults that keep changing the delays between replicas, and the one that the cache and each client lack."""
+    storage, turn_s, faults = shape.storage_nodes(), 0.1, []
+    for at_s in [turn * turn_s for turn in range(int(shape.duration_s / turn_s))]:
+        for node, other in permutations(storage, 2):
+            if delay_s := random.choice(delays_s):
+                faults.append(Fault(0, at_s, "slow link", node, other, turn_s, delay_s))
+        faults += [Fault(0, at_s, "cut", name, random.choice(storage), turn_s) for name in ("cache-0-0", *clients)]
+    return faults
+
+
 _KEYS = tuple((BASE_US + number * 500_000, b"") for number in range(-4, 4))
 
 
@@ -852,6 +991,16 @@ PLANS: dict[str, Planner] = {
     "queues": queues,
     "watchers": watchers,
     "crowds": crowds,
+    "rivals": rivals,
+    "doubts": doubts,
+    "sunk deletions": sunk_deletions,
+    "stalled sinks": stalled_sinks,
+    "torn caches": torn_caches,
+    "late links": late_links,
+    "conditions": conditions,
+    "busy counts": busy_counts,
+    "cut states": cut_states,
+    "lost ends": lost_ends,
     "transfers": transfers,
     "staging": staging,
     "keys": keys,

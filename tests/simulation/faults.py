@@ -150,7 +150,7 @@ class Faults:
     def _sink(self, fault: Fault) -> None:
         name = f"sink-{fault.number}"
         purge = stream(self._world.plan.seed, f"{name} purges").random() < PURGE_SHARE
-        self._workload.jobs.run_sink(name, killed_after_s=fault.lasts_s or PURGE_S * purge, purge=purge)
+        self._workload.jobs.run_sink(name, fault.lasts_s or PURGE_S * purge, purge=purge, stall_s=fault.amount)
 
     def _drop(self, fault: Fault) -> None:
         self._workload.jobs.drop_table(f"drop-{fault.number}", killed_after_s=fault.lasts_s)

@@ -179,7 +179,7 @@ class World:
         self._count(node)
         self.end_life(node.life)
         node.life, node.service = None, None
-        node.disk.crash_after = node.disk.crash_behind = None
+        node.disk.crash_after = node.disk.crash_behind = node.disk.crash_staging = None
         node.disk.power_off()
         node.versions.crash()
         if node.restart_s is not None:

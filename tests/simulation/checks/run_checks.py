@@ -95,6 +95,7 @@ class RunChecks:
         self._report = report
         self._early_pages: list[tuple[str, bytes, CachedPage]] = []
         self._evicted: dict[str, set[bytes]] = {}
+        self._lives: dict[str, set[Life]] = {}
         self._flights: dict[tuple[Life, int], Accepts] = {}
         self._decoded: dict[tuple[str, int, int], DecodedBlock] = {}
 
@@ -102,6 +103,9 @@ class RunChecks:
 
     def replica(self, name: str, replica: Replica, engine: SimEngine) -> None:
         """Observe a replica's life from its start."""
+        if replica.core.life in self._lives.setdefault(name, set()):
+            self._report("each life has its own ballots", f"{name} begins the life {replica.core.life} again")
+        self._lives[name].add(replica.core.life)
         inner = replica.core.on_chosen
 
         def on_chosen(timeline: Timeline, number: int, request_ids: list[bytes]) -> None:

@@ -42,6 +42,7 @@ from ..checks.datasets import Shown
 from ..checks.large_values import OWNER
 from ..plan import BASE_US, BUCKETS, TABLE, stream
 from ..world import World
+from .stalls import with_stalls
 
 Change = Callable[[Rebalancing | None], Rebalancing]
 Work = Callable[[Any, Any, Callable[[], None]], Coroutine[Any, Any, None]]
@@ -87,14 +88,19 @@ class Jobs:
 
     # ------------------------------------------------------------ the sink
 
-    def run_sink(self, name: str, killed_after_s: float = 0.0, *, purge: bool = False, days_on: int = 0) -> None:
+    def run_sink(
+        self, name: str, killed_after_s: float = 0.0, *, purge: bool = False, days_on: int = 0, stall_s: float = 0.0
+    ) -> None:
         """Run the sink once; kill it after some time, unless that is 0. Its report is added to `sink_reports`.
 
         `days_on`: as if it were that much later, but without erasure, which would find leaked files by itself.
+        `stall_s`: how long it pauses before each write of links.
         """
-        self.start(name, lambda store, random, _: self._sink(store, name, random, purge, days_on), killed_after_s)
+        self.start(
+            name, lambda store, random, _: self._sink(store, name, random, purge, days_on, stall_s), killed_after_s
+        )
 
-    async def _sink(self, store: Any, name: str, random: Any, purge: bool, days_on: int) -> None:
+    async def _sink(self, store: Any, name: str, random: Any, purge: bool, days_on: int, stall_s: float) -> None:
         world = self._world
         now_us = world.wall_us(name) + days_on * 86_400_000_000
         within_s = 0.0 if days_on else ERASE_WITHIN_S
@@ -108,7 +114,7 @@ class Jobs:
         script = sink_script.sink(
             store.view, [task], run=name, now_us=now_us, settings=settings, erase_within_s=within_s, purge=purge
         )
-        report = await drive(script, store.carrier)
+        report = await drive(with_stalls(script, stall_s) if stall_s else script, store.carrier)
         world.trace.note(name, f"ends: {report.to_json()}")
         self.sink_reports.append(report)
         world.checks.all_links()
