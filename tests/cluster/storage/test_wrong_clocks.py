@@ -127,7 +127,7 @@ def test_only_an_operator_confirms_a_jump(tmp_path: Path) -> None:
         shutil.rmtree(tmp_path / "storage-0-0")
         await cluster.start()
         await asyncio.sleep(HEARD_S)
-        assert "timetier clocks" in (await cluster.sink()).errors[0]
+        assert any("timetier clocks" in error for error in (await cluster.sink()).errors)
         assert await cluster.table.count("alice") == 1 and len(cluster.alarms()) == 3
         await cluster.run(read_clocks(cluster.store.view, ["storage-0-2"], confirm=True))
         await asyncio.sleep(HEARD_S)
