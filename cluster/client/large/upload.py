@@ -35,6 +35,7 @@ from ...scripting.view import View
 from ...timelines.fences import NO_GUARD
 from ...timelines.heads import HEAD_BYTES, PART_BYTES, UPLOAD_ID_BYTES, Head, is_head, part_key
 from ..transport.batch import MAX_TIMEOUT_FACTOR, describe_timeline
+from ..transport.reads_and_writes import write_with_doubt
 from ..transport.single_calls import read_stored, read_version, write_one
 from ..transport.write_requests import OutdatedGuard, UnsureConflict, WriteRequest
 from .manifests import MANIFEST_TIMESTAMP, UNKNOWN_PLACE, Manifest, Stage, UploadedValue, decode_manifest
@@ -143,12 +144,15 @@ class Upload:
         """
         self._manifest = replace(self._manifest, stage=Stage.SEALED, values=self._values_in(request))
         try:
-            version = yield from self._seal_and_write(request, any_time)
+            version, may_arrive_again = yield from self._seal_and_write(request, any_time)
         except (Rejected, Unavailable):
             self._may_be_committed = False
             if not keep_parts:
                 yield from self.abandon()
             raise
+        if may_arrive_again and version <= request.guard:
+            # An earlier call with this key was applied. Once the key expires, only a fence stops these heads.
+            return version
         settled = replace(self._manifest, stage=Stage.SETTLED, values=self._values_in(request))
         with suppress(TimeTierError):
             yield from write_one(self._view, settled.put(self._parts_timeline), _TIDY_TIMEOUT_S)
@@ -168,7 +172,7 @@ class Upload:
         self._checksum.update(part)
         self._unsent.append(part)
 
-    def _seal_and_write(self, request: WriteRequest, any_time: bool) -> Script[int]:
+    def _seal_and_write(self, request: WriteRequest, any_time: bool) -> Script[tuple[int, bool]]:
         deadline = self._deadline()
         while True:
             request.guard = yield from read_version(self._view, self._timeline, self._timeout_s)
@@ -176,7 +180,7 @@ class Upload:
             yield from self._send()
             self._may_be_committed = True
             try:
-                return (yield from write_one(self._view, request, self._timeout_s, any_time=any_time))
+                return (yield from write_with_doubt(self._view, request, self._timeout_s, any_time=any_time))
             except OutdatedGuard:
                 if not is_current:  # the log may be too short for the condition, and would stay so
                     message = f"{describe_timeline(self._timeline)}: the item may have changed"

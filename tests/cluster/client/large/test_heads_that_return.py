@@ -8,9 +8,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from clusters.clocked_cluster import YEAR_US, ClockedCluster, play
+from clusters.clocked_cluster import HEARD_S, YEAR_US, ClockedCluster, play
 from clusters.large_values import TIMEOUT_S, collect, parts_and_manifests, timeline_of
 from clusters.scripted_cluster import QUICK, ScriptedCluster
+from clusters.storage_cluster import DAY_US
 from fakes.client_model import PATIENT, FixedSource
 from fakes.memory_network import MemoryCarrier
 from msgspec.structs import replace
@@ -113,6 +114,29 @@ def test_a_span_that_ends_at_a_copy_is_no_append(tmp_path: Path) -> None:
         await cluster.table.put("a", 1, b"copied", id=unique_id(append_id(2), 1))
         lose_the_answer_to_an_append(cluster)
         await check_place(cluster, await cluster.table.append("a", VALUE, keep_last=1))
+
+    play(tmp_path, steps)
+
+
+def test_a_repeated_append_that_arrives_after_its_key_has_expired_finds_its_parts(tmp_path: Path) -> None:
+    async def steps(cluster: ClockedCluster) -> None:
+        carrier: Any = cluster.store.carrier
+        call, delayed = carrier.call, list[tuple[str, Message]]()
+
+        async def delaying(node: str, message: Message, timeout_s: float) -> Any:
+            if isinstance(message, Write) and APPEND in message.kinds and not delayed:
+                delayed.append((node, message))
+                raise CallError("no response", sent=True)
+            return await call(node, message, timeout_s)
+
+        place = await cluster.table.append("a", VALUE, idempotency_key="key")
+        carrier.call = delaying
+        assert await cluster.table.append("a", VALUE, idempotency_key="key") == place
+        cluster.passed_us += 2 * DAY_US
+        await asyncio.sleep(HEARD_S)
+        await call(*delayed[0], TIMEOUT_S)
+        await collect(cluster, impatient=True)
+        assert await cluster.values("a") == [VALUE, VALUE]
 
     play(tmp_path, steps)
 
