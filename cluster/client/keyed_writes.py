@@ -98,7 +98,9 @@ class IdempotencyKey(str):
         That of appends without a time is the id that they have in a table of microseconds. So there they need none.
         """
         if self.digest:
-            return self.request_id_for(("call", self.digest))
+            # A digest may come over HTTP. No receipt could answer a call with other appends.
+            appends = [(one.timeline, one.kinds.count(APPEND)) for one in requests if APPEND in one.kinds]
+            return self.request_id_for(("call", self.digest, appends))
         if type(requests) is PlainPuts or not any(APPEND in one.kinds and _has_other_unit(one) for one in requests):
             return b""
         usual = [

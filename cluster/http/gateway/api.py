@@ -14,7 +14,7 @@ from aiohttp import web
 
 from ...errors import InvalidRequest, OutcomeUnknown, TimeTierError, TooLarge, Unavailable, WriteManyError
 from ..schema.errors import NoRoute, WrongMethod, code_of
-from ..schema.idempotency_header import DIGEST_HEADER, KEY_HEADER, parse_key
+from ..schema.idempotency_header import DIGEST_HEADER, KEY_HEADER, parse_digest, parse_key
 from ..schema.names import time_of
 from ..schema.types import PYTHON_AGENT
 from .bodies import read_body
@@ -135,7 +135,8 @@ class Api:
         if "Content-Range" in headers and route.changes_data:
             raise InvalidRequest("Content-Range: a value can't be written in parts. Send all of it in one request")
         has_key = route.takes_key and KEY_HEADER in headers
-        request.key = parse_key(headers[KEY_HEADER], rights.key_scope, headers.get(DIGEST_HEADER)) if has_key else None
+        digest = parse_digest(headers.get(DIGEST_HEADER))
+        request.key = parse_key(headers[KEY_HEADER], rights.key_scope, digest) if has_key else None
 
         if route.changes_data and hasattr(request, "table"):  # deletions count too, because they leave rows behind
             await self._table_limit.admit(request.table_name)

@@ -15,20 +15,24 @@ DIGEST_PATTERN = r"^[0-9a-f]{64}$"
 _match = re.compile(KEY_PATTERN).fullmatch
 
 
-def parse_key(header: str, scope: str, digest: str | None = None) -> IdempotencyKey:
-    """Return the key in a header. `digest`: the other header. Raises InvalidRequest."""
+def parse_key(header: str, scope: str, digest: bytes = b"") -> IdempotencyKey:
+    """Return the key in a header. Raises InvalidRequest."""
     found = _match(header)
     if found is None:
         raise InvalidRequest(
             f"{KEY_HEADER}: pass a UUID, or other 1 to 255 visible ASCII characters without `;`. "
             "Only `;first` or `;retry` may follow"
         )
-    if digest is not None and not re.fullmatch(DIGEST_PATTERN, digest):
-        raise InvalidRequest(f"{DIGEST_HEADER}: pass a SHA-256, as 64 hexadecimal digits in lower case")
     key = IdempotencyKey(found[1].strip('"'))
-    key.digest = bytes.fromhex(digest or "")
-    key.scope, key.is_first = scope, found[2] == ";first"
+    key.scope, key.is_first, key.digest = scope, found[2] == ";first", digest
     return key
+
+
+def parse_digest(header: str | None) -> bytes:
+    """Return the digest in a header, b"" without one. Raises InvalidRequest."""
+    if header is not None and not re.fullmatch(DIGEST_PATTERN, header):
+        raise InvalidRequest(f"{DIGEST_HEADER}: pass a SHA-256, as 64 hexadecimal digits in lower case")
+    return bytes.fromhex(header or "")
 
 
 def format_key(key: IdempotencyKey) -> str:

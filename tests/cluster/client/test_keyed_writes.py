@@ -15,12 +15,14 @@ from clusters.in_process import InProcessCluster, small_config
 from clusters.rebalancing_cluster import RebalancingCluster
 from clusters.storage_cluster import StorageCluster
 from fakes.client_model import PATIENT, FixedSource
+from msgspec.structs import force_setattr
 from support.waiting import wait_for
 from timetier.cluster.client import arguments, bulk_writes
 from timetier.cluster.client.batches import Batch
-from timetier.cluster.client.keyed_writes import IdempotencyKey
+from timetier.cluster.client.keyed_writes import IdempotencyKey, write_one_once
 from timetier.cluster.client.store import AsyncStore
 from timetier.cluster.client.table import AsyncTable
+from timetier.cluster.client.transport.write_requests import UnsureConflict
 from timetier.cluster.errors import (
     InvalidRequest,
     ItemExists,
@@ -33,6 +35,7 @@ from timetier.cluster.errors import (
 from timetier.cluster.http.schema.idempotency_header import parse_key
 from timetier.cluster.keys import MAX_VALUE_BYTES, bucket_of
 from timetier.cluster.scripting.view import ClientSettings
+from timetier.cluster.timelines.request_stamps import ALIASES
 
 KEPT = 8  # request_id_entries, log_keep_entries
 LARGE = b"l" * (MAX_VALUE_BYTES + 1)
@@ -225,6 +228,33 @@ def test_only_a_first_attempt_is_told_that_nothing_was_applied(tmp_path: Path, h
             with pytest.raises(WriteManyError) as raised:
                 await table.put_many([("alice", 1, b"x"), ("bob", 1, b"x")], idempotency_key=key)
             assert [type(one) for one in raised.value.results] == [kind, kind]
+
+    asyncio.run(body())
+
+
+@pytest.mark.parametrize("error", [TooLarge("too many keys"), Unavailable("no answer; the write was not applied")])
+def test_after_a_conflict_that_is_not_final_no_error_says_that_nothing_was_applied(error: Exception) -> None:
+    errors = [error, UnsureConflict("the item may have changed")]
+
+    async def write(_request: Any) -> int:
+        raise errors.pop()
+
+    request = arguments.delete_request(b"t", 64, ("alice", 1, b""), 1)
+    with pytest.raises(OutcomeUnknown) as raised:
+        asyncio.run(write_one_once(write, request, parse_key("k;first", "")))
+    assert "not applied" not in raised.value.message
+
+
+@pytest.mark.long
+def test_attempts_that_share_only_an_alias_are_applied_once_from_one_message(tmp_path: Path) -> None:
+    async def body() -> None:
+        async with two_stores(tmp_path) as (cluster, a, _):
+            force_setattr(cluster.topology, "cluster_version", ALIASES.since)
+            keys = [IdempotencyKey(key).with_(digest=b"same") for key in "kllm"]
+            calls = [a.append("alice", b"%d" % number, idempotency_key=key) for number, key in enumerate(keys)]
+            first = a.append("alice", b"first")  # the others queue behind it
+            _, *places = await asyncio.gather(first, *calls)
+            assert (len(set(places)), places[1], await a.count("alice")) == (3, places[2], 4)
 
     asyncio.run(body())
 

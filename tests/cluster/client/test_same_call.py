@@ -26,7 +26,10 @@ from servers.gateway import ServedGateway, serve_gateway
 from support.waiting import TIMEOUT_S
 from timetier import Batch, InvalidRequest, ItemExists, LargeValues, Put, Store, Table
 from timetier.cluster.client import bulk_writes
+from timetier.cluster.client.arguments import append_request
+from timetier.cluster.client.call_digests import append_rows, with_digest
 from timetier.cluster.client.transport import reads_and_writes
+from timetier.cluster.client.values.encodings import encoding_of
 from timetier.cluster.http.client.store import RemoteStore
 from timetier.cluster.keys import MAX_VALUE_BYTES, split_timeline
 from timetier.cluster.messages import Write
@@ -350,6 +353,15 @@ IDS_OF_VERSION_2: dict[str, tuple[str, str]] = {
     "Store.drop_table": ("dfdbb3f21d3b3ff8322eb99ec785", "e94cd85139ad415adf1e90d5ca6b"),
 }
 """What release 0.4 sent for these calls, directly and from a gateway. Receipts on disk have such ids."""
+
+
+def test_the_alias_of_a_call_stays_what_receipts_on_disk_have() -> None:
+    encoding = encoding_of(Struct)
+    assert encoding is not None
+    value, key = encoding.encode(VALUES[Struct](MEMBERS)), encoding.keyed({"idempotency_key": "k"})["idempotency_key"]
+    key = with_digest(key, "t", append_rows([("a", value, DATE)]))
+    (request,) = key.applied_to([append_request(b"t", 64, 1_000, ("a", value, DATE), None)])
+    assert request.alias.hex() == "f7039b9663a3093e176d5cac362825c0"
 
 
 @contextmanager

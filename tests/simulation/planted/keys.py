@@ -77,6 +77,30 @@ BUGS = [
         schedule="test_a_replica_that_is_behind_does_not_refuse_a_key_that_was_applied",
     ),
     Bug(
+        "alias not looked up",
+        "a keyed request is proposed only if its alias has no receipt",
+        [Edit("EntryValues._find_receipts", "if not versions[index] and", "if False and")],
+        plans="keys",
+    ),
+    Bug(
+        "alias answered as another request",
+        "an attempt that is recognised by its alias gets the positions of the one that was applied",
+        [Edit("Answers.drop", "if applied_id and applied_id != waiter.request_id:", "if False:")],
+        plans="keys",
+    ),
+    Bug(
+        "keyed drop wipes any version",
+        "no attempt of a drop with a key deletes a write that follows the answer",
+        [Edit("_Drop._wipe", "wipe_of(one.timeline, one.version)", "wipe_of(one.timeline, -1)")],
+        plans="keyed drops",
+    ),
+    Bug(
+        "answer of a drop overlooked",
+        "no attempt of a drop with a key deletes a write that follows the answer",
+        [Edit("DropRecord._read", "if isinstance(stored, DropAnswer) and", "if False and")],
+        plans="keyed drops",
+    ),
+    Bug(
         "condition on an item lost on the fast path",
         "a request by item conflicts only if its item was touched",
         [Edit("Intake._propose", "bool(by_item[index])", "False")],

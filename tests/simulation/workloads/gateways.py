@@ -22,7 +22,7 @@ class _KeyOfOtherBytes(IdempotencyKey):
     attempt = 0
 
     def request_id_for(self, content: Any) -> bytes:
-        return super().request_id_for(content if content == ("call", self.digest) else (content, self.attempt))
+        return super().request_id_for(content if content[0] == "call" else (content, self.attempt))
 
 
 class TwoGateways:
