@@ -190,7 +190,7 @@ class TaskRunner:
 
     def _tick(self) -> None:
         """Look for attempts that hang. It counts ticks and not time, so a process that was frozen blames no task."""
-        self._timer = asyncio.get_running_loop().call_later(TICK_S, self._tick)
+        self._timer = asyncio.get_running_loop().call_later(TICK_S, self._tick) if self._repeated else None
         for task in self._repeated.values():
             if task.silent_s is not None:
                 did_hang = task.hangs
