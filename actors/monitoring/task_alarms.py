@@ -11,8 +11,8 @@ from ...cluster.placement.topology import Topology
 from ...cluster.status.actors import NamedProcess
 from ...cluster.status.nodes import NodeStatus
 from ...cluster.status.router import RouterStatus
+from ...cluster.status.tasks import FAILING, HANGING, OVERDUE
 from ...cluster.support.formatting import duration
-from ...cluster.support.task_runner import FAILING, HANGING, OVERDUE
 from .availability import works
 
 _SETTLING_S = 300.0  # after an actor's start, the tasks that have waited for it need an attempt to notice

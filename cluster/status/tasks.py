@@ -2,6 +2,8 @@
 
 from typing import TypedDict
 
+OK, WAITING, RETRYING, FAILING, HANGING, OVERDUE = "ok", "waiting", "retrying", "failing", "hanging", "overdue"
+
 
 class TaskStatus(TypedDict):
     """One background task of an actor."""

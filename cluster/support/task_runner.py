@@ -28,7 +28,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any
 
 from ..errors import TimeTierError
-from ..status.tasks import TaskStatus
+from ..status.tasks import FAILING, HANGING, OK, OVERDUE, RETRYING, WAITING, TaskStatus
 from .backoff import Backoff
 from .formatting import duration
 
@@ -38,8 +38,6 @@ WITHIN_S = 600.0  # far above the time-outs of calls, and the pauses of an overl
 TICK_S = 30.0  # between two looks for attempts that hang
 _RECOVERY_S = 120.0  # an overdue task that has worked for so long without an error has got what it waited for
 _ERROR_CHARACTERS = 300
-
-OK, WAITING, RETRYING, FAILING, HANGING, OVERDUE = "ok", "waiting", "retrying", "failing", "hanging", "overdue"
 
 Attempt = Callable[[], Awaitable[float | None]]
 """Does a task's work once. Returns the seconds until the next attempt (may be infinite), or None to end the task."""

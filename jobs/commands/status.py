@@ -16,8 +16,8 @@ from ...cluster.status.nodes import NodeStatus
 from ...cluster.status.router import RouterStatus
 from ...cluster.status.scaling import AutoscalerStatus
 from ...cluster.status.sink_runs import SinkRun
+from ...cluster.status.tasks import OK, WAITING
 from ...cluster.support import formatting
-from ...cluster.support.task_runner import OK, WAITING
 from .common import ClusterOptions, cluster_options, enter, one_line, show, table_of
 from .disk import disks_table, listed_disk
 from .endings import ending_lines, local_history, not_running_text
