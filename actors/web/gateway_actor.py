@@ -206,7 +206,8 @@ class _Runner:
             figures = {name: found[name] for name in _GAUGES}
             figures["refused_connections"] = found["refused_connections"]
             figures["server_calls"] = sum(sum(counts.values()) for counts in found["requests"].values())
-        tasks = [] if self._gateway is None else self._gateway.tasks.status()
+        runners = () if self._gateway is None else (self._gateway.tasks, self._gateway.api.token_cache.tasks)
+        tasks = [task for runner in runners for task in runner.status()]
         own: GatewayStatus = {**self._facts, "pid": os.getpid(), **process_facts(), "rss_mb": resident_mb()}
         return {**own, "figures": figures, "tasks": tasks}
 

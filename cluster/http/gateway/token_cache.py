@@ -22,6 +22,8 @@ from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, NamedTuple
 
 from ...errors import TimeTierError, Unauthorized, Unavailable
+from ...support.backoff import Backoff
+from ...support.task_runner import TaskRunner
 from .derived_tokens import looks_derived, verify
 from .revocations import Revocations
 from .rights import DerivedRights, Rights
@@ -113,7 +115,8 @@ class TokenCache:
         self._verified: OrderedDict[str, DerivedRights] = OrderedDict()  # oldest first
         self._verified_characters = 0
         self._listeners: dict[Rights, set[Callable[[], object]]] = {}
-        self._notifier: asyncio.Task[None] | None = None
+        self._is_notifying = False
+        self.tasks = TaskRunner("gateway")
 
     async def check(self, token: str) -> Rights:
         """Return the rights of a token. Raises Unauthorized, or Unavailable if the tokens can't be read."""
@@ -158,17 +161,19 @@ class TokenCache:
         """
         callbacks = self._listeners.setdefault(rights, set())
         callbacks.add(callback)
-        if self._notifier is None or self._notifier.done():
-            self._notifier = asyncio.create_task(self._notify_listeners())
+        if not self._is_notifying:
+            self._is_notifying = True
+            self.tasks.repeat("token-watch", self._notify_listeners, backoff=Backoff(REFRESH_AFTER_S, REFRESH_AFTER_S))
         return lambda: callbacks.discard(callback)
 
     async def close(self) -> None:
         """Cancel the background tasks. Call this after the last request."""
         reads = [family.refresher.read_task for family in self._families.values()]
-        tasks = [task for task in (self._notifier, self._refresher.read_task, *reads) if task is not None]
+        tasks = [task for task in (*self.tasks.cancel(), self._refresher.read_task, *reads) if task is not None]
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
+        self._is_notifying = False
 
     async def _verify(self, token: str) -> DerivedRights:
         """Verify the signature of a derived token, and cache the result."""
@@ -214,14 +219,16 @@ class TokenCache:
             if family not in self._stored and (refresher.read_task is None or refresher.read_task.done()):
                 del self._families[family]
 
-    async def _notify_listeners(self) -> None:
-        while self._listeners:
-            copies = {self._family(rights).refresher for rights in self._listeners if isinstance(rights, DerivedRights)}
-            reads = [refresher.current_read() for refresher in (self._refresher, *copies)]
-            await asyncio.wait(reads, timeout=REFRESH_AFTER_S)  # tokens expire during a slow read, too
-            for rights, callbacks in list(self._listeners.items()):
-                if not callbacks or self._refusal_reason(rights):
-                    del self._listeners[rights]
-                    while callbacks:
-                        asyncio.get_running_loop().call_soon(callbacks.pop())
-            await asyncio.sleep(REFRESH_AFTER_S)
+    async def _notify_listeners(self) -> float | None:
+        if not self._listeners:
+            self._is_notifying = False
+            return None
+        copies = {self._family(rights).refresher for rights in self._listeners if isinstance(rights, DerivedRights)}
+        reads = [refresher.current_read() for refresher in (self._refresher, *copies)]
+        await asyncio.wait(reads, timeout=REFRESH_AFTER_S)  # tokens expire during a slow read, too
+        for rights, callbacks in list(self._listeners.items()):
+            if not callbacks or self._refusal_reason(rights):
+                del self._listeners[rights]
+                while callbacks:
+                    asyncio.get_running_loop().call_soon(callbacks.pop())
+        return REFRESH_AFTER_S
