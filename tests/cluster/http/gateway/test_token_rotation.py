@@ -33,14 +33,15 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
     """The clock by which tokens expire. Every request refreshes the token cache."""
     for name in ("MAX_AGE_S", "REFRESH_AFTER_S", "MIN_READ_INTERVAL_S"):
         monkeypatch.setattr(token_cache, name, 0.0)
-    clock = SimpleNamespace(ahead_s=0.0, time=lambda: time.time() + clock.ahead_s)
-    monkeypatch.setattr(token_cache, "time", clock)
-    monkeypatch.setattr(tokens, "time", clock)
-    return clock
+    moved = SimpleNamespace(ahead_s=0.0)
+    moved.time = lambda: time.time() + moved.ahead_s
+    monkeypatch.setattr(token_cache, "time", moved)
+    monkeypatch.setattr(tokens, "time", moved)
+    return moved
 
 
 class Token:
-    def __init__(self, gateway: ServedGateway, **rights) -> None:
+    def __init__(self, gateway, **rights):
         self.gateway, self.name = gateway, uuid4().hex
         self.first = gateway.new_token(name=self.name, verbs=(*VERBS, "issue"), **rights)
 
