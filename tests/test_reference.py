@@ -18,6 +18,7 @@ USED_BY_TABLES |= {
     "write_all",
     "write_one",
     "pop_once",
+    "agree_on_batch",
     "put_if_absent_once",
     "read_with_version",
     "list_changes",

@@ -360,6 +360,7 @@ def test_the_alias_of_a_call_stays_what_receipts_on_disk_have() -> None:
     assert encoding is not None
     value, key = encoding.encode(VALUES[Struct](MEMBERS)), encoding.keyed({"idempotency_key": "k"})["idempotency_key"]
     key = with_digest(key, "t", append_rows([("a", value, DATE)]))
+    assert key is not None
     (request,) = key.applied_to([append_request(b"t", 64, 1_000, ("a", value, DATE), None)])
     assert request.alias.hex() == "f7039b9663a3093e176d5cac362825c0"
 
