@@ -50,7 +50,7 @@ BUGS = [
         "shortening by an outdated count",
         "a count is used only if no entry has touched its items since they were read",
         [Edit("CountedPart.is_touched_by", "if WIPE in record.kinds:\n        return True", "return False")],
-        plans="keep last",
+        plans="busy counts",
     ),
     Bug(
         "shortening forgets what it appends",

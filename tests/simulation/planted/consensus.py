@@ -124,7 +124,7 @@ BUGS = [
                 "np.flatnonzero(self._sequence & np.uint64(0))",
             )
         ],
-        plans="restarts",
+        plans="torn caches",
     ),
     Bug(
         "version cache of another life taken over",
@@ -282,7 +282,7 @@ BUGS = [
         "rows of a replaced value stay",
         "the rows of an accepted value go when it is replaced",
         [Edit("Acceptor._write_entry", "if old not in kept:", "if False:")],
-        plans="duels",
+        plans="rivals",
     ),
     # ---- flights
     Bug(
@@ -301,7 +301,7 @@ BUGS = [
             ),
             Edit("admit_all", "and timeline.promised is NO_BALLOT", ""),
         ],
-        plans="duels",
+        plans="rivals",
     ),
     Bug(
         "vote for a flight counted for all of it",
@@ -376,7 +376,7 @@ BUGS = [
         "conditional write shares an entry",
         "a conditional write is alone in its entry",
         [Edit("EntryValues.form", "alone = waiter.if_version >= 0", "alone = False")],
-        plans="crowds",
+        plans="conditions",
     ),
     Bug(
         "condition not checked",

@@ -17,7 +17,7 @@ BUGS = [
                 "slot.data = answers[first:end]; slot.horizon = answers[first].horizon",
             ),
         ],
-        plans="retention",
+        plans="doubts",
     ),
     Bug(
         "horizon in doubt not reported",
@@ -29,7 +29,7 @@ BUGS = [
                 "return False",
             )
         ],
-        plans="retention",
+        plans="doubts",
     ),
     Bug(
         "page with expired items proven",
@@ -88,7 +88,7 @@ BUGS = [
             Edit("merge", "not erases_any(erasures, joined.keys)", "True"),
             Edit("visible_end", "while at >= 0 and high > low:", "while False:"),
         ],
-        plans="erasures",
+        plans="sunk deletions",
     ),
     Bug(
         "block skipped for an earlier deletion",
@@ -136,13 +136,13 @@ BUGS = [
         "deleted span not noted",
         "a scan names a timeline as long as blocks hold rows of its deleted spans",
         [Edit("Wipes._check", "decode_erasures(note[_VERSION_BYTES:])", "()")],
-        plans="erasures",
+        plans="sunk deletions",
     ),
     Bug(
         "dataset shows a deleted span",
         "a cold dataset has no rows of deleted spans",
         [Edit("visible_rows", "for owner, erasure in block.erased:", "for owner, erasure in ():")],
-        plans="erasures",
+        plans="sunk deletions",
     ),
     # ---- old log entries
     Bug(

@@ -91,6 +91,7 @@ BUGS = [
         "accepted rows shown",
         "a row above the chosen version is invisible",
         [Edit("_other_rows", "if version > timeline.chosen or key == last:", "if key == last:")],
+        plans="rivals",
     ),
     Bug(
         "lookups skip the newest version",
@@ -101,16 +102,19 @@ BUGS = [
         "a lookup shows an open entry",
         "a row above the chosen version is invisible",
         [Edit("Reads._newest_row", "range(timeline.chosen, 0, -1)", "range(timeline.chosen + 1, 0, -1)")],
+        plans="rivals",
     ),
     Bug(
         "a scan for one item shows an open entry",
         "a row above the chosen version is invisible",
         [Edit("Reads._newest_row", " and version_of(name) <= timeline.chosen", "")],
+        plans="rivals",
     ),
     Bug(
         "accepted rows taken for plain ones",
         "a row above the chosen version is invisible",
         [Edit("plain_rows", "cleared < version <= chosen", "cleared < version")],
+        plans="rivals",
     ),
     Bug(
         "tombstones taken for plain rows",
@@ -159,7 +163,7 @@ BUGS = [
                 "self._kept.pop(next((kept for kept in self._kept if kept[4] == place[4]), place), None)",
             )
         ],
-        plans="sinks",
+        plans="late links",
     ),
     # ---- cold datasets
     Bug(

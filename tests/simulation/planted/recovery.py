@@ -23,13 +23,13 @@ BUGS = [
         "cursor of staged rows only in memory",
         "the write that moves staged rows records how far they are moved",
         [Edit("Staging._move_slice", "area + following)", "area)")],
-        plans="staging",
+        plans="cut states",
     ),
     Bug(
         "staged rows outlive a crash",
         "a start deletes the rows of the transfers that it has ended",
         [Edit("Staging.__init__", "if area not in swapped:", "if False:")],
-        plans="staging",
+        plans="cut states",
     ),
     Bug(
         "state before its links",
@@ -126,6 +126,6 @@ BUGS = [
         "flushed writes missing from the log",
         "a log that ends before the mark of the last flush is damaged",
         [Edit("require_flushed", "if last < flushed:", "if False:")],
-        plans="complaints",
+        plans="lost ends",
     ),
 ]

@@ -23,7 +23,7 @@ BUGS = [
         "floor not raised by an eviction",
         "the log is not asked for rows that were evicted",
         [Edit("Maintenance._delete", "timeline.floor = max(timeline.floor, *map(version_of, names))", "")],
-        plans="sinks",
+        plans="sunk deletions",
     ),
     # ---- runs of the sink
     Bug(
@@ -42,7 +42,7 @@ BUGS = [
         "two sinks at once",
         "the links of a bucket are written on condition that nobody else did",
         [Edit("FileWriter._link", ", if_version=pending.system_version", "")],
-        plans="sinks",
+        plans="stalled sinks",
     ),
     Bug(
         "epoch taken by two runs",
@@ -66,7 +66,7 @@ BUGS = [
         "grace counted from the note",
         "the time of grace begins when no link names the file any more, not when that is planned",
         [Edit("GarbageCollector._record_verdict", "dead_us=self._run.time_us()", "dead_us=file.noted_us")],
-        plans="sinks",
+        plans="stalled sinks",
     ),
     Bug(
         "garbage removed though named",
@@ -109,7 +109,7 @@ BUGS = [
         "rewritten file loses rows",
         "a rewrite keeps each row that is alive",
         [Edit("_Sinker._old_blocks", "found.append(old)", "found[:] = [old]")],
-        plans="sinks",
+        plans="sunk deletions",
     ),
     Bug(
         "erased row forgets what hid it",
@@ -145,6 +145,6 @@ BUGS = [
         "erasure leaves replaced rows",
         "a round takes rows out of blocks whose tombstone or newer value has not sunk",
         [Edit("suspect_links", "at in with_items or ", "")],
-        plans="sinks",
+        plans="sunk deletions",
     ),
 ]
