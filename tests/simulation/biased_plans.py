@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
-from itertools import permutations
+from itertools import permutations, product
 from random import Random
 
 from timetier.cluster.keys import timeline_hash
@@ -543,6 +543,19 @@ def lost_ends(seed: int) -> Plan:
     return Plan(seed, shape, _operations(random, shape, 60, {"put": 10, "put_many": 3, "page": 4}), faults)
 
 
+def lost_answers(seed: int) -> Plan:
+    """Clients get no answers for a moment, then the power fails: their retries meet replicas that remember nothing."""
+    random = stream(seed, "lost answers")
+    shape = replace(_plain(seed, random), duration_s=2.0, request_id_entries=64)
+    faults = []
+    for at_s in (0.6, 1.2, 1.8):
+        for node, client in product(shape.storage_nodes(), range(shape.clients)):
+            faults.append(Fault(0, at_s, "one-way cut", node, f"client-{client}", 0.2))
+        faults.append(Fault(0, at_s + random.uniform(0.1, 0.2), "crash all"))
+    operations = _operations(random, shape, 80, {"put": 10, "put_many": 3, "put_if": 2, "page": 2})
+    return Plan(seed, shape, operations, _numbered(faults))
+
+
 def torn_caches(seed: int) -> Plan:
     """Version caches lack room for the timelines, so their entries keep moving, and replicas crash at any point."""
     random = stream(seed, "torn caches")
@@ -743,7 +756,8 @@ def cold_moves(seed: int) -> Plan:
     for turn in range(6):
         for kind in ("sink", "scale cold", *random.choices(["move blocks", "sink"], [3, 1], k=random.randint(1, 3))):
             killed_after_s = random.choice([0.0, 0.0, 0.0, random.uniform(0.01, 0.2)])
-            faults.append(Fault(len(faults), at_s, kind, lasts_s=killed_after_s, amount=2.0 - turn % 2))
+            groups = 2.0 - turn % 2 if kind == "scale cold" else 0.0
+            faults.append(Fault(len(faults), at_s, kind, lasts_s=killed_after_s, amount=groups))
             at_s += random.choice([0.02, 0.2, 0.2, 0.3])
     for _ in range(random.choice([0, 1, 3])):
         node, other = random.sample([f"cold-{group}-{replica}" for group in range(2) for replica in range(3)], 2)
@@ -1001,6 +1015,7 @@ PLANS: dict[str, Planner] = {
     "busy counts": busy_counts,
     "cut states": cut_states,
     "lost ends": lost_ends,
+    "lost answers": lost_answers,
     "transfers": transfers,
     "staging": staging,
     "keys": keys,
