@@ -333,6 +333,7 @@ BUGS = [
         "request ids lost in a restart",
         "request ids are read back from the log",
         [Edit("RequestIds.of", "low = max(timeline.log_low, ", "low = max(timeline.chosen, ")],
+        plans="lost answers",
     ),
     Bug(
         "stamp not raised by an entry",
