@@ -123,7 +123,9 @@ def run_planted(
         return find(bug, seeds, check="" if any_check else known.check, clean=clean[bug.plans])
 
     outdated = [bug.name for bug in bugs if not _fits(bug)]
-    missed, stale, unrecorded = [], [], []
+    missed: list[str] = []
+    stale: list[str] = []
+    unrecorded: list[str] = []
     width = max((len(bug.name) for bug in bugs), default=0)
     print(f"{'bug':{width}}  {'runs':>4}  {'s':>5}  found by", flush=True)
     for one in _in_processes(search, [bug for bug in bugs if bug.name not in outdated], jobs):

@@ -12,7 +12,7 @@ import sys
 import tempfile
 import traceback
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import cache, partial
 from pathlib import Path
@@ -63,7 +63,8 @@ def try_schedule(schedule: str, bug: Bug | None = None) -> Trial:
 
 
 def _guarded(run: Callable[[], Trial], bug: Bug | None) -> Trial:
-    with bug.planted() if bug else nullcontext([]) as slips, _watchdog() as interruptions:
+    planted: AbstractContextManager[list[str]] = bug.planted() if bug else nullcontext([])
+    with planted as slips, _watchdog() as interruptions:
         try:
             trial = run()
         except (Exception, _Hangs) as error:
