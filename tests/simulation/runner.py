@@ -135,6 +135,7 @@ def run_plan(
         run = _Run(plan, outcome, verbose, first_only, only_check)
         patches.setattr(carriers, "failure", run.failure)
         run.go()
+        del run  # `_quiet` collects it; the next run would freeze it
     outcome.seconds = time.perf_counter() - began
     outcome.cpu_s = time.process_time() - cpu_began
     return outcome
