@@ -14,6 +14,7 @@ import timetier
 from clusters.sync_tiers import SMALL_BLOCKS, tiers_in_thread
 from servers.gateway import ServedGateway
 from support.old_chunks import MARKER, OldUpload, put_in_chunks, reserve
+from support.waiting import until
 from timetier import (
     AsyncLargeValues,
     AsyncTable,
@@ -77,8 +78,12 @@ def test_an_instant_that_is_larger_than_a_scan_sinks(
         table = tiers.table()
         table.put_many([(owner, n // 10, BIG, bytes([n])) for owner in "ab" for n in range(9, 31)])
         before = table.timelines(["a", "b"], limit=99)
-        tiers.sink_all(44, settings=replace(SMALL_BLOCKS, bucket_bytes=bucket_bytes))
-        tiers.wait_for(lambda: min(tiers.evicted()) >= 44, "the rows are evicted")
+
+        def sink() -> bool:  # the runs' own counts include rows that have sunk, but are not evicted yet
+            tiers.sink(settings=replace(SMALL_BLOCKS, bucket_bytes=bucket_bytes))
+            return min(tiers.evicted()) >= 44
+
+        until(sink, "the rows are evicted")
         assert table.timelines(["a", "b"], limit=99) == before
         assert table.cold_dataset().count_rows() == 44
 
