@@ -25,7 +25,7 @@ def test_the_previous_release_is_upgraded_and_no_call_fails(tmp_path: Path) -> N
     old, new = Release(tmp_path / "old", PREVIOUS_VERSION, data), Release(tmp_path / "new", __version__, data)
     unpack(PREVIOUS_COMMIT, old.packages / "timetier")
     new.install(ROOT)
-    config.write_text("{buckets: 64, default_table: {}, cold: {replicas: 1}, sink: {every: null}, gateway: {port: 0}}")
+    config.write_text("{buckets: 64, default_table: {}, sink: {every: null}, gateway: {port: 0}}")
     with contextlib.ExitStack() as stack:
         stack.callback(stop_local_ray, data, kill=True)
         url = old.run("up", "--config", str(config))["gateways"][0]["url"]
@@ -35,7 +35,7 @@ def test_the_previous_release_is_upgraded_and_no_call_fails(tmp_path: Path) -> N
             for one in (old, new)
         ]
         assert_no_failure(loads)
-        assert new.run("status")["alarms"] == []
+        assert [alarm["actor"] for alarm in new.run("status")["alarms"]] == ["installation"]  # it has no modules in C
         assert {"router", "storage-0-2", "gateway-0"} <= set(new.run("upgrade")["restarted"])
         assert "upgrade --finish" in new.refusal("token", "rotate", "load")
         assert new.run("upgrade", "--finish")["cluster_version"] == CLUSTER_VERSION
