@@ -26,7 +26,7 @@ del select.epoll, socket.SO_PEERCRED
 
 
 @pytest.mark.parametrize(
-    "prelude", [pytest.param("", id="here"), pytest.param(LIKE_MACOS, id="macOS", marks=pytest.mark.long)]
+    "prelude", [pytest.param("", id="here"), pytest.param(LIKE_MACOS, id="macOS", marks=pytest.mark.release)]
 )
 def test_a_cluster_writes_sinks_survives_a_node_calls_no_other_host_and_leaves_nothing(
     tmp_path: Path, prelude: str

@@ -249,6 +249,7 @@ def test_a_cluster_is_measured_and_nothing_stays_in_its_table(
         assert any(page.version for page in pages), "the owners are those that were written to"
 
 
+@pytest.mark.release
 def test_one_workload_is_shown_as_a_table(cluster: str, local_ray: LocalRay, tmp_path: Path) -> None:
     arguments = ["--table", "scratch", "--items", "100", "--seconds", "0.02", "--repeats", "1", "--only", "put1000"]
     status, out, errors = bench(local_ray, tmp_path, *arguments)
