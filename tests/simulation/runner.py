@@ -146,6 +146,7 @@ class _Run:
         self.outcome = outcome
         self.first_only = first_only
         self.only_check = only_check
+        self._is_over = False
         self.plan = plan
         self.world = (MixedWorld if plan.shape.upgrades else World)(plan, self.report, verbose=verbose)
         self.workload = Workload(self.world)
@@ -165,6 +166,8 @@ class _Run:
         return failure(error)
 
     def _record(self, guarantee: str, how: str, check: str) -> None:
+        if self._is_over:
+            return  # from `finally` blocks of killed processes, which the garbage collector runs without a loop
         if self.only_check and check not in (self.only_check, ""):
             return
         if self.world.checks.objects.is_contested and guarantee not in CONTESTED:
@@ -186,6 +189,7 @@ class _Run:
             logging.getLogger("timetier").removeHandler(log)
             self.world.close()
             self._figures()
+            self._is_over = True
 
     def _phases(self) -> None:
         world, workload = self.world, self.workload
