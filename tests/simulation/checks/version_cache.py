@@ -35,8 +35,8 @@ class VersionCacheChecks:
             notes_timeline(BUCKETS),
             *(timeline_key(b"_timetier", name, BUCKETS) for name in (b"prefixes", b"chunks", b"drops")),
         ]
-        owners += [TIMELINE, RESET_TIMELINE]
-        self._timelines = [*owners, *map(parts_timeline, owners), *map(system_timeline, range(BUCKETS)), *own]
+        owners += [TIMELINE, RESET_TIMELINE, *own]  # a backup asks for the parts of internal timelines too
+        self._timelines = [*owners, *map(parts_timeline, owners), *map(system_timeline, range(BUCKETS))]
         self._by_digest: dict[bytes, bytes] = {}
 
     def replica(self, name: str, versions: VersionTracker, engine: SimEngine, disk: SimDisk) -> None:
