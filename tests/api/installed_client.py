@@ -78,6 +78,8 @@ def _translated(value: Any, package: str) -> Any:
     if kind.__name__.endswith(("Store", "Table", "Watch")) and not isinstance(value, tuple):
         return Translating(value)
     other = twin(kind, package)
+    if isinstance(value, Exception):  # in place of a value, with bad_values="return"
+        return other(value.message, **value.fields)  # type: ignore[attr-defined]
     if kind.__name__ == "Batch":
         return other(_translated(value.operations, package))
     fields = getattr(kind, "_fields", None) or kind.__struct_fields__
