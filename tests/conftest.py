@@ -1,8 +1,9 @@
 """Which tests run, with which seeds, in how many processes; one Ray for all that need one.
 
 Plain `pytest` leaves out the long tests, `pytest -m long` runs those. Both use as many processes as the machine has
-CPUs, at most four; tests with the shared Ray are all in the same one, and those of a file too. Tests that are named on
-the command line or chosen with `-k` run whether they are long or not, in one process unless `-n` says otherwise.
+CPUs, at most four; the long tests often wait, and use one more. Tests with the shared Ray are all in one process,
+those that start Rays of their own in another, and those of a file stay together. Tests that are named on the command
+line or chosen with `-k` run whether they are long or not, in one process unless `-n` says otherwise.
 """
 
 from __future__ import annotations
@@ -51,9 +52,9 @@ if sys.dont_write_bytecode:
 if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:  # by a shell that runs the tests in the background: so would
     signal.signal(signal.SIGINT, signal.default_int_handler)  # the commands that they start and interrupt
 
-_LONG = ("browser", "prometheus", "minio", "native", "release")
+_LONG = ("browser", "prometheus", "minio", "native", "release", "own_ray")
 # Groups of tests: what takes longest begins first.
-_FIRST = ("tests/test_real_cluster.py", "ray", "tests/actors/", "tests/simulation/", "tests/cluster/")
+_FIRST = ("tests/test_real_cluster.py", "ray", "own_ray", "tests/actors/", "tests/simulation/", "tests/cluster/")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -72,7 +73,8 @@ def pytest_cmdline_main(config: pytest.Config) -> None:
         options.markexpr = "not long"
         os.environ["PYTEST_ADDOPTS"] = f"{os.environ.get('PYTEST_ADDOPTS', '')} -m 'not long'"
     if options.numprocesses is None and everything and not (options.usepdb or options.collectonly):
-        options.numprocesses = min(usable_cpus(), 4)
+        has_long_tests = "not long" not in options.markexpr
+        options.numprocesses = min(usable_cpus() + has_long_tests, 4)
     if options.numprocesses:
         options.dist = "loadgroup"
         # Each of them reads its options itself.
@@ -106,7 +108,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             item.add_marker(pytest.mark.minio)
         if with_ray or any(item.get_closest_marker(name) for name in _LONG):
             item.add_marker(pytest.mark.long)
-        group = "ray" if with_ray else path
+        group = "ray" if with_ray else "own_ray" if item.get_closest_marker("own_ray") else path
         order[item] = next((at for at, name in enumerate(_FIRST) if group.startswith(name)), len(_FIRST))
         if item.config.pluginmanager.hasplugin("xdist"):
             item.add_marker(pytest.mark.xdist_group(group))

@@ -18,7 +18,7 @@ from timetier.actors.runtime.local_ray import LocalRay, find_local_ray, start_lo
 from timetier.actors.runtime.processes import process_family, wait_for_exit
 from timetier.actors.runtime.ray_session import RayLocation, get_actor, locate_ray, ray_location
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.own_ray
 
 PROGRAM_S = 600
 

@@ -34,7 +34,7 @@ from timetier.cluster.identity.folder_identity import Refused
 from timetier.cluster.status.cluster import ClusterStatus
 from timetier.jobs.commands.status import status_text
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.own_ray
 
 NAMESPACE = "test-zones"
 MACHINES = {"a1": "a", "a2": "a", "b1": "b", "c1": "c"}

@@ -77,7 +77,10 @@ def pieces() -> Iterator[Pieces]:
 
 
 @pytest.mark.long
-def test_only_pieces_that_are_in_use_are_collapsed_and_their_content_stays(library: Library, pieces: Pieces) -> None:
+def test_only_pieces_that_are_in_use_are_collapsed_and_their_content_stays(
+    library: Library, pieces: Pieces, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(huge_pages, "_REST_S", 0)  # it goes through all memory of this process
     sizes = [HUGE_BYTES, HUGE_BYTES // 2, HUGE_BYTES - (64 << 10), 0]
     for piece, size in enumerate(sizes):
         pieces.use(piece, size)

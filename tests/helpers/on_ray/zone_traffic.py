@@ -12,7 +12,7 @@ from timetier.actors.client.connection import ClusterStore, connect_async
 from timetier.cluster.errors import TimeTierError
 
 _WORKERS = 8
-_PAUSE_S = 0.02  # of a worker between two operations, since the machine also has to start Ray nodes
+_PAUSE_S = 0.06  # of a worker between two operations, since the machine also has to start Ray nodes
 _READ_AT_ONCE = 10_000
 _END_S = 300.0
 

@@ -15,7 +15,7 @@ from timetier.cluster.version import CLUSTER_VERSION
 
 from .test_upgrade import COMMAND_S, Release, assert_no_failure
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.own_ray
 
 PREVIOUS_COMMIT, PREVIOUS_VERSION = "66dd84f4", "0.4.1"
 
