@@ -14,7 +14,7 @@ import os
 import subprocess
 import sys
 import time
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -73,9 +73,10 @@ def open_store(folder: Path, config: Config) -> AsyncStore:
     return AsyncStore(carrier, topology_in(folder, config), FixedTopology(), settings=settings_of(config.client))
 
 
-def start_node(name: str, folder: Path, config: Config) -> subprocess.Popen[bytes]:
-    """Start one node. It prints the line `ready` when it serves."""
-    return start_module("benchmarks.harness.nodes", [name, str(folder), config.to_json()], folder / f"{name}.log")
+def start_node(name: str, folder: Path, config: Config, prefix: Sequence[str] = ()) -> subprocess.Popen[bytes]:
+    """Start one node. It prints the line `ready` when it serves. `prefix`: of its command."""
+    arguments = [name, str(folder), config.to_json()]
+    return start_module("benchmarks.harness.nodes", arguments, folder / f"{name}.log", prefix)
 
 
 class NodeProcesses:
@@ -87,11 +88,16 @@ class NodeProcesses:
         config: Config,
         *,
         tiers: Collection[str] = ("storage", "cache", "cold"),
+        prefix: Sequence[str] = (),
     ) -> None:
-        """Prepare the nodes. `folder`: a short path, since it contains sockets. `tiers`: whose nodes are started."""
+        """Prepare the nodes.
+
+        `folder`: a short path, since it contains sockets. `tiers`: whose nodes are started. `prefix`: of the commands.
+        """
         self.folder = folder
         self.config = config
         self.tiers = tiers
+        self._prefix = prefix
         self.pids: dict[str, int] = {}
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
 
@@ -110,7 +116,7 @@ class NodeProcesses:
         return self
 
     def _start(self, name: str) -> None:
-        process = start_node(name, self.folder, self.config)
+        process = start_node(name, self.folder, self.config, self._prefix)
         self._processes[name], self.pids[name] = process, process.pid
 
     def __exit__(self, *_: object) -> None:

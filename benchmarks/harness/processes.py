@@ -26,14 +26,16 @@ class WorkerError(Exception):
     """A worker process reported an error, or did not respond; the text has the details."""
 
 
-def start_module(module: str, arguments: Iterable[str], log_file: Path) -> subprocess.Popen[bytes]:
+def start_module(
+    module: str, arguments: Iterable[str], log_file: Path, prefix: Iterable[str] = ()
+) -> subprocess.Popen[bytes]:
     """Start a module that communicates by stdin and stdout, and ends when its stdin is closed.
 
-    Its error output goes to `log_file`. Ctrl-C does not reach it.
+    Its error output goes to `log_file`. Ctrl-C does not reach it. `prefix`: of its command.
     """
     with log_file.open("wb") as log:
         return subprocess.Popen(
-            [sys.executable, "-m", module, *arguments],
+            [*prefix, sys.executable, "-m", module, *arguments],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=log,

@@ -1,12 +1,13 @@
-"""The client of PostgreSQL: asyncpg, for feeds only."""
+"""The client of PostgreSQL: asyncpg, for feeds, and for single calls on timelines that are larger than memory."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import asyncio
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 import asyncpg
-from timetier.jobs.bench.data import Dataset, Write
+from timetier.jobs.bench.data import Dataset, Key, Write
 from timetier.jobs.bench.workloads import PAGE, Subject
 
 from .feeds import FeedSubject, Row
@@ -22,6 +23,12 @@ _FEED = """
         ) AS newest ORDER BY newest.timestamp DESC LIMIT $3
     ) AS feed USING (owner, timestamp) ORDER BY timestamp DESC
 """
+
+# With the values in the index, a page lies in one or two blocks. In the table, each of its items has another block.
+_COVERING_INDEX = "CREATE UNIQUE INDEX newest_first ON items (owner, timestamp DESC) INCLUDE (value)"
+_GET = "SELECT value FROM items WHERE owner = $1 AND timestamp = $2"
+_PAGE = "SELECT value, timestamp FROM items WHERE owner = $1 ORDER BY timestamp DESC LIMIT $2"
+_PUT = "INSERT INTO items VALUES ($1, $2, $3) ON CONFLICT (owner, timestamp) DO UPDATE SET value = excluded.value"
 
 
 class PostgresFeeds:
@@ -70,3 +77,64 @@ class PostgresClient:
 
     async def close(self) -> None:
         await self._pool.close()
+
+
+async def load_timelines(where: dict[str, Any], items: Iterable[Write]) -> None:
+    """Create the table of `PostgresTimelines`. Its index is built last, so it is as dense as an index can be kept."""
+    connection = await asyncpg.connect(**where)
+    try:
+        async with connection.transaction():
+            await connection.execute("CREATE TABLE items (owner text NOT NULL, timestamp bigint NOT NULL, value bytea)")
+            await connection.copy_records_to_table("items", records=items)
+            await connection.execute(_COVERING_INDEX)
+        await connection.execute("VACUUM (FREEZE, ANALYZE) items")  # else reads would visit the table, too
+        await connection.execute("CHECKPOINT")
+    finally:
+        await connection.close()
+
+
+class PostgresTimelines:
+    """Single reads and writes, as prepared statements on a pool of connections.
+
+    The pool is a queue: that of asyncpg resets a connection after each use, which takes a second round trip.
+    """
+
+    blocking = False
+
+    def __init__(self, connections: Iterable[Any]) -> None:
+        self._idle: asyncio.LifoQueue[Any] = asyncio.LifoQueue()
+        for connection in connections:
+            self._idle.put_nowait(connection)
+
+    def key(self, owner: str, timestamp: int) -> Key:
+        return owner, timestamp
+
+    def write(self, owner: str, timestamp: int, value: bytes) -> Write:
+        return owner, timestamp, value
+
+    def get(self, key: Key) -> Any:
+        return self._fetch(_GET, *key)
+
+    def put(self, write: Write) -> Any:
+        return self._fetch(_PUT, *write)
+
+    def page(self, owner: str, limit: int) -> Any:
+        return self._fetch(_PAGE, owner, limit)
+
+    def values(self, answer: Any) -> list[bytes | None]:
+        return [row[0] for row in answer] or [None]
+
+    def page_values(self, answer: Any) -> list[list[bytes]]:
+        return [[row[0] for row in answer]]
+
+    async def reads_only_the_index(self) -> bool:
+        """Return whether the plans for an item and for a page do without the table, and without sorting."""
+        plans = [await self._fetch(f"EXPLAIN {query}", "", PAGE) for query in (_GET, _PAGE)]
+        return all("Index Only Scan" in text and "Sort" not in text for text in map(str, plans))
+
+    async def _fetch(self, query: str, *arguments: Any) -> Any:
+        connection = await self._idle.get()
+        try:
+            return await connection.fetch(query, *arguments)
+        finally:
+            self._idle.put_nowait(connection)

@@ -13,7 +13,7 @@ from typing import Any
 
 import redis
 import redis.asyncio
-from timetier.jobs.bench.data import Dataset, Write
+from timetier.jobs.bench.data import Dataset, Key, Write
 from timetier.jobs.bench.workloads import PAGE, Subject
 
 from .feeds import FeedSubject, Row
@@ -114,6 +114,30 @@ class AsyncRedis(_RedisApi):
             for owner in owners:
                 pipeline.zrange(owner, 0, limit - 1, desc=True)
             return await pipeline.execute()
+
+
+class RedisTimelines:
+    """Single reads and writes of items that are only in the sorted set of their owner, which halves their memory."""
+
+    def __init__(self, api: Any) -> None:
+        """`api`: a `BlockingRedis` or an `AsyncRedis`."""
+        self._redis = api._redis
+        self.blocking, self.put, self.page = api.blocking, api.append, api.page
+
+    def key(self, owner: str, timestamp: int) -> Key:
+        return owner, timestamp
+
+    def write(self, owner: str, timestamp: int, value: bytes) -> Write:
+        return owner, timestamp, value
+
+    def get(self, key: Key) -> Any:
+        return self._redis.zrangebyscore(key[0], key[1], key[1])
+
+    def values(self, answer: Any) -> list[bytes | None]:
+        return answer or [None]
+
+    def page_values(self, answer: Any) -> list[list[bytes]]:
+        return [answer]
 
 
 def _check_wait(acknowledged: int) -> None:

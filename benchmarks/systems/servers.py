@@ -6,6 +6,7 @@ their differences.
 
 from __future__ import annotations
 
+import contextlib
 import http.client
 import importlib.metadata
 import importlib.util
@@ -16,8 +17,7 @@ import shutil
 import signal
 import subprocess
 import sys
-from collections.abc import Mapping
-from contextlib import closing
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -26,6 +26,7 @@ from timetier.actors.runtime.processes import process_family
 
 from ..harness.plots import BLUE, GREY, ORANGE, PURPLE
 from ..harness.processes import ServerProcesses, StartError, free_ports, wait_until
+from ..harness.slow_disk import SlowDisk
 
 TITLES = {"timetier": "TimeTier", "redis": "Redis", "etcd": "etcd", "postgres": "PostgreSQL"}
 LINES: dict[str, dict[str, Any]] = {  # in plots; they differ by more than colour
@@ -37,7 +38,8 @@ LINES: dict[str, dict[str, Any]] = {  # in plots; they differ by more than colou
 REPLICAS = 3
 REDIS_DUMP = "dump.rdb"
 # Short sorted sets stay packed, which takes a fraction of the memory and of the time to load them.
-REDIS_FOR_DUMPS = ("--zset-max-listpack-value", "256")
+REDIS_FOR_DUMPS = ("--zset-max-listpack-value", "256", "--zset-max-listpack-entries", "256")
+POSTGRES_DATA = "data"
 _PACKAGES = (
     *("timetier", "ray", "numpy", "rocksdict"),
     *("redis", "hiredis", "python3-etcd3", "grpcio", "protobuf", "asyncpg"),
@@ -137,13 +139,13 @@ class Redis(_OtherSystem):
 
     name, title = "redis", "Redis"
 
-    def __init__(self, *, unix: bool = False, dump: Path | None = None) -> None:
+    def __init__(self, *, unix: bool = False, dump: Path | None = None, disk: SlowDisk | None = None) -> None:
         """Prepare it. `unix`: clients use a Unix socket, as TimeTier's do on the machine of a node.
 
-        `dump`: what the primary reads at `RedisClient.load_dump`.
+        `dump`: what the primary reads at `RedisClient.load_dump`. `disk`: what the servers run on.
         """
         super().__init__()
-        self._unix, self._dump = unix, dump
+        self._unix, self._dump, self._prefix = unix, dump, disk.prefix if disk else []
 
     def why_missing(self) -> str | None:
         return _why_missing("redis-server", "redis-server", {"redis": "redis", "hiredis": "hiredis"})
@@ -165,7 +167,7 @@ class Redis(_OtherSystem):
                 command += ["--replicaof", "127.0.0.1", str(ports[0])]
             elif self._unix:
                 command += ["--unixsocket", str(folder / "redis.sock")]
-            self._processes.start(f"redis-{number}", command)
+            self._processes.start(f"redis-{number}", [*self._prefix, *command])
         primary = redis.Redis(port=ports[0])
 
         def replicated() -> bool:
@@ -178,6 +180,24 @@ class Redis(_OtherSystem):
             (folder / "redis-0" / REDIS_DUMP).unlink(missing_ok=True)  # it may have written one for the replicas
             (folder / "redis-0" / REDIS_DUMP).symlink_to(self._dump)
         self.client = {"unix_socket_path": str(folder / "redis.sock")} if self._unix else {"port": ports[0]}
+
+
+@contextlib.contextmanager
+def writing_redis_dump(folder: Path) -> Iterator[Any]:
+    """Provide a client of an empty Redis, and then save its data as `REDIS_DUMP` in `folder`. Raises StartError."""
+    import redis
+
+    processes = ServerProcesses(folder)
+    (port,) = free_ports(1)
+    command = ["redis-server", "--port", str(port), "--bind", "127.0.0.1", "--dir", str(folder), "--save", ""]
+    try:
+        processes.start("redis", [*command, "--rdbcompression", "no", *REDIS_FOR_DUMPS])
+        with redis.Redis(port=port, socket_timeout=None) as client:
+            wait_until(lambda: bool(client.ping()), processes)
+            yield client
+            client.save()
+    finally:
+        processes.stop()
 
 
 class Etcd(_OtherSystem):
@@ -218,9 +238,24 @@ class Etcd(_OtherSystem):
 
 
 class Postgres(_OtherSystem):
-    """One server without replicas, for feeds and checkpoints only."""
+    """One server without replicas."""
 
     name, title = "postgres", "PostgreSQL"
+
+    def __init__(
+        self,
+        *,
+        settings: Mapping[str, str] | None = None,
+        unix: bool = False,
+        data: Path | None = None,
+        disk: SlowDisk | None = None,
+    ) -> None:
+        """Prepare it. `settings`: of the server. `unix`: clients use a Unix socket. `disk`: what it runs on.
+
+        `data`: the folder `POSTGRES_DATA` of a server that was stopped; this one starts on a copy.
+        """
+        super().__init__()
+        self._settings, self._unix, self._data, self._disk = settings or {}, unix, data, disk
 
     def why_missing(self, modules: Mapping[str, str] | None = None) -> str | None:
         """`modules`: those of another client than asyncpg, with their packages."""
@@ -235,29 +270,34 @@ class Postgres(_OtherSystem):
     def start(self, folder: Path) -> None:
         programs = _postgres_programs()
         assert programs is not None, "`why_missing` has found it"
-        prefix = _as_other_user(folder) if os.geteuid() == 0 else []
-        data = folder / "data"
-        made = subprocess.run(
-            [*prefix, programs / "initdb", "-D", data, "-U", _ADMIN, "-A", "trust", "-E", "UTF8", "--no-locale"],
-            capture_output=True,
-            cwd=folder,
-            check=False,
-        )
-        if made.returncode:
-            raise StartError(f"initdb failed: {made.stderr.decode(errors='replace').strip()}")
+        data, disk = folder / POSTGRES_DATA, self._disk
+        if self._data is not None:
+            shutil.copytree(self._data, data)
+        prefix = _as_other_user([folder, disk.folder] if disk else [folder]) if os.geteuid() == 0 else []
+        if self._data is None:
+            made = subprocess.run(
+                [*prefix, programs / "initdb", "-D", data, "-U", _ADMIN, "-A", "trust", "-E", "UTF8", "--no-locale"],
+                capture_output=True,
+                cwd=folder,
+                check=False,
+            )
+            if made.returncode:
+                raise StartError(f"initdb failed: {made.stderr.decode(errors='replace').strip()}")
+        host = str(folder) if self._unix else "127.0.0.1"
         (port,) = free_ports(1)
         settings = {
-            "listen_addresses": "127.0.0.1",
+            "listen_addresses": "" if self._unix else host,
             "port": port,
-            "unix_socket_directories": "",
+            "unix_socket_directories": host if self._unix else "",
             "shared_buffers": "1GB",
+            **self._settings,
         }
-        command = [*prefix, str(programs / "postgres"), "-D", str(data)]
+        command = [*prefix, *(disk.prefix if disk else ()), str(programs / "postgres"), "-D", str(data)]
         self._processes = ServerProcesses(folder)
         self._processes.start("postgres", [*command, *(f"--{name}={value}" for name, value in settings.items())])
-        ready = [str(programs / "pg_isready"), "-q", "-h", "127.0.0.1", "-p", str(port)]
+        ready = [str(programs / "pg_isready"), "-q", "-h", host, "-p", str(port)]
         wait_until(lambda: subprocess.run(ready, check=False).returncode == 0, self._processes)
-        self.client = {"host": "127.0.0.1", "port": port, "user": _ADMIN, "database": "postgres"}
+        self.client = {"host": host, "port": port, "user": _ADMIN, "database": "postgres"}
 
 
 def versions() -> dict[str, str]:
@@ -294,18 +334,20 @@ def _children(pid: int) -> list[int]:
     return [int(child) for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
 
 
-def _as_other_user(folder: Path) -> list[str]:
-    """Give `folder` to a user without privileges, and return how to begin its commands."""
+def _as_other_user(folders: list[Path]) -> list[str]:
+    """Give `folders` to a user without privileges, and return how to begin its commands."""
     user = pwd.getpwnam(_OTHER_USER)
-    os.chown(folder, user.pw_uid, user.pw_gid)
-    folder.chmod(0o700)
-    folder.parent.chmod(0o711)  # so that the user reaches it
+    for folder in folders:
+        for path in (*folder.rglob("*"), folder):
+            os.chown(path, user.pw_uid, user.pw_gid, follow_symlinks=False)
+        folder.chmod(0o700)
+        folder.parent.chmod(0o711)  # so that the user reaches it
     return ["setpriv", f"--reuid={user.pw_uid}", f"--regid={user.pw_gid}", "--clear-groups"]
 
 
 def call_etcd(port: int, path: str, request: Mapping[str, Any]) -> Any:
     """Return the answer of a member's HTTP gateway. Raises OSError, or StartError if it refuses."""
-    with closing(http.client.HTTPConnection("127.0.0.1", port, timeout=60.0)) as connection:
+    with contextlib.closing(http.client.HTTPConnection("127.0.0.1", port, timeout=60.0)) as connection:
         connection.request("POST", f"/v3/{path}", json.dumps(request))
         response = connection.getresponse()
         if response.status != 200:

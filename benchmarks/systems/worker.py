@@ -11,7 +11,7 @@ import contextlib
 import json
 import os
 import sys
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import asdict
 from pathlib import Path
 from typing import Any, Protocol
@@ -269,13 +269,17 @@ async def _open(system: str, where: dict[str, Any], seed: int) -> Client:
     return await PostgresClient.open(where)
 
 
-async def serve(make: Callable[[Client, dict[str, Any]], Worker], spec: dict[str, Any], answers: Any) -> None:
+MakeWorker = Callable[[Client, dict[str, Any]], Worker]
+OpenClient = Callable[[str, dict[str, Any], int], Awaitable[Client]]
+
+
+async def serve(make: MakeWorker, open_client: OpenClient, spec: dict[str, Any], answers: Any) -> None:
     """Open the client of a system, and respond to commands until stdin ends.
 
     `make`: creates the handler of the commands.
     """
     try:
-        client = await _open(spec["system"], spec["client"], spec["seed"])
+        client = await open_client(spec["system"], spec["client"], spec["seed"])
     except Exception as error:
         print(json.dumps({"error": f"{type(error).__name__}: {error}"}), file=answers, flush=True)
         return
@@ -291,12 +295,12 @@ async def serve(make: Callable[[Client, dict[str, Any]], Worker], spec: dict[str
     await client.close()
 
 
-def main(make: Callable[[Client, dict[str, Any]], Worker]) -> None:
+def main(make: MakeWorker, open_client: OpenClient = _open) -> None:
     """Run a client process."""
     answers = os.fdopen(os.dup(1), "w")
     os.dup2(2, 1)  # Ray's output is not a response
     with contextlib.suppress(KeyboardInterrupt):
-        asyncio.run(serve(make, json.loads(sys.argv[1]), answers))
+        asyncio.run(serve(make, open_client, json.loads(sys.argv[1]), answers))
 
 
 if __name__ == "__main__":

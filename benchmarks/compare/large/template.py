@@ -15,8 +15,7 @@ from timetier.cluster.config.model import load_config
 
 from ...harness.command import progress
 from ...harness.prefill import fill_engine
-from ...harness.processes import ServerProcesses, free_ports, wait_until
-from ...systems.servers import REDIS_DUMP, REDIS_FOR_DUMPS
+from ...systems.servers import REDIS_DUMP, writing_redis_dump
 from ...systems.worker import TABLE
 from .shape import LongTail
 
@@ -51,26 +50,15 @@ def _kept(folder: Path, kind: str, data: LongTail, write: Callable[[Path], None]
 
 
 def _dump(folder: Path, data: LongTail) -> None:
-    import redis
-
     folder.mkdir()
-    processes = ServerProcesses(folder)
-    (port,) = free_ports(1)
-    command = ["redis-server", "--port", str(port), "--bind", "127.0.0.1", "--dir", str(folder), "--save", ""]
-    try:
-        processes.start("redis", [*command, "--rdbcompression", "no", *REDIS_FOR_DUMPS])
-        with redis.Redis(port=port, socket_timeout=None) as client:
-            wait_until(lambda: bool(client.ping()), processes)
-            owners = enumerate(data.names)
-            while batch := list(itertools.islice(owners, _OWNERS_A_CALL)):
-                pipeline = client.pipeline(transaction=False)
-                strings: dict[str, bytes] = {}
-                for number, owner in batch:
-                    items = {data.value(owner, time): time for time in data.times(number)}
-                    pipeline.zadd(owner, items)
-                    strings.update({f"{owner}:{time}": value for value, time in items.items()})
-                pipeline.mset(strings)
-                pipeline.execute()
-            client.save()
-    finally:
-        processes.stop()
+    with writing_redis_dump(folder) as client:
+        owners = enumerate(data.names)
+        while batch := list(itertools.islice(owners, _OWNERS_A_CALL)):
+            pipeline = client.pipeline(transaction=False)
+            strings: dict[str, bytes] = {}
+            for number, owner in batch:
+                items = {data.value(owner, time): time for time in data.times(number)}
+                pipeline.zadd(owner, items)
+                strings.update({f"{owner}:{time}": value for value, time in items.items()})
+            pipeline.mset(strings)
+            pipeline.execute()

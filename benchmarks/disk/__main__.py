@@ -1,0 +1,5 @@
+"""`python -m benchmarks.disk`."""
+
+from .run import main
+
+main()

@@ -1,0 +1,54 @@
+"""TimeTier as a `System`: its nodes without Ray, on a copy of prepared folders."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from timetier.cluster.config.model import Config
+
+from ..harness.nodes import NodeProcesses
+from ..harness.processes import StartError
+from ..harness.slow_disk import SlowDisk
+from .template import copy_cluster
+
+
+class PreparedCluster:
+    """Three storage nodes, a cache node and three cold nodes, all on one slow disk."""
+
+    name, title = "timetier", "TimeTier"
+
+    def __init__(self, kept: Path, config: Config, disk: SlowDisk) -> None:
+        self.client: dict[str, Any] = {}
+        self._kept, self._config, self._disk = kept, config, disk
+        self._pids: dict[str, int] = {}
+        self._started = contextlib.ExitStack()
+
+    def why_missing(self) -> str | None:
+        return None
+
+    def start(self, folder: Path) -> None:
+        copy_cluster(self._kept, folder)
+        try:
+            self._pids = self._started.enter_context(NodeProcesses(folder, self._config, prefix=self._disk.prefix)).pids
+        except RuntimeError as error:
+            raise StartError(f"a node does not start on a copy of {self._kept}: {_last_lines(folder)}") from error
+        self.client = {"folder": str(folder), "config": self._config.to_json()}
+
+    def parts(self, info: Mapping[str, Any]) -> dict[str, list[int]]:
+        tiers = ("storage", "cache", "cold")
+        return {tier: [pid for name, pid in self._pids.items() if name.startswith(tier)] for tier in tiers}
+
+    def data_pids(self, info: Mapping[str, Any]) -> list[int]:
+        return self.parts(info)["storage"]
+
+    def stop(self) -> None:
+        self._started.close()
+
+
+def _last_lines(folder: Path) -> str:
+    """Return how the nodes' logs end, since the folder is about to be removed."""
+    logs = (log.read_text(errors="replace").strip() for log in sorted(folder.glob("*.log")))
+    return "; ".join(dict.fromkeys(log.splitlines()[-1] for log in logs if log))
