@@ -4,6 +4,8 @@ Read `service.py` first, which dispatches the messages, then `steps.py` (one bat
 `life_cycle.py` (start, failure, loss of data). A new query needs no change here: see `replica/query_dispatch.py`.
 
 - When a flush begins, and in which thread: `shared_flush.py`, `flusher.py`.
+- Reads of a slow disk, in threads: `prefetcher.py`, with `slow_reads.py` (when), `message_needs.py` and
+  `needed_rows.py` (what), and `read_threads.py`.
 - Background work: `anti_entropy.py` with `catch_up.py`, `rejoin.py`, `bucket_placement.py` with `bucket_copies.py`,
   `file_purger.py` with `compactions.py`.
 - Reasons to reject a request: `pending_requests.py`, `disk_space.py`, `restore_gate.py`, `stall_detector.py`.

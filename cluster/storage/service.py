@@ -1,7 +1,8 @@
 """The storage node as a service: its request handling, background work and status.
 
-It has one event loop, one replica and one flusher thread. `life_cycle.py` begins and ends the lives of the replica,
-`steps.py` passes it the messages that arrive and sends its output, `anti_entropy.py` fetches what it missed.
+It has one event loop, one replica, and threads that flush and prefetch. `life_cycle.py` begins and ends the lives of
+the replica, `steps.py` passes it the messages that arrive and sends its output, `anti_entropy.py` fetches what it
+missed.
 """
 
 from __future__ import annotations
@@ -92,6 +93,7 @@ from .folder_stamp import folder_stamp
 from .group_clock import GroupClock
 from .life_cycle import REOPEN_S, LifeCycle
 from .pending_requests import weight
+from .prefetcher import Prefetcher
 from .restore_gate import RestoreGate, is_refused
 from .rocksdb.engine import DurableEngine
 from .stall_detector import PATIENCE_S, StallDetector
@@ -203,6 +205,7 @@ class StorageService:
         node, life = self._node, self._life
         self._steps = Steps(node, life, self._send, lambda *read: self._count_reads.begin(*read))
         self._count_reads: CountReads = CountReads(node, self._steps, self._reader)
+        self._prefetcher = Prefetcher(node, life, self._begin_now)
         self._anti_entropy = AntiEntropy(node, life, self._steps)
         self._placement = BucketPlacement(node, self.group, self._steps, life)
         self._purger = FilePurger(node, life, self._steps, self._disk, self._wall_us, erase_within_s)
@@ -268,6 +271,9 @@ class StorageService:
 
     def begin(self, message: Message, reply: Reply) -> bool:
         """Handle a message on the fast path, which takes all but background work."""
+        return self._prefetcher.delays(message, reply) or self._begin_now(message, reply)
+
+    def _begin_now(self, message: Message, reply: Reply) -> bool:
         if self._restore_gate.closed and is_refused(message):
             raise self._restore_gate.refuse()
         handler = _HANDLERS.get(type(message))
@@ -442,6 +448,7 @@ class StorageService:
     async def stop(self) -> None:
         await self._node.tasks.stop()
         await self._reader.stop()
+        self._prefetcher.stop()
         self._steps.stop()
         await self._life.stop()
         self._versions.remove()
@@ -535,7 +542,9 @@ class StorageService:
                 while not found:
                     async with self._node.background.slice(by):
                         self._steps.require_life(replica)
+                        self._prefetcher.before_slice(replica)
                         self._steps.take(step, is_query=True)
+                    await self._prefetcher.after_slice(replica)
         self._steps.require_life(replica)
         answer: asyncio.Future[Message] = asyncio.get_running_loop().create_future()
         self._submit(
@@ -551,7 +560,10 @@ class StorageService:
     async def _maintain(self) -> float:
         """Run the replica's maintenance for a slice of a millisecond or two. Return the pause until the next."""
         async with self._node.background.slice():
-            return 0.0 if self._maintenance_slice() else POLL_S
+            has_more = self._maintenance_slice()
+        if self._life.replica is not None:
+            await self._prefetcher.after_slice(self._life.replica)
+        return 0.0 if has_more else POLL_S
 
     def _maintenance_slice(self) -> bool:
         """Do one slice. Return whether there is more."""
@@ -560,9 +572,11 @@ class StorageService:
         if replica is None or engine is None or not self._life.votes_allowed or held_up:
             return False
         more, ends = False, self._node.now() + MAINTENANCE_SLICE_S
+        self._prefetcher.before_slice(replica)
         try:
             while (more := replica.run_maintenance(self._node.now())) and self._node.now() < ends:
-                pass
+                if replica.core.upcoming.needs:
+                    break
             self._clock_monitor.save(engine)
             engine.commit()  # here its time counts as that of background work
         except Exception as error:
@@ -574,6 +588,7 @@ class StorageService:
         self._update_gauges()
         self._purger.adapt_to_free_space()
         self._fail_stalled_writes()
+        self._prefetcher.check()
         return POLL_S
 
     def _fail_stalled_writes(self) -> None:

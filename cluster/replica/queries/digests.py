@@ -69,10 +69,12 @@ class DigestIndex:
         digests = bytearray()
         size = after = 0
         asked, rest = yield from self._asked(message, owned)
-        for key, at in asked:
+        keys = [key for key, _ in asked]
+        for index, (key, at) in enumerate(asked):
             if not message.timelines and size >= BYTES_PER_ANSWER:
                 rest = key
                 break
+            yield from self.core.upcoming.before_rows(keys, index)
             self.core.set_subject(key)
             found = yield from self._read(key, at)
             self._update_hold(key, at, is_found=found.digest is not None)

@@ -17,6 +17,7 @@ from ...messages import Dump, Dumped, TimelineState, pack_i64
 from ..paxos.catch_up import CatchUp
 from ..state.core import Core
 from ..state.held_tails import BACKUP
+from ..state.needs import Lookahead
 from ..state.rows import VERSION_BYTES, prefix_end, rows_prefix
 from .digests import NewestRows
 from .slices import MAX_RESTARTS, PinnedTimeline, Slices
@@ -47,12 +48,14 @@ class Dumps:
         systems: list[int] = []
         size = after = 0
         core.save_all_meta()
+        ahead = Lookahead(core.upcoming, core.engine, b"")
         for key in self._names(message.cursor):
             if bucket_of(key) not in owned:
                 continue
             if len(systems) >= TIMELINES_PER_ANSWER or size >= limit:
                 answer.cursor = key
                 break
+            yield from ahead.before(key)
             goes_on = key == message.cursor and message.at >= 0
             piece = _Piece(core, key, message.at if goes_on else -1, message.row_cursor if goes_on else b"", limit)
             core.set_subject(key)

@@ -27,6 +27,7 @@ from ..state.bucket_summaries import NO_SUMMARY, TableSummary
 from ..state.core import Core
 from ..state.held_tails import QUERY
 from ..state.link_index import NO_LINKS, LinkIndex, TableLinks
+from ..state.needs import Lookahead
 from ..state.rows import ROW_HEAD_BYTES, VERSION_BYTES, prefix_end, row_head_of, rows_prefix
 from ..state.sink_bounds import table_prefix
 from .slices import PinnedTimeline, Slices, read_pinned
@@ -303,6 +304,7 @@ class _Walk:
         place = self._place = table_prefix(bucket_prefix(bucket), message.table)
         self._at = max(b"R" + cursor, b"R" + place)
         self._end = prefix_end(b"R" + place)
+        self._ahead = Lookahead(self._core.upcoming, self._core.engine, place, timestamp_floor(message.event_before))
         self._held_at = cursor
         self._held: bytes | None = None
         sink_bounds = self._core.sink_bounds
@@ -324,6 +326,7 @@ class _Walk:
         while True:
             if work.done(_SEEK_ROWS):  # most of a bucket's thousands of timelines may be young
                 yield
+            yield from self._ahead.before(self._at[1:])
             row = next(iter(self._core.engine.scan(self._at, self._end)), None)
             if row is None:
                 return None

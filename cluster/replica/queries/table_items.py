@@ -42,7 +42,8 @@ class TableItems:
         core, message = self._core, self._message
         answer, after = Items(), 0
         parts: dict[tuple[int, int, bytes], tuple[BucketItems, TableLinks]] = {}
-        for key in message.timelines:
+        for index, key in enumerate(message.timelines):
+            yield from core.upcoming.before_rows(message.timelines, index, message.low, message.high)
             core.set_subject(key)
             pinned, links, items, high = yield from read_pinned(partial(self._read, key, answer))
             core.subject = b""

@@ -122,6 +122,10 @@ class LinkIndex:
         self._buckets.move_to_end(bucket)
         return known
 
+    def holds(self, bucket: int) -> bool:
+        """Return whether the links of a bucket are in memory, of whichever version."""
+        return bucket in self._buckets
+
     def _keep(self, bucket: int, links: BucketLinks) -> None:
         self._forget(bucket)
         self.nbytes += links.nbytes

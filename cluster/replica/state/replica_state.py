@@ -27,6 +27,7 @@ from ...support.counters import Counters
 from ...timelines.request_stamps import any_keyed, last_stamp
 from .engine import Engine
 from .native import loops
+from .needs import Upcoming
 from .quarantine import Quarantine, is_node_failure
 from .receipts import Receipts
 from .request_ids import RequestIds
@@ -162,6 +163,7 @@ class ReplicaState:
         self.eviction_batch = 0  # engine batch that must be durable before more timelines can leave memory
         self.adaptive_timeout = AdaptiveTimeout()  # times of proposals, from the first sending to the majority
         self.versions = VersionTracker(versions)
+        self.upcoming = Upcoming()
         self.lives: dict[int, Life] = {}
         self._incarnations = [life[1] if number == replica else 0 for number in range(replicas)]
         self.owned = BucketSet.of((), buckets)  # those that this replica serves

@@ -158,6 +158,12 @@ class VersionCache:
         """Do the same as `look_up` for a few, one by one."""
         return [self._look_at(*pair) for pair in _pairs(digests)]
 
+    def peek(self, digest: bytes) -> int:
+        """Return the version of one timeline, like `look_up`, but move no entry."""
+        ((low, high),) = _pairs(digest)
+        place = self._place_of(self._row_of(low), low)
+        return DIRTY if place < 0 or self._high_of[place] != high else self._version_of[place]
+
     def differing(self, digests: bytes, versions: bytes) -> list[int]:
         """Return the indices of the timelines that are not clean at these versions (int64 column)."""
         count = len(versions) // 8

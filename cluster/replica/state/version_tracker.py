@@ -122,6 +122,10 @@ class VersionTracker:
         self.known += len(found) - found.count(DIRTY)
         return found
 
+    def knows(self, timeline: bytes) -> bool:
+        """Return whether `look_up` is likely to find a timeline. Changes nothing, and is no vote."""
+        return self.cache.peek(self.digest(timeline)) != DIRTY
+
     def status(self, where: str) -> VersionCacheStatus:
         """Return statistics for display. `warm`: entries that were there when this life began."""
         cache = self.cache

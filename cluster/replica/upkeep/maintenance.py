@@ -42,6 +42,7 @@ from ..paxos.acceptor import Acceptor
 from ..state.core import Core
 from ..state.engine import Engine
 from ..state.link_index import LinkIndex
+from ..state.needs import Lookahead
 from ..state.rows import (
     ROW_HEAD_BYTES,
     VERSION_BYTES,
@@ -316,7 +317,11 @@ class Maintenance:
         place = b"R" + table_prefix(bucket_prefix(links[0].bucket), links[0].table)
         at, end = place, prefix_end(place)
         complete = True
+        stop = timestamp_floor(max(min(link.window_end, link.event_before) for link in links))
+        ahead = Lookahead(self.core.upcoming, self.core.engine, place[1:], stop)
         while True:
+            for _ in ahead.before(at[1:]):
+                yield True
             rows = self.core.engine.scan(at, end)
             first = next(rows, None)
             if first is None:

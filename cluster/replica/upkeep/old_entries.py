@@ -31,6 +31,7 @@ from ...messages import DELETE, PUT
 from ...timelines.request_stamps import last_stamp
 from ..state.core import Core
 from ..state.link_index import LinkIndex
+from ..state.needs import TIMELINES_AT_ONCE, Need, Part
 from ..state.request_ids import FEW_ENTRIES
 from ..state.rows import (
     VERSION_BYTES,
@@ -52,7 +53,7 @@ from ..state.trim_queue import MAX_NOTED
 logger = logging.getLogger(__name__)
 
 _ROWS_PER_ITEM = 4  # rows that a shared scan may pass per item; a separate scan costs as much
-_SHORT_LOG = 16  # checked entries whose records are cheaper to read again than the rows of a new one
+SHORT_LOG = 16  # checked entries whose records are cheaper to read again than the rows of a new one
 _LIVE_ROWS = 1_000  # live rows that a search for tombstones may pass, plus a few per tombstone found
 
 _Row = tuple[bytes, bytes]
@@ -113,7 +114,9 @@ class OldEntries:
             self._again.pop()
             yield
         while (due := self._queue.take()) is not None:
-            for key in due.timelines:
+            for at, key in enumerate(due.timelines):
+                if at % TIMELINES_AT_ONCE == 0:
+                    yield from self._announce(due.timelines[at : at + TIMELINES_AT_ONCE])
                 # A busy timeline is listed many times. In a hurry, its first visit has done all that is urgent.
                 if key in self._visited or not (yield from self._try_visit(key)):
                     self._queue.note(key)
@@ -122,6 +125,11 @@ class OldEntries:
                 yield
             self._queue.done(due)
         self._visited.clear()
+
+    def _announce(self, keys: list[bytes]) -> Iterator[None]:
+        found = ((key, self._core.peek(key)) for key in keys if key not in self._visited)
+        needs = (Need(key, Part.VISIT, meta=None if timeline is None else timeline.meta()) for key, timeline in found)
+        return self._core.upcoming.announce(needs)
 
     def _try_visit(self, key: bytes) -> Generator[None, None, bool]:
         """Visit a timeline as long as that is possible. Return False if it needs another visit."""
@@ -260,7 +268,7 @@ class OldEntries:
 
         Among many timelines the rows are in no cache, and reading them costs several times as much as writing them did.
         """
-        if timeline.floor or timeline.cleared or timeline.checked > _SHORT_LOG:
+        if timeline.floor or timeline.cleared or timeline.checked > SHORT_LOG:
             return False
         log = self._records(timeline.key, 1, timeline.checked, any_age=True) + records
         items = [item for _, record in log for item in record.keys]

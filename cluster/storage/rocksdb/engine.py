@@ -14,6 +14,7 @@ import re
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from importlib import metadata
 from pathlib import Path
 from typing import Any, Protocol, cast
@@ -38,6 +39,7 @@ from ...replica.state.engine import Engine
 from ...replica.state.engine import EngineFailed as EngineFailed
 from ...support.durable_file import sync_folder, write_durably
 from ...support.system_calls import fsync_reaches_the_medium
+from .block_loader import BlockLoader
 from .engine_space import EngineSpace
 from .flush_watermark import WATERMARK_FILE, FlushWatermark, read_watermark
 from .wal_recovery import cut_log, require_flushed
@@ -107,7 +109,8 @@ class RocksEngine:
 
     Raises Corrupt when its files are damaged anywhere but in the unflushed end of the log: RocksDB's default recovery
     would silently drop acknowledged records. Raises EngineFailed for errors that may be transient, Refused when a later
-    version of RocksDB has written the folder. `space`: what its deleted rows still take.
+    version of RocksDB has written the folder. `space`: what its deleted rows still take. `loader`: its reads in other
+    threads.
     """
 
     def __init__(self, folder: Path, *, create: bool, cache_mb: int, write_buffer_mb: int, replica: int = 0) -> None:
@@ -145,19 +148,14 @@ class RocksEngine:
         options.set_bytes_per_sync(1 << 20)
         # RocksDB's own compaction of files with many deletions stays off. It ignores the cost: a small file that also
         # has writes to scattered timelines takes the whole last level with it. `garbage.py` weighs cost and gain.
-        table = BlockBasedOptions()
-        table.set_format_version(6)  # a later RocksDB has a later default, after which an upgrade could not be undone
         # The usual cache has up to 64 shards, and keeps no block that is larger than one. A seek reads the block of the
         # next row, so each scan near a large value would read that value anew.
-        table.set_block_cache(Cache.new_hyper_clock_cache(cache_mb << 20, _SMALL_BLOCK_BYTES))
-        table.set_block_size(8 << 10)
-        table.set_cache_index_and_filter_blocks(True)
+        cache = Cache.new_hyper_clock_cache(cache_mb << 20, _SMALL_BLOCK_BYTES)
+        table = _table_options(cache)
         table.set_bloom_filter(10, False)
         # In pieces: the whole filter of a large file does not fit into a shard of the cache, and would be read anew for
         # each key, which takes a hundred times as long.
-        table.set_index_type(BlockBasedIndexType.two_level_index_search())
         table.set_partition_filters(True)
-        table.set_pin_top_level_index_and_filter(True)
         options.set_block_based_table_factory(table)
         try:
             self._db = _open_database(folder, options)
@@ -178,6 +176,7 @@ class RocksEngine:
         self._batch = WriteBatch(raw_mode=True)
         self._deleted: list[bytes] = []  # keys that the batch deletes
         self.space = EngineSpace(folder, self._db, self._refusal)
+        self.loader = BlockLoader(folder, self._db, partial(_secondary_options, cache))
         self.sequence = 1
         self.before_commit: Callable[[], None] = _nothing
 
@@ -346,6 +345,7 @@ class RocksEngine:
         lock; the contents of the log are recovered when the database is opened again.
         """
         self._batch = WriteBatch(raw_mode=True)
+        self.loader.stop()
         self.space.stop()
         database: Any = self._db
         del self._db
@@ -360,6 +360,7 @@ class RocksEngine:
         """Flush and close; this releases the folder's lock."""
         self.commit()
         self.sync()
+        self.loader.stop()
         was_interrupted = self.space.stop()
         try:
             self._db.close()
@@ -436,6 +437,31 @@ def _as_transient(what: str) -> Iterator[None]:
         yield
     except OSError as error:
         raise EngineFailed(f"{what}: {error}") from None
+
+
+def _table_options(cache: Cache) -> BlockBasedOptions:
+    """Return the options of table files, without Bloom filters."""
+    table = BlockBasedOptions()
+    table.set_format_version(6)  # a later RocksDB has a later default, after which an upgrade could not be undone
+    table.set_block_cache(cache)
+    table.set_block_size(8 << 10)
+    table.set_cache_index_and_filter_blocks(True)
+    table.set_index_type(BlockBasedIndexType.two_level_index_search())
+    table.set_pin_top_level_index_and_filter(True)
+    return table
+
+
+def _secondary_options(cache: Cache) -> Options:
+    """Return the options of the secondary instance of `block_loader.py`."""
+    options = Options(raw_mode=True)
+    options.set_max_open_files(256)
+    options.set_advise_random_on_open(False)
+    options.set_skip_stats_update_on_db_open(True)
+    options.set_stats_dump_period_sec(0)
+    options.set_keep_log_file_num(1)
+    options.set_max_log_file_size(_RECORD_FILE_BYTES // 4)
+    options.set_block_based_table_factory(_table_options(cache))
+    return options
 
 
 def _open_database(folder: Path, options: Options) -> Rdict:

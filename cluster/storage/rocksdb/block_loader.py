@@ -1,0 +1,158 @@
+"""Loads blocks of a RocksDB into its cache from other threads, so that the event loop finds them there.
+
+rocksdict releases the GIL while it gets a list of keys, but not while an iterator seeks. A seek reads a block from each
+file of level 0 and from each level, and a get skips nearly all of these by their Bloom filters. So the files are opened
+a second time, as a *secondary instance* that ignores the filters and shares the block cache: there a get of a key that
+does not exist reads the very blocks of a seek to it. A block's place in the cache depends on its file alone.
+
+The secondary instance writes nothing but its own text log, and is given no write-ahead log, so it has no memtables.
+No result comes from it. It is opened for the first seek, which a node with a fast disk never asks for.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import shutil
+import threading
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import cast
+
+from rocksdict import AccessType, Options, Rdict, ReadOptions
+
+from ...replica.state.engine import EngineFailed
+from ...support.process_usage import cpu_wait_s
+
+SECONDARY_FOLDER = "secondary"
+RETRY_S = 10.0  # after the secondary instance has failed
+_FAMILY = "default"
+_TAIL_BYTES = 64 << 10  # of a table file: its footer, its properties and the top of its index
+
+
+class BlockLoader:
+    """Reads of one open database. `get_many`, `seek_many` and `refresh` may run in any threads.
+
+    They raise EngineFailed, also after `stop`. `secondary_options`: returns those of the secondary instance.
+    """
+
+    def __init__(self, folder: Path, database: Rdict, secondary_options: Callable[[], Options]) -> None:
+        self._folder = folder
+        self._db = database
+        self._secondary_options = secondary_options
+        self._secondary: Rdict | None = None
+        self._version: int | None = None  # of the database, when the secondary instance last caught up
+        self._retry_at = 0.0
+        self._refreshing = threading.Lock()
+        self._idle = threading.Condition()
+        self._users = 0
+        self._is_stopped = False
+
+    def get_many(self, keys: list[bytes]) -> list[bytes | None]:
+        """Return the committed values of rows."""
+        with self._in_use():
+            return cast("list[bytes | None]", self._db.get(list(keys)))
+
+    def seek_many(self, keys: list[bytes]) -> None:
+        """Load the blocks that a scan reads when it begins at one of these keys."""
+        with self._in_use():
+            if self._secondary is None or self.is_outdated:
+                self._catch_up()
+            if (secondary := self._secondary) is not None:
+                try:
+                    secondary.get(list(keys))
+                finally:
+                    del secondary  # or the traceback of an error would keep its files open
+
+    @property
+    def is_outdated(self) -> bool:
+        """Whether the secondary instance may lack new files, and keep removed ones from being freed."""
+        return self._secondary is not None and self._version != self._present_version()
+
+    def refresh(self) -> None:
+        """Bring the secondary instance up to date."""
+        with self._in_use():
+            self._catch_up()
+
+    def sample(self, key: bytes, *, is_seek: bool) -> float:
+        """Read in place, and return for how many seconds the thread slept.
+
+        The GIL is held throughout, so that is no wait for another thread.
+        """
+        bounds = ReadOptions()
+        bounds.set_iterate_upper_bound(key + b"\0")  # else the seek would go on over any number of deleted rows
+        queued_s, computed_s, began = cpu_wait_s(), time.thread_time(), time.perf_counter()
+        with contextlib.suppress(Exception):  # the replica's own read reports it
+            if is_seek:
+                self._db.iter(bounds).seek(key)
+            else:
+                self._db.get(key)
+        return max(0.0, time.perf_counter() - began - (time.thread_time() - computed_s) - (cpu_wait_s() - queued_s))
+
+    def stop(self) -> None:
+        """Wait for the reads in progress, and allow no others: a database can't be closed while a thread uses it."""
+        with self._idle:
+            if self._is_stopped:
+                return
+            self._is_stopped = True
+            self._idle.wait_for(lambda: not self._users)
+        self._secondary = None  # which closes it
+        del self._db
+        shutil.rmtree(self._folder / SECONDARY_FOLDER, ignore_errors=True)
+
+    @contextlib.contextmanager
+    def _in_use(self) -> Iterator[None]:
+        with self._idle:
+            if self._is_stopped:
+                raise EngineFailed("the database is closed")
+            self._users += 1
+        failure = ""
+        try:
+            yield
+        except Exception as error:  # rocksdict raises plain Exception
+            failure = f"RocksDB failed to read: {error}"
+        finally:
+            with self._idle:
+                self._users -= 1
+                if self._is_stopped:
+                    self._idle.notify()
+        if failure:
+            raise EngineFailed(failure)
+
+    def _present_version(self) -> int | None:
+        return self._db.property_int_value("rocksdb.current-super-version-number")
+
+    def _catch_up(self) -> None:
+        """Open the secondary instance, or show it the present files. After an error it stays closed for a while."""
+        if not self._refreshing.acquire(blocking=False):
+            return  # another thread does it, which may take longer than a request should wait
+        try:
+            version = self._present_version()
+            if self._secondary is None and time.monotonic() >= self._retry_at:
+                self._secondary = self._open_secondary()
+            elif self._secondary is not None and version != self._version:
+                self._secondary.try_catch_up_with_primary()
+            self._version = version
+        except Exception:
+            self._secondary, self._retry_at = None, time.monotonic() + RETRY_S
+            raise
+        finally:
+            self._refreshing.release()
+
+    def _open_secondary(self) -> Rdict:
+        own = self._folder / SECONDARY_FOLDER
+        own.mkdir(mode=0o700, exist_ok=True)
+        for path in self._folder.glob("*.sst"):
+            if not self._is_stopped:
+                _read_tail(path)  # RocksDB reads that of each file while rocksdict holds the GIL
+        options = self._secondary_options()
+        options.set_wal_dir(str(own))
+        access = AccessType.secondary(str(own))
+        return Rdict(str(self._folder), options, column_families={_FAMILY: options}, access_type=access)
+
+
+def _read_tail(path: Path) -> None:
+    """Bring the end of a file into the page cache, unless the file is gone."""
+    with contextlib.suppress(FileNotFoundError), path.open("rb", buffering=0) as file:
+        file.seek(max(0, path.stat().st_size - _TAIL_BYTES))
+        file.read(_TAIL_BYTES)
