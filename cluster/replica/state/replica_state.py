@@ -387,6 +387,17 @@ class ReplicaState:
         """Return a timeline to read from in this step only: if it is not in memory, it is read but not cached."""
         return self._timelines.get(key) or self._guests.get(key) or self._load(key, is_kept=False)
 
+    def read_absent(self, keys: Sequence[bytes]) -> list[Timeline]:
+        """Do the same as `read_only` for many timelines; skip those that `load` would skip, and all after an error."""
+        absent = self._absent(keys)
+        try:
+            meta_rows = self.engine.get_many(list(map(meta_key, absent)))
+            return self._read(absent, [row or _NO_META_ROW for row in meta_rows], is_kept=False) if absent else []
+        except Exception as error:
+            if not self.can_contain(error):
+                raise
+            return []  # they are read again one by one, to find the timeline that fails
+
     def guests(self) -> list[Timeline]:
         """Return the timelines in memory that are being copied from another group."""
         return list(self._guests.values())
@@ -456,10 +467,7 @@ class ReplicaState:
         Loaded one by one, each would make the engine commit what the step has written so far, and read. Every timeline
         with any state has a meta row: those without are new.
         """
-        owned, known = self.owned, self._timelines
-        absent = [key for key in dict.fromkeys(keys) if key not in known and int.from_bytes(key[:4], "big") in owned]
-        if self.quarantine.keys:
-            absent = list(itertools.filterfalse(self.quarantine.covers, absent))
+        absent = self._absent(keys)
         if not absent:
             return
         meta_rows = self.engine.get_many(list(map(meta_key, absent)))
@@ -470,12 +478,18 @@ class ReplicaState:
         try:
             loaded = self._read(absent, [meta_row for meta_row in meta_rows if meta_row is not None])
             self._keep(loaded)
-            known.update(zip(absent, loaded, strict=True))
+            self._timelines.update(zip(absent, loaded, strict=True))
         except Exception as error:
             if not self.can_contain(error):
                 raise
             for key in absent:  # they are loaded again one by one, to find the timeline that fails
                 self.unsaved.pop(key, None)
+
+    def _absent(self, keys: Sequence[bytes]) -> list[bytes]:
+        """Return those of some timelines that this replica serves, and that are neither in memory nor in quarantine."""
+        owned, known = self.owned, self._timelines
+        absent = [key for key in dict.fromkeys(keys) if key not in known and int.from_bytes(key[:4], "big") in owned]
+        return list(itertools.filterfalse(self.quarantine.covers, absent)) if self.quarantine.keys else absent
 
     def _begin(self, keys: list[bytes]) -> None:
         """Create timelines in memory for which this replica has no state."""

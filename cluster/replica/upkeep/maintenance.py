@@ -71,6 +71,7 @@ MAX_IN_MEMORY = 10_000  # number of tasks; the others stay on disk until there i
 TRIM_ITEMS = 1_000  # items in the entries that one call trims: about 6 ms
 TRIM_SLICES = 4  # one call reads this many times `slice_bytes`, or the bytes of the last entry
 _FEW_LINKS = 2
+_SEEK_ROWS = 16  # share of a slice that is set aside for a timeline, in rows
 _LEAST_ITEM_BYTES = MIN_ITEM_KEY_BYTES + 3  # in a log record
 
 _Row = tuple[bytes, bytes]  # name, value
@@ -315,29 +316,52 @@ class Maintenance:
         A scan finds the next timeline with rows and reads them directly: opening a scan costs as much as many rows.
         """
         place = b"R" + table_prefix(bucket_prefix(links[0].bucket), links[0].table)
-        at, end = place, prefix_end(place)
+        at, stop = place, timestamp_floor(max(map(_evicts_before, links)))
         complete = True
-        stop = timestamp_floor(max(min(link.window_end, link.event_before) for link in links))
         ahead = Lookahead(self.core.upcoming, self.core.engine, place[1:], stop)
         while True:
             for _ in ahead.before(at[1:]):
                 yield True
-            rows = self.core.engine.scan(at, end)
-            first = next(rows, None)
-            if first is None:
+            found = self._next_timelines(place, at, stop)
+            if not found:
                 return complete
-            key = first[0][1 : len(place) + 1 + first[0][len(place)]]
-            try:
-                complete &= yield from self._evict_timeline(key, links, first, rows, now)
-            except Exception as error:
-                self.core.contain(key, error)
+            self.core.load([key for key, first, _ in found if first[0] < rows_prefix(key) + stop])
+            for key, first, rows in found:
+                try:
+                    complete &= yield from self._evict_timeline(key, links, first, rows, now)
+                except Exception as error:
+                    self.core.contain(key, error)
+                at = prefix_end(rows_prefix(key))
             yield True
+
+    def _next_timelines(self, place: bytes, at: bytes, stop: bytes) -> list[tuple[bytes, _Row, Iterable[_Row]]]:
+        """Return key, first row and further rows of the next timelines of a table in a bucket, for one slice.
+
+        Each has all its rows below the item key `stop`. They are read before any is evicted, since each read makes the
+        engine commit. Only the last one can need a further slice: after a pause the rows of others would be outdated.
+        """
+        found: list[tuple[bytes, _Row, Iterable[_Row]]] = []
+        budget, end = SliceBudget(self.core.settings), prefix_end(place)
+        while _SEEK_ROWS * len(found) < self.core.settings.slice_rows:
+            scan = self.core.engine.scan(at, end)
+            if (first := next(scan, None)) is None:
+                break
+            key = first[0][1 : len(place) + 1 + first[0][len(place)]]
+            rows, high = [], rows_prefix(key) + stop
+            for row in itertools.chain([first], scan):
+                rows.append(row)
+                if budget.ends_with(row[1]):
+                    return [*found, (key, first, itertools.chain(rows[1:], scan))]
+                if row[0] >= high:
+                    break
+            found.append((key, first, rows[1:]))
             at = prefix_end(rows_prefix(key))
+        return found
 
     def _evict_timeline(
-        self, key: bytes, links: list[Link], first: _Row, rows: Iterator[_Row], now: float
+        self, key: bytes, links: list[Link], first: _Row, rows: Iterable[_Row], now: float
     ) -> Generator[bool, None, bool]:
-        """Do the same as `_evict_table` for one timeline, given its first row and the scan that has found it."""
+        """Do the same as `_evict_table` for one timeline, given its first row and those that follow."""
         owner_hash = timeline_hash(links[0].table, split_timeline(key)[2])
         if len(links) > _FEW_LINKS:  # most of them are older than all its rows, and can be skipped
             needed = self.links.of_table(links[0].bucket, links[0].table).needed.of(owner_hash)
@@ -351,9 +375,10 @@ class Maintenance:
         if held:
             low, high = min(one.low for one in held), max(one.high for one in held)
             rows = itertools.chain([first], rows) if first[0] >= low else self.core.engine.scan(low, high)
-            for part in _whole_items(rows, high, SliceBudget(self.core.settings)):
+            for part, is_last in _whole_items(rows, high, SliceBudget(self.core.settings)):
                 self._evict(key, list({name: None for one in held for name in one.names(part)}))
-                yield True
+                if not is_last:
+                    yield True
         return True
 
     def _is_behind(self, timeline: Timeline, version: int, now: float) -> bool:
@@ -519,17 +544,25 @@ class _EvictableRows:
         return found
 
 
-def _whole_items(rows: Iterable[_Row], high: bytes, budget: SliceBudget) -> Iterator[list[_Row]]:
-    """Split the rows with a name below `high` into slices that never end within an item. Values are left out."""
+def _evicts_before(link: Link) -> int:
+    """Return a timestamp from which on no rule of a link evicts a row."""
+    return min(link.window_end, max([link.event_before, *(part.event_before for part in link.carried)]))
+
+
+def _whole_items(rows: Iterable[_Row], high: bytes, budget: SliceBudget) -> Iterator[tuple[list[_Row], bool]]:
+    """Split the rows with a name below `high` into slices that never end within an item. Values are left out.
+
+    Yield each with whether it is the last.
+    """
     part: list[_Row] = []
     is_full = False
     for row in rows:
         if row[0] >= high:
             break
         if is_full and row[0][:-VERSION_BYTES] != part[-1][0][:-VERSION_BYTES]:
-            yield part
+            yield part, False
             part, is_full = [], False
         part.append((row[0], row[1][:ROW_HEAD_BYTES]))
         is_full = is_full or budget.ends_with(row[1])
     if part:
-        yield part
+        yield part, True

@@ -14,7 +14,8 @@ So an entry stays available to watchers as long as all its items, and those of l
 rows keeps only its meta row. Clocks decide only when all this happens: each step is safe at any time, and writes the
 meta row together with its deletions.
 
-A timeline is read anew in each slice, and is not kept in memory for a visit.
+A timeline is read anew in each slice, and is not kept in memory for a visit. Short visits share a slice, and its reads
+(`read_ahead.py`).
 """
 
 from __future__ import annotations
@@ -49,11 +50,14 @@ from ..state.rows import (
 )
 from ..state.timeline import Timeline
 from ..state.trim_queue import MAX_NOTED
+from .read_ahead import ReadAhead
 
 logger = logging.getLogger(__name__)
 
 _ROWS_PER_ITEM = 4  # rows that a shared scan may pass per item; a separate scan costs as much
 SHORT_LOG = 16  # checked entries whose records are cheaper to read again than the rows of a new one
+_VISIT_ROWS = 32  # share of a slice that is set aside for a visit, in rows
+_KEYS_A_ROW = 8  # item keys in log records that cost as much as a row
 _LIVE_ROWS = 1_000  # live rows that a search for tombstones may pass, plus a few per tombstone found
 
 _Row = tuple[bytes, bytes]
@@ -82,6 +86,8 @@ class OldEntries:
         self._now = 0.0
         self._visited: set[bytes] = set()  # since `hurry`
         self._again: list[bytes] = []  # see `visit_again`
+        self._ahead = ReadAhead(core)
+        self._rows_read = self._bytes_read = 0  # in the present slice
 
     def hurry(self) -> None:
         """Start deleting all rows that are hidden by now, whatever their age. Done when `is_hurried` ends."""
@@ -101,6 +107,8 @@ class OldEntries:
     def run(self, now: float) -> bool:
         """Run one slice. True if there may be more to do at once."""
         self._now = now
+        self._ahead.forget()
+        self._rows_read = self._bytes_read = 0
         if self._running is None:
             self._running = self._visit_due()
         if next(self._running, False) is False:
@@ -114,17 +122,30 @@ class OldEntries:
             self._again.pop()
             yield
         while (due := self._queue.take()) is not None:
-            for at, key in enumerate(due.timelines):
-                if at % TIMELINES_AT_ONCE == 0:
-                    yield from self._announce(due.timelines[at : at + TIMELINES_AT_ONCE])
-                # A busy timeline is listed many times. In a hurry, its first visit has done all that is urgent.
-                if key in self._visited or not (yield from self._try_visit(key)):
-                    self._queue.note(key)
-                if self._queue.is_hurried and len(self._visited) < MAX_NOTED:
-                    self._visited.add(key)
-                yield
+            for at in range(0, len(due.timelines), TIMELINES_AT_ONCE):
+                yield from self._announce(keys := due.timelines[at : at + TIMELINES_AT_ONCE])
+                together = -(-self._core.settings.slice_rows // _VISIT_ROWS)
+                for first in range(0, len(keys), together):
+                    yield from self._visit_together(keys[first : first + together])
             self._queue.done(due)
         self._visited.clear()
+
+    def _visit_together(self, keys: list[bytes]) -> Iterator[None]:
+        """Visit a few timelines, in one slice if they have little to read."""
+        settings = self._core.settings
+        self._ahead.read([key for key in keys if key not in self._visited])
+        for key in keys:
+            # A busy timeline is listed many times. In a hurry, its first visit has done all that is urgent.
+            if key in self._visited or not (yield from self._try_visit(key)):
+                self._queue.note(key)
+            if self._queue.is_hurried and len(self._visited) < MAX_NOTED:
+                self._visited.add(key)
+            if key == keys[-1] or self._rows_read >= settings.slice_rows or self._bytes_read >= settings.slice_bytes:
+                yield
+
+    def _count(self, rows: int, size: int) -> None:
+        self._rows_read += rows
+        self._bytes_read += size
 
     def _announce(self, keys: list[bytes]) -> Iterator[None]:
         found = ((key, self._core.peek(key)) for key in keys if key not in self._visited)
@@ -157,19 +178,20 @@ class OldEntries:
 
     def _visit(self, key: bytes) -> Generator[None, None, bool]:
         core = self._core
-        timeline = core.read_only(key)
+        timeline = self._ahead.timeline(key)
         if timeline.record is not None and self._queue.is_hurried:
             self.opens[key] = timeline.chosen + 1  # this visit leaves it out, even if it is chosen meanwhile
         timeline = yield from self._delete_hidden(timeline)
         if timeline.log_low <= timeline.floor or timeline.log_low > timeline.chosen > 0:
             old = yield from self._old_records(timeline)
-            timeline = core.read_only(key)
+            timeline = self._ahead.timeline(key)
             if old.deletes or (not is_system(key) and (timeline.erasures or old.last == timeline.chosen)):
                 yield from self._drop_deletions(timeline, old.last, old.written)
-                timeline = core.read_only(key)
+                timeline = self._ahead.timeline(key)
             self._delete_records(timeline, old)
         record = timeline.record
         if record is not None and not self.is_hurried and self._is_old(record.written):
+            self._ahead.forget()
             self._settle(core.timeline(key), self._now)  # its writer is gone, and maybe nobody will read it
         return record is None and timeline.checked == timeline.chosen and timeline.log_low > timeline.floor
 
@@ -184,13 +206,14 @@ class OldEntries:
         if last - first >= FEW_ENTRIES:
             rows = engine.scan(log_key(key, first), log_key(key, last + 1))
         elif names := [log_key(key, entry) for entry in range(first, last + 1)]:
-            rows = zip(names, engine.get_many(names), strict=True)
+            rows = zip(names, self._ahead.records(names), strict=True)
         found: list[tuple[int, Record]] = []
         room, now_us, keep_us = settings.slice_rows, self._core.wall_us(), 0 if any_age else settings.log_keep_s * 1e6
         for name, row in rows:
             if row is None:
                 continue
             record = decode_record(row)
+            self._count(1 + len(record.keys) // _KEYS_A_ROW, len(row))
             if room <= 0 or abs(now_us - record.written) < keep_us:  # as `_is_old`
                 break
             found.append((log_entry(name), record))
@@ -211,6 +234,7 @@ class OldEntries:
                     break
                 part.append(row)
                 size += len(row[1])
+            self._count(len(part), size)
             yield part
 
     def _write(self, timeline: Timeline, doomed: list[bytes]) -> None:
@@ -235,19 +259,20 @@ class OldEntries:
                 for rows in self._rows(key):
                     self._delete_among(timeline, rows, last)
                     yield
-                    timeline = core.read_only(key)
+                    timeline = self._ahead.timeline(key)
             elif records:
                 last = records[-1][0]
                 gone = max([entry for entry, one in records if one.kinds.count(PUT) < len(one.kinds)], default=0)
                 gone = last if is_system(key) else gone  # nobody watches links
-                items = sorted({item for _, one in records for item in keys_with_rows(one.kinds, one.keys)})
+                items = [] if last == 1 or self._has_only_new_items(timeline, records) else _items_of(records)
                 step = 1 if is_system(key) else core.settings.slice_rows  # links are large
-                at = len(items) if last == 1 or self._has_only_new_items(timeline, records) else 0
+                at = 0
                 while at < len(items):
                     if at:
                         yield
-                        timeline = core.read_only(key)
+                        timeline = self._ahead.timeline(key)
                     found, count = self._rows_of(key, items[at : at + step])
+                    self._count(len(found), sum([len(row) for _, row in found]))
                     self._delete_among(timeline, found, last)
                     at += count
             else:
@@ -260,7 +285,7 @@ class OldEntries:
                 core.save_meta(timeline)
             if timeline.checked < end:
                 yield
-                timeline = core.read_only(key)
+                timeline = self._ahead.timeline(key)
         return timeline
 
     def _has_only_new_items(self, timeline: Timeline, records: list[tuple[int, Record]]) -> bool:
@@ -321,7 +346,7 @@ class OldEntries:
         core, key = self._core, timeline.key
         if not is_system(key):  # no block holds links
             last = yield from self._last_below_live(timeline, last)
-            timeline = core.read_only(key)
+            timeline = self._ahead.timeline(key)
             if not last or self._is_in_blocks(timeline):
                 return
             links = self._links.of_table(*split_timeline(key)[:2]).links
@@ -334,7 +359,7 @@ class OldEntries:
             doomed = [name for name, row in rows if version_of(name) <= last and row_head_of(row)[1] == DELETE]
             if doomed:
                 core.links_dropped += is_system(key)
-                self._write(core.read_only(key), doomed)
+                self._write(self._ahead.timeline(key), doomed)
                 core.counters.add("tombstones_dropped", len(doomed))
             yield
 
@@ -397,6 +422,11 @@ class OldEntries:
         self._core.ids.forget(timeline)
         self._write(timeline, doomed)
         self._core.counters.add("old_entries_deleted", len(doomed))
+
+
+def _items_of(records: list[tuple[int, Record]]) -> list[bytes]:
+    """Return the keys of the items that have rows of these entries, ascending."""
+    return sorted({item for _, one in records for item in keys_with_rows(one.kinds, one.keys)})
 
 
 def _item_of(row: _Row) -> bytes:

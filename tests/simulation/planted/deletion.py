@@ -195,6 +195,12 @@ BUGS = [
         schedule="test_entries_of_live_items_stay_for_watches_until_one_is_replaced",
     ),
     Bug(
+        "state of an earlier slice saved",
+        "what a visit has read ahead holds for one slice",
+        [Edit("OldEntries.run", "self._ahead.forget()", "pass")],
+        schedule="test_a_timeline_that_is_written_after_it_was_read_ahead_keeps_its_version",
+    ),
+    Bug(
         "part of a log taken for all of it",
         "only the whole log shows that an entry replaces nothing",
         [Edit("OldEntries._has_only_new_items", "len(log) == records[-1][0] and ", "")],

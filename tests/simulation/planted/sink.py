@@ -25,6 +25,12 @@ BUGS = [
         [Edit("Maintenance._delete", "timeline.floor = max(timeline.floor, *map(version_of, names))", "")],
         plans="sunk deletions",
     ),
+    Bug(
+        "rows of an earlier slice evicted",
+        "an eviction reads a timeline's rows in the slice in which it finds the timeline current",
+        [Edit("Maintenance._evict_timeline", "if not is_last:", "if True:")],
+        schedule="test_an_entry_that_arrives_during_an_eviction_is_evicted_too",
+    ),
     # ---- runs of the sink
     Bug(
         "late write ignored by the sink",

@@ -1,0 +1,137 @@
+"""Visits and evictions of short timelines share a slice and an engine batch, and never use rows of an earlier slice."""
+
+from __future__ import annotations
+
+import itertools
+from unittest import mock
+
+import msgspec
+import numpy as np
+from groups.cold_links import BUCKET, commit, link_of, rid
+from groups.replica_group import ReplicaGroup, key_of
+from timetier.cluster.blocks.link import Carried, Link
+from timetier.cluster.keys import bucket_of, split_timeline, timeline_hash
+from timetier.cluster.messages import OK, pack_i64
+from timetier.cluster.replica.state.rows import TimelineMeta, meta_key, prefix_end, rows_prefix
+from timetier.cluster.replica.state.settings import ReplicaSettings
+
+KEEP_S = 2.0
+SETTINGS = ReplicaSettings(log_keep_s=KEEP_S)
+_KEYS = (key_of(f"owner-{number}") for number in itertools.count())
+TIMELINES = sorted(itertools.islice((key for key in _KEYS if bucket_of(key) == BUCKET), 64))
+
+
+class Lone(ReplicaGroup):
+    """A group of one replica, which does background work only when the test calls for it."""
+
+    def __init__(self) -> None:
+        super().__init__(1, replicas=1, settings=SETTINGS)
+        self.core = self.replica(0).core
+        self.replica(0).run_maintenance = mock.Mock()  # type: ignore[method-assign]
+        self._requests = itertools.count(1)
+
+    def write(self, key: bytes, timestamps: range, value: bytes = b"x") -> None:
+        items, seen = [(at, b"", value) for at in timestamps], self.core.timeline(key).chosen
+        assert self.put(0, key, rid(next(self._requests)), items, seen=seen) == (OK, seen + 1)
+
+    def empty_memory(self) -> None:
+        for timeline in list(self.core._evictable()):
+            self.core.evict(timeline)
+
+    def rows(self, key: bytes) -> int:
+        return sum(1 for _ in self.core.engine.scan(rows_prefix(key), prefix_end(rows_prefix(key))))
+
+    def meta(self, key: bytes) -> TimelineMeta:
+        return TimelineMeta.decode(self.core.engine.get(meta_key(key)) or b"")
+
+    def visit(self) -> bool:
+        return self.replica(0).old_entries.run(self.now)
+
+    def evict(self) -> bool:
+        return self.replica(0).maintenance.run(self.now)
+
+
+def columns(versions: dict[bytes, int]) -> tuple[bytes, bytes]:
+    pairs = sorted((timeline_hash(*split_timeline(key)[1:]), version) for key, version in versions.items())
+    return np.array([one for one, _ in pairs], "<u8").tobytes(), pack_i64([version for _, version in pairs])
+
+
+def link(versions: dict[bytes, int], event_before: int = 100) -> Link:
+    owners, packed = columns(versions)
+    return msgspec.structs.replace(link_of(1, event_before=event_before), owners=owners, versions=packed)
+
+
+def test_visits_of_appends_need_few_engine_batches_and_still_find_a_replaced_item() -> None:
+    group, replaced = Lone(), TIMELINES[10]
+    for key in TIMELINES:
+        group.write(key, range(3))
+        group.write(key, range(2 if key == replaced else 3, 6))
+    group.run(2 * KEEP_S)
+    group.empty_memory()
+    before = group.core.engine.commit()
+    while group.visit():
+        pass
+    assert group.core.engine.commit() - before < len(TIMELINES) // 4
+    assert not any(map(group.core.holds, TIMELINES))
+    assert {(group.meta(key).checked, group.rows(key)) for key in TIMELINES} == {(2, 6)}
+
+
+def test_a_timeline_that_is_written_after_it_was_read_ahead_keeps_its_version() -> None:
+    group, (long, short) = Lone(), TIMELINES[:2]
+    for _ in range(2):
+        group.write(long, range(2 * SETTINGS.slice_rows))
+    group.write(short, range(1))
+    group.run(2 * KEEP_S)
+    group.empty_memory()
+    assert group.visit() and not group.meta(short).checked
+    for at in (1, 2):
+        group.write(short, range(at, at + 1))
+    group.empty_memory()
+    while group.visit():
+        pass
+    assert (group.meta(short).chosen, group.meta(short).checked) == (3, 1)
+
+
+def test_visits_that_read_much_do_not_share_a_slice() -> None:
+    group, keys = Lone(), TIMELINES[:8]
+    for key, _ in itertools.product(keys, range(2)):
+        group.write(key, range(1), bytes(SETTINGS.slice_bytes // 2))
+    group.run(2 * KEEP_S)
+    left = [sum(map(group.rows, keys))]
+    while group.visit():
+        left.append(sum(map(group.rows, keys)))
+    assert left == list(range(16, 7, -1))
+
+
+def test_evictions_need_few_engine_batches_and_follow_the_rule_of_each_timeline() -> None:
+    group, (carried, unlinked, long, *others) = Lone(), TIMELINES[::-1]
+    for key in TIMELINES:
+        group.write(key, range(10))
+    for name in range(3):
+        items = [(0, b"%d-%d" % (name, number), b"x") for number in range(SETTINGS.slice_rows)]
+        assert group.put(0, long, rid(1_000 + name), items, seen=1 + name)[0] == OK
+    made = link({**dict.fromkeys(others, 1), long: 4, carried: 0}, event_before=4)
+    earlier = Carried(7, made.written_before, *columns({carried: 1}))
+    commit(group, 0, msgspec.structs.replace(made, carried=[earlier]), 2_000, 0)
+    group.empty_memory()
+    before = group.core.engine.commit()
+    while group.evict():
+        pass
+    assert group.core.engine.commit() - before < len(TIMELINES) // 4
+    assert [group.rows(key) for key in (carried, unlinked, long)] == [3, 10, 6]
+    assert set(map(group.rows, others)) == {6}
+
+
+def test_an_entry_that_arrives_during_an_eviction_is_evicted_too() -> None:
+    group, (first, behind) = Lone(), TIMELINES[:2]
+    for key in (first, behind):
+        group.write(key, range(3))
+    commit(group, 0, link({first: 1, behind: 2}), 2_000, 0)
+    while group.rows(first):
+        group.evict()
+    group.write(behind, range(2, 5))
+    for _ in range(3):
+        while group.evict():
+            pass
+        group.run(1.0)
+    assert (group.rows(behind), group.replica(0).maintenance.pending) == (0, 0)
