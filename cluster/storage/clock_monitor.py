@@ -23,9 +23,10 @@ _SAVE_EVERY_US = 1_800_000_000
 _ASK_TIMEOUT_S = 2.0
 _POLL_S = 0.1
 
-# The row is the expected time, and one byte wider after a jump. Earlier releases read the same number from either
-# width, so a jump is remembered during an upgrade too, when every node restarts and no gate is open yet.
-_ROW_BYTES, _ROW_BYTES_AFTER_JUMP = 8, 9
+# The row is the expected time. It is one byte wider after a jump, and two if no peer can confirm that. Earlier releases
+# read the same number from any width, so a jump is remembered during an upgrade too, when every node restarts and no
+# gate is open yet.
+_ROW_BYTES, _ROW_BYTES_AFTER_JUMP, _ROW_BYTES_UNTIL_OPERATOR = 8, 9, 10
 
 
 class ClockMonitor:
@@ -36,7 +37,7 @@ class ClockMonitor:
         self._node = node
         self._life = life
         self._saved_us = 0
-        self._has_saved_jump = False
+        self._saved_bytes = _ROW_BYTES
         self._is_jump_durable = False
         self.update(node.topology)
 
@@ -50,17 +51,26 @@ class ClockMonitor:
         """Read the expected time from an engine that was just opened."""
         row = engine.get(CLOCK_KEY) or b""
         self._saved_us = int.from_bytes(row, "little", signed=True)
-        self._has_saved_jump, self._is_jump_durable = len(row) == _ROW_BYTES_AFTER_JUMP, False
+        self._saved_bytes, self._is_jump_durable = len(row) or _ROW_BYTES, False
         if self._saved_us and not self._clock.expected_us():
+            self._clock.needs_operator = len(row) == _ROW_BYTES_UNTIL_OPERATOR
             self._clock.resume(self._saved_us, is_sure=self._has_saved_jump)
 
     def save(self, engine: Engine) -> None:
         """Add the expected time to the engine's batch, if the stored one is outdated."""
-        has_seen_jump, expected_us = self._clock.has_seen_jump(), self._clock.expected_us()
-        if abs(expected_us - self._saved_us) >= _SAVE_EVERY_US or has_seen_jump != self._has_saved_jump:
-            width = _ROW_BYTES_AFTER_JUMP if has_seen_jump else _ROW_BYTES
+        width, expected_us = self._row_bytes(), self._clock.expected_us()
+        if abs(expected_us - self._saved_us) >= _SAVE_EVERY_US or width != self._saved_bytes:
             engine.put(CLOCK_KEY, expected_us.to_bytes(width, "little", signed=True))
-            self._saved_us, self._has_saved_jump, self._is_jump_durable = expected_us, has_seen_jump, False
+            self._saved_us, self._saved_bytes, self._is_jump_durable = expected_us, width, False
+
+    def _row_bytes(self) -> int:
+        if not self._clock.has_seen_jump():
+            return _ROW_BYTES
+        return _ROW_BYTES_UNTIL_OPERATOR if self._clock.needs_operator else _ROW_BYTES_AFTER_JUMP
+
+    @property
+    def _has_saved_jump(self) -> bool:
+        return self._saved_bytes > _ROW_BYTES
 
     def start(self) -> None:
         """Begin the background task."""
@@ -72,7 +82,7 @@ class ClockMonitor:
             expected_us = await drive(_time_of_first_group(self._node), self._node.carrier)
             if expected_us and not self._clock.expected_us():
                 self._clock.resume(expected_us, is_sure=True)
-        if self._clock.has_seen_jump() and not (self._has_saved_jump and self._is_jump_durable):
+        if (width := self._row_bytes()) > _ROW_BYTES and not (width == self._saved_bytes and self._is_jump_durable):
             await self._flush()
         return _POLL_S
 
@@ -94,14 +104,14 @@ class ClockMonitor:
             return False
         try:
             self.save(engine)
-            saved = self._saved_us, self._has_saved_jump
+            saved = self._saved_us, self._saved_bytes
             engine.commit()
             await self._node.flusher.after(engine.sync)
         except Exception as error:
             if self._life.engine is engine:
                 self._life.end_after_error(error)
             return False
-        self._is_jump_durable = self._life.engine is engine and saved == (self._saved_us, self._has_saved_jump)
+        self._is_jump_durable = self._life.engine is engine and saved == (self._saved_us, self._saved_bytes)
         return True
 
     def alarms(self, replica: Replica) -> Iterator[str]:

@@ -57,6 +57,7 @@ class GroupClock:
 
     `guards_jumps`: whether any table deletes by time. While none does, a jump forward is only remembered.
     `trusts_peers`: whether every replica keeps the rule above. Releases before 0.5 forget a jump when they restart.
+    `needs_operator`: no peer's word ends the present jump.
     `is_first`: whether its group is the cluster's first. Any other may be born during a jump.
     """
 
@@ -66,6 +67,7 @@ class GroupClock:
         self.own_us = wall_us
         self.guards_jumps = True
         self.trusts_peers = True
+        self.needs_operator = False
         self._uptime_s = uptime_s
         self._is_first = is_first
         self._replicas = replicas
@@ -74,7 +76,6 @@ class GroupClock:
         self._expected: int | None = None
         self._is_sure = False
         self._stop_us = math.inf  # while it is not sure: the shortest stop that the clocks have suggested
-        self._needs_operator = False  # no peer's word ends the present jump
         self._own = math.inf  # at the last comparison, as are the next three
         self._earlier = self._later = 0  # a majority of the clocks is no earlier than this, and no later than that
         self._follows = False  # whether the expected time has followed the clocks
@@ -159,7 +160,7 @@ class GroupClock:
     def go_back(self, expected_us: int) -> None:
         """Expect no later time than this. If that makes the clocks' time a jump, only an operator confirms it."""
         self._expected = min(expected_us, self.expected_us() or expected_us) - self._uptime_us()
-        self._is_sure = self._needs_operator = True
+        self._is_sure = self.needs_operator = True
         self._compare()
 
     def confirm(self) -> None:
@@ -170,7 +171,7 @@ class GroupClock:
         if self._expected is None:
             return True
         is_in_doubt = not self._is_sure or self._is_far(self._expected)
-        return is_in_doubt and self._has_agreement() and not self._needs_operator
+        return is_in_doubt and self._has_agreement() and not self.needs_operator
 
     def _learn(self, expected: int, *, is_sure: bool) -> None:
         """Take what a peer expects, while this replica has no time that it is sure of, or sees a jump."""
@@ -182,7 +183,7 @@ class GroupClock:
             # The peer has seen this time pass, or an operator has confirmed it there.
             self._expected, self._is_sure = expected, is_sure or self._is_sure
         elif self._is_sure:
-            self._needs_operator = True  # also once the upgrade is finished: the peer keeps what it took for granted
+            self.needs_operator = True  # also once the upgrade is finished: the peer keeps what it took for granted
 
     # ---- comparing the clocks
 
@@ -196,7 +197,7 @@ class GroupClock:
         self._measure()
         self._follows = self._has_agreement() and (is_confirmed or self._may_follow())
         if self._follows:
-            self._expected, self._is_sure, self._needs_operator = self._earlier, True, False
+            self._expected, self._is_sure, self.needs_operator = self._earlier, True, False
         for_writes = self._later if self._expected is None else max(self._later, self._expected)
         correction_us = for_writes - int(self._own)
         self._correction_us = correction_us if abs(correction_us) > CLOCK_TOLERANCE_US else 0

@@ -246,6 +246,8 @@ def test_a_peer_of_an_earlier_release_confirms_no_jump(tmp_path: Path) -> None:
         cluster.change_topology(cluster_version=finished)
         await asyncio.sleep(HEARD_S)
         assert (await left_by_a_sink(cluster), list(cluster.alarms())) == (len(OWNERS), cluster.names[2:])
+        await cluster.restart(cluster.names[2])
+        assert (await left_by_a_sink(cluster), list(cluster.alarms())) == (len(OWNERS), cluster.names[2:])
         await cluster.confirm()
         await assert_confirmed(cluster)
 
