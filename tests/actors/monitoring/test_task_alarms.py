@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import gc
 from collections.abc import Callable
 from pathlib import Path
@@ -11,15 +12,21 @@ from typing import Any
 import pytest
 import ray
 from clusters.storage_cluster import StorageCluster
+from on_ray import gateway_calls
 from support import fast_forward
 from support.statuses import actor_status
 from support.topologies import small_topology
 from support.waiting import until
 from timetier.actors.control.gateways import start_gateways
 from timetier.actors.control.launch import start_cluster, stop_cluster
-from timetier.actors.lifecycle.actor_calls import find_actor, running_actors
+from timetier.actors.lifecycle.actor_calls import call_actor, find_actor, running_actors, start_actor
 from timetier.actors.monitoring.alarms import alarms_of, count_by_kind
 from timetier.actors.monitoring.status import assess, cluster_status
+from timetier.actors.nodes.router_watch import watch_router
+from timetier.actors.runtime.actor_classes import _Reporting
+from timetier.actors.runtime.names import BLOCK_MOVER
+from timetier.actors.scaling.block_mover import BlockMover
+from timetier.actors.scaling.bucket_mover import start_bucket_mover
 from timetier.actors.web.dashboard import start_dashboard
 from timetier.cluster.config.model import CacheRange, load_config
 from timetier.cluster.dashboard.summary import advice, headline
@@ -114,6 +121,13 @@ def test_every_runner_in_every_actor_reaches_the_status(ray_session: None, names
                 names.append(name)
         return names
 
+    class BusyBlockMover(BlockMover, _Reporting):  # only the classes of the package get the latter by themselves
+        async def _move(self, store: Any) -> bool:
+            return True  # or the actor would end
+
+    def watch_as_in_a_zone(node: Any) -> None:
+        node._loop.call_soon_threadsafe(watch_router, node._tasks, node._router, namespace)
+
     config = load_config(None, data_dir=tmp_path)
     changes = {
         "storage": {"replicas": 1},
@@ -123,25 +137,31 @@ def test_every_runner_in_every_actor_reaches_the_status(ray_session: None, names
         "dashboard": {"port": 0},
     }
     parts = {name: getattr(config, name).model_copy(update=update) for name, update in changes.items()}
-    try:
+    with contextlib.ExitStack() as stack:
+        stack.callback(stop_cluster, namespace)
         assert start_cluster(config.model_copy(update={"namespace": namespace, **parts}))["state"] == "serving"
         dashboard = start_dashboard(namespace)
-        assert [one["state"] for one in start_gateways(namespace)] == ["serving"]
+        (gateway,) = start_gateways(namespace)
         ray.get(dashboard.place.remote(), timeout=300)
+
+        # Tasks that run only while there is a move, a zone or a stream.
+        assert call_actor(start_bucket_mover(namespace), "expect", "an order", 3_600)
+        call_actor(start_actor(BusyBlockMover, BLOCK_MOVER, namespace, namespace, max_concurrency=100), "status")
+        ray.get(find_actor("storage-0-0", namespace).__ray_call__.remote(watch_as_in_a_zone), timeout=300)
+        stack.enter_context(gateway_calls.open_stream(gateway["url"], gateway_calls.new_token(namespace))).readline()
         assert subjects(cluster_status(namespace)) == set()
         expected: set[str] = set()
         for actor in running_actors(namespace):
             names = ray.get(find_actor(actor, namespace).__ray_call__.remote(break_tasks), timeout=300)
             expected |= {f"task {actor}/{name}" for name in names}
         kinds = {subject.removeprefix("task ").split("/")[0].split("-")[0] for subject in expected}
-        assert kinds == {"router", "storage", "cache", "cold", "gateway", "autoscaler", "dashboard"}
+        assert kinds == {"router", "storage", "cache", "cold", "gateway", "autoscaler", "dashboard", "mover", "block"}
+        assert {"move", "router-watch", "token-watch"} <= {subject.split("/")[1] for subject in expected}
 
         def differing() -> set[str]:
             return subjects(cluster_status(namespace)) ^ expected
 
         until(lambda: not differing(), "an alarm for each task", 120, state=differing)
-    finally:
-        stop_cluster(namespace)
 
 
 @pytest.mark.parametrize("state", ["ok", "waiting", "retrying", "failing", "hanging", "overdue"])

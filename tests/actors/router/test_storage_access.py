@@ -11,6 +11,7 @@ import msgspec
 import pytest
 from clusters.rebalancing_cluster import RebalancingCluster
 from support.waiting import wait_for
+from timetier.actors.monitoring.task_alarms import task_alarms
 from timetier.actors.router import service as router_service
 from timetier.actors.router import startup
 from timetier.actors.router.actor import Router
@@ -21,6 +22,7 @@ from timetier.cluster.config.model import load_config
 from timetier.cluster.errors import Unavailable
 from timetier.cluster.messages import Message, Ping, Pong
 from timetier.cluster.scripting.view import View
+from timetier.cluster.support import task_runner
 
 
 def test_the_router_reaches_a_node_that_registers_later(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -46,11 +48,12 @@ def test_the_router_reaches_a_node_that_registers_later(tmp_path: Path, monkeypa
 
 
 def test_the_router_finishes_the_step_of_a_dead_mover(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """At first it can't connect to the cluster."""
+    """At first it can't connect to the cluster. Then it meets a bug, which is an alarm while it lasts."""
 
     async def body() -> None:
         async with RebalancingCluster(tmp_path / "nodes") as cluster:
             connects = closed = 0
+            has_bug = True
 
             @contextlib.asynccontextmanager
             async def connect(_: StorageAccess) -> AsyncIterator[tuple[View, Carrier]]:
@@ -58,11 +61,14 @@ def test_the_router_finishes_the_step_of_a_dead_mover(tmp_path: Path, monkeypatc
                 connects += 1
                 if connects == 1:
                     raise Unavailable("not yet")
+                if has_bug:
+                    raise KeyError("a bug")
                 yield cluster.fresh_view(), cluster.client
                 closed += 1
 
             monkeypatch.setattr(StorageAccess, "connect", connect)
             monkeypatch.setattr(router_service, "_RETRY_S", 0.01)
+            monkeypatch.setattr(task_runner, "FAILING_S", 0.0)
             monkeypatch.setattr(startup, "ray_session", lambda: "session")
             config = load_config(None, data_dir=tmp_path).model_copy(update={"buckets": cluster.topology.buckets})
             router = Router("ns", str(tmp_path / "router"), config.to_json(), (), StorageAccess)
@@ -72,6 +78,12 @@ def test_the_router_finishes_the_step_of_a_dead_mover(tmp_path: Path, monkeypatc
             assert growth.sealed
             await router.publish_growth(msgspec.msgpack.encode(cluster.topology.growth))
 
+            async def has_alarm() -> bool:
+                return "task router/move-watch" in dict(task_alarms([await router.status()], are_waits_explained=True))
+
+            await wait_for(has_alarm, "an alarm", 30)
+            has_bug = False
+
             def has_arrived() -> bool:
                 known = service.state.topology().growth
                 return known is not None and known.moved == cluster.batch
@@ -80,6 +92,7 @@ def test_the_router_finishes_the_step_of_a_dead_mover(tmp_path: Path, monkeypatc
 
             await cluster.move(2)
             await wait_for(lambda: closed == 1, "the Router to see that nothing moves", 30)
+            assert not await has_alarm()
             await router.stop()
 
     asyncio.run(body())

@@ -6,6 +6,7 @@ import asyncio
 import secrets
 import urllib.error
 import urllib.request
+from typing import Any
 
 from timetier.actors.client.connection import connect_async
 from timetier.cluster.http.gateway.rights import VERBS, Rights
@@ -24,10 +25,20 @@ def new_token(namespace: str, name: str = "") -> str:
     return asyncio.run(create())
 
 
-def assert_serves(url: str, token: str) -> None:
-    """Write an item through a gateway, and read it back."""
+def _opener(token: str) -> urllib.request.OpenerDirector:
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
     opener.addheaders = [("Authorization", f"Bearer {token}")]
+    return opener
+
+
+def open_stream(url: str, token: str) -> Any:
+    """Return the response to a watch through a gateway."""
+    return _opener(token).open(f"{url}/v1/tables/moments/watch?owner=over-http", timeout=300)
+
+
+def assert_serves(url: str, token: str) -> None:
+    """Write an item through a gateway, and read it back."""
+    opener = _opener(token)
     value = secrets.token_hex(8).encode()
     opener.open(url + ITEMS, value, timeout=300).close()
     with opener.open(url + ITEMS, timeout=300) as page:
