@@ -137,7 +137,7 @@ def test_a_mix_reads_only_what_was_written_and_new_items_most() -> None:
 
 @pytest.mark.parametrize("blocking", [False, True])
 @pytest.mark.parametrize("name", WORKLOADS)
-@pytest.mark.long
+@pytest.mark.release
 def test_every_workload_does_its_calls_and_is_timed(name: str, blocking: bool) -> None:
     workload = WORKLOADS[name]
     subject = DictSubject(blocking=blocking)
