@@ -17,7 +17,7 @@ from ...messages import Dump, Dumped, TimelineState, pack_i64
 from ..paxos.catch_up import CatchUp
 from ..state.core import Core
 from ..state.held_tails import BACKUP
-from ..state.needs import Lookahead
+from ..state.needs import ScanNeeds
 from ..state.rows import VERSION_BYTES, prefix_end, rows_prefix
 from .digests import NewestRows
 from .slices import MAX_RESTARTS, PinnedTimeline, Slices
@@ -48,7 +48,7 @@ class Dumps:
         systems: list[int] = []
         size = after = 0
         core.save_all_meta()
-        ahead = Lookahead(core.upcoming, core.engine, b"")
+        ahead = ScanNeeds(core.upcoming, core.engine, b"")
         for key in self._names(message.cursor):
             if bucket_of(key) not in owned:
                 continue

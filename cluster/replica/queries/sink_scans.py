@@ -27,7 +27,7 @@ from ..state.bucket_summaries import NO_SUMMARY, TableSummary
 from ..state.core import Core
 from ..state.held_tails import QUERY
 from ..state.link_index import NO_LINKS, LinkIndex, TableLinks
-from ..state.needs import Lookahead
+from ..state.needs import ScanNeeds
 from ..state.rows import ROW_HEAD_BYTES, VERSION_BYTES, prefix_end, row_head_of, rows_prefix
 from ..state.sink_bounds import table_prefix
 from .slices import PinnedTimeline, Slices, read_pinned
@@ -304,7 +304,7 @@ class _Walk:
         place = self._place = table_prefix(bucket_prefix(bucket), message.table)
         self._at = max(b"R" + cursor, b"R" + place)
         self._end = prefix_end(b"R" + place)
-        self._ahead = Lookahead(self._core.upcoming, self._core.engine, place, timestamp_floor(message.event_before))
+        self._ahead = ScanNeeds(self._core.upcoming, self._core.engine, place, timestamp_floor(message.event_before))
         self._held_at = cursor
         self._held: bytes | None = None
         sink_bounds = self._core.sink_bounds

@@ -21,7 +21,7 @@ from collections.abc import Callable, Generator, Iterator, Sequence, Set
 from ...blocks.link import hold_key
 from ...keys import MIN_TIMESTAMP, bucket_of, system_timeline, timestamp_floor
 from ...messages import PUT
-from .needs import Lookahead
+from .needs import ScanNeeds
 from .replica_state import ReplicaState
 from .rows import decode_row, prefix_end, rows_prefix, version_of
 from .sink_bounds import SinkBounds, table_prefix_of
@@ -164,7 +164,7 @@ class Expiry:
         is_complete, was_hurried = True, place in self._hurried
         start = b"R" + place
         at, end = start, prefix_end(start)
-        ahead = Lookahead(self._core.upcoming, self._core.engine, place, floor or b"")
+        ahead = ScanNeeds(self._core.upcoming, self._core.engine, place, floor or b"")
         for seeks in itertools.count(1):
             for _ in ahead.before(at[1:]) if floor else ():
                 yield True

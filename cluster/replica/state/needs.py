@@ -74,7 +74,7 @@ class Upcoming:
         return needs
 
 
-class Lookahead:
+class ScanNeeds:
     """Announces the needs of work that reads one timeline after the other, each from its oldest item up to `stop`.
 
     `prefix`: of the timelines' keys. Their meta rows tell which ones come next.

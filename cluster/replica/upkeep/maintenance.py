@@ -42,7 +42,7 @@ from ..paxos.acceptor import Acceptor
 from ..state.core import Core
 from ..state.engine import Engine
 from ..state.link_index import LinkIndex
-from ..state.needs import Lookahead
+from ..state.needs import ScanNeeds
 from ..state.rows import (
     ROW_HEAD_BYTES,
     VERSION_BYTES,
@@ -266,17 +266,25 @@ class Maintenance:
                 yield from self._purge_span(key, prefix + one.low, end_of_rows(prefix, one.high))
 
     def _purge_span(self, key: bytes, low: bytes, high: bytes) -> Iterator[bool]:
-        """Delete the hidden rows with low <= name < high."""
+        """Delete the hidden rows with low <= name < high.
+
+        Each slice has a scan of its own. One that paused on a full disk would keep the files that compactions replace.
+        """
+        while low := self._purge_slice(key, low, high):
+            yield True
+
+    def _purge_slice(self, key: bytes, low: bytes, high: bytes) -> bytes:
+        """Delete the first hidden rows of a span. Return where the rest begins, b"" if there is none."""
         doomed: list[bytes] = []
-        start, budget = len(rows_prefix(key)), SliceBudget(self.core.settings)
+        start, budget, rest = len(rows_prefix(key)), SliceBudget(self.core.settings), b""
         for name, row in self.core.engine.scan(low, high):
             if self.core.timeline(key).hides(name[start:-VERSION_BYTES], version_of(name)):
                 doomed.append(name)
             if budget.ends_with(row):
-                self._delete(self.core.timeline(key), doomed)
-                doomed = []
-                yield True
+                rest = name + b"\0"
+                break
         self._delete(self.core.timeline(key), doomed)
+        return rest
 
     def _delete(self, timeline: Timeline, names: list[bytes]) -> None:
         if not names:
@@ -318,7 +326,7 @@ class Maintenance:
         place = b"R" + table_prefix(bucket_prefix(links[0].bucket), links[0].table)
         at, stop = place, timestamp_floor(max(map(_evicts_before, links)))
         complete = True
-        ahead = Lookahead(self.core.upcoming, self.core.engine, place[1:], stop)
+        ahead = ScanNeeds(self.core.upcoming, self.core.engine, place[1:], stop)
         while True:
             for _ in ahead.before(at[1:]):
                 yield True
