@@ -30,12 +30,16 @@ def collect_parts(run: SinkRun, erase_within_s: float, *, purge: bool) -> Script
         # A replica that is behind may not know of a table's first large value. Other runs leave that to the next one.
         names = yield from (_tables_of_majority(run) if purge else tables_in_use(run.view, run.settings))
         tables.update(map(main_table, filter(is_parts_table, names)))
+        first_error: TimeTierError | None = None
         for table in sorted(tables):
-            yield from collector.collect(table)
+            try:
+                yield from collector.collect(table)
+            except TimeTierError as error:
+                first_error = first_error or error
         if purge:
             yield from collector.await_unfinished()
-        if collector.damage is not None:
-            raise collector.damage
+        if (left := first_error or collector.damage) is not None:
+            raise left
     except TimeTierError as error:
         run.uncollected = f"parts of deleted large values may be left: {error.message}"
         run.report.add_error(run.uncollected)

@@ -14,11 +14,12 @@ from typing import NamedTuple
 
 import xxhash
 
-from ..keys import MAX_VALUE_BYTES, item_key
+from ..keys import MAX_VALUE_BYTES, MIN_TIMESTAMP, item_key
 
 MARKER = bytes.fromhex("c1f59e3ab7d40862") + b"tt:head1"
 UPLOAD_ID_BYTES = 12
 PART_BYTES = MAX_VALUE_BYTES  # only the last part of a value may be shorter
+MANIFEST_TIMESTAMP = MIN_TIMESTAMP + 1  # of the items that describe uploads; the least one that sinks
 
 _LAYOUT = struct.Struct(f">{len(MARKER)}s{UPLOAD_ID_BYTES}sIqQ16s")
 HEAD_BYTES = _LAYOUT.size

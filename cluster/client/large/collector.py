@@ -24,7 +24,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from ...blocks.link import FENCE_KEY
-from ...errors import Corrupt, VersionConflict
+from ...errors import Corrupt, TimeTierError, VersionConflict
 from ...keys import (
     MAX_TIMESTAMP,
     bucket_of,
@@ -40,14 +40,14 @@ from ...messages import DELETE, PUT
 from ...scripting.effects import Script, Sleep
 from ...scripting.view import View
 from ...timelines.fences import NO_ITEM_KEY, new_fence_id
-from ...timelines.heads import head_of
+from ...timelines.heads import MANIFEST_TIMESTAMP, head_of
 from ..catalog.horizon_reset import fence_reset
 from ..catalog.timeline_listing import list_timelines
 from ..spans import TimelineSpan, read_span
 from ..transport.single_calls import read_stored, write_one
 from ..transport.write_requests import WriteRequest, wipe_of
 from ..types import Item
-from .manifests import MANIFEST_TIMESTAMP, UNKNOWN_PLACE, Manifest, Stage, UploadedValue, decode_manifest, note_of_pop
+from .manifests import UNKNOWN_PLACE, Manifest, Stage, UploadedValue, decode_manifest, note_of_pop
 
 ABANDONED_S = 3_600.0
 _PAGE_ITEMS = 1_000
@@ -88,11 +88,14 @@ class Collector:
         return min([self._first_pop_us, *(one.item.written_us for one in self._unfinished)])
 
     def collect(self, table: bytes, *, is_dropped: bool = False) -> Script[None]:
-        """Delete the parts that a table no longer needs. Raises the first error; what was deleted stays deleted.
+        """Delete the parts that a table no longer needs. What was deleted stays deleted.
+
+        Raises the first error, after the other timelines if only one has it.
 
         `is_dropped`: also wipe the timelines that have no parts left, so that the next sink run removes their blocks.
         """
         cursor = bucket_prefix(0)
+        first_error: TimeTierError | None = None
         while cursor:
             listing = yield from list_timelines(self._view, parts_table(table), b"", cursor, _PAGE_ITEMS, brief=True)
             cursor = listing.next
@@ -103,8 +106,15 @@ class Collector:
                     yield from self._collect_timeline(one.timeline, one.now_us or int(self._view.wall_s() * 1e6))
                 except Corrupt as error:
                     self.damage = self.damage or error
+                except TimeTierError as error:
+                    first_error = first_error or error
+                    # If the group takes no write at all, this raises, and spares a time-out for each timeline.
+                    yield from self._warn_backups(one.timeline)
+                    continue
                 if is_dropped:
                     yield from self._wipe_if_empty(one.timeline)
+        if first_error is not None:
+            raise first_error
 
     def await_unfinished(self) -> Script[None]:
         """Wait until each upload that `collect` has left alone moves on, or has paused for too long.

@@ -10,8 +10,8 @@ from ...errors import Corrupt, InvalidRequest, Unavailable
 from ...keys import is_parts_table, parts_table, timeline_key
 from ...scripting.effects import Script
 from ...scripting.view import View
+from ...timelines.heads import MANIFEST_TIMESTAMP
 from .collector import Collector
-from .manifests import MANIFEST_TIMESTAMP
 
 _READ_TIMEOUT_S = 3.0  # an explanation is wanted most when reads fail
 

@@ -13,13 +13,12 @@ from typing import NamedTuple
 
 import msgspec
 
-from ...keys import MIN_TIMESTAMP, item_key
+from ...keys import item_key
 from ...messages import DELETE, PUT
 from ...timelines.fences import NO_ITEM_KEY
-from ...timelines.heads import part_key
+from ...timelines.heads import MANIFEST_TIMESTAMP, part_key
 from ..transport.write_requests import WriteRequest
 
-MANIFEST_TIMESTAMP = MIN_TIMESTAMP + 1  # the least one that sinks
 UNKNOWN_PLACE = b""
 _DELETIONS_AT_ONCE = 1_000
 

@@ -33,12 +33,12 @@ from ...messages import APPEND, PUT
 from ...scripting.effects import Script
 from ...scripting.view import View
 from ...timelines.fences import NO_GUARD
-from ...timelines.heads import HEAD_BYTES, PART_BYTES, UPLOAD_ID_BYTES, Head, is_head, part_key
+from ...timelines.heads import HEAD_BYTES, MANIFEST_TIMESTAMP, PART_BYTES, UPLOAD_ID_BYTES, Head, is_head, part_key
 from ..transport.batch import MAX_TIMEOUT_FACTOR, describe_timeline
 from ..transport.reads_and_writes import write_with_doubt
 from ..transport.single_calls import read_stored, read_version, write_one
 from ..transport.write_requests import OutdatedGuard, UnsureConflict, WriteRequest
-from .manifests import MANIFEST_TIMESTAMP, UNKNOWN_PLACE, Manifest, Stage, UploadedValue, decode_manifest
+from .manifests import UNKNOWN_PLACE, Manifest, Stage, UploadedValue, decode_manifest
 
 ENTRY_BYTES = 1 << 20  # parts are sent once they have this size: other timelines wait while a node writes them
 _ENTRY_PARTS = 1_000

@@ -20,7 +20,6 @@ from timetier.cluster.client.batches import Batch
 from timetier.cluster.client.catalog.horizon_reset import reset_horizon
 from timetier.cluster.client.large import reading, upload, whole_values
 from timetier.cluster.client.large.collector import Collector
-from timetier.cluster.client.large.manifests import MANIFEST_TIMESTAMP
 from timetier.cluster.client.transport.single_calls import write_one
 from timetier.cluster.client.transport.write_requests import WriteRequest
 from timetier.cluster.client.types import Page
@@ -32,6 +31,7 @@ from timetier.cluster.scripting.drive import drive
 from timetier.cluster.scripting.effects import Script, Sleep
 from timetier.cluster.sink import large_values
 from timetier.cluster.timelines import heads
+from timetier.cluster.timelines.heads import MANIFEST_TIMESTAMP
 
 from ..checks.large_values import OWNER, RESET_TIMELINE, TIMELINE, WHOLE, check_places
 from ..plan import BASE_US, BUCKETS, RESET_TABLE, TABLE, stream

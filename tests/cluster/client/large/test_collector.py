@@ -13,6 +13,7 @@ from support.markers import files_with
 from timetier import Batch, Unavailable
 from timetier.cluster.client.arguments import append_request, put_request
 from timetier.cluster.client.catalog.drop_links import read_links
+from timetier.cluster.client.large.collector import Collector
 from timetier.cluster.client.large.upload import Upload, write_large
 from timetier.cluster.keys import parts_timeline
 from timetier.cluster.messages import AskTables
@@ -269,5 +270,41 @@ def test_a_purge_erases_what_dead_writers_have_left_and_no_row_stays(tmp_path):
         assert stored(tmp_path, values) == set()
         await cluster.sink(before=1 << 62)
         assert [rows_of_parts(cluster, name) for name in values] == [[], []]
+
+    play(tmp_path, steps)
+
+
+def test_on_full_disks_a_long_manifest_is_rewritten_as_one_of_the_stores_own_records(tmp_path):
+    async def steps(cluster):
+        await cluster.table.put_many([("album", number, bytes(64 << 10)) for number in range(700)])
+        stored = await parts_and_manifests(cluster, "album")
+        for node in cluster.storage.values():
+            node._disk._free_bytes_of = lambda _: 120 * MIB
+        await asyncio.sleep(1)
+        await cluster.table.delete("album", 699)
+        assert await collect(cluster) == 1
+        assert await parts_and_manifests(cluster, "album") == stored - 1
+
+    play(tmp_path, steps)
+
+
+def test_an_error_of_one_timeline_is_raised_after_the_others_are_collected(tmp_path, monkeypatch):
+    owners, failed = [f"film{number}" for number in range(4)], list[bytes]()
+    collect_timeline = Collector._collect_timeline
+
+    def fail_first(collector, timeline, now_us):
+        if not failed:
+            failed.append(timeline)
+            raise Unavailable("only this one")
+        return collect_timeline(collector, timeline, now_us)
+
+    async def steps(cluster):
+        for owner in owners:
+            await cluster.table.put(owner, 1, VALUE)
+            await cluster.table.delete(owner, 1)
+        monkeypatch.setattr(Collector, "_collect_timeline", fail_first)
+        with pytest.raises(Unavailable, match="only this one"):
+            await collect(cluster)
+        assert sum([bool(await parts_and_manifests(cluster, owner)) for owner in owners]) == 1
 
     play(tmp_path, steps)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import pytest
 from clusters.clocked_cluster import HEARD_S, YEAR_US, ClockedCluster, play
@@ -39,6 +39,7 @@ from timetier.cluster.messages import APPEND, PUT, Dump, Message, Write
 from timetier.cluster.replica.paxos.appends import append_id, unique_id
 from timetier.cluster.scripting.drive import drive
 from timetier.cluster.scripting.effects import Script
+from timetier.cluster.scripting.speed_watch import SpeedWatch
 from timetier.cluster.sink.settings import SinkSettings
 from timetier.cluster.timelines.fences import NO_ITEM_KEY
 from timetier.cluster.timelines.heads import HEAD_BYTES, MARKER
@@ -80,7 +81,7 @@ class Stepped:
 
 
 def lose_the_answer_to_an_append(cluster: ClockedCluster) -> None:
-    carrier: Any = cluster.store.carrier
+    carrier: Any = cast("SpeedWatch", cluster.store.carrier).below
     call = carrier.call
 
     async def lossy(node: str, message: Message, timeout_s: float) -> Message:
@@ -120,7 +121,7 @@ def test_a_span_that_ends_at_a_copy_is_no_append(tmp_path: Path) -> None:
 
 def test_a_repeated_append_that_arrives_after_its_key_has_expired_finds_its_parts(tmp_path: Path) -> None:
     async def steps(cluster: ClockedCluster) -> None:
-        carrier: Any = cluster.store.carrier
+        carrier: Any = cast("SpeedWatch", cluster.store.carrier).below
         call, delayed = carrier.call, list[tuple[str, Message]]()
 
         async def delaying(node: str, message: Message, timeout_s: float) -> Any:
