@@ -5,10 +5,11 @@ from __future__ import annotations
 from typing import Protocol
 
 from .carriers.base import Reply
-from .messages import Message
+from .messages import NODE_DELAYS, Message, Ping, Pong
 from .placement.topology import Topology
 from .status.nodes import ServiceStatus
 from .support.counters import Counters
+from .support.process_usage import LoopLoad
 
 
 class Service(Protocol):
@@ -33,3 +34,10 @@ class Service(Protocol):
 
     async def stop(self) -> None:
         """Stop background work and close the data."""
+
+
+async def answer_ping(service: Service, topology: Topology, load: LoopLoad) -> Pong:
+    """Return the response of a running node to a `Ping`: what its service knows of the disk, and its process's load."""
+    pong = await service.handle(Ping())
+    assert isinstance(pong, Pong), "every service answers pings"
+    return Pong(pong.disk_us, load.is_busy and NODE_DELAYS.is_open(topology.cluster_version))

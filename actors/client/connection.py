@@ -200,6 +200,7 @@ class ClusterStore(AsyncStore):
     ) -> None:
         source = RouterSource(stub, topology, self._reconfigure)
         super().__init__(carrier, topology, source, settings=settings_of(config.client))
+        self._direct = carrier if isinstance(carrier, DirectCarrier) else None
         self.config = config
         self.place = ClusterLocation(ray, topology.namespace, topology.cluster_id)
         self._stub = stub
@@ -207,9 +208,9 @@ class ClusterStore(AsyncStore):
 
     def _reconfigure(self, config: Config) -> None:
         """Follow a replaced configuration. The limits of batches and queues stay as they were."""
-        if isinstance(self.carrier, DirectCarrier) and config.network != self.config.network:
+        if self._direct is not None and config.network != self.config.network:
             try:
-                self.carrier.tls = client_tls(config.network)
+                self._direct.tls = client_tls(config.network)
             except ConfigError as error:
                 logger.warning("continuing with the former certificate authority: %s", error.message)
         self.config = config

@@ -23,7 +23,7 @@ import stat
 import tempfile
 import threading
 import time
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 from functools import partial
 from hashlib import blake2b
@@ -57,15 +57,16 @@ from ...cluster.messages import (
 )
 from ...cluster.placement.address import Address
 from ...cluster.placement.topology import Topology
-from ...cluster.service import Service
+from ...cluster.service import Service, answer_ping
 from ...cluster.status.nodes import NodeStatus, StartOutcome
+from ...cluster.status.storage import STALLED
 from ...cluster.support.counters import Counters
 from ...cluster.support.durable_file import make_folder_durably, write_durably
 from ...cluster.support.event_loop import new_event_loop
 from ...cluster.support.garbage_collector import collect_rarely
 from ...cluster.support.huge_pages import keep_in_huge_pages
 from ...cluster.support.latencies import Latencies
-from ...cluster.support.process_usage import loop_times, resident_mb
+from ...cluster.support.process_usage import LoopLoad, loop_times, resident_mb
 from ...cluster.support.task_runner import TaskRunner
 from ...cluster.version import release_facts, why_too_old
 from ..router.stub import (
@@ -91,6 +92,7 @@ _LONGEST_BASE_BYTES = 48  # a socket's path is limited to 107 bytes
 _SETTLE_POLL_S = 0.02
 _NEWS_S = 3.0  # how long a start waits for the Router, if it has a saved topology
 _RETRY_AFTER_S = 0.2  # hint for callers of a node that does not serve yet
+_BLOCKED_S = 1.0  # after which a status that the node's loop has not given is checked for a disk that hangs
 _REPORTED_BY_ACTOR = frozenset({"name", "counters"})  # as `node` and `figures`
 
 logger = logging.getLogger(__name__)
@@ -140,6 +142,9 @@ class NodeActor:
         self._server: DirectServer | None = None
         self._address = Address(spec.name, actor=spec.name)
         self._state, self._reason = STARTING, "starting"
+        self._load: LoopLoad
+        self._ping_s: dict[str, Callable[[], float]] = {}  # by peer
+        self._last_status: NodeStatus | None = None
         self._router = RouterStub(spec.namespace)
         self._tasks = TaskRunner(spec.name)
         self._loop = new_event_loop()
@@ -159,6 +164,10 @@ class NodeActor:
     def allow_votes(self) -> None:
         """Allow the service to vote, because the Router has recorded the folder's identity."""
 
+    def _why_stalled(self) -> str:
+        """Return what has blocked the node's loop for long, if that is its disk. Called in another thread."""
+        return ""
+
     # ------------------------------------------------------------ called through Ray
 
     async def call(self, frame: bytes) -> bytes:
@@ -176,12 +185,19 @@ class NodeActor:
         return {"state": status["state"], "reason": status["reason"], **release_facts(), "cluster_id": cluster_id}
 
     async def status(self) -> NodeStatus:
-        """Return state and metrics as a JSON object."""
+        """Return state and metrics as a JSON object; the last known metrics, if a disk blocks the node's loop."""
 
         async def read() -> NodeStatus:
             return self._status()
 
-        return await _run_on(self._loop, read())
+        current = asyncio.wrap_future(asyncio.run_coroutine_threadsafe(read(), self._loop))
+        try:
+            while not (await asyncio.wait([current], timeout=_BLOCKED_S))[0]:
+                if self._last_status is not None and (reason := self._why_stalled()):
+                    return {**self._last_status, "state": STALLED, "reason": reason}
+            return current.result()
+        finally:
+            current.cancel()
 
     async def take_sample(self) -> Counts:
         """Return how often timelines were read and written since the last call, which only the dashboard makes."""
@@ -234,6 +250,7 @@ class NodeActor:
     # ------------------------------------------------------------ start-up
 
     async def _run(self) -> None:
+        self._load = LoopLoad()
         self._state_log.start(self._tasks)
         try:
             await self._bring_up()
@@ -302,7 +319,7 @@ class NodeActor:
         with contextlib.suppress(Exception):  # its task reports an error that lasts; the node serves all the same
             self._state_log.check()
         for peer in peers_of(self.spec.name, self.topology):
-            watch_peer(self._tasks, self.carrier, peer)
+            self._ping_s[peer] = watch_peer(self._tasks, self.carrier, peer)
         keep_in_huge_pages(self._tasks)
 
     async def _find_topology(self) -> None:
@@ -462,6 +479,8 @@ class NodeActor:
             "rss_mb": resident_mb(),
             "budget_mb": budget_mb(self.tier, self.config),
             "loop": loop_times(),
+            "lacks_cpu": self._load.lacks_cpu,
+            "ping_s": {peer: round(ping_s(), 6) for peer, ping_s in self._ping_s.items()},
             "address": msgspec.to_builtins(self._address),
             "config": self._fingerprint,
             "former_connections": 0 if self._server is None else self._server.former_connections(),
@@ -480,7 +499,8 @@ class NodeActor:
         status["latencies"] = self._latencies.read()
         status["slow_calls"] = self._slow_calls.read()
         status["figures"] = self._figures()
-        return with_process_facts(status)
+        self._last_status = status = with_process_facts(status)
+        return status
 
     def _figures(self) -> dict[str, float]:
         figures = self.counters.read()
@@ -516,7 +536,7 @@ async def _handle(node: NodeActor, message: Message) -> Message | None:
     if isinstance(message, StatusRequest):
         return Status(json.dumps(node._status()).encode())
     if isinstance(message, Ping):
-        return Pong()
+        return Pong() if node._service is None else await answer_ping(node._service, node.topology, node._load)
     if node._service is None or node._state == STOPPED:
         hint_s = _RETRY_AFTER_S if node._state == STARTING else None
         raise Unavailable(f"{node.spec.name} is {node._state}: {node._reason}", retry_after_s=hint_s)

@@ -31,6 +31,8 @@ _NODE = {
     "memory_bytes": "memory that the process of the node uses",
     "memory_budget_bytes": "most memory that the process of the node may use by its configuration",
     "disk_free_share": "free share of the node's disks, from 0 to 1",
+    "disk_read_delay_s": "seconds that a read of the node's slowest disk takes at present, or has hung for",
+    "disk_write_delay_s": "the same for a flush of a storage node, or a write of a cold node",
     "certificate_ends_at": "time when the node's TLS certificate, or its authority's, expires, in seconds since 1970",
     "overload_refusals": "requests refused because the node is overloaded",
 }

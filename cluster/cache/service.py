@@ -40,6 +40,7 @@ from ..messages import (
 from ..placement.routing import Routing
 from ..placement.topology import TablePolicy, Topology
 from ..scripting.drive import ScriptRun
+from ..scripting.speed_watch import SpeedWatch
 from ..status.nodes import CacheStatus
 from ..support.admission import overloaded
 from ..support.counters import Counters
@@ -117,7 +118,8 @@ class CacheService:
         self._stats = ReadStats(self._cache, self._policy, clock=clock, wall_us=wall_us, random=random.Random(seed))
         self._limits = limits or ReadLimits()
         self._timer = SharedTimer()
-        self._liveness = LivenessCarrier(carrier, self._reader.timeouts)
+        self._speeds = SpeedWatch(carrier, self._reader.suspicion, lambda: self._topology, clock)
+        self._liveness = LivenessCarrier(self._speeds, self._reader.timeouts)
         self._carrier = SharedBlockReads(
             self._liveness,
             max_reads=self._limits.block_reads,
@@ -209,6 +211,7 @@ class CacheService:
         self._scheduler.refuse()
         self._proofs.stop()
         self._scheduler.stop()
+        self._speeds.stop()
         await self._carrier.close()
 
     def _update_gauges(self) -> None:

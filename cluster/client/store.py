@@ -28,6 +28,7 @@ from ..messages import Failure, Message, Status
 from ..placement.topology import Topology
 from ..scripting.drive import drive
 from ..scripting.effects import CallFailed, Script
+from ..scripting.speed_watch import SpeedWatch
 from ..scripting.view import ClientSettings, View
 from ..support.shared_timer import SharedTimer
 from . import arguments, feeds, spans
@@ -98,8 +99,10 @@ class AsyncStore(TableStore):
         `random`: generates the client's request ids, so no two clients may share a seed; None for a new generator.
         """
         loop = asyncio.get_running_loop()
-        self.carrier = carrier
-        self._view = View(topology, now=loop.time, random=random or Random(), settings=settings, wall_s=time.time)
+        self._view = view = View(
+            topology, now=loop.time, random=random or Random(), settings=settings, wall_s=time.time
+        )
+        self.carrier = SpeedWatch(carrier, view.suspicion, lambda: view.routing.topology, loop.time)
         carrier.update(topology.addresses)
         settings = self.view.settings
         limits = LaneLimits(

@@ -8,12 +8,15 @@ from __future__ import annotations
 
 import asyncio
 import threading
+import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, TypeVar
 
 from ..errors import Unavailable
 from ..support.admission import overloaded
+from ..support.process_usage import cpu_wait_s
+from ..support.wait_times import WaitTimes
 
 MAX_QUEUED_BYTES = 128 << 20  # of pieces to be written, over all disks
 CLOSE_S = 5.0  # time for running work when a node stops
@@ -23,10 +26,12 @@ T = TypeVar("T")
 class _Run:
     """One task that a thread runs. `ticks`: counted since it began, or since it last reported progress."""
 
-    __slots__ = ("ticks",)
+    __slots__ = ("ticks", "times", "wait")
 
-    def __init__(self) -> None:
+    def __init__(self, times: WaitTimes) -> None:
         self.ticks = 0
+        self.times = times
+        self.wait = times.begin()
 
 
 _here = threading.local()
@@ -39,16 +44,27 @@ def report_progress() -> None:
     """
     run: _Run | None = getattr(_here, "run", None)
     if run is not None:
-        run.ticks = 0
+        run.times.end(run.wait)
+        run.ticks, run.wait = 0, run.times.begin()
 
 
 class DiskLane:
     """A bounded queue in front of some threads.
 
-    At most `limit` tasks run and wait at once, with at most `most_bytes` in all (or one task).
+    At most `limit` tasks run and wait at once, with at most `most_bytes` in all (or one task). `times`: how long
+    its threads take, for a task or from one report of progress to the next.
     """
 
-    def __init__(self, name: str, threads: int, limit: int, most_bytes: int = MAX_QUEUED_BYTES) -> None:
+    def __init__(
+        self,
+        name: str,
+        threads: int,
+        limit: int,
+        most_bytes: int = MAX_QUEUED_BYTES,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self._new_times: Callable[[], WaitTimes] = lambda: WaitTimes(clock, cpu_wait_s)
+        self.times = self._new_times()
         self.waiting = 0
         self.nbytes = 0
         self._make_pool: Callable[[], ThreadPoolExecutor] = lambda: ThreadPoolExecutor(threads, name)
@@ -86,13 +102,15 @@ class DiskLane:
         return answer
 
     def _do(self, work: Callable[[], T]) -> T:
-        run = _here.run = _Run()
+        run = _here.run = _Run(self.times)
         running = self._running
         running.add(run)
         try:
             return work()
         finally:
             running.discard(run)
+            run.times.end(run.wait)
+            _here.run = None
 
     def tick(self) -> int:
         """Count one tick for all running tasks; return the most that one of them has seen."""
@@ -105,7 +123,7 @@ class DiskLane:
         """Fail all waiting callers, drop queued work and continue with new threads: the old ones may hang for ever."""
         self._pool.shutdown(wait=False, cancel_futures=True)
         self._pool = self._make_pool()
-        self._running = set()
+        self._running, self.times = set(), self._new_times()
         for answer in tuple(self._answers):
             if not answer.done():
                 answer.set_exception(reason)
@@ -131,10 +149,10 @@ def _pass_on(done: asyncio.Future[T], answer: asyncio.Future[T]) -> None:
 class DiskLanes:
     """A lane for each disk, by ordinal, and one for work that belongs to no disk."""
 
-    def __init__(self, name: str, disks: int, threads: int, limit: int) -> None:
+    def __init__(self, name: str, disks: int, threads: int, limit: int, clock: Callable[[], float]) -> None:
         """Create the lanes. `threads`, `limit`: of each lane."""
         ordinals = (*range(disks), None)
-        self._lanes = {n: DiskLane(f"{name}-{n}", threads, limit, MAX_QUEUED_BYTES // disks) for n in ordinals}
+        self._lanes = {n: DiskLane(f"{name}-{n}", threads, limit, MAX_QUEUED_BYTES // disks, clock) for n in ordinals}
 
     @property
     def waiting(self) -> int:

@@ -20,6 +20,7 @@ from ..messages import DiskList, DiskReplace, DiskRetry, Disks, Files, Pong, pac
 from ..messages.cold import DISK_ABSENT, DISK_FAILED, DISK_REPLACING, DISK_SERVES
 from ..scripting.rate_limits import TokenBucket
 from ..status.cold import DiskStatus, RebuildStatus
+from ..status.nodes import DiskDelay
 from ..support.backoff import Backoff
 from ..support.counters import Counters
 from ..support.formatting import seconds
@@ -191,7 +192,20 @@ class DiskManager:
                     alarms.append(f"disk {disk.ordinal} waits to be filled: {rebuild['reason']}")
         return alarms
 
-    def answer(self) -> Disks:
+    def delays(self) -> list[DiskDelay]:
+        """Return how long reads and writes take on each disk that serves."""
+        serving = [disk for disk in self._store.disks if disk.state == DISK_SERVES]
+        reads = [self._reads.of(disk.ordinal).times.status(disk.folder, "reads") for disk in serving]
+        writes = [self._writes.of(disk.ordinal).times.status(disk.folder, "writes") for disk in serving]
+        self._counters.set("disk_read_delay_s", max([one["seconds"] for one in reads], default=0.0))
+        self._counters.set("disk_write_delay_s", max([one["seconds"] for one in writes], default=0.0))
+        return reads + writes
+
+    def read_delay_us(self) -> int:
+        """Return how long a read takes on the slowest disk. One that is out of service refuses at once."""
+        return max([_delay_us(disk, [self._reads]) for disk in self._store.disks if disk.readable], default=0)
+
+    def answer(self, *, with_delays: bool = False) -> Disks:
         """Return the response to `AskDisks`."""
         disks = self._store.disks
         states = [(DISK_REPLACING, ERASING) if d.ordinal == self._erasing else (d.state, d.reason) for d in disks]
@@ -199,6 +213,7 @@ class DiskManager:
             bytes(state for state, _ in states),
             pack_i64([disk.free_bytes for disk in disks]),
             [reason for _, reason in states],
+            pack_i64([_delay_us(disk, [self._reads, self._writes]) for disk in disks]) if with_delays else b"",
         )
 
     def list(self, message: DiskList) -> Files:
@@ -316,3 +331,7 @@ class DiskManager:
     def _report_if_whole(self) -> None:
         if all(disk.state == DISK_SERVES for disk in self._store.disks):
             self._on_whole()
+
+
+def _delay_us(disk: Disk, lanes: Sequence[DiskLanes]) -> int:
+    return round(1e6 * max(one.of(disk.ordinal).times.delay_s() for one in lanes))

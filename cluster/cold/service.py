@@ -24,6 +24,7 @@ from ..carriers.connection import host_id
 from ..config import defaults
 from ..errors import Corrupt, InvalidRequest, TimeTierError, Unavailable
 from ..messages import (
+    NODE_DELAYS,
     AskDisks,
     AskFilePaths,
     AskSpace,
@@ -130,13 +131,13 @@ class ColdService(BaseColdService):
             clock=clock,
             wall_s=wall_s,
         )
-        self._reads = DiskLanes(f"{name}-read", disks, read_threads, MAX_QUEUED_READS)
-        self._writes = DiskLanes(f"{name}-write", disks, 1, MAX_QUEUED_WRITES)
+        self._reads = DiskLanes(f"{name}-read", disks, read_threads, MAX_QUEUED_READS, clock)
+        self._writes = DiskLanes(f"{name}-write", disks, 1, MAX_QUEUED_WRITES, clock)
         self._epochs = EpochFence(files or SystemFiles(), self.folder)
         self._store: FileStore | None = None
         self._has_decoded = False  # a block, in this turn of the loop
         self._background = BackgroundWork(clock, counters)
-        self._upkeep = DiskLanes(f"{name}-upkeep", disks, 1, MAX_QUEUED_WRITES)
+        self._upkeep = DiskLanes(f"{name}-upkeep", disks, 1, MAX_QUEUED_WRITES, clock)
         copying = TokenBucket((rebuild_mb_per_s or 0) * (1 << 20), clock())
         self.disk_manager = self._new_disk_manager(copying, disk_timeout_s, wall_s, on_whole)
         self._lost = lost
@@ -235,6 +236,7 @@ class ColdService(BaseColdService):
             "files": files,
             "bytes": size,
             "disks": disks,
+            "disk_delays": self.disk_manager.delays(),
             "repair_queue": len(self.repairs),
             "repairs": repairs,
             "scrub": self.scrubber.status(),
@@ -252,8 +254,9 @@ class ColdService(BaseColdService):
                 return await call_fast_path(self.begin, message)
             async with self._background.job(LONGEST_DELAY_S):
                 return await self._read_block(message)
+        reports_delays = NODE_DELAYS.is_open(self.topology.cluster_version)
         if isinstance(message, Ping):
-            return Pong()
+            return Pong(self.disk_manager.read_delay_us() if reports_delays else 0)
         if isinstance(message, StatusRequest):
             return Status(json.dumps(self.status()).encode())
         store = self._open_store()
@@ -273,7 +276,7 @@ class ColdService(BaseColdService):
             self.scrubber.begin(message.mb_per_s)
             return Pong()
         if isinstance(message, AskDisks):
-            return self._unless_leaving(self.disk_manager.answer())
+            return self._unless_leaving(self.disk_manager.answer(with_delays=reports_delays))
         if isinstance(message, AskSpace):
             return await _space_used(self.folder, store.disks, self._reads)
         if isinstance(message, DiskList):

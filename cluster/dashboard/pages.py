@@ -85,8 +85,18 @@ def _map(nodes: Sequence[NodeStatus], urls: Mapping[int, str]) -> list[dict[str,
             by_zone[node.get("zone") or ""].append({**node, "works": node["state"] in WORKS})
         rows = [(number, list(by_zone.values())) for number, by_zone in sorted(groups.items())]
         text = what.format(cold=_cold_places(sorted(groups), urls))
-        tiers.append({"name": name, "tier": tier, "what": text, "zones": zones if any(zones) else [], "groups": rows})
+        shown = {"name": name, "tier": tier, "what": text, "free": _least_free(own)}
+        tiers.append({**shown, "zones": zones if any(zones) else [], "groups": rows})
     return tiers
+
+
+def _least_free(nodes: Sequence[NodeStatus]) -> str:
+    """Say how much space is free on the fullest disk of these nodes; "" if they report none."""
+    free = [(disk["free_bytes"], n["node"]) for n in nodes for disk in n.get("disks", ()) if disk["state"] in WORKS]
+    free += [
+        (int(n["figures"]["disk_free_bytes"]), n["node"]) for n in nodes if "disk_free_bytes" in n.get("figures", ())
+    ]
+    return f"{formatting.size(min(free)[0])} free on the fullest disk ({min(free)[1]})" if free else ""
 
 
 def _cold_places(groups: Sequence[int], urls: Mapping[int, str]) -> str:

@@ -17,6 +17,7 @@ STATES = {
     "fenced": "is shut out: its folder is an old copy of a replica that has worked since",
     "away": "waits until a machine of its zone is back",
     "failed": "has a failing disk, or data that look damaged; it tries again every few seconds",
+    "stalled": "has a disk that hangs; it goes on, and catches up, when the disk does",
     "unreachable": "does not answer",
     "absent": "does not run",
     "stopped": "was stopped",
@@ -39,6 +40,7 @@ _ADVICE = {
     "move": '"timetier scale --resume" continues it, "timetier scale --roll-back" undoes it.',
     "task": '"timetier logs" has the traceback; if a restart does not help, report it as a bug.',
     "erasure": 'When the cause is gone, "timetier sink --purge" erases at once, and checks every node.',
+    "slow": "Look at that machine and its disk. Calls return to the node by themselves when it keeps up again.",
     "installation": "Install a C compiler and then timetier again, unset TIMETIER_NATIVE, and restart these nodes.",
 }
 _ADVICE_BY_STATE = {
@@ -46,6 +48,7 @@ _ADVICE_BY_STATE = {
         "Ray restarts a process that has ended, within a minute, but not one that hangs. If this lasts longer, run "
         '"timetier up"; if that does not help, read its log, and kill the process.'
     ),
+    "stalled": "Repair or replace that disk. On an empty folder, the replica copies its data from its peers.",
     "absent": '"timetier up" starts what does not run.',
     "refused": 'When the cause is gone, run "timetier up".',
     "away": "Start a machine of this zone; the node follows by itself.",

@@ -8,11 +8,12 @@ from __future__ import annotations
 import asyncio
 import logging
 import re
+from collections import deque
 from collections.abc import Callable, Collection
 
 from ..carriers.base import Carrier
 from ..errors import TimeTierError
-from ..messages import Ping
+from ..messages import Ping, Pong
 from ..placement.topology import Topology
 from ..status.nodes import NodeStatus
 from ..support.formatting import duration
@@ -22,6 +23,7 @@ STATUS_PERIOD_S = 2.0
 PING_PERIOD_S = 1.0
 PING_S = 5.0
 FIRST_CONTACT_S = 30.0  # nodes start at about the same time, so at first a silent peer is no news
+_PINGS, _SLOW_PINGS = 16, 4
 _NUMBERS = re.compile(r"\d[\d.,]*")
 
 logger = logging.getLogger(__name__)
@@ -84,21 +86,28 @@ def peers_of(node: str, topology: Topology) -> list[str]:
     return [name for name in names if name != node]
 
 
-def watch_peer(tasks: TaskRunner, carrier: Carrier, peer: str) -> None:
-    """Start a task that logs when a peer stops and begins to respond. Nothing else depends on what it finds."""
+def watch_peer(tasks: TaskRunner, carrier: Carrier, peer: str) -> Callable[[], float]:
+    """Start a task that logs when a peer stops and begins to respond. No call depends on what it finds.
+
+    Return a function for the seconds that one of its last pings in four has taken at least, for alarms.
+    """
+    recent: deque[float] = deque(maxlen=_PINGS)
     now = asyncio.get_running_loop().time
     heard_s = now()
     responds: bool | None = None
 
     async def ping() -> float:
         nonlocal heard_s, responds
+        began = now()
         try:
-            await carrier.call(peer, Ping(), PING_S)
+            pong = await carrier.call(peer, Ping(), PING_S)
         except TimeTierError as error:
+            recent.clear()
             if responds or (responds is None and now() - heard_s >= FIRST_CONTACT_S):
                 logger.warning("lost its peer %s: %s", peer, error)
                 responds = False
         else:
+            recent.append(0.0 if isinstance(pong, Pong) and pong.is_busy else now() - began)
             if not responds:
                 again = "" if responds is None else f" after {duration(now() - heard_s)}"
                 logger.info("found its peer %s%s", peer, again)
@@ -106,3 +115,4 @@ def watch_peer(tasks: TaskRunner, carrier: Carrier, peer: str) -> None:
         return PING_PERIOD_S
 
     tasks.repeat(f"ping-{peer}", ping)
+    return lambda: sorted(recent)[-_SLOW_PINGS] if len(recent) >= _SLOW_PINGS else 0.0

@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+from typing import Annotated
+
 import msgspec
 
+from ..gates import Gate
 from ..timelines.erasures import Erasures
+
+NODE_DELAYS = Gate(3)  # nodes report how slow they are, and callers go round a slow one
 
 # Kinds of mutations and stored rows.
 PUT, DELETE, WIPE = 0, 1, 2  # WIPE deletes everything of the timeline that is older
@@ -75,7 +80,14 @@ class Ping(Message):
 
 
 class Pong(Message):
-    """Response to `Ping`, and to messages without a response of their own."""
+    """Response to `Ping`, and to messages without a response of their own.
+
+    Only for a `Ping`: `disk_us` is how long an access to the node's disk takes at present, and `is_busy` whether its
+    own work keeps it from responding at once. See `scripting/slow_nodes.py`.
+    """
+
+    disk_us: Annotated[int, NODE_DELAYS] = 0
+    is_busy: Annotated[bool, NODE_DELAYS] = False
 
 
 class StatusRequest(Message):

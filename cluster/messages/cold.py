@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from .base import Message
+from typing import Annotated
+
+from .base import NODE_DELAYS, Message
 
 # States of a disk.
 DISK_SERVES = 0
@@ -141,12 +143,13 @@ class AskDisks(Message):
 class Disks(Message):
     """Response to `AskDisks`, by disk number. `states`: one byte each, see `DISK_SERVES`; `free`: int64, bytes.
 
-    `reasons`: descriptions, "" for a disk that serves.
+    `reasons`: descriptions, "" for a disk that serves. `delays_us`: int64, how long an access takes; may be empty.
     """
 
     states: bytes
     free: bytes
     reasons: list[str]
+    delays_us: Annotated[bytes, NODE_DELAYS] = b""
 
 
 class AskFilePaths(Message):

@@ -2,7 +2,12 @@
 
 from __future__ import annotations
 
+from typing import Annotated
+
+from ..gates import Gate
 from .base import Message
+
+SPACE_LACKED = Gate(3)
 
 
 class Purge(Message):
@@ -19,11 +24,13 @@ class Purged(Message):
     """Response to `Purge`.
 
     `done`: no file of the node has a value whose deletion, replacement or expiry was acknowledged before the first
-    request with this ticket. Otherwise `waits_for` says what it waits for, as text for users.
+    request with this ticket. Otherwise `waits_for` says what it waits for, as text for users, and `lacks_bytes` how
+    much more free space it needs to go on.
     """
 
     done: bool
     waits_for: str = ""
+    lacks_bytes: Annotated[int, SPACE_LACKED] = 0
 
 
 class PurgeRows(Message):

@@ -14,12 +14,16 @@ those of other machines, since the machine may have failed, or the network to it
 
 A node that responds "not yet" (it starts, it copies lost data, its disk is full) has not failed. It *rests* for
 as long as it requested, and that does not count as a failure afterwards.
+
+A node that responds, but much later than its peers, is *avoided* (`slow_nodes.py`): tried last, unless one of these
+peers fails or rests, since it is needed then.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from zlib import crc32
 
 from ..messages import Failure, Message, Ping
 from ..placement.topology import Topology
@@ -53,7 +57,7 @@ class _Record:
 
 
 class Suspicion:
-    """Suspected and resting nodes, and those that were suspected recently. `now`: monotonic seconds."""
+    """Suspected, resting and avoided nodes, and those that were suspected recently. `now`: monotonic seconds."""
 
     def __init__(
         self,
@@ -79,6 +83,7 @@ class Suspicion:
         self._probation_s = probation_s
         self._records: dict[str, _Record] = {}
         self._resting: dict[str, float] = {}  # end of each rest
+        self._slow: dict[str, tuple[Sequence[str], float]] = {}  # see `avoid`
         self._hosts: dict[str, str] = {}
 
     # ------------------------------------------------------------ state of nodes
@@ -89,9 +94,14 @@ class Suspicion:
         hosts = {name: address.host for name, address in topology.addresses.items() if address.host}
         self._records = {node: record for node, record in self._records.items() if node in nodes}
         self._resting = {node: until for node, until in self._resting.items() if node in nodes}
+        self._slow = {node: found for node, found in self._slow.items() if node in nodes}
         self._hosts = hosts if len(set(hosts.values())) > 1 else {}
 
     def __contains__(self, node: str) -> bool:
+        """Return whether a node is suspected, rests or is avoided."""
+        return self.is_down(node) or self._is_avoided(node)
+
+    def is_down(self, node: str) -> bool:
         """Return whether a node is suspected or rests."""
         return self._is_suspected(node) or self._rests(node)
 
@@ -103,29 +113,38 @@ class Suspicion:
 
     @property
     def remembers(self) -> bool:
-        """Whether any node has failed recently or rests."""
+        """Whether any node has failed recently, rests or is slow."""
         if self._resting:
             for node in list(self._resting):
                 self._rests(node)
-        return bool(self._records or self._resting)
+        return bool(self._records or self._resting or self._slow)
 
     def names(self) -> list[str]:
         """Return the suspected nodes."""
         return sorted(node for node in self._records if self._is_suspected(node))
 
-    def last(self, nodes: Sequence[str]) -> list[str]:
-        """Reorder nodes, so that suspected and resting ones come last.
+    def last(self, nodes: Sequence[str], timeline: bytes = b"") -> list[str]:
+        """Reorder nodes, so that suspected, resting and avoided ones come last.
 
-        Before them come those on the machine of a node that has just failed.
+        Before them come those on the machine of a node that has just failed. `timeline`: that of the request, which a
+        node that is no longer slow may have got back.
         """
         if not self.remembers:
             return list(nodes)
         near = self._just_failed_hosts()
-        return sorted(nodes, key=lambda node: 2 if node in self else int(self._hosts.get(node) in near))
+
+        def rank(node: str) -> int:
+            return 2 if self.is_down(node) or self._is_avoided(node, timeline) else int(self._hosts.get(node) in near)
+
+        return sorted(nodes, key=rank)
+
+    def is_demoted(self, node: str) -> bool:
+        """Return whether `last` may put a node behind others."""
+        return node in self or self._hosts.get(node) in self._just_failed_hosts()
 
     def is_clean(self, node: str) -> bool:
-        """Return whether a node has no record: it is not suspected, was not recently, and does not rest."""
-        return node not in self._records and not (self._resting and self._rests(node))
+        """Return whether a node has no record: it is not suspected, was not recently, does not rest, is not slow."""
+        return node not in self._records and node not in self._slow and not (self._resting and self._rests(node))
 
     def on_probation(self, node: str) -> bool:
         """Return whether the node was suspected recently, but is not any more."""
@@ -170,6 +189,14 @@ class Suspicion:
     def rest(self, node: str, seconds: float) -> None:
         """Record that a node asked for a pause of `seconds`."""
         self._resting[node] = max(self._resting.get(node, 0.0), self._now() + seconds)
+
+    def avoid(self, node: str, group: Sequence[str], returned: float = 0.0) -> None:
+        """Record that a node is the slow one of a group. `returned`: the share of its timelines that it has back."""
+        self._slow[node] = group, returned
+
+    def take_back(self, node: str) -> None:
+        """Record that a node is no longer slow, if it was."""
+        self._slow.pop(node, None)
 
     def trust(self, node: str, *, at_once: bool = False) -> None:
         """Record a response. After a relapse only one per second counts, unless the node is needed `at_once`."""
@@ -220,6 +247,14 @@ class Suspicion:
     def _is_suspected(self, node: str) -> bool:
         record = self._records.get(node)
         return record is not None and record.suspected and (self.probed or self._now() < record.probe_at)
+
+    def _is_avoided(self, node: str, timeline: bytes = b"") -> bool:
+        if node not in self._slow:
+            return False
+        group, returned = self._slow[node]
+        if timeline and crc32(timeline) < returned * (1 << 32):
+            return False
+        return not any(self.is_down(peer) for peer in group if peer != node)
 
     def _rests(self, node: str) -> bool:
         until = self._resting.get(node)

@@ -140,20 +140,21 @@ class View:
 
     @property
     def all_well(self) -> bool:
-        """Whether no node failed recently or rests: then all requests go to their first choice."""
+        """Whether no node failed recently, rests or is slow: then all requests go to their first choice."""
         return not self.suspicion.remembers
 
     def is_well(self, node: str) -> bool:
-        """Return whether the node is neither suspected, nor on probation, nor resting."""
+        """Return whether the node is neither suspected, nor on probation, nor resting, nor slow."""
         return self.suspicion.is_clean(node)
 
-    def choose(self, candidates: Sequence[str], tried: Collection[str] = ()) -> str | None:
+    def choose(self, candidates: Sequence[str], tried: Collection[str] = (), timeline: bytes = b"") -> str | None:
         """Return the first candidate that was neither tried nor suspected, else the first untried one.
 
         Candidates on the machine of a node that has just failed come after the others. None if all were tried.
+        `timeline`: see `Suspicion.last`.
         """
         untried = [node for node in candidates if node not in tried] if tried else candidates
-        return next(iter(self.suspicion.last(untried)), None)
+        return next(iter(self.suspicion.last(untried, timeline)), None)
 
     def unreachable(self, node: str) -> None:
         """Record that the node could not be reached.
@@ -178,7 +179,7 @@ class View:
         self.suspicion.trust(node)
 
     def is_suspect(self, node: str) -> bool:
-        """Return whether the node failed recently or rests."""
+        """Return whether the node failed recently, rests or is avoided as slow."""
         return node in self.suspicion
 
     def attempt_timeout_s(self) -> float:

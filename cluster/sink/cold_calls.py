@@ -25,6 +25,7 @@ from ..messages import (
     unpack_i64,
 )
 from ..scripting.effects import Call, CallFailed, Script, Sleep, reason_of
+from ..scripting.slow_nodes import FACTOR, MARGINS_S
 from ..scripting.view import View
 from .object_calls import ask_store, attempts_of, give_up, node_for, patient_call, tokens_for
 from .run import SinkRun
@@ -111,7 +112,8 @@ def choose_disk(nodes: Sequence[str], file: str, size: int, settings: SinkSettin
     """Return the ordinal of the disk for a file of `size` bytes: one that serves on all `nodes`, with most free space.
 
     The free space of an ordinal is the minimum over the nodes. Ordinals with nearly as much share the files by name, so
-    that equal disks are loaded equally. Raises Unavailable, which names each node and what is wrong with its disks.
+    that equal disks are loaded equally. One that is slow on a node is used only if no other has room. Raises
+    Unavailable, which names each node and what is wrong with its disks.
     """
     for attempt in range(settings.attempts):
         if attempt:
@@ -135,8 +137,20 @@ def choose_disk(nodes: Sequence[str], file: str, size: int, settings: SinkSettin
     if most < size:
         least = f"the most free space is {most >> 20} MiB" + (f"; {'; '.join(wrong)}" if wrong else "")
         raise Unavailable(f"no disk has {size >> 20} MiB free for {file} on all of {', '.join(nodes)} ({least})")
-    fit = sorted(disk for disk, free in room.items() if free >= _NEAR_MOST_FREE * most)
+    slow = _slow_disks(answers)
+    room = {disk: free for disk, free in room.items() if free >= size and disk not in slow} or room
+    fit = sorted(disk for disk, free in room.items() if free >= _NEAR_MOST_FREE * max(room.values()))
     return fit[xxhash.xxh3_64_intdigest(file.encode()) % len(fit)]
+
+
+def _slow_disks(answers: Sequence[Disks]) -> set[int]:
+    """Return the ordinals whose disk is much slower on one node than on all others, which get the same writes."""
+    slow = set()
+    for disk, delays_us in enumerate(zip(*(unpack_i64(answer.delays_us) for answer in answers), strict=False)):
+        *others, most = sorted(delays_us)
+        if others and most > FACTOR * others[-1] + MARGINS_S["cold"] * 1e6:
+            slow.add(disk)
+    return slow
 
 
 def are_leaving(nodes: Sequence[str], settings: SinkSettings) -> Script[bool]:

@@ -40,13 +40,13 @@ import msgspec
 from ..blocks.block import decode_block
 from ..blocks.erasure_rounds import BLOCKS, ENDED, FILES, REMOVAL, ErasureRound, ErasureRounds
 from ..blocks.link import Link
-from ..client.large.manifests import MANIFEST_TIMESTAMP
 from ..datasets.overlays import HiddenRows, OverlaySettings, read_overlays
 from ..errors import Corrupt, TimeTierError, TooLarge, Unavailable
 from ..keys import is_parts_table
 from ..messages import DELETE, Purge, Purged
 from ..placement.topology import TablePolicy
 from ..scripting.effects import Call, Script, Sleep, reason_of
+from ..timelines.heads import MANIFEST_TIMESTAMP
 from .cold_calls import STORE_BLOCKS_AT_ONCE, fetch_blocks
 from .file_state import LinkedFile, files_on_disks, linked_files, read_footers, versioned_links
 from .file_writer import FileWriter, PendingLinks
@@ -73,6 +73,8 @@ _MAX_GRACE_PERIODS = (
 )
 _LONGEST_POLL_S = 1.0
 _RECENT_STATES = 256
+_NO_ROOM_S = 10.0  # without progress, after which a purge fails if a node lacks space
+_NO_ROOM = "delete more, or add that much; the node then goes on by itself"
 _MOVING = "buckets are moving between storage groups: purge again when `timetier scale --status` shows the end"
 
 
@@ -398,17 +400,24 @@ def _purge_storage(run: SinkRun) -> Script[list[str]]:
         if not waiting:
             return []
         answers = yield [Call(node, message, settings.call_timeout_s) for node in waiting]
-        unfinished = {}
+        unfinished, lacking = {}, {}
         for node, answer in zip(waiting, answers, strict=True):
             failures[node] = 0 if isinstance(answer, Purged) else failures[node] + 1
             if not isinstance(answer, Purged):
                 unfinished[node] = f"{node} does not purge: {reason_of(answer)}"
             elif not answer.done:
                 unfinished[node] = f"{node} waits for {answer.waits_for}"
+                if answer.lacks_bytes:
+                    lacking[node] = (
+                        f"{node} lacks {ceil(answer.lacks_bytes / (1 << 20)):,} MiB of disk space: {_NO_ROOM}"
+                    )
         waiting = unfinished
         if (state := sorted(unfinished.values())) not in recent:  # a node that keeps retrying repeats itself
             recent.append(state)
             changed_s = view.now()
+        # Nodes may share a disk, so that one which goes on makes room for the others.
+        if lacking and (lacking.keys() == waiting.keys() or view.now() - changed_s > _NO_ROOM_S):
+            return list((waiting | lacking).values())
         if max(failures.values()) >= settings.attempts or view.now() - changed_s > STALL_TIMEOUT_S:
             return [waiting[node] for node in sorted(waiting, key=lambda node: not failures[node])]
         if waiting:

@@ -8,12 +8,22 @@ from .storage import CatchUpStatus, HandoverStatus, RejoinStatus, SpaceStatus, V
 from .tasks import TaskStatus
 
 
+class DiskDelay(TypedDict):
+    """How long one kind of access to a node's disk takes at present; see `support/wait_times.py`."""
+
+    folder: str
+    access: str  # "flushes", "reads" or "writes"
+    seconds: float
+    slow_for_s: float  # how long that has been 75 ms or more; 0 if it is less
+
+
 class ServiceStatus(TypedDict, total=False):
     """The fields that the services of several tiers share."""
 
     state: Required[str]
     reason: Required[str]
     alarms: list[str]  # problems that need attention, even if the node serves
+    disk_delays: list[DiskDelay]  # since 0.5
     tasks: list[TaskStatus]  # an actor adds its own
     native: bool  # the modules in C are in use
     name: str  # an actor reports this as `node` instead
@@ -112,6 +122,8 @@ class NodeStatus(ActorStatus, CacheStatus, StorageStatus, ColdStatus, total=Fals
     niceness: int
     budget_mb: int  # the memory that its configuration allows
     loop: LoopTimes
+    lacks_cpu: bool  # its loop has lately waited for a processor for much of the time; since 0.5
+    ping_s: dict[str, float]  # by peer, the time that one ping in four exceeds; since 0.5
     address: NodeAddress
     former_connections: int  # connections that were made with the cluster's previous secret
     latencies: dict[str, LatencyHistogram]  # of "reads" and of "writes"

@@ -2,6 +2,8 @@
 
 from typing import NotRequired, TypedDict
 
+STALLED = "stalled"  # the state of a replica whose disk hangs
+
 
 class CatchUpStatus(TypedDict):
     """The progress of anti-entropy, in which a replica compares its timelines with those of its peers."""

@@ -14,7 +14,6 @@ import math
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
-from itertools import chain
 
 from ..errors import TimeTierError, Unavailable
 from ..messages import AskCompactionTurn, CompactionTurn
@@ -61,7 +60,10 @@ class _Activity:
 
 
 class Compactions:
-    """The flushes and compactions of one node, from `start` on. `waits_for`: text for users, "" if idle."""
+    """The flushes and compactions of one node, from `start` on. `waits_for`: text for users, "" if idle.
+
+    `shortages`: how often no piece of a job has fitted on the disk.
+    """
 
     def __init__(
         self,
@@ -78,6 +80,7 @@ class Compactions:
         """
         self.turns = _CompactionTurns(node)
         self.waits_for = ""
+        self.shortages = 0
         self._node = node
         self._life = life
         self._disk = disk
@@ -183,16 +186,21 @@ class Compactions:
         self._update_gauges(space)
         is_flushed = False  # the write buffers may have rows of the job
         while ledger.job:
-            layout = space.layout()
-            is_flushed |= not layout.buffered
-            piece, is_clean = await asyncio.to_thread(
-                self._next_piece, layout, ledger.job, space.share_on_disk(), is_flushed, self._is_urgent()
-            )
-            self._disk.compaction_needs = 0
-            self._require_open(space)
-            if not is_clean:
-                await self._compact(space, piece)
-                is_flushed = True
+            async with contextlib.AsyncExitStack() as turn:
+                if has_turn := self._disk.full:
+                    await self._await_all_room(space, turn)
+                layout = space.layout()
+                is_flushed |= not layout.buffered
+                piece, is_clean = await asyncio.to_thread(
+                    self._next_piece, layout, ledger.job, space.share_on_disk(), is_flushed, self._is_urgent()
+                )
+                self._disk.compaction_needs = 0
+                self._require_open(space)
+                if not is_clean:
+                    if not has_turn:
+                        await self._take_turn(turn)
+                    await self._compact(space, piece, turn)
+                    is_flushed = True
             ledger.compacted(piece)
             self._node.tasks.note_progress(TASK)
             space.save()
@@ -210,26 +218,41 @@ class Compactions:
         Raises Unavailable if there is none.
         """
         disk, least = self._disk, math.inf
-        for piece in chain(layout.pieces(job, max(PIECE_BYTES, layout.size // MOST_PIECES)), layout.pieces(job, 0)):
-            if is_flushed and layout.is_clean(piece):
-                return piece, True
-            size = max(layout.buffered, layout.read_by(piece) - piece.size * share_on_disk)  # the flush comes first
-            least = min(least, disk.free_bytes_for_compaction(size, is_urgent=is_urgent))
-            if disk.free_bytes < 0 or least <= disk.free_bytes:  # below 0: not known
-                return piece, False
+        for most_bytes in (max(PIECE_BYTES, layout.size // MOST_PIECES), 0):
+            for piece in layout.pieces(job, most_bytes):
+                if is_flushed and layout.is_clean(piece):
+                    return piece, True
+                size = layout.read_by(piece) - piece.size * share_on_disk
+                if not most_bytes:  # over a large piece, a scan might keep the files that its steps have replaced
+                    size = min(size, layout.largest_step(piece))
+                size = max(size, layout.buffered)  # the flush comes first
+                least = min(least, disk.free_bytes_for_compaction(size, is_urgent=is_urgent))
+                if disk.free_bytes < 0 or least <= disk.free_bytes:  # below 0: not known
+                    return piece, False
         disk.compaction_needs = int(least)
+        self.shortages += 1
         raise Unavailable(f"free space on its disk: a compaction needs {math.ceil(least / (1 << 20))} MiB free")
 
-    async def _compact(self, space: EngineSpace, piece: KeyRange) -> None:
-        """Compact in a thread, in this replica's turn. The pause after it is the turn of the others."""
-        async with contextlib.AsyncExitStack() as turn:
+    async def _await_all_room(self, space: EngineSpace, turn: contextlib.AsyncExitStack) -> None:
+        """Measure the disk when the last piece's old files are gone, and no peer on the same disk compacts."""
+        await self._wait_for_old_files(space)
+        await self._take_turn(turn)
+        self._require_open(space)
+        with contextlib.suppress(OSError):  # the node reports it
+            self._disk.measure()
+
+    async def _take_turn(self, turn: contextlib.AsyncExitStack) -> None:
+        if not self._disk.compaction_needs:  # else the lack of space stays what it waits for
             self.waits_for = "its turn to compact"
-            await turn.enter_async_context(self.turns.taken())
-            done = self._node.counters.totals.get("compactions", 0)
-            self.waits_for = f"the compaction of its database ({done:,} ranges since its start)"
-            async with self._node.background.job():
-                await asyncio.to_thread(space.compact, piece)
-                await turn.aclose()
+        await turn.enter_async_context(self.turns.taken())
+
+    async def _compact(self, space: EngineSpace, piece: KeyRange, turn: contextlib.AsyncExitStack) -> None:
+        """Compact in a thread, and end this replica's turn. The pause after it is the turn of the others."""
+        done = self._node.counters.totals.get("compactions", 0)
+        self.waits_for = f"the compaction of its database ({done:,} ranges since its start)"
+        async with self._node.background.job():
+            await asyncio.to_thread(space.compact, piece)
+            await turn.aclose()
         self._node.counters.add("compactions")
         self._require_open(space)
 

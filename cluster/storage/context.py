@@ -16,6 +16,7 @@ from ..support.background_work import BackgroundWork
 from ..support.counters import Counters
 from ..support.process_usage import cpu_wait_s
 from ..support.task_runner import TaskRunner
+from ..support.wait_times import WaitTimes
 from .flusher import Flusher
 from .pending_requests import PendingRequests
 
@@ -29,6 +30,7 @@ class NodeContext:
     """Identity, environment and background tasks of a storage node. All methods are called on its event loop.
 
     `number`: of the replica in its group. `now`: monotonic seconds. `routing`: of the current topology.
+    `read_times`: of its disk, as far as the prefetcher makes or samples the reads.
     """
 
     def __init__(
@@ -56,8 +58,8 @@ class NodeContext:
         self.now = now
         self.routing = Routing(topology)
         self.background = BackgroundWork(now, counters)
-        # A wait for the processor says nothing about the disk, and a thread would only add two more such waits.
-        self.flusher = Flusher(name, lambda: now() - cpu_wait_s(), flush_in_place_s)
+        self.flusher = Flusher(name, now, flush_in_place_s, cpu_wait_s)
+        self.read_times = WaitTimes(now, cpu_wait_s)
         self.pending = PendingRequests(
             name, counters, max_requests=config.max_queued_requests, max_bytes=config.max_queued_mb << 20
         )

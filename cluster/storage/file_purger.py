@@ -18,7 +18,7 @@ import math
 from collections.abc import Awaitable, Callable
 
 from ..errors import InvalidRequest, TimeTierError, Unavailable
-from ..messages import AskCompactionTurn, Message, Purge, Purged, PurgeRows
+from ..messages import SPACE_LACKED, AskCompactionTurn, Message, Purge, Purged, PurgeRows
 from ..replica.paxos.member import VOTING
 from ..replica.replica import Replica
 from ..scripting.drive import drive
@@ -70,6 +70,7 @@ class FilePurger:
         self._files: TicketedRounds = TicketedRounds(self._purge)
         self._rows: TicketedRounds = TicketedRounds(lambda: self._purge_rows(self._rows))  # for peers
         self._attempts = 0
+        self._shortages = math.inf  # of the compactions, when the round asked for its sweep
         self._due = 0.0
         # When erasure becomes overdue. On the monotonic clock, so that a jump of the wall clock is no delay.
         self._deadline = math.inf
@@ -95,11 +96,16 @@ class FilePurger:
         """Respond to a request, in any state of the node. Raises InvalidRequest."""
         if isinstance(message, AskCompactionTurn):
             return self._compactions.turns.answer(message)
-        return (self._files if isinstance(message, Purge) else self._rows).ask(message.ticket)
+        purged = (self._files if isinstance(message, Purge) else self._rows).ask(message.ticket)
+        if not purged.done and SPACE_LACKED.is_open(self._node.topology.cluster_version):
+            purged.lacks_bytes = self._disk.lacks_bytes(to_compact=self._compactions.shortages > self._shortages)
+        return purged
 
     def adapt_to_free_space(self) -> None:
-        """On a full disk, leave compactions to the jobs, which check that they fit."""
+        """On a full disk, leave compactions to the jobs, which check that they fit. Before that, see that they will."""
         if (space := self._compactions.space) is not None:
+            self._disk.data_bytes = space.table_bytes()
+            space.fit_steps_into(self._disk.reserve_bytes if self._disk.is_scarce else None)
             space.set_automatic(not self._disk.full)
 
     def status(self) -> SpaceStatus:
@@ -193,9 +199,13 @@ class FilePurger:
         await self._node.flusher.after(engine.sync)
         self._steps.require_life(replica)
         is_done = self._compactions.ask_for_sweep(began_us)
-        while not step(lambda _: is_done()):
-            self._files.waits_for = self._compactions.waits_for or "the compaction of its database"
-            await asyncio.sleep(POLL_S)
+        self._shortages = self._compactions.shortages
+        try:
+            while not step(lambda _: is_done()):
+                self._files.waits_for = self._compactions.waits_for or "the compaction of its database"
+                await asyncio.sleep(POLL_S)
+        finally:
+            self._shortages = math.inf
 
 
 def _seconds(from_us: int, to_us: int) -> float:

@@ -13,6 +13,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+
+from ..support.wait_times import Wait, WaitTimes
 
 IN_PLACE_S = 0.001
 FLUSHES_BY_THREAD = 256  # before a flush to a slow disk is tried in place again
@@ -27,14 +30,25 @@ Done = Callable[[BaseException | None], None]
 class Flusher:
     """Flushes of one node, one at a time. All methods are called on its event loop.
 
-    `busy`: a flush is running in the thread. `in_place`: number of flushes that needed no thread.
+    `busy`: a flush is running in the thread. `in_place`: number of flushes that needed no thread. `times`: how long
+    flushes take; any thread may ask.
     """
 
-    def __init__(self, name: str, clock: Callable[[], float], in_place_s: float = IN_PLACE_S) -> None:
-        """`clock`: seconds. `in_place_s`: limit for the median flush in place; 0 runs all in the thread."""
+    def __init__(
+        self,
+        name: str,
+        clock: Callable[[], float],
+        in_place_s: float = IN_PLACE_S,
+        cpu_wait_s: Callable[[], float] = lambda: 0.0,
+    ) -> None:
+        """`clock`: seconds. `in_place_s`: limit for the median flush in place; 0 runs all in the thread.
+
+        `cpu_wait_s`: see `WaitTimes`. A thread would only add two more waits for a processor.
+        """
+        self.times = WaitTimes(clock, cpu_wait_s)
         self.busy = False
         self.in_place = 0
-        self._now = clock
+        self._now: Callable[[], float] = lambda: clock() - cpu_wait_s()
         self._limit_s = in_place_s
         self._median_s = in_place_s / 2
         self._by_thread = 0  # how many of the next flushes run in the thread
@@ -51,7 +65,8 @@ class Flusher:
             return
         self._by_thread = max(0, self._by_thread - 1)
         self.busy = True
-        self._hand_over(lambda: self._flush_by_thread(sync)).add_done_callback(lambda ended: self._ended(ended, done))
+        flushed = self._hand_over(partial(self._flush_by_thread, sync, self.times.begin()))
+        flushed.add_done_callback(lambda ended: self._ended(ended, done))
 
     async def after(self, work: Callable[[], None]) -> None:
         """Run `work` in the flusher's thread, after any flush that is running there."""
@@ -62,13 +77,14 @@ class Flusher:
         self._executor.shutdown()
 
     def _flush_in_place(self, sync: Callable[[], None], done: Done) -> None:
-        began = self._now()
+        wait = self.times.begin()
         try:
             sync()
         except Exception as error:
+            self.times.end(wait)
             done(error)
             return
-        took = self._now() - began
+        took = self.times.end(wait)
         step = 1 + _STEP if took > self._median_s else 1 - _STEP
         self._median_s = max(self._median_s * step, self._limit_s / 100)
         if self._median_s > self._limit_s or took > _STALLS * self._limit_s:
@@ -78,9 +94,13 @@ class Flusher:
         self.in_place += 1
         done(None)
 
-    def _flush_by_thread(self, sync: Callable[[], None]) -> None:
+    def _flush_by_thread(self, sync: Callable[[], None], wait: Wait) -> None:
+        self.times.take_over(wait)
         began = self._now()
-        sync()
+        try:
+            sync()
+        finally:
+            self.times.end(wait)
         self._quick = self._quick + 1 if self._now() - began < self._limit_s else 0
 
     def _hand_over(self, work: Callable[[], None]) -> asyncio.Future[None]:

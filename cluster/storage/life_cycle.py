@@ -123,6 +123,21 @@ class LifeCycle:
         self._node.counters.add("lives_ended_by_errors")
         self._node.tasks.spawn("reopen", self._reopen(self._end(str(error)), error))
 
+    def end_without_folder(self) -> None:
+        """End this life, since its folder is gone: the engine would go on writing to files that no start finds."""
+        if self.replica is not None:
+            self.end_after_error(EngineFailed(self._folder_is_gone()))
+
+    def _folder_is_gone(self) -> str:
+        if self._may_rejoin:
+            otherwise = f"Else run `timetier restart {self._node.name}`, and it copies its data from its peers"
+        else:
+            otherwise = "Else restore the data from a backup"
+        return (
+            f"its data folder {self._identity.folder} was removed or unmounted while it ran. If that very folder "
+            f"comes back (not an older copy), it goes on by itself. {otherwise}"
+        )
+
     def rejoin_if_fenced(self) -> None:
         """Rejoin as a learner if the peers have recorded a later life than this one."""
         if self.replica is not None and self.replica.state == FENCED and self._may_rejoin:
@@ -191,7 +206,8 @@ class LifeCycle:
                 logger.warning("%s has damaged data: %s", self._node.name, self.failed)
             except Exception as error:
                 # Any error may be transient, and a node that gave up would need an operator to notice.
-                self.failed = str(error)
+                is_gone = isinstance(error, FileNotFoundError) and not self._identity.folder.exists()
+                self.failed = self._folder_is_gone() if is_gone else str(error)
                 logger.warning("%s can't reopen its database yet, and retries: %s", self._node.name, self.failed)
         self._began()
 

@@ -32,6 +32,7 @@ from ..replica.state.engine import EngineFailed
 from ..replica.state.needs import Need
 from ..replica.state.replica_state import value_bytes
 from ..support.admission import ITEM_BYTES
+from ..support.wait_times import WaitTimes
 from .context import NodeContext
 from .life_cycle import LifeCycle
 from .message_needs import NEEDS
@@ -179,6 +180,7 @@ class Prefetcher:
             if need is not None:
                 key, is_seek = first_read(need)
                 slept_s = loader.sample(key, is_seek=is_seek)
+                self._node.read_times.note(slept_s)
             self.reads.note(self._node.now(), thread_time() - began, slept_s)
 
     # ------------------------------------------------------------ waiting
@@ -196,7 +198,8 @@ class Prefetcher:
             self._node.counters.add("prefetches", len(needs))
             self._needs += len(needs)
             size = math.ceil(len(needs) / threads)
-            jobs = [partial(_load, loader, needs[at : at + size], prefetch) for at in range(0, len(needs), size)]
+            shares = [needs[at : at + size] for at in range(0, len(needs), size)]
+            jobs = [partial(_load, loader, share, prefetch, self._node.read_times) for share in shares]
             prefetch.is_loading = True
             self._threads.run(jobs, partial(self._loaded, prefetch, len(needs)))
         self._release(prefetch)
@@ -251,10 +254,14 @@ class Prefetcher:
         self._is_refreshing = False
 
 
-def _load(blocks: Blocks, needs: list[Need], prefetch: _Prefetch) -> None:
+def _load(blocks: Blocks, needs: list[Need], prefetch: _Prefetch, times: WaitTimes) -> None:
     for at in range(0, len(needs), _AT_ONCE):
         if prefetch.then is not None:
-            load(blocks, needs[at : at + _AT_ONCE])
+            some, wait = needs[at : at + _AT_ONCE], times.begin()
+            try:
+                load(blocks, some)
+            finally:
+                times.end(wait, len(some))
 
 
 def _sender_of(message: Message) -> int | None:

@@ -123,7 +123,7 @@ class Rejoin:
         self._clock = clock
         self._nodes = nodes
         self._bytes_per_s = bytes_per_s
-        self._digest_s = CALL_S
+        self._patience_s = CALL_S
         self.progress = progress
 
     def script(self) -> Script[None]:
@@ -346,12 +346,12 @@ class Rejoin:
 
     def _ask(self, peer: int, message: Message) -> Script[Message | None]:
         call = Call(self._nodes[peer], message, CALL_S)
-        if isinstance(message, AskDigests):
-            call = Call(self._nodes[peer], message, self._digest_s, CALL_S / 2, CALL_S / 2)
+        if isinstance(message, AskAccepted | AskDigests):
+            call = Call(self._nodes[peer], message, self._patience_s, CALL_S / 2, CALL_S / 2)
         (answer,) = yield [call]
         if isinstance(answer, CallFailed):
-            if answer.alive:  # the digest of a timeline takes as long as reading all of it
-                self._digest_s *= 2
+            if answer.alive:  # a busy peer still works on it, and a digest takes as long as reading its timeline
+                self._patience_s *= 2
             self.progress.reason = f"{answer.node}: {answer.reason}"
             return None
         if isinstance(answer, Failure):

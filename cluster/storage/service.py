@@ -27,6 +27,7 @@ from ..errors import InvalidRequest, TimeTierError, Unavailable
 from ..identity.folder_identity import Identity
 from ..keys import MIN_TIMESTAMP, item_key
 from ..messages import (
+    NODE_DELAYS,
     ApplyRebalancing,
     AskAccepted,
     AskClock,
@@ -72,12 +73,13 @@ from ..replica.replica import Replica
 from ..replica.state import native
 from ..replica.state.quarantine import Quarantine
 from ..replica.state.settings import ReplicaSettings
-from ..status.nodes import StorageStatus
-from ..status.storage import RejoinStatus
+from ..status.nodes import DiskDelay, StorageStatus
+from ..status.storage import STALLED, RejoinStatus
 from ..support.background_work import LONGEST_DELAY_S
 from ..support.backoff import Backoff
 from ..support.counters import Counters
 from ..support.folder_size import folder_size
+from ..support.formatting import duration
 from ..support.system_calls import uptime_s
 from ..timelines.heads import PART_BYTES
 from .anti_entropy import AntiEntropy
@@ -96,7 +98,7 @@ from .pending_requests import weight
 from .prefetcher import Prefetcher
 from .restore_gate import RestoreGate, is_refused
 from .rocksdb.engine import DurableEngine
-from .stall_detector import PATIENCE_S, StallDetector
+from .stall_detector import LONGEST_PATIENCE_S, PATIENCE_S, StallDetector
 from .steps import Steps
 from .version_memory import PrivateVersions, VersionMemory, owner_of
 
@@ -261,7 +263,7 @@ class StorageService:
             case Purge() | PurgeRows() | AskCompactionTurn():
                 return self._purger.answer(message)
             case Ping():
-                return Pong()
+                return self._pong()
             case _ if query is not None or type(message) in _HANDLERS:
                 return await call_fast_path(self.begin, message)
             case _:
@@ -285,6 +287,11 @@ class StorageService:
         self._submit(ask, message, reply, is_query=True)
         return True
 
+    def _pong(self) -> Pong:
+        node = self._node
+        delay_s = max(node.flusher.times.delay_s(), node.read_times.delay_s())
+        return Pong(round(delay_s * 1e6) if NODE_DELAYS.is_open(node.topology.cluster_version) else 0)
+
     def _has_to_wait(self, message: Message) -> bool:
         replica = self._life.replica
         return replica is not None and _is_background(message, is_sealed=replica.handover.is_sealed)
@@ -296,6 +303,7 @@ class StorageService:
         return True
 
     def _write(self, message: Write, reply: Reply) -> bool:
+        self._require_working_disk()
         if _is_upload(message):
             reply = self._node.background.pace_upload(reply)
         elif _is_client_request(message.timelines):
@@ -306,6 +314,7 @@ class StorageService:
         return True
 
     def _settle(self, message: Settle, reply: Reply) -> bool:
+        self._require_working_disk()
         self._disk.require_for_settling()
         self._submit(Replica.settle, message, reply)
         self._steps.shared_flush.hurry()
@@ -367,14 +376,16 @@ class StorageService:
                 waiting_reply(error)
 
     def _take_batch(self, message: PeerBatch, reply: Reply) -> bool:
-        if self._life.replica is not None and self._life.votes_allowed:
+        # While the disk hangs, the responses would pile up in memory. Anti-entropy fetches what is dropped here.
+        if self._life.replica is not None and self._life.votes_allowed and not self._stall_detector.is_disk_hung:
             now = self._node.now()
             self._stall_detector.heard()
             if message.clock_us and message.life[0] in self._life.replica.core.peers:
                 self._clock.hear(message.life[0], message.clock_us, message.expected_us)
             self._disk.note_peer(message, now)
             self._steps.shared_flush.note_batch(message, now)
-            self._steps.take(Replica.peer, now, message.life[0], self._disk.allowed(message))
+            allowed = self._disk.allowed(message, self._node.topology.storage_replicas, now)
+            self._steps.take(Replica.peer, now, message.life[0], allowed)
             self._life.rejoin_if_fenced()
             if _is_fetching(message):
                 self._node.background.charge(now)
@@ -410,6 +421,8 @@ class StorageService:
         state, reason = ("failed", self._life.failed) if replica is None else (replica.state, replica.reason)
         if replica is not None and not self._life.votes_allowed:
             state, reason = "joining", "waiting for the Router to record that the data folder is formatted"
+        elif replica is not None and self._stall_detector.is_disk_hung and (stalled := self.why_stalled()):
+            state, reason = STALLED, stalled
         elif replica is not None and self._disk.full:
             reason = self._disk.reason
         elif self._restore_gate.closed and not reason:
@@ -422,6 +435,7 @@ class StorageService:
             "catch_up": self._anti_entropy.figures.copy(),
             "takes_writes": not (self._disk.full or self._restore_gate.closed),
             "alarms": [] if replica is None else list(self._clock_monitor.alarms(replica)),
+            "disk_delays": self._disk_delays(),
             "quarantine": self._quarantine.alarms(),
             "space": self._purger.status(),
             "tasks": self._node.tasks.status(),
@@ -431,6 +445,8 @@ class StorageService:
             figures["reason"] = self._life.rejoining.reason or "copying lost data from its peers"
             figures["rejoin"] = cast("RejoinStatus", dataclasses.asdict(self._life.rejoining))
         if replica is not None and engine is not None:
+            if not reason and (warning := self._disk.warning):
+                figures["alarms"].append(warning)
             figures |= {
                 "engine_bytes": engine.size_bytes(),
                 "timelines_in_memory": replica.core.in_memory(),
@@ -444,6 +460,20 @@ class StorageService:
         if handover := self._placement.status():
             figures["growth"] = handover
         return figures
+
+    def why_stalled(self) -> str:
+        """Return for how long a flush has hung, if that is longer than any write waits. Any thread may ask."""
+        hanging_s = self._node.flusher.times.hanging_s()
+        if hanging_s < LONGEST_PATIENCE_S:
+            return ""
+        return f"the disk of {self._node.identity.folder} hangs: a flush has not returned for {duration(hanging_s)}"
+
+    def _disk_delays(self) -> list[DiskDelay]:
+        node, folder = self._node, self._node.identity.folder
+        flushes, reads = node.flusher.times.status(folder, "flushes"), node.read_times.status(folder, "reads")
+        self.counters.set("disk_write_delay_s", flushes["seconds"])
+        self.counters.set("disk_read_delay_s", reads["seconds"])
+        return [flushes, reads]
 
     async def stop(self) -> None:
         await self._node.tasks.stop()
@@ -501,6 +531,10 @@ class StorageService:
         if not self._life.votes_allowed:
             raise Unavailable(f"{self.name} is joining", retry_after_s=0.2)
         return self._life.replica
+
+    def _require_working_disk(self) -> None:
+        if self._stall_detector.is_disk_hung and (reason := self.why_stalled()):
+            raise Unavailable(f"{self.name}: {reason}", retry_after_s=REOPEN_S)
 
     def _submit(self, work: Callable[..., None], message: Message, reply: Reply, *, is_query: bool = False) -> None:
         """Pass a request to the replica, whose response goes to `reply`.
@@ -585,6 +619,7 @@ class StorageService:
         return more
 
     async def _monitor(self) -> float:
+        self._measure_disk()
         self._update_gauges()
         self._purger.adapt_to_free_space()
         self._fail_stalled_writes()
@@ -605,10 +640,13 @@ class StorageService:
                 f"{self.name} makes no progress: {reason}", writes_before=self._node.now() - PATIENCE_S / 4
             )
 
-    def _update_gauges(self) -> None:
-        """Record the free space on the disk and the lengths of queues."""
+    def _measure_disk(self) -> None:
+        """Record the free space, and tell the peers at once when the disk has become full, or has room again."""
+        was_full = self._disk.full
         try:
             self._disk.measure()
+        except FileNotFoundError:
+            self._life.end_without_folder()
         except OSError as error:
             if not self._is_disk_unmeasured:  # this runs many times a second
                 logger.warning(
@@ -618,6 +656,12 @@ class StorageService:
         else:
             self._is_disk_unmeasured = False
             self.counters.set("disk_free_bytes", self._disk.free_bytes)
+        if self._disk.full != was_full and self._life.replica is not None:
+            self._life.replica.greet_at_once()
+            self._steps.schedule_end()
+
+    def _update_gauges(self) -> None:
+        """Record the lengths of queues."""
         self.counters.set("quarantined", len(self._quarantine))
         self.counters.set("fsyncs_in_place", self._node.flusher.in_place)
         replica = self._life.replica

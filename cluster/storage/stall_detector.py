@@ -34,6 +34,11 @@ class StallDetector:
         self._asked = False
         self._pongs = AdaptiveTimeout()
 
+    @property
+    def is_disk_hung(self) -> bool:
+        """Whether a flush has taken longer than any write waits."""
+        return self._hanging_s >= LONGEST_PATIENCE_S
+
     def heard(self) -> None:
         """Record a message from a peer: together with that peer there is a majority."""
         self._silent_s, self._asked = 0.0, False

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from typing import TypeVar
 
 from .counters import Counters
@@ -37,7 +37,7 @@ class BackgroundWork:
 
         All slices of a node share its time. `by`: the deadline after which the slice no longer pauses.
         """
-        async with self._turns:
+        async with self._turns if self._clock() < by else nullcontext():  # those ahead of it would pause, too
             await asyncio.sleep(0)  # requests that have arrived come first
             owed_s, self._owed_s = self._owed_s, 0.0
             if not await self._pause(owed_s, self._ended, min(by, self._ended + LONGEST_DELAY_S)):

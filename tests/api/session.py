@@ -17,7 +17,6 @@ from timetier.cluster.backup.reader import find_backup
 from timetier.cluster.backup.restore import restore_backup
 from timetier.cluster.backup.take import take_backup
 from timetier.cluster.backup.target import Target
-from timetier.cluster.client.large.manifests import MANIFEST_TIMESTAMP
 from timetier.cluster.client.loop_thread import LoopThread
 from timetier.cluster.client.spans import TimelineSpan
 from timetier.cluster.client.store import AsyncStore
@@ -27,6 +26,7 @@ from timetier.cluster.scripting.drive import drive
 from timetier.cluster.sink.plan import chosen_cut_offs
 from timetier.cluster.sink.script import TableSink, sink
 from timetier.cluster.sink.settings import SinkSettings
+from timetier.cluster.timelines.heads import MANIFEST_TIMESTAMP
 
 from .cluster import PAGE_ITEMS, Cluster, Shape
 from .loop import Loop

@@ -263,10 +263,11 @@ class StrongReader:
             why = f"{node}: {reply.message}"
         else:
             why = f"{node} sent an unexpected response ({type(reply).__name__})"
+        is_hurried = isinstance(reply, CallFailed) and reply.sent and self.timeouts.was_hurried(call)
         for slot in slots:
             slot.failed.add(node)
-            slot.why = why
-        if isinstance(reply, CallFailed) and reply.sent and self.timeouts.was_hurried(call):
+            slot.why = (slot.why or why) if is_hurried else why  # a node that had no time is not the cause
+        if is_hurried:
             return
         self.counters.add("node_failures")
         self.suspicion.blame(node, reply, AskVersions([slots[0].timeline]))

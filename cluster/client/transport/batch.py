@@ -175,7 +175,7 @@ class Batch(ABC, Generic[Q, R]):
     def pick(self, index: int) -> str:
         """Return the node for the request in this round."""
         tried = self._tried.get(index, ())
-        node = self.view.choose(self.candidates(index), tried)
+        node = self.view.choose(self.candidates(index), tried, self.requests[index].timeline)
         if node is None:  # the topology has changed, and all its nodes were tried
             self._tried.pop(index, None)
             node = self.candidates(index)[0]

@@ -279,7 +279,7 @@ class _WriteBatch(Batch[WriteRequest, int]):
         return self.view.routing.storage_order(self.timelines[index])
 
     def plan(self) -> dict[str, list[int]]:
-        by_node = super().plan() if self._tried or not self.view.all_well else self._by_first_replica()
+        by_node = super().plan() if self._tried else self._by_first_replica()
         is_small = self.items <= SHARED_FLUSH_ITEMS and self.size_bytes <= SHARED_FLUSH_BYTES
         self.call = self._split_call(by_node) if len(by_node) > 1 and is_small else None
         return by_node
@@ -296,6 +296,10 @@ class _WriteBatch(Batch[WriteRequest, int]):
         by_node: defaultdict[str, list[int]] = defaultdict(list)
         for index in self.pending:
             by_node[nodes[index]].append(index)
+        if not self.view.all_well:
+            demoted = [node for node in by_node if self.view.suspicion.is_demoted(node)]
+            for index in [index for node in demoted for index in by_node.pop(node)]:
+                by_node[self.pick(index)].append(index)
         # Replicas keep this order, and RocksDB inserts ascending keys faster: one sort here serves all of them.
         for indices in by_node.values():
             indices.sort(key=self.timelines.__getitem__)

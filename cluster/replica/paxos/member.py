@@ -58,6 +58,10 @@ class Member:
             reason = f"storage replica {self.core.replica} is {self.state}: {self.reason}"
             raise Unavailable(reason, retry_after_s=HELLO_S)
 
+    def greet_at_once(self) -> None:
+        """Have the next step send each peer a batch, even an empty one."""
+        self._hello_at = 0.0
+
     def note_lives(self, lives: Sequence[Life]) -> None:
         """Record the lives that a peer has recorded, so that a learner fences the same lives as that peer."""
         for life in lives:

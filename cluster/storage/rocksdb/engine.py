@@ -42,6 +42,7 @@ from ...support.system_calls import fsync_reaches_the_medium
 from .block_loader import BlockLoader
 from .engine_space import EngineSpace
 from .flush_watermark import WATERMARK_FILE, FlushWatermark, read_watermark
+from .tree_shape import MEMTABLES, TreeShape
 from .wal_recovery import cut_log, require_flushed
 
 logger = logging.getLogger(__name__)
@@ -60,22 +61,6 @@ _SMALL_BLOCK_BYTES = 4 << 10  # partitions of indexes and filters; the block cac
 _FAMILY = "default"  # the column family of all rows
 _LOCKED_HERE = "lock hold by current process"  # part of RocksDB's error where this process has a database open
 _RECORD_FILE_BYTES = 1 << 20  # RocksDB's MANIFEST and LOG grow with each flush and compaction: then they roll over
-
-
-# A write buffer is split into this many memtables, which are flushed to one file. A row's position in a memtable of 2
-# MiB is found in the processor's caches: 1,000 writes cost 30 % less in RocksDB than with memtables of 8 MiB, and half
-# of what they cost with one of 32 MiB. Reads search each memtable, which costs less than the variance of their
-# duration.
-_MEMTABLES = 16
-
-# This many flushed files are merged into the others at once, as each merge rewrites much of what is there: with 4, the
-# default, merging takes as much processor time as writing the rows, with 16 a third of that. Reads search each file,
-# which makes a scan a quarter slower. Writes are slowed down, or stopped, when merging falls far behind.
-_FILES_TO_MERGE, _FILES_THAT_SLOW, _FILES_THAT_STOP = 16, 40, 64
-_FILE_BYTES = 16 << 20  # files are also merged when they are as large as `_FILES_TO_MERGE` files of this size
-
-# Replicas get the same writes, so all would merge at the same moment, and no majority would have a free disk.
-_MORE_FILES = (0, 3, -3)  # by replica
 
 
 class EngineDamaged(EngineFailed):
@@ -121,9 +106,10 @@ class RocksEngine:
         options.create_if_missing(create)
         options.set_wal_recovery_mode(DBRecoveryMode.tolerate_corrupted_tail_records())
         options.set_paranoid_checks(True)
-        options.set_write_buffer_size((write_buffer_mb << 20) // _MEMTABLES)
-        options.set_min_write_buffer_number_to_merge(_MEMTABLES)
-        options.set_max_write_buffer_number(3 * _MEMTABLES)
+        shape = TreeShape.usual(write_buffer_mb << 20, replica)
+        options.set_write_buffer_size(shape.buffer_bytes // MEMTABLES)
+        options.set_min_write_buffer_number_to_merge(MEMTABLES)
+        options.set_max_write_buffer_number(3 * MEMTABLES)
         options.set_max_total_wal_size(4 * (write_buffer_mb << 20))
         # A lookup searches all memtables. Most requested rows are in none of them, which a filter detects at a
         # twentieth of the cost: these searches were half the cost of a timeline's first entry.
@@ -131,11 +117,10 @@ class RocksEngine:
         options.set_memtable_prefix_bloom_ratio(0.1)
         options.set_compression_type(DBCompressionType.lz4())
         options.set_max_background_jobs(2)
-        files = _FILES_TO_MERGE + _MORE_FILES[replica % len(_MORE_FILES)]
-        options.set_level_zero_file_num_compaction_trigger(files)
-        options.set_max_bytes_for_level_base(files * _FILE_BYTES)
-        options.set_level_zero_slowdown_writes_trigger(_FILES_THAT_SLOW)
-        options.set_level_zero_stop_writes_trigger(_FILES_THAT_STOP)
+        options.set_level_zero_file_num_compaction_trigger(shape.files_to_merge)
+        options.set_max_bytes_for_level_base(shape.top_bytes)
+        options.set_level_zero_slowdown_writes_trigger(shape.files_that_slow)
+        options.set_level_zero_stop_writes_trigger(shape.files_that_stop)
         options.set_keep_log_file_num(2)
         options.set_max_log_file_size(_RECORD_FILE_BYTES // 4)
         options.set_max_manifest_file_size(_RECORD_FILE_BYTES)
@@ -169,13 +154,12 @@ class RocksEngine:
         except Exception:
             self._db.close()
             raise
-        self._buffer_bytes = write_buffer_mb << 20
         self._large_bytes = 0  # of large batches since the memtables were last flushed for them
         self._unsynced = WriteOptions()
         self._unsynced.sync = False
         self._batch = WriteBatch(raw_mode=True)
         self._deleted: list[bytes] = []  # keys that the batch deletes
-        self.space = EngineSpace(folder, self._db, self._refusal)
+        self.space = EngineSpace(folder, self._db, self._refusal, shape)
         self.loader = BlockLoader(folder, self._db, partial(_secondary_options, cache))
         self.sequence = 1
         self.before_commit: Callable[[], None] = _nothing
@@ -199,7 +183,7 @@ class RocksEngine:
                 self._deleted = []
             try:
                 self._db.write(self._batch, self._unsynced)
-                if 2 * _MEMTABLES * size > self._buffer_bytes:
+                if 2 * MEMTABLES * size > self.space.shape.buffer_bytes:
                     self._bound_memtables(size)
             except Exception as error:
                 raise self._refusal(f"RocksDB failed to write: {error}", str(error)) from None
@@ -213,9 +197,9 @@ class RocksEngine:
         RocksDB counts memtables, not their bytes, and one memtable takes a whole batch, however large that is.
         """
         self._large_bytes += size
-        if self._large_bytes >= self._buffer_bytes:
+        if self._large_bytes >= self.space.shape.buffer_bytes:
             self._large_bytes = 0
-            self._db.flush(wait=self.buffered_bytes() > 3 * self._buffer_bytes)
+            self._db.flush(wait=self.buffered_bytes() > 3 * self.space.shape.buffer_bytes)
 
     def sync(self) -> None:
         """Make all committed batches durable.

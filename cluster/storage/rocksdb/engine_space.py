@@ -23,6 +23,7 @@ from rocksdict import BottommostLevelCompaction, CompactOptions, Rdict, WriteBat
 
 from ...replica.state.engine import EngineFailed
 from .garbage import CELL_BYTES, END, GarbageLedger, KeyRange, SstFile, SstLayout
+from .tree_shape import TreeShape
 
 LEDGER_FILE = "GARBAGE"
 SAMPLED_EVERY = 32  # of the rows that a batch deletes in a cell, one in this many is read for its size
@@ -37,11 +38,14 @@ class EngineSpace:
     """The deleted rows of one open database. `compact` blocks without the GIL, and may run in a thread.
 
     `deletions`: number of rows deleted since it was opened. `refusal`: makes the error for a message of
-    RocksDB, from a text for users and that message.
+    RocksDB, from a text for users and that message. `shape`: the one that the database has now.
     """
 
-    def __init__(self, folder: Path, database: Rdict, refusal: Callable[[str, str], EngineFailed]) -> None:
+    def __init__(
+        self, folder: Path, database: Rdict, refusal: Callable[[str, str], EngineFailed], shape: TreeShape
+    ) -> None:
         self.deletions = 0
+        self.shape = self._usual_shape = shape
         self._folder = folder
         self._db = database
         self._refusal = refusal
@@ -115,7 +119,8 @@ class EngineSpace:
             for file in self._db.live_files()
         ]
         is_buffering = self._figure("num-entries-active-mem-table") or self._figure("num-entries-imm-mem-tables")
-        return SstLayout(tables, self._figure("cur-size-all-mem-tables") if is_buffering else 0)
+        buffered = self._figure("cur-size-all-mem-tables") if is_buffering else 0
+        return SstLayout(tables, buffered, self._figure("base-level"), self.shape.step_bytes)
 
     def compression(self) -> float:
         """Return how many bytes of rows a byte of the lowest tables holds."""
@@ -132,9 +137,13 @@ class EngineSpace:
         tombstones += self._figure("num-deletes-active-mem-table") + self._figure("num-deletes-imm-mem-tables")
         return float(min(1.0, tombstones / max(1, rows))) / self.compression()
 
+    def table_bytes(self) -> int:
+        """Return the size of all table files."""
+        return self._figure("total-sst-files-size")
+
     def waiting_bytes(self) -> int:
         """Estimate the bytes on disk that deleted rows take."""
-        size = self._figure("total-sst-files-size") + self._figure("cur-size-all-mem-tables")
+        size = self.table_bytes() + self._figure("cur-size-all-mem-tables")
         return min(size, int(self.ledger.pending()[0] * self.share_on_disk()))
 
     def old_files(self) -> set[str]:
@@ -156,9 +165,19 @@ class EngineSpace:
         """Set whether RocksDB begins compactions by itself, which it does without looking for room."""
         if is_automatic != self._is_automatic and not self._is_stopped:
             self._is_automatic = is_automatic
-            # It takes effect even if the file of options can't be written. rocksdict raises plain Exception.
-            with contextlib.suppress(Exception):
-                self._db.set_options({"disable_auto_compactions": "false" if is_automatic else "true"})
+            self._set_options({"disable_auto_compactions": "false" if is_automatic else "true"})
+
+    def fit_steps_into(self, reserve_bytes: int | None) -> None:
+        """Give the tree the tight shape for a reserve from now on; None for its usual shape."""
+        shape = self._usual_shape if reserve_bytes is None else self._usual_shape.tight(reserve_bytes)
+        if shape != self.shape and not self._is_stopped:
+            self.shape = shape
+            self._set_options(shape.options())
+
+    def _set_options(self, options: dict[str, str]) -> None:
+        # They take effect even if the file of options can't be written. rocksdict raises plain Exception.
+        with contextlib.suppress(Exception):
+            self._db.set_options(options)
 
     def compact(self, span: KeyRange) -> None:
         """Flush the write buffers, which ends their logs; compact a range through all levels. Raises EngineFailed."""

@@ -6,6 +6,7 @@ takes cells out of the ledger, and compacts their ranges piece by piece. Bytes a
 
 from __future__ import annotations
 
+import math
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
@@ -150,7 +151,12 @@ class SstLayout:
     of the other levels too.
     """
 
-    def __init__(self, tables: Sequence[SstFile], buffered: int = 0) -> None:
+    def __init__(
+        self, tables: Sequence[SstFile], buffered: int = 0, top_level: int = 1, step_bytes: float = math.inf
+    ) -> None:
+        """`top_level`: the one that level 0 is merged into. `step_bytes`: see `TreeShape`."""
+        self._top_level = top_level
+        self._step_bytes = step_bytes
         self._tables = tables
         self.buffered = buffered
         self._levels: dict[int, list[SstFile]] = {}
@@ -218,6 +224,22 @@ class SstLayout:
                 moved.append(reach)
             reach = KeyRange(min(one.low for one in moved), max(one.high for one in moved))
         return size
+
+    def largest_step(self, span: KeyRange) -> float:
+        """Estimate the most bytes that a compaction of a span reads at once: each step frees what it has read.
+
+        The first one merges all of level 0. The others take files of one level, with what they overlap in the next,
+        until they have `step_bytes`. New files are cut so that they overlap no more than that.
+        """
+        upper = self.buffered + _size(self._levels.get(0, ()))
+        first = upper + _size(self._levels.get(self._top_level, ())) if upper else 0
+        of_one_file = 0
+        for table in self._tables:
+            if table.level and _overlap(table, span):
+                reach = KeyRange(table.low, table.high)
+                below = [one for one in self._levels.get(table.level + 1, ()) if _overlap(one, reach)]
+                of_one_file = max(of_one_file, table.size + _size(below))
+        return max(first, self._step_bytes + max(of_one_file, self._step_bytes))
 
 
 def _overlap(one: KeyRange | SstFile, other: KeyRange) -> bool:

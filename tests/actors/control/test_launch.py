@@ -199,7 +199,7 @@ def test_a_ray_client_needs_no_open_ports(cluster: None, local_ray: LocalRay) ->
         "import sys, timetier\n"
         "from timetier.actors.client.ray_carrier import RayCarrier\n"
         "with timetier.connect(sys.argv[1], namespace=sys.argv[2]) as store:\n"
-        "    assert isinstance(store._store.carrier, RayCarrier)\n"
+        "    assert isinstance(store._store.carrier.below, RayCarrier)\n"
         "    table = store.table('moments')\n"
         "    table.put('outside', 5, b'hello')\n"
         "    print(table.get('outside', 5).value.decode())\n"

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
+import re
 import shutil
 from collections.abc import Awaitable, Callable
 from functools import partial
@@ -12,6 +14,7 @@ from random import Random
 from typing import Any
 
 import pytest
+from clusters.clocked_cluster import ClockedCluster
 from clusters.erasing_group import hurry
 from clusters.marked_cluster import START_S, MarkedCluster
 from fakes.small_disk import SmallDisk, engines_on, small_disk
@@ -23,8 +26,10 @@ from timetier.cluster.config.model import StorageConfig
 from timetier.cluster.errors import Unavailable
 from timetier.cluster.keys import item_key
 from timetier.cluster.messages import PUT, WIPE
+from timetier.cluster.placement.topology import TablePolicy
 from timetier.cluster.scripting.drive import drive
 from timetier.cluster.storage.rocksdb.engine_space import EngineSpace
+from timetier.cluster.storage.rocksdb.garbage import SstFile, SstLayout
 from timetier.cluster.storage.service import StorageService
 
 pytestmark = pytest.mark.long
@@ -36,8 +41,8 @@ CONFIG = StorageConfig(disk_reserve_mb=RESERVE // MIB, catch_up_interval_s=0.5)
 NODES = [f"storage-0-{number}" for number in range(3)]
 
 
-def has_no_old_files(space: EngineSpace) -> bool:
-    return not space.old_files()
+def is_at_rest(space: EngineSpace) -> bool:
+    return not (space._figure("compaction-pending") or space._figure("num-running-compactions") or space.old_files())
 
 
 class FullCluster(MarkedCluster):
@@ -62,7 +67,7 @@ class FullCluster(MarkedCluster):
         for name in names:
             engine: Any = self.storage[name]._life.engine
             engine.space._db.flush(wait=True)  # else a later flush would free the log's space
-            await wait_for(partial(has_no_old_files, engine.space), "the log to go")
+            await wait_for(partial(is_at_rest, engine.space), "RocksDB to rest")
             self.disks[name].fill(int(share * RESERVE))
             self.storage[name]._disk.measure()
 
@@ -139,7 +144,11 @@ def test_each_way_out_frees_space(tmp_path: Path, free: Step) -> None:
     with_cluster(tmp_path, test)
 
 
-def test_a_compaction_that_does_not_fit_waits_until_more_is_deleted(tmp_path: Path) -> None:
+def test_a_compaction_that_does_not_fit_waits_until_more_is_deleted(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(EngineSpace, "fit_steps_into", lambda *_: None)  # as if the disks had been filled at once
+
     async def test(cluster: FullCluster) -> None:
         await cluster.leave(0.85)
         # The deletion shares its message with writes, which wait for space.
@@ -154,6 +163,51 @@ def test_a_compaction_that_does_not_fit_waits_until_more_is_deleted(tmp_path: Pa
         await wait_for(cluster.compacts_by_itself, "them to go on")
 
     with_cluster(tmp_path, test)
+
+
+def test_a_purge_that_cannot_go_on_says_how_much_each_node_lacks(tmp_path: Path) -> None:
+    async def test(cluster: FullCluster) -> None:
+        await cluster.leave(0.52)
+        for node in cluster.storage.values():
+            engine: Any = node._life.engine
+            engine.space.layout = lambda: SstLayout([SstFile(0, b"", b"\xff", 20 * MIB)])
+        await cluster.wipe(cluster.timelines[0])
+        report = await cluster.run(purge=True, may_fail=True)
+        assert not report.purged
+        assert [bool(re.search(r"storage-0-\d lacks \d+ MiB of disk space", e)) for e in report.errors] == [True] * 3
+
+    with_cluster(tmp_path, test)
+
+
+def test_a_quarter_of_a_replica_is_freed_in_steps_although_the_reserve_is_far_smaller(tmp_path: Path) -> None:
+    """The data are eight times the reserve, and the dropped table has rows in every file."""
+    reserve = 16 * MIB
+
+    async def body() -> None:
+        with small_disk(tmp_path / NODES[0], 9 * reserve) as disk:
+            config = StorageConfig(disk_reserve_mb=reserve // MIB)
+            options: dict[str, Any] = {"open_engine": engines_on({NODES[0]: disk}, 8, 32)}
+            options["free_bytes"] = lambda _: disk.free()
+            async with ClockedCluster(tmp_path, 1, TablePolicy(1, 1 << 40, 1 << 40), buckets=64) as cluster:
+                cluster.change_topology(tables=dict.fromkeys(("t", "logs"), cluster.policy))
+                node: Any = await cluster.start_storage_node(NODES[0], config=config, **options)
+                await cluster.ready()
+                async with cluster.store as store:
+                    random = Random(0)
+                    for at in itertools.count():
+                        if disk.free() < 1.5 * reserve:
+                            break
+                        items = [(f"owner-{random.randrange(300)}", at, random.randbytes(8_000)) for _ in range(60)]
+                        await store.table("t" if at % 4 else "logs").put_many(items)
+                    await wait_for(partial(is_at_rest, node._life.engine.space), "RocksDB to rest")
+                    disk.fill(reserve - MIB)
+                    await wait_for(lambda: not node.status()["takes_writes"], "the disk to be full")
+                    await store.drop_table("logs")
+                    await wait_for(lambda: node.status()["takes_writes"], "writes to resume", 120)
+                    await store.table("t").put("owner", 1, b"fits")
+                    assert node.status()["boot"] == 1, "its engine has never met a full disk"
+
+    asyncio.run(body())
 
 
 def test_a_replica_that_was_full_first_and_has_missed_writes_is_freed_too(tmp_path: Path) -> None:

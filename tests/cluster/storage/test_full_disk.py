@@ -181,6 +181,7 @@ def test_on_full_disks_writes_are_refused_reads_go_on_and_writes_come_back(tmp_p
                             return
 
                 await asyncio.gather(*(keep_writing() for _ in range(20)))
+                assert all(type(refusal) is Unavailable for refusal in refusals), refusals
                 await until_full(cluster, 0, 1, 2)
                 began = time.monotonic()
                 result = await writer.write(timeout_s=1.0)
@@ -205,6 +206,28 @@ def test_on_full_disks_writes_are_refused_reads_go_on_and_writes_come_back(tmp_p
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("third", ["full", "stopped"])
+def test_a_write_in_flight_when_the_majority_with_room_is_lost_has_a_known_outcome(tmp_path: Path, third: str) -> None:
+    async def body() -> None:
+        free = dict.fromkeys(range(3), 1 << 40)
+        async with cluster_on(tmp_path, {}, free_bytes=lambda folder: free[int(folder.name[-1])]) as cluster:
+            writer = Writer(cluster)
+            free[0] = 2 * RESERVE_BYTES
+            await wait_for(lambda: "nearly full" in str(cluster.services[0].status()["alarms"]), "a warning")
+            if third == "stopped":
+                await cluster.stop(2)
+            free[1] = free[2] = RESERVE_BYTES - 1
+            for service in list(cluster.services.values())[1:]:
+                service._disk.measure()  # without a word to replica 0
+            assert await writer.write(first=0, timeout_s=30.0) == 1
+            disk = cluster.services[0]._disk
+            await wait_for(lambda: disk._blocks_new_values(3, cluster.services[0]._node.now()), "replica 0 to know")
+            assert type(await writer.write(first=0, timeout_s=1.0)) is Unavailable
+
+    run(body())
+
+
+@pytest.mark.long
 def test_a_timeline_whose_last_write_met_full_disks_can_be_read_all_the_same(tmp_path: Path) -> None:
     """Its entry is open: one replica has accepted it. With another one down only a Prepare tells what became of it."""
 
@@ -214,7 +237,7 @@ def test_a_timeline_whose_last_write_met_full_disks_can_be_read_all_the_same(tmp
                 writer = Writer(cluster)
                 assert await writer.write(first=0) == 1
                 for number in (1, 2):
-                    found[number].fill(RESERVE_BYTES * 3 // 4)
+                    found[number].fill(RESERVE_BYTES * 5 // 8)  # too little even for values in flight
                 await until_full(cluster, 1, 2)
                 while not writer.unknown:
                     cluster.services[0]._disk._full_peers.clear()  # as if they had not told it yet

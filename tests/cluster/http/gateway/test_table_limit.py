@@ -97,14 +97,14 @@ def test_a_listing_asks_only_about_its_own_tables(tiers: TiersInThread, monkeypa
     fill(tiers, "a", "b", "c", "aa", "ab", "ac", "long")
     assert stored(tiers, b"ab", b"b", b"none") == [{b"ab", b"b"}] * 3
     with gateway_of(tiers) as gateway:
-        token, asked, call = gateway.new_token(tables=("ab", "b", "none")), set(), gateway.store.carrier.call
+        token, asked, begin = gateway.new_token(tables=("ab", "b", "none")), set(), gateway.store.carrier.begin
 
         def noting(node: str, message: Any, *more: Any, **named: Any) -> Any:
             if isinstance(message, AskOwners | AskAges):
                 asked.add(message.table)
-            return call(node, message, *more, **named)
+            return begin(node, message, *more, **named)
 
-        monkeypatch.setattr(gateway.store.carrier, "call", noting)
+        monkeypatch.setattr(gateway.store.carrier, "begin", noting)
         tables = gateway.request("GET", "/v1/tables", token=token).json["tables"]
     assert [(one["name"], one["items"]) for one in tables] == [("ab", 100), ("b", 100)]
     assert asked == {b"ab", b"b"}
