@@ -126,6 +126,28 @@ groups:
             sink` moves old items to the cold tier; more groups share the data (`timetier scale`). Deletions, `timetier
             tables drop` and `timetier sink --purge` may use the disk's reserve.
 
+      - alert: TimeTierSlowNode
+        expr: max(max_over_time({__name__=~"ray_timetier_alarms(_1)?", kind="slow"}[2m])) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: A node is much slower than its peers, so its group has no redundancy left
+          description: >-
+            `timetier status` names the node, and whether its disk, its processors or its network are the cause. Calls
+            go round it, but have to wait for it if a second node of its group fails.
+
+      - alert: TimeTierSlowDisk
+        expr: >-
+          max by (node) (min_over_time({__name__=~"ray_timetier_disk_write_delay_s(_1)?", tier="storage"}[2m])) > 0.1
+          or max by (node) (min_over_time({__name__=~"ray_timetier_disk_read_delay_s(_1)?"}[2m])) > 0.1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The disk of {{ $labels.node }} takes {{ $value | humanizeDuration }} for an access"
+          description: >-
+            `timetier status` names its folder. Calls go round one such node of a group, which then has no redundancy
+            left. If all nodes are named, their disks are too slow for the load.
+
       - alert: TimeTierSlow
         expr: >-
           histogram_quantile(0.99,

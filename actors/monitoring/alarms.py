@@ -23,6 +23,7 @@ from ...cluster.status.gateways import GatewayStatus
 from ...cluster.status.nodes import NodeStatus
 from ...cluster.status.router import RouterStatus
 from ...cluster.status.scaling import AutoscalerStatus
+from ...cluster.status.storage import STALLED
 from ..runtime.names import SERVING, SERVING_STATES, STARTING
 from .availability import (
     COLD_ROOM_BYTES,
@@ -36,6 +37,7 @@ from .availability import (
     usable_disks,
     works,
 )
+from .slow_nodes import slow_node_alarms
 from .task_alarms import erasure_alarms, explains_waits, task_alarms
 
 _NICENESS_REMEDY = "start Ray without `nice`, and with RAY_worker_niceness=0 in its environment, on every machine"
@@ -53,6 +55,7 @@ KINDS = (
     "installation",
     "task",
     "erasure",
+    "slow",
     "node",
 )
 """Kinds of alarms, for the metric. The kind is the prefix of an alarm's `actor`, or "node" if none matches."""
@@ -203,10 +206,16 @@ def _single_nodes(reports: _Reports) -> _Alarms:
         if _is_starting(node) and (tier.replace("cache", "storage"), number) in empty:
             continue  # the group is being added
         own = () if "object_store" in node else node.get("alarms", ())  # see `_object_stores`
-        if node["node"] not in explained and (not node.get("takes_writes", True) or (not own and not works(node))):
-            yield node["node"], _describe(node)
+        is_stalled = node["state"] == STALLED
+        is_unsaid = is_stalled or not own
+        if node["node"] not in explained and (not node.get("takes_writes", True) or (not works(node) and is_unsaid)):
+            yield node["node"], _describe(node) + f". Storage group {number} has no redundancy left" * is_stalled
         for alarm in (*own, *node.get("quarantine", ())):
             yield node["node"], alarm
+
+
+def _slow_nodes(reports: _Reports) -> _Alarms:
+    return ((f"slow {node}", alarm) for group in reports.groups for node, alarm in slow_node_alarms(group))
 
 
 def _low_priority(reports: _Reports) -> _Alarms:
@@ -230,6 +239,7 @@ _RULES = (
     _jobs,
     _autoscaler,
     _single_nodes,
+    _slow_nodes,
     _erasure,
     _tasks,
     _paused_moves,

@@ -133,3 +133,18 @@ tests:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 30m
         exp_samples: [{labels: '{alertname="TimeTierObjectStore"}', value: 1}]
+
+  - name: the flushes of one replica are slow, and the long writes of a cold node are not held against it
+    interval: 30s
+    input_series:
+      - {series: 'ray_timetier_serves{node="router"}', values: 1x30}
+      - {series: 'ray_timetier_alarms{kind="slow"}', values: 1x30}
+      - {series: 'ray_timetier_disk_write_delay_s{tier="storage", node="storage-0-1"}', values: 0.3x30}
+      - {series: 'ray_timetier_disk_write_delay_s{tier="storage", node="storage-0-2"}', values: 0.002x30}
+      - {series: 'ray_timetier_disk_write_delay_s{tier="cold", node="cold-0-0"}', values: 0.5x30}
+    promql_expr_test:
+      - expr: count by (alertname, node) (ALERTS{alertstate="firing"})
+        eval_time: 10m
+        exp_samples:
+          - {labels: '{alertname="TimeTierSlowNode"}', value: 1}
+          - {labels: '{alertname="TimeTierSlowDisk", node="storage-0-1"}', value: 1}
