@@ -14,7 +14,7 @@ import os
 import subprocess
 import sys
 import time
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -27,21 +27,24 @@ from timetier.cluster.cold.service import ColdService
 from timetier.cluster.config.budget import budget_mb, queued_mb, sends_mb
 from timetier.cluster.config.model import Config
 from timetier.cluster.identity.folder_identity import open_identity
-from timetier.cluster.messages import Message, Status, StatusRequest
+from timetier.cluster.messages import Message, Ping, Status, StatusRequest
 from timetier.cluster.object_stores import cloud
 from timetier.cluster.placement.address import Address
 from timetier.cluster.placement.topology import Topology
 from timetier.cluster.scripting.view import settings_of
+from timetier.cluster.service import answer_ping
 from timetier.cluster.storage.service import StorageService
 from timetier.cluster.support.counters import Counters
 from timetier.cluster.support.event_loop import new_event_loop
 from timetier.cluster.support.garbage_collector import collect_rarely
 from timetier.cluster.support.huge_pages import keep_in_huge_pages
+from timetier.cluster.support.process_usage import LoopLoad
 from timetier.cluster.support.task_runner import TaskRunner
 
 from .processes import peak_memory_bytes, start_module
 
 SECRET = "5a" * 32
+BEHIND_RELAY = "NODE_SOCKET"  # a variable with the path at which a node listens, if a relay has its usual one
 _END_S = 20.0
 
 
@@ -89,15 +92,17 @@ class NodeProcesses:
         *,
         tiers: Collection[str] = ("storage", "cache", "cold"),
         prefix: Sequence[str] = (),
+        prefixes: Mapping[str, Sequence[str]] | None = None,
     ) -> None:
         """Prepare the nodes.
 
         `folder`: a short path, since it contains sockets. `tiers`: whose nodes are started. `prefix`: of the commands.
+        `prefixes`: in its place, by node.
         """
         self.folder = folder
         self.config = config
         self.tiers = tiers
-        self._prefix = prefix
+        self._prefix, self._prefixes = prefix, prefixes or {}
         self.pids: dict[str, int] = {}
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
 
@@ -116,7 +121,7 @@ class NodeProcesses:
         return self
 
     def _start(self, name: str) -> None:
-        process = start_node(name, self.folder, self.config, self._prefix)
+        process = start_node(name, self.folder, self.config, self._prefixes.get(name, self._prefix))
         self._processes[name], self.pids[name] = process, process.pid
 
     def __exit__(self, *_: object) -> None:
@@ -206,8 +211,11 @@ async def _serve(name: str, folder: Path, config: Config) -> None:
     carrier = DirectCarrier(secret, host_id=host_id(), max_queue_bytes=sends_mb(tier, config) << 20)
     carrier.update(topology.addresses)
     service = make_service(name, folder, config, topology, carrier)
+    load = LoopLoad()
 
     async def handle(message: Message) -> Message | None:
+        if isinstance(message, Ping):
+            return await answer_ping(service, topology, load)
         if not isinstance(message, StatusRequest):
             answer: Message | None = await service.handle(message)
             return answer
@@ -223,7 +231,7 @@ async def _serve(name: str, folder: Path, config: Config) -> None:
         secret,
         begin=service.begin,
         name=name,
-        unix_path=topology.addresses[name].unix_path,
+        unix_path=os.environ.get(BEHIND_RELAY) or topology.addresses[name].unix_path,
         max_reply_bytes=queued_mb(tier, config) << 20,
     )
     await service.start()

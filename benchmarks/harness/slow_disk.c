@@ -12,6 +12,8 @@
 #include <time.h>
 #include <unistd.h>
 
+#define STEP_US 10000
+
 /* The content of the file that SLOW_DISK names: `Delays`, then `Counts`. */
 static struct {
     int64_t read_us, flush_us;
@@ -45,10 +47,14 @@ static int64_t load(int64_t *number) { return __atomic_load_n(number, __ATOMIC_R
 
 static void add(int64_t *sum, int64_t more) { __atomic_fetch_add(sum, more, __ATOMIC_RELAXED); }
 
-static void wait_us(int64_t us) {
-    struct timespec left = {us / 1000000, us % 1000000 * 1000};
-    while (us > 0 && clock_nanosleep(CLOCK_MONOTONIC, 0, &left, &left) == EINTR)
-        continue;
+/* Sleeps in steps, so that a disk that hangs goes on when its delay is lowered. */
+static void wait_us(int64_t *delay_us) {
+    for (int64_t waited = 0, us; (us = load(delay_us) - waited) > 0; waited += us) {
+        us = us < STEP_US ? us : STEP_US;
+        struct timespec left = {0, us * 1000};
+        while (clock_nanosleep(CLOCK_MONOTONIC, 0, &left, &left) == EINTR)
+            continue;
+    }
 }
 
 /* Declares `next`: the function that this library's `name` hides. */
@@ -68,7 +74,7 @@ static void wait_us(int64_t us) {
             errno = EAGAIN;                              \
             return -1;                                   \
         }                                                \
-        wait_us(us);                                     \
+        wait_us(&shared->read_us);                       \
         ssize_t size = next arguments;                   \
         if (size > 0) {                                  \
             add(&shared->reads, 1);                      \
@@ -90,7 +96,7 @@ READ(preadv64v2, (int file, const struct iovec *to, int parts, off64_t at, int f
     int name(int file) {                      \
         FIND_NEXT(name);                      \
         if (is_on_disk(file)) {               \
-            wait_us(load(&shared->flush_us)); \
+            wait_us(&shared->flush_us);       \
             add(&shared->flushes, 1);         \
         }                                     \
         return next(file);                    \

@@ -204,6 +204,7 @@ class Etcd(_OtherSystem):
     """Three members; reads are linearizable, as by default. The client connects to the leader."""
 
     name, title = "etcd", "etcd"
+    leader = 0  # its number, when they had started
 
     def why_missing(self) -> str | None:
         return _why_missing("etcd", "etcd-server", {"etcd3": "python3-etcd3", "grpc": "grpcio"})
@@ -230,7 +231,7 @@ class Etcd(_OtherSystem):
             return len(found) == 1
 
         wait_until(has_leader, self._processes)
-        self.client = {"port": found[0]}
+        self.client, self.leader = {"port": found[0]}, clients.index(found[0])
 
     def stop(self) -> None:
         if self._processes is not None:

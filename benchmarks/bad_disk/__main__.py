@@ -1,0 +1,5 @@
+"""`python -m benchmarks.bad_disk`."""
+
+from .run import main
+
+main()
