@@ -15,9 +15,10 @@ export PATH=$PATH:$work/unpacked/usr/bin:$work/unpacked/usr/sbin:$work/minio/bin
 # its package starts a service; so are etcd, beside which the gateway is measured, and nginx, behind which it is tested.
 install_from_debian() {
   local pair packages=()
-  if hash chromium prometheus systemd-analyze curl git npm wrk etcd nginx ip 2>/dev/null; then return; fi
+  if hash chromium prometheus systemd-analyze curl git npm wrk etcd nginx ip strace 2>/dev/null; then return; fi
   apt-get -qq update
-  for pair in curl:curl git:git npm:npm wrk:wrk ip:iproute2 chromium:chromium systemd-analyze:systemd; do  # PROGRAM:PACKAGE
+  # Each pair is PROGRAM:PACKAGE.
+  for pair in curl:curl git:git npm:npm wrk:wrk ip:iproute2 strace:strace chromium:chromium systemd-analyze:systemd; do
     command -v "${pair%:*}" >/dev/null || packages+=("${pair#*:}")
   done
   if ((${#packages[@]})); then

@@ -14,6 +14,7 @@ from typing import Any
 
 import msgspec
 from timetier.benchmarks.harness.busy import BusyProcesses
+from timetier.benchmarks.harness.traced_disk import slow_flushes
 
 from .plan import BUSY, Fault
 from .system import System
@@ -24,6 +25,7 @@ _WAIT = threading.Event()  # never set: its `wait` lets a fault last
 _UP_POLL_S = 0.1
 _TURN_TO_RESTART_S = 600.0  # a restart waits for moves and for sink runs, which take minutes on a busy machine
 _SINK_LEAD_S = 2.0
+_SLOW_FLUSH_S = 0.3
 
 
 class Window(msgspec.Struct):
@@ -59,6 +61,8 @@ class Faults:
             "wipe": self._wipe,
             "restart": self._restart,
             "rolling": self._rolling_restart,
+            "slow": self._slow_disk,
+            "hung": self._slow_disk,
             "cut": self._cut,
             "flap": self._flap,
             "busy": self._busy,
@@ -123,6 +127,12 @@ class Faults:
             _WAIT.wait(fault.hold_s)
         finally:
             self._system.go_on(process)
+
+    def _slow_disk(self, fault: Fault, window: Window) -> None:
+        pid, _ = self._system.process(window.target)
+        with slow_flushes(pid, HEAL_S if fault.kind.name == "hung-disk" else _SLOW_FLUSH_S):
+            window.began = time.monotonic()
+            _WAIT.wait(fault.hold_s)
 
     def _cut(self, fault: Fault, window: Window) -> None:
         network = self._system.network

@@ -18,6 +18,7 @@ from timetier.cluster.replica.paxos.appends import append_id
 
 from .plan import (
     _OPERATIONS,
+    BAD_NODE_FAULTS,
     BASE_US,
     BUCKETS,
     COLD_NODES,
@@ -601,6 +602,18 @@ def slowness(seed: int) -> Plan:
     return Plan(seed, shape, operations, faults)
 
 
+def one_bad_node(seed: int) -> Plan:
+    """One node is far slower than its peers for twelve seconds, by each cause in turn: calls have to go round it."""
+    random, kind = stream(seed, "one bad node"), BAD_NODE_FAULTS[seed % len(BAD_NODE_FAULTS)]
+    shape = replace(_plain(seed, random), timeout_s=5.0, attempt_timeout_s=0.5, duration_s=16.0, disk_high_s=0.0005)
+    shape = replace(shape, clients=2, cache_bytes=1 << 20, request_id_entries=128, timelines_in_memory=100)
+    operations = _operations(random, shape, 300, {"put": 10, "get": 4, "page": 6})
+    owners = [f"o{number}" for number in range(12)]
+    operations = [replace(one, owners=(random.choice(owners),)) for one in operations]
+    node = "cache-0-0" if "cache" in kind else random.choice(shape.storage_nodes())
+    return Plan(seed, replace(shape, owners=tuple(owners)), operations, [Fault(0, 1.0, kind, node, lasts_s=12.0)])
+
+
 def losses(seed: int) -> Plan:
     """Replicas that lose their data, or restart with an old folder, during duels."""
     random = stream(seed, "losses")
@@ -1030,6 +1043,7 @@ PLANS: dict[str, Planner] = {
     "datasets": datasets,
     "losses": losses,
     "slowness": slowness,
+    "one bad node": one_bad_node,
     "power cuts": power_cuts,
     "complaints": complaints,
     "moves": moves,

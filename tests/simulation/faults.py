@@ -17,7 +17,7 @@ from .environment.disk import SimDisk
 from .environment.network import NetworkConditions
 from .environment.object_store import REFUSALS, RELIABLE, StoreConditions
 from .mixed_world import MixedWorld
-from .plan import Fault, stream
+from .plan import BAD_NODE_FAULTS, Fault, stream
 from .workloads.keyed_drops import KeyedDrop
 from .workloads.twin import run_twin
 from .workloads.workload import Workload
@@ -260,6 +260,29 @@ class Faults:
 
         self._until(f"slow disk of {fault.node}", fault.lasts_s, end)
 
+    def _bad_node(self, fault: Fault) -> None:
+        """Make one node far slower than its peers."""
+        world = self._world
+        node, began = world.nodes[fault.node], world.loop.now
+        life, others = node.life, [name for name in (*world.nodes, *self._workload.names()) if name != fault.node]
+        assert life is not None and node.service is not None, "these plans have no other faults"
+        lags_s = {
+            "lagging disk": lambda: 0.3,
+            "hung disk": lambda: began + fault.lasts_s - world.loop.now,
+            "stalling disk": lambda: max(0.0, 1 - (world.loop.now - began) % 3),
+        }
+
+        def set_lag(lag_s: Callable[[], float], turn_s: float, link_s: float) -> None:
+            node.lag_s = lag_s
+            world.loop.slow_down(life, turn_s)
+            for other in others:
+                world.network.slow_down(fault.node, other, link_s)
+
+        if fault.kind in lags_s:
+            node.service._node.flusher._limit_s = 0.0  # a flush in place takes no virtual time
+        set_lag(lags_s.get(fault.kind, lambda: 0.0), 0.02 * ("starved" in fault.kind), 0.15 * ("far" in fault.kind))
+        self._until(f"{fault.kind} of {fault.node}", fault.lasts_s, lambda: set_lag(lambda: 0.0, 0.0, 0.0))
+
     def _full_disk(self, fault: Fault) -> None:
         disk = self._world.nodes[fault.node].disk
         disk.full = True
@@ -456,6 +479,7 @@ _HAPPENS: dict[str, Callable[[Faults, Fault], None]] = {
     "slow link": Faults._slow_link,
     "weather": Faults._weather,
     "slow disk": Faults._slow_disk,
+    **dict.fromkeys(BAD_NODE_FAULTS, Faults._bad_node),
     "full disk": Faults._full_disk,
     "broken disk": Faults._broken_disk,
     "clock jump": Faults._clock_jump,

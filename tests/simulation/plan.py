@@ -19,6 +19,7 @@ BASE_US = 1_700_000_000_000_000
 DEFAULT_OPERATIONS = 100
 LONG_KEEP_S = 600.0  # no log entry of a run gets that old
 TURNS_S = (0.002, 0.01, 0.03)  # of a slow node: duration of one callback; a write needs about ten of them
+BAD_NODE_FAULTS = ("lagging disk", "hung disk", "stalling disk", "starved replica", "far replica", "far cache")
 
 COLD_NODES = ("cold-0-0", "cold-0-1", "cold-0-2")
 URLS = ("s3://history/a", "s3://history/b")

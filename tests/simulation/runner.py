@@ -17,10 +17,12 @@ import pytest
 from timetier.cluster.carriers import base as carriers
 from timetier.cluster.client import subscriptions
 from timetier.cluster.client.catalog import table_changes
+from timetier.cluster.cold import disk_lanes
 from timetier.cluster.messages import Failure, failure
 from timetier.cluster.placement.cold_rebalancing import paused
 from timetier.cluster.replica.state.journal import Journal
 from timetier.cluster.scaling.placement_log import resumed
+from timetier.cluster.storage import context
 
 from .checks.objects import ONE_OWNER
 from .checks.old_entries import at_work, hidden_rows, leftovers
@@ -121,6 +123,8 @@ def run_plan(
     with _quiet(), pytest.MonkeyPatch.context() as patches, warnings.catch_warnings():
         warnings.filterwarnings("ignore", "an item was appended")  # in the future, while all clocks are ahead
         _own_registries(patches)
+        for module in (context, disk_lanes):
+            patches.setattr(module, "cpu_wait_s", lambda: 0.0)  # of the real machine
         if plan.shape.follows:
             tighten(patches)
         if plan.shape.has_large_values:
@@ -212,7 +216,7 @@ class _Run:
         if rest_s > 0:
             world.loop.run(self._given_up, rest_s + 0.001)
         self.faults.end()
-        world.slowness.ended(workload.history.operations)
+        world.slowness.ended(workload.history.operations, began)
         world.checks.objects.ended(workload.history.operations)
         if not self._given_up():
             self._settle()

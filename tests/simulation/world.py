@@ -80,6 +80,7 @@ class Node:
         self.restart_s: float | None = None  # delay of the restart after a planned crash
         self.topology = world.topology  # the last one that it has received
         self.slow = 1.0
+        self.lag_s: Callable[[], float] = lambda: 0.0  # what a bad disk adds to an operation that begins now
         self.prefix = world.topology.prefix_of(self.group) if self.tier == "cold" else None
         self.stamp = f"{world.label} {name}"  # of its folder
 
@@ -166,7 +167,7 @@ class World:
         node.service = None
         low_s, high_s = self.plan.shape.disk_low_s, self.plan.shape.disk_high_s
         draw = io_times(node.random, low_s, high_s)
-        node.life = node.disk.life = Life(name, lambda: draw() * node.slow)
+        node.life = node.disk.life = Life(name, lambda: draw() * node.slow + node.lag_s())
         self.trace.note(name, f"starts life {node.lives}")
         self.loop.spawn(node.life, self._bring_up(node, node.life))
 

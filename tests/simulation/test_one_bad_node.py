@@ -1,0 +1,25 @@
+"""One node is slow or hangs, in virtual time: no call fails, and after a few seconds none waits for it."""
+
+from __future__ import annotations
+
+import pytest
+from timetier.cluster.scripting.slow_nodes import GroupSpeeds
+
+from .biased_plans import one_bad_node
+from .checks.slowness import GOES_ROUND
+from .plan import BAD_NODE_FAULTS
+from .runner import run_plan
+
+pytestmark = pytest.mark.long
+
+
+@pytest.mark.parametrize("seed", range(len(BAD_NODE_FAULTS)), ids=BAD_NODE_FAULTS)
+def test_calls_go_round_it(seed: int) -> None:
+    outcome = run_plan(one_bad_node(seed))
+    assert outcome.violations == []
+    assert outcome.refused == outcome.unknown == 0
+
+
+def test_the_check_finds_callers_that_stay(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(GroupSpeeds, "note", lambda *_: False)
+    assert {violation.guarantee for violation in run_plan(one_bad_node(0)).violations} == {GOES_ROUND}
