@@ -61,6 +61,7 @@ class _Call(msgspec.Struct, eq=False):
     node: str
     began: float
     then: Then
+    is_write: bool
 
 
 class _Group:
@@ -74,6 +75,8 @@ class _Group:
 
 class SpeedWatch(CarrierLayer):
     """A carrier that tells `suspicion` of slow nodes. The calls that wait for such a node then fail, and so move on.
+
+    Writes keep waiting. Giving one up would leave its outcome unknown, which the next replica can't always resolve.
 
     `topology`: returns the current one. `now`: monotonic seconds.
     """
@@ -111,7 +114,7 @@ class SpeedWatch(CarrierLayer):
             self._carrier.begin(node, message, timeout_s, then)
             return
         self._called_at = now = self._now()
-        call = _Call(node, now, then)
+        call = _Call(node, now, then, type(message) is Write)
         self._calls[call] = None
         try:
             self._carrier.begin(node, message, timeout_s, partial(self._ended, call))
@@ -199,6 +202,6 @@ class SpeedWatch(CarrierLayer):
         if speeds.slow:
             self._suspicion.avoid(speeds.slow, group.nodes, speeds.returned)
         if is_news and speeds.slow in self._suspicion:
-            for call in [call for call in self._calls if call.node == speeds.slow]:
+            for call in [call for call in self._calls if call.node == speeds.slow and not call.is_write]:
                 self._ended(call, CallError(f"{call.node} is much slower than its peers", sent=True))
         self._tick_again(speeds.is_in_doubt and self._now() < self._called_at + IDLE_S)

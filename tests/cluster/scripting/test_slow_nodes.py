@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
 from itertools import groupby
+from typing import Any
 
 import pytest
 from clusters.storage_cluster import topology
-from timetier.cluster.messages import Pong
+from support.waiting import wait_for
+from timetier.cluster.messages import Ping, Pong, Settle, Write
 from timetier.cluster.scripting.slow_nodes import LONGEST_HOLD_S, GroupSpeeds, delay_s, group_of
+from timetier.cluster.scripting.speed_watch import SpeedWatch
 from timetier.cluster.scripting.suspicion import Suspicion
 from timetier.cluster.support.wait_times import WaitTimes
 
@@ -112,3 +116,29 @@ def test_the_delay_of_a_disk_shows_a_hang_and_repeated_stalls_but_no_past_hiccup
     times.begin()
     now[0] += 7
     assert times.delay_s() == pytest.approx(7)
+
+
+class SlowDiskOfB:
+    """A carrier on which only pings are answered."""
+
+    def begin(self, node: str, message: Any, timeout_s: float, then: Any) -> None:
+        if isinstance(message, Ping):
+            asyncio.get_running_loop().call_soon(then, Pong(disk_us=9_000_000 if node == B else 0))
+
+
+def test_a_write_in_flight_keeps_waiting_for_a_slow_node_while_other_calls_move_on() -> None:
+    async def main() -> None:
+        now, nodes = asyncio.get_running_loop().time, topology()
+        carrier: Any = SlowDiskOfB()
+        watch = SpeedWatch(carrier, Suspicion(now, first_s=1.0, longest_s=8.0), lambda: nodes, now)
+        write = Write(0, [], [], b"", b"", b"", b"", [], [], 1_000)
+        written: list[Any] = []
+        settled: list[Any] = []
+        watch.begin(B, write, 60.0, written.append)
+        watch.begin(B, Settle([], b"", 1_000), 60.0, settled.append)
+        await wait_for(lambda: bool(settled), "the verdict")
+        watch.stop()
+        assert "much slower" in str(settled[0])
+        assert not written
+
+    asyncio.run(main())
