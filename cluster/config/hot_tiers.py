@@ -43,7 +43,8 @@ class StorageConfig(Section):
         default=defaults.STORAGE_LOG_KEEP_ENTRIES,
         ge=16,
         le=65_536,
-        description="log entries kept per timeline, from which replicas and caches that lag behind catch up",
+        description="log entries kept per timeline, from which replicas and caches that lag behind catch up, and in "
+        "which a retried write is looked for",
     )
     log_keep_mb: StrictInt = Field(
         default=defaults.STORAGE_LOG_KEEP_MB,
@@ -80,7 +81,7 @@ class StorageConfig(Section):
         default=defaults.STORAGE_REQUEST_ID_ENTRIES,
         ge=8,
         le=65_536,
-        description="log entries whose request ids are kept, so that a retried write is applied once; "
+        description="log entries whose request ids are kept in memory, so that a retried write is applied once; "
         "at most log_keep_entries",
     )
     prepare_backoff_ms: StrictInt = Field(

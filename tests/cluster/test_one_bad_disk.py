@@ -11,8 +11,12 @@ from typing import Any
 
 import pytest
 from clusters.three_tiers import NOW_US, SINK, ThreeTiers
+from fakes.client_model import PATIENT, FixedSource
 from support.waiting import wait_for
+from timetier.cluster.client.store import AsyncStore
+from timetier.cluster.config.model import StorageConfig
 from timetier.cluster.errors import Unavailable
+from timetier.cluster.keys import timeline_key
 from timetier.cluster.messages import DISK_SERVES, Disks, Settle, pack_i64
 from timetier.cluster.sink.cold_calls import choose_disk
 from timetier.cluster.storage import service, stall_detector
@@ -66,6 +70,22 @@ def test_a_replica_whose_flush_hangs_says_so_takes_nothing_more_and_catches_up(
             assert len(node._life.replica.core.messages) <= waiting + 20, "its responses pile up"
         await tiers.agree()
         assert node.status()["state"] == "voting"
+
+    play(tmp_path, steps)
+
+
+@pytest.mark.long
+def test_the_first_write_of_a_new_client_to_a_long_timeline_outlasts_a_replica_that_hangs(tmp_path: Path) -> None:
+    async def steps(tiers: ThreeTiers) -> None:
+        network, topology = tiers.storage.network, tiers.storage.topology
+        entries = StorageConfig().request_id_entries + 2
+        for timestamp in range(entries):
+            await tiers.table.put("alice", timestamp, b"earlier")
+        store = AsyncStore(network.carrier("newcomer"), topology, FixedSource(), settings=PATIENT)
+        first, *_ = store.view.routing.storage_order(timeline_key(b"t", b"alice", topology.buckets))
+        network.hold("newcomer", first)
+        assert await store.table("t").put("alice", entries, b"later") == entries + 1
+        await store.close()
 
     play(tmp_path, steps)
 

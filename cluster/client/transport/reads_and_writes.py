@@ -24,8 +24,8 @@ All three kinds of batch share the loop of `batch.py`. The rules for one request
 | CORRUPT | Corrupt: every copy is damaged | Corrupt if items to keep can't be counted; else like UNKNOWN |
 
 Every attempt of a write carries the same request id and the same `seen`, and a store applies an id at most once: so
-a write with an unknown outcome is simply sent again. Only STALE ends that: the store no longer remembers the ids of
-that time. At the deadline a write with an unknown outcome ends as OutcomeUnknown, everything else as Unavailable.
+a write with an unknown outcome is simply sent again. Only STALE ends that: the log no longer reaches back to the
+first attempt. At the deadline a write with an unknown outcome ends as OutcomeUnknown, everything else as Unavailable.
 The store remembers the ids of requests with an idempotency key for longer: see `keyed_writes.py`.
 """
 

@@ -98,11 +98,12 @@ class EntryValues:
         A request with a condition on a version that this replica lacks stays eligible until a majority lacks it too.
         """
         ids = self.core.ids.of_waiting(timeline)
+        older = self._find_retries(timeline) if timeline.chosen > self.core.settings.request_id_entries else {}
         receipts = self._find_receipts(timeline) if any_keyed(timeline.waiting) else {}
         is_full = bool(receipts) and self.core.receipts.is_full(timeline)
         eligible, doubtful, shortens = [], [], False
         for waiter in list(timeline.waiting.values()):
-            applied = ids.get(waiter.request_id)
+            applied = ids.get(waiter.request_id) or older.get(waiter.request_id)
             if has_key := waiter.request_id in receipts:
                 applied = receipts[waiter.request_id] or None
                 waiter.seen, waiter.is_doubtful = max(waiter.seen, timeline.chosen), False
@@ -138,6 +139,26 @@ class EntryValues:
                 eligible.append(waiter)
                 shortens = shortens or waiter.keep is not None
         return doubtful + (self.shortening.admit(timeline, eligible, now) if shortens else eligible)
+
+    def _find_retries(self, timeline: Timeline) -> dict[bytes, int]:
+        """Return, by id, the entries before the last W that have applied queued retries. Raise `seen` of the others.
+
+        The sender of a retry can't answer STALE by raising `seen` itself: an earlier attempt may have been applied.
+        """
+        oldest = timeline.chosen - self.core.settings.request_id_entries
+        retries = {
+            request_id: waiter
+            for request_id, waiter in timeline.waiting.items()
+            if waiter.is_retry and waiter.seen < oldest and not is_keyed(request_id)
+        }
+        if not retries:
+            return {}
+        older = self.core.ids.older(timeline, timeline.chosen)
+        applied = {request_id: entry for entry, ids in older for request_id in ids if request_id in retries}
+        for request_id, waiter in retries.items():
+            if request_id not in applied and not timeline.may_have_forgotten(request_id, waiter.seen):
+                waiter.seen = oldest
+        return applied
 
     def _find_receipts(self, timeline: Timeline) -> dict[bytes, int]:
         """Return, by id, the version that has applied each queued request with an idempotency key; 0 for none."""

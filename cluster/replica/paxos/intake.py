@@ -168,9 +168,9 @@ class Intake:
 
     def _take_one(self, key: bytes, waiter: Waiter, keep_last: int, is_retry: bool, now: float) -> None:
         """Pass one request to the proposer, or refuse it."""
-        refusal = self._refusal(key, waiter)
+        refusal, waiter.is_retry = self._refusal(key, waiter), is_retry
         if keep_last and not refusal:
-            waiter.keep, waiter.is_retry = _keep_of(waiter, keep_last), is_retry
+            waiter.keep = _keep_of(waiter, keep_last)
             refusal = INVALID if waiter.keep is None else 0
         if refusal:
             self.proposer.answers.refuse(waiter, refusal)

@@ -164,6 +164,7 @@ class Proposer:
         if present is not None:
             present.jobs.extend(waiter.jobs)
             present.deadline = max(present.deadline, waiter.deadline)
+            present.is_retry |= waiter.is_retry
             return
         if not self.has_room(1, waiter.size):
             self.core.counters.add("overload_refusals")

@@ -13,7 +13,7 @@ class ReplicaSettings:
     """Limits and times of a replica. Those that users can set take their defaults from the configuration.
 
     * `request_id_entries` (W): a write whose sender has seen a version older than the last W entries is refused with
-      the present one, so W bounds how long a retry stays safe.
+      the present one. A retry is looked for in the whole log instead.
     * `request_ids_in_memory`: number of ids held in memory, over all timelines; the others are read from the log.
     * `log_keep_entries`: a replica or cache that is further behind gets the timeline's state instead of its log; at
       least W.

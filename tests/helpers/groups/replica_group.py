@@ -54,6 +54,7 @@ def write_message(
     if_version: int = -1,
     kinds: bytes | None = None,
     timeout_ms: int = 2000,
+    is_retry: bool = False,
 ) -> Write:
     """Return a write request with items (timestamp, id, value)."""
     return Write(
@@ -67,6 +68,7 @@ def write_message(
         [item_key(t, i) for t, i, _ in items],
         [v for _, _, v in items],
         timeout_ms,
+        is_retry=is_retry,
     )
 
 

@@ -181,6 +181,20 @@ BUGS = [
         schedule="test_a_state_has_the_stamps_of_the_ids_that_it_leaves_out",
     ),
     Bug(
+        "retry not looked for in the older log",
+        "a retry is taken only if no entry of the whole log has its id",
+        [Edit("EntryValues._find_retries", "self.core.ids.older(timeline, timeline.chosen)", "[]")],
+        plans="transfers",
+        schedule="test_a_retry_is_looked_for_in_the_whole_log",
+    ),
+    Bug(
+        "retry older than the log taken",
+        "a retry that a trimmed entry may have applied is refused",
+        [Edit("EntryValues._find_retries", "timeline.may_have_forgotten(request_id, waiter.seen)", "False")],
+        plans="transfers",
+        schedule="test_a_retry_that_is_older_than_the_log_is_refused",
+    ),
+    Bug(
         "state without ids passes for a log",
         "a replica knows the ids only of the entries that a state has brought",
         [Edit("CatchUp._install", "default=incoming.version + 1", "default=incoming.version")],

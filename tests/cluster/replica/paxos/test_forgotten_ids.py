@@ -1,9 +1,10 @@
-"""A replica that starts with more `request_id_entries` refuses the retries whose ids it never got."""
+"""A retry is applied once, however old the version that its sender has seen. It is refused if its id may be gone."""
 
 from __future__ import annotations
 
 from dataclasses import replace
 
+from groups.replica_group import write_message
 from groups.scripted_group import ALICE, FIRST, THIRD, ScriptedGroup
 from timetier.cluster.messages import OK, STALE, BeginRestore, Restore, TimelineState
 from timetier.cluster.replica.state.settings import ReplicaSettings
@@ -12,8 +13,9 @@ from timetier.cluster.timelines.request_stamps import stamp_at
 SETTINGS = ReplicaSettings(request_id_entries=3, log_keep_entries=6)
 
 
-def put(group: ScriptedGroup, replica: int, second: int, seen: int = 0) -> tuple[int, int]:
-    return group.put(replica, ALICE, stamp_at(second) + bytes(10), [(second, b"", b"x")], seen=seen)
+def put(group: ScriptedGroup, replica: int, second: int, seen: int = 0, *, is_retry: bool = False) -> tuple[int, int]:
+    request_id = stamp_at(second) + bytes(10)
+    return group.put(replica, ALICE, request_id, [(second, b"", b"x")], seen=seen, is_retry=is_retry)
 
 
 def with_twenty_entries() -> ScriptedGroup:
@@ -33,6 +35,31 @@ def restart_with_a_wider_window(group: ScriptedGroup, number: int) -> None:
     group.settings = replace(group.settings, request_id_entries=64, log_keep_entries=64)
     group.start(number)
     group.run_until(lambda: group.votes(number))
+
+
+def test_a_retry_is_looked_for_in_the_whole_log() -> None:
+    group = with_twenty_entries()
+    assert put(group, FIRST, 21) == (STALE, 20), "a first attempt is repeated with the present version"
+    retries = [put(group, FIRST, number, is_retry=True) for number in (15, 19, 21, 21)]
+    assert retries == [(OK, 15), (OK, 19), (OK, 21), (OK, 21)]
+
+
+def test_a_retry_that_is_older_than_the_log_is_refused() -> None:
+    group = with_twenty_entries()
+    assert put(group, FIRST, 2, seen=1, is_retry=True) == (STALE, 20)
+
+
+def test_a_retry_that_joins_its_queued_first_attempt_is_not_refused_with_it() -> None:
+    group = with_twenty_entries()
+    group.cut_off(FIRST)
+    attempts = [(21, 20, False), (22, 0, False), (22, 0, True)]
+    tokens = [
+        group.send(FIRST, write_message(ALICE, stamp_at(at) + bytes(10), [(at, b"", b"x")], seen=seen, is_retry=again))
+        for at, seen, again in attempts
+    ]
+    group.cut = set()
+    group.run(1.0)
+    assert [group.answers[token].outcomes[0] for token in tokens] == [OK, OK, OK]
 
 
 def test_a_state_has_the_stamps_of_the_ids_that_it_leaves_out() -> None:
