@@ -21,6 +21,7 @@ from timetier.cluster.cold import disk_lanes
 from timetier.cluster.messages import Failure, failure
 from timetier.cluster.placement.cold_rebalancing import paused
 from timetier.cluster.replica.state.journal import Journal
+from timetier.cluster.replica.state.rows import log_key
 from timetier.cluster.scaling.placement_log import resumed
 from timetier.cluster.storage import context
 
@@ -294,6 +295,7 @@ class _Run:
             self.report("the log goes with the items", f"{SETTLE_S:g} s after the last write: {left}")
         elif not world.unsettled():
             lives = {name: found[0] for name in names if (found := world.replica(name))}
+            unknown = self._next_entries_unknown_to_a_replica()
             tickets = {name: replica.begin_purge() for name, replica in lives.items()}
 
             def asked() -> list[str]:
@@ -305,8 +307,22 @@ class _Run:
                 return
             if not world.loop.run(lambda: all(lives[name].has_purged(tickets[name]) for name in asked()), SETTLE_S):
                 self.report("everything completes", "a purge does not end")
+            elif any(entry in world.checks.truth.timelines[key].entries for key, entry in unknown):
+                # A peer's purge has completed an unacknowledged write, after this replica's purge had begun.
+                world.loop.run(lambda: not world.unsettled(), SETTLE_S)
+                self._check_flat()
             elif left := next(filter(None, (hidden_rows(world, name) for name in asked())), ""):
                 self.report("a purge leaves no hidden value", left)
+
+    def _next_entries_unknown_to_a_replica(self) -> list[tuple[bytes, int]]:
+        """Return each timeline with its next entry, unless all its replicas have accepted that entry."""
+        world = self.world
+        unknown = []
+        for key, history in world.checks.truth.timelines.items():
+            entry, replicas = max(history.entries, default=0) + 1, filter(None, map(world.replica, world.voters(key)))
+            if not all(engine.peek(log_key(key, entry)) for _, engine in replicas):
+                unknown.append((key, entry))
+        return unknown
 
     def _await_store(self) -> None:
         """Wait until late requests have taken effect, and the nodes try the store again."""
