@@ -21,9 +21,9 @@ from timetier.cluster.version import CLUSTER_VERSION, FIRST_CLUSTER_VERSION, UPG
 pytestmark = pytest.mark.own_ray
 
 RELEASES = [  # commit, version, and keys of the configuration that earlier ones lack
-    ("4277f46e3700", "0.1.0", ""),
-    ("da30ab8e55e3", "0.1.0", ""),
-    ("98103f644ec6", "0.2.1", "gateway: {port: 0}"),
+    pytest.param("4277f46e3700", "0.1.0", ""),  # its data pass all migrations
+    pytest.param("da30ab8e55e3", "0.1.0", "", marks=pytest.mark.release),
+    pytest.param("98103f644ec6", "0.2.1", "gateway: {port: 0}", marks=pytest.mark.release),
 ]
 CONFIG = """
 buckets: 64
@@ -106,7 +106,7 @@ def assert_is_shown_and_not_managed(new: Installation, version: str) -> None:
     assert told == {command: (1, [f"timetier: {advice}"]) for command in REFUSED}
 
 
-@pytest.mark.parametrize(("commit", "version", "keys"), RELEASES, ids=[one[0] for one in RELEASES])
+@pytest.mark.parametrize(("commit", "version", "keys"), RELEASES, ids=[one.values[0] for one in RELEASES])
 def test_status_down_and_up_upgrade_a_running_cluster_with_its_data(
     commit: str, version: str, keys: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
