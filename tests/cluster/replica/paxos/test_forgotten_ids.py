@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from groups.replica_group import write_message
 from groups.scripted_group import ALICE, FIRST, THIRD, ScriptedGroup
-from timetier.cluster.messages import OK, STALE, BeginRestore, Restore, TimelineState
+from timetier.cluster.messages import OK, STALE, BeginRestore, Restore, TimelineState, Written
 from timetier.cluster.replica.state.settings import ReplicaSettings
 from timetier.cluster.timelines.request_stamps import stamp_at
 
@@ -59,7 +59,8 @@ def test_a_retry_that_joins_its_queued_first_attempt_is_not_refused_with_it() ->
     ]
     group.cut = set()
     group.run(1.0)
-    assert [group.answers[token].outcomes[0] for token in tokens] == [OK, OK, OK]
+    answers = [group.answers[token] for token in tokens]
+    assert [answer.outcomes[0] for answer in answers if isinstance(answer, Written)] == [OK, OK, OK]
 
 
 def test_a_state_has_the_stamps_of_the_ids_that_it_leaves_out() -> None:
