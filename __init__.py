@@ -7,7 +7,7 @@
     moments.put("alice", 1_700_000_000_000_000, b"good morning")
     page = moments.timeline("alice", limit=20)  # newest first: page.items, page.version, page.next
 
-`connect_async()` gives the same under asyncio.
+`connect_async()` gives the same under asyncio. `local()` runs a store in this process, without a cluster.
 """
 
 from __future__ import annotations
@@ -40,6 +40,7 @@ __all__ = [
     "Appended",
     "Applied",
     "AsyncLargeValues",
+    "AsyncLocalStore",
     "AsyncStore",
     "AsyncTable",
     "BadValue",
@@ -54,11 +55,13 @@ __all__ = [
     "Feed",
     "FeedItem",
     "Forbidden",
+    "GatewayAccess",
     "InvalidRequest",
     "IssuedToken",
     "Item",
     "ItemExists",
     "LargeValues",
+    "LocalStore",
     "OutcomeUnknown",
     "OwnerFacts",
     "OwnersPage",
@@ -78,9 +81,14 @@ __all__ = [
     "__version__",
     "connect",
     "connect_async",
+    "local",
+    "local_async",
 ]
 
 if TYPE_CHECKING:
+    import os
+    from collections.abc import Mapping
+
     from .cluster.admin.explanation import Explanation
     from .cluster.client.batches import Applied, Batch
     from .cluster.client.catalog.owner_pages import OwnerFacts, OwnersPage
@@ -92,42 +100,49 @@ if TYPE_CHECKING:
     from .cluster.client.store import AsyncStore
     from .cluster.client.sync_store import Store, Table
     from .cluster.client.table import AsyncTable
-    from .cluster.client.types import Appended, IssuedToken, Item, Page, Put
+    from .cluster.client.types import Appended, GatewayAccess, IssuedToken, Item, Page, Put
     from .cluster.client.values.large import AsyncLargeValues, LargeValues
+    from .local_store.store import AsyncLocalStore, LocalStore
 else:
     # Imported when they are used: each node and each command imports this package, too, and most need no client.
     _MODULES = {
-        "Appended": "client.types",
-        "Applied": "client.batches",
-        "AsyncLargeValues": "client.values.large",
-        "AsyncStore": "client.store",
-        "AsyncTable": "client.table",
-        "Batch": "client.batches",
-        "Change": "client.changes",
-        "ChangedOwner": "client.catalog.table_changes",
-        "ChangesPage": "client.catalog.table_changes",
-        "DroppedTable": "client.catalog.table_drop",
-        "Explanation": "admin.explanation",
-        "Feed": "client.feeds",
-        "FeedItem": "client.feeds",
-        "IssuedToken": "client.types",
-        "Item": "client.types",
-        "LargeValues": "client.values.large",
-        "OwnerFacts": "client.catalog.owner_pages",
-        "OwnersPage": "client.catalog.owner_pages",
-        "Page": "client.types",
-        "Put": "client.types",
-        "Store": "client.sync_store",
-        "Table": "client.sync_store",
-        "TableFacts": "client.catalog.table_listing",
+        "Appended": "cluster.client.types",
+        "Applied": "cluster.client.batches",
+        "AsyncLargeValues": "cluster.client.values.large",
+        "AsyncStore": "cluster.client.store",
+        "AsyncTable": "cluster.client.table",
+        "Batch": "cluster.client.batches",
+        "Change": "cluster.client.changes",
+        "ChangedOwner": "cluster.client.catalog.table_changes",
+        "ChangesPage": "cluster.client.catalog.table_changes",
+        "DroppedTable": "cluster.client.catalog.table_drop",
+        "Explanation": "cluster.admin.explanation",
+        "Feed": "cluster.client.feeds",
+        "FeedItem": "cluster.client.feeds",
+        "GatewayAccess": "cluster.client.types",
+        "IssuedToken": "cluster.client.types",
+        "Item": "cluster.client.types",
+        "LargeValues": "cluster.client.values.large",
+        "OwnerFacts": "cluster.client.catalog.owner_pages",
+        "OwnersPage": "cluster.client.catalog.owner_pages",
+        "Page": "cluster.client.types",
+        "Put": "cluster.client.types",
+        "Store": "cluster.client.sync_store",
+        "Table": "cluster.client.sync_store",
+        "TableFacts": "cluster.client.catalog.table_listing",
     }
+    _LOCAL = dict.fromkeys(("AsyncLocalStore", "LocalStore"), "local_store.store")
+    if _IS_CLIENT_ONLY:
+        __all__ = [name for name in __all__ if name not in _LOCAL]
+    else:
+        _MODULES |= _LOCAL
 
     def __getattr__(name):
         if name not in _MODULES:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
         import importlib
 
-        found = getattr(importlib.import_module(f".cluster.{_MODULES[name]}", __name__), name)
+        found = getattr(importlib.import_module(f".{_MODULES[name]}", __name__), name)
         globals()[name] = found
         return found
 
@@ -141,9 +156,9 @@ def connect(
     """Connect to a running cluster, through Ray or a gateway. Raises `Unavailable`, naming the address, if none runs.
 
     `address`: of the Ray cluster, as for `ray.init` ("ray://head:10001" from outside). None: the Ray cluster of this
-    process or of `RAY_ADDRESS`, or else the local one that `timetier up` has started. A program that is connected to a
-    Ray cluster of its own stays connected to it, wherever TimeTier runs. `namespace`: the Ray namespace of TimeTier's
-    actors.
+    process or of `RAY_ADDRESS`, or else what `timetier up` or `timetier dev` has started. A program that is connected
+    to a Ray cluster of its own stays connected to it, wherever TimeTier runs; it does not find `timetier dev`.
+    `namespace`: the Ray namespace of TimeTier's actors.
 
     An `address` like "https://host:8271" is that of a gateway, and Ray is not imported. `token`: from `timetier token
     create`; `Unauthorized` is raised if it is not valid. `ca_file`: PEM certificates to trust in place of the system's.
@@ -181,6 +196,40 @@ async def connect_async(
     return await open_async(address, namespace=namespace)
 
 
+def local(
+    folder: str | os.PathLike[str] | None = None, *, config: Mapping[str, Any] | str | os.PathLike[str] | None = None
+) -> LocalStore:
+    """Run a store in this process, without Ray, until it is closed. It behaves as a cluster with one copy of the data.
+
+    `folder`: where the data are kept; None for a temporary folder, which is removed with the store. `config`: keys of
+    the configuration, as a dict or as the path of a YAML file; None for those that the folder had last.
+
+    Raises `Unavailable` if another store has the folder open, and `ConfigError` if the folder or `config` can't be
+    used. Such a store can't be pickled, and has no Ray datasets.
+    """
+    _require_server("local()")
+    from .local_store.store import AsyncLocalStore, LocalStore
+
+    return LocalStore.open(lambda: AsyncLocalStore.open(folder, config))
+
+
+async def local_async(
+    folder: str | os.PathLike[str] | None = None, *, config: Mapping[str, Any] | str | os.PathLike[str] | None = None
+) -> AsyncLocalStore:
+    """Run a store in this process, for use on the running event loop. Its nodes run in a thread of their own.
+
+    `folder`, `config` and errors: see `local`.
+    """
+    import asyncio
+    import importlib
+
+    _require_server("local_async()")
+    await asyncio.to_thread(importlib.import_module, ".local_store.store", __name__)
+    from .local_store.store import AsyncLocalStore
+
+    return await AsyncLocalStore.open(folder, config)
+
+
 def TableSink(table: Table[Any] | AsyncTable[Any]) -> Any:  # noqa: N802  (a class would have to import Ray Data)
     """Return a `ray.data.Datasink` for `dataset.write_datasink`, whose tasks write their rows as `table.write` does.
 
@@ -192,6 +241,11 @@ def TableSink(table: Table[Any] | AsyncTable[Any]) -> Any:  # noqa: N802  (a cla
     from .actors.client.table_sink import table_sink
 
     return table_sink(table)
+
+
+def _require_server(call: str) -> None:
+    if _IS_CLIENT_ONLY:
+        raise InvalidRequest(f"{call} needs the whole store: install timetier, and import that")
 
 
 def _is_gateway(address: object, namespace: str, token: str | None, ca_file: str | None) -> bool:

@@ -45,6 +45,7 @@ nav:
   - Tutorial: tutorial.md
   - Guide:
       - Writing applications: guide/applications.md
+      - Developing and testing: guide/testing.md
       - Using HTTP: guide/http.md
       - Getting data in and out: guide/data.md
       - LangGraph and OpenAI Agents: guide/integrations.md
@@ -70,6 +71,7 @@ nav:
       - Clients:
           - Python calls in detail: reference/calls.md
           - Connecting through Ray: reference/connecting.md
+          - The local store: reference/local-store.md
           - The HTTP gateway: reference/gateway.md
           - Tokens for end users: reference/tokens.md
           - Behind a proxy: reference/proxy.md

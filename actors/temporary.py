@@ -10,12 +10,13 @@ import tempfile
 import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
-from .. import connect
 from ..cluster.client.sync_store import Store
+from ..cluster.client.types import GatewayAccess
 from ..cluster.errors import Unavailable
 from .runtime.local_ray import apply_settings, start_local_ray, stop_local_ray
+from .runtime.names import SERVING
 from .runtime.ray_guest import preserve_process_state
 from .runtime.ray_session import connect_ray, is_connected
 
@@ -24,15 +25,55 @@ if TYPE_CHECKING:
     from .lifecycle.node_lifecycle import Progress
 
 
+class TemporaryStore(Store):
+    """The store of `temporary_cluster`."""
+
+    _access: GatewayAccess
+    _namespace: str
+
+    def gateway(self) -> GatewayAccess:
+        """Return the `url` of the cluster's gateway, and a `token` that has all rights."""
+        return self._access
+
+    def status(self, *, timeout_s: float = 2.0) -> dict[str, Any]:
+        """See `Store.status`. `gateways` has the status of the gateway."""
+        from .control.gateways import wait_for_gateways
+
+        return {**super().status(timeout_s=timeout_s), "gateways": wait_for_gateways(self._namespace, timeout_s)}
+
+    def _add_gateway(self, namespace: str, timeout_s: float) -> None:
+        from ..cluster.client.store import AsyncStore
+        from ..cluster.http.gateway.rights import ALL_TABLES, VERBS, Rights
+        from ..cluster.http.gateway.tokens import create_token
+        from .control.gateways import start_gateways
+
+        assert isinstance(self._store, AsyncStore), "it talks to the nodes"
+        token = self.run(create_token(self._store, Rights(name="dev", tables=(ALL_TABLES,), verbs=(*VERBS, "issue"))))
+        (gateway,) = start_gateways(namespace, timeout_s)
+        if gateway["state"] != SERVING:
+            raise Unavailable(f"the gateway does not serve: {gateway['reason']}")
+        self._namespace, self._access = namespace, GatewayAccess(gateway["url"], token)
+
+
 @contextlib.contextmanager
-def temporary_cluster(*, namespace: str = "timetier", timeout_s: float = 600.0) -> Iterator[Store]:
+def temporary_cluster(*, namespace: str = "timetier", timeout_s: float = 600.0) -> Iterator[TemporaryStore]:
     """Run an empty cluster, and yield its store. The cluster ends with the block, and its data are removed.
 
     It runs in the Ray that this process is connected to, or else in a new one, which ends with the block too. Within
-    the block `timetier.connect()` finds it. `namespace`: of its actors. `timeout_s`: for the start, which takes some
-    20 seconds. Raises ConfigError if a cluster runs in that namespace already, Unavailable if the start fails.
+    the block `timetier.connect()` finds it, and `store.gateway()` returns the `url` of its gateway and a `token` with
+    all rights. `namespace`: of its actors. `timeout_s`: for the start, which takes some 20 seconds: what needs no Ray
+    is quicker with `timetier.local()`. Raises ConfigError if a cluster runs in that namespace already, Unavailable if
+    the start fails.
     """
-    with running_cluster(namespace=namespace, timeout_s=timeout_s), connect(namespace=namespace) as store:
+    from ..cluster.config.model import GatewayConfig, load_config
+    from .client.connection import connect_async
+
+    config = load_config(None).model_copy(update={"gateway": GatewayConfig(port=0)})
+    with (
+        running_cluster(config, namespace=namespace, timeout_s=timeout_s),
+        TemporaryStore.open(lambda: connect_async(namespace=namespace)) as store,
+    ):
+        store._add_gateway(namespace, timeout_s)
         yield store
 
 

@@ -2,11 +2,8 @@
 # Reads and writes go on when any one Pod is lost. If the head loses its volumes, too, all Pods restart; no data are
 # lost. docs/guide/machines.md tells how such a cluster is operated.
 #
-# 1. Build an image with Ray and TimeTier, from a checkout of TimeTier. The compiler is for its C modules.
-#        FROM rayproject/ray:2.61.0-py311
-#        RUN sudo apt-get update && sudo apt-get install -y --no-install-recommends gcc libc6-dev
-#        COPY --chown=ray . /tmp/timetier
-#        RUN pip install --no-cache-dir /tmp/timetier
+# 1. Build the image with Ray and TimeTier by the Dockerfile, in a checkout of TimeTier, and push it to your registry:
+#        docker build --tag timetier:0.5.0 .
 # 2. Set the values marked with <-, here and in kuberay-sink.yaml, which moves old items to the cold tier. Then:
 #        kubectl apply -f kuberay.yaml -f kuberay-sink.yaml
 # 3. The cluster starts by itself. Commands run in the head:

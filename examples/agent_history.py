@@ -14,7 +14,6 @@ from collections.abc import AsyncIterator, Sequence
 from typing import Any, NamedTuple
 
 import timetier
-from timetier.actors.temporary import temporary_cluster
 
 Message = dict[str, Any]
 """Such as `{"role": "user", "content": "hello"}`."""
@@ -128,12 +127,10 @@ async def main(store: timetier.AsyncStore) -> None:
 
 
 async def run() -> None:
-    """Connect, and run the example."""
-    async with await timetier.connect_async() as store:
+    """Open a store in this process, and run the example."""
+    async with await timetier.local_async() as store:
         await main(store)
 
 
 if __name__ == "__main__":
-    print("starting a temporary cluster, which takes some 20 seconds\n", flush=True)
-    with temporary_cluster():
-        asyncio.run(run())
+    asyncio.run(run())

@@ -12,7 +12,6 @@ import random
 import time
 
 import timetier
-from timetier.actors.temporary import temporary_cluster
 
 AUTHORS = 200
 POSTS = 5_000
@@ -81,6 +80,5 @@ def show(page: timetier.Feed) -> None:
 
 
 if __name__ == "__main__":
-    print("starting a temporary cluster, which takes some 20 seconds\n", flush=True)
-    with temporary_cluster() as opened:
+    with timetier.local() as opened:
         main(opened)

@@ -15,7 +15,6 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import NamedTuple
 
 import timetier
-from timetier.actors.temporary import temporary_cluster
 
 WRITERS = 4
 BOOKINGS = 50  # of each writer
@@ -126,6 +125,5 @@ def main(store: timetier.Store) -> None:
 
 
 if __name__ == "__main__":
-    print("starting a temporary cluster, which takes some 20 seconds\n", flush=True)
-    with temporary_cluster() as opened:
+    with timetier.local() as opened:
         main(opened)

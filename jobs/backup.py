@@ -53,7 +53,8 @@ async def run_backup(
             raise InvalidRequest("pass the URI of the backups, or set backup.uri in the configuration")
         uri, keep, mb_per_s = config.uri, keep or config.keep, mb_per_s or config.mb_per_s
     name = name or backup_name(time.time_ns() // 1_000)
-    async with BackupReports(topology.namespace, name, RedactedUri(uri).shown, run) as reports:
+    namespace = topology.namespace if store.is_in_ray else None
+    async with BackupReports(namespace, name, RedactedUri(uri).shown, run) as reports:
         target = await asyncio.to_thread(Target.of, uri)
         if run and await _is_new(store, target):
             reports.skip(EMPTY)

@@ -19,6 +19,7 @@ from .commands.cluster import down, map_command, up
 from .commands.common import run_command
 from .commands.dashboard import dashboard
 from .commands.data import delete, get, put, timeline
+from .commands.dev import dev
 from .commands.disk import disk
 from .commands.explain import explain
 from .commands.export import export
@@ -39,7 +40,7 @@ from .commands.verify import repair, verify
 from .demo import demo
 
 _SECTIONS: dict[str, tuple[click.Command, ...]] = {
-    "Try it": (demo, bench),
+    "Try it": (dev, demo, bench),
     "Run a cluster": (up, down, status, logs, dashboard, config, restart, upgrade, scale, token),
     "Write and read": (load, export, put, get, timeline, delete),
     "Inspect data and set policies": (tables, owners, changes, explain, tiers, files, map_command),
@@ -62,8 +63,8 @@ class _Sections(click.Group):
 def commands() -> None:
     """A strongly consistent, tiered store for timelines that runs in a Ray cluster.
 
-    Start with `timetier demo` or `timetier up`. Commands use the local cluster of the data folder, unless --address or
-    RAY_ADDRESS names a Ray cluster. `timetier COMMAND --help` explains a command.
+    Start with `timetier dev`, `timetier demo` or `timetier up`. Commands use what runs in the data folder, unless
+    --address or RAY_ADDRESS names a Ray cluster. `timetier COMMAND --help` explains a command.
     """
 
 

@@ -24,37 +24,40 @@ import timetier
 from clusters.sync_tiers import tiers_in_thread
 from support.page_examples import examples, guide_blocks, run_examples
 from support.waiting import TIMEOUT_S
-from timetier.actors.control.gateways import start_gateways
-from timetier.actors.runtime.local_ray import LocalRay
 from timetier.actors.runtime.ray_internals import job_client
-from timetier.actors.temporary import running_cluster
+from timetier.actors.temporary import temporary_cluster
 from timetier.cluster.client.watch import Kind
-from timetier.cluster.config.model import GatewayConfig, load_config
 
 ROOT = Path(__file__).parent.parent
 NAMESPACE = "test-examples"
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture(scope="module")
-def store(ray_session: None) -> Iterator[timetier.Store]:
-    config = load_config(None).model_copy(update={"gateway": GatewayConfig(port=0)})
-    with running_cluster(config, namespace=NAMESPACE), timetier.connect(namespace=NAMESPACE) as opened:
+def store() -> Iterator[timetier.LocalStore]:
+    with timetier.local() as opened:
         yield opened
 
 
 @pytest.fixture(scope="module")
-def typed(store: timetier.Store, local_ray: LocalRay) -> Callable[[str, Path], str]:
+def ray_store(ray_session: None) -> Iterator[timetier.Store]:
+    with temporary_cluster(namespace=NAMESPACE) as opened:
+        yield opened
+
+
+@pytest.fixture(scope="module")
+def typed(store: timetier.LocalStore) -> Callable[[str, Path], str]:
     """Runs lines in a shell and a folder, and returns their output. Only the gateway's port is replaced."""
-    (gateway,) = start_gateways(NAMESPACE)
-    environment = os.environ | {
+    url = store.gateway().url
+    environment = {name: value for name, value in os.environ.items() if name != "RAY_ADDRESS"} | {
         "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
-        "RAY_ADDRESS": local_ray.address,
-        "TIMETIER_NAMESPACE": NAMESPACE,
+        "TIMETIER_DATA": str(store.folder),
         "no_proxy": f"127.0.0.1,{os.environ.get('no_proxy', '')}",
     }
 
     def run(lines: str, folder: Path) -> str:
-        command = ["sh", "-ec", lines.replace("http://127.0.0.1:8271", gateway["url"])]
+        command = ["sh", "-ec", lines.replace("http://127.0.0.1:8271", url)]
         done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, timeout=600)
         assert done.returncode == 0, done.stdout + done.stderr
         return done.stdout
@@ -73,11 +76,11 @@ def example(name: str) -> ModuleType:
     return module
 
 
-def test_the_examples_of_the_page_give_what_it_says(store: timetier.Store) -> None:
+def test_the_examples_of_the_page_give_what_it_says(ray_store: timetier.Store) -> None:
     """The first test: Ray prints messages about actors that others kill, also among these examples."""
     code = examples(page=ROOT / "docs" / "guide" / "applications.md")
     code = code.replace("connect_async()", f"connect_async(namespace={NAMESPACE!r})")
-    run_examples(code, store=store, posts=store.table("posts", values="text"), timetier=timetier)
+    run_examples(code, store=ray_store, posts=ray_store.table("posts", values="text"), timetier=timetier)
 
 
 def test_the_corner_cases_of_calls_are_as_their_page_says(store: timetier.Store) -> None:
@@ -108,12 +111,11 @@ def test_the_requests_of_the_http_page_do_what_it_says(typed: Callable[[str, Pat
     assert (set(json.loads(issued)), json.loads(revoked)) == ({"token", "expires"}, {"subject": "ann"})
 
 
-def test_the_chat_of_the_page_shows_old_and_new_messages_once(store: timetier.Store, local_ray: LocalRay) -> None:
+def test_the_chat_of_the_page_shows_old_and_new_messages_once(store: timetier.LocalStore) -> None:
     (code,) = guide_blocks("applications.md", "Build a chat", "python")
-    code = code.replace("connect()", f"connect({local_ray.address!r}, namespace={NAMESPACE!r})")
     room = store.table("chat", values="json")
     room.append_many([("lobby", {"author": "bob", "text": text}) for text in ("one", "two")])
-    command = [sys.executable, "-c", code, "ann"]
+    command = ["env", "-u", "RAY_ADDRESS", f"TIMETIER_DATA={store.folder}", sys.executable, "-c", code, "ann"]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as chat:
         deadline = threading.Timer(TIMEOUT_S, chat.kill)  # a missing line would block `readline` forever
         deadline.start()
@@ -172,11 +174,11 @@ def test_a_booking_whose_answer_was_lost_is_made_once(store: timetier.Store, mon
     ]
 
 
-def test_an_agent_goes_on_from_its_last_checkpoint(store: timetier.Store, capsys: pytest.CaptureFixture[str]) -> None:
+def test_an_agent_goes_on_from_its_last_checkpoint(capsys: pytest.CaptureFixture[str]) -> None:
     module = example("agent_history")
 
     async def run() -> None:
-        async with await timetier.connect_async(namespace=NAMESPACE) as opened:
+        async with await timetier.local_async() as opened:
             await module.main(opened)
             history = module.AgentHistory(opened)
             await history.delete("trip")
@@ -192,16 +194,16 @@ def test_an_agent_goes_on_from_its_last_checkpoint(store: timetier.Store, capsys
 
 
 def test_an_actor_that_is_killed_answers_every_question_once(
-    store: timetier.Store, capsys: pytest.CaptureFixture[str]
+    ray_store: timetier.Store, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    example("follow").main(store)
+    example("follow").main(ray_store)
     assert "60 questions have 60 answers" in capsys.readouterr().out
 
 
 def test_a_transfer_is_made_once_wherever_its_worker_is_killed(
-    store: timetier.Store, capsys: pytest.CaptureFixture[str]
+    ray_store: timetier.Store, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    example("outbox").main(store)
+    example("outbox").main(ray_store)
     assert [line for line in capsys.readouterr().out.splitlines() if "alice has" in line] == [
         "killed after debit: alice has 70, bob 0, in the outbox: 1",
         "killed after credit: alice has 70, bob 30, in the outbox: 1",
@@ -229,7 +231,6 @@ def test_workers_that_make_the_same_transfers_at_once_make_each_once(store: time
     assert [(bank.balance(name)[0], bank.outbox(name)) for name in "xy"] == [(75, []), (125, [])]
 
 
-@pytest.mark.long
 def test_a_transfer_that_could_not_arrive_whole_does_not_leave(tmp_path: Path) -> None:
     with tiers_in_thread(tmp_path) as tiers:
         bank = example("outbox").Bank(tiers.table())
@@ -242,19 +243,19 @@ def test_a_transfer_that_could_not_arrive_whole_does_not_leave(tmp_path: Path) -
         assert (bank.balance("x")[0], bank.balance("y")[0], bank.outbox("x")) == (99, 1, [])
 
 
-def test_liked_answers_become_a_training_set(store: timetier.Store, tmp_path: Path) -> None:
-    example("training_set").main(store, tmp_path)
+def test_liked_answers_become_a_training_set(ray_store: timetier.Store, tmp_path: Path) -> None:
+    example("training_set").main(ray_store, tmp_path)
     found = [json.loads(line) for path in tmp_path.iterdir() for line in path.read_text().splitlines() if line]
     assert sorted((one["conversation"], [turn["content"] for turn in one["messages"]]) for one in found) == sorted(
         (f"chat-{n}", [f"what is {n} + 0?", str(n), f"what is {n} + 1?", str(n + 1)]) for n in range(2, 100, 2)
     )
 
 
-def test_a_sink_whose_task_dies_midway_writes_each_row_once(store: timetier.Store, tmp_path: Path) -> None:
+def test_a_sink_whose_task_dies_midway_writes_each_row_once(ray_store: timetier.Store, tmp_path: Path) -> None:
     """Here for the cluster's sake. The task is killed between two of its batches, when some rows are in the table."""
     import ray.data  # slow, and only long tests need it
 
-    table, died = store.table("sunk"), tmp_path / "died"
+    table, died = ray_store.table("sunk"), tmp_path / "died"
 
     def rows(_: object) -> dict[str, list[object]]:
         if not died.exists():
@@ -272,28 +273,30 @@ def test_a_sink_whose_task_dies_midway_writes_each_row_once(store: timetier.Stor
     assert 0 < int(died.read_text()) < 2_500
     assert [item.value for item in table.iterate("a", oldest_first=True)] == [b"%d" % at for at in range(2_500)]
 
-    copy = store.table("sunk-copy")
+    copy = ray_store.table("sunk-copy")
     table.ray_dataset(times=True, parallelism=1).write_datasink(timetier.TableSink(copy.asynchronous))
     assert [item[:3] for item in copy.iterate("a")] == [item[:3] for item in table.iterate("a")]
 
 
 def test_the_program_of_the_readme_prints_what_its_comments_say(typed, tmp_path):
     code = examples(page=ROOT / "README.md")
-    (tmp_path / "readme.py").write_text(code.replace("connect()", f"connect(namespace={NAMESPACE!r})"))
+    (tmp_path / "readme.py").write_text(code)
     promised = re.findall(r"print\(.*# (.*)", code)
     assert len(promised) == 2
     assert typed("python readme.py", tmp_path).splitlines() == promised
 
 
-def test_under_uv_run_programs_and_commands_connect_and_upload_nothing(typed, tmp_path, local_ray, ray_folder):
+def test_under_uv_run_programs_and_commands_connect_and_upload_nothing(
+    typed, ray_store, tmp_path, local_ray, ray_folder
+):
     """Ray would make the current folder the job's code, and refuse one that does not have the `pyproject.toml`."""
     (tmp_path / "pyproject.toml").write_text('[project]\nname = "app"\nversion = "1"\n')
     (tmp_path / "data").symlink_to(ray_folder)
     (tmp_path / "src").mkdir()
-    code = examples(page=ROOT / "README.md").replace("connect()", f"connect(namespace={NAMESPACE!r})")
+    code = examples(page=ROOT / "README.md").replace("local()", f"connect(namespace={NAMESPACE!r})")
     (tmp_path / "src" / "readme.py").write_text(code.replace('"chats"', '"uv-chats"'))
     # The project's own environment stays empty: uv finds the programs of this one.
-    uv_run = f"unset RAY_ADDRESS; TIMETIER_DATA={tmp_path}/data UV_PROJECT_ENVIRONMENT={tmp_path}/.venv"
+    uv_run = f"TIMETIER_NAMESPACE={NAMESPACE} TIMETIER_DATA={tmp_path}/data UV_PROJECT_ENVIRONMENT={tmp_path}/.venv"
     uv_run += f" uv run --offline --no-cache --no-sync --python {sys.executable}"
     jobs = job_client(f"http://127.0.0.1:{local_ray.dashboard_port}")
     earlier = {job.job_id for job in jobs.list_jobs()}
@@ -341,9 +344,5 @@ def test_a_typescript_client_is_generated_checked_and_run(typed: Callable[[str, 
     ]
 
 
-def test_an_example_runs_by_itself(ray_session: None, ray_folder: Path) -> None:
-    """With a cluster of its own, in the Ray that runs here."""
-    command = [sys.executable, f"{ROOT}/tests/helpers/programs/joined_ray.py", str(ray_folder), "examples.ledger"]
-    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=600, check=False)
-    assert done.returncode == 0, done.stderr
-    assert "4 writers made" in done.stdout
+def test_an_example_runs_by_itself(typed: Callable[[str, Path], str]) -> None:
+    assert "assistant: step 5 is done" in typed("python examples/agent_history.py", ROOT)

@@ -36,8 +36,14 @@ IMPORTS_BY_NAME = {
 
 def modules() -> list[Path]:
     """Every module of the package, tests and benchmarks left out."""
-    folders = ("cluster", "actors", "integrations", "jobs", "configs")
-    return sorted([ROOT / "__init__.py", *(path for folder in folders for path in (ROOT / folder).rglob("*.py"))])
+    folders = ("cluster", "actors", "integrations", "jobs", "configs", "local_store")
+    return sorted(
+        [
+            ROOT / "__init__.py",
+            ROOT / "testing.py",
+            *(path for folder in folders for path in (ROOT / folder).rglob("*.py")),
+        ]
+    )
 
 
 def name_of(path: Path) -> str:

@@ -27,9 +27,10 @@ class BackupReports:
     """Context manager that reports every few seconds, and the outcome at the end. `place`: to show to operators.
 
     `run`: the Router's name for a scheduled backup. If the Router has replaced that run, the task is cancelled.
+    `namespace`: None for a local store, which has nobody to report to.
     """
 
-    def __init__(self, namespace: str, name: str, place: str, run: str = "") -> None:
+    def __init__(self, namespace: str | None, name: str, place: str, run: str = "") -> None:
         self._namespace = namespace
         self._report = BackupUpdate(name=name, place=place, state=RUNNING, error="", run=run, began_at=time.time())
         self._outcome = SUCCEEDED
@@ -79,6 +80,8 @@ class BackupReports:
 
     async def _send(self, name: str) -> Any:
         """Return the response of the actor, None if there is none."""
+        if self._namespace is None:
+            return None
         report = self._report.copy()
         try:
             async with asyncio.timeout(_TIMEOUT_S):

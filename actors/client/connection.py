@@ -11,31 +11,27 @@ import copyreg
 import logging
 import os
 import threading
-from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Literal
 
-from ...cluster.admin.explanation import SinkOutlook
 from ...cluster.carriers.base import Carrier
 from ...cluster.carriers.direct import DirectCarrier, host_id
-from ...cluster.client.store import AsyncStore
 from ...cluster.client.sync_store import Store
 from ...cluster.client.table import AsyncTable
-from ...cluster.config.model import Config, SinkConfig
-from ...cluster.errors import ConfigError, InvalidRequest, TimeTierError, Unavailable
+from ...cluster.config.model import Config
+from ...cluster.errors import ConfigError, InvalidRequest, Unavailable
 from ...cluster.placement.topology import Topology
-from ...cluster.scripting.view import settings_of
-from ...cluster.status.router import RouterStatus
-from ...cluster.status.sink_runs import SinkRun, SinkStatus
-from ...cluster.support import formatting
-from ..router.stub import RouterStub, check_version, decode_topology
+from ..router.stub import RouterStub, check_version
 from ..runtime.blocking_calls import in_thread
 from ..runtime.forks import inherits_ray
+from ..runtime.local_stores import local_store_for
 from ..runtime.names import CHANGE_LOCK
 from ..runtime.ray_refcount import RayRefCount
 from ..runtime.ray_session import RayLocation, get_actor, keep_ray, ray_location, refcount
 from ..runtime.tls import client_tls
 from .cluster_search import find_cluster
+from .cluster_store import ClusterStore as ClusterStore
+from .local_connection import LocalClient
 from .pickled_tables import reduce_table
 from .ray_carrier import RayCarrier, load_node_classes
 
@@ -43,7 +39,6 @@ if TYPE_CHECKING:
     from ...cluster.datasets.table_data import LiveData, WholeTable
 
 
-_SLACK_S = 5.0  # added to the time that the Router itself may wait
 _FIRST_CALL_S = 60.0  # with `ray://` Ray starts a process for each client, which takes long on a busy machine
 _REPEATABLE = frozenset({"hello", "config", "topology", "status", "unset_table"})
 _PAUSE_S = 0.1
@@ -89,30 +84,6 @@ class ReconnectingStub(RouterStub):
         return True
 
 
-class RouterSource:
-    """Source of a client's topology: long polls to the Router (see `cluster/client/transport/topology_poller.py`).
-
-    `known`: the client's first topology. `on_config`: gets the configuration whenever it has been replaced.
-    """
-
-    def __init__(self, stub: ReconnectingStub, known: Topology, on_config: Callable[[Config], None]) -> None:
-        self._stub = stub
-        self._cluster_id = known.cluster_id
-        self._config = known.config
-        self._on_config = on_config
-
-    async def fetch(self, known_epoch: int, timeout_s: float) -> Topology | None:
-        """Return the topology once its epoch exceeds `known_epoch`, or None after `timeout_s`. Raises Unavailable."""
-        data = await self._stub.call("topology", known_epoch, timeout_s, timeout_s=timeout_s + _SLACK_S)
-        if data is None:
-            return None
-        topology = decode_topology(data)
-        if topology.config != self._config and topology.cluster_id == self._cluster_id:
-            self._on_config(Config.of_running_cluster(await self._stub.call("config")))
-            self._config = topology.config
-        return topology
-
-
 @dataclass(frozen=True, slots=True)
 class ClusterLocation:
     """Location of a cluster that can be pickled. Called in another process, it returns a store there.
@@ -137,7 +108,7 @@ class ClusterLocation:
                 store = _connections.stores[self.cluster_id] = Store.open(self._connect)
         return Store.sharing(store)
 
-    async def _connect(self) -> ClusterStore:
+    async def _connect(self) -> RayStore:
         store = await _open(self.ray, self.namespace, "auto")
         found = store.view.routing.topology.cluster_id
         if found != self.cluster_id:
@@ -183,11 +154,10 @@ class _RayReference:
                 await asyncio.wait_for(in_thread(self._refcount.disconnect_if_unused), wait_s)
 
 
-class ClusterStore(AsyncStore):
-    """An `AsyncStore` of a cluster in Ray that also gives jobs access to the Router.
+class RayStore(ClusterStore):
+    """The store of a cluster in Ray. `place`: lets other processes find the cluster."""
 
-    `config`: the cluster's configuration. `place`: lets other processes find the cluster.
-    """
+    is_in_ray = True
 
     def __init__(
         self,
@@ -198,42 +168,21 @@ class ClusterStore(AsyncStore):
         ray: RayLocation,
         reference: _RayReference,
     ) -> None:
-        source = RouterSource(stub, topology, self._reconfigure)
-        super().__init__(carrier, topology, source, settings=settings_of(config.client))
-        self._direct = carrier if isinstance(carrier, DirectCarrier) else None
-        self.config = config
+        super().__init__(carrier, topology, stub, config)
         self.place = ClusterLocation(ray, topology.namespace, topology.cluster_id)
-        self._stub = stub
+        self._close_stub = stub.close
         self._reference = reference
 
-    def _reconfigure(self, config: Config) -> None:
-        """Follow a replaced configuration. The limits of batches and queues stay as they were."""
-        if self._direct is not None and config.network != self.config.network:
-            try:
-                self._direct.tls = client_tls(config.network)
-            except ConfigError as error:
-                logger.warning("continuing with the former certificate authority: %s", error.message)
-        self.config = config
-        self.view.settings = settings_of(config.client)
-
     async def _release(self) -> None:
-        self._stub.close()
+        self._close_stub()
         # A program that only drops its store, or exits, has not asked to leave Ray.
         await self._reference.release(leave=not self.is_abandoned)
-
-    async def _unset_policy(self, name: str, *, keep_unit: bool) -> None:
-        await self.router_call("unset_table", name, keep_unit)
-        self._topology_poller.take(await self.router_topology())  # so that this store no longer lists the table
 
     def __reduce__(self) -> tuple[Any, ...]:
         raise InvalidRequest(
             "an AsyncStore belongs to its event loop and can't be pickled: pickle its tables, which reconnect "
             "automatically, or call timetier.connect_async() in the other process"
         )
-
-    async def router_report(self, report: SinkRun) -> None:
-        """Report the progress of a sink run to the Router: `run` (id), `state` and figures. Raises Unavailable."""
-        await self._stub.call("report_run", report)
 
     async def ray_dataset(self, data: LiveData | WholeTable, parallelism: int) -> Any:
         """Return a `ray.data.Dataset` of live rows, whose tasks connect to this cluster."""
@@ -247,51 +196,6 @@ class ClusterStore(AsyncStore):
         keep_ray()  # the dataset outlives this store
         return await asyncio.to_thread(ray_dataset, data, self.place, parallelism)
 
-    async def router_call(self, method: str, *arguments: Any, timeout_s: float = 10.0) -> Any:
-        """Call a method of the Router. Raises Unavailable when it does not respond."""
-        return await self._stub.call(method, *arguments, timeout_s=timeout_s)
-
-    async def router_topology(self) -> Topology:
-        """Return the Router's current topology. Raises Unavailable."""
-        return await self._stub.topology()
-
-    async def sink_outlook(self) -> SinkOutlook:
-        """Return when the sink runs next, and how its last run ended, from the Router."""
-        try:
-            status = await self._stub.call("status")
-        except TimeTierError as error:
-            return SinkOutlook(reason=f"the Router does not respond: {error.message}")
-        return outlook_of(status, self.config.sink)
-
-
-def outlook_of(status: RouterStatus, config: SinkConfig) -> SinkOutlook:
-    """Return the outlook of the sink from the Router's status."""
-    sink = status.get("sink", SinkStatus(schedule="", next_at=None, alarm=""))
-    runs = status.get("runs", [])
-    last = runs[-1] if runs else SinkRun(run="", state="")
-    failed = [run for run in runs if run.get("errors")]
-    error = str(failed[-1]["errors"][0]).strip() if failed else ""
-    waits = ""
-    if config.min_block_kb:
-        waits = (
-            f"a window sinks when it has {config.min_block_kb} KiB of rows that may sink, or when its oldest row has "
-            f"waited for {formatting.duration(config.max_wait)}"
-        )
-    return SinkOutlook(
-        schedule=sink.get("schedule") or "by hand only: `timetier sink`",
-        next_at_us=_us(sink.get("next_at")),
-        last_run=last["run"],
-        last_state=last["state"],
-        last_ended_us=_us(last.get("ended_at")),
-        last_error=f"{failed[-1]['run']}: {error}" if failed else "",
-        waits=waits,
-        reason=sink.get("alarm", ""),
-    )
-
-
-def _us(time_s: float | None) -> int | None:
-    return None if time_s is None else round(time_s * 1_000_000)
-
 
 async def connect_async(
     address: str | None = None,
@@ -299,7 +203,7 @@ async def connect_async(
     namespace: str = "timetier",
     carrier: Literal["auto", "direct", "ray"] = "auto",
 ) -> ClusterStore:
-    """Connect to the cluster of a Ray namespace.
+    """Connect to the cluster of a Ray namespace, or to the local store that `local_store_for` finds.
 
     `address`: as in `ray.init`, also `ray://host:port`. None = the Ray that this process is connected to, or
     `RAY_ADDRESS`, or the local one that `timetier up` has started; see `find_cluster`. `carrier`: `direct` connects to
@@ -314,10 +218,12 @@ async def connect_async(
         raise InvalidRequest(f"carrier={carrier!r}: pass 'auto', 'direct' or 'ray'")
     if not isinstance(namespace, str) or not namespace:
         raise InvalidRequest(f"namespace={namespace!r}: pass the name of the cluster's Ray namespace")
+    if (local := local_store_for(address, namespace)) is not None:
+        return await LocalClient.connect(local.socket)
     return await _open(None if address is None else RayLocation(address), namespace, carrier)
 
 
-async def _open(place: RayLocation | None, namespace: str, carrier: Literal["auto", "direct", "ray"]) -> ClusterStore:
+async def _open(place: RayLocation | None, namespace: str, carrier: Literal["auto", "direct", "ray"]) -> RayStore:
     reference = _RayReference(refcount())
     try:
         return await _open_held(place, namespace, carrier, reference)
@@ -326,7 +232,7 @@ async def _open(place: RayLocation | None, namespace: str, carrier: Literal["aut
         raise
 
 
-async def _open_held(place: RayLocation | None, namespace: str, carrier: str, reference: _RayReference) -> ClusterStore:
+async def _open_held(place: RayLocation | None, namespace: str, carrier: str, reference: _RayReference) -> RayStore:
     await in_thread(_find_cluster, place, namespace)  # takes seconds, and must not block the event loop
     stub = ReconnectingStub(namespace)
     hello = await stub.call("hello", timeout_s=_FIRST_CALL_S)
@@ -345,7 +251,7 @@ async def _open_held(place: RayLocation | None, namespace: str, carrier: str, re
     else:
         secret, network = bytes.fromhex(topology.secret), config.network
         chosen = DirectCarrier(secret, host_id=host_id(), tls=client_tls(network), compress=network.compresses)
-    return ClusterStore(chosen, topology, stub, config, ray, reference)
+    return RayStore(chosen, topology, stub, config, ray, reference)
 
 
 def _find_cluster(place: RayLocation | None, namespace: str) -> None:

@@ -14,9 +14,7 @@ from hashlib import blake2b
 from pathlib import Path
 
 from ...cluster.cold.damage_record import DAMAGE_FILE
-from ...cluster.cold.file_system import FilesBesideStorage
 from ...cluster.cold.object_service import ObjectColdService
-from ...cluster.cold.scrubber import ScrubSettings
 from ...cluster.cold.service import ColdService
 from ...cluster.identity.folder_identity import has_identity
 from ...cluster.logs.writer import flush_log
@@ -25,6 +23,7 @@ from ...cluster.placement.topology import Topology
 from ...cluster.service import Service
 from ..router.stub import TOPOLOGY_FILE, jittered_backoff
 from .node_actor import NodeActor, NodeSpec
+from .service_options import cold_options
 
 logger = logging.getLogger(__name__)
 
@@ -64,17 +63,10 @@ class ColdNode(NodeActor):
             self.folder,
             self.topology,
             self.carrier,
-            disks=self.config.cold.disks,
-            disk_dirs=self.config.cold.disk_dirs,
-            files=FilesBesideStorage(self.folder.parent, self.config.storage.disk_reserve_mb << 20),
             lost=self.identity.learning,
             on_whole=self._on_refilled,
-            disk_timeout_s=self.config.cold.disk_timeout_s,
-            rebuild_mb_per_s=self.config.cold.rebuild_mb_per_s,
-            read_threads=self.config.cold.read_threads,
-            block_cache_bytes=self.config.cold.block_cache_mb << 20,
-            scrub=ScrubSettings(self.config.cold.scrub_mb_per_s, self.config.cold.scrub_every),
             counters=self.counters,
+            **cold_options(self.config),
         )
 
     async def _open_folder(self) -> None:

@@ -19,14 +19,11 @@ import errno
 import json
 import logging
 import os
-import stat
-import tempfile
 import threading
 import time
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 from functools import partial
-from hashlib import blake2b
 from pathlib import Path
 from typing import Any, ClassVar, TypeVar, cast
 
@@ -84,11 +81,11 @@ from ..runtime.process_facts import with_process_facts
 from ..runtime.processes import become_session_leader
 from ..runtime.ray_errors import root_cause
 from ..runtime.ray_nodes import own_host, ray_session, was_restarted
+from ..runtime.sockets import remove_socket_folder, socket_path
 from ..runtime.tls import Certificates, certificate_ends_at
 
 T = TypeVar("T")
 
-_LONGEST_BASE_BYTES = 48  # a socket's path is limited to 107 bytes
 _SETTLE_POLL_S = 0.02
 _NEWS_S = 3.0  # how long a start waits for the Router, if it has a saved topology
 _RETRY_AFTER_S = 0.2  # hint for callers of a node that does not serve yet
@@ -274,7 +271,7 @@ class NodeActor:
         self._tasks.cancel()
         if self._server is not None:
             await self._server.stop()
-            _remove_socket_folder(Path(self._address.unix_path))
+            remove_socket_folder(Path(self._address.unix_path))
         if self._service is not None:
             await self._service.stop()
             await self.carrier.close()
@@ -567,27 +564,3 @@ def _only_buckets_moved(old: Topology, new: Topology) -> bool:
     if old.growth is None or new.growth is None or new.growth.done or not new.growth.continues(old.growth):
         return False
     return msgspec.structs.replace(new, epoch=old.epoch, growth=old.growth) == old
-
-
-def socket_path(secret: bytes, node: str) -> Path:
-    """Return the path of the socket of `node`, and create its folder. Raises Refused when another user owns the folder.
-
-    `secret`: of the cluster. Unlike the cluster's id, it differs in a copy of the cluster on the same machine.
-    """
-    base = Path(tempfile.gettempdir())
-    if len(os.fsencode(base)) > _LONGEST_BASE_BYTES:
-        base = Path("/tmp")
-    folder = base / f"timetier-{blake2b(secret, digest_size=4).hexdigest()}"
-    folder.mkdir(mode=0o700, exist_ok=True)
-    found = folder.lstat()
-    if not stat.S_ISDIR(found.st_mode) or found.st_uid != os.getuid():
-        raise Refused(f"{folder} belongs to another user: remove it, or set TMPDIR to a folder of your own")
-    if stat.S_IMODE(found.st_mode) != 0o700:
-        folder.chmod(0o700)
-    return folder / f"{node}.sock"
-
-
-def _remove_socket_folder(path: Path) -> None:
-    """Remove the folder of a socket, if it was the last one in it."""
-    with contextlib.suppress(OSError):  # other nodes still use it, or it is gone already
-        path.parent.rmdir()

@@ -3,6 +3,7 @@
 Ray's job server is part of its dashboard. All functions block, so an actor calls them in a thread.
 
 Ray pickles `SinkOptions` and `_run_program` by the name of this module, so other releases need them to stay here.
+It does not import Ray at the top, since a local store uses `SinkOptions` too.
 """
 
 from __future__ import annotations
@@ -17,8 +18,6 @@ import time
 from dataclasses import asdict, dataclass
 from typing import Protocol, cast
 
-import ray
-
 from ...cluster.errors import Unavailable
 from ...cluster.status.job_states import FAILED, INTERRUPTED, PENDING, RUNNING, SUCCEEDED
 from ...cluster.status.sink_runs import SinkRunOptions
@@ -32,8 +31,6 @@ _LOG_TAIL_BYTES = 2_000
 _CONNECT_S = 2.0
 _POLL_S = 0.05
 _AGENT_S = 40.0  # time for Ray's job agent to start. Each attempt takes 10 s, and `timetier sink` waits a minute.
-# Errors of Ray's job client. OSError covers those of `requests`, whose ConnectionError is not Python's.
-_CLIENT_ERRORS = (RuntimeError, ValueError, OSError, ray.exceptions.RayError)
 
 logger = logging.getLogger(__name__)
 
@@ -138,9 +135,11 @@ def dashboard_url() -> str | None:
 
     Raises Unavailable while Ray's head does not respond.
     """
+    from ray.exceptions import RayError
+
     try:
         found = dashboard_address()
-    except ray.exceptions.RayError as error:
+    except RayError as error:
         raise Unavailable(f"can't get the address of Ray's job server: {root_cause(error)}") from None
     # A Ray without a dashboard may still report an address, where nothing listens.
     return f"http://{found}" if found and _is_open(found) else None
@@ -160,6 +159,13 @@ def _is_open(address: str) -> bool:
     except (OSError, ValueError):
         return False
     return True
+
+
+def _client_errors() -> tuple[type[Exception], ...]:
+    """Return the errors of Ray's job client. OSError covers those of `requests`, whose ConnectionError is its own."""
+    from ray.exceptions import RayError
+
+    return RuntimeError, ValueError, OSError, RayError
 
 
 def _refusal(dashboard: str, what: str, error: Exception) -> Unavailable:
@@ -184,15 +190,16 @@ class _Job:
                     metadata={"job_name": f"timetier {self._work}", "timetier_namespace": namespace},
                 )
                 return
-            except _CLIENT_ERRORS as error:
+            except _client_errors() as error:
                 if not lacks_agent(error) or time.monotonic() > deadline:
                     raise _refusal(dashboard, f"did not accept the {self._work}", error) from None
             time.sleep(_POLL_S)
 
     def is_sink_of(self, namespace: str) -> bool:
+        errors: tuple[type[Exception], ...] = (Unavailable, *_client_errors())
         try:
             job = job_client(_job_server()).get_job_info(self.run)
-        except (Unavailable, *_CLIENT_ERRORS):
+        except errors:
             return False  # a job of unknown origin is not ours to end
         if "timetier_namespace" in (job.metadata or {}):
             return bool(job.metadata["timetier_namespace"] == namespace)
@@ -203,7 +210,7 @@ class _Job:
         dashboard = _job_server()
         try:
             job_client(dashboard).stop_job(self.run)
-        except _CLIENT_ERRORS as error:
+        except _client_errors() as error:
             raise _refusal(dashboard, f"can't stop the {self._work}", error) from None
 
     def state(self) -> tuple[str, str]:
@@ -218,7 +225,7 @@ class _Job:
             if status.value == "STOPPED":
                 return INTERRUPTED, ""
             return FAILED, with_reason(client.get_job_logs(self.run))[-_LOG_TAIL_BYTES:]
-        except _CLIENT_ERRORS as error:
+        except _client_errors() as error:
             if "does not exist" in str(error):
                 return FAILED, "Ray has no record of its job any more"
             raise _refusal(dashboard, "can't report the state", error) from None
@@ -230,14 +237,20 @@ class _Task:
     kind = TASK
 
     def __init__(self, arguments: list[str], work: str = "sink") -> None:
+        import ray
+
         address = ray.get_runtime_context().gcs_address
         run = ray.remote(num_cpus=0, max_retries=0)(_run_program)
         self._result = run.options(name=f"timetier {work}").remote(arguments, address)
 
     def stop(self) -> None:
+        import ray
+
         ray.cancel(self._result)  # interrupts `subprocess.run`, which kills its child
 
     def state(self) -> tuple[str, str]:
+        import ray
+
         done, _ = ray.wait([self._result], timeout=0)
         if not done:
             return RUNNING, ""

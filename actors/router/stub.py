@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Awaitable, Callable
-from typing import Any
+from typing import Any, Protocol
 
 import msgspec
 
@@ -79,6 +79,13 @@ def _decode(data: bytes, decoder: msgspec.msgpack.Decoder[Topology] | msgspec.js
 def jittered_backoff() -> Backoff:
     """Return a back-off for an actor's start, or for calls of the Router, which all actors retry at the same time."""
     return Backoff(_FIRST_PAUSE_S, _LONGEST_PAUSE_S, random=random.Random())
+
+
+class RouterCalls(Protocol):
+    """A way to the Router: through Ray, or to that of a local store (`socket_calls.py`)."""
+
+    async def call(self, method: str, *arguments: Any, timeout_s: float = 10.0) -> Any:
+        """See `RouterStub.call`."""
 
 
 class RouterStub:

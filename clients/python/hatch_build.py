@@ -13,6 +13,7 @@ from typing import Any
 from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
 PACKAGE = "timetier_client"
+SERVERS = ("actors", "local_store")
 
 
 class SharedSources(BuildHookInterface):
@@ -25,12 +26,12 @@ class SharedSources(BuildHookInterface):
 
 
 def _client_modules(root: Path) -> set[Path]:
-    """Return what the public API and the adapters import, also for type checkers. `actors/` needs Ray."""
+    """Return what the public API and the adapters import, also for type checkers. Servers are left out."""
     found: set[Path] = set()
     waiting = [root / "__init__.py", *root.glob("integrations/*.py")]
     while waiting:
         path = waiting.pop()
-        if path not in found and path.is_file() and not path.is_relative_to(root / "actors"):
+        if path not in found and path.is_file() and path.relative_to(root).parts[0] not in SERVERS:
             found.add(path)
             waiting += _candidates(path)
             waiting += [root / folder / "__init__.py" for folder in path.relative_to(root).parents]

@@ -20,12 +20,12 @@ _JOIN_S = 5.0
 class LoopThread:
     """An event loop in a daemon thread, with methods to run coroutines on it from other threads."""
 
-    def __init__(self) -> None:
+    def __init__(self, name: str = "timetier-client") -> None:
         self._loop = new_event_loop()
         self._pid = os.getpid()
         self._lock = threading.Lock()
         self._stopping = False
-        self._thread = threading.Thread(target=self._run_loop, name="timetier-client", daemon=True)
+        self._thread = threading.Thread(target=self._run_loop, name=name, daemon=True)
         self._thread.start()
 
     def run(self, coroutine: Coroutine[Any, Any, T]) -> T:

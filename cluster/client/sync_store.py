@@ -100,7 +100,7 @@ class Store:
         self._end = weakref.finalize(self, _abandon, store, thread)
 
     @classmethod
-    def open(cls, connect: Callable[[], Coroutine[Any, Any, TableStore]]) -> Store:
+    def open(cls, connect: Callable[[], Coroutine[Any, Any, TableStore]]) -> Self:
         """Start a thread and open the asynchronous store there by `connect`."""
         thread = LoopThread()
         try:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import AsyncIterator, Callable, Iterable
 from dataclasses import replace
 from functools import partial
@@ -709,7 +708,7 @@ class AsyncTable(Generic[V]):
             raise InvalidRequest(f"id={id!r} without a timestamp: give both, or neither")
         at = None if timestamp is None else checked_timestamp(timestamp, self.policy.per_second)
         item_id = None if id is None else check_id(id)
-        now_us = time.time_ns() // 1_000
+        now_us = int(self.store.view.wall_s() * 1e6)
         script = explain_with_parts(self.store.view, self.name, owner, at, item_id, now_us=now_us)
         try:
             found = await drive(script, self.store.carrier)

@@ -11,7 +11,7 @@ from __future__ import annotations
 import sys
 import time
 import warnings
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from datetime import UTC, datetime, timedelta
 from numbers import Integral
 from types import FrameType
@@ -35,9 +35,11 @@ class Warned:
     """What a client has warned of: the units of `tables`, and `timelines` that lie in the future.
 
     `passed_on`: table and code of the warnings of a gateway. `is_silent`: it gives no warning at all.
+    `wall_s`: the clock from which the future counts.
     """
 
     def __init__(self) -> None:
+        self.wall_s: Callable[[], float] = time.time
         self.is_silent = False
         self.passed_on: set[tuple[bytes, str]] = set()
         self.tables: set[str] = set()
@@ -87,7 +89,7 @@ def check_appended(table: _Table, requests: Iterable[WriteRequest]) -> None:
     if table._warned.is_silent:
         return
     per_second = table.policy.per_second
-    far = timestamp_floor((int(time.time()) + AHEAD_S) * per_second)
+    far = timestamp_floor((int(table._warned.wall_s()) + AHEAD_S) * per_second)
     for request in requests:
         if not request.appended or max(request.appended) < far:
             continue

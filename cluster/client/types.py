@@ -47,6 +47,13 @@ def in_put_order(item: Any) -> Any:
     return item
 
 
+class GatewayAccess(NamedTuple):
+    """How to reach a gateway: `timetier.connect(url, token=token)`, or any HTTP client."""
+
+    url: str
+    token: str
+
+
 class IssuedToken(NamedTuple):
     """What `issue_token` returns: the text of the `token`, and when it `expires`, in seconds since 1970."""
 

@@ -86,7 +86,7 @@ def settings_of(config: ClientConfig) -> ClientSettings:
 
 
 class View:
-    """State shared by all calls of one client. `now`: monotonic seconds. `wall_s`: the time in request ids."""
+    """State shared by all calls of one client. `now`: monotonic seconds. `wall_s`: seconds since 1970."""
 
     def __init__(
         self,

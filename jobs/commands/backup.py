@@ -105,7 +105,7 @@ def backup(
         return _verify(uri, name, None if cold_from is None else _absolute(cold_from), cluster)
     if cold_from is not None:
         raise click.UsageError("--cold-from can only be used with --verify or `timetier restore`")
-    cluster.enter()
+    cluster.reach()
 
     from ...actors.client.connection import connect_async
     from ..backup import run_backup
@@ -193,10 +193,10 @@ def restore(
     if uri is None:
         if table is not None:
             raise click.UsageError("--table needs the URI of the backups")
-        cluster.enter()
+        cluster.reach()
         return (_abandon if abandon else _trust)(cluster.namespace, cluster.as_json)
     uri, cold_from = _absolute(uri), None if cold_from is None else _absolute(cold_from)
-    cluster.enter()
+    cluster.reach()
 
     if table is not None:
         from ...cluster.backup.table_restore import TableChoice

@@ -24,7 +24,7 @@ def clocks(confirm: bool, table: str | None, cluster: ClusterOptions) -> None:
     """
     if confirm and table is not None:
         raise click.UsageError("pass either --confirm or --reset-horizon")
-    cluster.enter()
+    cluster.reach()
     run_async(_show_clocks(cluster, confirm) if table is None else _reset_horizon(cluster, table))
 
 

@@ -11,13 +11,25 @@ import click
 
 from ...actors.runtime.endings import DOWN, note_start
 from ...actors.runtime.local_ray import find_local_ray, note_ending, remark_on_copy, start_local_ray, stop_local_ray
+from ...actors.runtime.local_stores import is_local_folder
 from ...actors.runtime.ray_session import default_data_dir, is_connected, locate_ray
 from ...actors.runtime.supervisor_lock import find_supervisor, supervisor_dismissed
 from ...cluster.errors import ConfigError, TimeTierError, Unavailable
 from ...cluster.status.cluster import ClusterStatus
 from ...cluster.support import formatting
 from ...cluster.support.durable_file import make_folder_durably
-from .common import NAMESPACE, ClusterOptions, cluster_options, enter, json_option, note, one_line, progress, show
+from .common import (
+    NAMESPACE,
+    ClusterOptions,
+    cluster_options,
+    enter,
+    json_option,
+    note,
+    one_line,
+    progress,
+    require_cluster,
+    show,
+)
 from .dashboard import dashboard_place
 from .status import headline_and_alarms
 
@@ -79,6 +91,11 @@ def up(
     cluster = cluster._replace(data_dir=supervised or cluster.data_dir)
     config = None if config_file is None else load_config(config_file, data_dir=cluster.data_dir)
     folder = cluster.data_dir or (Path(config.data_dir) if config is not None else default_data_dir())
+    if is_local_folder(folder):
+        raise ConfigError(
+            f"{folder} has the data of a local store: start the cluster in another folder, and move them there with "
+            "`timetier backup` and `timetier restore`"
+        )
     namespace = cluster.given_namespace or (NAMESPACE if config is None else config.namespace)
     orders = Orders(str(folder.absolute()), namespace, timeout_s, client_port)
     if foreground:
@@ -230,6 +247,7 @@ def down(cluster: ClusterOptions) -> None:
     supervisor if there is one.
     """
     folder = cluster.data_dir or default_data_dir()
+    require_cluster(folder, cluster.address)
     is_local = cluster.address is None or locate_ray(cluster.address, folder).settings is not None
     supervisor = find_supervisor(folder) if is_local else None
     # That of a cluster in another namespace goes on, as that cluster does.

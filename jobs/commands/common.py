@@ -27,8 +27,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TextIO, TypeVar
 
 import click
 
+from ...actors.runtime.local_stores import local_store_for
 from ...actors.runtime.ray_session import DATA_DIR_VARIABLE, connect_ray, default_data_dir
-from ...cluster.errors import TimeTierError
+from ...cluster.errors import InvalidRequest, TimeTierError
 from ...cluster.support import formatting
 
 if TYPE_CHECKING:
@@ -128,14 +129,41 @@ class ClusterOptions(NamedTuple):
         """Connect this process to the cluster's Ray. Raises Unavailable."""
         enter(self.data_dir, self.address)
 
+    def reach(self) -> None:
+        """Like `enter`, for a command that a local store serves too: `connect_async` then finds the one that runs."""
+        if local_store_for(self.address, self.namespace, self.data_dir) is None:
+            self.enter()
+        elif self.data_dir is not None:
+            click.get_current_context().with_resource(_as_default(self.data_dir))
+
     @contextlib.contextmanager
     def open(self) -> Iterator[Store]:
         """Open the store of the cluster. Raises Unavailable."""
-        self.enter()
+        self.reach()
         from ... import connect
 
         with connect(self.address, namespace=self.namespace) as store:
             yield store
+
+
+@contextlib.contextmanager
+def _as_default(data_dir: Path) -> Iterator[None]:
+    before = os.environ.get(DATA_DIR_VARIABLE)
+    os.environ[DATA_DIR_VARIABLE] = str(data_dir)
+    try:
+        yield
+    finally:
+        del os.environ[DATA_DIR_VARIABLE]
+        os.environ.update({} if before is None else {DATA_DIR_VARIABLE: before})
+
+
+def require_cluster(folder: Path, address: str | None) -> None:
+    """Raise InvalidRequest if a command for clusters would get a local store."""
+    if (local := local_store_for(address, NAMESPACE, folder)) is not None:
+        raise InvalidRequest(
+            f"this command needs a cluster, but process {local.pid} runs a local store in {local.folder}: end that "
+            "with Ctrl-C, and start a cluster with `timetier up`"
+        )
 
 
 def run_async(work: Coroutine[Any, Any, T]) -> T:
@@ -152,6 +180,7 @@ def enter(data_dir: Path | None, address: str | None) -> None:
     command changes to the data folder first; paths given by the user are absolute by then.
     """
     folder = data_dir or default_data_dir()
+    require_cluster(folder, address)
     if folder.is_dir():
         os.chdir(folder)
     keep_stdout_clean()

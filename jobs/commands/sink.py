@@ -7,18 +7,16 @@ from typing import TYPE_CHECKING, cast
 
 import click
 
+from ...actors.runtime.local_stores import local_store_for
 from ...cluster.errors import Unavailable
 from ...cluster.status.job_states import ENDED, INTERRUPTED, SUCCEEDED
-from ...cluster.status.sink_runs import RunState, SinkResult, SinkRun, StartedRun
+from ...cluster.status.sink_runs import SinkResult, StartedRun
 from ...cluster.support import formatting
 from ..time_argument import TIME
 from .common import ClusterOptions, cluster_options, confirm_units, note, progress, run_async, show, yes_option
 
 if TYPE_CHECKING:
     from ...actors.router.sink_jobs import SinkOptions
-
-_POLL_S = 0.25
-_ROUTER_WAIT_S = 60.0  # maximum time without a response of the Router
 
 STARTED_BY = {"schedule": "the schedule", "hand": "an operator", "job": "a Ray job"}
 
@@ -79,7 +77,7 @@ def sink(
     """
     if follow and (before is not None or by_event_time or table is not None or take_over or check_files or purge):
         raise click.UsageError("--follow starts no run, so it can't be combined with options for a new run")
-    cluster.enter()
+    cluster.reach()
     if isinstance(before, int):
         unit_warnings = run_async(_unit_warnings(cluster, table, before))
         confirm_units(unit_warnings, "sink all the same?", yes=yes, as_json=cluster.as_json)
@@ -104,7 +102,7 @@ def sink(
 async def _unit_warnings(cluster: ClusterOptions, table: str | None, before: int) -> list[str]:
     """Return a warning for each table to sink for which the cut-off seems to be in another unit."""
     from ... import connect_async
-    from ..sink import unit_warnings_of_run
+    from ...actors.client.sink_run import unit_warnings_of_run
 
     async with await connect_async(cluster.address, namespace=cluster.namespace) as store:
         return await unit_warnings_of_run(store, table, before)
@@ -118,11 +116,12 @@ async def follow_sink(
     `options`: None to follow the current run instead. Raises Unavailable when another run is active, or there is none
     to follow.
     """
-    import asyncio
-
+    from ...actors.client.sink_following import follow_run
+    from ...actors.router.socket_calls import SocketStub
     from ...actors.router.stub import RouterStub, check_version
 
-    router = RouterStub(namespace)
+    local = local_store_for(None, namespace)
+    router = RouterStub(namespace) if local is None else SocketStub(local.socket)
     check_version(await router.call("hello", timeout_s=60.0))
     if options is None:
         running = [run for run in await router.call("runs") if run["state"] not in ENDED]
@@ -133,23 +132,7 @@ async def follow_sink(
         started = await router.call("start_sink", options, timeout_s=60.0)
     if started["kind"] == "task":
         note("Ray has no dashboard and therefore no job server: the sink runs as a Ray task")
-    loop = asyncio.get_running_loop()
-    answered_at = loop.time()
-    while True:
-        try:
-            state: RunState = await router.call("sink_state", started["id"])
-            report = _report_of(await router.call("runs"), started["id"])
-            answered_at = loop.time()
-        except Unavailable:
-            if loop.time() - answered_at > _ROUTER_WAIT_S:
-                raise
-            await asyncio.sleep(_POLL_S)
-            continue
-        if report:
-            advance(int(report.get("done", 0)), report.get("total"))
-        if state["state"] in ENDED:
-            return cast(SinkResult, {**started, **(report or {}), "state": state["state"], "reason": state["reason"]})
-        await asyncio.sleep(_POLL_S)
+    return await follow_run(router, started, advance)
 
 
 def report_text(found: SinkResult) -> str:
@@ -210,8 +193,3 @@ def _erasure_lines(found: SinkResult) -> list[str]:
     if found.get("erasure_overdue_s"):
         lines.append(f"erasure is overdue by {formatting.duration(found['erasure_overdue_s'])}")
     return lines + [f"erasure waits: {reason}" for reason in found.get("erasure_waits_for") or ()]
-
-
-def _report_of(runs: list[SinkRun], started_id: str) -> SinkRun | None:
-    """Return the last report that the run has sent to the Router, or None."""
-    return next((run for run in reversed(runs) if run["run"] == started_id), None)

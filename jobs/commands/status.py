@@ -18,7 +18,7 @@ from ...cluster.status.scaling import AutoscalerStatus
 from ...cluster.status.sink_runs import SinkRun
 from ...cluster.status.tasks import OK, WAITING
 from ...cluster.support import formatting
-from .common import ClusterOptions, cluster_options, enter, one_line, show, table_of
+from .common import ClusterOptions, cluster_options, enter, one_line, require_cluster, show, table_of
 from .disk import disks_table, listed_disk
 from .endings import ending_lines, local_history, not_running_text
 from .scrub import SCRUB_HEADINGS, has_scrubbing, scrub_row
@@ -40,6 +40,7 @@ def status(figures: bool, tasks: bool, cluster: ClusterOptions) -> int:
     last runs of the sink. The exit status is 0 if the Router and all nodes serve.
     """
     folder = cluster.data_dir or default_data_dir()
+    require_cluster(folder, cluster.address)
     if cluster.address is None and find_local_ray(folder) is None:
         history = local_history(folder)
         no_actors: dict[str, object] = {"router": None, "nodes": [], "gateways": [], "versions": None}

@@ -49,7 +49,7 @@ def tables(context: click.Context, cluster: ClusterOptions) -> None:
         if given:
             raise click.UsageError(f"write the options after {context.invoked_subcommand!r}")
         return
-    cluster.enter()
+    cluster.reach()
 
     found, were_set = run_async(_all_tables(cluster.namespace))
     headings = ["table", "owners", "items", "bytes", *(field.replace("_", " ") for field in _FIELDS), "policy from"]
@@ -116,7 +116,7 @@ def set_command(
         raise click.UsageError("--correct-unit needs --timestamp-unit")
     if retention == _NEVER:
         changes["retention"] = None
-    cluster.enter()
+    cluster.reach()
 
     wanted = None if as_configured else changes
     plan = run_async(_plan_change(cluster.namespace, name, wanted, correct_unit=correct_unit))
@@ -149,7 +149,7 @@ def drop_command(name: str, yes: bool, cluster: ClusterOptions) -> None:
     if not yes and (cluster.as_json or not sys.stdin.isatty()):
         why = "--json" if cluster.as_json else "without a terminal to ask on, it"
         raise click.UsageError(f"this would delete table {name!r} for ever: {why} requires --yes")
-    cluster.enter()
+    cluster.reach()
 
     if not yes:
         size = run_async(_plan_drop(cluster.namespace, name))

@@ -48,7 +48,7 @@ def tiers(
     grows until the error is below --error. Costs come from the bytes on disk, which the nodes measure, and
     from the bytes in an object store and the requests to it.
     """
-    cluster.enter()
+    cluster.reach()
 
     with progress("querying buckets") as advance:
         found, prices, topology = run_async(

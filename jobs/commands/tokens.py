@@ -197,7 +197,7 @@ def _on_store(cluster: ClusterOptions, work: Callable[[AsyncStore], Awaitable[T]
     why = "--without-ray was passed" if without_ray else ""
     try:
         if not why:
-            cluster.enter()
+            cluster.reach()
     except Unavailable as error:
         why = error.message
 

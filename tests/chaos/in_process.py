@@ -13,6 +13,7 @@ from clusters.in_process import InProcessCluster
 from fakes.client_model import PATIENT, FixedSource
 from support.topologies import small_topology
 from timetier import AsyncStore
+from timetier.actors.client.sink_run import tables_to_sink
 from timetier.cluster.backup.take import take_backup
 from timetier.cluster.backup.target import Target
 from timetier.cluster.carriers.base import CallError, Carrier, Then, begin_task
@@ -30,7 +31,6 @@ from timetier.cluster.scripting.drive import drive
 from timetier.cluster.sink.script import sink
 from timetier.cluster.sink.settings import SinkSettings
 from timetier.cluster.sink.storage_calls import tables_in_use
-from timetier.jobs.sink import tables_to_sink
 
 from .settings import SECTIONS, SINK_BEFORE
 

@@ -201,7 +201,7 @@ def test_what_the_operator_rejects_is_found(old: str, new: str, rule: str) -> No
 
 
 def test_the_image_has_the_stated_ray_and_a_compiler_before_timetier_is_installed(manifest: Manifest) -> None:
-    recipe = re.findall(r"^# +((?:FROM|RUN|COPY) .*)", (CONFIGS / "kuberay.yaml").read_text(), re.MULTILINE)
+    recipe = re.findall(r"^(?:FROM|RUN|COPY) .*", (CONFIGS.parent / "Dockerfile").read_text(), re.MULTILINE)
     assert recipe[0].startswith(f"FROM rayproject/ray:{manifest.cluster['spec']['rayVersion']}-")
     assert {"gcc", "libc6-dev"} <= set(" ".join(recipe[:-1]).split())
     assert recipe[-1].startswith("RUN pip install")

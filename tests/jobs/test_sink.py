@@ -11,13 +11,14 @@ import msgspec
 import pytest
 from click.testing import CliRunner
 from fakes.cold_model import POLICY, topology
+from timetier.actors.client.sink_run import name_for_files, tables_to_sink
 from timetier.cluster.errors import InvalidRequest
 from timetier.cluster.keys import MAX_TIMESTAMP
 from timetier.cluster.sink.plan import CutOffs
 from timetier.cluster.sink.report import SinkReport
 from timetier.cluster.status.sink_runs import SinkResult
 from timetier.jobs.commands.sink import report_text
-from timetier.jobs.sink import main, name_for_files, run_name, tables_to_sink
+from timetier.jobs.sink import main, run_name
 
 
 def test_tables_sink_by_their_own_rule_or_by_a_cut_off_that_is_given() -> None:

@@ -15,8 +15,9 @@ from .markup import FOLDER, document
 
 PAGE = FOLDER / "api.md"
 
-FUNCTIONS: list[Callable[..., Any]] = [timetier.connect, timetier.connect_async, timetier.TableSink, temporary_cluster]
-CLASSES: list[type] = [timetier.Store, timetier.Table, timetier.Batch, Watch]
+FUNCTIONS: list[Callable[..., Any]] = [timetier.connect, timetier.connect_async, timetier.local, timetier.local_async]
+FUNCTIONS += [timetier.TableSink, temporary_cluster]
+CLASSES: list[type] = [timetier.Store, timetier.LocalStore, timetier.Table, timetier.Batch, Watch]
 """Each stands for its asynchronous twin, too."""
 
 INTERNAL = {"Store.open", "Store.sharing", "WriteManyError.of"}
@@ -28,8 +29,8 @@ _INTRODUCTION = """\
 
 <!-- Written from the docstrings by `python -m tests.reference`. Edit those, not this page. -->
 
-[Connecting](#connecting) · [Store](#store) · [Table](#table) · [Batch](#batch) · [Watch](#watch) ·
-[Data types](#data-types) · [Errors](#errors). For an introduction with examples, see
+[Connecting](#connecting) · [Store](#store) · [LocalStore](#localstore) · [Table](#table) · [Batch](#batch) ·
+[Watch](#watch) · [Data types](#data-types) · [Errors](#errors). For an introduction with examples, see
 [Applications](../guide/applications.md).
 
 Each call is shown once, in its synchronous form. `AsyncStore` and `AsyncTable`, which `connect_async` gives you, have
@@ -42,14 +43,14 @@ def page() -> str:
     """Return the text of the page."""
     classes = [thing for name in timetier.__all__ if inspect.isclass(thing := getattr(timetier, name))]
     errors = sorted((one for one in classes if issubclass(one, Exception)), key=_ancestry)
-    shown = {*errors, *CLASSES, timetier.AsyncStore, timetier.AsyncTable}
+    shown = {*errors, *CLASSES, timetier.AsyncStore, timetier.AsyncLocalStore, timetier.AsyncTable}
     shown |= {timetier.LargeValues, timetier.AsyncLargeValues}
     parts = [_INTRODUCTION, "## Connecting"]
     for function in FUNCTIONS:
         module = "timetier" if function.__name__ in timetier.__all__ else function.__module__
         parts += _call(module, function)
     for kind in CLASSES:
-        variable = kind.__name__.lower()
+        variable = "local_store" if kind is timetier.LocalStore else kind.__name__.lower()
         parts += [f"## {kind.__name__}", _markdown(description_of(kind)), *_properties(kind, f"{variable}.")]
         for method in methods_of(kind):
             parts += _call(variable, method)

@@ -45,6 +45,11 @@ class NodeRegistry:
         self._store.save_in_new_epoch()
         return True
 
+    def register_all(self, addresses: Mapping[str, Address]) -> None:
+        """Replace the addresses of all nodes in one write, for a local store, which knows them in advance."""
+        self._store.data.addresses = dict(addresses)
+        self._store.save_in_new_epoch()
+
     def forget_absent(self) -> bool:
         """Drop the addresses of nodes that are no longer in the topology. Return whether there were any."""
         self._store.admitted = frozenset()

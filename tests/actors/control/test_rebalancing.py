@@ -13,6 +13,7 @@ import pytest
 import ray
 from support import waiting
 from timetier.actors.client.connection import ClusterStore, connect_async
+from timetier.actors.client.sink_run import run_sink, tables_to_sink
 from timetier.actors.control.launch import start_cluster, stop_cluster
 from timetier.actors.control.scale import order_bucket_mover, scale_storage
 from timetier.actors.control.scale_cold import order_block_mover, scale_cold
@@ -26,7 +27,6 @@ from timetier.cluster.logs.reader import last_events_in
 from timetier.cluster.scaling.mover import Mover
 from timetier.cluster.scaling.placement_log import change, resumed
 from timetier.cluster.scripting.drive import drive
-from timetier.jobs.sink import run_sink, tables_to_sink
 
 from ...helpers.on_ray.background_load import BackgroundLoad
 

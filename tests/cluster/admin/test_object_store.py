@@ -16,6 +16,7 @@ from clusters.storage_cluster import DAY_US, topology
 from clusters.three_tiers import NOW_US, POLICY, SINK, ThreeTiers
 from fakes.memory_objects import MemoryObjects
 from support.statuses import actor_status, assert_has_type
+from timetier.actors.client.sink_run import review_damage
 from timetier.actors.control.rebuild import check_cold_node
 from timetier.actors.monitoring.status import assess
 from timetier.cluster.admin.costs import costs_of
@@ -47,7 +48,6 @@ from timetier.jobs.commands.explain import explanation_text
 from timetier.jobs.commands.status import status_text
 from timetier.jobs.commands.tiers import survey_json, survey_text
 from timetier.jobs.commands.verify import check_files, files_text
-from timetier.jobs.sink import review_damage
 
 pytestmark = pytest.mark.long
 

@@ -20,6 +20,7 @@ from servers.faulty_proxy import Proxy
 from servers.minio_server import Minio
 from support import waiting
 from timetier.actors.client.connection import connect_async
+from timetier.actors.client.sink_run import run_sink, tables_to_sink
 from timetier.actors.control.launch import start_cluster, stop_cluster
 from timetier.actors.control.running_config import cold_tier_remarks
 from timetier.actors.control.scale_cold import DISKS, _goal
@@ -32,7 +33,6 @@ from timetier.cluster.identity.folder_identity import Refused
 from timetier.cluster.keys import MAX_TIMESTAMP
 from timetier.jobs.command_line import commands
 from timetier.jobs.commands.common import run_command
-from timetier.jobs.sink import run_sink, tables_to_sink
 
 from ...helpers.on_ray.background_load import BackgroundLoad
 

@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 from clusters.sync_tiers import TiersInThread, tiers_in_thread
+from timetier.actors.client import sink_run
 from timetier.actors.router.sink_jobs import SinkOptions
 from timetier.cluster.keys import MAX_TIMESTAMP
 from timetier.cluster.placement.topology import TablePolicy
@@ -97,7 +98,7 @@ def test_sink_asks_if_the_cut_off_is_in_another_unit_than_a_table_to_sink(
 
     async def doubts(_: ClusterOptions, table: str | None, before: int) -> list[str]:
         return await asyncio.wrap_future(
-            tiers.store.begin(sink_job.unit_warnings_of_run(tiers.tiers.client, table, before))
+            tiers.store.begin(sink_run.unit_warnings_of_run(tiers.tiers.client, table, before))
         )
 
     async def follow(namespace: str, options: SinkOptions, tell: Any) -> dict[str, Any]:
@@ -107,7 +108,7 @@ def test_sink_asks_if_the_cut_off_is_in_another_unit_than_a_table_to_sink(
     async def until_listed() -> None:
         """The replica that lists the tables may get a write last."""
         async with asyncio.timeout(300):
-            while not await sink_job.unit_warnings_of_run(tiers.tiers.client, None, before):
+            while not await sink_run.unit_warnings_of_run(tiers.tiers.client, None, before):
                 pass
 
     monkeypatch.setattr(f"{SINK_COMMAND}._unit_warnings", doubts)
@@ -128,7 +129,7 @@ def test_the_sink_converts_a_date_to_the_unit_of_each_table(tiers: TiersInThread
     def cut_offs(before: str) -> list[int]:
         arguments = SinkOptions(before).arguments("timetier", "run")[4:]
         given = sink_job.main.make_context("sink", arguments).params["before"]
-        tasks = sink_job.tables_to_sink(tiers.tiers.view.routing.topology, tuple(UNITS), given, True, 0)
+        tasks = sink_run.tables_to_sink(tiers.tiers.view.routing.topology, tuple(UNITS), given, True, 0)
         return [task.cut_offs.event_before for task in tasks]
 
     assert cut_offs("2024-01-15") == [DAY_S * unit for unit in UNITS.values()]

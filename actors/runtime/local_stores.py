@@ -1,0 +1,83 @@
+"""How a process finds a local store (`local_store/`) that runs in another one, and how a folder shows that it is one's.
+
+A running local store leaves a note with its socket in its folder. `timetier dev` leaves one in the default data folder
+too, unless that has data of its own: a program that is meant for those must never write to another store instead.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import socket
+from collections.abc import Iterator
+from pathlib import Path
+
+import msgspec
+
+from ...cluster.support.durable_file import make_folder_durably, write_durably
+from .local_ray import find_local_ray
+from .ray_session import default_data_dir, is_connected
+
+NAMESPACE = "timetier"
+LOCK_FILE = "local-store.lock"  # held while the store runs. It stays, and tells the folder from a cluster's.
+_NOTE_FILE = "local-store.json"
+
+
+class RunningStore(msgspec.Struct, frozen=True):
+    """`socket`: of its Router. `folder`: of its data. `noted_in`: where this note belongs, unlike a copy of it."""
+
+    socket: str
+    folder: str
+    pid: int
+    noted_in: str
+
+
+def is_local_folder(folder: Path) -> bool:
+    """Return whether a local store has ever used a folder."""
+    return (folder / LOCK_FILE).exists()
+
+
+def has_data(folder: Path) -> bool:
+    """Return whether a cluster or a local store was created in a folder, or is being created."""
+    return (folder / "router" / "state.json").exists() or find_local_ray(folder) is not None
+
+
+def find_local_store(folder: Path) -> RunningStore | None:
+    """Return the running local store that a folder has a note of."""
+    try:
+        found = msgspec.json.decode((folder / _NOTE_FILE).read_bytes(), type=RunningStore)
+        if found.noted_in != str(folder.resolve()) or (found.folder != found.noted_in and has_data(folder)):
+            return None
+        if Path(found.socket).stat().st_uid != os.getuid():  # once the store has ended, anybody can take that path
+            return None
+        with socket.socket(socket.AF_UNIX) as probe, contextlib.suppress(BlockingIOError):  # it has a long queue
+            probe.setblocking(False)
+            probe.connect(found.socket)
+    except (OSError, msgspec.MsgspecError):
+        return None
+    return found
+
+
+def local_store_for(address: str | None, namespace: str, folder: Path | None = None) -> RunningStore | None:
+    """Return the local store that a program or command gets in place of a cluster. None if it names or uses a Ray.
+
+    `folder`: None for the default data folder.
+    """
+    if address is not None or namespace != NAMESPACE or os.environ.get("RAY_ADDRESS") or is_connected():
+        return None
+    return find_local_store(folder or default_data_dir())
+
+
+@contextlib.contextmanager
+def noted_in(place: Path, folder: Path, socket_path: Path) -> Iterator[None]:
+    """Keep a note of this process's store in the folder `place` during the block. Raises OSError."""
+    note = RunningStore(str(socket_path), str(folder.resolve()), os.getpid(), str(place.resolve()))
+    path, text = place / _NOTE_FILE, msgspec.json.encode(note)
+    make_folder_durably(place)
+    write_durably(path, text)
+    try:
+        yield
+    finally:
+        with contextlib.suppress(OSError):
+            if path.read_bytes() == text:
+                path.unlink()

@@ -1,0 +1,92 @@
+"""The command that runs a local store with a gateway, in the foreground."""
+
+from __future__ import annotations
+
+import contextlib
+import shlex
+import signal
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from ...actors.runtime.local_stores import find_local_store, has_data, noted_in
+from ...actors.runtime.ray_session import DATA_DIR_VARIABLE, default_data_dir
+from .common import json_option, one_line, results, run_async, show
+
+if TYPE_CHECKING:
+    from ...local_store.server import LocalServer
+
+
+@click.command()
+@click.argument("folder", required=False, type=click.Path(file_okay=False, path_type=Path))
+@click.option(
+    "--port",
+    type=click.IntRange(0, 65_535),
+    help="Port of the gateway; 0 for any free one.  [default: gateway.port, which is 8271]",
+)
+@click.option(
+    "--config",
+    "config_file",
+    type=click.Path(exists=True, dir_okay=False, resolve_path=True, path_type=Path),
+    help="Configuration file (YAML).  [default: the one that FOLDER had last, or the built-in one]",
+)
+@json_option
+def dev(folder: Path | None, port: int | None, config_file: Path | None, as_json: bool) -> None:
+    """Run a store with a gateway in this process, until Ctrl-C.
+
+    It starts in about a second, without Ray, and has one copy of the data. They are kept in FOLDER; without one they
+    are removed at the end. It prints the gateway's address, and a token that has all rights. timetier.connect() and
+    the commands for data find the store, and the sink runs by its schedule.
+    """
+    run_async(_serve(folder, port, config_file, as_json))
+
+
+async def _serve(folder: Path | None, port: int | None, config_file: Path | None, as_json: bool) -> None:
+    import asyncio
+
+    from ...local_store.server import LocalServer
+
+    has_ended = asyncio.Event()
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        if signal.getsignal(number) != signal.SIG_IGN:  # as under nohup
+            asyncio.get_running_loop().add_signal_handler(number, has_ended.set)
+    server = LocalServer(folder, config_file)
+    async with contextlib.AsyncExitStack() as stack:
+        stack.push_async_callback(server.stop)
+        await server.start()
+        gateway = await server.gateway(port)
+        await server.follow_schedule()
+        is_default = _become_default(server, stack)
+        found = {**gateway._asdict(), "data_dir": str(server.folder), "is_default": is_default}
+        show(found, _text(server, *gateway, is_default=is_default), as_json=as_json)
+        results().flush()
+        await has_ended.wait()
+
+
+def _become_default(server: LocalServer, stack: contextlib.AsyncExitStack) -> bool:
+    """Let programs and commands find the store without being told its folder. Return whether they do."""
+    default = default_data_dir()
+    try:
+        if default.resolve() == server.folder:
+            return True
+        other = find_local_store(default)  # the note of a killed process with the same folder leads here
+        if has_data(default) or (other is not None and other.socket != str(server.socket)):
+            return False
+        stack.enter_context(noted_in(default, server.folder, server.socket))
+    except OSError:  # such as a home folder that can't be written
+        return False
+    return True
+
+
+def _text(server: LocalServer, url: str, token: str, *, is_default: bool) -> str:
+    setting = "" if is_default else f", with {DATA_DIR_VARIABLE}={one_line(shlex.quote(str(server.folder)))}"
+    return "\n".join(
+        [
+            f"gateway:  {url}",
+            f"token:    {token}",
+            f"data:     {one_line(str(server.folder))}{' (removed at the end)' * server.is_temporary}",
+            f"Python:   timetier.connect(){setting}",
+            "Ctrl-C ends it.",
+        ]
+    )

@@ -1,0 +1,68 @@
+"""The configuration of a local store: that of a cluster, with one node in each tier and smaller budgets."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from functools import reduce
+from pathlib import Path
+from typing import Any
+
+from pydantic import ValidationError
+
+from ..actors.runtime.local_stores import NAMESPACE
+from ..cluster.config.model import Config
+from ..cluster.config.yaml_file import ConfigDocument, describe_errors, read_document
+from ..cluster.errors import ConfigError, InvalidRequest
+
+ConfigLike = Mapping[str, Any] | str | os.PathLike[str]
+
+_DEFAULTS: dict[str, dict[str, Any]] = {
+    "storage": {
+        "replicas": 1,
+        "engine_cache_mb": 16,
+        "engine_write_buffer_mb": 16,
+        "timelines_in_memory": 20_000,
+        "version_cache_mb": 1,
+    },
+    "cache": {"budget_mb": 32, "block_cache_mb": 16},
+    "cold": {"replicas": 1, "read_threads": 2},
+    "default_table": {},
+}
+_FIXED: dict[str, object] = {
+    "namespace": NAMESPACE,
+    "zones": None,
+    "storage.groups": 1,
+    "storage.replicas": 1,
+    "cache.nodes": 1,
+    "cold.groups": 1,
+    "cold.replicas": 1,
+    "cold.url": None,
+    "cold.disk_dirs": None,
+    "backup.uri": None,
+    "network.tls_cert": None,
+    "gateway.count": 1,
+}
+
+
+def local_config(given: ConfigLike, folder: Path) -> Config:
+    """Return the configuration with the keys of a mapping or a YAML file. Raises ConfigError, InvalidRequest."""
+    if isinstance(given, Mapping):
+        document = ConfigDocument("config", dict(given), folder=Path.cwd())
+    elif isinstance(given, str | os.PathLike):
+        document = read_document(Path(given))
+    else:
+        raise InvalidRequest(f"config is a {type(given).__name__}: pass a dict, or the path of a YAML file")
+    values: dict[str, Any] = _DEFAULTS | document.values | {"data_dir": folder}
+    for section, keys in _DEFAULTS.items():
+        if isinstance(values[section], Mapping):
+            values[section] = keys | dict(values[section])
+    try:
+        config = Config.model_validate(values, context={"folder": document.folder})
+    except ValidationError as error:
+        raise ConfigError(describe_errors(document, Config, error)) from None
+    for key, fixed in _FIXED.items():
+        if reduce(getattr, key.split("."), config) != fixed:
+            place = document.at(tuple(key.split(".")))
+            raise ConfigError(f"{place}: {key} is for a cluster: leave it out, or start one with `timetier up`")
+    return config

@@ -1,0 +1,105 @@
+"""The nodes of a local store: the services of `cluster/`, each with its socket. In a cluster, actors do this part."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+from contextlib import AsyncExitStack
+from pathlib import Path
+
+from ..actors.nodes.service_options import cache_options, cold_options
+from ..actors.router.state.router_state import RouterState
+from ..actors.runtime.names import SERVING, SERVING_STATES
+from ..cluster.cache.service import CacheService
+from ..cluster.carriers.direct import DirectCarrier, DirectServer, host_id
+from ..cluster.cold.service import ColdService
+from ..cluster.errors import Unavailable
+from ..cluster.identity.folder_identity import Identity, has_identity, open_identity
+from ..cluster.messages import Message, Status, StatusRequest
+from ..cluster.placement.address import Address
+from ..cluster.placement.topology import Topology
+from ..cluster.service import Service
+from ..cluster.storage.service import StorageService
+from ..cluster.support.counters import Counters
+from .clock import Clock
+
+STORAGE, CACHE, COLD = NODES = ("storage-0-0", "cache-0-0", "cold-0-0")
+_POLL_S = 0.002
+
+
+class Nodes:
+    """One node of each tier, on the running event loop. `sockets`: the folder for their sockets."""
+
+    def __init__(self, state: RouterState, sockets: Path, clock: Clock) -> None:
+        self._state = state
+        self._sockets = sockets
+        self._clock = clock
+        self._services: dict[str, Service] = {}
+
+    async def start(self, stack: AsyncExitStack) -> None:
+        """Start the nodes, and return when they serve. `stack` stops them. Raises Refused, Unavailable, OSError."""
+        state, config, clock = self._state, self._state.config, self._clock
+        addresses = {name: Address(name, host=host_id(), unix_path=f"{self._sockets / name}.sock") for name in NODES}
+        state.nodes.register_all(addresses)
+        topology = state.topology()
+        secret = bytes.fromhex(topology.secret)
+        carrier = DirectCarrier(secret, host_id=host_id())
+        stack.push_async_callback(carrier.close)
+        carrier.update(addresses)
+        identity, cold_identity = (self._open_folder(name, topology, stack) for name in (STORAGE, COLD))
+        storage = StorageService(
+            name=STORAGE,
+            group=0,
+            replica=0,
+            folder=identity.folder,
+            identity=identity,
+            topology=topology,
+            carrier=carrier,
+            config=config.storage,
+            counters=Counters(),
+            erase_within_s=config.erase_within,
+            wall_us=clock.wall_us,
+            uptime_s=clock.uptime_s,
+        )
+        cache = CacheService(CACHE, 0, topology, carrier, wall_us=clock.wall_us, **cache_options(config))
+        cold_extras = {"counters": Counters(), "wall_s": clock.wall_s, **cold_options(config)}
+        cold = ColdService(COLD, 0, 0, cold_identity.folder, topology, carrier, **cold_extras)
+        self._services = {STORAGE: storage, COLD: cold, CACHE: cache}
+        for name, service in self._services.items():
+            await service.start()
+            stack.push_async_callback(service.stop)
+            await _listen(name, service, addresses[name], secret, stack)
+        for one in (identity, cold_identity):
+            state.nodes.formatted(one.node)
+            one.mark_formatted()
+        storage.allow_votes()
+        while (status := storage.status())["state"] == "joining":  # noqa: ASYNC110  (it has no event for that)
+            await asyncio.sleep(_POLL_S)
+        if status["state"] not in SERVING_STATES:
+            raise Unavailable(f"the data in {identity.folder} can't be served: {status['reason']}")
+
+    def update(self, topology: Topology) -> None:
+        """Give the nodes a changed topology."""
+        for service in self._services.values():
+            service.update(topology)
+
+    def _open_folder(self, name: str, topology: Topology, stack: AsyncExitStack) -> Identity:
+        folder = self._state.config.data_dir / name
+        may_format = not has_identity(folder) and self._state.nodes.may_format(name)
+        identity = open_identity(folder, topology.cluster_id, name, may_format=may_format)
+        stack.callback(identity.close)
+        identity.raise_format(topology.cluster_version)
+        return identity
+
+
+async def _listen(name: str, service: Service, address: Address, secret: bytes, stack: AsyncExitStack) -> None:
+    async def handle(message: Message) -> Message | None:
+        if not isinstance(message, StatusRequest):
+            return await service.handle(message)
+        own = {"node": name, "tier": name.partition("-")[0], "pid": os.getpid(), "figures": service.counters.read()}
+        return Status(json.dumps({"state": SERVING, "reason": "", **service.status(), **own}).encode())
+
+    server = DirectServer(handle, secret, begin=service.begin, name=name, unix_path=address.unix_path)
+    await server.start()
+    stack.push_async_callback(server.stop)

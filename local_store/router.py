@@ -1,0 +1,164 @@
+"""The Router of a local store: the cluster's state and rules, with those methods of the actor that clients call."""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import logging
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+from ..actors.client.cluster_store import ClusterStore
+from ..actors.router.long_polls import LongPolls
+from ..actors.router.sink_jobs import SinkOptions
+from ..actors.router.sink_runs import SinkRuns
+from ..actors.router.state.router_state import RouterState
+from ..actors.runtime.ray_errors import root_cause
+from ..cluster.placement.topology import Topology
+from ..cluster.status.job_states import FAILED, INTERRUPTED, RUNNING, SUCCEEDED
+from ..cluster.status.sink_runs import SinkRun, StartedRun
+from ..cluster.support.counters import Counters
+from ..cluster.version import release_facts
+from .clock import Clock
+
+_POLL_S = 0.02  # of a run of the sink
+
+logger = logging.getLogger(__name__)
+
+
+class LocalRouter:
+    """`on_change`: gets each new topology before any client does. `connect`: opens a client for a run of the sink.
+
+    The methods that `methods` lists are those of `actors.router.actor.Router`.
+    """
+
+    def __init__(
+        self,
+        state: RouterState,
+        clock: Clock,
+        on_change: Callable[[Topology], None],
+        connect: Callable[[], Awaitable[ClusterStore]],
+    ) -> None:
+        self._state = state
+        self._on_change = on_change
+        self._connect = connect
+        self._loop = asyncio.get_running_loop()
+        self._polls = LongPolls(state)
+        self._runs: set[asyncio.Task[Any]] = set()
+        self._sinks = SinkRuns("", state, Counters(), start=self._start_run, wall_s=clock.wall_s, poll_s=_POLL_S)
+        self._sinks.record_interruption()  # of a run that has ended with its process
+        self._has_schedule = False
+
+    def methods(self) -> dict[str, Callable[..., Awaitable[Any]]]:
+        """Return what clients may call, by name."""
+        of_the_store = self.hello, self.status, self.config, self.topology, self.set_restoring
+        of_tables = self.set_table, self.unset_table, self.plan_table, self.set_tables
+        of_the_sink = self.start_sink, self.report_run, self.runs
+        listed: list[Callable[..., Awaitable[Any]]] = [*of_the_store, *of_tables, *of_the_sink]
+        return {method.__name__: method for method in listed} | {"sink_state": self._sinks.state}
+
+    def follow_schedule(self) -> None:
+        """Start runs of the sink by the configured schedule from now on."""
+        self._has_schedule = True
+        self._sinks.begin()
+
+    async def stop(self) -> None:
+        """End the active runs of the sink: the next one does the remaining work."""
+        await self._sinks.interrupt()
+        await asyncio.gather(*self._runs, return_exceptions=True)
+
+    async def hello(self) -> dict[str, Any]:
+        return {**release_facts(), "cluster_version": self._state.settings.cluster_version, "reason": ""}
+
+    async def status(self) -> dict[str, Any]:
+        unscheduled = {} if self._has_schedule else {"schedule": "", "alarm": ""}
+        return {"runs": self._state.sink.runs, "sink": {**self._sinks.status(), **unscheduled}}
+
+    async def config(self) -> str:
+        return self._state.config.to_json()
+
+    async def topology(self, known_epoch: int, timeout_s: float) -> bytes | None:
+        return await self._polls.poll(known_epoch, timeout_s, can_wait=False)
+
+    async def set_restoring(self, restore: str, phase: str) -> int:
+        self._state.set_restoring(restore, phase)
+        return await self._publish()
+
+    async def _publish(self) -> int:
+        self._on_change(self._state.topology())
+        await self._polls.notify()
+        return self._state.epoch
+
+    # ------------------------------------------------------------ tables
+
+    async def set_table(self, name: str, changes: dict[str, Any] | None, is_empty: bool) -> int:
+        self._state.tables.set_table(name, changes, is_empty=is_empty)
+        return await self._publish()
+
+    async def unset_table(self, name: str, keep_unit: bool) -> int:
+        self._state.tables.unset_table(name, keep_unit=keep_unit)
+        return await self._publish()
+
+    async def plan_table(self, name: str, changes: dict[str, Any] | None, is_empty: bool) -> list[Any]:
+        policies = self._state.tables.plan_table(name, changes, is_empty=is_empty)
+        return [None if policy is None else policy.model_dump() for policy in policies]
+
+    async def set_tables(self) -> dict[str, dict[str, Any]]:
+        return {name: dict(one.policy) for name, one in self._state.tables.overrides.items()}
+
+    # ------------------------------------------------------------ the sink
+
+    async def start_sink(self, options: dict[str, Any]) -> StartedRun:
+        return await self._sinks.start(SinkOptions(**options), "hand")
+
+    async def report_run(self, report: SinkRun) -> None:
+        self._sinks.report(report)
+
+    async def runs(self) -> list[SinkRun]:
+        return self._state.sink.runs
+
+    def _start_run(self, _namespace: str, options: SinkOptions, run: str) -> _Run:
+        """Called in another thread."""
+        return _Run(asyncio.run_coroutine_threadsafe(self._sink(options, run), self._loop))
+
+    async def _sink(self, options: SinkOptions, run: str) -> list[str]:
+        from ..actors.client.sink_run import sink_once  # most local stores never sink, and should start sooner
+
+        task = asyncio.current_task()
+        assert task is not None
+        self._runs.add(task)
+        task.add_done_callback(self._runs.discard)
+        await self._sinks.admit(run)  # waits until its start is recorded
+        async with await self._connect() as store:
+            report = await sink_once(
+                store,
+                run,
+                () if options.table is None else (options.table,),
+                options.before,
+                by_event_time=options.by_event_time,
+                check_files=options.check_files,
+                purge=options.purge,
+                warn=logger.warning,
+            )
+        return report.errors
+
+
+class _Run:
+    """The `JobHandle` of a run on the store's own event loop. `errors`: its result."""
+
+    kind = "local"
+
+    def __init__(self, errors: concurrent.futures.Future[list[str]]) -> None:
+        self._errors = errors
+
+    def stop(self) -> None:
+        self._errors.cancel()
+
+    def state(self) -> tuple[str, str]:
+        if not self._errors.done():
+            return RUNNING, ""
+        if self._errors.cancelled():
+            return INTERRUPTED, ""
+        crash = self._errors.exception()
+        errors = self._errors.result() if crash is None else [root_cause(crash)]
+        return (FAILED, errors[0]) if errors else (SUCCEEDED, "")

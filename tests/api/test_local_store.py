@@ -1,0 +1,124 @@
+"""The same steps and the same model on `timetier.local()`: in real time, so without the bounds on a call's work."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections import Counter
+from collections.abc import Callable, Coroutine, Iterator
+from random import Random
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import timetier
+from timetier.local_store import server
+from timetier.local_store.clock import Clock
+
+from .checked import Checked
+from .cluster import Shape
+from .model import DAY_S, START_S
+from .steps import Steps
+
+DAILY = {"cold_after": "1d", "window": "1d"}
+CONFIG = {
+    "buckets": 64,
+    "tables": {
+        "plain": DAILY,
+        "expiring": DAILY | {"timestamp_unit": "ms", "retention": "10d"},
+        "short": DAILY | {"timestamp_unit": "s", "keep_last": 20},
+    },
+    "default_table": DAILY | {"timestamp_unit": "ns"},
+}
+
+
+class LocalChecked(Checked):
+    """Whatever would stop a node closes the store, and opens it again."""
+
+    loop: Any
+    cluster: Any
+    client: Any
+
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
+        super().__init__(Shape(buckets=64))
+
+    def _begin(self, shape: Shape) -> None:
+        self._clusters += 1
+        self._is_revoked = {}
+        self.loop.close()
+        self.loop = SimpleNamespace(run=self._run, beside=lambda work: work(), close=lambda: None, end=lambda: None)
+        self.cluster = SimpleNamespace(
+            shape=shape,
+            steps=Counter(),
+            stopped=[],
+            nodes={},
+            stop_nodes=lambda: None,
+            set_restoring=lambda *phase: self.client.router_call("set_restoring", *phase),
+        )
+        self._connect()
+
+    def _connect(self) -> None:
+        self.store = self.direct = timetier.local(self._folder / f"store-{self._clusters}", config=CONFIG)
+        self.client = self.store._store
+        self.cluster.topology = self.client.view.routing.topology
+
+    def _run(self, work: Coroutine[Any, Any, Any] | None) -> Any:
+        return None if work is None else self.store.run(work)
+
+    def _now_us(self) -> int:
+        return self._clock.wall_us()
+
+    def _costs(self, *_: Any, **__: Any) -> Any:
+        return contextlib.nullcontext()
+
+    def wait(self, seconds: float = 0.0) -> None:
+        """A single replica knows at once what is chosen."""
+
+    def pass_days(self, days: int) -> None:
+        super().pass_days(days)
+        self.store.run(self.client._server.move_clock(days * DAY_S))
+
+    def restart(self, tier: str = "") -> None:
+        self.close()
+
+    def stop(self, node: str) -> None:
+        self.close()
+
+    def lose(self, node: str) -> None:
+        self.close()
+
+    def heal(self) -> None:
+        """No node stays stopped."""
+
+    def compare_replicas(self) -> None:
+        """There is only one."""
+
+    def sink_outlook(self) -> None:
+        assert self.store.sink_outlook().next_at_us is None
+
+
+@pytest.fixture
+def api(monkeypatch: pytest.MonkeyPatch) -> Iterator[LocalChecked]:
+    clock = Clock()
+    clock.ahead_s = START_S - time.time()
+    monkeypatch.setattr(server, "Clock", lambda: clock)
+    session = LocalChecked(clock)
+    try:
+        yield session
+        session.finish()
+    finally:
+        session._end()
+
+
+@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.release) for seed in range(2, 12))])
+@pytest.mark.long
+@pytest.mark.filterwarnings("ignore::UserWarning")  # of timestamps at the edges
+def test_random_steps(api: LocalChecked, seed: int) -> None:
+    random = Random(seed)
+    steps = Steps(api, random)
+    for _ in range(150):
+        step = steps.choose(random)
+        print(step)
+        take: Callable[..., object] = getattr(api, step.method)
+        take(*step.arguments, **step.options)
