@@ -57,6 +57,7 @@ __all__ = [
     "Forbidden",
     "GatewayAccess",
     "InvalidRequest",
+    "IssuedLink",
     "IssuedToken",
     "Item",
     "ItemExists",
@@ -87,7 +88,7 @@ __all__ = [
 
 if TYPE_CHECKING:
     import os
-    from collections.abc import Mapping
+    from collections.abc import Awaitable, Callable, Mapping
 
     from .cluster.admin.explanation import Explanation
     from .cluster.client.batches import Applied, Batch
@@ -100,7 +101,7 @@ if TYPE_CHECKING:
     from .cluster.client.store import AsyncStore
     from .cluster.client.sync_store import Store, Table
     from .cluster.client.table import AsyncTable
-    from .cluster.client.types import Appended, GatewayAccess, IssuedToken, Item, Page, Put
+    from .cluster.client.types import Appended, GatewayAccess, IssuedLink, IssuedToken, Item, Page, Put
     from .cluster.client.values.large import AsyncLargeValues, LargeValues
     from .local_store.store import AsyncLocalStore, LocalStore
 else:
@@ -120,6 +121,7 @@ else:
         "Feed": "cluster.client.feeds",
         "FeedItem": "cluster.client.feeds",
         "GatewayAccess": "cluster.client.types",
+        "IssuedLink": "cluster.client.types",
         "IssuedToken": "cluster.client.types",
         "Item": "cluster.client.types",
         "LargeValues": "cluster.client.values.large",
@@ -151,7 +153,11 @@ else:
 
 
 def connect(
-    address: str | None = None, *, namespace: str = "timetier", token: str | None = None, ca_file: str | None = None
+    address: str | None = None,
+    *,
+    namespace: str = "timetier",
+    token: str | Callable[[], str | Awaitable[str]] | None = None,
+    ca_file: str | None = None,
 ) -> Store:
     """Connect to a running cluster, through Ray or a gateway. Raises `Unavailable`, naming the address, if none runs.
 
@@ -161,7 +167,8 @@ def connect(
     `namespace`: the Ray namespace of TimeTier's actors.
 
     An `address` like "https://host:8271" is that of a gateway, and Ray is not imported. `token`: from `timetier token
-    create`; `Unauthorized` is raised if it is not valid. `ca_file`: PEM certificates to trust in place of the system's.
+    create`; `Unauthorized` is raised if it is not valid. It may be a function, plain or async, that returns a token.
+    That is called at first, and after each refusal. `ca_file`: PEM certificates to trust in place of the system's.
     Such a store can't be pickled. Its `status`, `sink_outlook`, `explain` and datasets raise `InvalidRequest`.
     """
     from .cluster.client.sync_store import Store
@@ -176,7 +183,11 @@ def connect(
 
 
 async def connect_async(
-    address: str | None = None, *, namespace: str = "timetier", token: str | None = None, ca_file: str | None = None
+    address: str | None = None,
+    *,
+    namespace: str = "timetier",
+    token: str | Callable[[], str | Awaitable[str]] | None = None,
+    ca_file: str | None = None,
 ) -> AsyncStore:
     """Connect to a running cluster, for use on the running event loop.
 
@@ -248,7 +259,7 @@ def _require_server(call: str) -> None:
         raise InvalidRequest(f"{call} needs the whole store: install timetier, and import that")
 
 
-def _is_gateway(address: object, namespace: str, token: str | None, ca_file: str | None) -> bool:
+def _is_gateway(address: object, namespace: str, token: object, ca_file: str | None) -> bool:
     """Return whether an address is a gateway's. Raises InvalidRequest for an argument of the other way."""
     is_gateway = isinstance(address, str) and address.lower().startswith(("http://", "https://"))
     if is_gateway and namespace != "timetier":

@@ -9,23 +9,29 @@ import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, ClassVar
 
 import msgspec
 
 from ...cluster.errors import InvalidRequest, Unavailable
+from ...cluster.gates import Gate
 from ...cluster.messages import Failure, failure, raise_failure
 from ...cluster.support import formatting
+from ..runtime.local_stores import LOCAL_STORES
 
 _LENGTH_BYTES = 4
 
 
 class _Request(msgspec.Struct):
+    gate: ClassVar[Gate] = LOCAL_STORES
+
     method: str
     arguments: list[Any]
 
 
 class _Response(msgspec.Struct):
+    gate: ClassVar[Gate] = LOCAL_STORES
+
     result: Any = None
     error: Failure | None = None
 

@@ -11,9 +11,11 @@ import os
 import socket
 from collections.abc import Iterator
 from pathlib import Path
+from typing import ClassVar
 
 import msgspec
 
+from ...cluster.gates import Gate
 from ...cluster.support.durable_file import make_folder_durably, write_durably
 from .local_ray import find_local_ray
 from .ray_session import default_data_dir, is_connected
@@ -21,10 +23,13 @@ from .ray_session import default_data_dir, is_connected
 NAMESPACE = "timetier"
 LOCK_FILE = "local-store.lock"  # held while the store runs. It stays, and tells the folder from a cluster's.
 _NOTE_FILE = "local-store.json"
+LOCAL_STORES = Gate(3)  # they begin with this cluster version
 
 
 class RunningStore(msgspec.Struct, frozen=True):
     """`socket`: of its Router. `folder`: of its data. `noted_in`: where this note belongs, unlike a copy of it."""
+
+    gate: ClassVar[Gate] = LOCAL_STORES
 
     socket: str
     folder: str

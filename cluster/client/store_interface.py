@@ -22,10 +22,11 @@ from .catalog.table_drop import DroppedTable
 from .catalog.table_listing import TableFacts
 from .changes import BaseWatch
 from .keyed_writes import IdempotencyKey
+from .times import Time
 from .timestamp_units import Warned
 from .transport.read_requests import PageResults, ReadQueries, ReadResults
 from .transport.reads_and_writes import WriteRequest
-from .types import IssuedToken, Item, Page
+from .types import IssuedLink, IssuedToken, Item, Page
 from .watch_marks import WatchMark
 
 if TYPE_CHECKING:
@@ -104,6 +105,9 @@ class TableStore(Protocol):
         max_ahead_s: float | None = 300,
         max_behind_s: float | None = 300,
         author_field: str | None = None,
+        max_value_bytes: int | None = None,
+        requests_per_s: float | None = None,
+        bytes_per_s: int | None = None,
     ) -> IssuedToken:
         """Return a short-lived token for the end user `subject`. The cluster keeps nothing of it.
 
@@ -111,14 +115,40 @@ class TableStore(Protocol):
         and all rights that it passes on, or Forbidden is raised.
 
         `verbs`: some of "read", "append", "write", "delete" and "list". `tables`: by default the parent's. Pass one of
-        `owners` (up to 100), `prefix`, and `all_owners`, which means all of the parent's.
+        `owners` (up to 100, or none), `prefix`, and `all_owners`, which means all of the parent's.
 
         `expires_in_s`: at most a day. `max_ahead_s`, `max_behind_s`: how far from now the time of an item that it
         writes may be; None for the parent's bound. All three are cut to what the parent has.
 
         `author_field`: it may write only JSON objects, of up to 1 MiB, in which this field is the subject.
+
+        `max_value_bytes`: the largest value that it may write. `requests_per_s`, `bytes_per_s`: limits for the subject
+        at each gateway, the latter at least 16,384.
         """
         raise InvalidRequest(f"issue_token() {_NEEDS_PARENT}")
+
+    async def issue_link(
+        self,
+        table: str,
+        owner: str | bytes,
+        timestamp: Time,
+        *,
+        id: str | bytes = b"",
+        content_type: str | None = None,
+        subject: str | None = None,
+        expires_in_s: float = 300,
+        requests_per_s: float | None = None,
+        bytes_per_s: int | None = None,
+    ) -> IssuedLink:
+        """Return a short-lived link that gives anybody the value of one item, as for `<img>` or `<video>`.
+
+        It needs the same store as `issue_token`, and the right to read the item, which `table`, `owner`, `timestamp`
+        and `id` name. The item need not exist yet.
+
+        `content_type`: a type of image, video or audio, except SVG. `subject`: the link ends when this user is revoked,
+        and counts towards their limits. `expires_in_s`, `requests_per_s`, `bytes_per_s`: see `issue_token`.
+        """
+        raise InvalidRequest(f"issue_link() {_NEEDS_PARENT}")
 
     async def revoke_subject(self, subject: str) -> None:
         """End all tokens that this store's token has issued to `subject`, and their streams, within five seconds.

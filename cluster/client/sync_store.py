@@ -32,7 +32,7 @@ from .loop_thread import LoopThread
 from .store_interface import TableStore
 from .table import AsyncTable, access_to, dataset_of_table
 from .times import Time
-from .types import AddressLike, Appended, AppendLike, IssuedToken, Item, Page, PutLike
+from .types import AddressLike, Appended, AppendLike, IssuedLink, IssuedToken, Item, Page, PutLike
 from .watch_marks import After
 
 if TYPE_CHECKING:
@@ -177,6 +177,9 @@ class Store:
         max_ahead_s: float | None = 300,
         max_behind_s: float | None = 300,
         author_field: str | None = None,
+        max_value_bytes: int | None = None,
+        requests_per_s: float | None = None,
+        bytes_per_s: int | None = None,
     ) -> IssuedToken:
         return self.run(
             self._store.issue_token(
@@ -190,6 +193,37 @@ class Store:
                 max_ahead_s=max_ahead_s,
                 max_behind_s=max_behind_s,
                 author_field=author_field,
+                max_value_bytes=max_value_bytes,
+                requests_per_s=requests_per_s,
+                bytes_per_s=bytes_per_s,
+            )
+        )
+
+    @documented_by(TableStore.issue_link)
+    def issue_link(
+        self,
+        table: str,
+        owner: str | bytes,
+        timestamp: Time,
+        *,
+        id: str | bytes = b"",
+        content_type: str | None = None,
+        subject: str | None = None,
+        expires_in_s: float = 300,
+        requests_per_s: float | None = None,
+        bytes_per_s: int | None = None,
+    ) -> IssuedLink:
+        return self.run(
+            self._store.issue_link(
+                table,
+                owner,
+                timestamp,
+                id=id,
+                content_type=content_type,
+                subject=subject,
+                expires_in_s=expires_in_s,
+                requests_per_s=requests_per_s,
+                bytes_per_s=bytes_per_s,
             )
         )
 

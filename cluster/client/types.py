@@ -54,6 +54,17 @@ class GatewayAccess(NamedTuple):
     token: str
 
 
+class IssuedLink(NamedTuple):
+    """What `issue_link` returns: the `url`, its `path` for another address of the gateways, and when it `expires`."""
+
+    url: str
+    path: str
+    expires: float
+
+    def __repr__(self) -> str:
+        return f"IssuedLink(url=..., path=..., expires={self.expires})"  # for logs
+
+
 class IssuedToken(NamedTuple):
     """What `issue_token` returns: the text of the `token`, and when it `expires`, in seconds since 1970."""
 

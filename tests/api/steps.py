@@ -288,7 +288,9 @@ class Steps:
             case "tables":
                 return step("tables")
             case _:
-                tokens = [step(call, choice(["ann", "zoë"])) for call in ("issue_token", "revoke_subject")]
+                tokens = [
+                    step(call, choice(["ann", "zoë"])) for call in ("issue_token", "issue_link", "revoke_subject")
+                ]
                 return choice([step("status"), step("sink_outlook"), step("cold_ray_dataset", table), *tokens])
 
     def _operate(self) -> Step:

@@ -163,6 +163,7 @@ def test_revocations_outlast_restarts(over_http: bool) -> None:
     with checked(over_http=over_http) as api:
         api.issue_token("ann")
         api.issue_token("bo")
+        api.issue_link("ann")
         api.revoke_subject("ann")
         api.restart()
         api.issue_token("ann")

@@ -9,7 +9,7 @@ import pytest
 from timetier.cluster.errors import InvalidRequest
 from timetier.cluster.http.gateway.derived_tokens import verify
 from timetier.cluster.http.gateway.revocations import Revocations
-from timetier.cluster.http.gateway.rights import DerivedRights
+from timetier.cluster.http.gateway.rights import LINKS_AND_LIMITS, DerivedRights, LinkedItem
 
 from .cluster import Shape
 from .over_http import RIGHTS
@@ -30,6 +30,22 @@ class Tokens(Session):
         rights = verify(token, {RIGHTS.name: RIGHTS})
         assert rights is not None
         assert (rights.subject, rights.owners, rights.expires) == (subject, (subject.encode(),), expires)
+        self._is_revoked[rights] = False
+        self._check_tokens()
+
+    def issue_link(self, subject: str) -> None:
+        if self.store is self.direct:
+            with pytest.raises(InvalidRequest, match="gateway"):
+                self.store.issue_link("plain", subject, 7)
+            return
+        if not LINKS_AND_LIMITS.is_open(self.client.view.routing.topology.cluster_version):
+            with pytest.raises(InvalidRequest, match="upgrade"):
+                self.store.issue_link("plain", subject, 7)
+            return
+        path = self.store.issue_link("plain", subject, 7, id="x", subject=subject).path
+        rights = verify(path.rpartition("/")[2], {RIGHTS.name: RIGHTS})
+        assert rights is not None
+        assert (rights.verbs, rights.owners, rights.link) == ((), (subject.encode(),), LinkedItem(7, b"x", ""))
         self._is_revoked[rights] = False
         self._check_tokens()
 

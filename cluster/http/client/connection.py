@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import re
 import ssl
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import suppress
 from typing import NamedTuple
 from urllib.parse import urlsplit
@@ -66,8 +66,18 @@ class Connection:
     async def open(cls, address: Address) -> Connection:
         return cls(*await asyncio.open_connection(address.host, address.port, ssl=address.tls, limit=_READ_BYTES))
 
-    async def request(self, method: str, target: str, headers: dict[str, str], body: bytes | Document) -> h11.Response:
-        """Send a request and return the response's status and headers, which may arrive before the body is sent."""
+    async def request(
+        self,
+        method: str,
+        target: str,
+        headers: dict[str, str],
+        body: bytes | Document,
+        on_progress: Callable[[], None] = lambda: None,
+    ) -> h11.Response:
+        """Send a request and return the response's status and headers, which may arrive before the body is sent.
+
+        `on_progress` is called whenever the socket has taken more of a long body.
+        """
         length = length_of_body(body)
         head = h11.Request(method=method, target=target, headers=[*headers.items(), ("Content-Length", str(length))])
         pieces = [body] if isinstance(body, bytes) else body.pieces(as_text=False)
@@ -75,7 +85,7 @@ class Connection:
             self._send(head, h11.Data(b"".join(pieces)), h11.EndOfMessage())
             return await self._response()
         self._send(head)
-        sending = asyncio.create_task(self._send_body(pieces))
+        sending = asyncio.create_task(self._send_body(pieces, on_progress))
         try:
             return await self._response()
         finally:
@@ -84,13 +94,14 @@ class Connection:
     def _send(self, *events: h11.Event) -> None:
         self._writer.write(b"".join([self._http.send(event) or b"" for event in events]))
 
-    async def _send_body(self, pieces: Iterable[bytes]) -> None:
+    async def _send_body(self, pieces: Iterable[bytes], on_progress: Callable[[], None]) -> None:
         with suppress(OSError):  # the task that waits for the response reports the failure
             for piece in pieces:
                 for data in slices(piece, _READ_BYTES):
                     await asyncio.sleep(0)  # `drain` lets no other task run while the gateway keeps up
                     await self._writer.drain()
                     self._send(h11.Data(data))
+                    on_progress()
             self._send(h11.EndOfMessage())
 
     async def _response(self) -> h11.Response:

@@ -12,10 +12,9 @@ from __future__ import annotations
 import asyncio
 import os
 import random
-import re
 import ssl
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from io import BytesIO
 from typing import Literal, NamedTuple, TypeVar, cast
 
@@ -26,11 +25,13 @@ from ...client.keyed_writes import IdempotencyKey, after_doubt
 from ...config.defaults import CLIENT_TIMEOUT_S
 from ...errors import (
     Corrupt,
+    Forbidden,
     InvalidRequest,
     OutcomeUnknown,
     Rejected,
     TimeTierError,
     TooLarge,
+    Unauthorized,
     Unavailable,
     WriteManyError,
 )
@@ -39,6 +40,7 @@ from ..schema.idempotency_header import DIGEST_HEADER, KEY_HEADER, format_key
 from ..schema.large_json import Document
 from ..schema.types import PYTHON_AGENT, VERSION_HEADER, WRITTEN_HEADER
 from .connection import Address, Connection, length_of_body
+from .token_source import TokenSource
 
 T = TypeVar("T")
 
@@ -46,7 +48,8 @@ MAX_CONCURRENT_CALLS = 64  # each call uses one connection; further calls wait
 RETRY_TIMEOUT_S = CLIENT_TIMEOUT_S  # from the start of a call
 CONNECT_TIMEOUT_S = 10.0
 RESPONSE_TIMEOUT_S = 120.0  # only for a gateway that hangs, since a working gateway reports outages itself
-_SLOWEST_BYTES_PER_S = 50_000  # a large request gets more time
+# The progress of an upload shows only until its last bytes are in the socket's buffer. These get time by their size.
+_SOCKET_BUFFER_BYTES, _SLOWEST_BYTES_PER_S = 4 << 20, 4 << 10
 _MIN_BACKOFF_S, _MAX_BACKOFF_S = 0.02, 1.0
 
 
@@ -74,6 +77,10 @@ class _NotSent(Unavailable):
     """No connection could be made, so nothing was sent. `call` converts this to a public error."""
 
 
+def _bearer(token: str) -> dict[str, str]:
+    return {"Authorization": f"Bearer {token}"}
+
+
 def _each_after_doubt(failure: WriteManyError) -> WriteManyError:
     results = [after_doubt(one) if isinstance(one, TimeTierError) else one for one in failure.results]
     return WriteManyError(WriteManyError.of(results).message, **failure.fields | {"results": results})
@@ -84,13 +91,11 @@ class GatewayClient:
 
     def __init__(self, address: Address, token: object) -> None:
         """Raises InvalidRequest."""
-        if not isinstance(token, str) or not re.fullmatch("[!-~]+", token.strip()):
-            raise InvalidRequest(f"the gateway at {address.url} needs token=, the text from `timetier token create`")
+        self._tokens = TokenSource(token, address.url)
         self.address = address
         self.closing = False
         self._headers = {
             "Host": address.authority,
-            "Authorization": f"Bearer {token.strip()}",
             "Content-Type": "application/json",
             "User-Agent": PYTHON_AGENT,
         }
@@ -124,7 +129,8 @@ class GatewayClient:
             headers[KEY_HEADER] = os.urandom(16).hex() if key is None else format_key(key)
             if key is not None and key.digest:
                 headers[DIGEST_HEADER] = key.digest.hex()
-        wait_s = None if effect == "drop" else RESPONSE_TIMEOUT_S + length_of_body(data) / _SLOWEST_BYTES_PER_S
+        unseen_bytes = min(length_of_body(data), _SOCKET_BUFFER_BYTES)
+        wait_s = None if effect == "drop" else RESPONSE_TIMEOUT_S + unseen_bytes / _SLOWEST_BYTES_PER_S
         now = asyncio.get_running_loop().time
         deadline, backoff_s, lost, is_in_doubt = now() + RETRY_TIMEOUT_S, _MIN_BACKOFF_S, 0, False
         error: TimeTierError
@@ -141,6 +147,10 @@ class GatewayClient:
                     ):
                         raise _each_after_doubt(failure) if is_in_doubt else failure from None
                     error = first  # all items failed with the same retryable error, as under overload
+                except Exception as failure:  # of the function that gives a token
+                    if is_in_doubt and effect != "read":
+                        raise after_doubt(Unavailable(f"no token for a retry: {failure!r}")) from failure
+                    raise
                 is_lost = isinstance(error, _ResponseLost)
                 lost += is_lost
                 was_refused = isinstance(error, Unavailable | OutcomeUnknown) and not isinstance(error, _NotSent)
@@ -168,7 +178,24 @@ class GatewayClient:
         body: bytes | Document,
         wait_s: float | None,
     ) -> T:
-        """Send a request once. An error that is worth a retry has `retry_after_s`."""
+        """Send a request once, and again with a new token if need be. An error worth a retry has `retry_after_s`."""
+        token = await self._tokens.get()
+        try:
+            return await self._send(method, path, result, headers | _bearer(token), body, wait_s)
+        except (Unauthorized, Forbidden):
+            if not self._tokens.discard(token):
+                raise
+        return await self._send(method, path, result, headers | _bearer(await self._tokens.get()), body, wait_s)
+
+    async def _send(
+        self,
+        method: str,
+        path: str,
+        result: type[T],
+        headers: dict[str, str],
+        body: bytes | Document,
+        wait_s: float | None,
+    ) -> T:
         try:
             connection = await self._connection()
         except Unavailable as error:
@@ -176,11 +203,16 @@ class GatewayClient:
         received = BytesIO()  # `getvalue` does not copy
         try:
             async with asyncio.timeout(wait_s) as limit:
-                response = await connection.request(method, self.address.prefix + path, self._headers | headers, body)
+
+                def on_progress() -> None:
+                    if not limit.expired():
+                        limit.reschedule(wait_s and asyncio.get_running_loop().time() + wait_s)
+
+                target = self.address.prefix + path
+                response = await connection.request(method, target, self._headers | headers, body, on_progress)
                 async for chunk in connection.chunks():
                     received.write(chunk)
-                    # Progress resets the time-out.
-                    limit.reschedule(wait_s and asyncio.get_running_loop().time() + wait_s)
+                    on_progress()
         except BaseException as error:
             self._close(connection)
             if isinstance(error, OSError):
@@ -205,11 +237,27 @@ class GatewayClient:
     @asynccontextmanager
     async def stream(self, path: str, body: bytes) -> AsyncIterator[AsyncIterator[bytes]]:
         """POST a request and yield an iterator over the streamed response. It raises OSError on disconnection."""
-        connection = await self._connection()
+        async with AsyncExitStack() as stack:
+            token = await self._tokens.get()
+            try:
+                chunks = await stack.enter_async_context(self._stream(path, body, token))
+            except (Unauthorized, Forbidden):
+                if not self._tokens.discard(token):
+                    raise
+                chunks = await stack.enter_async_context(self._stream(path, body, await self._tokens.get()))
+            yield chunks
+
+    @property
+    def renews_token(self) -> bool:
+        return self._tokens.is_renewable
+
+    @asynccontextmanager
+    async def _stream(self, path: str, body: bytes, token: str) -> AsyncIterator[AsyncIterator[bytes]]:
+        connection, headers = await self._connection(), self._headers | _bearer(token)
         try:
             try:
                 async with asyncio.timeout(RESPONSE_TIMEOUT_S):
-                    response = await connection.request("POST", self.address.prefix + path, self._headers, body)
+                    response = await connection.request("POST", self.address.prefix + path, headers, body)
                     if response.status_code != 200:
                         text = b"".join([chunk async for chunk in connection.chunks()])
                         raise self._error(response, text, len(body))
@@ -279,6 +327,8 @@ class GatewayClient:
                 "client_max_body_size), or pass less in one call",
                 by_proxy=True,
             )
+        if status in (401, 403, 407):
+            return InvalidRequest(f"{message}: a proxy refuses the request by its own rules, not a gateway")
         if status >= 500:
             return _ResponseLost(f"{message}: the gateway has failed, or a proxy can't reach it", retry_after_s=hint_s)
         if status < 300:

@@ -27,10 +27,11 @@ from ...client.spans import TimelineSpan
 from ...client.store import AsyncStore
 from ...client.store_interface import TableStore, check_loop
 from ...client.table import AsyncTable
+from ...client.times import Time
 from ...client.timestamp_units import Warned, other_unit, pass_on
 from ...client.transport.read_requests import ItemResults, PageResults, ReadQueries, ReadResults
 from ...client.transport.write_requests import WriteRequest
-from ...client.types import IssuedToken, Item, Page
+from ...client.types import IssuedLink, IssuedToken, Item, Page
 from ...client.values.typed_table import with_values
 from ...client.watch_marks import WatchMark
 from ...errors import (
@@ -71,7 +72,7 @@ _TIMESTAMP_BYTES = 8
 _MAX_INLINE_BYTES = 16 << 10  # larger values of a batch are encoded while they are sent
 
 
-async def connect(url: str, token: str | None, ca_file: str | None) -> RemoteStore:
+async def connect(url: str, token: object, ca_file: str | None) -> RemoteStore:
     """Connect to a gateway. There are no retries, so a wrong address fails quickly."""
     gateway = GatewayClient(await asyncio.to_thread(Address.of, url, ca_file), token)
     try:
@@ -179,6 +180,9 @@ class RemoteStore(TableStore):
         max_ahead_s: float | None = 300,
         max_behind_s: float | None = 300,
         author_field: str | None = None,
+        max_value_bytes: int | None = None,
+        requests_per_s: float | None = None,
+        bytes_per_s: int | None = None,
     ) -> IssuedToken:
         fields: dict[str, object] = {"subject": subject, "verbs": _listed("verbs", verbs), "all_owners": all_owners}
         fields |= {"expires_in_s": expires_in_s, "max_ahead_s": max_ahead_s, "max_behind_s": max_behind_s}
@@ -188,10 +192,32 @@ class RemoteStore(TableStore):
             fields["owners"] = [{"owner_base64": owner_bytes(owner)} for owner in _listed("owners", owners)]
         if prefix is not None:
             fields["prefix_base64" if isinstance(prefix, bytes) else "prefix"] = prefix
-        if author_field is not None:
-            fields["author_field"] = author_field
+        fields |= _given(author_field=author_field, max_value_bytes=max_value_bytes)
+        fields |= _given(requests_per_s=requests_per_s, bytes_per_s=bytes_per_s)
         issued = await self._call("POST", "/v1/tokens", types.IssuedToken, _checked_json(fields, types.IssueBody))
         return IssuedToken(issued.token, issued.expires)
+
+    async def issue_link(
+        self,
+        table: str,
+        owner: str | bytes,
+        timestamp: Time,
+        *,
+        id: str | bytes = b"",
+        content_type: str | None = None,
+        subject: str | None = None,
+        expires_in_s: float = 300,
+        requests_per_s: float | None = None,
+        bytes_per_s: int | None = None,
+    ) -> IssuedLink:
+        per_second = self.table(table).policy.per_second
+        _, key = arguments.item_address(table.encode(), self.buckets, (owner, timestamp, id), per_second)
+        at, item_id = split_item_key(key)
+        fields = _given(table=table, owner_base64=owner_bytes(owner), timestamp=str(at), id_base64=item_id)
+        fields |= _given(content_type=content_type, subject=subject, expires_in_s=expires_in_s)
+        fields |= _given(requests_per_s=requests_per_s, bytes_per_s=bytes_per_s)
+        issued = await self._call("POST", "/v1/links", types.IssuedLink, _checked_json(fields, types.LinkBody))
+        return IssuedLink(self._gateway.address.url + issued.path, issued.path, issued.expires)
 
     async def revoke_subject(self, subject: str) -> None:
         body = _checked_json({"subject": subject}, types.RevokeBody)
@@ -218,7 +244,7 @@ class RemoteStore(TableStore):
         try:
             while True:
                 await asyncio.sleep(REFRESH_S)
-                with suppress(TimeTierError):  # the application's own calls will report an outage
+                with suppress(Exception):  # the application's own calls will report an outage, or a failed renewal
                     self._facts = await _token_facts(self._gateway)
         except asyncio.CancelledError:  # also happens when the event loop ends with the store still open
             self._gateway.close()
@@ -561,6 +587,10 @@ def _item(one: types.Item) -> Item:
 
 def _page(page: types.Page) -> Page:
     return Page(list(map(_item, page.items)), page.version, page.next)
+
+
+def _given(**fields: object) -> dict[str, object]:
+    return {name: value for name, value in fields.items() if value is not None}
 
 
 def _listed(name: str, values: Iterable[T]) -> list[T]:

@@ -18,7 +18,7 @@ from msgspec import UNSET
 from ...client.changes import BaseWatch, Change
 from ...client.store_interface import check_loop
 from ...client.watch_marks import NO_CLUSTER, WatchMark
-from ...errors import OutcomeUnknown, ProtocolError, Unavailable
+from ...errors import OutcomeUnknown, ProtocolError, Unauthorized, Unavailable
 from ...keys import owner_bytes
 from ..schema import events
 from ..schema.errors import Problem, error_of
@@ -35,6 +35,9 @@ _decode_changes = msgspec.json.Decoder(list[events.Change]).decode
 class _Gateway(Protocol):
     @property
     def closing(self) -> bool: ...
+
+    @property
+    def renews_token(self) -> bool: ...
 
     def stream(self, path: str, body: bytes) -> AbstractAsyncContextManager[AsyncIterator[bytes]]: ...
 
@@ -148,7 +151,10 @@ class RemoteWatch(BaseWatch):
             if name == events.START:
                 self._start(msgspec.json.decode(data, type=events.Start))
             elif name == events.PROBLEM:
-                raise error_of(msgspec.json.decode(data, type=Problem))
+                error = error_of(msgspec.json.decode(data, type=Problem))
+                if isinstance(error, Unauthorized) and self._gateway.renews_token:
+                    raise Unavailable(error.message)  # the next connection asks for a new token
+                raise error
             elif data and not name:
                 self._pending.extend(list(map(self._change, _decode_changes(data))))  # all of them, or none
         except (msgspec.DecodeError, KeyError, ValueError) as error:

@@ -105,6 +105,8 @@ class Api:
             call.route = route.name
             if route.stream and not scheme and "access_token" in query_fields(route.query):
                 token = http.query.get("access_token", "")
+            elif route.is_link:
+                token = parts[-1]
         rights = await self.token_cache.check(token)
         await call.admit(rights)
         if route is None:
@@ -126,9 +128,10 @@ class Api:
                 request.table = open_table(self.store, rights, request.table_name)
 
         # Reject unsupported conditions. Ignoring them would apply a write that the sender meant to prevent.
-        request.if_version = version_of(headers.getall("If-Match")) if "If-Match" in headers else None
-        if request.if_version is not None and not route.writes:
-            raise InvalidRequest("If-Match: only writes of timelines take it")
+        has_if_match = "If-Match" in headers and not route.conditional
+        request.if_version = version_of(headers.getall("If-Match")) if has_if_match else None
+        if has_if_match and not route.writes:
+            raise InvalidRequest("If-Match: only writes of timelines, and reads of one item or page, take it")
         unknown = "If-None-Match" in headers and (route.method != "PUT" or headers.getall("If-None-Match") != ["*"])
         if route.changes_data and (unknown or "If-Unmodified-Since" in headers):
             raise InvalidRequest("the only conditions are If-Match with a version, and `If-None-Match: *` for PUT")

@@ -54,7 +54,7 @@ async def read_body(call: Call, kind: Any) -> Any:
     If `kind` is `bytes`, the result may be a stream. Pass it on with `write_value`.
     """
     if kind is bytes:
-        call.expect_body(MAX_LARGE_VALUE_BYTES)
+        call.expect_body(MAX_LARGE_VALUE_BYTES, is_value=True)
         return await _read_short(call, MAX_VALUE_BYTES)
     call.expect_body(MAX_DOCUMENT_BYTES if kind in _WITH_VALUES else MAX_FRAME_BYTES)
     body = await _read_short(call, MAX_FRAME_BYTES)

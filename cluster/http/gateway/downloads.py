@@ -8,27 +8,52 @@ from collections.abc import AsyncGenerator
 import xxhash
 from aiohttp import web
 
+from ...client.arguments import item_address
+from ...client.table import AsyncTable
 from ...client.types import Item
 from ...errors import Corrupt, Unavailable
+from ...keys import MAX_VALUE_BYTES
 from ...timelines.heads import PART_BYTES, Head, head_of, length_of
 from ..schema import types
-from ..schema.errors import BadRange
-from .limits import TRANSFER_BYTES
+from ..schema.errors import BadRange, NoItem
+from .counted_reads import ReadReservation
+from .limits import TRANSFER_BYTES, UNCOUNTED_BYTES
 from .requests import Request
-from .responses import VALUE_HEADERS, StreamedResponse
+from .responses import VALUE_HEADERS, StreamedResponse, not_modified
 
 _one_range = re.compile(r"bytes=([0-9]{0,100})-([0-9]{0,100})", re.IGNORECASE).fullmatch
 _strong_etag = re.compile(r'"([0-9]{1,19})"').fullmatch
 
 
-async def value_response(request: Request, timeline: bytes, item: Item, version: int) -> web.StreamResponse | None:
+async def item_response(
+    request: Request, table: AsyncTable, address: tuple[bytes, int | str, bytes]
+) -> web.StreamResponse:
+    """Return the response for the item with this owner, time and id. Raises NoItem."""
+    # `table.get` does not return the timeline's version, which clients need for If-Match.
+    store = request.store
+    timeline, key = item_address(table.name.encode(), store.buckets, address, table.policy.per_second)
+    while True:
+        async with ReadReservation(request.call, MAX_VALUE_BYTES):
+            item, version = await store.read_with_version(timeline, key, heads=True)
+            if item is not None and len(item.value) > UNCOUNTED_BYTES:
+                await request.call.reserve(len(item.value))
+        if item is None:
+            raise NoItem("there is no item with this timestamp and id", version=version)
+        if (known := request.unchanged_since(item.version, version)) is not None:
+            return not_modified(known)
+        if (response := await _value_response(request, timeline, item, version)) is not None:
+            return response
+        request.call.release_large()
+
+
+async def _value_response(request: Request, timeline: bytes, item: Item, version: int) -> web.StreamResponse | None:
     """Return the response for an item that was read at `version` of its timeline.
 
     Return None if the value is large and has been replaced or deleted since. The caller then reads the item again.
     """
     http, length = request.call.request, length_of(item.value)
     facts = {types.VERSION_HEADER: str(item.version), types.WRITTEN_HEADER: str(item.written_us)}
-    headers = {**VALUE_HEADERS, "ETag": f'"{version}"', **facts}
+    headers = {**VALUE_HEADERS, "ETag": f'"{version}"', types.TIMESTAMP_HEADER: str(item.timestamp), **facts}
     status, span = 200, range(length)
     if "Range" in http.headers and http.method == "GET":
         etag = http.headers.get("If-Range", headers["ETag"])

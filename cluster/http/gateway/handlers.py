@@ -28,17 +28,16 @@ from ...messages import DELETE, PUT
 from ...scripting.drive import drive
 from ...timelines.heads import length_of
 from ..schema import json_values, results, types
-from ..schema.errors import NoItem
 from ..schema.names import joined, split, time_of
 from . import scoped
-from .authors import check_author
 from .bodies import write_value
 from .counted_reads import ITEM_BYTES, ReadReservation, bytes_of, counted_table, page_bytes, scan_slot
-from .downloads import value_response
-from .limits import UNCOUNTED_BYTES
+from .downloads import item_response
 from .requests import Request
+from .responses import not_modified
 from .rights import DerivedRights
 from .time_checks import check_appended, check_span, check_times
+from .value_checks import check_value
 
 # The size of a result is unknown in advance, so a batch is read in pieces of at most 32 MiB: 32 rows of up to 1 MiB, or
 # 8 pages of up to 4 MiB. The response stops before the first result that would take it over MAX_BATCH_BYTES.
@@ -67,7 +66,9 @@ async def get_token(request: Request) -> types.TokenFacts:
     found.prefix, found.prefix_base64 = split(rights.prefix)
     if isinstance(rights, DerivedRights):
         found.subject, found.author_field = rights.subject, rights.author_field or UNSET
-        found.owners = [types.Owner(*split(owner)) for owner in rights.owners] or UNSET
+        found.owners = [types.Owner(*split(owner)) for owner in rights.named_owners] if rights.owners else UNSET
+        found.max_value_bytes = rights.max_value_bytes or UNSET
+        found.requests_per_s, found.bytes_per_s = rights.requests_per_s or UNSET, rights.bytes_per_s or UNSET
     return found
 
 
@@ -123,29 +124,19 @@ async def get_item(request: Request) -> web.StreamResponse:
 
     Send a `Range` header to read only a part of the value.
     """
-    # `table.get` does not return the timeline's version, which clients need for If-Match.
-    store, address = request.store, (request.owner, request.timestamp, request.query.id)
-    table, buckets = request.table_name.encode(), store.view.routing.topology.buckets
-    timeline, key = item_address(table, buckets, address, request.table.policy.per_second)
-    while True:
-        async with ReadReservation(request.call, MAX_VALUE_BYTES):
-            item, version = await store.read_with_version(timeline, key, heads=True)
-            if item is not None and len(item.value) > UNCOUNTED_BYTES:
-                await request.call.reserve(len(item.value))
-        if item is None:
-            raise NoItem("there is no item with this timestamp and id", version=version)
-        if (response := await value_response(request, timeline, item, version)) is not None:
-            return response
-        request.call.release_large()
+    return await item_response(request, request.table, (request.owner, request.timestamp, request.query.id))
 
 
-async def get_page(request: Request) -> types.Page:
+async def get_page(request: Request) -> types.Page | web.StreamResponse:
     """Read a page of a timeline, by default newest first."""
     query = request.query
     before, after = _span(query)
     page = await counted_table(request).timeline(
         request.owner, limit=query.limit, before=before, after=after, oldest_first=query.oldest_first
     )
+    # Items expire without a new version, so the reader may have some that are gone.
+    if request.unchanged_since(page.version, page.version) is not None and not request.table.policy.retention:
+        return not_modified(page.version)
     result = results.page(page)
     await _format_values(request, result.items)
     return result
@@ -163,7 +154,7 @@ async def put_item(request: Request) -> types.Written:
 
     Send `If-None-Match: *` to write only if the item does not exist. That also requires the right to read.
     """
-    check_author(request.rights, request.body)
+    check_value(request.rights, request.body)
     await check_times(request, [(request.owner, request.timestamp)])
     return await write_value(request, request.timestamp, partial(_put, request))
 
@@ -192,7 +183,7 @@ async def append_item(request: Request) -> types.Appended:
     """
     at, keep = _time(request.query.timestamp), _keep_last(request, request.query.keep_last)
     table, if_version = request.table, request.if_version
-    check_author(request.rights, request.body)
+    check_value(request.rights, request.body)
     await check_times(request, [(request.owner, at)])
     append = partial(
         table.append, request.owner, timestamp=at, if_version=if_version, keep_last=keep, idempotency_key=request.key
@@ -545,7 +536,7 @@ def _value(
     request: Request, item: types.PutItem | types.AppendItem | types.PutOperation | types.AppendOperation
 ) -> bytes:
     value = json_values.value_of(item)
-    check_author(request.rights, value)
+    check_value(request.rights, value)
     return value
 
 

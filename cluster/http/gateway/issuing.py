@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from typing import Any
 
 from msgspec import UNSET
 
@@ -13,7 +14,7 @@ from ..schema import types
 from ..schema.names import joined
 from .derived_tokens import sign
 from .requests import Request
-from .rights import ALL_TABLES, DerivedRights, Rights, check_subject
+from .rights import ALL_TABLES, LINKS_AND_LIMITS, NO_OWNER, DerivedRights, Rights, check_subject
 
 
 async def issue_token(request: Request) -> types.IssuedToken:
@@ -34,24 +35,42 @@ async def issue_token(request: Request) -> types.IssuedToken:
         for verb in verbs:
             parent.require(table, verb)
     owners, prefix = _owners_within(parent, asked)
-    issued_at = await request.token_cache.revocations_of(parent).read_version()
-    expires = time.time() + asked.expires_in_s
-    if parent.expires is not None:
-        expires = min(expires, parent.expires)
-    rights = DerivedRights(
-        name=parent.name,
+    if asked.max_value_bytes or asked.requests_per_s or asked.bytes_per_s:
+        require_finished_upgrade(request, "tokens with limits on sizes and rates")
+    rights = await derive(
+        request,
+        asked,
         subject=asked.subject,
-        issued_at=issued_at,
         tables=tables,
         verbs=verbs,
         owners=owners,
         prefix=prefix,
-        expires=expires,
         max_ahead_s=_strictest(asked.max_ahead_s, parent.max_ahead_s),
         max_behind_s=_strictest(asked.max_behind_s, parent.max_behind_s),
         author_field=asked.author_field or "",
+        max_value_bytes=asked.max_value_bytes or None,
     )
-    return types.IssuedToken(sign(rights, parent), expires)
+    assert rights.expires is not None
+    return types.IssuedToken(sign(rights, parent), rights.expires)
+
+
+async def derive(request: Request, asked: types.IssueBody | types.LinkBody, **fields: Any) -> DerivedRights:
+    """Return rights with these `fields`, and with the lifetime and the rates that were asked for."""
+    parent = request.rights
+    issued_at = await request.token_cache.revocations_of(parent).read_version()
+    return DerivedRights(
+        name=parent.name,
+        issued_at=issued_at,
+        expires=_strictest(time.time() + asked.expires_in_s, parent.expires),
+        requests_per_s=asked.requests_per_s or None,
+        bytes_per_s=asked.bytes_per_s or None,
+        **fields,
+    )
+
+
+def require_finished_upgrade(request: Request, what: str) -> None:
+    if not LINKS_AND_LIMITS.is_open(request.store.view.routing.topology.cluster_version):
+        raise InvalidRequest(f"{what} can be issued once the upgrade is finished: `timetier upgrade --finish`")
 
 
 async def revoke_subject(request: Request) -> types.RevokedSubject:
@@ -76,7 +95,7 @@ def _owners_within(parent: Rights, asked: types.IssueBody) -> tuple[tuple[bytes,
     if asked.owners is not UNSET:
         owners = tuple(dict.fromkeys(owner_bytes(joined("owner", one.owner, one.owner_base64)) for one in asked.owners))
         parent.require(None, "issue", owners)
-        return owners, b""
+        return owners or NO_OWNER, b""
     prefix = joined("prefix", asked.prefix, asked.prefix_base64)
     if not prefix:
         raise InvalidRequest("`prefix` is empty: for all owners pass `all_owners`")

@@ -23,6 +23,7 @@ _PATH: dict[str, dict[str, Any]] = {
     "table": {**_TEXT, "pattern": "^[A-Za-z0-9.-][A-Za-z0-9_.-]{0,63}$"},
     "owner": {**_TEXT, "minLength": 1, "description": "1 to 255 bytes. For `.` and `..`, write `-` and use the query."},
     "timestamp": msgspec.json.schema(types.Time),
+    "link": {**_TEXT, "minLength": 1, "description": "The end of the `path` from issueLink."},
 }
 _WRITE_HEADERS: dict[str, dict[str, Any]] = {
     "If-Match": {
@@ -45,10 +46,15 @@ _RANGE_HEADERS = {
     "Range": "One range of bytes, such as `bytes=0-999`, `bytes=1000-` or `bytes=-500`. Others are ignored.",
     "If-Range": "The ETag of an earlier response. If the item was written since, Range is ignored.",
 }
+_READ_CONDITIONS = {
+    "If-Match": "ETags. Respond with 412 unless what is read is as it was at one of them.",
+    "If-None-Match": "ETags. Respond with 304 if what is read is as it was at one of them.",
+}
 _RESPONSE_HEADERS = {
     "Content-Range": "The bytes that are sent, and the length of the value.",
     "ETag": "The timeline's version.",
     "Retry-After": "Seconds.",
+    types.TIMESTAMP_HEADER: "The item's timestamp, in the table's unit.",
     types.VERSION_HEADER: "The timeline's version when the item was written.",
     types.WRITTEN_HEADER: "When the item was written, in microseconds since 1970.",
 }
@@ -84,11 +90,14 @@ def _operation(route: Route, contents: dict[Any, Any]) -> dict[str, Any]:
     if route.stream:
         success["content"] = {"text/event-stream": contents[route.result]["application/json"]}
     elif route.result is bytes:
-        success["headers"] = _headers("ETag", types.VERSION_HEADER, types.WRITTEN_HEADER)
+        success["headers"] = _headers("ETag", types.TIMESTAMP_HEADER, types.VERSION_HEADER, types.WRITTEN_HEADER)
     elif "version" in getattr(route.result, "__struct_fields__", ()):
         success["headers"] = _headers("ETag")
     responses = {"200": success}
     impossible = set() if route.changes_data else {412, 504}
+    if route.conditional:
+        responses["304"] = {"description": "Unchanged since the ETag in If-None-Match.", "headers": _headers("ETag")}
+        impossible.remove(412)
     if route.result is bytes:
         headers = success["headers"] | _headers("Content-Range")
         responses["206"] = {**success, "description": "The bytes in Range.", "headers": headers}
@@ -102,13 +111,15 @@ def _operation(route: Route, contents: dict[Any, Any]) -> dict[str, Any]:
         elif status == 416:
             responses[str(status)]["headers"] = _headers("Content-Range")
     verb = "write or append" if route.verb == "append" else route.verb
-    operation = {
+    operation: dict[str, Any] = {
         "operationId": route.name,
         "summary": inspect.cleandoc(route.handler.__doc__ or ""),
         "description": f"Needs a token that may {verb}." if verb else "Needs any token.",
         "parameters": _parameters(route),
         "responses": responses,
     }
+    if route.is_link:
+        operation |= {"description": "Needs no token.", "security": []}
     if route.body is not None:
         operation["requestBody"] = {"required": route.body is not bytes, "content": contents[route.body]}
     return operation
@@ -127,8 +138,8 @@ def _parameters(route: Route) -> list[dict[str, Any]]:
         found += [_parameter(name, "header", schema) for name, schema in _WRITE_HEADERS.items()]
     elif route.takes_key:
         found.append(_parameter(KEY_HEADER, "header", _WRITE_HEADERS[KEY_HEADER]))
-    if route.result is bytes:
-        found += [_parameter(name, "header", {**_TEXT, "description": about}) for name, about in _RANGE_HEADERS.items()]
+    of_reads = (_RANGE_HEADERS if route.result is bytes else {}) | (_READ_CONDITIONS if route.conditional else {})
+    found += [_parameter(name, "header", {**_TEXT, "description": about}) for name, about in of_reads.items()]
     if route.method == "PUT":
         found.append(_parameter("If-None-Match", "header", {"enum": ["*"], "description": "Only if there is no item."}))
     return found

@@ -14,6 +14,8 @@ import msgspec.inspect
 
 from ...errors import InvalidRequest
 from ..schema import types
+from ..schema.surrogates import why_invalid
+from .conditional_reads import unchanged_since
 
 if TYPE_CHECKING:
     from ...client.keyed_writes import IdempotencyKey
@@ -40,6 +42,7 @@ class Route:
     - `writes`: the route writes to timelines, and so accepts If-Match.
     - `stream`: the route sends server-sent events. If `query` has a field `access_token`, the token may go there.
     - `revokes`: the route writes a revocation.
+    - `conditional`: the route is a read that accepts If-Match and If-None-Match.
     """
 
     method: str
@@ -54,6 +57,12 @@ class Route:
     writes: bool = False
     stream: bool = False
     revokes: bool = False
+    conditional: bool = False
+
+    @property
+    def is_link(self) -> bool:
+        """Whether the last segment of the path is the token."""
+        return self.path.endswith("{link}")
 
     @property
     def changes_data(self) -> bool:
@@ -111,6 +120,11 @@ class Request:
         self.rights.require(self.table_name, self.route.verb, owners)
         return owners
 
+    def unchanged_since(self, oldest: int, version: int) -> int | None:
+        """Apply the conditions of a read: see `conditional_reads.unchanged_since`."""
+        headers = self.call.request.headers
+        return unchanged_since(headers.getall("If-Match", ()), headers.getall("If-None-Match", ()), oldest, version)
+
 
 def unquoted(text: str) -> bytes:
     """Percent-decode a part of a URL."""
@@ -158,7 +172,7 @@ def parsed_body(data: bytes, kind: Any) -> Any:
     try:
         return msgspec.json.decode(data, type=kind)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise InvalidRequest(f"the body is invalid: {error}") from None
+        raise InvalidRequest(why_invalid(data, error)) from None
 
 
 def version_of(if_match: list[str]) -> int:

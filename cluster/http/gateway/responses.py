@@ -58,6 +58,10 @@ def json_response(result: Any) -> web.StreamResponse:
     return _json(result, 200, _JSON if version is None else {**_JSON, "ETag": f'"{version}"'})
 
 
+def not_modified(version: int) -> web.StreamResponse:
+    return web.Response(status=304, headers={**_SAFETY_HEADERS, "ETag": f'"{version}"'})
+
+
 def error_response(error: TimeTierError) -> web.StreamResponse:
     headers, wait_s = dict(_JSON), error.fields.get("retry_after_s")
     if wait_s or isinstance(error, Unavailable) or (isinstance(error, WriteManyError) and error.unavailable):

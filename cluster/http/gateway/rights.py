@@ -6,7 +6,7 @@ Rights are checked before the store is accessed, so a refusal reveals nothing ab
 from __future__ import annotations
 
 from collections.abc import Hashable, Iterable
-from typing import Annotated, Literal
+from typing import Annotated, ClassVar, Literal
 
 import msgspec
 
@@ -20,6 +20,8 @@ VERBS: tuple[Verb, ...] = ("read", "write", "delete", "list")  # all rights to d
 MAX_SUBJECT_CHARACTERS = 255
 ALL_TABLES = "*"  # no table has this name
 ROTATION = Gate(3)  # an earlier gateway would refuse every secret of a rotated token
+LINKS_AND_LIMITS = Gate(3)  # an earlier gateway would refuse a derived token that has these fields
+NO_OWNER = (b"",)  # as `owners`, where () stands for all. No timeline has this name.
 
 
 class Rights(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -97,7 +99,7 @@ class Rights(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     def require(self, table: str | None, verb: Verb, owners: Iterable[str | bytes] = ()) -> None:
         """Raise Forbidden unless the token allows `verb` on `table` and all `owners`. None skips the table check."""
         if verb not in self.verbs and not (verb == "append" and "write" in self.verbs):
-            raise Forbidden(f"{self.title} may not {verb}: it may {', '.join(self.verbs)}")
+            raise Forbidden(f"{self.title} may not {verb}: it may {', '.join(self.verbs) or 'serve as a link'}")
         if table is not None and not self.has_table(table):
             raise Forbidden(f"{self.title} is not for table {table[:100]!r}")
         if not self.has_all_owners:
@@ -123,11 +125,23 @@ class Rights(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         """Return the error for a request that names an owner outside the token's scope."""
         named = self.named_owners
         own = f"owner {owner_text(named[0])}" if named else f"owners that begin with {owner_text(self.prefix)}"
+        if not (named or self.prefix):
+            own = "no owner"
         more = f" and {len(named) - 1} more" if len(named) > 1 else ""
         return Forbidden(f"{self.title} is for {own}{more}, not for {what}")
 
     def _setting(self, bound: str) -> str:
         return f"--max-{bound}"
+
+
+class LinkedItem(msgspec.Struct, frozen=True, array_like=True):
+    """The item of a link, in the timeline of its only table and owner. `content_type` may be ""."""
+
+    gate: ClassVar[Gate] = LINKS_AND_LIMITS
+
+    timestamp: int
+    id: bytes
+    content_type: str
 
 
 class DerivedRights(Rights, frozen=True, kw_only=True):
@@ -136,12 +150,18 @@ class DerivedRights(Rights, frozen=True, kw_only=True):
     - `issued_at`: the version of the parent's revocation log when the token was issued.
     - `owners`: the only owners that the token can access, or () for all owners that begin with `prefix`.
     - `author_field`: a JSON field that must equal `subject` in every value written, or "" for no such check.
+    - `max_value_bytes`, `requests_per_s`, `bytes_per_s`: limits below the gateway's own, or None.
+    - `link`: set if the token is a link. Its `subject` may then be "".
     """
 
     subject: str
     issued_at: int
     owners: tuple[bytes, ...] = ()
     author_field: str = ""
+    max_value_bytes: Annotated[int | None, LINKS_AND_LIMITS] = None
+    requests_per_s: Annotated[float | None, LINKS_AND_LIMITS] = None
+    bytes_per_s: Annotated[int | None, LINKS_AND_LIMITS] = None
+    link: Annotated[LinkedItem | None, LINKS_AND_LIMITS] = None
 
     @property
     def title(self) -> str:
@@ -153,7 +173,7 @@ class DerivedRights(Rights, frozen=True, kw_only=True):
 
     @property
     def named_owners(self) -> tuple[bytes, ...]:
-        return self.owners
+        return () if self.owners == NO_OWNER else self.owners
 
     @property
     def account(self) -> Hashable:

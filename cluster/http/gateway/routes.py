@@ -2,7 +2,7 @@
 
 To add a route, define its types in `schema/types.py` and its handler in `handlers.py`. Then add a row here and a call
 to `test_rights.py`. Fixed segments and parameters must alternate in the path. A handler that writes items must first
-call `time_checks.check_times`, and `authors.check_author` for each value.
+call `time_checks.check_times`, and `value_checks.check_value` for each value.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from ..schema import types as t
 from . import handlers as h
 from .events import get_watch, post_watch
 from .issuing import issue_token, revoke_subject
+from .links import get_link, issue_link
 from .openapi import document
 from .requests import Request, Route
 
@@ -42,17 +43,19 @@ ROUTES = (
     Route("POST", "/tokens", "issueToken", "issue", issue_token, t.IssuedToken, body=t.IssueBody),
     Route("POST", "/tokens/-/revoke", "revokeSubject", "issue", revoke_subject, t.RevokedSubject,
           body=t.RevokeBody, revokes=True),
+    Route("POST", "/links", "issueLink", "issue", issue_link, t.IssuedLink, body=t.LinkBody),
+    Route("GET", "/links/{link}", "getLink", None, get_link, bytes, conditional=True),
     Route("GET", "/tables", "listTables", "list", h.list_tables, t.Tables),
     Route("DELETE", _TABLE, "dropTable", "delete", h.drop_table, t.DroppedTable),
     Route("GET", _TABLE + "/owners", "listOwners", "list", h.list_owners, t.OwnersPage, query=t.OwnersQuery),
     Route("GET", _TABLE + "/changes", "listChanges", "list", h.list_changes, t.ChangesPage, query=t.ChangesQuery),
     Route("DELETE", _OWNER, "deleteTimeline", "delete", h.delete_timeline, t.Written, query=t.OwnerQuery, writes=True),
     Route("GET", _OWNER + "/count", "countItems", "read", h.count_items, t.Count, query=t.SpanQuery),
-    Route("GET", _ITEMS, "getPage", "read", h.get_page, t.Page, query=t.PageQuery),
+    Route("GET", _ITEMS, "getPage", "read", h.get_page, t.Page, query=t.PageQuery, conditional=True),
     Route("POST", _ITEMS, "appendItem", "append", h.append_item, t.Appended,
           query=t.AppendQuery, body=bytes, writes=True),
     Route("DELETE", _ITEMS, "deleteRange", "delete", h.delete_range, t.Written, query=t.DeleteRangeQuery, writes=True),
-    Route("GET", _ITEM, "getItem", "read", h.get_item, bytes, query=t.ItemQuery),
+    Route("GET", _ITEM, "getItem", "read", h.get_item, bytes, query=t.ItemQuery, conditional=True),
     Route("PUT", _ITEM, "putItem", "write", h.put_item, t.Written, query=t.PutQuery, body=bytes, writes=True),
     Route("DELETE", _ITEM, "deleteItem", "delete", h.delete_item, t.Written, query=t.ItemWriteQuery, writes=True),
     Route("POST", _ITEM + "/pop", "popItem", "delete", h.pop_item, t.Popped, query=t.PopQuery),

@@ -68,6 +68,8 @@ async def list_owners(
         return await table.owners(prefix=wanted, after=after, limit=limit)
     if named := [owner for owner in rights.named_owners if owner.startswith(wanted)]:
         return await _list_named(table, named, after, checked_limit(limit))
+    if not (rights.named_owners or rights.prefix):
+        return OwnersPage([], None)
     if not (rights.prefix.startswith(wanted) or rights.has_owner(wanted)):
         raise rights.refusal(f"those that begin with {owner_text(wanted)}")
     raw, buckets = table_bytes(table.name), table.store.view.routing.topology.buckets

@@ -40,6 +40,7 @@ MIN_READ_INTERVAL_S = 0.05  # between the starts of two reads
 MAX_WAITING = 4_000  # requests that may wait for a read; applies separately to known and unknown tokens
 MAX_VERIFIED_CHARACTERS = 2 << 20  # total length of the derived tokens cached as verified: about 6,000 tokens
 _REFUSED = "the token is unknown, revoked or expired: `timetier token create` makes one"
+_NO_TOKEN = "what was sent is no token, which begins with tt_ or ttd_: `timetier token create` makes one"
 _REVOKED = "the token is unknown or revoked: ask its issuer for a new one"
 _EXPIRED = "the token has expired: ask its issuer for a new one"
 
@@ -178,7 +179,9 @@ class TokenCache:
     async def _verify(self, token: str) -> DerivedRights:
         """Verify the signature of a derived token, and cache the result."""
         if not looks_derived(token):
-            raise Unauthorized(_REFUSED if token else "no token: send the header `Authorization: Bearer TOKEN`")
+            if not token:
+                raise Unauthorized("no token: send the header `Authorization: Bearer TOKEN`")
+            raise Unauthorized(_REFUSED if token.startswith(("tt_", "ttd_")) else _NO_TOKEN)
         if (rights := verify(token, self._parents)) is None:  # its parent may be new
             await self._refresher.read_since(self._now(), is_known=False)
             if (rights := verify(token, self._parents)) is None:

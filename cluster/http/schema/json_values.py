@@ -19,6 +19,7 @@ from ...errors import InvalidRequest, TooLarge
 from ...keys import MAX_BATCH_ITEMS, MAX_VALUE_BYTES
 from . import types
 from .names import joined
+from .surrogates import why_invalid
 
 FIELD = b'"value_json"'
 MAX_DEPTH = 32  # some parsers refuse a document of more than 64 levels
@@ -71,7 +72,7 @@ def check_item_count(body: bytes) -> None:
         raise InvalidRequest(f"the body's JSON is nested more than {MAX_DEPTH} levels deep") from None
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         if next(seen) <= MAX_BATCH_ITEMS:
-            raise InvalidRequest(f"the body is invalid: {error}") from None
+            raise InvalidRequest(why_invalid(body, error)) from None
         message = f"the body has more than {MAX_BATCH_ITEMS} items: split the call"
         raise TooLarge(message, limit=MAX_BATCH_ITEMS) from None
 

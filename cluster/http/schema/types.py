@@ -27,6 +27,8 @@ MANY = Meta(extra_json_schema={"maxItems": 10_000})
 MAX_TOKEN_LIFE_S = 86_400  # of a derived token
 
 VERSION_HEADER, WRITTEN_HEADER = "Item-Version", "Item-Written-Us"  # metadata sent with a raw value
+TIMESTAMP_HEADER = "Item-Timestamp"
+MIN_BYTES_PER_S = 16 << 10  # of a token; clients give up on much slower uploads
 PYTHON_AGENT = "timetier-python"  # the light client's User-Agent, which gets error messages in Python's terms
 OTHER_UNIT, EXPIRED, FUTURE_APPEND = "other_unit", "expired", "future_append"  # codes of `WriteWarning`
 
@@ -243,22 +245,31 @@ Subject = Annotated[
 TimeBound = Annotated[float, Meta(ge=1, le=7e9)] | None
 
 
-class IssueBody(Strict):
+class Rates(Strict, kw_only=True):
+    """Limits for all requests of one subject at one gateway."""
+
+    requests_per_s: Annotated[float, Meta(ge=0.01, le=1e9)] | UnsetType = UNSET
+    bytes_per_s: Annotated[int, Meta(ge=MIN_BYTES_PER_S, le=1 << 50)] | UnsetType = UNSET
+
+
+class IssueBody(Rates):
     """The rights of a new token, which cannot exceed the rights of your own token.
 
     Pass exactly one of `owners`, `prefix` (or `prefix_base64`) and `all_owners`. `all_owners` grants every owner that
-    your token can access. `tables` defaults to your token's tables.
+    your token can access, and an empty list of `owners` none. `tables` defaults to your token's tables.
 
     `max_ahead_s` and `max_behind_s` limit how far from now the timestamp of a written item may be. Pass null to inherit
     your token's limit. Both limits and `expires_in_s` are capped at those of your token.
 
     With `author_field`, every value written must be a JSON object in which that field equals `subject`.
+
+    `max_value_bytes` limits each value written. `requests_per_s` and `bytes_per_s` limit the subject at each gateway.
     """
 
     subject: Subject
     verbs: Annotated[list[Literal["read", "write", "append", "delete", "list"]], Meta(min_length=1)]
     tables: Annotated[list[str], Meta(min_length=1, max_length=32)] | UnsetType = UNSET
-    owners: Annotated[list[Owner], Meta(min_length=1, max_length=100)] | UnsetType = UNSET
+    owners: Annotated[list[Owner], Meta(max_length=100)] | UnsetType = UNSET
     prefix: Text = UNSET
     prefix_base64: Base64 = UNSET
     all_owners: bool = False
@@ -266,6 +277,28 @@ class IssueBody(Strict):
     max_ahead_s: TimeBound = 300
     max_behind_s: TimeBound = 300
     author_field: Annotated[str, Meta(pattern="^[A-Za-z0-9_-]{1,64}$")] | UnsetType = UNSET
+    max_value_bytes: Annotated[int, Meta(ge=1, le=1 << 50)] | UnsetType = UNSET
+
+
+MediaType = Annotated[str, Meta(pattern="^(image|video|audio)/[a-z0-9.-]{1,64}$", examples=["image/png"])]
+
+
+class LinkBody(Rates):
+    """The item that a new link stands for.
+
+    `content_type` is sent with the value. It must be a type of image, video or audio, and not SVG, which has scripts.
+    With a `subject`, the link ends when that subject is revoked, and counts towards its limits.
+    """
+
+    table: str
+    timestamp: Time
+    owner: Text = UNSET
+    owner_base64: Base64 = UNSET
+    id: Text = UNSET
+    id_base64: Base64 = UNSET
+    subject: Subject | UnsetType = UNSET
+    content_type: MediaType | UnsetType = UNSET
+    expires_in_s: Annotated[float, Meta(ge=1, le=MAX_TOKEN_LIFE_S)] = 300
 
 
 class RevokeBody(Strict):
@@ -494,7 +527,7 @@ class DroppedTable(Struct):
 class TokenFacts(Struct):
     """The rights of a token.
 
-    In `tables`, `*` means all tables. A non-empty `owner`, `prefix` or `owners` limits the token to those owners.
+    In `tables`, `*` means all tables. `owners`, or a non-empty `owner` or `prefix`, limits the token to those owners.
     `expires` is in seconds since 1970. A token issued to an end user has a `subject`, and the `name` of its issuer.
 
     `policies` has the policies of the token's configured tables. `default_policy` applies to all other tables.
@@ -520,12 +553,22 @@ class TokenFacts(Struct):
     subject: Text = UNSET
     owners: list[Owner] | UnsetType = UNSET
     author_field: Text = UNSET
+    max_value_bytes: int | UnsetType = UNSET
+    requests_per_s: float | UnsetType = UNSET
+    bytes_per_s: int | UnsetType = UNSET
 
 
 class IssuedToken(Struct):
     """A new token. `expires` is in seconds since 1970."""
 
     token: str
+    expires: float
+
+
+class IssuedLink(Struct):
+    """A new link. `path` goes behind the address of any gateway. `expires` is in seconds since 1970."""
+
+    path: str
     expires: float
 
 

@@ -33,6 +33,7 @@ _BOTH_WAYS: dict[Scenario, float] = {
     tables.expiring_items: 10,
     stores.connections: 10,
     stores.derived_tokens: 20,
+    stores.local_stores: 120,
 }
 _DIRECT: dict[Scenario, float] = {
     datasets.arrow_datasets: 10,

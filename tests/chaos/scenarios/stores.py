@@ -39,6 +39,7 @@ def derived_tokens(context: Context) -> None:
     issue = partial(store.issue_token, subject, verbs=["read"], owners=[subject])
     if not context.over_http:
         expect_error(InvalidRequest, issue, "issue_token without a gateway")
+        expect_error(InvalidRequest, lambda: store.issue_link(PRIVATE, subject, 0), "issue_link without a gateway")
         expect_error(InvalidRequest, lambda: store.revoke_subject(subject), "revoke_subject without a gateway")
         return
 
@@ -47,13 +48,38 @@ def derived_tokens(context: Context) -> None:
             return user.table(PRIVATE).count(owner)
 
     old = context.retry(issue).token
+    link = context.retry(lambda: store.issue_link(PRIVATE, subject, 0, subject=subject)).path.rpartition("/")[2]
+    expect_error(Forbidden, lambda: context.retry(count, link), f"count by a link of {subject}")
     expect(context.retry(count, old), 0, f"count by the token of {subject}")
     expect_error(Forbidden, lambda: context.retry(count, old, "another"), f"count of another owner by {subject}")
     context.retry(store.revoke_subject, subject)
     new = context.retry(issue).token
     context.pause(_REVOKED_WITHIN_S)
     expect_error(Unauthorized, lambda: context.retry(count, old), f"count by the revoked token of {subject}")
+    expect_error(Unauthorized, lambda: context.retry(count, link), f"count by the revoked link of {subject}")
     expect(context.retry(count, new), 0, f"count by the new token of {subject}")
+
+
+def local_stores(context: Context) -> None:
+    """A local store in a client's process shares nothing with the cluster: neither its data nor its clock."""
+    owner = context.name()
+
+    async def count_in_another() -> int:
+        async with await timetier.local_async() as other:
+            return await other.table(PRIVATE).count(owner)
+
+    with closing(context.calls.make("local", timetier.local)) as local:
+        local.set_policy(PRIVATE, retention="90d")
+        local.table(PRIVATE).append(owner, b"local")
+        url, token = local.gateway()
+        with timetier.connect(url, token=token) as remote:
+            expect(remote.table(PRIVATE).count(owner), 1, f"count of {owner} in a local store")
+        expect(context.retry(context.store.table(PRIVATE).count, owner), 0, f"count of {owner} in the cluster")
+        found = context.calls.make("local_async", lambda: asyncio.run(count_in_another()))
+        expect(found, 0, f"count of {owner} in another local store")
+        local.advance_clock("91d")
+        local.sink()
+        expect(local.table(PRIVATE).count(owner), 0, f"count of {owner} after its retention")
 
 
 def inspection(context: Context) -> None:

@@ -114,7 +114,9 @@ async def main(namespace: str, address: str | None) -> dict[str, float]:
         await held.measure("iterate", _all_of(table))
         await store.table("dropped").put("ticking", 1, b"x")
         await held.measure("drop_table", store.drop_table("dropped"))
-        with suppress(timetier.InvalidRequest):  # these two need a gateway
+        with suppress(timetier.InvalidRequest):  # these three need a gateway
+            await held.measure("issue_link", store.issue_link("dropped", "ticking", 1))
+        with suppress(timetier.InvalidRequest):
             await held.measure("issue_token", store.issue_token("ann", verbs=["read"], all_owners=True))
         with suppress(timetier.InvalidRequest):
             await held.measure("revoke_subject", store.revoke_subject("ann"))

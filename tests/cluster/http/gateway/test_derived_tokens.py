@@ -91,7 +91,7 @@ def test_a_token_has_at_most_the_rights_and_the_time_of_its_parent(gateway: Serv
 
 
 def test_doubtful_arguments_give_no_token(gateway: ServedGateway, parent: Parent) -> None:
-    wrong: list[dict[str, Any]] = [{}, {"owners": []}, {"owners": "room"}, {"owners": [""]}, {"prefix": ""}]
+    wrong: list[dict[str, Any]] = [{}, {"owners": "room"}, {"owners": [""]}, {"prefix": ""}]
     by_field: dict[str, list[object]] = {
         "subject": ["", "x" * 256, 7, None],
         "verbs": [[], ["issue"], "read"],
@@ -99,6 +99,9 @@ def test_doubtful_arguments_give_no_token(gateway: ServedGateway, parent: Parent
         "prefix": ["a"],
         "expires_in_s": [0, 86_401],
         "max_ahead_s": [-1, float("nan")],
+        "max_value_bytes": [0],
+        "requests_per_s": [0, float("inf")],
+        "bytes_per_s": [100],
         "author_field": ["", '"', "a\n"],
     }
     for name, values in by_field.items():

@@ -21,7 +21,7 @@ from timetier.cluster.http.gateway.routes import ROUTES
 # marked `;retry` is an unknown outcome, 504; one that comes from an exception shows in the log.
 SETTINGS = """
 [checks]
-not_a_server_error.expected-statuses = ["2xx", "4xx", 504]
+not_a_server_error.expected-statuses = ["2xx", 304, "4xx", 504]
 positive_data_acceptance.enabled = false
 use_after_free.enabled = false
 negative_data_rejection.expected-statuses = [400, 401, 404, 405, 413]
@@ -36,6 +36,14 @@ parameters = { "path.table" = "v", "path.owner" = "-", "path.timestamp" = "1", "
 [[operations]]
 include-operation-id = "issueToken"
 parameters = { "body.all_owners" = true }
+
+[[operations]]
+include-operation-id = "getLink"
+parameters = { "path.link" = "LINK" }
+
+[[operations]]
+include-operation-id = "issueLink"
+parameters = { "body.table" = "v", "body.owner" = "o", "body.timestamp" = "1" }
 
 [[operations]]
 include-operation-id = "dropTable"
@@ -79,10 +87,12 @@ def test_every_route_is_an_operation_with_its_errors() -> None:
 
 @pytest.mark.long
 def test_schemathesis_finds_nothing(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    (tmp_path / "schemathesis.toml").write_text(SETTINGS)
     with serve_gateway(tmp_path / "cluster", tables=dict.fromkeys("tuv", POLICY)) as gateway:
         gateway.tiers.table("v").put("o", 1, b"\xff", id="i")
         token = gateway.new_token(verbs=(*VERBS, "issue"))
+        item = {"table": "v", "owner": "o", "timestamp": "1", "id": "i", "expires_in_s": 3_600}
+        link = gateway.request("POST", "/v1/links", item, token=token).json["path"].rpartition("/")[2]
+        (tmp_path / "schemathesis.toml").write_text(SETTINGS.replace("LINK", link))
         command = [sys.executable, "-c", PROGRAM.format(port=gateway.port), "run", f"{gateway.url}/v1/openapi.json"]
         command += ["--header", f"Authorization: Bearer {token}", "--seed=1", "--max-examples=10"]
         command += ["--phases=coverage,fuzzing", "--generation-database=none", "--suppress-health-check=all"]

@@ -52,6 +52,7 @@ CALLS = [
     Call("GET", "/token", "", "nothing"),
     Call("POST", "/tokens", "issue read", "nothing", "", {"subject": "x", "verbs": ["read"], "all_owners": True}),
     Call("POST", "/tokens/-/revoke", "issue", "nothing", "", {"subject": "x"}),
+    Call("POST", "/links", "issue read", "owner", "", {"table": TABLE, "owner": OWNER, "timestamp": AT}),
     Call("GET", "/tables", "list", "nothing"),
     Call("DELETE", T, "delete", "all"),
     Call("GET", T + "/owners", "list", "table"),
@@ -135,6 +136,7 @@ KINDS |= {
     "derived, another table": Kind({}, "nothing", derived={**ALL, "tables": ["likes"]}),
     "derived, two owners": Kind({}, "owner", "bo", {"owners": [{"owner": "bo"}, {"owner": OWNER}]}),
     "derived, other owners": Kind({}, "table", "acme/a", {"owners": [{"owner": "acme/a"}, {"owner": "-"}]}),
+    "derived, no owner": Kind({}, "table", derived={"owners": []}),
     "derived, this prefix": Kind({}, "owner", "acme/bo", {"prefix": "acme/"}),
     "derived, a longer prefix": Kind({"prefix": b"acme/"}, "table", "acme/al/x", {"prefix": "acme/al/"}),
 }
@@ -169,7 +171,10 @@ def derive(gateway: ServedGateway, fields: dict[str, Any], **rights: Any) -> str
 
 
 def test_every_route_is_in_the_table() -> None:
-    assert {(route.method, route.path) for route in ROUTES} <= {(call.method, call.path) for call in CALLS}
+    """Except for that of links, which takes no token: see `test_links.py`."""
+    assert {(route.method, route.path) for route in ROUTES if not route.is_link} <= {
+        (call.method, call.path) for call in CALLS
+    }
 
 
 @pytest.mark.long

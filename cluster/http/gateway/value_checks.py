@@ -1,4 +1,4 @@
-"""Enforces a token's `author_field`: each value must name the token's subject as its author (*pure*)."""
+"""Enforces what a token demands of each value: its `max_value_bytes`, and its subject as the author (*pure*)."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ import msgspec
 
 from ...errors import Forbidden, TooLarge
 from ...keys import MAX_VALUE_BYTES
+from ..schema.surrogates import without_half_pairs
 from .rights import DerivedRights, Rights
 
 
@@ -18,8 +19,19 @@ class _Author:
     """
 
 
-def check_author(rights: Rights, value: object) -> None:
-    """Raise Forbidden or TooLarge unless the token may write `value`, which is bytes or a streamed body."""
+def check_size(rights: Rights | None, size: int) -> None:
+    """Raise TooLarge unless the token may write a value of `size` bytes."""
+    if isinstance(rights, DerivedRights) and (limit := rights.max_value_bytes) and size > limit:
+        raise TooLarge(f"{rights.title} writes values of at most {limit} bytes", limit=limit)
+
+
+def check_value(rights: Rights, value: object) -> None:
+    """Raise Forbidden or TooLarge unless the token may write `value`, which is bytes or a streamed body.
+
+    The size of a streamed body is checked while it arrives.
+    """
+    if isinstance(value, bytes):
+        check_size(rights, len(value))
     if not isinstance(rights, DerivedRights) or not rights.author_field:
         return
     if not isinstance(value, bytes) or len(value) > MAX_VALUE_BYTES:
@@ -33,7 +45,9 @@ def check_author(rights: Rights, value: object) -> None:
         return _Author()
 
     try:
-        msgspec.json.decode(value.decode(), type=_object_with(rights.author_field), dec_hook=require_subject)
+        msgspec.json.decode(
+            without_half_pairs(value).decode(), type=_object_with(rights.author_field), dec_hook=require_subject
+        )
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         raise Forbidden(
             f"{rights.title} may write only JSON objects whose field {rights.author_field!r} is {subject!r}"

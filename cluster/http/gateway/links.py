@@ -1,0 +1,65 @@
+"""The handlers that issue and follow links. Their docstrings appear in the OpenAPI document.
+
+A link is a derived token without any verb, which names one item. So it ends as other derived tokens do.
+"""
+
+from __future__ import annotations
+
+from aiohttp import web
+from msgspec import UNSET
+
+from ...client.arguments import item_address, table_bytes
+from ...errors import Unauthorized
+from ...keys import owner_bytes, split_item_key
+from ..schema import types
+from ..schema.names import joined, time_of
+from .derived_tokens import sign
+from .downloads import item_response
+from .issuing import derive, require_finished_upgrade
+from .requests import Request
+from .rights import DerivedRights, LinkedItem, check_subject
+from .scoped import open_table
+
+
+async def issue_link(request: Request) -> types.IssuedLink:
+    """Issue a short-lived link to one item, which needs no token.
+
+    Your token also needs the right to read the item. The item need not exist yet.
+    """
+    asked: types.LinkBody = request.body
+    owner, item_id = (
+        owner_bytes(joined("owner", asked.owner, asked.owner_base64)),
+        joined("id", asked.id, asked.id_base64, b""),
+    )
+    request.rights.require(asked.table, "read", [owner])
+    if asked.subject is not UNSET:
+        check_subject(asked.subject)
+    require_finished_upgrade(request, "links")
+    raw, policy = table_bytes(asked.table), open_table(request.store, request.rights, asked.table).policy
+    _, key = item_address(raw, request.store.buckets, (owner, time_of(asked.timestamp), item_id), policy.per_second)
+    rights = await derive(
+        request,
+        asked,
+        subject=asked.subject or "",
+        tables=(asked.table,),
+        verbs=(),
+        owners=(owner,),
+        link=LinkedItem(split_item_key(key)[0], item_id, (asked.content_type or "").strip()),
+    )
+    assert rights.expires is not None
+    return types.IssuedLink(f"/v1/links/{sign(rights, request.rights)}", rights.expires)
+
+
+async def get_link(request: Request) -> web.StreamResponse:
+    """Read the value that a link stands for as the response body.
+
+    Send a `Range` header to read only a part of the value.
+    """
+    rights = request.rights
+    if not isinstance(rights, DerivedRights) or rights.link is None:
+        raise Unauthorized("this is a token, not a link: POST /v1/links makes one")
+    table = open_table(request.store, rights, rights.tables[0])
+    response = await item_response(request, table, (rights.owners[0], rights.link.timestamp, rights.link.id))
+    if rights.link.content_type and response.status != 304:
+        response.headers["Content-Type"] = rights.link.content_type
+    return response
