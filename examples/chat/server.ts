@@ -1,8 +1,7 @@
 // A chat's back end. It serves the page and gives each user a token; messages go from browsers straight to the gateway.
 //
-//     export TIMETIER_DATA=~/.timetier-chat
-//     timetier up --config cluster.yaml
-//     export TIMETIER_TOKEN=$(timetier token create chat --table chat --table members --read --write --issue)
+//     timetier dev --config cluster.yaml       # in another terminal; `timetier up` does as well
+//     export TIMETIER_TOKEN=$(timetier token create chat --table '*' --read --write --issue)
 //     npm ci && npm start        # then open http://127.0.0.1:3000
 //
 // TIMETIER_URL is the gateway. PUBLIC_URL is its address for browsers, if that differs: "/" behind a common proxy.
@@ -11,7 +10,7 @@ import { createHash, randomUUID } from "node:crypto";
 import { readFile } from "node:fs/promises";
 import { createServer, type IncomingMessage, type ServerResponse } from "node:http";
 import type { AddressInfo } from "node:net";
-import { connect, TimeTierError } from "timetier";
+import { connect, fromJSON, TimeTierError, type Address } from "timetier";
 
 const {
   TIMETIER_URL = "http://127.0.0.1:8271",
@@ -40,9 +39,22 @@ async function tokenFor(name: string): Promise<string> {
     owners: ["lobby"],
     verbs: ["read", "append"], // so nobody can change or delete a message
     authorField: "author", // the gateway refuses a message that names another author
+    maxValueBytes: 10_000,
     expiresInS: 600,
   });
   return token;
+}
+
+/** A picture is no JSON and has no author, so it goes into a timeline of its sender, with a second token. */
+async function uploadTokenFor(name: string): Promise<string> {
+  const limits = { maxValueBytes: 5_000_000, bytesPerS: 1_000_000, expiresInS: 600 };
+  return (await store.issueToken(name, { tables: ["pictures"], owners: [name], verbs: ["append"], ...limits })).token;
+}
+
+/** Every member may see every picture. An application with several rooms would look up the message here. */
+async function linkFor(name: string, picture: string): Promise<string> {
+  const address = fromJSON<Address>(JSON.parse(picture));
+  return PUBLIC_URL.replace(/\/$/, "") + (await store.issueLink("pictures", address, { subject: name })).path;
 }
 
 type Reply = [status: number, body: string, type?: string];
@@ -50,11 +62,13 @@ type Reply = [status: number, body: string, type?: string];
 async function replyTo(request: IncomingMessage, response: ServerResponse): Promise<Reply> {
   const { pathname, searchParams } = new URL(request.url ?? "/", "http://127.0.0.1");
   const session = request.headers.cookie?.match(/(?:^|; )chat=([\w-]{36})/)?.[1];
-  if (pathname === "/token" && request.method === "POST") {
+  if (["/token", "/upload-token", "/link"].includes(pathname) && request.method === "POST") {
     const name = searchParams.get("name") ?? "";
     if (!/^[a-z0-9]{1,20}$/.test(name)) return [403, "A name has 1 to 20 small letters or digits."];
     if (!session) return [403, "Allow cookies, and load the page again."];
-    return (await mayUse(name, session)) ? [200, await tokenFor(name)] : [403, "This name is taken."];
+    if (!(await mayUse(name, session))) return [403, "This name is taken."];
+    if (pathname === "/link") return [200, await linkFor(name, searchParams.get("picture") ?? "")];
+    return [200, await (pathname === "/token" ? tokenFor : uploadTokenFor)(name)];
   }
   if (pathname === "/") {
     if (!session) response.setHeader("Set-Cookie", `chat=${randomUUID()}; HttpOnly; SameSite=Lax; Max-Age=31536000`);

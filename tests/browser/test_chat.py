@@ -1,4 +1,4 @@
-"""`examples/chat` in Chromium, behind nginx with the manual's block, at two gateways of a cluster on Ray."""
+"""`examples/chat` in Chromium: at `timetier dev`, and behind the manual's nginx at two gateways of a cluster."""
 
 from __future__ import annotations
 
@@ -28,6 +28,7 @@ from timetier.cluster.config.model import GatewayConfig, load_config
 pytestmark = pytest.mark.browser
 
 NAMESPACE = "test-chat"
+SERVER = ["node", "dist/server.js"]
 
 # A change that came twice would only replace its row, so rows are counted as they are added.
 COUNT_ROWS = """() => {
@@ -51,28 +52,43 @@ class Chat(NamedTuple):
 
 
 @pytest.fixture(scope="module")
-def chat(ray_session: None, local_ray: LocalRay, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Chat]:
+def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     root = tmp_path_factory.mktemp("chat")
     copy_package("clients/typescript", root)
-    folder = copy_package("examples/chat", root)
-    shell("npm ci && npm run build", folder)
+    built = copy_package("examples/chat", root)
+    shell("npm ci && npm run build", built)
+    return built
+
+
+def create_token(folder: Path, **variables: str) -> str:
+    (create,) = re.findall(r"\$\((timetier token create .*)\)", (folder / "server.ts").read_text())
+    shell(f"{Path(sys.executable).parent}/{create} >token", folder, **variables)
+    return (folder / "token").read_text().strip()
+
+
+def first_line(stack: ExitStack, command: list[str], folder: Path, **variables: str) -> str:
+    """Start a server that ends with the stack, and return what it prints first."""
+    server = subprocess.Popen(command, cwd=folder, env=os.environ | variables, stdout=subprocess.PIPE, text=True)
+    stack.enter_context(server)
+    stack.callback(server.terminate)
+    assert server.stdout
+    return server.stdout.readline().strip()
+
+
+@pytest.fixture(scope="module")
+def chat(ray_session: None, local_ray: LocalRay, folder: Path) -> Iterator[Chat]:
     config = load_config(folder / "cluster.yaml").model_copy(update={"gateway": GatewayConfig(port=0, count=2)})
     with ExitStack() as stack:
         stack.enter_context(running_cluster(config, namespace=NAMESPACE))
         urls = [one["url"] for one in start_gateways(NAMESPACE)]
-        (create,) = re.findall(r"\$\((timetier token create .*)\)", (folder / "server.ts").read_text())
-        command = f"{Path(sys.executable).parent}/{create} >token"
-        shell(command, folder, RAY_ADDRESS=local_ray.address, TIMETIER_NAMESPACE=NAMESPACE)
-        token = (folder / "token").read_text().strip()
-
-        environment = os.environ | {"TIMETIER_URL": urls[0], "TIMETIER_TOKEN": token, "PUBLIC_URL": "/", "PORT": "0"}
-        server = stack.enter_context(
-            subprocess.Popen(["node", "dist/server.js"], cwd=folder, env=environment, stdout=subprocess.PIPE, text=True)
+        token = create_token(folder, RAY_ADDRESS=local_ray.address, TIMETIER_NAMESPACE=NAMESPACE)
+        back_end = first_line(
+            stack, SERVER, folder, TIMETIER_URL=urls[0], TIMETIER_TOKEN=token, PUBLIC_URL="/", PORT="0"
         )
-        stack.callback(server.kill)
-        assert server.stdout
-        site = f"location / {{ proxy_pass {server.stdout.readline().strip()}; }}"
-        port = stack.enter_context(nginx(root / "nginx", [int(url.rpartition(":")[2]) for url in urls], more=site))
+        site = f"location / {{ proxy_pass {back_end}; }}"
+        port = stack.enter_context(
+            nginx(folder.parent / "nginx", [int(url.rpartition(":")[2]) for url in urls], more=site)
+        )
         table = stack.enter_context(timetier.connect(namespace=NAMESPACE)).table("chat")
         yield Chat(f"https://127.0.0.1:{port}", table, stack.enter_context(timetier.connect(urls[0], token=token)))
 
@@ -84,11 +100,11 @@ def browser(chat: Chat) -> Iterator[Browser]:
         yield launched
 
 
-def join(browser: Browser, chat: Chat, name: str) -> Page:
+def join(browser: Browser, url: str, name: str) -> Page:
     """Open the chat with cookies of its own."""
     page = browser.new_page(ignore_https_errors=True)
     page.set_default_timeout(1_000 * TIMEOUT_S)
-    page.goto(chat.url)
+    page.goto(url)
     page.evaluate(COUNT_ROWS)
     enter(page, name, "#name")
     page.wait_for_selector("#send:visible, #problem:visible")
@@ -111,15 +127,44 @@ def serving_gateways() -> set[int]:
     return {one["pid"] for one in wait_for_gateways(NAMESPACE, TIMEOUT_S) if one["state"] == "serving"}
 
 
+def test_a_picture_is_shown_and_a_page_is_not_run(folder: Path, tmp_path: Path) -> None:
+    (tmp_path / "any.yaml").write_text((folder / "cluster.yaml").read_text().replace("http://127.0.0.1:3000", "*"))
+    dev = [f"{Path(sys.executable).parent}/timetier", "dev", "--config=any.yaml", "--port=0", "--json"]
+    variables = {"TIMETIER_DATA": str(tmp_path / "default"), "RAY_ADDRESS": ""}
+    with ExitStack() as stack:
+        gateway = json.loads(first_line(stack, dev, tmp_path, **variables))["url"]
+        token = create_token(folder, **variables)
+        url = first_line(stack, SERVER, folder, TIMETIER_URL=gateway, TIMETIER_TOKEN=token, PORT="0")
+        browser = stack.enter_context(closing(launch_chromium(stack.enter_context(sync_playwright()))))
+        ann, bob = (join(browser, url, name) for name in ("ann", "bob"))
+
+        def send(name: str, content: bytes) -> None:
+            ann.set_input_files("#file", {"name": name, "mimeType": "image/png", "buffer": content})
+
+        send("photo.png", ann.screenshot(clip={"x": 0, "y": 0, "width": 123, "height": 45}))
+        assert shown(bob, 1) == [("ann", "photo.png")]
+        bob.wait_for_function("document.querySelector('img').naturalWidth == 123")
+
+        send("page.png", b"<!doctype html><title>it ran</title>")
+        link = bob.wait_for_selector("img[alt='page.png'][src]", state="attached")
+        assert link
+        with bob.expect_download():
+            link.evaluate("(image) => { location = image.src; }")
+        assert bob.title() == "TimeTier chat"
+
+        send("huge.png", bytes(5_000_001))
+        assert "at most 5000000 bytes" in ann.locator("#problem:not(:empty)").inner_text()
+
+
 def test_text_is_shown_as_text_and_under_its_true_author(chat: Chat, browser: Browser) -> None:
     markup = "<b>bob</b> <img src=x> &amp; ж"
-    ann = join(browser, chat, "ann")
+    ann = join(browser, chat.url, "ann")
     enter(ann, markup)
     assert shown(ann, 1) == [("ann", markup)]
     assert ann.evaluate(APPEND_AS, ["ann", {"author": "bob", "text": "not by bob"}]) == "forbidden"
     assert ann.evaluate(APPEND_AS, ["ann", {"author": "ann", "text": None}]) == "ok"
 
-    bob = join(browser, chat, "ann")
+    bob = join(browser, chat.url, "ann")
     assert bob.text_content("#problem") == "This name is taken."
     enter(bob, "bob", "#name")
     enter(bob, "good morning")
@@ -133,7 +178,7 @@ def test_text_is_shown_as_text_and_under_its_true_author(chat: Chat, browser: Br
 
 
 def test_every_message_comes_once_while_gateways_are_killed_and_a_token_ends(chat: Chat, browser: Browser) -> None:
-    pages = {name: join(browser, chat, name) for name in ("carol", "dave")}
+    pages = {name: join(browser, chat.url, name) for name in ("carol", "dave")}
     sent: list[tuple[str, str]] = []
 
     def talk() -> None:

@@ -23,7 +23,20 @@ export const CODES = [
 
 export type ErrorCode = (typeof CODES)[number];
 
+const BRAND = Symbol.for("timetier.error");
+
 export class TimeTierError extends Error {
+  /** A program may have two copies of this class: one from `import`, and one from `require`. */
+  static override [Symbol.hasInstance](value: unknown): value is TimeTierError {
+    return this === TimeTierError
+      ? BRAND in Object(value)
+      : Object.prototype.isPrototypeOf.call(this.prototype, value!);
+  }
+
+  get [BRAND](): true {
+    return true;
+  }
+
   override name = "TimeTierError";
   /** Of a conflict: a version that the timeline has reached. */
   declare version?: number;

@@ -3,7 +3,7 @@
 import { text, type Codec } from "./codecs.js";
 import { Table } from "./table.js";
 import { Transport } from "./transport.js";
-import type { CallOptions, ConnectOptions, TokenOptions } from "./types.js";
+import type { Address, CallOptions, ConnectOptions, Link, LinkOptions, TokenOptions } from "./types.js";
 import { fieldsOf, ownersOf } from "./wire.js";
 
 /** Return the store behind a gateway's URL, which may be relative in a browser. It sends nothing yet. */
@@ -12,29 +12,45 @@ export function connect(url: string | URL, options: ConnectOptions): Store {
 }
 
 export class Store {
-  readonly #transport: Transport;
+  private readonly transport: Transport;
 
   /** Use `connect`. */
   constructor(transport: Transport) {
-    this.#transport = transport;
+    this.transport = transport;
   }
 
   /** Return a table, whose values are strings unless a codec is given. */
   table(name: string): Table<string>;
   table<V>(name: string, codec: Codec<V>): Table<V>;
   table(name: string, codec: Codec<unknown> = text): Table<unknown> {
-    return new Table(this.#transport, name, codec);
+    return new Table(this.transport, name, codec);
+  }
+
+  /**
+   * Forget the token, as after a change of user: the next call asks the token function, and so do open watches. Writes
+   * that have begun keep their token.
+   */
+  renewToken(): void {
+    this.transport.tokens = this.transport.tokens.end();
   }
 
   /** Return a narrow, short-lived token for one user. This store's own token needs the right to issue. */
   async issueToken(subject: string, { signal, ...rights }: TokenOptions): Promise<{ token: string; expires: Date }> {
     const body = fieldsOf({ ...rights, subject, owners: "owners" in rights ? ownersOf(rights.owners) : undefined });
-    const found = await this.#transport.call<{ token: string; expires: number }>("POST", "/tokens", { signal }, body);
+    const found = await this.transport.call<{ token: string; expires: number }>("POST", "/tokens", { signal }, body);
     return { token: found.token, expires: new Date(1000 * found.expires) };
+  }
+
+  /** Return a short-lived link that gives anybody an item's value. This store's token needs to issue and to read. */
+  async issueLink(table: string, { owner, timestamp, id }: Address, options: LinkOptions = {}): Promise<Link> {
+    const { signal, ...fields } = options;
+    const body = fieldsOf({ ...fields, table, owner, timestamp, id });
+    const found = await this.transport.call<{ path: string; expires: number }>("POST", "/links", { signal }, body);
+    return { url: this.transport.url + found.path, path: found.path, expires: new Date(1000 * found.expires) };
   }
 
   /** End all tokens that this store's token has issued to a user so far. */
   async revokeSubject(subject: string, options?: CallOptions): Promise<void> {
-    await this.#transport.call("POST", "/tokens/-/revoke", { ...options }, { subject });
+    await this.transport.write("POST", "/tokens/-/revoke", { ...options }, { subject });
   }
 }

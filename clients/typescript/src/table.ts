@@ -1,6 +1,10 @@
 // The calls of a table.
 
+import { bytesIn, isRaw } from "./bytes.js";
 import type { Codec } from "./codecs.js";
+import { Download, noRawRoute } from "./download.js";
+import { refuseOthers, TimeTierError } from "./errors.js";
+import { withJSON } from "./plain.js";
 import type { Transport } from "./transport.js";
 import type * as t from "./types.js";
 import { Watch } from "./watch.js";
@@ -8,19 +12,22 @@ import * as wire from "./wire.js";
 
 const PAGE_SIZE = 500;
 
+/** A value that is sent as a raw body. */
+type Body<V> = V | (V extends Uint8Array ? t.Raw : never);
+
 /** Timelines with values of type `V`. Writes that return a number return the timeline's version. */
 export class Table<V> {
-  readonly #transport: Transport;
-  readonly #codec: Codec<V>;
-  readonly #path: string;
-  readonly #timeline: string;
+  private readonly transport: Transport;
+  private readonly codec: Codec<V>;
+  private readonly path: string;
+  private readonly ownerPath: string;
 
   /** Use `Store.table`. */
   constructor(transport: Transport, name: string, codec: Codec<V>) {
-    this.#transport = transport;
-    this.#codec = codec;
-    this.#path = `/tables/${wire.segmentOf(name)}`;
-    this.#timeline = `${this.#path}/owners/-`; // the owner goes into the query, where ".." is a name like any other
+    this.transport = transport;
+    this.codec = codec;
+    this.path = `/tables/${wire.segmentOf(name)}`;
+    this.ownerPath = `${this.path}/owners/-`; // the owner goes into the query, where ".." is a name like any other
   }
 
   // ------------------------------------------------------------ writes
@@ -28,40 +35,40 @@ export class Table<V> {
   /** Write an item after all others. `keepLast`: and delete all but that many of the newest. */
   async append(
     owner: t.Name,
-    value: V,
+    value: Body<V>,
     options?: t.TimedWriteOptions & { timestamp?: t.Time; keepLast?: number },
   ): Promise<t.Appended> {
-    const path = `${this.#timeline}/items`;
-    return wire.appendedOf(await this.#transport.write("POST", path, { ...options, owner }, this.#codec.encode(value)));
+    const path = `${this.ownerPath}/items`;
+    return wire.appendedOf(await this.transport.write("POST", path, { ...options, owner }, this.body(value, options)));
   }
 
   /** Write an item. It replaces one with the same timestamp and id, unless `ifAbsent` is set. */
   async put(
     owner: t.Name,
     timestamp: t.Time,
-    value: V,
+    value: Body<V>,
     options?: t.TimedWriteOptions & { id?: t.Name; ifAbsent?: boolean },
   ): Promise<number> {
-    return this.#write("PUT", this.#item(timestamp), { ...options, owner }, this.#codec.encode(value));
+    return this.writeOne("PUT", this.item(timestamp), { ...options, owner }, this.body(value, options));
   }
 
   async delete(owner: t.Name, timestamp: t.Time, options?: t.WriteOptions & { id?: t.Name }): Promise<number> {
-    return this.#write("DELETE", this.#item(timestamp), { ...options, owner });
+    return this.writeOne("DELETE", this.item(timestamp), { ...options, owner });
   }
 
   /** Delete an item and return it. Of several callers only one gets it. */
   async pop(owner: t.Name, timestamp: t.Time, options?: t.KeyedOptions & { id?: t.Name }): Promise<t.Item<V> | null> {
-    const path = `${this.#item(timestamp)}/pop`;
-    const { item } = await this.#transport.write<{ item: wire.Item | null }>("POST", path, { ...options, owner });
-    return item && wire.itemOf(item, this.#codec);
+    const path = `${this.item(timestamp)}/pop`;
+    const { item } = await this.transport.write<{ item: wire.Item | null }>("POST", path, { ...options, owner });
+    return item && wire.itemOf(item, this.codec);
   }
 
   async deleteRange(owner: t.Name, options: t.Span & t.TimedWriteOptions & { keepLast?: number }): Promise<number> {
-    return this.#write("DELETE", `${this.#timeline}/items`, { ...options, owner });
+    return this.writeOne("DELETE", `${this.ownerPath}/items`, { ...options, owner });
   }
 
   async deleteTimeline(owner: t.Name, options?: t.WriteOptions): Promise<number> {
-    return this.#write("DELETE", this.#timeline, { ...options, owner });
+    return this.writeOne("DELETE", this.ownerPath, { ...options, owner });
   }
 
   /** Apply operations to one timeline, in their order and atomically. */
@@ -71,33 +78,28 @@ export class Table<V> {
     options?: t.TimedWriteOptions,
   ): Promise<{ version: number; appended: t.Appended[] }> {
     type Applied = wire.Written & { appended: wire.Appended[] };
-    const body = { operations: this.#encoded(operations) };
-    const found = await this.#transport.write<Applied>("POST", `${this.#timeline}/batch`, { ...options, owner }, body);
+    const body = { operations: this.encoded(operations) };
+    const found = await this.transport.write<Applied>("POST", `${this.ownerPath}/batch`, { ...options, owner }, body);
     return { version: found.version, appended: found.appended.map(wire.appendedOf) };
   }
 
   /** The items of one timeline are written atomically. If only some timelines fail, the error is "write_many". */
   async putMany(items: readonly (t.Address & { value: V })[], options?: t.TimedWriteOptions): Promise<number[]> {
     const puts = items.map(({ owner, timestamp, id, value }) => ({ owner, timestamp, id, value }));
-    return this.#writeMany("put", { items: this.#encoded(puts) }, options);
+    return this.writeMany("put", { items: this.encoded(puts) }, options);
   }
 
   async appendMany(
     items: readonly { owner: t.Name; value: V; timestamp?: t.Time }[],
     { keepLast, ...options }: t.TimedWriteOptions & { keepLast?: number } = {},
   ): Promise<t.Appended[]> {
-    const body = { items: this.#encoded(items), keep_last: keepLast };
-    const found = await this.#transport.write<{ items: wire.Appended[] }>(
-      "POST",
-      `${this.#path}/append`,
-      options,
-      body,
-    );
+    const body = { items: this.encoded(items), keep_last: keepLast };
+    const found = await this.transport.write<{ items: wire.Appended[] }>("POST", `${this.path}/append`, options, body);
     return found.items.map(wire.appendedOf);
   }
 
   async deleteMany(addresses: readonly t.Address[], options?: t.WriteOptions): Promise<number[]> {
-    return this.#writeMany("delete", { keys: addresses.map(addressOf) }, options);
+    return this.writeMany("delete", { keys: addresses.map(addressOf) }, options);
   }
 
   // ------------------------------------------------------------ reads
@@ -107,7 +109,32 @@ export class Table<V> {
     timestamp: t.Time,
     { id, ...options }: t.CallOptions & { id?: t.Name } = {},
   ): Promise<t.Item<V> | null> {
-    return (await this.getMany([{ owner, timestamp, id }], options))[0] ?? null;
+    for (;;) {
+      try {
+        const found = await this.download(owner, timestamp, { ...options, id });
+        if (!found) return null;
+        const exact = found.timestamp ?? (typeof timestamp === "bigint" ? timestamp : null);
+        if (exact !== null) {
+          const facts = { timestamp: exact, id: wire.nameOf(id ?? ""), version: found.version };
+          return wire.decoded({ ...facts, writtenUs: found.writtenUs }, await found.bytes(), this.codec);
+        }
+        found.close();
+      } catch (error) {
+        if (error instanceof TimeTierError && error.code === "version_conflict") continue; // read the new value
+        if (!noRawRoute.has(error as object)) throw error;
+      }
+      return (await this.getMany([{ owner, timestamp, id }], options))[0] ?? null;
+    }
+  }
+
+  /** Begin to read the bytes of a value, or a range of them, whatever the codec. Null if there is no such item. */
+  async download(
+    owner: t.Name,
+    timestamp: t.Time,
+    { id, start, end, signal, ...others }: t.CallOptions & t.ByteRange & { id?: t.Name } = {},
+  ): Promise<Download | null> {
+    refuseOthers(others);
+    return Download.open(this.transport, this.item(timestamp) + wire.queryOf({ owner, id }), { start, end }, signal);
   }
 
   async getMany(addresses: readonly t.Address[], options?: t.CallOptions): Promise<(t.Item<V> | null)[]> {
@@ -115,18 +142,15 @@ export class Table<V> {
     const found: (wire.Item | null)[] = [];
     // A full response has only the first ones.
     while (found.length < keys.length) {
-      const { items } = await this.#post<{ items: typeof found }>("get", { keys: keys.slice(found.length) }, options);
+      const { items } = await this.post<{ items: typeof found }>("get", { keys: keys.slice(found.length) }, options);
       found.push(...items);
     }
-    return found.map((item) => item && wire.itemOf(item, this.#codec));
+    return found.map((item) => item && wire.itemOf(item, this.codec));
   }
 
   /** Read a page, newest first. */
   async timeline(owner: t.Name, options?: t.PageOptions): Promise<t.Page<V>> {
-    return wire.pageOf(
-      await this.#transport.call("GET", `${this.#timeline}/items`, { ...options, owner }),
-      this.#codec,
-    );
+    return wire.pageOf(await this.transport.call("GET", `${this.ownerPath}/items`, { ...options, owner }), this.codec);
   }
 
   /** Read the newest page of each owner. */
@@ -137,24 +161,25 @@ export class Table<V> {
     const found: wire.Page[] = [];
     while (found.length < owners.length) {
       const body = { owners: wire.ownersOf(owners.slice(found.length)), limit };
-      found.push(...(await this.#post<{ pages: wire.Page[] }>("timelines", body, options)).pages);
+      found.push(...(await this.post<{ pages: wire.Page[] }>("timelines", body, options)).pages);
     }
-    return found.map((page) => wire.pageOf(page, this.#codec));
+    return found.map((page) => wire.pageOf(page, this.codec));
   }
 
   /** Read a page of many timelines, merged, newest first. */
   async feed(owners: readonly t.Name[], { signal, ...options }: t.FeedOptions = {}): Promise<t.Feed<V>> {
-    const body = { ...wire.fieldsOf(options), owners: wire.ownersOf(owners) };
-    const found = await this.#post<wire.Feed>("feed", body, { signal });
+    const span = { before: wire.inFeed(options.before), after: wire.inFeed(options.after) };
+    const body = { ...wire.fieldsOf({ ...options, ...span }), owners: wire.ownersOf(owners) };
+    const found = await this.post<wire.Feed>("feed", body, { signal });
     const items = found.items.map((one) =>
-      Object.assign(wire.itemOf(one, this.#codec), { owner: wire.nameIn(one, "owner") }),
+      Object.assign(wire.itemOf(one, this.codec), { owner: wire.nameIn(one, "owner") }),
     );
     return { items, next: found.next };
   }
 
   async count(owner: t.Name, options?: t.Span & t.CallOptions): Promise<number> {
-    const path = `${this.#timeline}/count`;
-    return (await this.#transport.call<{ count: number }>("GET", path, { ...options, owner })).count;
+    const path = `${this.ownerPath}/count`;
+    return (await this.transport.call<{ count: number }>("GET", path, { ...options, owner })).count;
   }
 
   // ------------------------------------------------------------ iterators: each reads a page when it needs one
@@ -191,13 +216,14 @@ export class Table<V> {
     void
   > {
     for (let after: string | null | undefined; after !== null;) {
-      const page: wire.Owners = await this.#transport.call("GET", `${this.#path}/owners`, {
+      const page: wire.Owners = await this.transport.call("GET", `${this.path}/owners`, {
         ...options,
         limit: pageSize,
         after,
       });
       for (const one of page.owners) {
-        yield { owner: wire.nameIn(one, "owner"), newest: BigInt(one.newest), items: one.items, exact: one.exact };
+        const { items, exact } = one;
+        yield withJSON({ owner: wire.nameIn(one, "owner"), newest: BigInt(one.newest), items, exact });
       }
       after = page.next;
     }
@@ -205,30 +231,34 @@ export class Table<V> {
 
   /** Follow the changes of timelines. Once this has resolved, every later write will come. */
   async watch(owners: t.Name | readonly t.Name[], options: t.WatchOptions = {}): Promise<Watch<V>> {
-    return Watch.open(this.#transport, `${this.#path}/watch`, this.#codec, [owners].flat(), options);
+    return Watch.open(this.transport, `${this.path}/watch`, this.codec, [owners].flat(), options);
   }
 
-  #item(timestamp: t.Time): string {
-    return `${this.#timeline}/items/${wire.segmentOf(wire.timeOf(timestamp))}`;
+  private item(timestamp: t.Time): string {
+    return `${this.ownerPath}/items/${wire.segmentOf(wire.timeOf(timestamp))}`;
   }
 
-  #encoded(parts: readonly object[]): object[] {
+  private body(value: unknown, options?: t.CallOptions): Uint8Array | Promise<Uint8Array> {
+    return this.codec.isRaw && isRaw(value) ? bytesIn(value, options?.signal) : this.codec.encode(value as V);
+  }
+
+  private encoded(parts: readonly object[]): object[] {
     return parts.map((one) =>
-      wire.fieldsOf("value" in one ? { ...one, value: this.#codec.encode(one.value as V) } : one),
+      wire.fieldsOf("value" in one ? { ...one, value: this.codec.encode(one.value as V) } : one),
     );
   }
 
-  async #write(...request: Parameters<Transport["write"]>): Promise<number> {
-    return (await this.#transport.write<wire.Written>(...request)).version;
+  private async writeOne(...request: Parameters<Transport["write"]>): Promise<number> {
+    return (await this.transport.write<wire.Written>(...request)).version;
   }
 
-  async #writeMany(route: string, body: object, options?: t.WriteOptions): Promise<number[]> {
-    const path = `${this.#path}/${route}`;
-    return (await this.#transport.write<{ versions: number[] }>("POST", path, { ...options }, body)).versions;
+  private async writeMany(route: string, body: object, options?: t.WriteOptions): Promise<number[]> {
+    const path = `${this.path}/${route}`;
+    return (await this.transport.write<{ versions: number[] }>("POST", path, { ...options }, body)).versions;
   }
 
-  #post<T>(route: string, body: object, options?: t.CallOptions): Promise<T> {
-    return this.#transport.call("POST", `${this.#path}/${route}`, { ...options }, body);
+  private post<T>(route: string, body: object, options?: t.CallOptions): Promise<T> {
+    return this.transport.call("POST", `${this.path}/${route}`, { ...options }, body);
   }
 }
 

@@ -1,11 +1,16 @@
-// Requests to the gateways behind one URL: the token, time-outs, and retries under one idempotency key.
+// Requests to the gateways behind one URL: time-outs, and retries under one idempotency key.
 
-import { CODES, invalid, isTransient, TimeTierError } from "./errors.js";
+import { isBytes } from "./bytes.js";
+import { invalid, isTransient, TimeTierError } from "./errors.js";
+import { afterDoubt, failureOfFetch, refusalOf, unsent } from "./failures.js";
+import { tokenSource, type TokenSource } from "./tokens.js";
 import type { ConnectOptions, Warning, WriteOptions } from "./types.js";
-import { backOff, within } from "./waiting.js";
-import { errorOf, hexOf, queryOf, type Problem } from "./wire.js";
+import { backOff, throwIfAborted, within } from "./waiting.js";
+import { hexOf, queryOf } from "./wire.js";
 
-const SLOWEST_BYTES_PER_MS = 16; // fetch does not show an upload's progress, so it gets time by its size
+// fetch does not show an upload's progress, so it gets time by its size: twice as much as a gateway gives it.
+const SLOWEST_BYTES_PER_MS = 4;
+const FIELDS_OF_WRITES = ["version", "versions", "items", "item", "subject"]; // the result of each write has one
 
 interface Request {
   method: string;
@@ -13,57 +18,84 @@ interface Request {
   headers?: Record<string, string>;
   body?: string | Uint8Array<ArrayBuffer>;
   signal?: AbortSignal;
+  /** Of a write, which must not go on as another user. Other requests use the latest. */
+  tokens?: TokenSource;
+}
+
+/** A response with a status of success. Read its `pieces` to their end, or `close` it. */
+export interface Reply {
+  status: number;
+  headers: Headers;
+  /** Null if `fetch` gives only text. */
+  pieces: AsyncIterable<Uint8Array> | null;
+  text(): AsyncIterable<string>;
+  /** Whether the body comes as it arrives. Under React Native's `fetch` it comes at the end. */
+  isStream: boolean;
+  close(): void;
 }
 
 /** Options that are not named here go into the query. */
 type Options = WriteOptions & { ifAbsent?: boolean; [parameter: string]: unknown };
 
+// No class of this package has `#private` members, which fail behind a Proxy such as Vue's.
 export class Transport {
-  readonly #url: string;
-  readonly #options: Required<ConnectOptions>;
-  #token: Promise<string> | undefined; // shared, so that many calls cause one renewal
+  readonly url: string;
+  tokens: TokenSource;
+  private readonly options: Required<Omit<ConnectOptions, "token">>;
 
   constructor(url: string | URL, options: ConnectOptions) {
-    this.#url = baseOf(url);
-    this.#options = {
-      token: typeof options.token === "function" ? options.token : checkedToken(options.token),
-      retryMs: options.retryMs ?? 30_000,
-      silenceMs: options.silenceMs ?? 45_000,
-      onWarning: options.onWarning ?? ((warning) => console.warn(`TimeTier: ${warning.message}`)),
-      fetch: options.fetch ?? ((url, init) => fetch(url, init)),
+    this.url = baseOf(url);
+    this.options = {
+      retryMs: options?.retryMs ?? 30_000,
+      silenceMs: options?.silenceMs ?? 45_000,
+      onWarning: options?.onWarning ?? ((warning) => console.warn(`TimeTier: ${warning.message}`)),
+      fetch: options?.fetch ?? ((url, init) => fetch(url, init)),
     };
+    this.tokens = tokenSource(options?.token, this.options.silenceMs);
   }
 
   /** Make a call that may be repeated without a key. */
   async call<T>(method: string, path: string, { signal, ...query }: Options, body?: object): Promise<T> {
     const request = { method, path: path + queryOf(query), body: body && JSON.stringify(body), signal };
-    return this.retry(() => this.#attempt<T>(request), signal);
+    return this.retry(() => this.attempt<T>(request), signal);
   }
 
-  /** Make a call whose attempts share a key. It never ends in `;first`: browsers and proxies resend requests, too. */
+  /**
+   * Make a call whose attempts share a key. It never ends in `;first`: browsers and proxies resend requests, too.
+   * `content` may be a promise of bytes.
+   */
   async write<T>(method: string, path: string, options: Options, content?: object): Promise<T> {
     const { signal, idempotencyKey = newKey(), ifVersion, ifAbsent, ...query } = options;
+    const { tokens } = this;
+    // A copy: if the caller reused its buffer, a retry would be another write.
+    const body = isBytes(content)
+      ? new Uint8Array(content)
+      : content && ("then" in content ? await (content as Promise<Uint8Array<ArrayBuffer>>) : JSON.stringify(content));
     if (typeof idempotencyKey !== "string" || !/^[!-:<-~]{1,255}$/.test(idempotencyKey)) {
       throw invalid("idempotencyKey: pass 1 to 255 visible ASCII characters without `;`");
     }
     const headers: Record<string, string> = { "Idempotency-Key": idempotencyKey };
     if (ifVersion !== undefined) headers["If-Match"] = `"${ifVersion}"`;
     if (ifAbsent) headers["If-None-Match"] = "*";
-    // A copy: if the caller reused its buffer, a retry would be another write.
-    const body = content instanceof Uint8Array ? new Uint8Array(content) : content && JSON.stringify(content);
-    const request = { method, path: path + queryOf(query), headers, body, signal };
+    const request = { method, path: path + queryOf(query), headers, body, signal, tokens };
 
     let isInDoubt = false;
     const attempt = () =>
-      this.#attempt<T & { warnings?: Warning[] }>(request).catch((error: unknown) => {
-        isInDoubt ||= error instanceof TimeTierError && isTransient(error);
+      this.attempt<T & { warnings?: Warning[] }>(request, FIELDS_OF_WRITES).catch((error: unknown) => {
+        // With the caller's own key, an earlier call may have been applied even if this one reached nobody.
+        const isNew = options.idempotencyKey === undefined;
+        isInDoubt ||= error instanceof TimeTierError && isTransient(error) && !(isNew && unsent.has(error));
         throw error;
       });
     const result = await this.retry(attempt, signal).catch((error: unknown) => {
       if (!(error instanceof TimeTierError)) throw error;
       throw Object.assign(isInDoubt ? afterDoubt(error, ifVersion) : error, { idempotencyKey });
     });
-    for (const warning of result.warnings ?? []) this.#options.onWarning(warning);
+    try {
+      for (const warning of result.warnings ?? []) this.options.onWarning(warning);
+    } catch (error) {
+      console.error("TimeTier: onWarning has failed:", error); // the write is applied, so the call must not fail
+    }
     return result;
   }
 
@@ -75,7 +107,7 @@ export class Transport {
         return await attempt();
       } catch (error) {
         const now = performance.now();
-        deadline ??= now + this.#options.retryMs;
+        deadline ??= now + this.options.retryMs;
         if (!this.mayRetry(error) || now + (error.retryAfterMs ?? 0) >= deadline) throw error;
         await backOff(failures, error.retryAfterMs, signal);
       }
@@ -84,104 +116,86 @@ export class Transport {
 
   mayRetry(error: unknown): error is TimeTierError {
     if (!(error instanceof TimeTierError)) return false;
-    return isTransient(error) || (error.code === "unauthorized" && typeof this.#options.token === "function");
+    return isTransient(error) || (error.code === "unauthorized" && this.tokens.isRenewable);
   }
 
-  /** Send a request once, and yield the text of its response as it arrives. Time runs only while the caller waits. */
-  async *stream({ method, path, headers, body, signal }: Request): AsyncGenerator<string, void> {
-    signal?.throwIfAborted();
-    const { fetch, silenceMs } = this.#options;
-    const what = `a request to ${this.#url}`;
-    const token = (this.#token ??= this.#newToken());
-    headers = { ...headers, Authorization: `Bearer ${await within(token, "fetching a token", Infinity, signal)}` };
+  /** Send a request once. If the token lacks a right, send it again with a new one, which may have that right. */
+  async send(request: Request): Promise<Reply> {
+    for (let isLast = false; ; isLast = true) {
+      throwIfAborted(request.signal);
+      const tokens = request.tokens ?? this.tokens;
+      const token = tokens.get();
+      const secret = await within(token, "fetching a token", Infinity, request.signal).catch((error: unknown) => {
+        if (error instanceof TimeTierError) unsent.add(error);
+        throw error;
+      });
+      try {
+        return await this.sendWith(secret, request);
+      } catch (error) {
+        const code = error instanceof TimeTierError && error.code;
+        const mayRenew = code === "forbidden" && tokens.isRenewable && !isLast;
+        if (mayRenew || code === "unauthorized") tokens.discard(token);
+        if (!mayRenew) throw error;
+      }
+    }
+  }
+
+  /** Time runs only while the caller waits. */
+  private async sendWith(token: string, { method, path, headers, body, signal }: Request): Promise<Reply> {
+    const { fetch, silenceMs } = this.options;
+    const wait = <T>(work: Promise<T>, ms = silenceMs) => within(work, `a request to ${this.url}`, ms, signal);
+    const allowance = (size: number) => silenceMs + size / SLOWEST_BYTES_PER_MS;
+    headers = { ...headers, Authorization: `Bearer ${token}` };
     if (body !== undefined)
       headers["Content-Type"] = `application/${typeof body === "string" ? "json" : "octet-stream"}`;
 
     const connection = new AbortController();
-    let reader: ReadableStreamDefaultReader<Uint8Array> | undefined;
+    const init: RequestInit = { method, headers, body, redirect: "manual", signal: connection.signal };
+    let response: Response;
     try {
-      const sent = fetch(`${this.#url}/v1${path}`, {
-        method,
-        headers,
-        body,
-        redirect: "manual",
-        signal: connection.signal,
+      const sent = (async () => fetch(`${this.url}/v1${path}`, init))().catch((cause: unknown) => {
+        throw failureOfFetch(cause, this.url);
       });
-      const response = await within(sent, what, silenceMs + (body?.length ?? 0) / SLOWEST_BYTES_PER_MS, signal);
-      if (response.status === 401 && this.#token === token) this.#token = undefined;
-      if (!response.ok || !response.body)
-        throw refusalOf(response, await within(response.text(), what, silenceMs, signal));
-      reader = response.body.getReader();
-      const decoder = new TextDecoder();
-      for (;;) {
-        const { done, value } = await within(reader.read(), what, silenceMs, signal);
-        if (done) return;
-        yield decoder.decode(value, { stream: true });
-      }
-    } finally {
-      if (reader)
-        reader.cancel().catch(() => {}); // it fails if the connection is broken already
-      else connection.abort();
-    }
-  }
-
-  async #attempt<T>(request: Request): Promise<T> {
-    let body = "";
-    for await (const piece of this.stream(request)) body += piece;
-    try {
-      return JSON.parse(body);
-    } catch {
-      throw new TimeTierError("unavailable", `the response of ${this.#url} is cut off, or not a gateway's`);
-    }
-  }
-
-  #newToken(): Promise<string> {
-    const { token, silenceMs } = this.#options;
-    const fetched = (async () => checkedToken(typeof token === "function" ? await token() : token))();
-    return within(fetched, "fetching a token", silenceMs).catch((error: unknown) => {
-      this.#token = undefined;
+      response = await wait(sent, allowance(body?.length ?? 0));
+      if (!response.ok) throw refusalOf(response, await wait(response.text()));
+    } catch (error) {
+      connection.abort();
       throw error;
-    });
+    }
+
+    const reader = response.body?.getReader?.();
+    const close = () => (reader ? void reader.cancel().catch(() => {}) : connection.abort()); // it may be broken
+    const whole = <T>(work: Promise<T>) => wait(work, allowance(Number(response.headers.get("Content-Length"))));
+    async function* pieces(): AsyncGenerator<Uint8Array, void> {
+      try {
+        if (!reader) return yield new Uint8Array(await whole(response.arrayBuffer()));
+        for (let step; !(step = await wait(reader.read())).done;) yield step.value;
+      } finally {
+        close();
+      }
+    }
+    async function* text(): AsyncGenerator<string, void> {
+      if (!reader) return yield await whole(response.text()).finally(close);
+      const decoder = new TextDecoder();
+      for await (const piece of pieces()) yield decoder.decode(piece, { stream: true });
+    }
+    const hasBytes = reader || typeof response.arrayBuffer === "function";
+    const { status } = response;
+    return { status, headers: response.headers, pieces: hasBytes ? pieces() : null, text, isStream: !!reader, close };
   }
-}
 
-/** Return the error of a write of which some attempt may have been applied. */
-function afterDoubt(last: TimeTierError, ifVersion = -1): TimeTierError {
-  // Only the timeline's log speaks for all attempts. It knows the key, and never returns to a version that it has
-  // passed. But it may yet reach an `ifVersion` that lies ahead.
-  const isPassed = last.code === "version_conflict" && (last.version ?? -1) > ifVersion;
-  if (isPassed || last.code === "item_exists" || last.code === "outcome_unknown") return last;
-  if (last.code === "write_many") {
-    last.errors &&= last.errors.map((one) => one && afterDoubt(one));
-    last.message = "some items may not have been written: `errors` has the outcome of each";
-    return last;
+  /** `oneOf`: the result must have one of these fields, or it is another server's. */
+  private async attempt<T>(request: Request, oneOf?: string[]): Promise<T> {
+    let body = "";
+    for await (const piece of (await this.send(request)).text()) body += piece;
+    try {
+      const result = JSON.parse(body);
+      if (oneOf?.some((field) => field in result) ?? true) return result;
+    } catch {
+      // refused below
+    }
+    throw new TimeTierError("unavailable", `the response of ${this.url} is cut off, or not a gateway's`);
   }
-  const message = `${last.message}. The write may have been applied: repeat it with this error's idempotencyKey`;
-  return new TimeTierError("outcome_unknown", message, { cause: last });
-}
-
-function refusalOf({ status, headers }: Response, body: string): TimeTierError {
-  const error = errorOf(problemIn(body) ?? problemOfProxy(status));
-  const seconds = Number(headers.get("Retry-After"));
-  if (seconds > 0) error.retryAfterMs ??= 1000 * seconds;
-  return error;
-}
-
-function problemIn(body: string): Problem | undefined {
-  try {
-    const found = JSON.parse(body);
-    return CODES.includes(found.code) ? found : undefined; // other servers have JSON with a `code`, too
-  } catch {
-    return undefined;
-  }
-}
-
-/** A proxy's page is not quoted: it may show the request's headers. */
-function problemOfProxy(status: number): Problem {
-  const message = `status ${status} from a proxy, or another server than a gateway`;
-  if (status >= 500 || status === 408 || status === 429) return { code: "unavailable", message };
-  if (status === 413) return { code: "too_large", message: `${message}: the request is too large for it` };
-  return { code: "invalid_request", message: `${message}: check the URL (redirects are not followed)` };
 }
 
 function baseOf(url: string | URL): string {
@@ -192,11 +206,6 @@ function baseOf(url: string | URL): string {
     // refused below
   }
   throw invalid("pass the gateway's URL like https://host:8271, without a password or a query");
-}
-
-function checkedToken(token: unknown): string {
-  if (typeof token === "string" && /^[!-~]+$/.test(token.trim())) return token.trim();
-  throw invalid("token: pass the text of a token, or a function that returns it");
 }
 
 function newKey(): string {

@@ -6,13 +6,17 @@ import type { TimeTierError } from "./errors.js";
 export type Name = string | Uint8Array;
 /** A count of the table's unit, a Date, or ISO 8601. Never a number: it would be rounded, or count milliseconds. */
 export type Time = bigint | Date | string;
+/** A time, the `next` of a page, or an item. A time excludes all items of its instant, and an item only itself. */
+export type Bound = Time | Position;
+/** What a table with the codec `bytes` takes besides a Uint8Array. It is read to its end before it is sent. */
+export type Raw = Blob | ArrayBuffer | ReadableStream<Uint8Array>;
 /** Where a watch goes on: one of `Watch.marks`, the version of a page, or `RESTART`. */
 export type Mark = string | number;
 export type Verb = "read" | "write" | "append" | "delete" | "list";
 
 export interface ConnectOptions {
   /**
-   * A token, or a function that fetches one: at first, and whenever the gateway refuses the last. If the function
+   * A token, or a function that fetches one: at first, and whenever the gateway refuses the last (401 or 403). If it
    * fails, it is retried. To end the calls and watches that wait for it, throw a `TimeTierError` "forbidden".
    */
   token: string | (() => string | Promise<string>);
@@ -50,10 +54,16 @@ export interface TimedWriteOptions extends WriteOptions {
   anyUnit?: boolean;
 }
 
-/** Exclusive bounds: each a time, or the `next` of a page. */
+/** Exclusive bounds. Null is no bound. */
 export interface Span {
-  before?: Time;
-  after?: Time;
+  before?: Bound | null;
+  after?: Bound | null;
+}
+
+/** As for `Blob.slice`: from the byte `start`, up to but without `end`. */
+export interface ByteRange {
+  start?: number;
+  end?: number;
 }
 
 export interface FeedOptions extends Span, CallOptions {
@@ -79,15 +89,40 @@ export interface WatchOptions extends CallOptions {
   onStatus?: (error: TimeTierError | null) => void;
 }
 
-export type TokenOptions = CallOptions & {
-  verbs: readonly Verb[];
-  tables?: readonly string[];
+/** Limits for all requests of one subject at one gateway. */
+export interface Rates {
+  requestsPerS?: number;
+  /** At least 16,384. */
+  bytesPerS?: number;
+}
+
+export interface LinkOptions extends CallOptions, Rates {
+  /** A type of image, video or audio, except SVG. */
+  contentType?: string;
+  /** The link ends when this user is revoked, and counts towards their limits. */
+  subject?: string;
+  /** 300 by default. */
   expiresInS?: number;
-  maxAheadS?: number | null;
-  maxBehindS?: number | null;
-  /** Each value that the token writes must be a JSON object that has the subject in this field. */
-  authorField?: string;
-} & ({ owners: readonly Name[] } | { prefix: Name } | { allOwners: true });
+}
+
+export interface Link {
+  url: string;
+  /** The end of `url`, for another address of the gateways. */
+  path: string;
+  expires: Date;
+}
+
+export type TokenOptions = CallOptions &
+  Rates & {
+    verbs: readonly Verb[];
+    tables?: readonly string[];
+    expiresInS?: number;
+    maxAheadS?: number | null;
+    maxBehindS?: number | null;
+    /** Each value that the token writes must be a JSON object that has the subject in this field. */
+    authorField?: string;
+    maxValueBytes?: number;
+  } & ({ owners: readonly Name[] } | { prefix: Name } | { allOwners: true });
 
 /** Where an item is in its timeline. */
 export interface Position {

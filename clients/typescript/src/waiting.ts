@@ -10,7 +10,7 @@ const LONGEST_TIMER_MS = 2 ** 31 - 1; // a longer one fires at once
 export function within<T>(work: Promise<T>, what: string, ms: number, signal?: AbortSignal): Promise<T> {
   return new Promise((resolve, reject) => {
     const fail = (cause: unknown) => {
-      if (signal?.aborted) reject(signal.reason);
+      if (signal?.aborted) reject(reasonOf(signal));
       else if (cause instanceof TimeTierError) reject(cause);
       else reject(new TimeTierError("unavailable", `${what} failed: ${cause}`, { cause }));
     };
@@ -23,7 +23,16 @@ export function within<T>(work: Promise<T>, what: string, ms: number, signal?: A
 export async function backOff(failures: number, atLeastMs = 0, signal?: AbortSignal): Promise<void> {
   const ms = Math.max(atLeastMs, Math.min(FIRST_PAUSE_MS * 2 ** failures, LONGEST_PAUSE_MS));
   await new Promise<void>((resolve) => setAlarm(resolve, ms * (1 + Math.random() / 2), signal));
-  signal?.throwIfAborted();
+  throwIfAborted(signal);
+}
+
+/** The signals of React Native have neither this method nor a reason. */
+export function throwIfAborted(signal?: AbortSignal): void {
+  if (signal?.aborted) throw reasonOf(signal);
+}
+
+function reasonOf(signal: AbortSignal): unknown {
+  return signal.reason ?? Object.assign(new Error("the call was aborted"), { name: "AbortError" });
 }
 
 /** Call `action` after `ms`, or as soon as the signal is aborted. Return a function that cancels this. */

@@ -3,8 +3,10 @@
 // Options that the client does not know are passed on: the gateway refuses them, whereas ignoring `befor` would widen
 // a deletion.
 
+import { classOf, fromBase64, isBytes, joined, toBase64 } from "./bytes.js";
 import { text, type Codec } from "./codecs.js";
 import { invalid, TimeTierError, type ErrorCode } from "./errors.js";
+import { withBadValue, withJSON } from "./plain.js";
 import type * as types from "./types.js";
 
 /** Bytes are text if they are UTF-8, and else in a second field. */
@@ -30,15 +32,42 @@ export type Problem = {
   results?: { error?: Problem }[];
 };
 
-const TIMES = ["timestamp", "before", "after"];
+const BOUNDS = ["before", "after"];
 const NAMES = ["owner", "id", "prefix"];
 
 // ------------------------------------------------------------ requests
 
 export function timeOf(time: unknown): string {
   if (typeof time === "bigint" || typeof time === "string") return String(time);
-  if (time instanceof Date && !Number.isNaN(time.getTime())) return time.toISOString();
+  if (classOf(time) === "Date" && !Number.isNaN(Number(time))) return (time as Date).toISOString();
   throw invalid(`${time} is no time: pass a Date, ISO 8601, or a bigint in the table's unit`);
+}
+
+/** Return the bound of a feed. Items of several timelines may have one position, so an item's owner counts, too. */
+export function inFeed(bound?: types.Bound | null): types.Bound | null | undefined {
+  return isItem(bound) && "owner" in bound ? `~${tokenOf(bound, bytesOf(bound.owner as types.Name))}` : bound;
+}
+
+function boundOf(bound: unknown): string {
+  return isItem(bound) ? tokenOf(bound) : timeOf(bound);
+}
+
+function isItem(bound: unknown): bound is types.Position {
+  return typeof bound === "object" && bound !== null && "timestamp" in bound;
+}
+
+/** Return the `next` of a page that ends with this item. These tokens never expire, so their form is fixed. */
+function tokenOf(item: types.Position & { kind?: string }, owner: ArrayLike<number> = []): string {
+  if (item.kind === "clear_range") throw invalid("a change of the kind clear_range is no bound: pass an item");
+  const { timestamp } = item;
+  if (typeof timestamp !== "bigint" || BigInt.asIntN(64, timestamp) !== timestamp || item.id === undefined) {
+    throw invalid("as a bound, an item needs its bigint timestamp and its id. `fromJSON` restores them");
+  }
+  const time = new DataView(new ArrayBuffer(8));
+  time.setBigUint64(0, timestamp + 2n ** 63n);
+  const id = [...bytesOf(item.id)].flatMap((byte) => (byte ? [byte] : [0, 255]));
+  const encoded = toBase64(joined([new Uint8Array(time.buffer), id, [0, 1], owner]));
+  return encoded.replace(/\+/g, "-").replace(/\//g, "_").replace(/=/g, "");
 }
 
 export function segmentOf(name: string): string {
@@ -49,7 +78,7 @@ export function segmentOf(name: string): string {
 
 export function queryOf(options: object): string {
   const pairs = entriesOf(options).map(([name, value]) => {
-    return `${name}=${quoted(value instanceof Uint8Array ? value : String(value))}`;
+    return `${name}=${quoted(isBytes(value) ? value : String(value))}`;
   });
   return pairs.length ? `?${pairs.join("&")}` : "";
 }
@@ -57,7 +86,7 @@ export function queryOf(options: object): string {
 /** Return an object of a body. */
 export function fieldsOf(options: object): object {
   const fields = entriesOf(options).map(([name, value]) => {
-    return value instanceof Uint8Array ? [`${name}_base64`, toBase64(value)] : [name, value];
+    return isBytes(value) ? [`${name}_base64`, toBase64(value)] : [name, value];
   });
   return Object.fromEntries(fields);
 }
@@ -70,10 +99,14 @@ export function ownersOf(owners: readonly types.Name[]): object[] {
 function entriesOf(options: object): [string, unknown][] {
   return Object.entries(options)
     .filter(([name, value]) => value !== undefined || name === "owner") // without it, a path means the owner "-"
-    .map(([name, value]) => [
-      name.replace(/[A-Z]/g, (letter) => `_${letter.toLowerCase()}`),
-      TIMES.includes(name) ? timeOf(value) : NAMES.includes(name) ? bytesOf(value) : value,
-    ]);
+    .filter(([name, value]) => value !== null || !BOUNDS.includes(name))
+    .map(([name, value]) => [name.replace(/[A-Z]/g, (letter) => `_${letter.toLowerCase()}`), valueOf(name, value)]);
+}
+
+function valueOf(name: string, value: unknown): unknown {
+  if (name === "timestamp") return timeOf(value);
+  if (BOUNDS.includes(name)) return boundOf(value);
+  return NAMES.includes(name) ? bytesOf(value as types.Name) : value;
 }
 
 // ------------------------------------------------------------ responses
@@ -82,22 +115,29 @@ export function nameIn<Field extends string>(found: Bytes<NoInfer<Field>>, field
   return found[field] ?? fromBase64(found[`${field}_base64`] ?? "");
 }
 
+/** Return a name as results have it. */
+export function nameOf(name: types.Name): types.Name {
+  try {
+    return text.decode(bytesOf(name));
+  } catch {
+    return name;
+  }
+}
+
 export function appendedOf(found: Appended): types.Appended {
-  return { timestamp: BigInt(found.timestamp), id: nameIn(found, "id"), version: found.version };
+  return withJSON({ timestamp: BigInt(found.timestamp), id: nameIn(found, "id"), version: found.version });
 }
 
 /** Add to the result with `Object.assign`: spreading it would read its value. */
 export function itemOf<V>(found: Item, codec: Codec<V>): types.Item<V> {
-  const facts = { ...appendedOf(found), writtenUs: found.written_us };
+  return decoded({ ...appendedOf(found), writtenUs: found.written_us }, bytesOf(nameIn(found, "value")), codec);
+}
+
+export function decoded<V>(facts: Omit<types.Item<V>, "value">, raw: Uint8Array, codec: Codec<V>): types.Item<V> {
   try {
-    return { ...facts, value: codec.decode(bytesOf(nameIn(found, "value"))) };
+    return withJSON({ ...facts, value: codec.decode(raw) });
   } catch (error) {
-    return {
-      ...facts,
-      get value(): V {
-        throw error;
-      },
-    };
+    return withJSON(withBadValue(facts, error));
   }
 }
 
@@ -109,10 +149,10 @@ export function changeOf<V>(found: Change, codec: Codec<V>): types.Change<V> {
   const { kind, end_timestamp } = found;
   const common = { owner: nameIn(found, "owner"), version: found.version, isLast: found.is_last };
   if (kind === "put") return Object.assign(itemOf(found, codec), common, { kind });
-  if (kind === "delete") return { kind, ...common, ...appendedOf(found) };
-  if (kind !== "clear_range") return { kind, ...common };
-  const end = end_timestamp === undefined ? null : { timestamp: BigInt(end_timestamp), id: nameIn(found, "end_id") };
-  return { kind, ...common, ...appendedOf(found), end };
+  if (kind === "delete") return withJSON({ kind, ...common, ...appendedOf(found) });
+  if (kind !== "clear_range") return withJSON({ kind, ...common });
+  const end = end_timestamp ? withJSON({ timestamp: BigInt(end_timestamp), id: nameIn(found, "end_id") }) : null;
+  return withJSON({ kind, ...common, ...appendedOf(found), end });
 }
 
 export function errorOf({ code, message, version, limit, retry_after_s, results }: Problem): TimeTierError {
@@ -136,7 +176,7 @@ export function hexOf(name: types.Name): string {
 }
 
 function bytesOf(name: types.Name): Uint8Array {
-  return name instanceof Uint8Array ? name : text.encode(name);
+  return isBytes(name) ? name : text.encode(name);
 }
 
 function quoted(name: types.Name): string {
@@ -144,18 +184,4 @@ function quoted(name: types.Name): string {
     const character = String.fromCharCode(parseInt(hex, 16));
     return /[\w.-]/.test(character) ? character : `%${hex}`;
   });
-}
-
-function toBase64(raw: Uint8Array): string {
-  const step = 8192; // a call takes only so many arguments
-  let binary = "";
-  for (let at = 0; at < raw.length; at += step) binary += String.fromCharCode(...raw.subarray(at, at + step));
-  return btoa(binary);
-}
-
-function fromBase64(encoded: string): Uint8Array {
-  const binary = atob(encoded);
-  const raw = new Uint8Array(binary.length);
-  for (let at = 0; at < raw.length; at++) raw[at] = binary.charCodeAt(at);
-  return raw;
 }

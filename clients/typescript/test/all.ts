@@ -1,5 +1,8 @@
 // The tests need a gateway, which `pytest tests/test_typescript_client.py` starts for them.
 
-import "./calls.js";
-import "./retries.js";
-import "./watch.js";
+import "./with-sockets.js";
+import { runAll } from "./runner.js";
+
+const failures = await runAll();
+for (const failure of failures) console.error(failure);
+process.exitCode = failures.length;

@@ -1,7 +1,6 @@
-import assert from "node:assert/strict";
-import { test } from "node:test";
-import { bytes, connect, json, keyOf, type Warning } from "timetier";
-import { all, proxy, store, table, token, url, valuesOf } from "./support.js";
+import { bytes, connect, fromJSON, json, keyOf, type Page, type Warning } from "timetier";
+import { assert, test } from "./runner.js";
+import { all, brief, store, table, take, token, url, valuesOf } from "./support.js";
 
 test("timestamps, names and values stay exact", async () => {
   const raw = store.table("t", bytes);
@@ -47,42 +46,13 @@ test("each kind of write, with its conditions", async () => {
   assert.equal(await table.count(owner), 0);
 });
 
-test("iterators read page after page, and only as far as they are asked", async (context) => {
-  const { table, requests } = await proxy(context);
-  const [owners, ids, pageSize] = [["paged/a", "paged/b", "paged/c"], [..."01234"], 2];
-  await table.putMany(owners.flatMap((owner) => ids.map((id) => ({ owner, timestamp: 7n, id, value: id }))));
-  for await (const item of table.iterate("paged/a", { pageSize })) if (item.value === "3") break;
-  assert.equal(requests.length, 2);
-  assert.deepEqual(valuesOf(await all(table.iterate("paged/a", { pageSize }))), [..."43210"]);
-  assert.deepEqual(valuesOf(await all(table.iterate("paged/a", { pageSize, oldestFirst: true }))), ids);
-  assert.deepEqual(valuesOf(await all(table.iterateFeed(owners, { pageSize }))), [..."444333222111000"]);
-  assert.deepEqual((await all(table.owners({ prefix: "paged/", pageSize }))).map((one) => one.owner).sort(), owners);
-});
-
-test("results that take several responses come whole", async (context) => {
-  const { table, requests } = await proxy(context);
-  const value = "€".repeat(3 << 20);
-  await table.put("large", 1n, value);
-  const items = await table.getMany([1n, 2n, 1n].map((timestamp) => ({ owner: "large", timestamp })));
-  assert.deepEqual(
-    items.map((item) => item?.value === value),
-    [true, false, true],
-  );
-  const pages = await table.timelines(["large", "large", "nobody"]);
-  assert.deepEqual(
-    pages.map((page) => page.items[0]?.value === value),
-    [true, true, false],
-  );
-  assert.equal(requests.length, 5);
-});
-
 test("a value that can't be decoded fails only where it is read", async () => {
   const typed = store.table("t", json<{ n: number }>());
   await typed.append("json", { n: 1 });
   await table.append("json", "{");
   const [bad, good] = (await typed.feed(["json"])).items;
   assert.equal(good?.value.n, 1);
-  assert.throws(() => bad?.value, SyntaxError);
+  await assert.rejects(async () => bad?.value, { name: "SyntaxError" });
 });
 
 test("mistakes are refused, by the types and without them", async () => {
@@ -102,7 +72,7 @@ test("mistakes are refused, by the types and without them", async () => {
     () => table.delete("kept", ".."),
     () => table.append("\ud800", "a"),
     () => table.append("kept", "a", { idempotencyKey: "ж" }),
-    ...[NaN, { n: [Infinity] }, -Infinity, new Set([1]), { m: new Map([[1, 2]]) }].map(
+    ...[NaN, { n: [Infinity] }, -Infinity, new Set([1]), { m: new Map([[1, 2]]) }, undefined, 1n, [new Blob([])]].map(
       (value) => () => store.table("t", json()).append("kept", value),
     ),
     async () => store.table(".."),
@@ -126,10 +96,104 @@ test("warnings are passed on", async () => {
 
 test("an issued token has the rights that were asked for", async () => {
   const issued = await store.issueToken("ann", { verbs: ["append"], prefix: "ann/", authorField: "by" });
-  assert(issued.expires > new Date());
+  assert.equal(issued.expires > new Date(), true);
   const own = connect(url, issued).table("t", json());
   await own.append("ann/notes", { by: "ann" });
   await assert.rejects(own.append("ann/notes", { by: "bob" }), { code: "forbidden" });
   await assert.rejects(own.append("bob/notes", { by: "ann" }), { code: "forbidden" });
   await assert.rejects(own.count("ann/notes"), { code: "forbidden" });
+});
+
+test("an item is a bound, also among those of one instant, and null is none", async () => {
+  const ids = ["", Uint8Array.of(0), Uint8Array.of(0, 255, 251), "z"];
+  const put = (owner: string) => ids.map((id, at) => ({ owner, timestamp: -5n, id, value: `${at}` }));
+  await table.putMany([...put("bound/a"), ...put("bound/b")]);
+  const { items, next } = await table.timeline("bound/a", { before: null, after: null });
+  for (const [at, item] of items.entries()) {
+    assert.deepEqual((await table.timeline("bound/a", { before: item })).items, items.slice(at + 1));
+    assert.equal(await table.count("bound/a", { after: item, before: next }), at);
+  }
+  const owners = ["bound/a", "bound/b"];
+  const feed = (await table.feed(owners, { before: null })).items;
+  for (const [at, item] of feed.entries()) {
+    assert.deepEqual(await all(table.iterateFeed(owners, { before: item, pageSize: 3 })), feed.slice(at + 1));
+    assert.deepEqual((await table.feed(owners, { after: item })).items, feed.slice(0, at));
+  }
+  await table.deleteRange("bound/a", { after: items[1] });
+  await table.apply("bound/a", [{ op: "delete_range", before: items[2] }]);
+  assert.deepEqual(valuesOf((await table.timeline("bound/a")).items), ["2", "1"]);
+  await assert.rejects(table.deleteRange("bound/a", { before: null }), { code: "invalid_request" });
+});
+
+test("results can be turned into JSON and back", async () => {
+  const [raw, owner] = [store.table("t", bytes), Uint8Array.of(254)];
+  const watch = await raw.watch(owner);
+  const value = { timestamp: "not ours", idBase64: "!", valueError: 1 };
+  const results = [
+    await raw.put(owner, 2n ** 60n, Uint8Array.of(255), { id: owner }),
+    await raw.apply(owner, [
+      { op: "append", value: owner },
+      { op: "delete_range", before: 7n },
+    ]),
+    await store.table("t", json()).append("plain", value),
+    await store.table("t", json()).timelines(["plain"]),
+    await raw.feed([owner]),
+    await raw.getMany([{ owner, timestamp: 0n }]),
+    await raw.get(owner, 2n ** 60n, { id: owner }),
+    await all(raw.owners({ prefix: owner })),
+    await take(watch, 3).finally(watch.close),
+    await store.issueToken("ann", { verbs: ["read"], owners: [] }),
+  ];
+  const text = JSON.stringify(results);
+  assert.deepEqual(fromJSON(JSON.parse(text)), results);
+  assert.equal(JSON.stringify(fromJSON(JSON.parse(text))), text);
+  const bad = fromJSON<Page<string>>(JSON.parse(JSON.stringify(await table.timeline(owner))));
+  await assert.rejects(async () => bad.items[0]!.value, { name: "Error" });
+});
+
+test("a new room works at once, and a new user is not served as the former one", async () => {
+  let [user, asked] = ["first", 0];
+  const rooms: Record<string, string[]> = { first: [], second: ["room/both"] };
+  const renew = async () => (asked++, (await store.issueToken(user, { verbs: ["read"], owners: rooms[user]! })).token);
+  const own = connect(url, { token: renew, retryMs: 0 });
+  const mine = own.table("t");
+  await assert.rejects(mine.count("room/own"), { code: "forbidden", message: /no owner/ });
+  rooms.first!.push("room/own", "room/both");
+  assert.deepEqual([await Promise.all([mine.count("room/own"), mine.count("room/own")]), asked], [[0, 0], 3]);
+
+  const [secret, shared] = [await mine.watch("room/own"), await mine.watch("room/both")];
+  const ended = assert.rejects(secret.next(), { code: "forbidden" });
+  user = "second";
+  own.renewToken();
+  await table.appendMany(["room/own", "room/both"].map((owner) => ({ owner, value: "hi" })));
+  await assert.rejects(mine.count("room/own"), { code: "forbidden" });
+  await ended;
+  assert.deepEqual(brief(await take(shared, 1).finally(shared.close)), ["hi"]);
+  assert.equal(JSON.stringify(store).includes(token), false);
+});
+
+test("a fetch without streams serves all calls, and a watch says what it lacks", async () => {
+  for (const hasBytes of [true, false]) {
+    const plain = async (url: string, init: RequestInit) => {
+      const response = await fetch(url, init);
+      const { ok, status, headers } = response;
+      const arrayBuffer = hasBytes ? () => response.arrayBuffer() : undefined;
+      return { ok, status, headers, arrayBuffer, text: () => response.text() } as Response;
+    };
+    const phone = connect(url, { token, fetch: plain }).table("t");
+    const { timestamp, id } = await phone.append("phone", "hi");
+    assert.equal((await phone.get("phone", timestamp, { id }))?.value, "hi");
+    await assert.rejects(phone.watch("phone"), { code: "invalid_request", message: /`body` stream/ });
+  }
+});
+
+test("a write does not fail by its warning, nor by text that was cut within an emoji", async () => {
+  const onWarning = () => {
+    throw new Error("expected");
+  };
+  assert.equal(await connect(url, { token, onWarning }).table("t").put("warned", 1_700_000_000_000n, "a"), 1);
+  const issued = await store.issueToken("ann", { verbs: ["append", "read"], owners: ["emoji"], authorField: "by" });
+  const [own, value] = [connect(url, issued).table("t", json()), { by: "ann", text: "hi 😀".slice(0, 4) }];
+  await own.append("emoji", value);
+  assert.deepEqual(valuesOf((await own.timeline("emoji")).items), [value]);
 });

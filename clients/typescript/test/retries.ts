@@ -1,7 +1,7 @@
-import assert from "node:assert/strict";
-import { test } from "node:test";
 import { bytes, connect, TimeTierError } from "timetier";
-import { loseAnswer, proxy, replaceAnswer, respond, staySilent, token, until, url } from "./support.js";
+import { forward, loseAnswer, pass, proxy, replaceAnswer, respond, staySilent, type Fault } from "./proxy.js";
+import { assert, test } from "./runner.js";
+import { store, token, until, url } from "./support.js";
 
 test("a write whose answers are lost is applied once", async (context) => {
   const inPart = { code: "write_many", message: "", results: [{}, { error: { code: "unavailable", message: "" } }] };
@@ -85,4 +85,75 @@ test("a token is renewed although the gateway refuses it in the middle of an upl
   const tokens = ["ended"];
   const table = connect(url, { token: () => tokens.pop() ?? token, retryMs: Infinity }).table("t", bytes);
   assert.equal(await table.put("upload", 1n, new Uint8Array(12 << 20)), 1);
+});
+
+test("a write that reached nobody says so, and why", async (context) => {
+  const { address, close } = await proxy(context);
+  close();
+  const table = connect(address, { token, retryMs: 0 }).table("t");
+  // Deno's errors have no code to tell by.
+  const code = "Deno" in globalThis ? "outcome_unknown" : "unavailable";
+  await assert.rejects(table.append("a", "a"), { code, message: /refused|Unable to connect/i });
+  await assert.rejects(table.append("a", "a", { idempotencyKey: "used-before" }), { code: "outcome_unknown" });
+  const noToken = connect(url, { token: () => Promise.reject(new Error("offline")), retryMs: 0 }).table("t");
+  await assert.rejects(noToken.append("a", "a"), { code: "unavailable", message: /token.*offline/ });
+});
+
+test("the success of another server is not taken for a write's", async (context) => {
+  const { table } = await proxy(context, [respond(200, { ok: true }), respond(401)], { retryMs: 0 });
+  await assert.rejects(table.put("a", 1n, "a"), { code: "outcome_unknown", message: /not a gateway's/ });
+  await assert.rejects(table.put("a", 1n, "a"), { code: "invalid_request", message: /its own rules/ });
+});
+
+test("a write in doubt is not repeated as another user", async (context) => {
+  let user = "former";
+  const renew = async () => (await store.issueToken(user, { verbs: ["append"], owners: ["user"] })).token;
+  const signIn: Fault = (incoming, outgoing) => {
+    user = "next";
+    front.store.renewToken();
+    loseAnswer(incoming, outgoing);
+  };
+  const front = await proxy(context, [signIn], { token: renew });
+  await front.table.append("user", "a");
+  assert.equal(await store.table("t").count("user"), 1);
+});
+
+test("an upload is not cut at the lowest speed that a gateway accepts", async (context) => {
+  const slow: Fault = (incoming, outgoing) => void setTimeout(pass, 1000, incoming, outgoing);
+  const front = await proxy(context, [slow], { silenceMs: 100, retryMs: 0 });
+  // The time for the write itself must not matter on a busy machine, so only the client's patience is observed.
+  const started = performance.now();
+  await front.table.append("slow", "x".repeat(8192)).catch(() => {});
+  assert.equal(performance.now() - started >= 1000, true);
+});
+
+test("a download goes on after a break, and never mixes two values", async (context) => {
+  const files = store.table("t", bytes);
+  const [old, fresh] = [1, 2].map((step) => new Uint8Array(200_000).map((_, at) => step * at));
+  const cutOff = (meanwhile?: () => Promise<unknown>) =>
+    forward((answer, outgoing) => {
+      outgoing.writeHead(answer.statusCode!, answer.headers);
+      answer.once("data", async (piece: Buffer) => {
+        await new Promise((resolve) => outgoing.write(piece.subarray(0, 1000), resolve));
+        await (meanwhile?.() ?? files.count("broken"));
+        outgoing.destroy();
+      });
+    });
+  const ignoreRange: Fault = (incoming, outgoing) => (delete incoming.headers.range, pass(incoming, outgoing));
+  const hideHeaders = forward((answer, outgoing) => answer.pipe(outgoing));
+  const front = await proxy(context);
+  const through = front.store.table("t", bytes);
+
+  await files.put("broken", 1n, old!);
+  front.faults.push(cutOff(), respond(502), cutOff(), ignoreRange);
+  assert.deepEqual(
+    await (await through.download("broken", 1n, { start: 5, end: 150_000 }))!.bytes(),
+    old!.slice(5, 150_000),
+  );
+  front.faults.push(cutOff(() => files.put("broken", 1n, fresh!)));
+  await assert.rejects((await through.download("broken", 1n))!.bytes(), { code: "version_conflict" });
+  front.faults.push(cutOff(() => files.put("broken", 1n, old!)));
+  assert.deepEqual((await through.get("broken", 1n))?.value, old);
+  front.faults.push(hideHeaders);
+  assert.deepEqual((await through.get("broken", 1n))?.value, old);
 });

@@ -1,9 +1,6 @@
-import assert from "node:assert/strict";
-import { test } from "node:test";
-import { connect, RESTART, type Change } from "timetier";
-import { all, proxy, respond, store, table, take, token, until, url } from "./support.js";
-
-const brief = (changes: Change<string>[]) => changes.map((one) => (one.kind === "put" ? one.value : one.kind));
+import { connect, RESTART } from "timetier";
+import { assert, test } from "./runner.js";
+import { brief, table, take, token, url } from "./support.js";
 
 test("a watch yields every kind of change, and another goes on from its marks", async () => {
   const owner = Uint8Array.of(200);
@@ -31,35 +28,6 @@ test("a restart can be bounded, and has no mark until it is whole", async () => 
   assert.deepEqual(brief(await take(watch, 1)), ["d"]);
   assert.match(watch.marks.join(), /^1@/);
   watch.close();
-});
-
-test("a watch survives a 502 and a renewed token", async (context) => {
-  const owners = ["busy", "quiet"];
-  const [tokens, statuses]: [string[], unknown[]] = [[], []];
-  const renew = async () => {
-    if (tokens.length) await table.append("busy", "without a token");
-    tokens.push((await store.issueToken("viewer", { verbs: ["read"], owners })).token);
-    return tokens.at(-1)!;
-  };
-  const front = await proxy(context, [], { token: renew, retryMs: 0 });
-  await table.append("quiet", "too early");
-  const watch = await front.table.watch(owners, { onStatus: (error) => statuses.push(error?.code) });
-  context.after(watch.close);
-  await table.appendMany([..."abc"].map((value) => ({ owner: "busy", value })));
-  assert.deepEqual(brief(await take(watch, 1)), ["a"]);
-
-  front.faults.push(respond(502), respond(502));
-  front.cut();
-  await table.append("quiet", "without a connection");
-  assert.deepEqual(brief(await take(watch, 3)), ["b", "c", "without a connection"]);
-  assert.deepEqual(statuses, [undefined, "unavailable", "unavailable", "unavailable", undefined]);
-
-  const fixed = await connect(url, { token: tokens[0]! }).table("t").watch("quiet");
-  await store.revokeSubject("viewer");
-  await assert.rejects(fixed.next(), { code: "unauthorized" });
-  assert.deepEqual(brief(await take(watch, 1)), ["without a token"]);
-  await table.append("quiet", "last");
-  assert.deepEqual([brief(await take(watch, 1)), tokens.length], [["last"], 2]);
 });
 
 test("wherever a stream breaks, nothing is missed or doubled", async () => {
@@ -91,25 +59,7 @@ test("a dropped event is ignored, a silent stream is replaced, and a problem end
     `${start}event: problem\ndata: {"code":"corrupt","message":"damaged"}\n\n`,
   ];
   const fetch = async () =>
-    new Response(new ReadableStream({ start: (body) => body.enqueue(Buffer.from(streams.shift()!)) }));
+    new Response(new ReadableStream({ start: (body) => body.enqueue(new TextEncoder().encode(streams.shift())) }));
   const watch = await connect(url, { token, fetch, silenceMs: 20 }).table("t").watch("a");
   await assert.rejects(watch.next(), { code: "corrupt" });
-});
-
-test("however a watch ends, its connection does", async (context) => {
-  const { table, open } = await proxy(context);
-  await table.append("ends", "a");
-  for await (const _ of await table.watch("ends", { after: 0 })) break;
-  (await table.watch("ends")).close();
-
-  const watch = await table.watch("ends");
-  const waiting = all(watch);
-  watch.close();
-  assert.deepEqual(await waiting, []);
-
-  const controller = new AbortController();
-  const aborted = all(await table.watch("ends", { signal: controller.signal }));
-  controller.abort();
-  await assert.rejects(aborted, { name: "AbortError" });
-  await until(() => !open.size);
 });

@@ -1,0 +1,1 @@
+export default { test: { include: ["*.vitest.js"], testTimeout: 120_000 } };

@@ -1,0 +1,3 @@
+import "./in-browsers.js";
+import "./requests.js";
+import "./retries.js";
