@@ -32,9 +32,9 @@ def anchors(page: Path) -> set[str]:
 @functools.cache
 def sources() -> list[str]:
     """Return all files and folders of code, as `/cluster/keys.py` and `/cluster/`."""
-    names = ("actors", "benchmarks", "cluster", "configs", "examples", "integrations", "jobs", "tests")
+    names = ("actors", "benchmarks", "cluster", "configs", "examples", "integrations", "jobs", "local_store", "tests")
     folders = [ROOT / name for name in names]
-    paths = [ROOT / "__init__.py", *folders, *(path for folder in folders for path in folder.rglob("*"))]
+    paths = [*ROOT.glob("*.py"), *folders, *(path for folder in folders for path in folder.rglob("*"))]
     return [f"/{path.relative_to(ROOT)}{'/' * path.is_dir()}" for path in paths]
 
 

@@ -53,13 +53,15 @@ def test_the_defaults_on_the_page_are_those_of_the_built_in_configuration() -> N
 
 def test_the_page_has_every_public_name() -> None:
     text = page()
-    names = set(timetier.__all__) - {"__version__", "AsyncStore", "AsyncTable", "AsyncLargeValues"}
+    names = set(timetier.__all__) - {"__version__", "AsyncStore", "AsyncLocalStore", "AsyncTable", "AsyncLargeValues"}
     assert [name for name in names if f"# {name}\n" not in text] == []
 
 
 def test_the_asynchronous_classes_have_no_call_that_the_page_lacks() -> None:
     assert members_of(timetier.AsyncTable).keys() - members_of(timetier.Table).keys() == set()
     assert members_of(timetier.AsyncStore).keys() - members_of(timetier.Store).keys() == USED_BY_TABLES
+    local_only = members_of(timetier.AsyncLocalStore).keys() - members_of(timetier.AsyncStore).keys()
+    assert local_only - members_of(timetier.LocalStore).keys() <= {"open"}
 
 
 def test_every_public_class_and_call_has_a_docstring() -> None:
