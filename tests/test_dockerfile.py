@@ -32,7 +32,7 @@ def test_its_steps_install_the_modules_in_c_and_its_command_serves(tmp_path: Pat
     (packages / "base.pth").write_text(sysconfig.get_path("purelib"))
     (install,) = re.findall(r"^RUN (pip .*)", recipe, re.MULTILINE)
     subprocess.run([home / "bin" / "python", "-m", *install.split()], check=True, timeout=900, cwd=tmp_path)
-    assert len(list(packages.glob("timetier/**/*.so"))) == 2
+    assert len(list(packages.glob("timetier/**/*.so"))) == (ROOT / "pyproject.toml").read_text().count("ext-modules]]")
 
     program, *arguments = json.loads(re.findall(r"^CMD (.*)", recipe, re.MULTILINE)[0])
     command = ["env", f"TIMETIER_DATA={tmp_path}/default", home / "bin" / program, *arguments, "--port=0", "--json"]
