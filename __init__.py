@@ -235,7 +235,8 @@ async def local_async(
     import importlib
 
     _require_server("local_async()")
-    await asyncio.to_thread(importlib.import_module, ".local_store.store", __name__)
+    for module in (".local_store.server", ".local_store.store"):
+        await asyncio.to_thread(importlib.import_module, module, __name__)
     from .local_store.store import AsyncLocalStore
 
     return await AsyncLocalStore.open(folder, config)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from datetime import timedelta
 from pathlib import Path
-from typing import Any, ClassVar, Self, cast
+from typing import TYPE_CHECKING, Any, ClassVar, Self, cast
 
 from ..actors.client.local_connection import LocalClient
 from ..actors.client.sink_following import follow_run
@@ -18,8 +18,10 @@ from ..cluster.config.fields import parse_duration
 from ..cluster.errors import InvalidRequest, Unavailable
 from ..cluster.scripting.drive import drive
 from ..cluster.status.job_states import SUCCEEDED
-from .config import ConfigLike
-from .server import FolderLike, LocalServer
+
+if TYPE_CHECKING:
+    from .config import ConfigLike
+    from .server import FolderLike, LocalServer
 
 _POLL_S = 0.01
 _LONGEST_ADVANCE_S = 100 * 365 * 86_400  # timestamps in nanoseconds end in 2262
@@ -33,6 +35,8 @@ class AsyncLocalStore(LocalClient):
     @classmethod
     async def open(cls, folder: FolderLike | None, config: ConfigLike | None) -> Self:
         """See `timetier.local`."""
+        from .server import LocalServer  # only now, so that `from timetier import *` stays light
+
         server = LocalServer(folder, config)
         try:
             await server.start()

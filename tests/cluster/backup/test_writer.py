@@ -40,7 +40,7 @@ def test_only_one_copy_of_a_cluster_takes_scheduled_backups_and_prunes(
 
     async def take(cluster: ScriptedCluster, name: str, to: str = uri, **options: Any) -> list[str]:
         config = Config(backup=BackupConfig(uri=to, keep=1))
-        store: Any = SimpleNamespace(config=config, view=cluster.view, carrier=cluster.client)
+        store: Any = SimpleNamespace(config=config, view=cluster.view, carrier=cluster.client, is_in_ray=True)
         report = await backup.run_backup(store, None, name=name, **options)
         assert report is not None
         return report.warnings
@@ -94,7 +94,7 @@ def test_a_scheduled_backup_that_fails_its_check_prunes_nothing(
     async def body() -> None:
         async with started(tmp_path / "a") as cluster:
             await cluster.put(cluster.key("t", b"o"), {item_key(1): b"value"})
-            store: Any = SimpleNamespace(config=config, view=cluster.view, carrier=cluster.client)
+            store: Any = SimpleNamespace(config=config, view=cluster.view, carrier=cluster.client, is_in_ray=True)
             await backup.run_backup(store, None, name="one", run="r")
             with pytest.raises(Corrupt, match="two fails its check"):
                 await backup.run_backup(store, None, name="two", run="r")

@@ -162,6 +162,7 @@ def test_every_public_call_with_a_key_is_tested_here() -> None:
     found = {
         f"{name.removeprefix('Async')}.{method}"
         for name in timetier.__all__
+        if "Local" not in name  # its calls with a key are those of `Store`
         if name != "TableSink" and inspect.isclass(kind := getattr(timetier, name))  # that one would import Ray
         for method, function in inspect.getmembers(kind, inspect.isfunction)
         if "idempotency_key" in inspect.signature(function).parameters
