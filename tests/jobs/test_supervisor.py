@@ -104,6 +104,7 @@ def is_gone(head: LocalRay) -> bool:
 
 
 @pytest.mark.own_ray
+@pytest.mark.release
 def test_a_client_goes_on_after_a_crash_whose_logs_are_kept_and_down_ends_all_after_ray_data(machine: Machine) -> None:
     machine.run("up", "--config", str(machine.config))
     first, supervisor = machine.head(), find_supervisor(machine.data)

@@ -195,6 +195,7 @@ def test_the_examples_with_ray_give_what_the_page_says(store: Store) -> None:
     run_examples(examples(ray=True), moments=moments)
 
 
+@pytest.mark.release
 def test_tasks_read_ranges_of_objects_themselves(
     ray_session: None, namespace: str, minio: Minio, minio_proxy: Proxy, tmp_path: Path
 ) -> None:

@@ -199,6 +199,7 @@ def test_a_cluster_rolls_forward_back_and_forward_and_no_call_fails(
     assert [(one["version"], one["failed"]) for one in reports] == [(old.version, []), (new.version, [])]
 
 
+@pytest.mark.release
 def test_restarts_take_the_release_that_is_due(releases: tuple[Release, Release], tmp_path: Path) -> None:
     old, new = releases
     config = tmp_path / "small.yaml"
