@@ -64,7 +64,9 @@ class Shell:
             finally:
                 process.send_signal(end)
                 output = process.communicate(timeout=TIMEOUT_S)
-            assert (process.returncode, output) == (-end if end == signal.SIGKILL else 0, ("", ""))
+            # A client of an earlier process may call once with that one's secret, which is logged.
+            logged = [line for line in output[1].splitlines() if not line.endswith("wrong secret")]
+            assert (process.returncode, output[0], logged) == (-end if end == signal.SIGKILL else 0, "", [])
 
 
 @pytest.fixture
