@@ -266,6 +266,7 @@ def test_a_keyboard_is_enough(page: Page) -> None:
     expect(page.locator("#where")).to_have_text("Where the items of alice are")
 
 
+@pytest.mark.release
 def test_a_run_of_the_sink_can_be_followed(page: Page) -> None:
     ray.get(find_actor("router", NAMESPACE).start_sink.remote(SinkOptions(table="archive", by_event_time=True)))
     page.goto("jobs")

@@ -121,6 +121,7 @@ def releases(tmp_path: Path) -> Iterator[tuple[Release, Release]]:
     stop_local_ray(data, kill=True)
 
 
+@pytest.mark.release
 def test_a_cluster_rolls_forward_back_and_forward_and_no_call_fails(
     releases: tuple[Release, Release], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
