@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import ctypes
 import gc
 import os
 import pickle
@@ -252,6 +253,18 @@ def test_a_program_may_fork_and_exit_without_closing_and_has_not_imported_ray(tm
     assert Path(folder).parent == tmp_path and not list(tmp_path.iterdir())
 
 
+def allocated_mb() -> int:
+    """Return what `malloc` has handed out and not got back. Resident memory also has what it keeps for later."""
+
+    class Figures(ctypes.Structure):
+        _fields_ = (("of_mallinfo2", ctypes.c_size_t * 10),)
+
+    mallinfo2 = ctypes.CDLL(None).mallinfo2
+    mallinfo2.restype = Figures
+    _, _, _, _, mapped, _, _, in_use, _, _ = mallinfo2().of_mallinfo2
+    return int(mapped + in_use) >> 20
+
+
 @pytest.mark.long
 def test_a_hundred_stores_leave_no_thread_file_or_memory() -> None:
     def use(times: int) -> tuple[int, int, int]:
@@ -266,5 +279,7 @@ def test_a_hundred_stores_leave_no_thread_file_or_memory() -> None:
 
     threads = set(threading.enumerate())
     files, objects, memory_mb = use(10)
+    allocated = allocated_mb()
     now_files, now_objects, now_memory_mb = use(100)
-    assert now_files <= files and now_objects < objects + 1_000 and now_memory_mb < memory_mb + 30
+    assert now_files <= files and now_objects < objects + 1_000
+    assert allocated_mb() < allocated + 10 and now_memory_mb < memory_mb + 100
