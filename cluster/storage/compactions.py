@@ -40,6 +40,7 @@ PIECE_BYTES, MOST_PIECES = 256 << 20, 32
 RETRY_S = 5.0
 PIECE_WITHIN_S = 12 * 3_600.0  # for a 32nd of a large database, on a busy node that gives it a tenth of its time
 OLD_FILES_S = 0.05  # between checks whether replaced files are gone
+REMOVE_AFTER_POLLS = 10
 COLLECT_AFTER_POLLS = 100
 
 CALL_S = 2.0  # a peer that has not answered a request for a turn by then is ignored
@@ -265,6 +266,8 @@ class Compactions:
             if polls % COLLECT_AFTER_POLLS == 0:
                 gc.collect()  # an abandoned scan may be reachable only by the collector, which runs rarely
             self._require_open(space)
+            if polls % REMOVE_AFTER_POLLS == 0:
+                space.remove_unused_files()
             old &= space.old_files()
 
     def _require_open(self, space: EngineSpace) -> None:

@@ -167,6 +167,17 @@ class EngineSpace:
             self._is_automatic = is_automatic
             self._set_options({"disable_auto_compactions": "false" if is_automatic else "true"})
 
+    def remove_unused_files(self) -> None:
+        """Make RocksDB remove the old files that nobody reads any more.
+
+        It looks for them after a flush or a compaction, and when the last reader of an outdated state is a scan. If
+        that reader is a get, they stay: on an idle node for ever. So this opens a scan, and outdates its state by
+        setting an option to the value that it has.
+        """
+        scan = self._db.iter()
+        self._set_options({"disable_auto_compactions": "false" if self._is_automatic else "true"})
+        del scan
+
     def fit_steps_into(self, reserve_bytes: int | None) -> None:
         """Give the tree the tight shape for a reserve from now on; None for its usual shape."""
         shape = self._usual_shape if reserve_bytes is None else self._usual_shape.tight(reserve_bytes)

@@ -42,6 +42,8 @@ NODES = [f"storage-0-{number}" for number in range(3)]
 
 
 def is_at_rest(space: EngineSpace) -> bool:
+    if space.old_files():
+        space.remove_unused_files()
     return not (space._figure("compaction-pending") or space._figure("num-running-compactions") or space.old_files())
 
 

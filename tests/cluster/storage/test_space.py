@@ -303,6 +303,39 @@ def test_a_compaction_waits_for_room_and_goes_on_after_a_restart(tmp_path: Path)
     asyncio.run(scenario())
 
 
+def test_a_purge_of_an_idle_node_ends_although_a_get_has_overlapped_its_compaction(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    compact = EngineSpace.compact
+
+    def compact_under_gets(space: EngineSpace, span: KeyRange) -> None:
+        """Compact again until the replaced files were in use by a get at that moment."""
+        keys, is_done = [key(1, number) for number in range(5_000)], threading.Event()
+
+        def get() -> None:
+            while not is_done.is_set():
+                space._db.get(keys)
+
+        while not space.old_files():
+            is_done.clear()
+            reader = threading.Thread(target=get)
+            reader.start()
+            space._db.delete(key(1, 0))
+            compact(space, ALL)
+            is_done.set()
+            reader.join()
+
+    async def scenario() -> None:
+        async with ErasingGroup(tmp_path) as group:
+            await group.store(owner(0), marker(1))
+            await group.wipe(owner(0))
+            monkeypatch.setattr(EngineSpace, "compact", compact_under_gets)
+            await asyncio.wait_for(group.purge(0), 60)
+            assert 0 not in group.having(marker(1))
+
+    asyncio.run(scenario())
+
+
 @pytest.mark.long
 def test_little_garbage_waits_until_its_compaction_is_affordable(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
