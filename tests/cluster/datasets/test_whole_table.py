@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import pickle
 import random
+import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from datetime import UTC, datetime
 from functools import partial
@@ -379,15 +380,20 @@ def test_a_scan_asks_no_cache_node_and_loads_no_timeline(tiers: TiersInThread, m
     tiers.thread.run(tiers.tiers.storage.ready())
     keys = [timeline_key(b"t", owner.encode(), tiers.tiers.client.buckets) for owner in OWNERS]
     cores = [service._life.replica.core for service in tiers.tiers.storage.services.values() if service._life.replica]
-    on_loop(tiers, lambda: [core._timelines.pop(key, None) for core in cores for key in keys])
     nodes: set[str] = set()
 
     async def before(node: str, _message: Message) -> None:
         nodes.add(node.split("-")[0])
 
-    assert rows_of(watched(tiers, before).batches(Selection())) == rows
+    def loads_nothing(after_s: float) -> bool:
+        time.sleep(after_s)
+        on_loop(tiers, lambda: [core._timelines.pop(key, None) for core in cores for key in keys])
+        assert rows_of(watched(tiers, before).batches(Selection())) == rows
+        return not any(core.holds(key) for core in cores for key in keys)
+
+    # For a while after a start, the replicas load timelines for their own work. A scan that did would do so each time.
+    assert any(loads_nothing(after_s) for after_s in (0, 0.5, 1, 2, 4, 8, 16))
     assert nodes == {"storage", "cold"} and len(cores) == 3
-    assert not any(core.holds(key) for core in cores for key in keys)
 
 
 @pytest.mark.long
