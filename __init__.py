@@ -63,6 +63,7 @@ __all__ = [
     "ItemExists",
     "LargeValues",
     "LocalStore",
+    "OnceKey",
     "OutcomeUnknown",
     "OwnerFacts",
     "OwnersPage",
@@ -98,6 +99,7 @@ if TYPE_CHECKING:
     from .cluster.client.catalog.table_listing import TableFacts
     from .cluster.client.changes import Change
     from .cluster.client.feeds import Feed, FeedItem
+    from .cluster.client.keyed_writes import OnceKey
     from .cluster.client.store import AsyncStore
     from .cluster.client.sync_store import Store, Table
     from .cluster.client.table import AsyncTable
@@ -125,6 +127,7 @@ else:
         "IssuedToken": "cluster.client.types",
         "Item": "cluster.client.types",
         "LargeValues": "cluster.client.values.large",
+        "OnceKey": "cluster.client.keyed_writes",
         "OwnerFacts": "cluster.client.catalog.owner_pages",
         "OwnersPage": "cluster.client.catalog.owner_pages",
         "Page": "cluster.client.types",

@@ -224,6 +224,9 @@ def appended_items(request: WriteRequest, outcome: int | TimeTierError) -> list[
     if isinstance(outcome, TimeTierError):
         return [outcome] * len(request.keys)
     keys = request.appended or [b""] * len(request.keys)
+    if request.differed and not any(keys):
+        message = f"the first write with this idempotency key, version {outcome}, has appended nothing"
+        return [InvalidRequest(f"{message}, so this one has not: give each write a key of its own")] * len(keys)
     return [Appended(*split_item_key(key), outcome) if key else _lost_key(outcome) for key in keys]
 
 

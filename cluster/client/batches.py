@@ -127,4 +127,5 @@ def _mutation(operation: Operation, per_second: int) -> tuple[int, bytes, bytes]
 def appends_of(request: WriteRequest) -> WriteRequest:
     """Return the appends of an applied batch as a request of their own, without values."""
     times = [key for kind, key in zip(request.kinds, request.keys, strict=True) if kind == APPEND]
-    return WriteRequest(request.timeline, bytes((APPEND,)) * len(times), times, [], appended=request.appended)
+    kinds = bytes((APPEND,)) * len(times)
+    return WriteRequest(request.timeline, kinds, times, [], appended=request.appended, differed=request.differed)

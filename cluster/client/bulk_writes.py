@@ -9,8 +9,8 @@ from itertools import accumulate
 from typing import Any
 from uuid import UUID, uuid4
 
-from ..errors import OutcomeUnknown, Rejected, TimeTierError, Unavailable, WriteManyError
-from .keyed_writes import IdempotencyKey, after_doubt
+from ..errors import InvalidRequest, OutcomeUnknown, Rejected, TimeTierError, Unavailable, WriteManyError
+from .keyed_writes import IdempotencyKey, OnceKey, after_doubt
 from .row_sources import RowReader, parts_of
 from .types import Put
 
@@ -37,6 +37,8 @@ class BulkWrite:
     """
 
     def __init__(self, table: Any, key: str | UUID | None = None, *, ordered: bool = True) -> None:
+        if isinstance(key, OnceKey):
+            raise InvalidRequest("write() makes many writes, and a OnceKey stands for one: pass a str, or use put_many")
         self._table = getattr(table, "plain", table)
         typed = None if self._table is table else table
         self._reader = RowReader(typed, keeps_dates=key is not None)

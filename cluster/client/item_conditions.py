@@ -103,17 +103,22 @@ async def _attempt_once(
     store: TableStore, request: WriteRequest, key: IdempotencyKey, prepare: Callable[[], Awaitable[WriteRequest]]
 ) -> tuple[WriteRequest, int]:
     """Give a request its id, and send attempts of it until one is answered. Return that one, and the version."""
+
+    async def send(attempt: WriteRequest) -> tuple[WriteRequest, int]:
+        version = await store.write_one(attempt)
+        key.note_answer(differed=attempt.differed)
+        return attempt, version
+
     request.by_item = True
     key.applied_to([request])
     is_in_doubt = False
     try:
         if key.refusal is not None:
-            attempt = nothing_instead_of(request)
-            return attempt, await store.write_one(attempt)
+            return await send(nothing_instead_of(request))
         for _ in range(ROUNDS):
             attempt = await prepare()
             try:
-                return attempt, await store.write_one(attempt)
+                return await send(attempt)
             except VersionConflict as conflict:
                 is_in_doubt |= isinstance(conflict, UnsureConflict)
         raise _too_busy(request)

@@ -7,6 +7,9 @@ What a call writes may differ between its attempts: by the table's unit, and by 
 an *alias* too, a second id that depends on neither (`call_digests.py`), and replicas recognise it by either one. The
 alias does not replace the id, because that is all that a client of cluster version 2 sends.
 
+The alias of a `OnceKey` is a hash of the key alone. So the first call with it answers all others, and a replica that
+finds the alias with another id says that the call has differed.
+
 An attempt that finds nothing to do still gets an entry, which changes no item. Otherwise a delayed attempt could take
 effect after the caller was told that none did.
 """
@@ -80,7 +83,7 @@ class IdempotencyKey(str):
 
     def applied_to(self, requests: Sequence[WriteRequest]) -> Sequence[WriteRequest]:
         """Give the requests of a call, at most one for each timeline, their id. Large values may be heads already."""
-        request_id = self.request_id_for(_content_of(requests))
+        request_id = self._id_for(requests)
         alias = self._alias_for(requests)
         if type(requests) is PlainPuts and self.refusal is None and not alias:
             requests.request_id = request_id
@@ -91,6 +94,9 @@ class IdempotencyKey(str):
             if self.refusal is not None:
                 request.if_version = ONLY_REPLAY
         return each
+
+    def _id_for(self, requests: Sequence[WriteRequest]) -> bytes:
+        return self.request_id_for(_content_of(requests))
 
     def _alias_for(self, requests: Sequence[WriteRequest]) -> bytes:
         """Return the alias of a call, b"" if it needs none.
@@ -109,6 +115,12 @@ class IdempotencyKey(str):
         ]
         return self.request_id_for(_content_of(usual))
 
+    def require_support(self, cluster_version: int) -> None:
+        """Raise InvalidRequest if a cluster of this version can't keep the key's promise."""
+
+    def note_answer(self, *, differed: bool) -> None:
+        """Record whether a call with this key was answered in the place of one with another id."""
+
     def error_for(self, error: TimeTierError) -> TimeTierError:
         """Return the error of the call, given that of this attempt: "surely not applied" speaks for all attempts."""
         if self.refusal is not None and isinstance(error, VersionConflict):
@@ -120,6 +132,41 @@ class IdempotencyKey(str):
             "applied: retry with the same key",
             retry_after_s=error.retry_after_s,
         )
+
+
+class OnceKey(IdempotencyKey):
+    """An `idempotency_key` that stands for one write to a timeline, whatever its content: `OnceKey("reply/42")`.
+
+    The first call with it is applied. Later calls write nothing to that timeline and get the first one's answer, for
+    `storage.keys_for` (24 hours). If they append more items than the first, its last position is repeated for these.
+    `Table.write` does not take such a key.
+    """
+
+    _differed: list[bool]  # shared with the copies that a call makes
+
+    def __new__(cls, key: str | UUID) -> Self:
+        made = super().__new__(cls, str(IdempotencyKey.of(key or "")))
+        made._differed = [False]
+        return made
+
+    @property
+    def differed(self) -> bool:
+        """Whether the last call with this object was not applied, because a call with other arguments came first."""
+        return self._differed[0]
+
+    def _id_for(self, requests: Sequence[WriteRequest]) -> bytes:
+        # Calls that are equal by their digests must not count as different.
+        return self.request_id_for(("once", self.digest or _content_of(requests)))
+
+    def _alias_for(self, requests: Sequence[WriteRequest]) -> bytes:
+        return self.request_id_for("once")
+
+    def require_support(self, cluster_version: int) -> None:
+        if not ALIASES.is_open(cluster_version):
+            raise InvalidRequest("a OnceKey needs the upgrade to be finished: run `timetier upgrade --finish`")
+
+    def note_answer(self, *, differed: bool) -> None:
+        self._differed[0] = differed
 
 
 def after_doubt(error: TimeTierError, if_version: int = -1) -> TimeTierError:
@@ -181,6 +228,7 @@ async def write_one_once(write: WriteOne, request: WriteRequest, key: Idempotenc
             version = await write(attempt := nothing_instead_of(request))
     except TimeTierError as error:
         raise after_doubt(key.error_for(error)) if is_in_doubt else key.error_for(error) from None
+    key.note_answer(differed=attempt.differed)
     if attempt.is_unchanged:
         raise version_conflict(request.timeline, version, request.if_version)
     return version
@@ -193,9 +241,10 @@ async def write_all_once(
 ) -> Outcomes:
     """Do the same as `write_one_once` for the requests of one call. Return the version or the error of each."""
     try:
-        outcomes = await write(key.applied_to(requests))
+        outcomes = await write(attempts := key.applied_to(requests))
     except TimeTierError as error:
         raise key.error_for(error) from None
+    key.note_answer(differed=type(attempts) is not PlainPuts and any(one.differed for one in attempts))
     outcomes = [one if isinstance(one, int) else key.error_for(one) for one in outcomes]
     if key.refusal is not None and all(one is key.refusal for one in outcomes):
         raise key.refusal

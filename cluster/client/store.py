@@ -298,7 +298,7 @@ class AsyncStore(TableStore):
         self, requests: Sequence[WriteRequest], key: IdempotencyKey | None = None
     ) -> list[int | TimeTierError]:
         if key is not None:
-            return await write_all_once(self.write_all, requests, key)
+            return await write_all_once(self.write_all, requests, self.supported(key))
         if with_chunks := to_announce(requests):
             await self._announce_chunks(with_chunks)
         if are_small(requests):
@@ -316,7 +316,7 @@ class AsyncStore(TableStore):
 
     async def write_one(self, request: WriteRequest, key: IdempotencyKey | None = None) -> int:
         if key is not None:
-            return await write_one_once(self.write_one, request, key)
+            return await write_one_once(self.write_one, request, self.supported(key))
         if brings_chunks(request):
             await self._announce_chunks({request.timeline})
         if needs_upload(request):
@@ -329,10 +329,17 @@ class AsyncStore(TableStore):
         return version
 
     async def put_if_absent_once(self, request: WriteRequest, key: IdempotencyKey) -> int:
-        return await put_if_absent_once(self, partial(self.read_with_version, heads=True), request, key)
+        read = partial(self.read_with_version, heads=True)
+        return await put_if_absent_once(self, read, request, self.supported(key))
 
     async def pop_once(self, request: WriteRequest, key: IdempotencyKey) -> Item[Any] | None:
-        return await pop_once(self, partial(self.read_with_version, heads=True), self.whole_values, request, key)
+        read = partial(self.read_with_version, heads=True)
+        return await pop_once(self, read, self.whole_values, request, self.supported(key))
+
+    def supported(self, key: IdempotencyKey) -> IdempotencyKey:
+        """Return a key. Raises InvalidRequest if the cluster can't keep its promise."""
+        key.require_support(self.view.routing.topology.cluster_version)
+        return key
 
     async def agree_on_batch(self, table: bytes, key: IdempotencyKey, first: int, rows: int) -> int:
         return await agree_on_size(self.write_one, self.buckets, table, key, first, rows)

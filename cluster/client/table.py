@@ -73,6 +73,7 @@ class AsyncTable(Generic[V]):
     Every write takes an `idempotency_key`: any text, or a UUID. Calls with the same key and the same arguments are
     applied once and get the same answer, from any process, for `storage.keys_for` (24 hours). Such a call takes a
     version even if it finds nothing to change. It raises `OutcomeUnknown` in place of `Unavailable`: repeat it.
+    With other arguments a call is another write, unless its key is a `OnceKey`.
     """
 
     store: TableStore

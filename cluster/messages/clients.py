@@ -63,12 +63,14 @@ class Written(Message):
 
     `appended`: of each request, the item keys that its appends got, b"" for one that is no longer known; [] if the
     message has no appends. `popped`: by the index of a request with a key, `Write.popped` of the applied attempt.
+    `differed`: indices of the requests that were answered by their alias, from the receipt of another id.
     """
 
     outcomes: bytes
     versions: bytes
     appended: list[list[bytes]] = []
     popped: dict[int, bytes] = {}
+    differed: Annotated[list[int], ALIASES] = []
 
 
 class Damage(Part):

@@ -384,7 +384,9 @@ class _WriteBatch(Batch[WriteRequest, int]):
         return not had_ended and all(self.results[index] is not None for index in self.pending)
 
     def _take_keys(self, indices: list[int], answer: Written) -> None:
-        """Store the keys of appended items, and popped items, with their requests."""
+        """Store the keys of appended items, popped items and `differed` with their requests."""
+        for place in answer.differed:
+            self.requests[indices[place]].differed = True
         if answer.popped or self.has_pops:
             for place, index in enumerate(indices):
                 if answer.outcomes[place] == OK and self.results[index] is None:

@@ -35,7 +35,7 @@ class WriteRequest(msgspec.Struct, gc=False):
     `messages.Write`; `is_unchanged`: it found nothing to change. `popped`: see `messages.Write`; once the request is
     applied, that of the attempt that was applied.
     `by_item`, `guard`, `alias`: see `messages.Write`. `if_absent`: the condition `by_item` stands for an item that is
-    not there.
+    not there. `differed`: it was answered by its alias, see `messages.Written`.
     """
 
     timeline: bytes
@@ -53,6 +53,7 @@ class WriteRequest(msgspec.Struct, gc=False):
     guard: int = NO_GUARD
     if_absent: bool = False
     alias: Annotated[bytes, ALIASES] = b""
+    differed: Annotated[bool, ALIASES] = False
 
     @property
     def size_bytes(self) -> int:

@@ -36,7 +36,7 @@ from ...errors import (
     WriteManyError,
 )
 from ..schema.errors import Problem, error_of
-from ..schema.idempotency_header import DIGEST_HEADER, KEY_HEADER, format_key
+from ..schema.idempotency_header import DIFFERED_HEADER, DIGEST_HEADER, KEY_HEADER, format_key
 from ..schema.large_json import Document
 from ..schema.types import PYTHON_AGENT, VERSION_HEADER, WRITTEN_HEADER
 from .connection import Address, Connection, length_of_body
@@ -137,7 +137,7 @@ class GatewayClient:
         async with self._slots:
             while True:
                 try:
-                    return await self.attempt(method, path, result, headers, data, wait_s)
+                    return await self.attempt(method, path, result, headers, data, wait_s, key)
                 except (Unavailable, OutcomeUnknown, Rejected, Corrupt) as failure:
                     error = failure
                 except WriteManyError as failure:
@@ -177,15 +177,16 @@ class GatewayClient:
         headers: dict[str, str],
         body: bytes | Document,
         wait_s: float | None,
+        key: IdempotencyKey | None = None,
     ) -> T:
         """Send a request once, and again with a new token if need be. An error worth a retry has `retry_after_s`."""
         token = await self._tokens.get()
         try:
-            return await self._send(method, path, result, headers | _bearer(token), body, wait_s)
+            return await self._send(method, path, result, headers | _bearer(token), body, wait_s, key)
         except (Unauthorized, Forbidden):
             if not self._tokens.discard(token):
                 raise
-        return await self._send(method, path, result, headers | _bearer(await self._tokens.get()), body, wait_s)
+        return await self._send(method, path, result, headers | _bearer(await self._tokens.get()), body, wait_s, key)
 
     async def _send(
         self,
@@ -195,6 +196,7 @@ class GatewayClient:
         headers: dict[str, str],
         body: bytes | Document,
         wait_s: float | None,
+        key: IdempotencyKey | None = None,
     ) -> T:
         try:
             connection = await self._connection()
@@ -221,6 +223,8 @@ class GatewayClient:
                 raise _ResponseLost(self._failure_message("has not responded", error), retry_after_s=0.0) from None
             raise
         self._idle.append(connection)
+        if key is not None:
+            key.note_answer(differed=DIFFERED_HEADER.lower().encode() in dict(response.headers))
         if response.status_code == 200:
             with suppress(msgspec.DecodeError, ValueError, KeyError):
                 if result is RawItem:

@@ -12,9 +12,10 @@ from typing import TYPE_CHECKING
 
 from aiohttp import web
 
+from ...client.keyed_writes import OnceKey
 from ...errors import InvalidRequest, OutcomeUnknown, TimeTierError, TooLarge, Unavailable, WriteManyError
 from ..schema.errors import NoRoute, WrongMethod, code_of
-from ..schema.idempotency_header import DIGEST_HEADER, KEY_HEADER, parse_digest, parse_key
+from ..schema.idempotency_header import DIFFERED_HEADER, DIGEST_HEADER, KEY_HEADER, parse_digest, parse_key
 from ..schema.names import time_of
 from ..schema.types import PYTHON_AGENT
 from .bodies import read_body
@@ -76,7 +77,7 @@ class Api:
             result = await request.route.handler(request)
             if request.warnings:
                 result.warnings = request.warnings
-            return result if isinstance(result, web.StreamResponse) else json_response(result)
+            return result if isinstance(result, web.StreamResponse) else _with_differed(json_response(result), request)
         except Exception as error:
             if isinstance(error, TimeTierError) and code_of(error)[0] != "internal":
                 _clear_traceback(error)
@@ -89,7 +90,7 @@ class Api:
                     error.fields["warnings"] = request.warnings
                 if call.request.headers.get("User-Agent") != PYTHON_AGENT:
                     error = in_http_terms(error, has_if_match="If-Match" in call.request.headers)
-                return error_response(error)
+                return _with_differed(error_response(error), request)
             _log.exception("the gateway failed in %s", call.route)  # the URL may contain a token, so omit it
             failed = f"the gateway failed with {type(error).__name__}; its log has the cause"
             if may_be_applied:
@@ -164,6 +165,12 @@ class Api:
                 request.owner = named
         if len(parts) > _TIMESTAMP:
             request.timestamp = time_of(unquoted(parts[_TIMESTAMP]).decode(errors="replace"))
+
+
+def _with_differed(response: web.StreamResponse, request: Request | None) -> web.StreamResponse:
+    if request is not None and isinstance(request.key, OnceKey) and request.key.differed:
+        response.headers[DIFFERED_HEADER] = "true"
+    return response
 
 
 async def _require_empty_body(call: Call) -> None:

@@ -11,7 +11,7 @@ import msgspec
 from ...version import __version__
 from ..schema import types
 from ..schema.errors import CODES, Problem
-from ..schema.idempotency_header import DIGEST_HEADER, DIGEST_PATTERN, KEY_HEADER, KEY_PATTERN
+from ..schema.idempotency_header import DIFFERED_HEADER, DIGEST_HEADER, DIGEST_PATTERN, KEY_HEADER, KEY_PATTERN
 from .requests import ETAG_PATTERN, Route
 
 _ABOUT = """In URLs, owners and ids are percent-encoded bytes. In JSON, a field `X_base64` stands in for `X` if the
@@ -34,7 +34,8 @@ _WRITE_HEADERS: dict[str, dict[str, Any]] = {
     KEY_HEADER: {
         **_TEXT,
         "pattern": KEY_PATTERN,
-        "description": "A request with the same key is applied once and gets the same answer, by default for 24 hours.",
+        "description": "A request with the same key is applied once and gets the same answer, by default for 24 hours. "
+        f"With `;once` after the key, so does one with other content; its response has `{DIFFERED_HEADER}: true`.",
     },
     DIGEST_HEADER: {
         **_TEXT,

@@ -5,13 +5,14 @@ from __future__ import annotations
 import re
 from hashlib import sha256
 
-from ...client.keyed_writes import IdempotencyKey
+from ...client.keyed_writes import IdempotencyKey, OnceKey
 from ...errors import InvalidRequest
 
 KEY_HEADER = "Idempotency-Key"
-KEY_PATTERN = r"^([!-:<-~]{1,255})(;first|;retry)?$"
+KEY_PATTERN = r"^([!-:<-~]{1,255})(;once)?(;first|;retry)?$"
 DIGEST_HEADER = "Idempotency-Digest"  # see `client/call_digests.py`
 DIGEST_PATTERN = r"^[0-9a-f]{64}$"
+DIFFERED_HEADER = "Idempotency-Differed"  # of a response: see `OnceKey.differed`
 _match = re.compile(KEY_PATTERN).fullmatch
 
 
@@ -21,10 +22,10 @@ def parse_key(header: str, scope: str, digest: bytes = b"") -> IdempotencyKey:
     if found is None:
         raise InvalidRequest(
             f"{KEY_HEADER}: pass a UUID, or other 1 to 255 visible ASCII characters without `;`. "
-            "Only `;first` or `;retry` may follow"
+            "Only `;once`, and then `;first` or `;retry`, may follow"
         )
-    key = IdempotencyKey(found[1].strip('"'))
-    key.scope, key.is_first, key.digest = scope, found[2] == ";first", digest
+    key = (OnceKey if found[2] else IdempotencyKey)(found[1].strip('"'))
+    key.scope, key.is_first, key.digest = scope, found[3] == ";first", digest
     return key
 
 
@@ -38,4 +39,5 @@ def parse_digest(header: str | None) -> bytes:
 def format_key(key: IdempotencyKey) -> str:
     """Return the header value for a key: the key itself if `parse_key` would return it unchanged, else its hash."""
     found = _match(key)
-    return str(key) if found and found[1].strip('"') == key else sha256(key.to_bytes()).hexdigest()
+    text = str(key) if found and found[1].strip('"') == key else sha256(key.to_bytes()).hexdigest()
+    return f"{text};once" if isinstance(key, OnceKey) else text

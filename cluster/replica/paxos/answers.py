@@ -32,8 +32,11 @@ class Answers:
         applied = waiter
         if applied_id and applied_id != waiter.request_id:  # they have only an alias in common
             applied = replace(waiter, request_id=applied_id, placed=(0, NO_BALLOT))
+            for job, index in waiter.jobs:
+                job.differed = [*(job.differed or ()), index]
         if outcome == OK and waiter.times is not None:
-            self.appends.report_keys(timeline, applied, version)  # first: after an error it must still be queued
+            # First: after an error it must still be queued.
+            self.appends.report_keys(timeline, applied, version, may_differ=applied is not waiter)
         if outcome == OK and waiter.terms is not None:
             outcome = self._report_effect(timeline, applied, version)
         del timeline.waiting[waiter.request_id]
@@ -79,5 +82,6 @@ class Answers:
     def _reply(self, job: WaitingMessage) -> None:
         if job.token != NOBODY:
             columns = bytes(job.outcomes), pack_i64(job.versions)
-            answer = Settled(*columns) if job.settle else Written(*columns, job.appended or [], job.popped or {})
+            effects = job.appended or [], job.popped or {}, job.differed or []
+            answer = Settled(*columns) if job.settle else Written(*columns, *effects)
             self.core.reply(job.token, answer, job.after)

@@ -253,17 +253,30 @@ class Appends:
 
     # ---- keys of requests that were applied
 
-    def report_keys(self, timeline: Timeline, waiter: Waiter, entry: int) -> None:
+    def report_keys(self, timeline: Timeline, waiter: Waiter, entry: int, *, may_differ: bool = False) -> None:
         """Put the keys that `entry` has given to the items of a request into the responses to its callers.
 
         If this replica's own proposal was chosen, the waiter has the keys. Otherwise they are read from the log.
+        `may_differ`: the request that was applied may have had other appends.
         """
         keys = waiter.keys
         if waiter.placed != (entry, timeline.ballot) or timeline.chosen != entry:
             keys = self._keys_in_log(timeline, waiter, entry)
+        keys = appended_keys(waiter, keys)
+        if may_differ and not all(keys) and (applied := self._keys_in_receipt(timeline, waiter.request_id, entry)):
+            keys = [applied[min(number, len(applied) - 1)] for number in range(len(keys))]
         for job, index in waiter.jobs:
             if job.appended is not None:
-                job.appended[index] = appended_keys(waiter, keys)
+                job.appended[index] = keys
+
+    def _keys_in_receipt(self, timeline: Timeline, request_id: bytes, entry: int) -> list[bytes]:
+        """Return the keys of all items that a request with an idempotency key has appended."""
+        receipt = self._core.receipts.get(timeline.key, entry)
+        if receipt is None or request_id not in receipt.request_ids:
+            return []
+        place = receipt.request_ids.index(request_id)
+        first, further = append_id(entry, place), MARK + _number(entry) + _number(place)
+        return [key for key in receipt.appended if (own := _append_id_in(key)) == first or own.startswith(further)]
 
     def _keys_in_log(self, timeline: Timeline, waiter: Waiter, entry: int) -> list[bytes]:
         """Return the keys that an entry has given to the items of a request; b"" for those that can't be found."""

@@ -84,7 +84,8 @@ class Waiter(msgspec.Struct, gc=False, eq=False):
 class WaitingMessage:
     """A `Write` or `Settle` message in progress: answered when every request in it has an outcome.
 
-    `appended`: keys of the items that each request appends, None if none does. `popped`: see `messages.Written`.
+    `appended`: keys of the items that each request appends, None if none does. `popped`, `differed`: see
+    `messages.Written`.
     """
 
     token: int
@@ -95,6 +96,7 @@ class WaitingMessage:
     settle: bool = False
     appended: list[list[bytes]] | None = None
     popped: dict[int, bytes] | None = None
+    differed: list[int] | None = None
 
 
 @dataclass(slots=True)
