@@ -39,16 +39,19 @@ if not _IS_CLIENT_ONLY:
 __all__ = [
     "Appended",
     "Applied",
+    "AsyncConsumer",
     "AsyncLargeValues",
     "AsyncLocalStore",
     "AsyncStore",
     "AsyncTable",
+    "AsyncWork",
     "BadValue",
     "Batch",
     "Change",
     "ChangedOwner",
     "ChangesPage",
     "ConfigError",
+    "Consumer",
     "Corrupt",
     "DroppedTable",
     "Explanation",
@@ -79,6 +82,7 @@ __all__ = [
     "Unauthorized",
     "Unavailable",
     "VersionConflict",
+    "Work",
     "WriteManyError",
     "__version__",
     "connect",
@@ -98,6 +102,7 @@ if TYPE_CHECKING:
     from .cluster.client.catalog.table_drop import DroppedTable
     from .cluster.client.catalog.table_listing import TableFacts
     from .cluster.client.changes import Change
+    from .cluster.client.consumers.consumer import AsyncConsumer, AsyncWork, Consumer, Work
     from .cluster.client.feeds import Feed, FeedItem
     from .cluster.client.keyed_writes import OnceKey
     from .cluster.client.store import AsyncStore
@@ -135,6 +140,7 @@ else:
         "Store": "cluster.client.sync_store",
         "Table": "cluster.client.sync_store",
         "TableFacts": "cluster.client.catalog.table_listing",
+        **dict.fromkeys(("AsyncConsumer", "AsyncWork", "Consumer", "Work"), "cluster.client.consumers.consumer"),
     }
     _LOCAL = dict.fromkeys(("AsyncLocalStore", "LocalStore"), "local_store.store")
     if _IS_CLIENT_ONLY:

@@ -48,7 +48,8 @@ class TemporaryStore(Store):
         from .control.gateways import start_gateways
 
         assert isinstance(self._store, AsyncStore), "it talks to the nodes"
-        token = self.run(create_token(self._store, Rights(name="dev", tables=(ALL_TABLES,), verbs=(*VERBS, "issue"))))
+        rights = Rights(name="dev", tables=(ALL_TABLES,), verbs=(*VERBS, "consume", "issue"))
+        token = self.run(create_token(self._store, rights))
         (gateway,) = start_gateways(namespace, timeout_s)
         if gateway["state"] != SERVING:
             raise Unavailable(f"the gateway does not serve: {gateway['reason']}")

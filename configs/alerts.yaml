@@ -179,3 +179,13 @@ groups:
           description: >-
             From then on nodes of different machines can't connect. Replace the files of `network.tls_cert`, `tls_key`
             and, if the authority expires, `tls_ca` on all machines, then run `timetier down` and `timetier up`.
+
+      - alert: TimeTierConsumersLag
+        expr: max by (table, group) (min_over_time({__name__=~"ray_timetier_consumer_lag_s(_1)?"}[2m])) > 600
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "Group {{ $labels.group }} of table {{ $labels.table }} is {{ $value | humanizeDuration }} behind"
+          description: >-
+            Its workers don't run, are too few, or keep failing. `timetier consumers` names the failing owners, and
+            `timetier consumers remove` removes a group that is no longer needed.

@@ -17,6 +17,7 @@ from .commands.changes import config, restart
 from .commands.clocks import clocks
 from .commands.cluster import down, map_command, up
 from .commands.common import run_command
+from .commands.consumers import consumers
 from .commands.dashboard import dashboard
 from .commands.data import delete, get, put, timeline
 from .commands.dev import dev
@@ -43,7 +44,7 @@ _SECTIONS: dict[str, tuple[click.Command, ...]] = {
     "Try it": (dev, demo, bench),
     "Run a cluster": (up, down, status, logs, dashboard, config, restart, upgrade, scale, token),
     "Write and read": (load, export, put, get, timeline, delete),
-    "Inspect data and set policies": (tables, owners, changes, explain, tiers, files, map_command),
+    "Inspect data and set policies": (tables, owners, changes, consumers, explain, tiers, files, map_command),
     "Maintain data": (sink, backup, restore, verify, repair, scrub, disk, clocks, adopt),
 }
 

@@ -22,6 +22,9 @@ USED_BY_TABLES |= {
     "put_if_absent_once",
     "read_with_version",
     "list_changes",
+    "await_changes",
+    "group_calls",
+    "is_closed",
 }
 USED_BY_TABLES |= {"read_span", "count_span", "read_feed", "list_owners", "open_watch", "require_direct", "cluster_id"}
 
@@ -54,6 +57,7 @@ def test_the_defaults_on_the_page_are_those_of_the_built_in_configuration() -> N
 def test_the_page_has_every_public_name() -> None:
     text = page()
     names = set(timetier.__all__) - {"__version__", "AsyncStore", "AsyncLocalStore", "AsyncTable", "AsyncLargeValues"}
+    names -= {"AsyncConsumer", "AsyncWork"}
     assert [name for name in names if f"# {name}\n" not in text] == []
 
 

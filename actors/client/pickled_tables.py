@@ -29,10 +29,11 @@ def _on_the_stores_loop(method: Callable[..., Awaitable[Any]]) -> Any:
 class UnpickledTable(AsyncTable):
     """An `AsyncTable` for any event loop: its calls run on the event loop of the process's shared connection."""
 
-    # `iterate` and `write` are inherited: they stay on the caller's loop, and make these calls.
+    # `iterate`, `write` and `consume` are inherited: they stay on the caller's loop, and make these calls.
     put = _on_the_stores_loop(AsyncTable.put)
     put_many = _on_the_stores_loop(AsyncTable.put_many)
     _agree_on_batch = _on_the_stores_loop(AsyncTable._agree_on_batch)
+    _create_worker = _on_the_stores_loop(AsyncTable._create_worker)
     append = _on_the_stores_loop(AsyncTable.append)
     append_many = _on_the_stores_loop(AsyncTable.append_many)
     apply = _on_the_stores_loop(AsyncTable.apply)

@@ -19,11 +19,13 @@ from ...cluster.placement.topology import Topology
 from ...cluster.status.actors import ActorStatus, NamedProcess
 from ...cluster.status.cluster import Alarm
 from ...cluster.status.cold import DiskStatus
+from ...cluster.status.consumers import LAG_ALARM_S
 from ...cluster.status.gateways import GatewayStatus
 from ...cluster.status.nodes import NodeStatus
 from ...cluster.status.router import RouterStatus
 from ...cluster.status.scaling import AutoscalerStatus
 from ...cluster.status.storage import STALLED
+from ...cluster.support.formatting import count, duration
 from ..runtime.names import SERVING, SERVING_STATES, STARTING
 from .availability import (
     COLD_ROOM_BYTES,
@@ -56,6 +58,7 @@ KINDS = (
     "task",
     "erasure",
     "slow",
+    "consumer",
     "node",
 )
 """Kinds of alarms, for the metric. The kind is the prefix of an alarm's `actor`, or "node" if none matches."""
@@ -218,6 +221,17 @@ def _slow_nodes(reports: _Reports) -> _Alarms:
     return ((f"slow {node}", alarm) for group in reports.groups for node, alarm in slow_node_alarms(group))
 
 
+def _consumers(reports: _Reports) -> _Alarms:
+    for lag in reports.router.get("consumers", ()):
+        if lag["lag_s"] >= LAG_ALARM_S:
+            failing = f", {lag['failing']:,} failing" if lag["failing"] else ""
+            behind = f"{count(lag['owners'], 'owner')} behind{failing}; {count(lag['workers'], 'worker')}"
+            yield (
+                f"consumer {lag['table']}/{lag['group']}",
+                f"changes have waited for {duration(lag['lag_s'])} ({behind})",
+            )
+
+
 def _low_priority(reports: _Reports) -> _Alarms:
     niced = {node["node"]: f"niceness {node['niceness']}" for node in reports.nodes if node.get("niceness", 0) > 0}
     if niced:
@@ -243,6 +257,7 @@ _RULES = (
     _erasure,
     _tasks,
     _paused_moves,
+    _consumers,
     _low_priority,
     _without_c_modules,
 )

@@ -28,6 +28,12 @@ class ClusterMetrics(TaggedGauges):
         self.put("outages", [({"fails": fails}, failing.get(fails, 0)) for fails in FAILURES])
         left = {"storage": _buckets_left(rebalancing), "cold": _cold_buckets_left(cold_rebalancing)}
         self.put("buckets_to_move", [({"tier": tier}, count) for tier, count in left.items() if count is not None])
+        groups = [
+            ({"table": one["table"], "group": one["group"]}, one) for one in status["router"].get("consumers", ())
+        ]
+        self.put("consumer_lag_s", [(tags, one["lag_s"]) for tags, one in groups])
+        self.put("consumer_owners_behind", [(tags, one["owners"]) for tags, one in groups])
+        self.put("consumer_owners_failing", [(tags, one["failing"]) for tags, one in groups])
 
     def set_survey(self, survey: Survey) -> None:
         """Export a new measurement of the tiers."""
@@ -42,8 +48,8 @@ class ClusterMetrics(TaggedGauges):
 
     def drop_status(self) -> None:
         """Remove the status metrics after a failed poll. Missing values raise an alert, but stale values would not."""
-        for name in ("serves", "alarms", "outages", "buckets_to_move"):
-            self.values.pop(name, None)
+        for name in self.values.keys() - {"tier_bytes_bucket"}:
+            del self.values[name]
 
 
 def _bytes_of(tiers: TableTiers, tier: str) -> list[int]:

@@ -111,6 +111,7 @@ class RouterService:
             "places": {node: msgspec.to_builtins(place) for node, place in state.nodes.places.items()},
             "copies": {"current": [], "alarm": ""} if self._copies is None else self._copies.status(),
             "prefix": {"alarm": "" if self.storage is None else self.storage.prefixes.alarm},
+            "consumers": [] if self.storage is None else self.storage.lag.groups,
             "runs": state.sink.runs,
             "sink": self.sinks.status(),
             "backup": self.backups.status(),
@@ -187,6 +188,7 @@ class RouterService:
         self.backups.begin()
         if self.storage is not None:
             self.storage.prefixes.keep_checking(self._tasks)
+            self.storage.lag.keep_measuring(self._tasks)
         self._supervise_moves()
 
     def _supervise_moves(self) -> None:

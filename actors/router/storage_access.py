@@ -1,5 +1,5 @@
 """The Router's own tasks in the storage tier: find items that are overdue for the sink, finish the steps of a bucket
-mover that has died, and check who owns the cluster's prefixes (`prefix_watch.py`).
+mover that has died, check who owns the cluster's prefixes (`prefix_watch.py`), and measure the lag of consumers.
 
 The Router does not connect as a client does, because a client's first step is to look up the Router. It already has the
 topology, the secret and the configuration, so it calls the storage nodes directly.
@@ -25,6 +25,7 @@ from ...cluster.scripting.drive import drive
 from ...cluster.scripting.view import View, settings_of
 from ...cluster.sink.overdue import overdue_tables
 from ..runtime.tls import client_tls
+from .lag_watch import LagWatch
 from .prefix_watch import PrefixWatch
 from .state.router_state import RouterState
 from .stub import decode_topology
@@ -37,6 +38,7 @@ class StorageAccess:
         self._state = state
         self._poll = poll
         self.prefixes = PrefixWatch(state.topology, self.connect, lambda: state.config.backup.uri is not None)
+        self.lag = LagWatch(self.connect)
 
     async def find_overdue(self, waited_s: float) -> list[str]:
         """Return the result of `overdue_tables`. Raises TimeTierError."""

@@ -8,6 +8,9 @@ _CLUSTER = {
     "outages": "groups, or the Router, because of which calls fail, by what `fails`",
     "tier_bytes_bucket": "bytes in a tier of items up to an age of `le` seconds: one copy, estimated every hour",
     "buckets_to_move": "buckets that have yet to move because the number of groups was changed",
+    "consumer_lag_s": "seconds for which the oldest change has waited for a consumer group",
+    "consumer_owners_behind": "owners with changes that a consumer group has not done, at least",
+    "consumer_owners_failing": "owners whose last work in a consumer group has failed",
 }
 
 _SINK = {

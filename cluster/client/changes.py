@@ -200,3 +200,10 @@ def checked_timeout(timeout_s: float | None) -> float | None:
     if isinstance(timeout_s, bool) or not isinstance(timeout_s, Real) or not timeout_s >= 0:
         raise InvalidRequest(f"timeout_s={timeout_s!r}: pass seconds, 0 or more, or None to wait forever")
     return None if timeout_s > LONGEST_TIMEOUT_S else float(timeout_s)
+
+
+def checked_wait(wait_s: float) -> float:
+    """Return how many seconds a call may wait for a change. Raises InvalidRequest."""
+    if isinstance(wait_s, bool) or not isinstance(wait_s, Real) or not wait_s >= 0:
+        raise InvalidRequest(f"wait_s={wait_s!r}: pass seconds, 0 or more")
+    return min(float(wait_s), LONGEST_TIMEOUT_S)

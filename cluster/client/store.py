@@ -31,6 +31,7 @@ from ..scripting.effects import CallFailed, Script
 from ..scripting.speed_watch import SpeedWatch
 from ..scripting.view import ClientSettings, View
 from ..support.shared_timer import SharedTimer
+from ..timelines.shares import ALL_SHARES
 from . import arguments, feeds, spans
 from .batch_sizes import agree_on_size
 from .catalog.drop_record import AlreadyAnswered, DropAnswer, DropRecord
@@ -40,9 +41,13 @@ from .catalog.table_changes import ChangesPage, changes_page
 from .catalog.table_drop import DroppedTable, OnProgress, drop_table, require_table
 from .catalog.table_listing import TableFacts, list_tables
 from .catalog.timeline_listing import ENOUGH_S, ListedTimeline, list_timelines
+from .change_waits import ChangeWaits, first_with_news
 from .changes import BaseWatch
 from .chunk_notes import ANNOUNCED, brings_chunks, to_announce, write_notes
 from .columns import has_head
+from .consumers.direct import DirectGroup
+from .consumers.groups import Group, remove_groups_of
+from .group_calls import GroupCalls
 from .item_conditions import pop_once, put_if_absent_once
 from .keyed_writes import IdempotencyKey, write_all_once, write_one_once
 from .large.collector import Collector
@@ -127,7 +132,10 @@ class AsyncStore(TableStore):
         self._read_slots = asyncio.Semaphore(_READS_IN_FLIGHT)
         self.buckets = topology.buckets
         self.warned = Warned()
-        self.whole_values = WholeValues(self.view, lambda script: drive(script, self.carrier, self._note_ping))
+        self.random = view.random
+        self.workers = {}
+        self.whole_values = WholeValues(self.view, self._drive)
+        self._change_waits = ChangeWaits(view)
         self._timer = SharedTimer()
         self._name_checks: dict[str, asyncio.Task[None] | None] = {}  # by name of an unconfigured table
         self._closed = False
@@ -185,7 +193,7 @@ class AsyncStore(TableStore):
 
     async def tables(self) -> list[TableFacts]:
         self._check_open()
-        return await drive(list_tables(self.view), self.carrier, self._note_ping)
+        return await self._drive(list_tables(self.view))
 
     async def drop_table(
         self,
@@ -209,24 +217,26 @@ class AsyncStore(TableStore):
         return DroppedTable(answer.timelines, answer.expired_before)
 
     async def _drop_once(self, name: str, progress: OnProgress | None, record: DropRecord) -> DropAnswer:
-        await drive(record.require_unanswered(), self.carrier, self._note_ping)
+        await self._drive(record.require_unanswered())
         try:
-            await drive(require_table(self.view, name), self.carrier, self._note_ping)
+            await self._drive(require_table(self.view, name))
         except InvalidRequest as error:  # recorded too: the caller may go on to create the table
             answer = DropAnswer(refusal=error.message)
         else:
             answer = DropAnswer(*await self._drop(name, progress, record))
-        return await drive(record.finish(answer), self.carrier, self._note_ping)
+        return await self._drive(record.finish(answer))
 
     async def _drop(self, name: str, progress: OnProgress | None, record: DropRecord | None) -> DroppedTable:
+        await self._drive(require_table(self.view, name))
+        await self._drive(remove_groups_of(self.view, name))  # first, so that no worker gets a part of the deletions
         script = drop_table(self.view, name, progress or (lambda _done, _total: None), record)
-        dropped = await drive(script, self.carrier, self._note_ping)
+        dropped = await self._drive(script)
         # Not a drop of the parts table: a write during this call may have survived, and needs its parts.
         collection = Collector(self.view, self.view.settings.timeout_s).collect(name.encode(), is_dropped=True)
-        await drive(collection, self.carrier, self._note_ping)
+        await self._drive(collection)
         if name in self.view.routing.topology.tables:
             if record is not None:
-                await drive(record.require_unanswered(), self.carrier, self._note_ping)
+                await self._drive(record.require_unanswered())
             await self._unset_policy(name, keep_unit=dropped.expired_before is not None)
         return dropped
 
@@ -261,6 +271,9 @@ class AsyncStore(TableStore):
             return
         if not self._loop.is_closed():
             check_loop(self._loop)
+            await self._close_workers()
+            if self._closed:  # by another task meanwhile
+                return
         self._closed = True
         self.view.closing = True
         try:
@@ -291,6 +304,10 @@ class AsyncStore(TableStore):
     def cluster_id(self) -> str:
         return self.view.routing.topology.cluster_id
 
+    @property
+    def is_closed(self) -> bool:
+        return self._closed
+
     def require_direct(self, call: str) -> None:
         """Nothing to refuse: this store talks to the nodes."""
 
@@ -298,7 +315,7 @@ class AsyncStore(TableStore):
         self, requests: Sequence[WriteRequest], key: IdempotencyKey | None = None
     ) -> list[int | TimeTierError]:
         if key is not None:
-            return await write_all_once(self.write_all, requests, self.supported(key))
+            return await write_all_once(self.write_all, requests, self._supported(key))
         if with_chunks := to_announce(requests):
             await self._announce_chunks(with_chunks)
         if are_small(requests):
@@ -309,14 +326,14 @@ class AsyncStore(TableStore):
     async def _announce_chunks(self, timelines: set[bytes]) -> None:
         self._check_open()
         script = write_notes(self.view, ANNOUNCED, timelines, self.view.settings.timeout_s)
-        await drive(script, self.carrier, self._note_ping)
+        await self._drive(script)
 
     def _write_small(self, requests: Sequence[WriteRequest]) -> Awaitable[list[int | TimeTierError]]:
         return self._writes.submit(self._groups(timelines_in(requests)), requests)
 
     async def write_one(self, request: WriteRequest, key: IdempotencyKey | None = None) -> int:
         if key is not None:
-            return await write_one_once(self.write_one, request, self.supported(key))
+            return await write_one_once(self.write_one, request, self._supported(key))
         if brings_chunks(request):
             await self._announce_chunks({request.timeline})
         if needs_upload(request):
@@ -330,13 +347,13 @@ class AsyncStore(TableStore):
 
     async def put_if_absent_once(self, request: WriteRequest, key: IdempotencyKey) -> int:
         read = partial(self.read_with_version, heads=True)
-        return await put_if_absent_once(self, read, request, self.supported(key))
+        return await put_if_absent_once(self, read, request, self._supported(key))
 
     async def pop_once(self, request: WriteRequest, key: IdempotencyKey) -> Item[Any] | None:
         read = partial(self.read_with_version, heads=True)
-        return await pop_once(self, read, self.whole_values, request, self.supported(key))
+        return await pop_once(self, read, self.whole_values, request, self._supported(key))
 
-    def supported(self, key: IdempotencyKey) -> IdempotencyKey:
+    def _supported(self, key: IdempotencyKey) -> IdempotencyKey:
         """Return a key. Raises InvalidRequest if the cluster can't keep its promise."""
         key.require_support(self.view.routing.topology.cluster_version)
         return key
@@ -404,7 +421,7 @@ class AsyncStore(TableStore):
     async def list_owners(self, table: bytes, prefix: bytes, after: str | None, limit: int) -> OwnersPage:
         view = self.view
         script = list_timelines(view, table, prefix, cursor_of(after, table, self.buckets), limit)
-        found, next_cursor = await drive(script, self.carrier, self._note_ping)
+        found, next_cursor = await self._drive(script)
         listed: list[ListedTimeline] = []
         read_s = view.now()
         while len(listed) < len(found) and view.now() < read_s + ENOUGH_S:
@@ -413,8 +430,21 @@ class AsyncStore(TableStore):
             next_cursor = found[len(listed)].timeline
         return OwnersPage([facts_of(one) for one in listed if one.items], token_of(next_cursor, table))
 
-    async def list_changes(self, table: bytes, cursor: str | None) -> ChangesPage:
-        return await self._read(lambda view, _: changes_page(view, table, cursor))
+    async def list_changes(
+        self, table: bytes, cursor: str | None, wait_s: float, shares: int = ALL_SHARES
+    ) -> ChangesPage:
+        async def read(after: str | None) -> ChangesPage:
+            return await self._read(lambda view, _: changes_page(view, table, after, shares))
+
+        return await first_with_news(read, partial(self.await_changes, table, shares), cursor, wait_s)
+
+    async def await_changes(self, table: bytes, shares: int, cursor: str, wait_s: float) -> None:
+        """See `ChangeWaits.wait`."""
+        await self._change_waits.wait(self.carrier, table, shares, cursor, wait_s)
+
+    def group_calls(self, table: str, group: str) -> GroupCalls:
+        self._check_open()
+        return DirectGroup(self, Group(self.view, table, group), self._drive, self.list_changes, self.whole_values)
 
     def open_watch(
         self,
@@ -457,7 +487,10 @@ class AsyncStore(TableStore):
         async with self._read_slots:
             if view.closing:
                 raise InvalidRequest("the store is closed: connect again")
-            return await drive(script(view, view.settings.timeout_s), self.carrier, self._note_ping)
+            return await self._drive(script(view, view.settings.timeout_s))
+
+    def _drive(self, script: Script[T]) -> Awaitable[T]:
+        return drive(script, self.carrier, self._note_ping)
 
     def _note_ping(self, took_s: float) -> None:
         """Record the response time of a ping, so that later calls wait longer while pings are slow."""

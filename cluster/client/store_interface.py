@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 from abc import abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from random import Random
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Protocol, Self
 from uuid import UUID
@@ -21,6 +22,7 @@ from .catalog.table_changes import ChangesPage
 from .catalog.table_drop import DroppedTable
 from .catalog.table_listing import TableFacts
 from .changes import BaseWatch
+from .group_calls import GroupCalls
 from .keyed_writes import IdempotencyKey
 from .times import Time
 from .timestamp_units import Warned
@@ -38,6 +40,12 @@ _NEEDS_PARENT = (
 )
 
 
+class OpenWorker(Protocol):
+    """The worker of a consumer, which leaves its group before its store is closed."""
+
+    async def close(self) -> None: ...
+
+
 class TableStore(Protocol):
     """A connection to one cluster, for one event loop."""
 
@@ -45,6 +53,8 @@ class TableStore(Protocol):
     warned: Warned
     keys_every_write: bool = False  # then a write that has failed is never known to be unapplied
     is_abandoned: bool  # it is closed by the garbage collector or at exit, not by the program
+    random: Random
+    workers: dict[OpenWorker, None]
 
     @abstractmethod
     def table(self, name: str, *, values: object = "bytes", bad_values: str = "raise") -> Any:  # AsyncTable imports us
@@ -78,7 +88,7 @@ class TableStore(Protocol):
         progress: Callable[[int, int], None] | None = None,
         idempotency_key: str | UUID | None = None,
     ) -> DroppedTable:
-        """Delete all items of the table `name` in all tiers, and any policy that `timetier tables set` gave it.
+        """Delete all items of the table `name` in all tiers, its consumer groups, and any policy of `tables set`.
 
         It is like `delete_timeline` for one owner after the other, and takes that long. Everything that was
         acknowledged before the call is gone when it returns; a write during the call may survive. After an error or an
@@ -188,6 +198,14 @@ class TableStore(Protocol):
     def cluster_id(self) -> str:
         """The id of the cluster."""
 
+    @property
+    @abstractmethod
+    def is_closed(self) -> bool:
+        """Whether it takes no more calls."""
+
+    async def _close_workers(self) -> None:
+        await asyncio.gather(*[worker.close() for worker in self.workers])
+
     @abstractmethod
     async def write_all(
         self, requests: Sequence[WriteRequest], key: IdempotencyKey | None = None
@@ -247,8 +265,12 @@ class TableStore(Protocol):
         """Read a page of owners, as bytes."""
 
     @abstractmethod
-    async def list_changes(self, table: bytes, cursor: str | None) -> ChangesPage:
-        """Read a page of changed owners, as bytes."""
+    async def list_changes(self, table: bytes, cursor: str | None, wait_s: float) -> ChangesPage:
+        """Read a page of changed owners, as bytes. `wait_s`: how long to wait for one that is not empty."""
+
+    @abstractmethod
+    def group_calls(self, table: str, group: str) -> GroupCalls:
+        """Return the calls of a consumer group. Raises InvalidRequest."""
 
     @abstractmethod
     def open_watch(

@@ -18,6 +18,9 @@ from uuid import UUID
 
 from ..errors import BadValue, InvalidRequest, OutcomeUnknown, TimeTierError
 from ..placement.topology import TablePolicy
+from ..scripting.drive import drive
+from ..scripting.effects import Script
+from ..scripting.view import View
 from ..timelines.packed_items import V
 from .batches import Applied, Batch
 from .bounds import Bound
@@ -27,6 +30,7 @@ from .catalog.table_changes import ChangesPage
 from .catalog.table_drop import DroppedTable
 from .catalog.table_listing import TableFacts
 from .changes import BaseWatch, Change, OwnersLike
+from .consumers.consumer import Consumer
 from .feeds import Feed
 from .loop_thread import LoopThread
 from .store_interface import TableStore
@@ -532,6 +536,21 @@ class Table(Generic[V]):
         self.store.run(watch.begin())
         return Watch(self.store, watch)
 
+    @documented_by(AsyncTable.consume)
+    def consume(
+        self,
+        group: str,
+        *,
+        start: Literal["all", "now"] = "all",
+        concurrency: int = 1,
+        takeover_s: float = 30.0,
+        timeout_s: float | None = None,
+    ) -> Consumer[V]:
+        consumer = self._table.consume(
+            group, start=start, concurrency=concurrency, takeover_s=takeover_s, timeout_s=timeout_s
+        )
+        return Consumer(consumer, self.store.run)
+
     @documented_by(AsyncTable.mark)
     def mark(self, version: int) -> str:
         return self._table.mark(version)
@@ -543,8 +562,8 @@ class Table(Generic[V]):
         return self.store.run(self._table.owners(prefix=prefix, after=after, limit=limit))
 
     @documented_by(AsyncTable.changes)
-    def changes(self, cursor: str | None = None) -> ChangesPage:
-        return self.store.run(self._table.changes(cursor))
+    def changes(self, cursor: str | None = None, *, wait_s: float = 0.0) -> ChangesPage:
+        return self.store.run(self._table.changes(cursor, wait_s=wait_s))
 
     # ------------------------------------------------------------ calls that need a connection through Ray
 
@@ -647,6 +666,15 @@ def mark_reads_as_own(store: Store | TableStore) -> None:
     Operators choose `cold_after` by these statistics, which TimeTier's own commands would distort.
     """
     (store._store if isinstance(store, Store) else store).view.reads_are_own = True
+
+
+def run_script(store: Store, script: Callable[[View], Script[T]]) -> T:
+    """Run a script against the nodes of a store that talks to them."""
+
+    async def run() -> T:
+        return await drive(script(store._store.view), store._store.carrier)
+
+    return store.run(run())
 
 
 def opener_of(store: TableStore) -> Callable[[], Store]:

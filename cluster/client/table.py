@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Callable, Iterable
 from dataclasses import replace
 from functools import partial
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Generic, cast
+from typing import TYPE_CHECKING, Any, Generic, Literal, cast
 from uuid import UUID
 
 from ..datasets.access import TableAccess
@@ -33,7 +33,9 @@ from .call_digests import append_rows, batch_rows, delete_rows, put_rows, rememb
 from .catalog.owner_pages import OwnersPage, prefix_bytes, with_text_owner
 from .catalog.table_changes import ChangesPage, with_text_owners
 from .catalog.timeline_listing import list_timelines
-from .changes import BaseWatch, OwnersLike, checked_timeout, watched_timelines
+from .changes import BaseWatch, OwnersLike, checked_timeout, checked_wait, watched_timelines
+from .consumers.consumer import AsyncConsumer, checked_options
+from .consumers.worker import Options, Worker
 from .feeds import Feed, FeedQuery, to_feed
 from .item_conditions import item_exists, write_if
 from .keyed_writes import IdempotencyKey
@@ -578,6 +580,42 @@ class AsyncTable(Generic[V]):
         limit = arguments.checked_restart_limit(restart_limit)
         return self.store.open_watch(self.name, timelines, starts, checked_timeout(timeout_s), restart_limit=limit)
 
+    def consume(
+        self,
+        group: str,
+        *,
+        start: Literal["all", "now"] = "all",
+        concurrency: int = 1,
+        takeover_s: float = 30.0,
+        timeout_s: float | None = None,
+    ) -> AsyncConsumer[V]:
+        """Join a group of workers that share all changes of the table, and return an iterator over this one's `Work`.
+
+            for work in table.consume("indexer"):  # under asyncio: `async for`, and `await work.done()`
+                index(work.owner, work.changes)
+                work.done()
+
+        Each change is handed out at least once, in the order of its timeline, and what is done stays done, whichever
+        workers are killed, paused, added or cut off. A failing or slow owner holds up only itself.
+
+        `group`: its name in this table, 1 to 64 of A-Z a-z 0-9 and `_.-`. `start`: where it begins if it is new: with
+        "all" that is there, or "now", which first reads the version of every owner. A synchronous consumer joins at
+        once, an asynchronous one with `async with` or else with its first step.
+
+        `concurrency`: for how many owners you may have work at a time, up to 1,000. With 1, work counts as failed if
+        you ask for the next before it is done. With more, a step waits until there is room.
+
+        `takeover_s`: within this time the others take over if this worker dies. `timeout_s`: a step raises
+        `TimeoutError` if no work comes within that many seconds, and you can take the next step. None: no limit.
+
+        The iterator waits through outages. It raises `InvalidRequest` if the group was removed or its table dropped.
+        """
+        options = checked_options(group, start, concurrency, takeover_s, timeout_s)
+        return AsyncConsumer(partial(self._create_worker, options))
+
+    async def _create_worker(self, options: Options) -> Worker:
+        return Worker(self.store, self.name, options)
+
     def mark(self, version: int) -> str:
         """Return a mark for `watch(after=...)`: a `version` from this cluster together with the cluster's id, as text.
 
@@ -607,19 +645,20 @@ class AsyncTable(Generic[V]):
         page = await self.store.list_owners(self._raw, start, after, arguments.checked_limit(limit))
         return page if as_bytes else OwnersPage(list(map(with_text_owner, page.owners)), page.next)
 
-    async def changes(self, cursor: str | None = None) -> ChangesPage:
-        """Return a page of the owners whose timelines have changed since `cursor`, each with a version. It never waits.
+    async def changes(self, cursor: str | None = None, *, wait_s: float = 0.0) -> ChangesPage:
+        """Return a page of the owners whose timelines have changed since `cursor`, each with a version.
 
         `cursor`: that of the previous page. None begins with a restart, which names all owners (see `ChangesPage`).
+        `wait_s`: if nothing has changed, wait up to that many seconds for a change. `consume` keeps the cursor for you.
 
         Every write and deletion is told at least once, in no order; expiry by `retention` is no change. A read after
         the call sees the version told, or a later one. A page without `more` completes all that was acknowledged before
         the call; but while buckets move, some changes come only with the restart that follows the move.
 
-        A cursor lasts for `storage.log_keep_for` (10 minutes), unless the changes of all tables exceed
+        A cursor lasts for `storage.journal_keep_for` (7 days), unless the changes of all tables exceed
         `storage.journal_mb` sooner; then comes a restart. So keep the cursor of an empty page, too.
         """
-        return with_text_owners(await self.store.list_changes(self._raw, cursor))
+        return with_text_owners(await self.store.list_changes(self._raw, cursor, checked_wait(wait_s)))
 
     # ------------------------------------------------------------ calls that need a connection through Ray
 

@@ -204,7 +204,7 @@ class AsyncWatch(BaseWatch):
         last = cursor.checked if _may_expire(self._store.view, cursor) else cursor.position
         while cursor.entries and cursor.entries[0].version <= last:
             entry = self._buffer.pop(cursor)
-            changes = _changes_of(cursor.owner, entry, MIN_TIMESTAMP if cursor.horizon is None else cursor.horizon)
+            changes = changes_of(cursor.owner, entry, MIN_TIMESTAMP if cursor.horizon is None else cursor.horizon)
             for change in changes:
                 self._emit(cursor, change)
             if not changes:
@@ -381,7 +381,7 @@ async def _update_horizons(store: TableStore, cursors: Sequence[WatchCursor]) ->
         cursor.checked = position
 
 
-def _changes_of(owner: str | bytes, entry: WatchedEntry, horizon: int) -> list[Change]:
+def changes_of(owner: str | bytes, entry: WatchedEntry, horizon: int) -> list[Change]:
     """Return the changes of an entry, without items that have expired."""
     changes = []
     for kind, key, value in zip(entry.kinds, entry.keys, entry.values, strict=True):

@@ -7,8 +7,9 @@ from typing import Annotated
 
 from pydantic import Discriminator, Field, StrictBool, StrictInt, Tag, model_validator
 
+from ..timelines.shares import CONSUMERS
 from . import defaults
-from .fields import Duration, FullPath, Replicas, Seconds, Section
+from .fields import Duration, FullPath, Replicas, Seconds, Section, gated_key
 from .yaml_file import TAG
 
 NUMBER_TAG, RANGE_TAG = f"{TAG}number", f"{TAG}range"  # of the two forms of `cache.nodes`
@@ -74,8 +75,14 @@ class StorageConfig(Section):
         default=defaults.STORAGE_JOURNAL_MB,
         ge=1,
         le=65_536,
-        description="MiB of journal of changed timelines, kept for replicas that are down; one that is down for longer "
-        "compares all timelines",
+        description="MiB of journal of changed timelines, kept for consumers and for replicas that are down; one that "
+        "is away for longer compares all timelines",
+    )
+    journal_keep_for: Duration = gated_key(
+        CONSUMERS,
+        default=defaults.STORAGE_JOURNAL_KEEP_FOR_S,
+        ge=1,
+        description="how long the journal is kept once consumers or `changes` read it, and so how long a cursor lasts",
     )
     request_id_entries: StrictInt = Field(
         default=defaults.STORAGE_REQUEST_ID_ENTRIES,

@@ -33,6 +33,7 @@ def jobs(
         "next": next_sink(router, now_s),
         "runs": [_run(run, now_s) for run in reversed(router.get("runs", []))],
         "backups": [_backup(backup, now_s) for backup in backups],
+        "consumers": router.get("consumers", []),
         "moves": [
             {"what": f"{tier} groups", "to": goal, **move}
             for tier, goal, move in moves

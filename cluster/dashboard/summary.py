@@ -41,6 +41,7 @@ _ADVICE = {
     "task": '"timetier logs" has the traceback; if a restart does not help, report it as a bug.',
     "erasure": 'When the cause is gone, "timetier sink --purge" erases at once, and checks every node.',
     "slow": "Look at that machine and its disk. Calls return to the node by themselves when it keeps up again.",
+    "consumer": 'Start its workers, or more of them. "timetier consumers" names failing owners, and removes a group.',
     "installation": "Install a C compiler and then timetier again, unset TIMETIER_NATIVE, and restart these nodes.",
 }
 _ADVICE_BY_STATE = {

@@ -1,8 +1,12 @@
-"""Messages from clients to storage nodes, to watch what is written (see `replica/queries/watchers.py`)."""
+"""Messages from clients to storage nodes, for what was written (`replica/queries/watchers.py`, `later_changes.py`)."""
 
 from __future__ import annotations
 
+from typing import ClassVar
+
+from ..gates import Gate
 from ..keys import MIN_TIMESTAMP
+from ..timelines.shares import CONSUMERS
 from .base import Message, Part
 
 NOT_WATCHED = -1  # in place of a version: the timeline is no longer watched
@@ -59,3 +63,43 @@ class WatchedChanges(Message):
     timelines: list[TimelineChanges]
     is_known: bool = True
     is_alone: bool = False
+
+
+class AskEntries(Message):
+    """Request for the chosen entries of `timelines` after their `versions` (int64), without waiting for any."""
+
+    gate: ClassVar[Gate] = CONSUMERS
+
+    timelines: list[bytes]
+    versions: bytes
+
+
+class FoundEntries(Message):
+    """Response to `AskEntries`, for as many of the first timelines as fit. Without entries, OK means none are known."""
+
+    gate: ClassVar[Gate] = CONSUMERS
+
+    timelines: list[TimelineChanges]
+
+
+class AskLaterRows(Message):
+    """Request for the times at which a timeline has rows of a version above `version`, from the row `cursor` on."""
+
+    gate: ClassVar[Gate] = CONSUMERS
+
+    timeline: bytes
+    version: int
+    cursor: bytes
+
+
+class LaterRows(Message):
+    """Response to `AskLaterRows`. `spans`: first and last timestamps, ascending. They may include other rows.
+
+    `chosen`: the replica's version when it began. `next`: a cursor, b"" at the end.
+    """
+
+    gate: ClassVar[Gate] = CONSUMERS
+
+    chosen: int
+    spans: list[tuple[int, int]]
+    next: bytes

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+from typing import Annotated, ClassVar
+
+from ..gates import Gate
+from ..timelines.shares import CONSUMERS
 from .base import Message
 from .comparison import Position
 
@@ -63,12 +67,26 @@ class AskTableChanges(Message):
     """Request for about `limit` timelines of a table that the replica's journal names after the position `since`.
 
     `scan`: unless it is b"", also for a brief list of as many timelines, from this cursor on (see `AskOwners`).
+    `shares`: only timelines of these (`timelines/shares.py`). Clients of cluster version 2 send 0: they get all, and
+    the journal is not kept for them any longer than the log.
     """
 
     table: bytes
     since: Position
     scan: bytes
     limit: int
+    shares: Annotated[int, CONSUMERS] = 0
+
+
+class AwaitTableChanges(Message):
+    """Request for a `Pong` as soon as such an `AskTableChanges` would find something, or after `timeout_ms`."""
+
+    gate: ClassVar[Gate] = CONSUMERS
+
+    table: bytes
+    since: Position
+    shares: int
+    timeout_ms: int
 
 
 class TableChanges(Message):

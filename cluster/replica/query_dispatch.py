@@ -33,7 +33,9 @@ from ..messages import (
     AskChosen,
     AskChunks,
     AskDigests,
+    AskEntries,
     AskItems,
+    AskLaterRows,
     AskMoving,
     AskOverlay,
     AskOwners,
@@ -57,6 +59,7 @@ from ..messages import (
     unpack_i64,
 )
 from .queries.chunk_search import search_rows
+from .queries.later_changes import later_entries, later_rows
 from .queries.owners import OwnerLists
 from .queries.slices import Slices, in_one_slice
 from .queries.table_changes import changes_of_table
@@ -227,6 +230,11 @@ def _table_changes(replica: Replica, message: AskTableChanges) -> Slices[Answer]
     return changes_of_table(replica.core, replica.links, message, replica.handover.version)
 
 
+def _later_rows(replica: Replica, message: AskLaterRows) -> Slices[Answer]:
+    replica.require_owned([message.timeline])
+    return later_rows(replica.core, message)
+
+
 def _chunks(replica: Replica, message: AskChunks) -> Slices[Answer]:
     if replica.handover.missing:
         raise Unavailable(f"replica {replica.core.replica} is still copying buckets that have moved to it")
@@ -270,6 +278,9 @@ QUERIES: dict[type[Message], QueryHandler] = {
     # lists of timelines
     AskOwners: QueryHandler(slices=lambda replica, message: OwnerLists(replica.core, replica.links).slices(message)),
     AskTableChanges: QueryHandler(slices=_table_changes),
+    # consumers
+    AskEntries: QueryHandler(slices=lambda replica, message: later_entries(replica.core, message)),
+    AskLaterRows: QueryHandler(slices=_later_rows),
     # backups
     Dump: QueryHandler(slices=lambda replica, message: replica.dumps.slices(message, replica.owned_set)),
     AskRestored: QueryHandler(

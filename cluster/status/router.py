@@ -5,6 +5,7 @@ from typing import NotRequired, TypedDict
 
 from .actors import ActorStatus, ReleaseFacts
 from .backups import BackupStatus
+from .consumers import GroupLag
 from .sink_runs import SinkRun, SinkStatus
 
 
@@ -75,6 +76,7 @@ class RouterStatus(ActorStatus, total=False):
     places: dict[str, PlaceFields]  # by node
     copies: CopiesStatus
     prefix: PrefixStatus
+    consumers: list[GroupLag]  # measured twice a minute
     runs: list[SinkRun]  # the last runs of the sink, oldest first
     sink: SinkStatus
     backup: BackupStatus

@@ -41,6 +41,7 @@ from ..messages import (
     AskSame,
     AskSpace,
     AskTables,
+    AwaitTableChanges,
     BeginRestore,
     Check,
     CopyEntries,
@@ -93,6 +94,7 @@ from .file_purger import FilePurger
 from .flusher import IN_PLACE_S
 from .folder_stamp import folder_stamp
 from .group_clock import GroupClock
+from .journal_waits import JournalWaits
 from .life_cycle import REOPEN_S, LifeCycle
 from .pending_requests import weight
 from .prefetcher import Prefetcher
@@ -194,6 +196,7 @@ class StorageService:
         self._restore_gate = RestoreGate(name)
         self._restore_gate.update(topology, None)
         self._slicing = asyncio.Lock()  # one response in slices at a time
+        self._journal_waits = JournalWaits(name)
         self._stall_detector = StallDetector(carrier, clock)
         self._is_disk_unmeasured = False  # whether the last attempt to read its free space failed
         self._disk = DiskSpace(name, folder, config.disk_reserve_mb << 20, free_bytes)
@@ -260,6 +263,10 @@ class StorageService:
                 return await self._reader.handle(message)
             case AskSpace():
                 return await _space_used(self._node.identity.folder, self._life.replica)
+            case AwaitTableChanges():
+                replica = self._require_replica()
+                replica.require_voting()
+                return await self._journal_waits.answer(replica, self._steps.of(replica), message)
             case Purge() | PurgeRows() | AskCompactionTurn():
                 return self._purger.answer(message)
             case Ping():
@@ -722,6 +729,7 @@ def settings_of(config: StorageConfig, erase_within_s: float = defaults.ERASE_WI
         max_keyed_versions=config.max_keyed_versions,
         popped_for_s=erase_within_s * POPPED_SHARE,
         journal_bytes=config.journal_mb << 20,
+        journal_keep_s=config.journal_keep_for,
         max_queued_requests=config.max_queued_requests,
         max_queued_bytes=config.max_queued_mb << 20,
         link_cache_bytes=config.link_cache_mb << 20,

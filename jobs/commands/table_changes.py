@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from ...cluster.client.catalog.table_changes import ChangesPage
     from ...cluster.client.sync_store import Table
 
-_POLL_S = 0.5
+_WAIT_S, _RETRY_S = 60.0, 0.5
 
 
 @click.command()
@@ -52,21 +52,19 @@ def _pages(table: Table, cursor: str | None, *, follow: bool) -> Iterator[Change
     is_waiting = False
     while True:
         try:
-            page = table.changes(cursor)
+            page = table.changes(cursor, wait_s=_WAIT_S * follow)
         except Unavailable as error:
             if not follow:
                 raise
             if not is_waiting:
                 note(f"{error}; waiting")
             is_waiting = True
+            time.sleep(_RETRY_S)
         else:
             yield page
             cursor, is_waiting = page.cursor, False
-            if page.more:
-                continue
-            if not follow:
+            if not (page.more or follow):
                 return
-        time.sleep(_POLL_S)
 
 
 def _line(owner: str | bytes, version: int) -> str:

@@ -46,6 +46,7 @@ def token() -> None:
 @click.option("--append", is_flag=True, help="May append items, but not put or replace any.")
 @click.option("--delete", is_flag=True, help="May delete items and timelines; if it is for all owners, whole tables.")
 @click.option("--list", is_flag=True, help="May list its tables and owners.")
+@click.option("--consume", is_flag=True, help="May work in consumer groups; needs --read, and all owners.")
 @click.option("--issue", is_flag=True, help="May issue and revoke tokens for end users, within its own rights.")
 @click.option("--expires", metavar="WHEN", help="A duration such as 12h or 90d, or an ISO date.  [default: never]")
 @click.option(

@@ -10,13 +10,14 @@ import pytest
 from timetier.cluster.errors import InvalidRequest, TooLarge
 
 from .cluster import Shape
+from .consumers import Consumers
 from .keys import Keys
 from .reads import Reads
 from .tokens import Tokens
 from .watches import Watches
 
 
-class Checked(Keys, Reads, Tokens, Watches):
+class Checked(Consumers, Keys, Reads, Tokens, Watches):
     """All steps."""
 
     def refused(self, table: str, method: str, **arguments: Any) -> None:
@@ -42,6 +43,10 @@ class Checked(Keys, Reads, Tokens, Watches):
         assert told.keys() >= set(owners)
         assert told == {owner: self.model.timeline(table, owner).version for owner in told}
         return cursor
+
+    def drop_table(self, table: str) -> None:
+        super().drop_table(table)
+        self._forget_groups(table)
 
     def close(self) -> None:
         """Close the store, and go on with a new client."""

@@ -21,7 +21,7 @@ from . import installed_client
 from .installed_client import Translating, twin
 from .loop import Loop
 
-RIGHTS = Rights(name="all", tables=("*",), verbs=(*VERBS, "issue"), signing_key=bytes(32))
+RIGHTS = Rights(name="all", tables=("*",), verbs=(*VERBS, "consume", "issue"), signing_key=bytes(32))
 
 both_ways = pytest.mark.parametrize(
     "over_http", [False, pytest.param(True, marks=pytest.mark.long)], ids=["direct", "http"]

@@ -263,7 +263,9 @@ class Steps:
 
     def _watch(self) -> Step:
         choice = self._random.choice
-        kind = choice(["watch", "watch", "follow", "mark", "resume"])
+        kind = choice(["watch", "watch", "follow", "mark", "resume", "consume", "consume"])
+        if kind == "consume":
+            return step(kind, self._table)
         if kind != "watch" and self._api.left_off is not None:
             return step(kind if self._api.watcher is not None else "resume")
         version = self._api.model.timeline(self._table, self._owner).version

@@ -73,7 +73,9 @@ class InProcessSystem:
         self._gateway = Gateway(self._store, GatewayConfig(port=0))
         await self._gateway.start()
         self.url = self._gateway.url
-        self.token = await create_token(self._store, Rights(name="chaos", tables=("*",), verbs=(*VERBS, "issue")))
+        self.token = await create_token(
+            self._store, Rights(name="chaos", tables=("*",), verbs=(*VERBS, "consume", "issue"))
+        )
 
     def close(self) -> None:
         """Stop everything."""

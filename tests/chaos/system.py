@@ -74,7 +74,9 @@ class System:
 
         async def new_token() -> str:
             async with await connect_async(namespace=self.namespace) as store:
-                return await create_token(store, Rights(name="chaos", tables=("*",), verbs=(*VERBS, "issue")))
+                return await create_token(
+                    store, Rights(name="chaos", tables=("*",), verbs=(*VERBS, "consume", "issue"))
+                )
 
         self.gateways = {gateway["node"]: gateway["url"] for gateway in start_gateways(self.namespace)}
         self.token = asyncio.run(new_token())

@@ -12,12 +12,13 @@ from functools import partial
 from pathlib import Path
 from random import Random
 from typing import Any
+from uuid import uuid4
 
 import msgspec
 import pyarrow.dataset as ds
 import pytest
 from support.waiting import until
-from timetier import Change, LargeValues, Store, Table
+from timetier import Change, LargeValues, OnceKey, Store, Table, Work
 
 from ..simulation.histories.history import load_history
 from ..simulation.histories.linearizability import check_history
@@ -27,7 +28,7 @@ from .follower import Follower
 from .in_process import InProcessSystem
 from .jobs import Jobs
 from .notices import Notices
-from .scenarios import datasets, items, keys, stores, tables
+from .scenarios import consumers, datasets, items, keys, stores, tables
 from .scenarios.context import Context
 from .scenarios.runner import Scenario, scenario_names
 from .workload import has_gaps
@@ -110,6 +111,7 @@ PLANTED: list[tuple[Scenario, type, str, Callable[[Any], object], str]] = [
     (items.large_values, LargeValues, "get", lambda item: item._replace(value=item.value[:-1]), "get of"),
     (items.whole_values, Table, "get_many", lambda found: [None] * len(found), "get_many in"),
     (tables.changes, Table, "changes", lambda page: page._replace(changed=[]), "told by changes"),
+    (consumers.answering_workers, Work, "key", lambda key: OnceKey(uuid4()), "answers in"),
     (tables.list_and_drop, Table, "owners", lambda page: page._replace(next=None), "owners of"),
     (tables.list_and_drop, Store, "tables", lambda found: [one._replace(policy=None) for one in found], "policy of"),
     (tables.copy_and_append, Table, "append", lambda place: place._replace(id=b"same"), "has replaced"),

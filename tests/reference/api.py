@@ -5,10 +5,12 @@ from __future__ import annotations
 import inspect
 import textwrap
 from collections.abc import Callable, Iterator
+from functools import cached_property
 from typing import Any
 
 import timetier
 from timetier.actors.temporary import temporary_cluster
+from timetier.cluster.client.consumers.consumer import BaseWork
 from timetier.cluster.client.sync_store import Watch
 
 from .markup import FOLDER, document
@@ -18,6 +20,7 @@ PAGE = FOLDER / "api.md"
 FUNCTIONS: list[Callable[..., Any]] = [timetier.connect, timetier.connect_async, timetier.local, timetier.local_async]
 FUNCTIONS += [timetier.TableSink, temporary_cluster]
 CLASSES: list[type] = [timetier.Store, timetier.LocalStore, timetier.Table, timetier.Batch, Watch]
+CLASSES += [timetier.Consumer, timetier.Work]
 """Each stands for its asynchronous twin, too."""
 
 INTERNAL = {"Store.open", "Store.sharing", "WriteManyError.of"}
@@ -30,13 +33,13 @@ _INTRODUCTION = """\
 <!-- Written from the docstrings by `python -m tests.reference`. Edit those, not this page. -->
 
 [Connecting](#connecting) · [Store](#store) · [LocalStore](#localstore) · [Table](#table) · [Batch](#batch) ·
-[Watch](#watch) · [Data types](#data-types) · [Errors](#errors). For an introduction with examples, see
-[Applications](../guide/applications.md).
+[Watch](#watch) · [Consumer](#consumer) · [Work](#work) · [Data types](#data-types) · [Errors](#errors). For an
+introduction with examples, see [Applications](../guide/applications.md).
 
 Each call is shown once, in its synchronous form. `AsyncStore` and `AsyncTable`, which `connect_async` gives you, have
-the same calls with the same arguments. Await them, except for `table`, `watch`, `mark` and `iterate`. `run`, `begin`
-and `asynchronous` exist in the synchronous form only. A `Store` serves any number of threads, an `AsyncStore` one
-event loop."""
+the same calls with the same arguments. Await them, except for `table`, `watch`, `consume`, `mark` and `iterate`.
+`run`, `begin` and `asynchronous` exist in the synchronous form only. A `Store` serves any number of threads, an
+`AsyncStore` one event loop. Of an `AsyncWork`, await only `done`."""
 
 
 def page() -> str:
@@ -44,7 +47,7 @@ def page() -> str:
     classes = [thing for name in timetier.__all__ if inspect.isclass(thing := getattr(timetier, name))]
     errors = sorted((one for one in classes if issubclass(one, Exception)), key=_ancestry)
     shown = {*errors, *CLASSES, timetier.AsyncStore, timetier.AsyncLocalStore, timetier.AsyncTable}
-    shown |= {timetier.LargeValues, timetier.AsyncLargeValues}
+    shown |= {timetier.LargeValues, timetier.AsyncLargeValues, timetier.AsyncConsumer, timetier.AsyncWork}
     parts = [_INTRODUCTION, "## Connecting"]
     for function in FUNCTIONS:
         module = "timetier" if function.__name__ in timetier.__all__ else function.__module__
@@ -62,6 +65,7 @@ def page() -> str:
     for kind in classes:
         if kind not in shown:
             parts += [f"### {kind.__name__}", _code(_fields(kind)), _markdown(description_of(kind))]
+            parts += _properties(kind, "key.") if kind is timetier.OnceKey else []
     parts.append("## Errors")
     for kind in errors:
         parts += [f"### {kind.__name__}", _code(f"class {kind.__name__}({kind.__mro__[1].__name__})")]
@@ -79,7 +83,8 @@ def description_of(thing: Any) -> str:
 
 def members_of(kind: type) -> dict[str, Any]:
     """Return the public members that a class defines, in the order of the source."""
-    names = [name for name in vars(kind) if not name.startswith("_")]
+    defined = [*vars(BaseWork), *vars(kind)] if kind is timetier.Work else vars(kind)
+    names = [name for name in defined if not name.startswith("_")]
     return {name: getattr(kind, name) for name in names if f"{kind.__name__}.{name}" not in INTERNAL}
 
 
@@ -108,7 +113,9 @@ def _call(prefix: str, function: Callable[..., Any]) -> list[str]:
 
 
 def _properties(kind: type, prefix: str) -> list[str]:
-    found = [(name, member) for name, member in members_of(kind).items() if isinstance(member, property)]
+    found = [
+        (name, member) for name, member in members_of(kind).items() if isinstance(member, property | cached_property)
+    ]
     lines = [f"`{prefix}{name}`: {inspect.getdoc(member)}" for name, member in found]
     bullets = [
         textwrap.fill(" ".join(line.split()), 120, initial_indent="- ", subsequent_indent="  ") for line in lines
@@ -117,6 +124,8 @@ def _properties(kind: type, prefix: str) -> list[str]:
 
 
 def _fields(kind: type) -> str:
+    if kind is timetier.OnceKey:
+        return "OnceKey(key)"
     defaults = getattr(kind, "_field_defaults", {})
     fields = ", ".join(f"{name}={defaults[name]!r}" if name in defaults else name for name in kind.__annotations__)
     return textwrap.fill(f"{kind.__name__}({fields})", _WIDTH, subsequent_indent=" " * 4)

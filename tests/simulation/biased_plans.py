@@ -168,6 +168,14 @@ def indexer(seed: int) -> Plan:
     return replace(plan, shape=replace(plan.shape, has_indexer=True, log_keep_s=keep_s))
 
 
+def consumers(seed: int) -> Plan:
+    """Workers are killed and paused, while buckets move, replicas lose their data, items sink or clocks are wrong."""
+    planners: list[Planner] = [sinks, moves, losses, all_with_a_wrong_clock, transfers, erasures, retention]
+    plan = planners[seed % len(planners)](seed)
+    keep_s = stream(seed, "journals").choice([0.3, 1.0, plan.shape.log_keep_s])
+    return replace(plan, shape=replace(plan.shape, has_consumers=True, follows=False, log_keep_s=keep_s))
+
+
 def large_values(seed: int) -> Plan:
     """Large values and their collectors, among the faults of other plans and a few of their operations."""
     planners: list[Planner] = [sinks, duels, transfers, restarts, old_entries, moves, drops]
@@ -1033,6 +1041,7 @@ PLANS: dict[str, Planner] = {
     "staging": staging,
     "keys": keys,
     "indexer": indexer,
+    "consumers": consumers,
     "batches": batches,
     "sinks": sinks,
     "old entries": old_entries,

@@ -63,6 +63,7 @@ class Shape:
     has_large_values: bool = False  # see `workloads/large_values.py`
     large_values_meet: str = ""  # "backups"; or "resets" of a horizon, and then they are in `RESET_TABLE`
     has_indexer: bool = False  # a client follows the changes of the table
+    has_consumers: bool = False  # see `workloads/consumers.py`
     count_items: int = 10_000  # of one read for `keep_last`
     log_keep_s: float = LONG_KEEP_S
     cold_url: str = ""  # the prefix in an object store that the cluster is created with; "" for disks

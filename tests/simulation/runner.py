@@ -35,6 +35,7 @@ from .histories.linearizability import check_history
 from .mixed_world import MixedWorld
 from .plan import LONG_KEEP_S, Plan, stream
 from .trace import TraceLog
+from .workloads.consumers import IN_ORDER, tighten_consumers
 from .workloads.large_values import LargeValueUsers, shrink_parts
 from .workloads.twin import contest
 from .workloads.watchers import tighten
@@ -130,7 +131,9 @@ def run_plan(
             tighten(patches)
         if plan.shape.has_large_values:
             shrink_parts(patches)
-        if plan.shape.has_indexer:
+        if plan.shape.has_consumers:
+            tighten_consumers(patches)
+        elif plan.shape.has_indexer:
             patches.setattr(table_changes, "PAGE_TIMELINES", 2)
         else:  # nobody needs the journal's rows to get old, so they are trimmed within a run
             patches.setattr(Journal, "_old_enough", lambda journal: journal._last)
@@ -251,6 +254,7 @@ class _Run:
             self._await_store()
         if not self._finish_cold_moves() or not self._collect():
             return
+        self._finish_consumers()
         if self.plan.seed % 2:  # while nobody has read or written since the faults
             self._check_flat()
         if self.plan.shape.has_large_values:
@@ -278,6 +282,18 @@ class _Run:
                 self._purge()
         if not self.plan.seed % 2:
             self._check_flat()
+
+    def _finish_consumers(self) -> None:
+        """Check that one worker does all that the others have left. Then end it, so that the cluster comes to rest."""
+        world, consumers = self.world, self.workload.consumers
+        if consumers is None:
+            return
+        consumers.calm_down()
+        if not world.loop.run(lambda: self._given_up() or not consumers.behind(), CATCH_UP_S):
+            self.report(IN_ORDER, consumers.behind())
+        consumers.end()
+        life = world.new_life("auditor", stream(self.plan.seed, "after consumers"))
+        world.loop.run(world.loop.spawn(life, consumers.settle(life)).done, AUDIT_S)
 
     def _check_flat(self) -> None:
         """Check that old log entries go by themselves; where they don't get old, that a purge deletes hidden rows."""
@@ -440,8 +456,9 @@ class _Run:
         outcome.checked_warm_versions = world.checks.versions.finds
         outcome.checked_datasets = world.checks.datasets.checked
         outcome.checked_dataset_rows = world.checks.datasets.checked_rows
-        outcome.told_changes = sum(watcher.changes for watcher in self.workload.watchers)
-        outcome.told_restarts = sum(watcher.restarts for watcher in self.workload.watchers)
+        told: list[Any] = [*self.workload.watchers, *filter(None, [self.workload.consumers])]
+        outcome.told_changes = sum(one.changes for one in told)
+        outcome.told_restarts = sum(one.restarts for one in told)
         outcome.virtual_s = world.loop.now
         outcome.counters = dict(world.counters)
         outcome.lines = list(world.trace.lines)

@@ -258,6 +258,8 @@ class World:
             expire_rest_s=0.5,
             log_keep_s=shape.log_keep_s,
         )
+        if hasattr(service._settings, "journal_keep_s"):  # an earlier release lacks it
+            service._settings = replace(service._settings, journal_keep_s=shape.log_keep_s)
         await service.start()
         await asyncio.sleep(node.random.uniform(0.0, 0.01))  # delay of the Router
         self.formatted.add(node.name)

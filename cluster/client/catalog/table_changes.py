@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import base64
 import zlib
+from collections.abc import Sequence
 from typing import Annotated, NamedTuple
 
 import msgspec
@@ -28,6 +29,7 @@ from ...messages import (
     IS_OPEN,
     AskTableChanges,
     AskVersions,
+    Position,
     Settle,
     Settled,
     TableChanges,
@@ -38,6 +40,7 @@ from ...messages import (
 from ...scripting.bucket_ownership import MOVE_ATTEMPTS, await_move, groups_in_use
 from ...scripting.effects import CallFailed, Script, Sleep, reason_of
 from ...scripting.view import View
+from ...timelines.shares import ALL_SHARES, CONSUMERS
 from .timeline_listing import patient_call
 
 PAGE_TIMELINES = 2_000  # asked for in one call, of the journals and of the scans each
@@ -88,8 +91,11 @@ class _Cursor(msgspec.Struct, array_like=True):
     places: dict[str, _Place]
 
 
-def changes_page(view: View, table: bytes, text: str | None) -> Script[ChangesPage]:
-    """Return the page after a cursor, with owners as bytes. Raises InvalidRequest, Unavailable."""
+def changes_page(view: View, table: bytes, text: str | None, shares: int = ALL_SHARES) -> Script[ChangesPage]:
+    """Return the page after a cursor, with owners as bytes. Raises InvalidRequest, Unavailable.
+
+    `shares`: only owners of these. The cursor must be from a page of the same shares, or of more.
+    """
     cursor = _Cursor(table, "", 0, {}) if text is None else _decoded(text, table, view)
     restart, failures = False, 0
     while True:
@@ -101,7 +107,7 @@ def changes_page(view: View, table: bytes, text: str | None) -> Script[ChangesPa
         placed = ended if growth is None or growth.done else None  # with new groups, a move may begin at any time
         is_first = not cursor.places
         try:
-            told, places, more = yield from _round(view, cursor, placed, failures)
+            told, places, more = yield from _round(view, cursor, shares, placed, failures)
             if places is None:
                 cursor.cluster = ""  # the next attempt restarts
                 raise Unavailable("the journals are too short to be followed: raise storage.journal_mb")
@@ -114,12 +120,32 @@ def changes_page(view: View, table: bytes, text: str | None) -> Script[ChangesPa
         cursor.places = places
         if not is_first:  # else it has only taken positions
             changed = [ChangedOwner(split_timeline(key)[2], version) for key, version in told.items() if version]
-            encoded = base64.urlsafe_b64encode(zlib.compress(msgspec.msgpack.encode(cursor)))
-            return ChangesPage(changed, encoded.decode().rstrip("="), more, restart)
+            return ChangesPage(changed, _encoded(cursor), more, restart)
+
+
+def positions_in(view: View, table: bytes, text: str) -> dict[str, Position]:
+    """Return how far a cursor has read the journal of each storage node. Raises InvalidRequest."""
+    return {node: place.position for node, place in _decoded(text, table, view).places.items()}
+
+
+def earliest_of(view: View, table: bytes, texts: Sequence[str | None]) -> str | None:
+    """Return a cursor that is nowhere ahead of any of these, and so serves the shares of all. Raises InvalidRequest."""
+    if len(set(texts)) == 1:
+        return texts[0]
+    cursors = [_decoded(text, table, view) for text in texts if text is not None]
+    first = cursors[0]
+    if len(cursors) < len(texts) or any((one.cluster, one.placed) != (first.cluster, first.placed) for one in cursors):
+        return None
+    for node in first.places:
+        places = [one.places.get(node, _Place()) for one in cursors]
+        # The position in an earlier incarnation of a replica is the lower one, and leads to a scan.
+        scan = min((place.scan for place in places if place.scan), default=b"")
+        first.places[node] = _Place(min(place.position for place in places), scan)
+    return _encoded(first)
 
 
 def _round(
-    view: View, cursor: _Cursor, placed: int | None, failures: int
+    view: View, cursor: _Cursor, shares: int, placed: int | None, failures: int
 ) -> Script[tuple[dict[bytes, int], dict[str, _Place] | None, bool]]:
     """Ask each replica once. Return versions to tell, the new places (None for a restart), and whether there is more.
 
@@ -131,7 +157,8 @@ def _round(
     places = {node: cursor.places.get(node, _Place()) for nodes in groups for node in nodes}
     limit = max(1, PAGE_TIMELINES // len(groups))
     asked = [node for node in places if failures or not view.is_suspect(node)]
-    queries = [AskTableChanges(cursor.table, places[node].position, places[node].scan, limit) for node in asked]
+    shares *= CONSUMERS.is_open(topology.cluster_version)
+    queries = [AskTableChanges(cursor.table, places[node].position, places[node].scan, limit, shares) for node in asked]
     found = yield [patient_call(view, node, query) for node, query in zip(asked, queries, strict=True)]
     replies = dict(zip(asked, found, strict=True))
     seen: dict[str, list[_Seen]] = {}
@@ -209,6 +236,10 @@ def _chosen_versions(view: View, seen: dict[str, list[_Seen]]) -> Script[dict[by
     return versions
 
 
+def _encoded(cursor: _Cursor) -> str:
+    return base64.urlsafe_b64encode(zlib.compress(msgspec.msgpack.encode(cursor))).decode().rstrip("=")
+
+
 def _decoded(text: str, table: bytes, view: View) -> _Cursor:
     """Return the cursor in a text. Raises InvalidRequest."""
     try:
@@ -230,10 +261,11 @@ def bad_cursor(text: object) -> InvalidRequest:
 
 def with_text_owners(page: ChangesPage) -> ChangesPage:
     """Return the page with each owner as a str, if it is UTF-8."""
-    return page._replace(changed=[ChangedOwner(_text_of(owner), version) for owner, version in page.changed])
+    return page._replace(changed=[ChangedOwner(as_text(owner), version) for owner, version in page.changed])
 
 
-def _text_of(owner: str | bytes) -> str | bytes:
+def as_text(owner: str | bytes) -> str | bytes:
+    """Return an owner as a str, if it is UTF-8."""
     try:
         return owner.decode() if isinstance(owner, bytes) else owner
     except UnicodeDecodeError:

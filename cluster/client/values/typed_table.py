@@ -12,6 +12,7 @@ from ...keys import MAX_BATCH_ITEMS
 from ...timelines.chunks import REFERENCE, chunks_around
 from ..batches import Batch
 from ..changes import BaseWatch, Change
+from ..consumers.consumer import AsyncConsumer
 from ..table import AsyncTable
 from ..types import Item, Page, in_put_order
 from .encodings import Encoding, bad_value, encoding_of
@@ -113,6 +114,11 @@ class TypedTable(AsyncTable[Any]):
 
     def watch(self, owners: Any, **options: Any) -> BaseWatch[Any]:
         return TypedWatch(self.plain.watch(owners, **options), self.decode)
+
+    def consume(self, group: Any, **options: Any) -> AsyncConsumer[Any]:
+        consumer = self.plain.consume(group, **options)
+        consumer.decode = self.decode
+        return consumer
 
     def decode(self, owner: Any, item: Any) -> Any:
         """Return an `Item`, `FeedItem` or `Change` with its value decoded. Raises BadValue, or returns it in there."""

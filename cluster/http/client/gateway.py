@@ -14,7 +14,7 @@ import os
 import random
 import ssl
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, nullcontext, suppress
 from io import BytesIO
 from typing import Literal, NamedTuple, TypeVar, cast
 
@@ -114,10 +114,12 @@ class GatewayClient:
         if_version: int = -1,
         if_absent: bool = False,
         key: IdempotencyKey | None = None,
+        waits_s: float = 0.0,
     ) -> T:
         """Send a request, retrying for up to `RETRY_TIMEOUT_S`.
 
         The `effect` "drop" is a write without a response time-out. A write without a `key` gets a random one.
+        `waits_s`: for how long the gateway may hold the request back. Such a call does not keep others waiting.
         """
         data = b"" if body is None else body if isinstance(body, bytes) else Document(body)
         headers = {} if if_version < 0 else {"If-Match": f'"{if_version}"'}
@@ -132,9 +134,9 @@ class GatewayClient:
         unseen_bytes = min(length_of_body(data), _SOCKET_BUFFER_BYTES)
         wait_s = None if effect == "drop" else RESPONSE_TIMEOUT_S + unseen_bytes / _SLOWEST_BYTES_PER_S
         now = asyncio.get_running_loop().time
-        deadline, backoff_s, lost, is_in_doubt = now() + RETRY_TIMEOUT_S, _MIN_BACKOFF_S, 0, False
+        deadline, backoff_s, lost, is_in_doubt = now() + waits_s + RETRY_TIMEOUT_S, _MIN_BACKOFF_S, 0, False
         error: TimeTierError
-        async with self._slots:
+        async with nullcontext() if waits_s else self._slots:
             while True:
                 try:
                     return await self.attempt(method, path, result, headers, data, wait_s, key)

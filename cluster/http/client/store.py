@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
+from random import Random
 from typing import Any, NoReturn, TypeVar
 from urllib.parse import quote, urlencode
 from uuid import UUID
@@ -17,11 +18,13 @@ from ...client import arguments
 from ...client.bounds import FeedPosition, feed_token
 from ...client.bulk_writes import is_refused_by_proxy
 from ...client.catalog.owner_pages import OwnerFacts, OwnersPage
-from ...client.catalog.table_changes import ChangedOwner, ChangesPage, bad_cursor
+from ...client.catalog.table_changes import ChangesPage, bad_cursor
 from ...client.catalog.table_drop import DroppedTable
 from ...client.catalog.table_listing import TableFacts
+from ...client.change_waits import LONGEST_WAIT_S
 from ...client.changes import BaseWatch
 from ...client.feeds import FeedQuery, MergedItems
+from ...client.group_calls import GroupCalls, checked_group
 from ...client.keyed_writes import IdempotencyKey
 from ...client.spans import TimelineSpan
 from ...client.store import AsyncStore
@@ -62,6 +65,7 @@ from ..schema.large_json import Deferred
 from ..schema.names import joined, split
 from .connection import Address
 from .gateway import CONNECT_TIMEOUT_S, GatewayClient, IncompleteItem, RawItem
+from .groups import RemoteGroup, changes_page_of
 from .splitting import read_feed_in_parts, read_in_parts, write_in_parts
 from .watch import RemoteWatch
 
@@ -98,6 +102,8 @@ class RemoteStore(TableStore):
     def __init__(self, gateway: GatewayClient, facts: types.TokenFacts) -> None:
         self.warned = Warned()
         self.is_abandoned = self._closed = False
+        self.random = Random()
+        self.workers = {}
         self._gateway = gateway
         self._facts = facts
         self._loop = asyncio.get_running_loop()
@@ -117,6 +123,10 @@ class RemoteStore(TableStore):
     @property
     def cluster_id(self) -> str:
         return self._facts.cluster_id
+
+    @property
+    def is_closed(self) -> bool:
+        return self._closed
 
     def require_direct(self, call: str) -> NoReturn:
         raise InvalidRequest(f"a gateway does not offer {call}(): connect through Ray, by timetier.connect()")
@@ -234,6 +244,7 @@ class RemoteStore(TableStore):
             return
         if not self._loop.is_closed():
             self._check_open()
+            await self._close_workers()
             self._closed = True
             self._gateway.close()
             self._refreshing.cancel()
@@ -459,13 +470,22 @@ class RemoteStore(TableStore):
         ]
         return OwnersPage(found, page.next)
 
-    async def list_changes(self, table: bytes, cursor: str | None) -> ChangesPage:
+    async def list_changes(self, table: bytes, cursor: str | None, wait_s: float) -> ChangesPage:
         if cursor is not None and not (isinstance(cursor, str) and cursor.isascii()):
             raise bad_cursor(cursor)
-        path = _path(table, "/changes", cursor=UNSET if cursor is None else cursor)
-        page = await self._call("GET", path, types.ChangesPage)
-        changed = [ChangedOwner(joined("owner", o.owner, o.owner_base64), o.version) for o in page.changed]
-        return ChangesPage(changed, page.cursor, page.more, page.restart)
+        deadline = self._loop.time() + wait_s
+        while True:
+            wait_s = round(min(max(0.0, deadline - self._loop.time()), LONGEST_WAIT_S), 3)
+            # Gateways of earlier releases refuse `wait_s`, so it is sent only when needed.
+            path = _path(table, "/changes", cursor=UNSET if cursor is None else cursor, wait_s=wait_s or UNSET)
+            page = changes_page_of(await self._call("GET", path, types.ChangesPage, waits_s=wait_s))
+            if page.changed or page.more or page.restart or wait_s < LONGEST_WAIT_S:
+                return page
+            cursor = page.cursor
+
+    def group_calls(self, table: str, group: str) -> GroupCalls:
+        self._check_open()
+        return RemoteGroup(self._call, table, checked_group(group))
 
     def open_watch(
         self,

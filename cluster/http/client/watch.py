@@ -21,6 +21,7 @@ from ...client.watch_marks import NO_CLUSTER, WatchMark
 from ...errors import OutcomeUnknown, ProtocolError, Unauthorized, Unavailable
 from ...keys import owner_bytes
 from ..schema import events
+from ..schema.consumers import change_of
 from ..schema.errors import Problem, error_of
 from ..schema.names import joined, quoted, split
 from .cancellation import CancellationWatchdog
@@ -174,11 +175,7 @@ class RemoteWatch(BaseWatch):
 
     def _change(self, one: events.Change) -> tuple[bytes, Change]:
         timeline = self._timeline(one)
-        item = int(one.timestamp), joined("id", one.id, one.id_base64), joined("value", one.value, one.value_base64)
-        end = None
-        if one.end_timestamp is not UNSET:
-            end = int(one.end_timestamp), joined("end_id", one.end_id, one.end_id_base64)
-        return timeline, Change(self._owners[timeline], one.version, one.kind, *item, one.written_us, one.is_last, end)
+        return timeline, change_of(self._owners[timeline], one)
 
 
 async def _events_of(

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger(__name__)
 
-_TABLE, _OWNER, _TIMESTAMP = 3, 5, 7  # indices into `path.split("/")`
+_TABLE, _OWNER, _GROUP, _TIMESTAMP = 3, 5, 5, 7  # indices into `path.split("/")`
 _SCHEME_AND_HOST = re.compile(r"^https?://[^/]*", re.IGNORECASE)
 
 
@@ -124,7 +124,7 @@ class Api:
                 raise NoRoute("there is no such path: write /v1/tokens/-/revoke, which is for the caller's own token")
         elif route.verb is not None and len(parts) > _TABLE:
             self._parse_path(request, parts)
-            rights.require(request.table_name, route.verb, (request.owner,) if len(parts) > _OWNER else ())
+            rights.require(request.table_name, route.verb, (request.owner,) if hasattr(request, "owner") else ())
             if len(parts) > _TABLE + 1:  # a table that is no longer configured can still be dropped
                 request.table = open_table(self.store, rights, request.table_name)
 
@@ -156,7 +156,9 @@ class Api:
     def _parse_path(request: Request, parts: list[str]) -> None:
         """Read the parameters of the path."""
         request.table_name = unquoted(parts[_TABLE]).decode(errors="replace")
-        if len(parts) > _OWNER:
+        if request.route.verb == "consume":
+            request.group = unquoted(parts[_GROUP]).decode(errors="replace")
+        elif len(parts) > _OWNER:
             named = request.query.owner
             request.owner = unquoted(parts[_OWNER])
             if isinstance(named, bytes):

@@ -102,20 +102,6 @@ async def list_owners(request: Request) -> types.OwnersPage:
     return types.OwnersPage(owners, page.next)
 
 
-async def list_changes(request: Request) -> types.ChangesPage:
-    """List the owners whose timelines have changed.
-
-    Pass the `cursor` of the previous response to continue. An owner may be listed more than once. The token must have
-    access to all owners.
-    """
-    if not request.rights.has_all_owners:
-        raise request.rights.refusal("a whole table")
-    async with scan_slot(request.call, MAX_BATCH_ITEMS * _LIST_BYTES):
-        page = await request.table.changes(None if request.query.cursor is UNSET else request.query.cursor)
-    changed = [types.ChangedOwner(version, *split(owner_bytes(owner))) for owner, version in page.changed]
-    return types.ChangesPage(changed, page.cursor, page.more, page.restart)
-
-
 # ------------------------------------------------------------ one timeline
 
 

@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import sys
 import time
-from collections.abc import Awaitable, Hashable, Mapping
+from collections.abc import Awaitable, Callable, Hashable, Mapping
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from aiohttp import HttpVersion11, web
@@ -40,6 +40,7 @@ _ENCODING_BYTES = 2 << 20  # a piece of a large value, with its JSON
 QUEUE_TIMEOUT_S = 30.0  # longer than the time-out of a stalled client, and shorter than the time-outs of proxies
 MAX_BYTES_BEHIND_S = 20.0  # a subject whose transfers would wait longer for its `bytes_per_s` is refused
 MAX_JSON_DEPTH = 16
+_STOPPING = "the gateway is stopping: connect again"
 # The limit on watched owners, over all streams of a zone. It equals what one replica accepts. A token may use a third
 # of it in each zone.
 MAX_WATCHED = 100_000
@@ -130,6 +131,7 @@ class Call:
         "account",
         "connection",
         "family",
+        "is_parked",
         "is_receiving",
         "is_sending",
         "limits",
@@ -149,6 +151,7 @@ class Call:
         self.stream: web.StreamResponse | None = None
         self.task: asyncio.Task[object] | None = None  # the task that sends the stream; None once it is cancelled
         self.is_receiving = self.is_sending = False
+        self.is_parked = False  # it waits for a change, or has done so
         self.reserved = 0  # the amount of `limits.bytes` held for the body and the result
         self.connection = connection = cast("Connection", request.protocol)
         connection.call, connection.ticks_left = self, READ_TIMEOUT_TICKS
@@ -357,16 +360,32 @@ class Call:
         await self.acquire(self.limits.watched, owners)
         self._quotas |= {self.limits.bytes, self.limits.large}  # the stream may join shared allocations
 
+    async def park(self, wait: Callable[[], Awaitable[T]]) -> T:
+        """Wait for a change. From then on the call counts as a stream: it ends if its client goes, or at a drain."""
+        if not self.is_parked:
+            await self.acquire(self.limits.streams, 1)
+            self.limits.calls.release(self)
+            self.is_parked = True
+        if self.limits.is_draining or not self.connection.connected or self._eviction_reason:
+            raise Unavailable(self._eviction_reason or _STOPPING, retry_after_s=1.0)
+        return await self._unless_evicted(wait())
+
     async def open_stream(self, headers: Mapping[str, str]) -> web.StreamResponse:
         """Send the headers of a stream. The current task is cancelled on disconnection, or when the gateway drains."""
         if self.limits.is_draining or not self.connection.connected or self._eviction_reason:
-            raise Unavailable(self._eviction_reason or "the gateway is stopping: connect again", retry_after_s=1.0)
+            raise Unavailable(self._eviction_reason or _STOPPING, retry_after_s=1.0)
         self.limits.calls.release(self)
         self.stream, self.task = web.StreamResponse(headers={**headers, **self._cors}), asyncio.current_task()
         self.is_sending = True
         with contextlib.suppress(ConnectionError):  # losing the connection triggers `end_stream`
             await self.stream.prepare(self.request)
         return self.stream
+
+    def end_waiting(self) -> None:
+        """End a stream or a parked call, because the gateway drains. Other calls may finish."""
+        self.end_stream()
+        if self.is_parked and self._waiting is not None:
+            self.evict(Unavailable(_STOPPING))
 
     def end_stream(self) -> None:
         if self.task is not None:

@@ -22,6 +22,7 @@ _TEXT = {"type": "string"}
 _PATH: dict[str, dict[str, Any]] = {
     "table": {**_TEXT, "pattern": "^[A-Za-z0-9.-][A-Za-z0-9_.-]{0,63}$"},
     "owner": {**_TEXT, "minLength": 1, "description": "1 to 255 bytes. For `.` and `..`, write `-` and use the query."},
+    "group": {**_TEXT, "pattern": "^[A-Za-z0-9][A-Za-z0-9_.-]{0,63}$"},
     "timestamp": msgspec.json.schema(types.Time),
     "link": {**_TEXT, "minLength": 1, "description": "The end of the `path` from issueLink."},
 }
@@ -95,7 +96,7 @@ def _operation(route: Route, contents: dict[Any, Any]) -> dict[str, Any]:
     elif "version" in getattr(route.result, "__struct_fields__", ()):
         success["headers"] = _headers("ETag")
     responses = {"200": success}
-    impossible = set() if route.changes_data else {412, 504}
+    impossible = set() if route.changes_data or route.verb == "consume" else {412, 504}
     if route.conditional:
         responses["304"] = {"description": "Unchanged since the ETag in If-None-Match.", "headers": _headers("ETag")}
         impossible.remove(412)

@@ -77,13 +77,14 @@ class Route:
 class Request:
     """The argument of a handler: a parsed request, authorized for the table and the owner in its path.
 
-    `query` and `body` have the types that the route declares. `table_name`, `table`, `owner` and `timestamp` are set
-    only if the path contains them. Anything that the handler adds to `warnings` goes into the response.
+    `query` and `body` have the types that the route declares. `table_name`, `table`, `group`, `owner` and `timestamp`
+    are set only if the path contains them. Anything that the handler adds to `warnings` goes into the response.
     """
 
     __slots__ = (
         "body",
         "call",
+        "group",
         "if_version",
         "key",
         "owner",
@@ -101,6 +102,7 @@ class Request:
     body: Any
     table_name: str
     table: AsyncTable
+    group: str
     owner: bytes
     timestamp: int | str
     if_version: int | None

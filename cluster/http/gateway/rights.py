@@ -15,7 +15,7 @@ from ...gates import Gate
 from ...keys import is_internal, owner_bytes, owner_text
 from ...support.formatting import duration, instant
 
-Verb = Literal["read", "write", "append", "delete", "list", "issue"]
+Verb = Literal["read", "write", "append", "delete", "list", "consume", "issue"]
 VERBS: tuple[Verb, ...] = ("read", "write", "delete", "list")  # all rights to data; "write" includes "append"
 MAX_SUBJECT_CHARACTERS = 255
 ALL_TABLES = "*"  # no table has this name

@@ -10,8 +10,11 @@ from __future__ import annotations
 from functools import cache
 from typing import Any
 
+from ...client.group_calls import Lease, NotesPage, Renewal
+from ..schema import consumers as g
 from ..schema import events as e
 from ..schema import types as t
+from . import consumers as c
 from . import handlers as h
 from .events import get_watch, post_watch
 from .issuing import issue_token, revoke_subject
@@ -23,6 +26,7 @@ _TABLE = "/tables/{table}"
 _OWNER = _TABLE + "/owners/{owner}"
 _ITEMS = _OWNER + "/items"
 _ITEM = _ITEMS + "/{timestamp}"
+_GROUP = _TABLE + "/consumers/{group}"
 _EVENTS = e.Start | list[e.Change]
 
 
@@ -48,7 +52,7 @@ ROUTES = (
     Route("GET", "/tables", "listTables", "list", h.list_tables, t.Tables),
     Route("DELETE", _TABLE, "dropTable", "delete", h.drop_table, t.DroppedTable),
     Route("GET", _TABLE + "/owners", "listOwners", "list", h.list_owners, t.OwnersPage, query=t.OwnersQuery),
-    Route("GET", _TABLE + "/changes", "listChanges", "list", h.list_changes, t.ChangesPage, query=t.ChangesQuery),
+    Route("GET", _TABLE + "/changes", "listChanges", "list", c.list_changes, t.ChangesPage, query=t.ChangesQuery),
     Route("DELETE", _OWNER, "deleteTimeline", "delete", h.delete_timeline, t.Written, query=t.OwnerQuery, writes=True),
     Route("GET", _OWNER + "/count", "countItems", "read", h.count_items, t.Count, query=t.SpanQuery),
     Route("GET", _ITEMS, "getPage", "read", h.get_page, t.Page, query=t.PageQuery, conditional=True),
@@ -76,5 +80,13 @@ ROUTES = (
     Route("GET", _TABLE + "/watch", "getWatch", "read", get_watch, _EVENTS, query=e.WatchQuery, stream=True),
     Route("POST", _TABLE + "/watch", "postWatch", "read", post_watch, _EVENTS,
           query=t.ValuesQuery, body=e.WatchBody, stream=True),
+    Route("POST", _GROUP + "/lease", "renewLease", "consume", c.renew_lease, Lease, body=Renewal),
+    Route("GET", _GROUP + "/bell", "awaitBell", "consume", c.await_bell, g.Bell, query=g.BellQuery),
+    Route("POST", _GROUP + "/changes", "listShareChanges", "consume", c.list_share_changes, t.ChangesPage,
+          body=g.ShareChangesBody),
+    Route("POST", _GROUP + "/notes", "listNotes", "consume", c.list_notes, NotesPage, body=g.NotesBody),
+    Route("POST", _GROUP + "/work", "readWork", "consume", c.read_work, g.Portions, body=g.WorkBody),
+    Route("POST", _GROUP + "/spans", "getLaterSpans", "consume", c.get_later_spans, g.Spans, body=g.SpansBody),
+    Route("POST", _GROUP + "/progress", "saveProgress", "consume", c.save_progress, g.Saved, body=g.ProgressBody),
 )
 # fmt: on

@@ -82,9 +82,9 @@ class Gateway:
             listener.close()
             while listener.connections and time.monotonic() < deadline:
                 for connection in listener.connections:
-                    if (call := connection.call) is not None and call.stream is not None:
-                        call.end_stream()
-                    elif call is None and not connection.head_bytes and rounds > _GRACE_ROUNDS:
+                    if (call := connection.call) is not None:
+                        call.end_waiting()
+                    elif not connection.head_bytes and rounds > _GRACE_ROUNDS:
                         connection.shutdown_socket(socket.SHUT_RD)
                 rounds += 1
                 await asyncio.sleep(_ROUND_S)
@@ -95,7 +95,7 @@ class Gateway:
         await self.api.close()
 
     def figures(self) -> GatewayFigures:
-        """Return gauges and counters as JSON values. `seconds` leaves out streams."""
+        """Return gauges and counters as JSON values. `seconds` leaves out streams and waits."""
         return {
             "connections": len(self._listener.connections),
             "refused_connections": self._listener.evicted,
@@ -125,7 +125,7 @@ class Gateway:
             call.count_bytes(size)  # a short response does not wait, but the subject's next transfers do
             self._requests[call.route][response.status] += 1
             if call.stream is None:
-                self._seconds[call.route] += time.monotonic() - began
+                self._seconds[call.route] += 0.0 if call.is_parked else time.monotonic() - began
                 if cors:
                     response.headers.update(cors)
             if self._limits.is_draining or not request.content.is_eof():  # the rest of the body may never be sent

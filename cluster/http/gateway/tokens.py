@@ -24,6 +24,7 @@ from ...client.types import Item, Page, to_pages
 from ...errors import ConfigError, InvalidRequest, TooLarge, Unavailable, VersionConflict
 from ...keys import decode_token, owner_bytes, timeline_key
 from ...scripting.drive import drive
+from ...timelines.shares import CONSUMERS
 from .revocations import Revocations
 from .rights import ALL_TABLES, ROTATION, Rights, check_subject
 
@@ -194,6 +195,11 @@ def _check(store: AsyncStore, rights: Rights) -> None:
     _check_name(rights.name)
     if not rights.has_all_owners:
         owner_bytes(rights.owner or rights.prefix)
+    if "consume" in rights.verbs:
+        if not (rights.has_all_owners and "read" in rights.verbs):
+            raise InvalidRequest("a token that may consume must be for all owners, and may read: a group gets them all")
+        if not CONSUMERS.is_open(store.view.routing.topology.cluster_version):  # an earlier gateway would refuse it
+            raise InvalidRequest("a token may consume once the upgrade is finished: `timetier upgrade --finish`")
     if len(rights.tables) > MAX_TABLES:
         raise TooLarge(f"a token is for at most {MAX_TABLES} tables, or for all: '{ALL_TABLES}'", limit=MAX_TABLES)
     for table in rights.tables:

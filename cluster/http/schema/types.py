@@ -23,6 +23,7 @@ KeepLast = Annotated[int, Meta(ge=1, description="Delete all but that many of th
 AnyUnit = Annotated[bool, Meta(description="Take times that look like another unit than the table's.")]
 Json = Annotated[Raw, Meta(description="A value that is JSON, of at most 1 MiB and 32 levels.")] | UnsetType
 Values = Annotated[Literal["text", "json"], Meta(description="With `json`, values that are JSON come as `value_json`.")]
+WaitSeconds = Annotated[float, Meta(ge=0, le=25, description="How long to wait while there is nothing new.")]
 MANY = Meta(extra_json_schema={"maxItems": 10_000})
 MAX_TOKEN_LIFE_S = 86_400  # of a derived token
 
@@ -113,6 +114,7 @@ class FeedQuery(ValuesQuery):
 
 class ChangesQuery(Strict):
     cursor: Annotated[str, Meta(description="The `cursor` of the previous page.")] | UnsetType = UNSET
+    wait_s: WaitSeconds = 0.0
 
 
 class OwnersQuery(Strict):

@@ -81,7 +81,7 @@ class Answers:
 
     def _reply(self, job: WaitingMessage) -> None:
         if job.token != NOBODY:
-            columns = bytes(job.outcomes), pack_i64(job.versions)
+            outcomes, versions = bytes(job.outcomes), pack_i64(job.versions)
             effects = job.appended or [], job.popped or {}, job.differed or []
-            answer = Settled(*columns) if job.settle else Written(*columns, *effects)
+            answer = Settled(outcomes, versions) if job.settle else Written(outcomes, versions, *effects)
             self.core.reply(job.token, answer, job.after)

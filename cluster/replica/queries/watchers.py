@@ -203,7 +203,7 @@ class Watchers:
             self._served = self._core.owned
             for key in [key for key in self.watched if bucket_of(key) not in self._served]:
                 self.note(key)
-        step = _Step(self._core)
+        step = LogStep(self._core)
         while self._ready and step.has_time:
             watcher = self._ready[next(iter(self._ready))]
             sent = []
@@ -257,24 +257,24 @@ class Watchers:
         self.due = min([watcher.due for watcher in self._watchers.values()], default=math.inf)
 
 
-class _Step:
-    """What is read from the log in one step. Watchers of one timeline share it."""
+class LogStep:
+    """What is read from the log in one step: `entries` of `size` bytes. Watchers of one timeline share it."""
 
     def __init__(self, core: Core) -> None:
         self._core = core
-        self._entries = 0
-        self._size = 0
+        self.entries = 0
+        self.size = 0
         self._read: dict[tuple[bytes, int], WatchedEntry | None] = {}
 
     @property
     def has_time(self) -> bool:
         """Whether the step may continue."""
-        return self._entries < ENTRIES_PER_STEP and self._size < BYTES_PER_STEP
+        return self.entries < ENTRIES_PER_STEP and self.size < BYTES_PER_STEP
 
     def read(self, key: bytes, version: int) -> TimelineChanges | None:
         """Return what follows a version of a timeline: some entries at least, None if there are none."""
         core = self._core
-        self._entries += 1
+        self.entries += 1
         if bucket_of(key) not in core.owned:
             return TimelineChanges(key, MISPLACED, 0, [])
         timeline = core.timeline(key)
@@ -299,9 +299,9 @@ class _Step:
             entry = self._read[key, number]
         else:
             entry = self._read[key, number] = _read_entry(self._core, key, number)
-        self._entries += 1
+        self.entries += 1
         if entry is not None:
-            self._size += sum(map(len, entry.values)) + ENTRY_BYTES * (1 + len(entry.keys))
+            self.size += sum(map(len, entry.values)) + ENTRY_BYTES * (1 + len(entry.keys))
         return entry
 
 

@@ -8,6 +8,7 @@ asks at a start, every few seconds in between, and after an outage.
 |---|---|
 | `J boot number` | keys of the timelines that were written or chosen since the row before, one row per engine batch |
 | `N journal` | `_JournalState`: up to where rows were removed, up to where every `M` row is right, bytes of the rows |
+| `N journal-read` | when a client has last read the journal, to within a share of `journal_keep_s` |
 | `N compared peer` | the `Position` in a peer's journal up to which this replica has all that the peer had |
 
 A row is in the same batch as the records that it describes, and positions grow with each life. So whatever survives a
@@ -18,33 +19,38 @@ What was chosen is saved in a meta row (`M`) within two seconds, so after a cras
 They belong to timelines with a row after `settled`; those are read back before the first answer, a slice at each
 request.
 
-Rows are deleted when every peer has compared itself beyond them and they are older than `log_keep_s`, since clients
-read them too (`queries/table_changes.py`); and the oldest ones when they exceed `journal_bytes`. A peer that was away
-for longer is notified of that, and compares all timelines, once.
+Rows are deleted when every peer has compared itself beyond them and they are old enough, since clients read them too
+(`queries/table_changes.py`): after `journal_keep_s` if a client has done so within that time, else after `log_keep_s`.
+The oldest rows also go when all exceed `journal_bytes`. A peer that was away for longer is notified of that, and
+compares all timelines, once.
 """
 
 from __future__ import annotations
 
 import struct
 from collections import deque
+from collections.abc import Callable
 from itertools import filterfalse
+from typing import Annotated
 
 import msgspec
 
 from ...errors import InvalidRequest
 from ...keys import bucket_of
 from ...messages import AskChanged, ChangedList, Position, pack_i64
+from ...timelines.shares import ALL_SHARES, CONSUMERS, has_timeline
 from .replica_state import ReplicaState
 from .rows import prefix_end
 
 JOURNAL_KEY = b"Njournal"
+READ_KEY: Annotated[bytes, CONSUMERS] = b"Njournal-read"
 NOWHERE: Position = (0, 0, 0)
 TIMELINES_PER_ANSWER = 5_000
 READ_BACK_PER_QUERY = 200  # each costs a read of its meta row and a scan of its log
 ROWS_AT_ONCE = 500  # rows that one slice of trimming scans
 BYTES_AT_ONCE = 256 << 10  # the same in bytes: after large writes a row names thousands of timelines
 ROWS_PER_READ = 2_000  # of a client; their bytes are limited as for trimming
-AGE_STEPS = 16  # times in `log_keep_s` that the end of the journal is noted
+AGE_STEPS = 16  # times within the age of the oldest row that the end of the journal is noted
 SAVES_PER_GENERATION = 4
 MAX_NOTED = 100_000  # number of names of the present generation that are remembered as already listed
 _PLACE = struct.Struct(">QQ")
@@ -75,7 +81,10 @@ def compared_key(peer: int) -> bytes:
 
 
 class Journal:
-    """The journal of one replica, and how far it has compared itself with those of its peers."""
+    """The journal of one replica, and how far it has compared itself with those of its peers.
+
+    `on_row`: if set, it is called with the timelines of each new row.
+    """
 
     def __init__(self, core: ReplicaState) -> None:
         self._core = core
@@ -92,6 +101,8 @@ class Journal:
         self._unread: JournalOffset | None = self._facts.settled if core.peers else None
         self._ends: deque[tuple[int, JournalOffset]] = deque()  # times, and the last row at each
         self._aged = _START  # rows up to here are old enough to go
+        self._read_us = int.from_bytes(self._engine.get(READ_KEY) or b"", signed=True)
+        self.on_row: Callable[[list[bytes]], None] | None = None
         self._compared = {peer: self._read_compared(peer) for peer in core.peers}
         self._safe = dict(self._compared)
         self._unsafe: dict[int, tuple[int, Position]] = {}  # engine batch that makes a position durable
@@ -151,6 +162,8 @@ class Journal:
         row = _encoder.encode(names)
         self._engine.put(journal_key(self._last), row)
         self._facts.size += len(row)
+        if self.on_row is not None:
+            self.on_row(names)
 
     # ---- responses to clients
 
@@ -164,14 +177,24 @@ class Journal:
         """Return whether all rows after a position are here."""
         return since[0] == self._incarnation and self._facts.trimmed <= since[1:] <= self._last
 
-    def read(self, since: Position, head: bytes, limit: int) -> tuple[list[bytes], Position, bool]:
+    def keep_for_clients(self) -> None:
+        """Record that a client reads the journal, and may come back for it after `journal_keep_s`."""
+        now_us = self._core.wall_us()
+        if not self._read_us or abs(now_us - self._read_us) >= self._core.settings.journal_keep_s * 1e6 / AGE_STEPS:
+            self._read_us = now_us
+            self._engine.put(READ_KEY, now_us.to_bytes(8, signed=True))
+
+    def read(
+        self, since: Position, head: bytes, limit: int, shares: int = ALL_SHARES
+    ) -> tuple[list[bytes], Position, bool]:
         """Return about `limit` keys with `head` after their bucket, how far that is, and whether rows follow."""
         end = self.end()
         names: dict[bytes, None] = {}
         read = 0
         for count, (key, row) in enumerate(self._engine.scan(_after(since[1:]), prefix_end(b"J")), 1):
             if head in row:
-                names.update((name, None) for name in _names_decoder.decode(row) if name.startswith(head, 4))
+                found = [name for name in _names_decoder.decode(row) if name.startswith(head, 4)]
+                names.update((name, None) for name in found if shares == ALL_SHARES or has_timeline(shares, name))
             read += len(row)
             if len(names) >= limit or count == ROWS_PER_READ or read >= BYTES_AT_ONCE:
                 return list(names), self._position(_place(key)), _place(key) < self._last
@@ -303,11 +326,14 @@ class Journal:
         return more
 
     def _old_enough(self) -> JournalOffset:
-        """Return the place up to which rows are older than `log_keep_s`. Those of earlier lives age from the start."""
-        ends, now_us, keep_us = self._ends, self._core.wall_us(), self._core.settings.log_keep_s * 1e6
+        """Return the place up to which rows are old enough to go. Those of earlier lives age from the start."""
+        ends, now_us, settings = self._ends, self._core.wall_us(), self._core.settings
+        keep_us = settings.log_keep_s * 1e6
+        if self._read_us and abs(now_us - self._read_us) < settings.journal_keep_s * 1e6 * (1 + 1 / AGE_STEPS):
+            keep_us = max(keep_us, settings.journal_keep_s * 1e6)
         while ends and abs(now_us - ends[0][0]) >= keep_us:
             self._aged = ends.popleft()[1]
-        is_due = not ends or (abs(now_us - ends[-1][0]) >= keep_us / AGE_STEPS and len(ends) <= AGE_STEPS)
+        is_due = not ends or (abs(now_us - ends[-1][0]) >= keep_us / AGE_STEPS and len(ends) <= 2 * AGE_STEPS)
         if is_due and self._last != (ends[-1][1] if ends else self._aged):
             ends.append((now_us, self._last))
         return self._aged

@@ -24,6 +24,7 @@ class ReplicaSettings:
     * `popped_for_s`: how long a receipt keeps its popped item at most.
     * `journal_bytes`: size of the journal of changes (`journal.py`); a replica that was away for longer compares all
       timelines.
+    * `journal_keep_s`: how long the journal is kept while clients read it.
     * `accept_timeout_s`: after this time without a majority the message is sent again. Well above a round trip plus an
       fsync, and extended while peers are slow.
     * `backoff_s`: first bound of the random back-off after losing to a competing proposer; doubles up to
@@ -64,6 +65,7 @@ class ReplicaSettings:
     message_bytes: int = 8 << 20
     flight_entries: int = 2
     journal_bytes: int = defaults.STORAGE_JOURNAL_MB << 20
+    journal_keep_s: float = defaults.STORAGE_JOURNAL_KEEP_FOR_S
     link_cache_bytes: int = defaults.STORAGE_LINK_CACHE_MB << 20
     slice_rows: int = 250
     slice_bytes: int = 1 << 20

@@ -89,7 +89,7 @@ def test_no_public_coroutine_holds_up_the_event_loop_of_its_caller(store: Store,
         "read_page",
     }
     inner |= {"read_span", "count_span", "read_feed", "list_owners", "open_watch", "require_direct", "cluster_id"}
-    inner |= {"read_with_version", "list_changes"}
+    inner |= {"read_with_version", "list_changes", "group_calls", "await_changes", "is_closed"}
     program = Path(__file__).parents[2] / "helpers" / "programs" / "loop_blocking.py"
     held: dict[str, float] = {}
     for _ in range(4):  # the machine may hold it up as well, but not each time

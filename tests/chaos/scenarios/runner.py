@@ -12,7 +12,7 @@ from dataclasses import replace
 from random import Random
 
 from ..outcomes import describe, is_transient
-from . import datasets, items, keys, stores, tables
+from . import consumers, datasets, items, keys, stores, tables
 from .context import Context, Stopped
 
 Scenario = Callable[[Context], None]
@@ -28,6 +28,7 @@ _BOTH_WAYS: dict[Scenario, float] = {
     tables.list_and_drop: 10,
     tables.copy_and_append: 10,
     tables.changes: 10,
+    consumers.answering_workers: 20,
     tables.idle_timelines: 3,
     tables.shortened_timelines: 10,
     tables.expiring_items: 10,

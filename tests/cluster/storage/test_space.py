@@ -314,7 +314,7 @@ def test_a_purge_of_an_idle_node_ends_although_a_get_has_overlapped_its_compacti
 
         def get() -> None:
             while not is_done.is_set():
-                space._db.get(keys)
+                space._db.get(list(keys))
 
         while not space.old_files():
             is_done.clear()

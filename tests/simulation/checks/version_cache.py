@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from timetier.cluster.client.catalog.drop_links import notes_timeline
+from timetier.cluster.client.consumers.positions import STATE_TABLE
 from timetier.cluster.client.restore_record import restore_record_timeline
 from timetier.cluster.keys import parts_timeline, system_timeline, timeline_key
 from timetier.cluster.placement.static_map import load_map
@@ -13,6 +14,7 @@ from timetier.cluster.replica.state.version_cache import DIGEST_BYTES, DIRTY, In
 from timetier.cluster.replica.state.version_tracker import VersionTracker
 from timetier.cluster.scaling.placement_log import log_timeline
 from timetier.cluster.sink.run_record import run_timeline
+from timetier.cluster.timelines.shares import SHARES
 
 from ..environment.disk import SimDisk, SimEngine
 from ..environment.version_memory import clean_entries
@@ -20,6 +22,10 @@ from ..plan import BUCKETS, TABLE, Plan
 from ..trace import show_timeline
 from .large_values import RESET_TIMELINE, TIMELINE
 from .truth import Truth
+
+_OF_A_GROUP = ["groups", *(f"{TABLE}/g/{name}" for name in ("roster", "bell", *range(SHARES)))]
+EFFECTS = timeline_key(b"_effects", b"all", BUCKETS)
+OF_CONSUMERS = [EFFECTS, *(timeline_key(STATE_TABLE, name.encode(), BUCKETS) for name in _OF_A_GROUP)]
 
 
 class VersionCacheChecks:
@@ -36,6 +42,7 @@ class VersionCacheChecks:
             *(timeline_key(b"_timetier", name, BUCKETS) for name in (b"prefixes", b"chunks", b"drops")),
         ]
         owners += [TIMELINE, RESET_TIMELINE, *own]  # a backup asks for the parts of internal timelines too
+        owners += OF_CONSUMERS
         self._timelines = [*owners, *map(parts_timeline, owners), *map(system_timeline, range(BUCKETS))]
         self._by_digest: dict[bytes, bytes] = {}
 

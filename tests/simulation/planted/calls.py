@@ -129,16 +129,16 @@ BUGS = [
     Bug(
         "watcher gets an accepted entry",
         "watchers get only entries that were chosen",
-        [Edit("_Step.read", "range(version + 1, timeline.chosen + 1)", "range(version + 1, timeline.chosen + 2)")],
+        [Edit("LogStep.read", "range(version + 1, timeline.chosen + 1)", "range(version + 1, timeline.chosen + 2)")],
         plans="watchers",
     ),
     Bug(
         "watcher skips what the log lacks",
         "a watcher that is behind the start of the log gets all items anew",
         [
-            Edit("_Step.read", "if version < timeline.floor:", "if False:"),
+            Edit("LogStep.read", "if version < timeline.floor:", "if False:"),
             Edit(
-                "_Step.read",
+                "LogStep.read",
                 "range(version + 1, timeline.chosen + 1)",
                 "range(max(version, timeline.floor) + 1, timeline.chosen + 1)",
             ),

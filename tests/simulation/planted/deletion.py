@@ -64,7 +64,7 @@ BUGS = [
     Bug(
         "watcher gets expired items",
         "a watch leaves out the items of the log that have expired",
-        [Edit("_changes_of", "timestamp < horizon", "False")],
+        [Edit("changes_of", "timestamp < horizon", "False")],
         plans="expiring watchers",
     ),
     Bug(

@@ -29,9 +29,9 @@ from ..world import World
 GUARANTEE = "watchers get each change once, in order"
 EXPIRED = "watchers get no expired items"
 _Place = tuple[int, bytes]
-_Told = tuple[int, _Place | None, _Place | None, bytes]
+Told = tuple[int, _Place | None, _Place | None, bytes]
 """Kind, item or beginning of a span, end of a span, value."""
-_KINDS = {"put": PUT, "delete": DELETE, "clear": WIPE, "clear_range": ERASE}
+KINDS = {"put": PUT, "delete": DELETE, "clear": WIPE, "clear_range": ERASE}
 
 
 @dataclass
@@ -44,7 +44,7 @@ class _Copy:
     version: int = 0
     items: dict[bytes, bytes] = field(default_factory=dict)
     mark: int | str = 0
-    entry: list[_Told] = field(default_factory=list)
+    entry: list[Told] = field(default_factory=list)
     restarts: bool = False
     told: set[tuple[bytes, bytes]] = field(default_factory=set)
 
@@ -147,7 +147,7 @@ class SimWatcher:
         copy.apply(change.kind, key, change.value, change.end)
         if not copy.restarts:
             place = None if change.kind == "clear" else (change.timestamp, change.id)
-            copy.entry.append((_KINDS[change.kind], place, change.end, change.value))
+            copy.entry.append((KINDS[change.kind], place, change.end, change.value))
         if not change.is_last:
             return
         history = self._world.checks.truth.of(_timeline(owner))
@@ -157,7 +157,7 @@ class SimWatcher:
             self._report(f"{owner}: version {change.version} follows {copy.version}")
         elif (entry := history.entries.get(change.version)) is None or entry.keys is None:
             self._report(f"{owner}: version {change.version} was not chosen")
-        elif copy.entry != [one for one in _told_of(entry) if one in copy.entry or not self._has_expired(owner, one)]:
+        elif copy.entry != [one for one in told_of(entry) if one in copy.entry or not self._has_expired(owner, one)]:
             self._report(f"{owner}: version {change.version} is {copy.entry}, chosen was {entry}")
         copy.entry = []
         copy.version = change.version
@@ -168,7 +168,7 @@ class SimWatcher:
     def _horizon(self, owner: str) -> int:
         return self._world.checks.expiry.horizon_of(_timeline(owner))
 
-    def _has_expired(self, owner: str, told: _Told) -> bool:
+    def _has_expired(self, owner: str, told: Told) -> bool:
         """Return whether a change may be left out. A reader may know of a horizon before any replica does."""
         kind, place, _, _ = told
         return (
@@ -183,7 +183,7 @@ class SimWatcher:
         return all(
             entry is not None
             and entry.keys is not None
-            and all(self._has_expired(owner, one) for one in _told_of(entry))
+            and all(self._has_expired(owner, one) for one in told_of(entry))
             for entry in entries
         )
 
@@ -207,9 +207,9 @@ class SimWatcher:
         self._world.report(GUARANTEE, f"{self._name}: {how}")
 
 
-def _told_of(entry: Entry) -> list[_Told]:
+def told_of(entry: Entry) -> list[Told]:
     """Return what a watcher must receive for an entry."""
-    told: list[_Told] = []
+    told: list[Told] = []
     for kind, key, value in zip(entry.kinds, entry.keys or (), entry.values, strict=True):
         if key == NO_ITEM_KEY:
             continue

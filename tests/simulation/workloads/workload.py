@@ -23,6 +23,7 @@ from ..environment.loop import Life
 from ..histories.history import Expire, Recorder, Write, append, delete, key_of, wipe
 from ..plan import BASE_US, BUCKETS, TABLE, PlannedOperation, stream
 from ..world import World
+from .consumers import SimConsumers
 from .gateways import TwoGateways
 from .indexer import SimIndexer
 from .jobs import Jobs
@@ -54,6 +55,7 @@ class Workload:
         self.history = Recorder(world.loop.time)
         self.jobs = Jobs(world)
         self.watchers: list[SimWatcher | SimIndexer] = []
+        self.consumers: SimConsumers | None = None
         self._world = world
         world.checks.expiry.on_chosen = self._expired
         world.clocks.on_wipe = self._wiped
@@ -83,6 +85,8 @@ class Workload:
             self.watchers += watch_all(self._world)
         if self._world.plan.shape.has_indexer:
             self.watchers.append(SimIndexer(self._world))
+        if self._world.plan.shape.has_consumers:
+            self.consumers = SimConsumers(self._world)
 
     def kill_client(self, name: str) -> None:
         """Kill a client and start another in its place; its pending operations may or may not take effect."""

@@ -1,0 +1,111 @@
+"""The items of a long timeline in the order of their versions, for an owner that is further behind than its log.
+
+Items are stored in the order of time, and a late one can lie anywhere. So the spans that may have any are read once,
+which divides them into *segments* with their lowest version. From these come the keys of the next items, a bounded
+number at a time. A segment is read again only when its turn comes, so the work for a timeline that was
+appended to grows no faster than its length.
+
+Items up to the backlog's version can only disappear meanwhile, and then a later change says so.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections import deque
+from operator import attrgetter
+from typing import NamedTuple
+
+from ...keys import MAX_TIMESTAMP, MIN_TIMESTAMP, decode_token, item_key, timestamp_floor
+from ..group_calls import GroupCalls, Portion
+from ..spans import TimelineSpan
+from ..store_interface import TableStore
+from ..transport.read_requests import ReadQueries
+from .portions import PORTION_BYTES, PORTION_CHANGES, as_changes
+
+PAGE_ITEMS = 1_000
+KEYS_IN_MEMORY = 25_000  # and up to twice as many while they are collected
+
+
+class _Key(NamedTuple):
+    """The `version` and `key` of an item, and the `size` of its value."""
+
+    version: int
+    key: bytes
+    size: int
+
+
+class _Segment(NamedTuple):
+    """The part of a `span` below the key `end`, whose items of the backlog have versions `lowest` to `highest`."""
+
+    lowest: int
+    highest: int
+    span: TimelineSpan
+    end: bytes
+
+
+class Backlog:
+    """The items of one owner after a position, up to the version of a portion that `is_long`."""
+
+    def __init__(self, store: TableStore, calls: GroupCalls, timeline: bytes, long: Portion) -> None:
+        self.position = long.position
+        self._store = store
+        self._calls = calls
+        self._timeline = timeline
+        self._owner, self._version = long.owner, long.version
+        self._segments: list[_Segment] | None = None
+        self._keys: deque[_Key] = deque()  # of all items after `position` up to the version `_known`
+        self._known = long.position
+
+    @property
+    def is_over(self) -> bool:
+        """Whether all portions were returned."""
+        return self.position >= self._version
+
+    async def next_portion(self) -> Portion:
+        """Return the portion after the last one. After an error the backlog must not be used again."""
+        if not self._keys:
+            await self._collect_keys()
+        taken: list[_Key] = []
+        size, keys = 0, self._keys
+        while keys and ((len(taken) < PORTION_CHANGES and size < PORTION_BYTES) or keys[0][0] == taken[-1].version):
+            taken.append(keys.popleft())
+            size += taken[-1].size
+        queries = ReadQueries([self._timeline] * len(taken), [one.key for one in taken])
+        found = (await self._store.read_all_items(queries)).items if taken else []
+        items = [item for item, one in zip(found, taken, strict=True) if item and item.version == one.version]
+        position, self.position = self.position, taken[-1].version if keys else self._known
+        return Portion(self._owner, position, self.position, as_changes(self._owner, items), missed_deletions=True)
+
+    async def _collect_keys(self) -> None:
+        """Find the keys of the next items."""
+        self._known = self._version
+        keys: list[_Key] = []
+        if self._segments is None:
+            self._segments = []
+            for first, last in await self._calls.later_spans(self._owner, self.position, self._version):
+                after, end = timestamp_floor(first) if first > MIN_TIMESTAMP else b"", timestamp_floor(last + 1)
+                span = TimelineSpan(self._timeline, after, end if last < MAX_TIMESTAMP else b"", oldest=True)
+                await self._scan(span, end, keys, self._segments)
+            self._segments.sort(key=attrgetter("lowest"))
+        else:
+            self._segments = [segment for segment in self._segments if segment.highest > self.position]
+            for segment in self._segments:
+                if segment.lowest <= self._known:
+                    await self._scan(segment.span, segment.end, keys, [])
+        self._keys = deque(sorted(keys))
+
+    async def _scan(self, span: TimelineSpan, end: bytes, keys: list[_Key], segments: list[_Segment]) -> None:
+        """Add the `keys` and `segments` of a span below `end`. Lower `_known` if the keys get too many."""
+        while span.after < end:
+            page = await self._store.read_span(span, PAGE_ITEMS)
+            reached = end if page.next is None else min(end, decode_token(page.next) + b"\x00")
+            found = [_Key(item.version, item_key(item.timestamp, item.id), len(item.value)) for item in page.items]
+            found = [one for one in found if self.position < one.version <= self._version and one.key < reached]
+            if found:
+                segments.append(_Segment(min(found).version, max(found).version, span, reached))
+            keys += [one for one in found if one.version <= self._known]
+            if len(keys) >= 2 * KEYS_IN_MEMORY:
+                keys.sort()
+                self._known = keys[KEYS_IN_MEMORY].version
+                del keys[bisect_right(keys, self._known, key=attrgetter("version")) :]
+            span = span.beyond(reached)

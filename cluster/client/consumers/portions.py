@@ -1,0 +1,222 @@
+"""Reads what owners have got after their positions. *Pure* (scripts, see `effects.py`).
+
+A chosen entry is final, so one replica that has it is enough. Where no log reaches back to a position, the items take
+its place: each knows the version that wrote it, in every tier.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple
+
+from ...blocks.link import horizon_key
+from ...errors import Unavailable
+from ...keys import (
+    MIN_TIMESTAMP,
+    bucket_of,
+    split_timeline,
+    system_timeline,
+    timeline_hash,
+    timestamp_floor,
+)
+from ...messages import (
+    STALE,
+    AskEntries,
+    AskLaterRows,
+    FoundEntries,
+    LaterRows,
+    TimelineChanges,
+    pack_i64,
+)
+from ...scripting.effects import CallFailed, Script, reason_of
+from ...scripting.view import View
+from ...timelines.heads import length_of
+from ..catalog.drop_links import read_links
+from ..catalog.timeline_listing import patient_call
+from ..changes import Change
+from ..group_calls import Portion
+from ..transport.read_requests import ReadQueries
+from ..transport.reads_and_writes import read_pages
+from ..transport.single_calls import read_stored
+from ..types import Item
+from ..watch import changes_of
+
+PORTION_CHANGES, PORTION_BYTES = 1_000, 8 << 20  # a portion ends with the version that reaches one of these
+_SHORT_ITEMS = 100  # a timeline of up to so many items is read whole, together with others
+_PAGES_AT_ONCE = 25
+_NO_ITEMS = timestamp_floor(MIN_TIMESTAMP)
+
+
+class Place(NamedTuple):
+    """A `timeline`, and the `position` of a group in it."""
+
+    timeline: bytes
+    position: int
+
+    @property
+    def owner(self) -> bytes:
+        return split_timeline(self.timeline)[2]
+
+    def failed(self, problem: str) -> Portion:
+        return Portion(self.owner, self.position, self.position, [], problem=problem)
+
+
+def read_portions(view: View, places: Sequence[Place]) -> Script[list[Portion]]:
+    """Return the next portions of as many of these owners as fit, and of one at least. All must be behind.
+
+    Large values are heads. Raises the errors of reads that concern all owners.
+    """
+    found, problems = yield from read_entries(view, places)
+    logged = [(place, one) for place in places if (one := found.get(place.timeline)) and one.entries]
+    horizons = yield from _horizons(view, [one for _, one in logged])
+    portions = [_from_log(place, one, horizons.get(bucket_of(place.timeline), MIN_TIMESTAMP)) for place, one in logged]
+    beyond = [place for place in places if (one := found.get(place.timeline)) and not one.entries]
+    size = sum(map(bytes_of, portions))
+    while beyond and size < PORTION_BYTES:
+        some = yield from _from_items(view, beyond[:_PAGES_AT_ONCE])
+        size += sum(map(bytes_of, some))
+        portions += some
+        del beyond[:_PAGES_AT_ONCE]
+    if problems:
+        # After a crash no replica may know that the next entry was chosen. A strong read finds out.
+        queries = ReadQueries(list(problems), [_NO_ITEMS] * len(problems), [1] * len(problems))
+        yield from read_pages(view, queries, view.settings.timeout_s, own=True)
+    return portions + [place.failed(problems[place.timeline]) for place in places if place.timeline in problems]
+
+
+def bytes_of(portion: Portion) -> int:
+    """Return the size of the whole values of a portion."""
+    return sum([length_of(change.value) for change in portion.changes])
+
+
+def read_entries(view: View, places: Sequence[Place]) -> Script[tuple[dict[bytes, TimelineChanges], dict[bytes, str]]]:
+    """Return by timeline its next entries, or none if no log has them any more; and why the others can't be read.
+
+    A timeline is in neither if the answer had no room for it.
+    """
+    found: dict[bytes, TimelineChanges] = {}
+    problems: dict[bytes, str] = {}
+    orders = {place: sorted(view.routing.storage_order(place.timeline), key=view.is_suspect) for place in places}
+    left = list(places)
+    for attempt in range(view.routing.topology.storage_replicas):
+        asked: dict[str, list[Place]] = {}
+        for place in left:
+            asked.setdefault(orders[place][attempt], []).append(place)
+        if not asked:
+            break
+        answers = yield [patient_call(view, node, _query(its)) for node, its in asked.items()]
+        left = []
+        for (node, its), answer in zip(asked.items(), answers, strict=True):
+            if not isinstance(answer, FoundEntries):
+                if isinstance(answer, CallFailed):
+                    view.suspect(node)
+                problems.update((place.timeline, f"{node}: {reason_of(answer)}") for place in its)
+                left += its
+                continue
+            for place, one in zip(its, answer.timelines, strict=False):
+                if one.entries or one.outcome == STALE:
+                    found[place.timeline] = one
+                if not one.entries:
+                    problems.setdefault(place.timeline, "no replica has its next version yet")
+                    left.append(place)
+            for place in its[len(answer.timelines) :]:  # a replica that was not asked may have a longer log
+                found.pop(place.timeline, None)
+                problems.pop(place.timeline, None)
+    return found, {timeline: problem for timeline, problem in problems.items() if timeline not in found}
+
+
+def _query(places: Sequence[Place]) -> AskEntries:
+    return AskEntries([place.timeline for place in places], pack_i64([place.position for place in places]))
+
+
+def _horizons(view: View, found: Sequence[TimelineChanges]) -> Script[dict[int, int]]:
+    """Return by bucket below which time items have expired: the log still has them. See "Expiry" in `watch.py`."""
+    if not found:
+        return {}
+    table = split_timeline(found[0].timeline)[1]
+    policy = view.routing.topology.policy(table.decode())
+    has_retention = policy is None or policy.retention > 0
+    buckets = sorted({bucket_of(one.timeline) for one in found if has_retention or one.horizon != MIN_TIMESTAMP})
+    if not buckets:
+        return {}
+    keys = [horizon_key(table)] * len(buckets)
+    read = yield from read_stored(view, list(map(system_timeline, buckets)), keys, view.settings.timeout_s)
+    pairs = zip(buckets, read.items, strict=True)
+    return {bucket: int.from_bytes(item.value, "little", signed=True) for bucket, item in pairs if item is not None}
+
+
+def _from_log(place: Place, found: TimelineChanges, horizon: int) -> Portion:
+    owner, version, size = place.owner, place.position, 0
+    changes: list[Change] = []
+    for entry in found.entries:
+        changes += changes_of(owner, entry, horizon)
+        version, size = entry.version, size + sum(map(length_of, entry.values))
+        if len(changes) >= PORTION_CHANGES or size >= PORTION_BYTES:
+            break
+    return Portion(owner, place.position, version, changes)
+
+
+def _from_items(view: View, places: Sequence[Place]) -> Script[list[Portion]]:
+    queries = ReadQueries([place.timeline for place in places], [b""] * len(places), [_SHORT_ITEMS] * len(places))
+    pages = yield from read_pages(view, queries, view.settings.timeout_s, own=True)
+    portions = []
+    for index, (place, version, items) in enumerate(zip(places, pages.versions, pages.items, strict=True)):
+        if index in pages.errors:
+            portions.append(place.failed(pages.errors[index].message))
+            continue
+        later = sorted((item for item in reversed(items) if item.version > place.position), key=lambda one: one.version)
+        is_long = bool(pages.more[index]) or sum([length_of(item.value) for item in later]) > PORTION_BYTES
+        changes = [] if is_long else as_changes(place.owner, later)
+        portions.append(Portion(place.owner, place.position, version, changes, missed_deletions=True, is_long=is_long))
+    return portions
+
+
+def as_changes(owner: bytes, items: Sequence[Item]) -> list[Change]:
+    """Return the changes that have put some items, which are in the order of their versions."""
+    following = [*(item.version for item in items[1:]), -1]
+    return [
+        Change(owner, item.version, "put", item.timestamp, item.id, item.value, item.written_us, item.version != after)
+        for item, after in zip(items, following, strict=False)
+    ]
+
+
+def later_spans(view: View, place: Place, version: int) -> Script[list[tuple[int, int]]]:
+    """See `GroupCalls.later_spans`. No block is read: links know the last version of each owner in their windows.
+
+    The rows come first. A row that is evicted meanwhile has a link by then.
+    """
+    bucket, table, owner = split_timeline(place.timeline)
+    spans = yield from _spans_of_rows(view, place, version)
+    links = (yield from read_links(view, table, range(bucket, bucket + 1)))[bucket].links
+    owner_hash = timeline_hash(table, owner)
+    spans += [
+        (one.window_start, one.window_end - 1) for one in links if one.needed_version(owner_hash) > place.position
+    ]
+    return _joined(spans)
+
+
+def _spans_of_rows(view: View, place: Place, version: int) -> Script[list[tuple[int, int]]]:
+    reason = ""
+    for node in sorted(view.routing.storage_order(place.timeline), key=view.is_suspect):
+        spans: list[tuple[int, int]] = []
+        cursor = b""
+        while True:
+            (answer,) = yield [patient_call(view, node, AskLaterRows(place.timeline, place.position, cursor))]
+            if not isinstance(answer, LaterRows) or answer.chosen < version:
+                reason = f"{node}: {'it is behind' if isinstance(answer, LaterRows) else reason_of(answer)}"
+                break
+            spans += answer.spans
+            if not (cursor := answer.next):
+                return spans
+    raise Unavailable(f"no replica lists the rows of a timeline ({reason})")
+
+
+def _joined(spans: Iterable[tuple[int, int]]) -> list[tuple[int, int]]:
+    """Return spans that neither overlap nor touch, ascending."""
+    joined: list[tuple[int, int]] = []
+    for first, last in sorted(spans):
+        if joined and first <= joined[-1][1] + 1:
+            first, earlier_last = joined.pop()
+            last = max(last, earlier_last)
+        joined.append((first, last))
+    return joined

@@ -1,0 +1,183 @@
+"""`GroupCalls`: what a worker of a consumer group asks of its store (`consumers/`), directly or through a gateway.
+
+No call depends on state in a gateway, and each can be repeated. Write the docstrings of the structures for users: they
+appear in the OpenAPI document.
+"""
+
+from __future__ import annotations
+
+import re
+from hashlib import blake2b
+from typing import Annotated, Literal, NamedTuple, Protocol
+
+from msgspec import Meta, Struct, field
+
+from ..errors import InvalidRequest
+from ..keys import MAX_OWNER_BYTES, MAX_TIMESTAMP
+from ..timelines.shares import SHARES
+from .catalog.table_changes import ChangesPage
+from .changes import Change
+
+MOST_AT_ONCE = 1_000  # owners in one call, and workers of one group
+LEAST_TAKEOVER_S, MOST_TAKEOVER_S = 0.5, 3_600.0
+FIRST_RETRY_S, LONGEST_RETRY_S = 0.5, 300.0
+
+Start = Literal["all", "now"]
+Number = Annotated[int, Meta(ge=0, le=MAX_TIMESTAMP >> 1)]
+Name = Annotated[str, Meta(max_length=64)]
+Owner = Annotated[bytes, Meta(min_length=1, max_length=MAX_OWNER_BYTES)]
+Share = Annotated[int, Meta(ge=0, lt=SHARES)]
+FEW = Meta(max_length=MOST_AT_ONCE)
+
+_GROUP_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}")
+
+
+class Heartbeat(Struct, frozen=True):
+    """The last sign of life of a `worker`. It counts as dead if `beat` stays the same for half its `takeover_s`."""
+
+    worker: Name
+    beat: Number
+    takeover_s: float = 0.0
+
+
+class Renewal(Struct, forbid_unknown_fields=True):
+    """A worker joins a group, shows that it is alive, or leaves.
+
+    `worker`: a random name. `generation`, `claim`: from its last lease, if it has had one. `start`: where the group
+    begins if it is new. `cursor`: everything before it is done, or noted. `in_hand`: owners that it is working on.
+    `dead`: the workers that it takes for dead. A worker that `is_busy` gives its shares to those that are not.
+    """
+
+    worker: Annotated[str, Meta(min_length=1, max_length=64)]
+    generation: Name = ""
+    claim: Number = 0
+    start: Start = "all"
+    takeover_s: Annotated[float, Meta(ge=LEAST_TAKEOVER_S, le=MOST_TAKEOVER_S)] = 30.0
+    cursor: str | None = None
+    in_hand: Annotated[list[Owner], FEW] = field(default_factory=list, name="in_hand_base64")
+    dead: Annotated[list[Heartbeat], FEW] = field(default_factory=list)
+    is_busy: bool = False
+    leaves: bool = False
+
+
+class Lease(Struct):
+    """The `shares` of a worker, and their `cursor`. Unless it `is_ready`, the group is being created: ask again.
+
+    `generation` changes when the group is reset, `claim` with the shares. `held`: digests of owners that other workers
+    still have in hand. `away`: the worker's own owners that belong to others' shares. `bell`: to wait for a change.
+    """
+
+    generation: str
+    is_ready: bool
+    claim: int = 0
+    shares: list[int] = field(default_factory=list)
+    cursor: str | None = None
+    others: list[Heartbeat] = field(default_factory=list)
+    held: list[bytes] = field(default_factory=list, name="held_base64")
+    away: list[bytes] = field(default_factory=list, name="away_base64")
+    bell: int = 0
+
+
+class Progress(Struct, forbid_unknown_fields=True):
+    """An owner is `done` up to a version. With `wanted`, a note says that it has to reach that version."""
+
+    owner: Owner = field(name="owner_base64")
+    done: Number = 0
+    wanted: Number = 0
+    failures: Number = 0
+
+
+class Noted(Struct):
+    """An owner that has to reach the version `wanted`. After `failures`, it pauses for `pause_s` more."""
+
+    owner: bytes = field(name="owner_base64")
+    wanted: int
+    failures: int
+    pause_s: float
+
+
+class NotesPlace(Struct, forbid_unknown_fields=True):
+    """Where the notes of a `share` continue: at first, without `before`."""
+
+    share: Share
+    before: Annotated[bytes, Meta(max_length=64)] = field(default=b"", name="before_base64")
+
+
+class NotesPage(Struct):
+    """Some notes, and where the `rest` continues."""
+
+    notes: list[Noted]
+    rest: list[NotesPlace]
+
+
+class Wanted(Struct, forbid_unknown_fields=True):
+    """An owner, and a version that its timeline has reached."""
+
+    owner: Owner = field(name="owner_base64")
+    version: Number
+
+
+class Portion(NamedTuple):
+    """The `changes` of an `owner` after its `position`, up to `version`. The two are equal if it is not behind.
+
+    `missed_deletions`: the log does not reach back to the position, so these are the items that still exist.
+    `is_long`: there are too many items to tell which: see `consumers/backlogs.py`. `problem`: why it can't be read now.
+    """
+
+    owner: bytes
+    position: int
+    version: int
+    changes: list[Change]
+    missed_deletions: bool = False
+    is_long: bool = False
+    problem: str = ""
+
+    @property
+    def is_work(self) -> bool:
+        """Whether it has anything to tell. A version may change nothing, or have only items that have expired."""
+        return bool(self.changes) or self.missed_deletions
+
+
+class GroupCalls(Protocol):
+    """The calls of one group of one table. Those with a `generation` raise VersionConflict if the group was reset.
+
+    All raise InvalidRequest if it was removed, and Unavailable or OutcomeUnknown during an outage.
+    """
+
+    async def renew(self, renewal: Renewal) -> Lease:
+        """Return the worker's lease. The first call creates the group."""
+
+    async def await_bell(self, bell: int, wait_s: float) -> int:
+        """Return the next `Lease.bell` when shares or workers have changed; the same one after `wait_s`."""
+
+    async def changes(self, shares: list[int], cursor: str | None, wait_s: float) -> ChangesPage:
+        """Return the next page of `Table.changes` for some shares, with owners as bytes."""
+
+    async def notes(self, generation: str, places: list[NotesPlace]) -> NotesPage:
+        """Return a page of the notes of some shares."""
+
+    async def read(self, generation: str, owners: list[Wanted]) -> list[Portion]:
+        """Return the next portion of as many of these owners as fit, and of one at least."""
+
+    async def later_spans(self, owner: bytes, position: int, version: int) -> list[tuple[int, int]]:
+        """Return first and last timestamps, between which lie all items after a position and up to a version."""
+
+    async def save(self, generation: str, progress: list[Progress]) -> None:
+        """Raise positions, and write notes. A note is removed when the position has reached it."""
+
+
+def checked_group(name: object) -> str:
+    """Return the name of a group. Raises InvalidRequest."""
+    if not isinstance(name, str) or not _GROUP_NAME.fullmatch(name):
+        raise InvalidRequest(f"group={name!r:.80}: use 1 to 64 of A-Z a-z 0-9 _ . - and begin with a letter or digit")
+    return name
+
+
+def digest_of(owner: bytes) -> bytes:
+    """Return what stands for an owner in the state of a group."""
+    return blake2b(owner, digest_size=16).digest()
+
+
+def retry_pause_s(failures: int) -> float:
+    """Return how long an owner pauses after failing that many times in a row."""
+    return float(min(FIRST_RETRY_S * 2 ** min(failures - 1, 32), LONGEST_RETRY_S)) if failures else 0.0

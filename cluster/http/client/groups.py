@@ -1,0 +1,61 @@
+"""`RemoteGroup`: the calls of a consumer's worker, as routes of a gateway."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+from ...client.catalog.table_changes import ChangedOwner, ChangesPage
+from ...client.group_calls import Lease, NotesPage, NotesPlace, Portion, Progress, Renewal, Wanted
+from ..schema import consumers, types
+from ..schema.names import joined
+
+
+class RemoteGroup:
+    """See `GroupCalls`. `call`: see `GatewayClient.call`. All can be repeated, so they are sent as reads are."""
+
+    def __init__(self, call: Callable[..., Awaitable[Any]], table: str, group: str) -> None:
+        self._call = call
+        self._path = f"/v1/tables/{table}/consumers/{group}"
+
+    async def renew(self, renewal: Renewal) -> Lease:
+        lease: Lease = await self._call("POST", f"{self._path}/lease", Lease, renewal)
+        return lease
+
+    async def await_bell(self, bell: int, wait_s: float) -> int:
+        path = f"{self._path}/bell?bell={bell}&wait_s={wait_s:.3f}"
+        return int((await self._call("GET", path, consumers.Bell, waits_s=wait_s)).bell)
+
+    async def changes(self, shares: list[int], cursor: str | None, wait_s: float) -> ChangesPage:
+        body = consumers.ShareChangesBody(shares, cursor, wait_s)
+        return changes_page_of(
+            await self._call("POST", f"{self._path}/changes", types.ChangesPage, body, waits_s=wait_s)
+        )
+
+    async def notes(self, generation: str, places: list[NotesPlace]) -> NotesPage:
+        page: NotesPage = await self._call(
+            "POST", f"{self._path}/notes", NotesPage, consumers.NotesBody(generation, places)
+        )
+        return page
+
+    async def read(self, generation: str, owners: list[Wanted]) -> list[Portion]:
+        found = await self._call(
+            "POST", f"{self._path}/work", consumers.Portions, consumers.WorkBody(generation, owners)
+        )
+        return list(map(consumers.portion_of, found.portions))
+
+    async def later_spans(self, owner: bytes, position: int, version: int) -> list[tuple[int, int]]:
+        body = consumers.SpansBody(owner, position, version)
+        found = await self._call("POST", f"{self._path}/spans", consumers.Spans, body)
+        return [(int(span.first), int(span.last)) for span in found.spans]
+
+    async def save(self, generation: str, progress: list[Progress]) -> None:
+        await self._call(
+            "POST", f"{self._path}/progress", consumers.Saved, consumers.ProgressBody(generation, progress)
+        )
+
+
+def changes_page_of(page: types.ChangesPage) -> ChangesPage:
+    """Convert a page of changed owners, which are bytes then."""
+    changed = [ChangedOwner(joined("owner", one.owner, one.owner_base64), one.version) for one in page.changed]
+    return ChangesPage(changed, page.cursor, page.more, page.restart)

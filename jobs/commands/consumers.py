@@ -1,0 +1,92 @@
+"""The commands that list, reset and remove consumer groups."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, TypeVar
+
+import click
+
+from ...cluster.errors import InvalidRequest
+from ...cluster.support import formatting
+from .common import ClusterOptions, cluster_options, one_line, show, table_of
+
+if TYPE_CHECKING:
+    from ...cluster.client.group_calls import Start
+    from ...cluster.scripting.effects import Script
+    from ...cluster.scripting.view import View
+    from ...cluster.status.consumers import GroupLag
+
+T = TypeVar("T")
+
+
+@click.group(invoke_without_command=True)
+@click.option("--table", help="Only the groups of this table.")
+@cluster_options
+def consumers(table: str | None, cluster: ClusterOptions) -> None:
+    """List, reset or remove consumer groups.
+
+    Without a subcommand it lists the groups with their workers, how many owners and versions wait for them, and for how
+    long the oldest change has waited. Below come the owners whose work has failed most often.
+    """
+    if click.get_current_context().invoked_subcommand is not None:
+        return
+    from ...cluster.client.consumers.lag import measure_groups
+
+    groups = _run(cluster, lambda view: measure_groups(view, table))
+    headings = ["table", "group", "workers", "owners behind", "versions behind", "lag", "failing owners"]
+    lines = [table_of(headings, list(map(_row, groups)))] if groups else ["there is no consumer group"]
+    for lag in groups:
+        for one in lag["failing_owners"]:
+            failures = formatting.count(one["failures"], "time")
+            lines.append(f"{lag['table']}/{lag['group']}: '{one_line(one['owner'])}' has failed {failures} in a row")
+    show({"groups": groups}, "\n".join(lines), as_json=cluster.as_json)
+
+
+def _row(lag: GroupLag) -> list[str]:
+    counts = [f"{count:,}{'' if lag['is_exact'] else '+'}" for count in (lag["owners"], lag["versions"])]
+    waited = formatting.duration(lag["lag_s"]) if lag["owners"] else "none"
+    return [lag["table"], lag["group"], str(lag["workers"]), *counts, waited, f"{lag['failing']:,}"]
+
+
+@consumers.command()
+@click.argument("table")
+@click.argument("group")
+@click.option(
+    "--start",
+    type=click.Choice(["all", "now"]),
+    required=True,
+    help="Hand out all that is there again, or skip all that is not done yet.",
+)
+@cluster_options
+def reset(table: str, group: str, start: Start, cluster: ClusterOptions) -> None:
+    """Let a group begin anew. Its workers go on."""
+    from ...cluster.client.consumers.groups import Group
+
+    _run(cluster, lambda view: Group(view, table, group).reset(start))
+    begins = "with all that is there" if start == "all" else "with the next change"
+    text = f"group {group} of table {table} begins anew, {begins}"
+    show({"table": table, "group": group, "start": start}, text, as_json=cluster.as_json)
+
+
+@consumers.command()
+@click.argument("table")
+@click.argument("group")
+@cluster_options
+def remove(table: str, group: str, cluster: ClusterOptions) -> None:
+    """Remove a group with its positions.
+
+    Its workers get an error. One that is started afterwards creates the group again.
+    """
+    from ...cluster.client.consumers.groups import Group
+
+    if not _run(cluster, lambda view: Group(view, table, group).remove()):
+        raise InvalidRequest(f"table {table!r} has no group {group!r}: `timetier consumers` lists them")
+    show({"table": table, "group": group}, f"removed group {group} of table {table}", as_json=cluster.as_json)
+
+
+def _run(cluster: ClusterOptions, script: Callable[[View], Script[T]]) -> T:
+    from ...cluster.client.sync_store import run_script
+
+    with cluster.open() as store:
+        return run_script(store, script)

@@ -1,0 +1,64 @@
+"""Consumers: a group that applies its work must have the model's items at each version, whatever came between."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Any
+
+import pytest
+from timetier.cluster.errors import InvalidRequest
+from timetier.cluster.timelines.shares import CONSUMERS
+
+from .cluster import Shape
+from .model import raw
+from .session import Session
+
+_ROUNDS = 60  # of half a second without work, until a group that is behind counts as stuck
+
+
+class Consumers(Session):
+    """`_done`: by table and owner, the version up to which the table's group is done."""
+
+    def _begin(self, shape: Shape) -> None:
+        super()._begin(shape)
+        self._done: dict[tuple[str, bytes], int] = {}  # a restored cluster has no groups
+
+    def consume(self, table: str) -> None:
+        """Join the table's group, do all its work, and leave."""
+        if not CONSUMERS.is_open(self.client.view.routing.topology.cluster_version):
+            with pytest.raises(InvalidRequest, match="upgrade"):
+                self.store.table(table).consume("g")
+            return
+        with self.store.table(table).consume("g", timeout_s=0.5) as consumer:
+            rounds = 0
+            while self._is_behind(table):
+                assert (rounds := rounds + 1) < _ROUNDS, f"the group of {table} lacks changes"
+                with suppress(TimeoutError):
+                    work = next(consumer)
+                    self._check_work(table, work)
+                    work.done()
+                    rounds = 0
+        self.wait()  # or late messages would count towards the cost of the next call
+
+    def _is_behind(self, table: str) -> bool:
+        """Return whether there is an item that the group has not had."""
+        owners = [owner for name, owner in self.model.timelines if name == table]
+        newest = {o: max((row.version for row in self.model.items(table, o).values()), default=0) for o in owners}
+        return any(version > self._done.get((table, owner), 0) for owner, version in newest.items())
+
+    def _check_work(self, table: str, work: Any) -> None:
+        owner = raw(work.owner)
+        done, version = self._done.get((table, owner), 0), work._turn.portion.version
+        assert done < version <= self.model.timeline(table, owner).version
+        versions = [change.version for change in work.changes]
+        assert versions == sorted(versions) and all(done < one <= version for one in versions)
+        puts = {((one.timestamp, one.id), one.version): one.value for one in work.changes if one.kind == "put"}
+        assert len(puts) == sum(change.kind == "put" for change in work.changes), "an item comes twice"
+        for key, row in self.model.items(table, owner).items():
+            assert not done < row.version <= version or puts.pop((key, row.version), None) == row.value, f"{key} lacks"
+        assert not (puts and work.missed_deletions), "beyond the log come only items that exist"
+        assert all(key[0] >= self.model.horizons[table] for key, _ in puts), "an expired item is handed out"
+        self._done[table, owner] = version
+
+    def _forget_groups(self, table: str) -> None:
+        self._done = {place: version for place, version in self._done.items() if place[0] != table}

@@ -1,0 +1,81 @@
+"""The scenario of a consumer group whose workers come and go, and fail at some of their work."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Any
+
+from timetier import Consumer, OnceKey, Table
+
+from ..outcomes import is_transient
+from ..settings import PRIVATE
+from .context import Context, expect
+from .tables import drop
+
+OWNERS, ROUNDS = 4, 6
+
+
+def answering_workers(context: Context) -> None:
+    """Two workers answer each question, differently each time. Each must get one answer, in order."""
+    name, answers = context.name(), context.store.table(PRIVATE, values="text")
+    questions, plain = context.store.table(name, values="text"), context.store.table(name)
+    asked: dict[str, list[str]] = {context.name(): [] for _ in range(OWNERS)}
+    done = dict.fromkeys(asked, 0)
+    workers = [_join(context, questions), _join(context, plain)]
+    try:
+        for number in range(ROUNDS):
+            for owner, its in asked.items():
+                its.append(f"question {number}")
+                _once(context, questions, owner, its[-1], OnceKey(f"{owner}/{number}"))
+            if number == ROUNDS // 2:
+                context.wait_for_sink()
+                workers.pop().close()
+                workers.append(_join(context, questions))
+            while number % 2 and any(done[owner] < len(its) for owner, its in asked.items()):
+                context.pause(0.0)
+                for worker in workers:
+                    with suppress(TimeoutError):
+                        _answer(context, context.calls.counted(next(worker)), answers, done)
+    finally:
+        for worker in workers:
+            worker.close()
+    for owner, its in asked.items():
+        found = context.retry(answers.timeline, owner, oldest_first=True).items
+        expect([item.value.partition(":")[0] for item in found], its, f"answers in {owner}")
+    drop(context, plain)
+
+
+def _join(context: Context, table: Table[Any]) -> Consumer[Any]:
+    while True:
+        try:
+            return table.consume("bots", takeover_s=6, timeout_s=0.05)
+        except Exception as error:
+            if not is_transient(error):
+                raise
+            context.pause()
+
+
+def _answer(context: Context, work: Any, answers: Table[str], done: dict[str, int]) -> None:
+    # Each question is a version. A worker that was cut off may repeat what another one has done.
+    versions = [change.version for change in work.changes]
+    first = min(versions[0], done[work.owner] + 1)
+    expect(versions, list(range(first, first + len(versions))), f"versions handed out of {work.owner}")
+    for change in work.changes:
+        question = change.value if isinstance(change.value, str) else change.value.decode()
+        _once(context, answers, work.owner, f"{question}: {context.random.random()}", work.key(change))
+    if not work.failures and (not done[work.owner] or context.random.random() < 0.3):
+        work.retry()
+    else:
+        work.done()
+        done[work.owner] = max(done[work.owner], versions[-1])
+
+
+def _once(context: Context, table: Table[str], owner: str, value: str, key: OnceKey) -> None:
+    while True:
+        try:
+            table.append(owner, value, idempotency_key=key)
+            return
+        except Exception as error:
+            if not is_transient(error):
+                raise
+            context.pause()

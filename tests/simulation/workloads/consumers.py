@@ -1,0 +1,227 @@
+"""The workers of one consumer group, which are killed, paused and replaced during a run.
+
+Each piece of work is checked against what was chosen, and so are the stored positions. Each also has an effect under
+its key, of which there must be just one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from itertools import pairwise
+from random import Random
+from typing import Any
+
+import pytest
+from timetier.cluster.client import change_waits, group_calls
+from timetier.cluster.client.catalog import table_changes
+from timetier.cluster.client.consumers import backlogs, behind, portions, positions, worker
+from timetier.cluster.client.transport.write_requests import WriteRequest
+from timetier.cluster.errors import OutcomeUnknown, Unavailable
+from timetier.cluster.keys import item_key, split_item_key, timeline_key
+from timetier.cluster.messages import PUT
+from timetier.cluster.replica.queries import later_changes
+from timetier.cluster.timelines.shares import share_of
+
+from ..checks.truth import History
+from ..checks.version_cache import EFFECTS, OF_CONSUMERS
+from ..environment.loop import Life
+from ..plan import BUCKETS, TABLE, stream
+from ..world import World
+from .watchers import KINDS, Told, told_of
+
+IN_ORDER = "consumers get each change, in order"
+STAYS_DONE = "what a consumer has done stays done"
+ONE_EFFECT = "a write with a OnceKey is applied once"
+WORKERS = 3
+
+
+def tighten_consumers(patch: pytest.MonkeyPatch) -> None:
+    """Make all limits so small that a run reaches them."""
+    patch.setattr(table_changes, "PAGE_TIMELINES", 2)
+    patch.setattr(group_calls, "LONGEST_RETRY_S", 1.0)
+    patch.setattr(later_changes, "SLICES_PER_ANSWER", 2)
+    patch.setattr(portions, "_SHORT_ITEMS", 2)
+    patch.setattr(behind, "OWNERS_A_READ", 2)
+    patch.setattr(behind, "BACKLOGS_AT_ONCE", 1)
+    patch.setattr(behind, "_LONGEST_PROBLEM_S", 1.0)
+    patch.setattr(backlogs, "PAGE_ITEMS", 2)
+    patch.setattr(backlogs, "KEYS_IN_MEMORY", 2)
+    for module in (portions, backlogs):
+        patch.setattr(module, "PORTION_CHANGES", 2)
+    for module in (change_waits, behind, worker):
+        patch.setattr(module, "LONGEST_WAIT_S", 2.0)
+
+
+class SimConsumers:
+    """`changes`, `restarts`: how many changes and gaps were handed out."""
+
+    def __init__(self, world: World) -> None:
+        self.changes = self.restarts = 0
+        self._world = world
+        self._random = stream(world.plan.seed, "consumers")
+        self._done: Counter[str] = Counter()  # by owner: up to where `done` was called
+        self._saved: Counter[str] = Counter()  # and has returned
+        self._lives: dict[int, Life] = {}
+        self._is_calm = False
+        for number in range(WORKERS):
+            world.later(self._random.uniform(0.0, 0.7 * world.plan.shape.duration_s), self._disturber(number))
+
+    def _disturber(self, number: int) -> Any:
+        def disturb() -> None:
+            world, random, life = self._world, self._random, self._lives.get(number)
+            if self._is_calm:
+                return
+            if life is not None and life.paused:
+                world.loop.resume(life)
+            elif life is None:
+                self._start(number)
+            elif random.random() < 0.5:
+                world.trace.note(life.name, "is paused")
+                world.loop.pause(life)
+            else:
+                world.trace.note(life.name, "is killed")
+                world.end_life(self._lives.pop(number))
+            world.later(random.choice([0.05, 0.3, 1.0, 2.0]) * random.uniform(0.5, 1.5), disturb)
+
+        return disturb
+
+    def _start(self, number: int) -> None:
+        random = Random(self._random.random())
+        life = self._lives[number] = self._world.new_life(f"worker-{number}", random)
+        self._world.loop.spawn(life, self._work(life, random))
+
+    def calm_down(self) -> None:
+        """Kill the workers but one, which may have been paused, and disturb it no more."""
+        self._is_calm = True
+        for number in sorted(self._lives)[1:]:
+            self._world.end_life(self._lives.pop(number))
+        for life in self._lives.values():
+            self._world.loop.resume(life)
+        if not self._lives:
+            self._start(0)
+
+    def end(self) -> None:
+        """Kill all workers, and check what they have stored."""
+        self._is_calm = True
+        while self._lives:
+            self._world.end_life(self._lives.popitem()[1])
+        for owner in self._world.plan.shape.owners:
+            stored = self._stored_positions(owner)
+            if any(later < earlier for earlier, later in pairwise(stored)) or stored[-1] < self._saved[owner]:
+                self._world.report(STAYS_DONE, f"{owner} has the positions {stored}, after {self._saved[owner]}")
+        entries = self._world.checks.truth.of(EFFECTS).entries.values()
+        effects = Counter(key for entry in entries for key in entry.keys or ())
+        if twice := [key for key, count in effects.items() if count > 1]:
+            self._world.report(ONE_EFFECT, f"{twice[0]!r} was written {effects[twice[0]]} times")
+
+    def behind(self) -> str:
+        """Return an owner whose last version is not done, "" if there is none."""
+        for owner in self._world.plan.shape.owners:
+            stored, chosen = self._stored_positions(owner)[-1], self._history(owner).version
+            if stored != chosen:
+                return f"the group has version {stored} of {owner}, not {chosen}"
+        return ""
+
+    async def settle(self, life: Life) -> None:
+        """Write to all timelines of the workers, which settles the entries that the killed ones have left open."""
+        store = self._world.connect(life, self._random)
+        await store.write_all([WriteRequest(one, bytes((PUT,)), [item_key(9)], [b""]) for one in OF_CONSUMERS])
+
+    def _history(self, owner: str) -> History:
+        return self._world.checks.truth.of(_timeline(owner))
+
+    def _stored_positions(self, owner: str) -> list[int]:
+        """Return the position of an owner at each version of its share's timeline."""
+        name = f"{TABLE}/g/{share_of(_timeline(owner))}".encode()
+        states = self._world.checks.truth.of(timeline_key(positions.STATE_TABLE, name, BUCKETS)).states
+        key = item_key(1, group_calls.digest_of(owner.encode()))
+        return [int.from_bytes(state[key].value) if key in state else 0 for state in states]
+
+    # ------------------------------------------------------------ a worker
+
+    async def _work(self, life: Life, random: Random) -> None:
+        store = self._world.connect(life, random)
+        concurrency, tasks = random.choice([1, 1, 3]), []
+        while True:
+            saved = Counter(self._saved)
+            try:
+                async with store.table(TABLE).consume("g", concurrency=concurrency, takeover_s=1.5) as consumer:
+                    async for work in consumer:
+                        self._check(life.name, work, saved)
+                        if concurrency > 1:
+                            tasks.append(self._world.loop.spawn(life, self._handle(store, work, random)))
+                        else:
+                            await self._handle(store, work, random)
+                        if not self._is_calm and random.random() < 0.03:
+                            break
+            except (Unavailable, OutcomeUnknown):  # of the joining
+                await asyncio.sleep(0.1)
+
+    async def _handle(self, store: Any, work: Any, random: Random) -> None:
+        await asyncio.sleep(random.choice([0.0, 0.0, 0.0, 0.01, 0.01, 0.0 if self._is_calm else 0.4]))
+        try:
+            if work.changes and random.random() < 0.5:
+                key = work.key(work.changes[0])
+                effect = WriteRequest(EFFECTS, bytes((PUT,)), [item_key(0, key[:12].encode())], [random.randbytes(4)])
+                await store.write_one(effect, key)
+        except (Unavailable, OutcomeUnknown):
+            work.retry()
+            return
+        if not self._is_calm and random.random() < 0.15:
+            work.retry()
+            return
+        owner, version, wait = work.owner, work._turn.portion.version, random.random() < 0.7
+        self._done[owner] = max(self._done[owner], version)
+        await work.done(wait=wait)
+        if wait:
+            self._saved[owner] = max(self._saved[owner], version)
+
+    def _check(self, name: str, work: Any, saved_at_start: Counter[str]) -> None:
+        world, owner, portion = self._world, work.owner, work._turn.portion
+        history, position, version = self._history(owner), portion.position, portion.version
+        what = f"{name}: {owner} from {position} to {version}{', with a gap' * work.missed_deletions}"
+        world.trace.note(name, f"gets {what}")
+        self.changes += len(work.changes)
+        self.restarts += work.missed_deletions
+        if position < saved_at_start[owner]:
+            world.report(STAYS_DONE, f"{what}, but {saved_at_start[owner]} was done before the worker began")
+        if version > history.version:
+            world.report(IN_ORDER, f"{what}, but only {history.version} is chosen")
+            return
+        got = [(change.version, _told(change)) for change in work.changes]
+        written = self._written(history, position, version)
+        if work.missed_deletions:
+            existing = {(row.version, split_item_key(key)) for key, row in history.items(history.version).items()}
+            written = sorted((one for one in written if one[1][0] == PUT), key=lambda one: (one[0], one[1][1]))
+            needed = [one for one in written if (one[0], one[1][1]) in existing]
+        else:
+            needed = written
+        skipped = self._written(history, self._done[owner], position)
+        missing = [one for one in skipped + needed if one not in got and not self._may_have_expired(owner, one[1])]
+        if missing or got != [one for one in written if one in got]:
+            world.report(IN_ORDER, f"{what}: it lacks {missing}, and has {got}")
+
+    def _written(self, history: History, after: int, last: int) -> list[tuple[int, Told]]:
+        return [(at, told) for at in range(after + 1, last + 1) for told in told_of(history.entries[at])]
+
+    def _may_have_expired(self, owner: str, told: Told) -> bool:
+        kind, place, _, _ = told
+        return (
+            kind == PUT
+            and place is not None
+            and place[0] < self._world.checks.expiry.accepted_horizon(_timeline(owner))
+        )
+
+
+def _timeline(owner: str) -> bytes:
+    return timeline_key(TABLE.encode(), owner.encode(), BUCKETS)
+
+
+def _told(change: Any) -> Told:
+    return (
+        KINDS[change.kind],
+        None if change.kind == "clear" else (change.timestamp, change.id),
+        change.end,
+        change.value,
+    )
