@@ -47,6 +47,7 @@ nav:
       - Writing applications: guide/applications.md
       - Developing and testing: guide/testing.md
       - Using HTTP: guide/http.md
+      - Reacting to changes: guide/consumers.md
       - Getting data in and out: guide/data.md
       - LangGraph and OpenAI Agents: guide/integrations.md
       - Deployment: guide/deployment.md

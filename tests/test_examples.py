@@ -193,11 +193,26 @@ def test_an_agent_goes_on_from_its_last_checkpoint(capsys: pytest.CaptureFixture
     assert "assistant: step 5 is done" in capsys.readouterr().out
 
 
-def test_an_actor_that_is_killed_answers_every_question_once(
+def test_actors_answer_every_question_once_although_one_is_killed(
     ray_store: timetier.Store, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    example("follow").main(ray_store)
-    assert "60 questions have 60 answers" in capsys.readouterr().out
+    example("bot").main(ray_store)
+    assert "18 questions have one answer each" in capsys.readouterr().out
+
+
+def test_a_consumer_keeps_the_conversations_of_a_user_newest_first(
+    store: timetier.Store, capsys: pytest.CaptureFixture[str]
+) -> None:
+    example("conversations").main(store)
+    assert capsys.readouterr().out.splitlines()[1::2] == [
+        "ann: [('ann+bob+cy', 'hello all'), ('ann+cy', 'the report'), ('ann+bob', 'lunch?')]",
+        "ann: [('ann+bob', 'at noon'), ('ann+bob+cy', 'hello all')]",
+    ]
+
+
+def test_the_examples_of_consumers_give_what_their_page_says(store: timetier.Store) -> None:
+    code = examples(page=ROOT / "docs" / "guide" / "consumers.md")
+    run_examples(code.replace("timetier.connect()", "store"), store=store)
 
 
 def test_a_transfer_is_made_once_wherever_its_worker_is_killed(

@@ -1,5 +1,7 @@
 // The client's error, and which ones are worth another attempt.
 
+import type { OnceKey } from "./types.js";
+
 export const CODES = [
   "invalid_request",
   "rejected",
@@ -46,7 +48,7 @@ export class TimeTierError extends Error {
   /** Of a call that failed in part: for each item its error, or null if it succeeded. */
   declare errors?: (TimeTierError | null)[];
   /** Of a write: repeat the call with this key, and it is still applied once. */
-  declare idempotencyKey?: string;
+  declare idempotencyKey?: string | OnceKey;
 
   constructor(
     readonly code: ErrorCode,

@@ -3,7 +3,7 @@
 import { bytesIn, isRaw } from "./bytes.js";
 import type { Codec } from "./codecs.js";
 import { Download, noRawRoute } from "./download.js";
-import { refuseOthers, TimeTierError } from "./errors.js";
+import { invalid, refuseOthers, TimeTierError } from "./errors.js";
 import { withJSON } from "./plain.js";
 import type { Transport } from "./transport.js";
 import type * as t from "./types.js";
@@ -180,6 +180,27 @@ export class Table<V> {
   async count(owner: t.Name, options?: t.Span & t.CallOptions): Promise<number> {
     const path = `${this.ownerPath}/count`;
     return (await this.transport.call<{ count: number }>("GET", path, { ...options, owner })).count;
+  }
+
+  /** Read which owners have changed since a cursor. `waitMs`: if none has, wait that long for a change. */
+  async changes(
+    cursor?: string | null,
+    { waitMs = 0, signal, ...others }: t.CallOptions & { waitMs?: number } = {},
+  ): Promise<t.ChangesPage> {
+    refuseOthers(others);
+    if (!(waitMs >= 0)) throw invalid("waitMs: pass milliseconds, 0 or more");
+    const deadline = performance.now() + waitMs;
+    for (;;) {
+      const left = Math.max(0, deadline - performance.now());
+      const part = Math.min(left, this.transport.longestWaitMs);
+      const query = { cursor: cursor ?? undefined, wait_s: part ? (part / 1000).toFixed(3) : undefined, signal };
+      const page = await this.transport.call<wire.Changes>("GET", `${this.path}/changes`, query);
+      if (page.changed.length || page.more || page.restart || part === left) {
+        const changed = page.changed.map((one) => withJSON({ owner: wire.nameIn(one, "owner"), version: one.version }));
+        return { ...page, changed };
+      }
+      cursor = page.cursor;
+    }
   }
 
   // ------------------------------------------------------------ iterators: each reads a page when it needs one

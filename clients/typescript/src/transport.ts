@@ -4,7 +4,7 @@ import { isBytes } from "./bytes.js";
 import { invalid, isTransient, TimeTierError } from "./errors.js";
 import { afterDoubt, failureOfFetch, refusalOf, unsent } from "./failures.js";
 import { tokenSource, type TokenSource } from "./tokens.js";
-import type { ConnectOptions, Warning, WriteOptions } from "./types.js";
+import type { ConnectOptions, OnceKey, Warning, WriteOptions } from "./types.js";
 import { backOff, throwIfAborted, within } from "./waiting.js";
 import { hexOf, queryOf } from "./wire.js";
 
@@ -20,6 +20,7 @@ interface Request {
   signal?: AbortSignal;
   /** Of a write, which must not go on as another user. Other requests use the latest. */
   tokens?: TokenSource;
+  once?: OnceKey;
 }
 
 /** A response with a status of success. Read its `pieces` to their end, or `close` it. */
@@ -54,6 +55,11 @@ export class Transport {
     this.tokens = tokenSource(options?.token, this.options.silenceMs);
   }
 
+  /** For how long a gateway may hold a request back, without counting as silent here or at a proxy. */
+  get longestWaitMs(): number {
+    return Math.min(20_000, this.options.silenceMs / 2);
+  }
+
   /** Make a call that may be repeated without a key. */
   async call<T>(method: string, path: string, { signal, ...query }: Options, body?: object): Promise<T> {
     const request = { method, path: path + queryOf(query), body: body && JSON.stringify(body), signal };
@@ -71,13 +77,15 @@ export class Transport {
     const body = isBytes(content)
       ? new Uint8Array(content)
       : content && ("then" in content ? await (content as Promise<Uint8Array<ArrayBuffer>>) : JSON.stringify(content));
-    if (typeof idempotencyKey !== "string" || !/^[!-:<-~]{1,255}$/.test(idempotencyKey)) {
+    const once = typeof idempotencyKey === "object" && idempotencyKey ? idempotencyKey : undefined;
+    const key = once ? once.once : idempotencyKey;
+    if (typeof key !== "string" || !/^[!-:<-~]{1,255}$/.test(key)) {
       throw invalid("idempotencyKey: pass 1 to 255 visible ASCII characters without `;`");
     }
-    const headers: Record<string, string> = { "Idempotency-Key": idempotencyKey };
+    const headers: Record<string, string> = { "Idempotency-Key": once ? `${key};once` : key };
     if (ifVersion !== undefined) headers["If-Match"] = `"${ifVersion}"`;
     if (ifAbsent) headers["If-None-Match"] = "*";
-    const request = { method, path: path + queryOf(query), headers, body, signal, tokens };
+    const request = { method, path: path + queryOf(query), headers, body, signal, tokens, once };
 
     let isInDoubt = false;
     const attempt = () =>
@@ -187,7 +195,9 @@ export class Transport {
   /** `oneOf`: the result must have one of these fields, or it is another server's. */
   private async attempt<T>(request: Request, oneOf?: string[]): Promise<T> {
     let body = "";
-    for await (const piece of (await this.send(request)).text()) body += piece;
+    const reply = await this.send(request);
+    for await (const piece of reply.text()) body += piece;
+    if (request.once) request.once.differed = reply.headers.has("Idempotency-Differed");
     try {
       const result = JSON.parse(body);
       if (oneOf?.some((field) => field in result) ?? true) return result;

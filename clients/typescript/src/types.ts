@@ -39,9 +39,16 @@ export interface CallOptions {
   signal?: AbortSignal;
 }
 
+/** An `idempotencyKey` that stands for one write to a timeline, whatever its content: `{ once: "reply/42" }`. */
+export interface OnceKey {
+  once: string;
+  /** Set by each call: true if it got the answer of an earlier one with other arguments, and wrote nothing. */
+  differed?: boolean;
+}
+
 export interface KeyedOptions extends CallOptions {
   /** By default each call has a new one, which its retries share. */
-  idempotencyKey?: string;
+  idempotencyKey?: string | OnceKey;
 }
 
 export interface WriteOptions extends KeyedOptions {
@@ -169,6 +176,17 @@ export interface Page<V> {
 export interface Feed<V> {
   items: FeedItem<V>[];
   next: string | null;
+}
+
+export interface ChangesPage {
+  /** Each owner with a version that its timeline has reached. One may come more than once. */
+  changed: { owner: Name; version: number }[];
+  /** Pass it to the next call, once you have processed the page. */
+  cursor: string;
+  /** False if the page brings you up to date. */
+  more: boolean;
+  /** It is not known what has changed: this page and the next ones, until `more` is false, name every owner. */
+  restart: boolean;
 }
 
 export interface OwnerFacts {

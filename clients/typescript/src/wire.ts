@@ -20,6 +20,7 @@ export type Owners = {
   owners: (Bytes<"owner"> & { newest: string; items: number; exact: boolean })[];
   next: string | null;
 };
+export type Changes = Omit<types.ChangesPage, "changed"> & { changed: (Bytes<"owner"> & { version: number })[] };
 export type Start = { cluster: string; owners: (Bytes<"owner"> & { after: string })[] };
 export type Change = Item &
   Bytes<"owner" | "end_id"> & { kind: types.Change<never>["kind"]; is_last: boolean; end_timestamp?: string };

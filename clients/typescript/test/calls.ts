@@ -1,4 +1,4 @@
-import { bytes, connect, fromJSON, json, keyOf, type Page, type Warning } from "timetier";
+import { bytes, connect, fromJSON, json, keyOf, type OnceKey, type Page, type Warning } from "timetier";
 import { assert, test } from "./runner.js";
 import { all, brief, store, table, take, token, url, valuesOf } from "./support.js";
 
@@ -196,4 +196,30 @@ test("a write does not fail by its warning, nor by text that was cut within an e
   const [own, value] = [connect(url, issued).table("t", json()), { by: "ann", text: "hi 😀".slice(0, 4) }];
   await own.append("emoji", value);
   assert.deepEqual(valuesOf((await own.timeline("emoji")).items), [value]);
+});
+
+test("changes names owners, and waits for the next one", async () => {
+  await table.append("told", "first");
+  const told: unknown[] = [];
+  let page = await table.changes();
+  assert.equal(page.restart, true);
+  for (; ; page = await table.changes(page.cursor)) {
+    told.push(...page.changed.map((one) => one.owner));
+    if (!page.more) break;
+  }
+  assert.equal(told.includes("told"), true);
+
+  const impatient = connect(url, { token, silenceMs: 4_000 }).table("t");
+  setTimeout(() => table.append("told", "second"), 50);
+  do page = await impatient.changes(page.cursor, { waitMs: Infinity });
+  while (!page.changed.some((one) => one.owner === "told" && one.version === 2));
+  await assert.rejects(table.changes(null, { waitMs: NaN }), { code: "invalid_request" });
+});
+
+test("a key with once stands for the write, whatever its content", async () => {
+  const idempotencyKey: OnceKey = { once: "reply/1" };
+  const first = await table.append("once", "first", { idempotencyKey });
+  assert.equal(idempotencyKey.differed, false);
+  assert.equal((await table.append("once", "second", { idempotencyKey })).version, first.version);
+  assert.deepEqual([idempotencyKey.differed, valuesOf((await table.timeline("once")).items)], [true, ["first"]]);
 });

@@ -18,6 +18,8 @@ from typing import Any
 import pytest
 import timetier
 from timetier import BadValue, Batch, Change, Forbidden, InvalidRequest, Unauthorized
+from timetier.actors.monitoring.alarms import alarms_of
+from timetier.actors.monitoring.cluster_metrics import ClusterMetrics
 from timetier.cluster.client import group_calls
 from timetier.cluster.client.consumers import backlogs, behind, groups
 from timetier.cluster.client.consumers.groups import Group
@@ -26,6 +28,8 @@ from timetier.cluster.client.sync_store import run_script
 from timetier.cluster.http.gateway.rights import Rights
 from timetier.cluster.http.gateway.tokens import create_token, revoke_token
 from timetier.cluster.replica.state.journal import Journal
+from timetier.jobs.command_line import commands
+from timetier.jobs.commands.common import run_command
 
 pytestmark = pytest.mark.filterwarnings("ignore:timestamp=:UserWarning")  # these lie in 1970
 
@@ -530,3 +534,42 @@ def test_a_token_needs_the_right_and_all_owners_and_its_revocation_ends_the_work
         local.run(revoke_token(local._store, "worker"))  # type: ignore[arg-type]
         with pytest.raises(Unauthorized):
             next(consumer)
+
+
+def test_the_command_lists_resets_and_removes_groups(
+    local: timetier.LocalStore, capsys: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delenv("RAY_ADDRESS", raising=False)
+
+    def command(*words: str) -> tuple[int, str]:
+        status = run_command(commands, ["consumers", *words, "--data-dir", str(local.folder)])
+        return status, " ".join("".join(capsys.readouterr()).split())
+
+    assert command() == (0, "there is no consumer group")
+    local.table("t").append_many([("\x1b[2Jbad", b"1"), ("\x1b[2Jbad", b"2")])
+    with consume(local.table("t")) as consumer:
+        next(consumer).retry()
+    status, listed = command()
+    assert status == 0 and "t g 0 1 1 " in listed and "has failed 1 time in a row" in listed and "\x1b" not in listed
+    assert command("reset", "t", "g", "--start", "now")[0] == 0 and "t g 0 0 0 none 0" in command()[1]
+    assert command("remove", "t", "g") == (0, "removed group g of table t")
+    for words in (("remove", "t", "g"), ("reset", "t", "g", "--start", "all")):
+        status, said = command(*words)
+        assert status == 1 and "has no group 'g'" in said
+
+
+def test_lag_is_an_alarm_and_a_metric(local: timetier.LocalStore) -> None:
+    consume(local.table("t")).close()
+    local.table("t").append("a", b"1")
+    router: Any = {"node": "router", "state": "serving", "consumers": [lag_of(local)]}
+    assert alarms_of(router, []) == []
+    local.advance_clock("1h")
+    router["consumers"] = [lag_of(local)]
+    (alarm,) = alarms = alarms_of(router, [])
+    assert alarm["actor"] == "consumer t/g" and "(1 owner behind; 0 workers)" in alarm["alarm"]
+    metrics: Any = ClusterMetrics()
+    metrics.set_status({"router": router, "nodes": [], "alarms": alarms}, {"state": "none"}, {"state": "none"})
+    ((tags, lag_s),) = metrics.values["consumer_lag_s"]
+    assert (
+        tags == {"table": "t", "group": "g"} and lag_s > 3_590 and ({"kind": "consumer"}, 1) in metrics.values["alarms"]
+    )

@@ -47,6 +47,7 @@ def operations(*more: dict[str, str]) -> dict[str, Any]:
 
 
 T, O = "/tables/{table}", "/tables/{table}/owners/{owner}"  # noqa: E741
+G, NAMED = T + "/consumers/{group}", {"owner_base64": "YWNtZS9hbA=="}
 CALLS = [
     Call("GET", "/openapi.json", "", "nothing"),
     Call("GET", "/token", "", "nothing"),
@@ -84,6 +85,13 @@ CALLS = [
     Call("POST", T + "/feed", "read", "owner", "", batch("owners")),
     Call("GET", T + "/watch", "read", "owner", f"owner=OWN&owner={OWNER}"),
     Call("POST", T + "/watch", "read", "owner", "", batch("owners")),
+    Call("POST", G + "/lease", "read consume", "all", "", {"worker": "w"}),
+    Call("GET", G + "/bell", "read consume", "all"),
+    Call("POST", G + "/changes", "read consume", "all", "", {"shares": [0]}),
+    Call("POST", G + "/notes", "read consume", "all", "", {"generation": "", "places": [{"share": 0}]}),
+    Call("POST", G + "/work", "read consume", "all", "", {"generation": "", "owners": [{**NAMED, "version": 1}]}),
+    Call("POST", G + "/spans", "read consume", "all", "", {**NAMED, "position": 0, "version": 0}),
+    Call("POST", G + "/progress", "read consume", "all", "", {"generation": "", "progress": []}),
 ]
 CALLS += [  # the other ways to name the owner
     *(
@@ -151,7 +159,7 @@ def gateway(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ServedGateway]
 
 def send(gateway: ServedGateway, call: Call, token: str, own: str = "somebody", table: str = TABLE) -> Reply:
     """Make the call. Of a stream only the headers are read."""
-    path = call.path.format(table=table, owner=OWNER.replace("/", "%2F"), timestamp=AT)
+    path = call.path.format(table=table, owner=OWNER.replace("/", "%2F"), timestamp=AT, group="g")
     query = "?" * bool(call.query) + call.query.replace("OWN", own)
     body = json.dumps(call.body).replace("OWN", own).encode() if isinstance(call.body, dict) else call.body
     with closing(http.client.HTTPConnection("127.0.0.1", gateway.port, timeout=TIMEOUT_S)) as connection:
