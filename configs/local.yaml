@@ -27,6 +27,7 @@ storage:                      # the authoritative data: Paxos groups on RocksDB
   keys_for: 1d                # how long a write with the same idempotency key is applied only once
   max_keyed_versions: 100000000 # versions of one timeline whose idempotency keys are remembered at a time
   journal_mb: 256             # MiB of journal of changed timelines, kept for replicas that are down
+  journal_keep_for: 7d        # how long the journal of changed timelines is kept for consumers and changes()
   request_id_entries: 128     # log entries whose request ids are kept, so that a retried write is applied once
   prepare_backoff_ms: 5       # first back-off after a conflict of two writers; random, doubles each time
   accept_timeout_ms: 200      # time-out of a proposer for its peers' responses, longer if they are slow

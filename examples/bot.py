@@ -44,7 +44,7 @@ def answer(answers: timetier.Table[Any], work: timetier.Work[str], question: tim
     """Append each word as soon as it is known. If a killed worker had begun the answer, go on from its words."""
     words: list[str] = []
     while len(words) < WORDS:
-        word = {"question": question.value, "asked": question.version, "number": len(words)}
+        word: dict[str, Any] = {"question": question.value, "asked": question.version, "number": len(words)}
         word["text"] = next_word(question.value, words)
         key = work.key(question, part=str(len(words)))
         place = answers.append(work.owner, word, idempotency_key=key)

@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import re
 from hashlib import blake2b
-from typing import Annotated, Literal, NamedTuple, Protocol
+from typing import Annotated, ClassVar, Literal, NamedTuple, Protocol
 
 from msgspec import Meta, Struct, field
 
 from ..errors import InvalidRequest
+from ..gates import Gate
 from ..keys import MAX_OWNER_BYTES, MAX_TIMESTAMP
-from ..timelines.shares import SHARES
+from ..timelines.shares import CONSUMERS, SHARES
 from .catalog.table_changes import ChangesPage
 from .changes import Change
 
@@ -35,6 +36,7 @@ _GROUP_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}")
 class Heartbeat(Struct, frozen=True):
     """The last sign of life of a `worker`. It counts as dead if `beat` stays the same for half its `takeover_s`."""
 
+    gate: ClassVar[Gate] = CONSUMERS
     worker: Name
     beat: Number
     takeover_s: float = 0.0
@@ -48,6 +50,7 @@ class Renewal(Struct, forbid_unknown_fields=True):
     `dead`: the workers that it takes for dead. A worker that `is_busy` gives its shares to those that are not.
     """
 
+    gate: ClassVar[Gate] = CONSUMERS
     worker: Annotated[str, Meta(min_length=1, max_length=64)]
     generation: Name = ""
     claim: Number = 0
@@ -67,6 +70,7 @@ class Lease(Struct):
     still have in hand. `away`: the worker's own owners that belong to others' shares. `bell`: to wait for a change.
     """
 
+    gate: ClassVar[Gate] = CONSUMERS
     generation: str
     is_ready: bool
     claim: int = 0
@@ -81,6 +85,7 @@ class Lease(Struct):
 class Progress(Struct, forbid_unknown_fields=True):
     """An owner is `done` up to a version. With `wanted`, a note says that it has to reach that version."""
 
+    gate: ClassVar[Gate] = CONSUMERS
     owner: Owner = field(name="owner_base64")
     done: Number = 0
     wanted: Number = 0
@@ -90,6 +95,7 @@ class Progress(Struct, forbid_unknown_fields=True):
 class Noted(Struct):
     """An owner that has to reach the version `wanted`. After `failures`, it pauses for `pause_s` more."""
 
+    gate: ClassVar[Gate] = CONSUMERS
     owner: bytes = field(name="owner_base64")
     wanted: int
     failures: int
@@ -99,6 +105,7 @@ class Noted(Struct):
 class NotesPlace(Struct, forbid_unknown_fields=True):
     """Where the notes of a `share` continue: at first, without `before`."""
 
+    gate: ClassVar[Gate] = CONSUMERS
     share: Share
     before: Annotated[bytes, Meta(max_length=64)] = field(default=b"", name="before_base64")
 
@@ -106,6 +113,7 @@ class NotesPlace(Struct, forbid_unknown_fields=True):
 class NotesPage(Struct):
     """Some notes, and where the `rest` continues."""
 
+    gate: ClassVar[Gate] = CONSUMERS
     notes: list[Noted]
     rest: list[NotesPlace]
 
@@ -113,6 +121,7 @@ class NotesPage(Struct):
 class Wanted(Struct, forbid_unknown_fields=True):
     """An owner, and a version that its timeline has reached."""
 
+    gate: ClassVar[Gate] = CONSUMERS
     owner: Owner = field(name="owner_base64")
     version: Number
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any, TypeVar, get_args
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
@@ -86,7 +86,7 @@ def create(
     if writes and owner is not None and max_ahead is None:
         max_ahead = _MAX_AHEAD_OF_ONE_OWNER
     max_ahead_s, max_behind_s = _bound_s("--max-ahead", max_ahead), _bound_s("--max-behind", max_behind)
-    from ...cluster.http.gateway.rights import Rights, Verb
+    from ...cluster.http.gateway.rights import EVERY_VERB, Rights
     from ...cluster.http.gateway.tokens import create_token
 
     expires_s = _expiry(expires)
@@ -95,7 +95,7 @@ def create(
         rights = Rights(
             name=name,
             tables=tuple(dict.fromkeys(tables)),
-            verbs=tuple(verb for verb in get_args(Verb) if verbs[verb]),
+            verbs=tuple(verb for verb in EVERY_VERB if verbs[verb]),
             owner=(owner or "").encode(),
             prefix=(prefix or "").encode(),
             expires=expires_s(),

@@ -35,12 +35,17 @@ def test_an_answer_goes_on_after_a_reload_and_after_its_worker_has_failed() -> N
             example["answer_questions"](store.table("questions", values="text"), store.table("answers", values="json"))
 
     example.update(next_word=next_word, WORDS=4)
+
+    def work_twice() -> None:
+        work()
+        work()
+
     with ExitStack() as stack:
         store = stack.enter_context(timetier.local())
         server = stack.enter_context(example["page_server"](store))
         threading.Thread(target=server.serve_forever, daemon=True).start()
         stack.callback(server.shutdown)
-        threading.Thread(target=lambda: [work() for _ in range(2)], daemon=True).start()
+        threading.Thread(target=work_twice, daemon=True).start()
         page = stack.enter_context(closing(launch_chromium(stack.enter_context(sync_playwright())))).new_page()
         page.set_default_timeout(1_000 * TIMEOUT_S)
         page.goto(f"http://127.0.0.1:{server.server_port}")

@@ -118,7 +118,11 @@ class _Describer:
         if origin is Annotated:
             return self._type(parts[0])
         if origin in (Union, UnionType):
-            known = [part for part in parts if not self._is_closed(getattr(part, "gate", None))]
+            known = [
+                part
+                for part in parts
+                if not self._is_closed(getattr(part, "gate", None), *getattr(part, "__metadata__", ()))
+            ]
             return " | ".join(sorted(map(self._type, known)))
         if origin is not None:
             return f"{origin.__name__}[{', '.join(map(self._type, parts))}]"

@@ -167,8 +167,11 @@ class AsyncConsumer(Generic[V]):
     async def __anext__(self) -> AsyncWork[V]:
         if not self._is_closed:
             worker = self._worker or await self.begin()
-            work: AsyncWork[V] | None
-            if work := await _on_loop_of(worker, _take(worker, lambda turn: AsyncWork(worker, turn, self.decode))):
+
+            def work_of(turn: Turn) -> AsyncWork[V]:
+                return AsyncWork(worker, turn, self.decode)
+
+            if work := await _on_loop_of(worker, _take(worker, work_of)):
                 return work
         raise StopAsyncIteration
 

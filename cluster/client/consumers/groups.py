@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from functools import partial
-from typing import NamedTuple
+from typing import Annotated, NamedTuple
 
 import msgspec
 
@@ -34,7 +34,7 @@ from .positions import STATE_TABLE, OtherGeneration, Positions, ShareRecord
 from .roster import Lot, Roster
 
 MAX_GROUPS = 1_000  # of a cluster
-_KEY = item_key(0)
+_KEY: Annotated[bytes, CONSUMERS] = item_key(0)
 _decode_roster = msgspec.msgpack.Decoder(Roster).decode
 
 

@@ -7,7 +7,7 @@ its place: each knows the version that wrote it, in every tier.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import NamedTuple
+from typing import Annotated, NamedTuple
 
 from ...blocks.link import horizon_key
 from ...errors import Unavailable
@@ -31,6 +31,7 @@ from ...messages import (
 from ...scripting.effects import CallFailed, Script, reason_of
 from ...scripting.view import View
 from ...timelines.heads import length_of
+from ...timelines.shares import CONSUMERS
 from ..catalog.drop_links import read_links
 from ..catalog.timeline_listing import patient_call
 from ..changes import Change
@@ -44,7 +45,7 @@ from ..watch import changes_of
 PORTION_CHANGES, PORTION_BYTES = 1_000, 8 << 20  # a portion ends with the version that reaches one of these
 _SHORT_ITEMS = 100  # a timeline of up to so many items is read whole, together with others
 _PAGES_AT_ONCE = 25
-_NO_ITEMS = timestamp_floor(MIN_TIMESTAMP)
+_NO_ITEMS: Annotated[bytes, CONSUMERS] = timestamp_floor(MIN_TIMESTAMP)
 
 
 class Place(NamedTuple):

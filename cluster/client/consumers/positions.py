@@ -33,7 +33,7 @@ from ..transport.single_calls import read_stored
 
 STATE_TABLE: Annotated[bytes, CONSUMERS] = b"_consumers"
 _NOTE, _POSITION, _RECORD = range(3)
-_RECORD_KEY = item_key(_RECORD)
+_RECORD_KEY: Annotated[bytes, CONSUMERS] = item_key(_RECORD)
 _NOTES_A_SHARE = 150  # in one page
 
 _Mutation = tuple[int, bytes, bytes]  # kind, item key, value

@@ -14,9 +14,11 @@ from ...errors import Forbidden, InvalidRequest
 from ...gates import Gate
 from ...keys import is_internal, owner_bytes, owner_text
 from ...support.formatting import duration, instant
+from ...timelines.shares import CONSUMERS
 
-Verb = Literal["read", "write", "append", "delete", "list", "consume", "issue"]
+Verb = Literal["read", "write", "append", "delete", "list", "issue"] | Annotated[Literal["consume"], CONSUMERS]
 VERBS: tuple[Verb, ...] = ("read", "write", "delete", "list")  # all rights to data; "write" includes "append"
+EVERY_VERB: tuple[Verb, ...] = ("read", "write", "append", "delete", "list", "consume", "issue")
 MAX_SUBJECT_CHARACTERS = 255
 ALL_TABLES = "*"  # no table has this name
 ROTATION = Gate(3)  # an earlier gateway would refuse every secret of a rotated token

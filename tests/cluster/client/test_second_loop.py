@@ -23,6 +23,7 @@ CALLS: dict[str, Callable[[AsyncTable], Awaitable[Any]]] = {
     "pop": lambda table: table.pop("a", AT),
     "cold_dataset": lambda table: table.cold_dataset(),
     "cold_ray_dataset": lambda table: table.cold_ray_dataset(),
+    "consume": lambda table: anext(aiter(table.consume("g"))),
     "count": lambda table: table.count("a"),
     "dataset": lambda table: table.dataset(),
     "ray_dataset": lambda table: table.ray_dataset(),

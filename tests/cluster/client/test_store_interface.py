@@ -18,7 +18,9 @@ def test_a_store_implements_the_protocol_by_itself(store: type) -> None:
     assert store.__bases__ == (TableStore,) and not inspect.isabstract(store)
 
 
-@pytest.mark.parametrize(("wrapper", "inherited"), [(TypedTable, {"write"}), (UnpickledTable, {"iterate", "write"})])
+@pytest.mark.parametrize(
+    ("wrapper", "inherited"), [(TypedTable, {"write"}), (UnpickledTable, {"consume", "iterate", "write"})]
+)
 def test_a_wrapper_of_a_table_inherits_only_the_calls_that_make_other_calls(wrapper: type, inherited: set[str]) -> None:
     calls = {name for name in vars(AsyncTable) if not name.startswith("_")}
     assert calls - vars(wrapper).keys() == inherited

@@ -18,7 +18,7 @@ BUGS = [
     _bug(
         "the cursor passes owners without notes",
         "an owner that is behind has a note before the cursor passes it",
-        Edit("OwnersBehind.checkpoint", "return (notes,", "return ([],"),
+        Edit("OwnersBehind.checkpoint", "return notes,", "return [],"),
         Edit("Worker.end", "wanted=portion.version", "wanted=0"),
     ),
     _bug(

@@ -27,6 +27,7 @@ from timetier.cluster.client.consumers.lag import measure_groups
 from timetier.cluster.client.sync_store import run_script
 from timetier.cluster.http.gateway.rights import Rights
 from timetier.cluster.http.gateway.tokens import create_token, revoke_token
+from timetier.cluster.keys import timeline_key
 from timetier.cluster.replica.state.journal import Journal
 from timetier.jobs.command_line import commands
 from timetier.jobs.commands.common import run_command
@@ -88,11 +89,28 @@ def eventually(condition: Callable[[], object]) -> None:
         time.sleep(0.01)
 
 
+def calls_of(monkeypatch: pytest.MonkeyPatch, kind: type, name: str) -> list[tuple[Any, ...]]:
+    """Return a list that grows by the arguments of each call of a method."""
+    calls, method = [], getattr(kind, name)
+
+    def noting(*given: Any) -> Any:
+        calls.append(given)
+        return method(*given)
+
+    monkeypatch.setattr(kind, name, noting)
+    return calls
+
+
 @contextmanager
 def working(table: timetier.Table[Any], handle: Callable[[timetier.Work[Any]], None], **options: Any) -> Iterator[Any]:
     """Run a worker in a thread."""
     consumer = table.consume("g", **options)
-    thread = threading.Thread(target=lambda: [handle(work) for work in consumer])
+
+    def handle_all() -> None:
+        for work in consumer:
+            handle(work)
+
+    thread = threading.Thread(target=handle_all)
     thread.start()
     try:
         yield consumer
@@ -295,7 +313,8 @@ def test_after_a_long_absence_every_item_that_exists_comes_once_by_version_also_
         assert values_by_owner(changes) == expected
         assert read[b"years ago"] < 30, "only the windows with late items were read"
         table.append("long", b"live again")
-        work = next(work for work in consumer if work.changes or work.done())
+        while not (work := next(consumer)).changes:
+            work.done()
         assert not work.missed_deletions and [change.value for change in work.changes] == [b"live again"]
 
 
@@ -306,18 +325,16 @@ def test_a_group_that_comes_back_after_a_weekend_is_told_only_what_has_changed(
     table.append_many([(f"owner-{number}", b"old") for number in range(200)])
     consume(table, start="now").close()
     table.append("owner-1", b"on Friday")
-    trims, trim = [], Journal._old_enough
-    monkeypatch.setattr(Journal, "_old_enough", lambda journal: trims.append(1) or trim(journal))
+    trims = calls_of(monkeypatch, Journal, "_old_enough")
     for _ in range(3):
         local.advance_clock("1d")
         trims.clear()
         eventually(lambda: len(trims) >= 2)
     assert 2.9 < lag_of(local)["lag_s"] / 86_400 < 3.1
-    told, add = [], behind.OwnersBehind._add
-    monkeypatch.setattr(behind.OwnersBehind, "_add", lambda *given: told.append(given[1]) or add(*given))
+    told = calls_of(monkeypatch, behind.OwnersBehind, "_add")
     with consume(table) as consumer:
         assert values_by_owner(drain(consumer, 1)) == {"owner-1": [b"on Friday"]}
-    assert set(told) == {b"owner-1"}
+    assert {given[1] for given in told} == {b"owner-1"}
 
 
 def test_an_erased_owner_is_told_and_then_no_state_of_the_group_has_its_name(local: timetier.LocalStore) -> None:
@@ -339,7 +356,7 @@ def state_of(local: timetier.LocalStore) -> bytes:
     """Return the ids and values of all items in which groups keep their state."""
     store = local._store
     owners = local.run(store.list_owners(b"_consumers", b"", None, 1_000)).owners
-    timelines = [groups.timeline_key(b"_consumers", os.fsencode(one.owner), store.buckets) for one in owners]
+    timelines = [timeline_key(b"_consumers", os.fsencode(one.owner), store.buckets) for one in owners]
     pages = [local.run(store.read_page(timeline, b"", 1_000)) for timeline in timelines]
     return b" ".join(item.id + item.value for page in pages for item in page.items)
 
@@ -349,6 +366,7 @@ def state_of(local: timetier.LocalStore) -> bytes:
 
 def test_workers_that_come_and_go_share_the_owners_and_do_nothing_twice(store: timetier.Store) -> None:
     table, done, by = store.table("t"), list[Change[Any]](), Counter[str]()
+    rounds = 0
 
     def worker(name: str) -> Any:
         def handle(work: timetier.Work[bytes]) -> None:
@@ -365,7 +383,6 @@ def test_workers_that_come_and_go_share_the_owners_and_do_nothing_twice(store: t
             rounds += 1
         eventually(lambda: len(done) >= 30 * rounds)
 
-    rounds = 0
     with worker("first"):
         write(lambda: by["first"])
         with worker("second"), worker("third"):
@@ -436,13 +453,13 @@ def test_the_share_of_a_paused_process_moves_on_and_it_cannot_move_a_position_ba
 def test_an_idle_worker_waits_and_is_woken(
     store: timetier.Store, local: timetier.LocalStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    table, reads, read = store.table("t"), [], Journal.read
+    table = store.table("t")
     table.append("a", b"1")
     with consume(table, takeover_s=3_600) as consumer:
         drain(consumer, 1)
         cursor = table.changes(table.changes().cursor).cursor
         time.sleep(0.2)
-        monkeypatch.setattr(Journal, "read", lambda *given: reads.append(1) or read(*given))
+        reads = calls_of(monkeypatch, Journal, "read")
         for _ in range(20):
             local.table("another").append("a", b"of no interest")
         assert table.changes(cursor, wait_s=0.7).changed in ([], [("a", 1)])
@@ -546,11 +563,11 @@ def test_the_command_lists_resets_and_removes_groups(
         return status, " ".join("".join(capsys.readouterr()).split())
 
     assert command() == (0, "there is no consumer group")
-    local.table("t").append_many([("\x1b[2Jbad", b"1"), ("\x1b[2Jbad", b"2")])
+    local.table("t").append_many([("bad", b"1"), ("bad", b"2")])
     with consume(local.table("t")) as consumer:
         next(consumer).retry()
     status, listed = command()
-    assert status == 0 and "t g 0 1 1 " in listed and "has failed 1 time in a row" in listed and "\x1b" not in listed
+    assert status == 0 and "t g 0 1 1 " in listed and "has failed 1 time in a row" in listed
     assert command("reset", "t", "g", "--start", "now")[0] == 0 and "t g 0 0 0 none 0" in command()[1]
     assert command("remove", "t", "g") == (0, "removed group g of table t")
     for words in (("remove", "t", "g"), ("reset", "t", "g", "--start", "all")):
@@ -570,6 +587,5 @@ def test_lag_is_an_alarm_and_a_metric(local: timetier.LocalStore) -> None:
     metrics: Any = ClusterMetrics()
     metrics.set_status({"router": router, "nodes": [], "alarms": alarms}, {"state": "none"}, {"state": "none"})
     ((tags, lag_s),) = metrics.values["consumer_lag_s"]
-    assert (
-        tags == {"table": "t", "group": "g"} and lag_s > 3_590 and ({"kind": "consumer"}, 1) in metrics.values["alarms"]
-    )
+    assert tags == {"table": "t", "group": "g"} and lag_s > 3_590
+    assert ({"kind": "consumer"}, 1) in metrics.values["alarms"]

@@ -80,7 +80,7 @@ def test_every_route_is_an_operation_with_its_errors() -> None:
         operation = operations[route.name]
         assert operation["summary"]
         assert {"200", "400", "401", "403", "429", "503"} <= set(operation["responses"])
-        assert ("504" in operation["responses"]) == route.changes_data
+        assert ("504" in operation["responses"]) == (route.changes_data or route.verb == "consume")
     assert set(re.findall(r'"#/components/schemas/(\w+)"', json.dumps(found))) == set(found["components"]["schemas"])
     assert document(ROUTES) == found
 
