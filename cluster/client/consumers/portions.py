@@ -187,7 +187,15 @@ def later_spans(view: View, place: Place, version: int) -> Script[list[tuple[int
     The rows come first. A row that is evicted meanwhile has a link by then.
     """
     bucket, table, owner = split_timeline(place.timeline)
-    spans = yield from _spans_of_rows(view, place, version)
+    try:
+        spans = yield from _spans_of_rows(view, place, version)
+    except Unavailable:
+        # Either no replica knows yet that the version was chosen, or it does not exist. A strong read finds out.
+        queries = ReadQueries([place.timeline], [_NO_ITEMS], [1])
+        pages = yield from read_pages(view, queries, view.settings.timeout_s, own=True)
+        if pages.errors:
+            raise
+        spans = yield from _spans_of_rows(view, place, min(version, pages.versions[0]))
     links = (yield from read_links(view, table, range(bucket, bucket + 1)))[bucket].links
     owner_hash = timeline_hash(table, owner)
     spans += [
