@@ -218,8 +218,8 @@ test("changes names owners, and waits for the next one", async () => {
 
 test("a key with once stands for the write, whatever its content", async () => {
   const idempotencyKey: OnceKey = { once: "reply/1" };
-  const first = await table.append("once", "first", { idempotencyKey });
+  const first = await table.append("replier", "first", { idempotencyKey });
   assert.equal(idempotencyKey.differed, false);
-  assert.equal((await table.append("once", "second", { idempotencyKey })).version, first.version);
-  assert.deepEqual([idempotencyKey.differed, valuesOf((await table.timeline("once")).items)], [true, ["first"]]);
+  assert.equal((await table.append("replier", "second", { idempotencyKey })).version, first.version);
+  assert.deepEqual([idempotencyKey.differed, valuesOf((await table.timeline("replier")).items)], [true, ["first"]]);
 });

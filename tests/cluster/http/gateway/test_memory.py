@@ -113,7 +113,8 @@ class Site:
 
     def head(self, load: Load, number: int, length: int, more: str = "") -> bytes:
         (route,) = [one for one in ROUTES if one.name == load.route]
-        path = route.path.format(table="t", owner=load.owner.replace("#", str(number)), timestamp=0, link="x")
+        owner = load.owner.replace("#", str(number))
+        path = route.path.format(table="t", owner=owner, timestamp=0, link="x", group="g")
         more += 'If-Match: "99"\r\n' * route.writes  # such a write goes all the way, but spares the disk
         token = self.tokens[number % len(self.tokens)]
         headers = f"Host: t\r\nAuthorization: Bearer {token}\r\nConnection: close\r\nContent-Length: {length}\r\n"

@@ -89,7 +89,7 @@ def test_every_route_is_an_operation_with_its_errors() -> None:
 def test_schemathesis_finds_nothing(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     with serve_gateway(tmp_path / "cluster", tables=dict.fromkeys("tuv", POLICY)) as gateway:
         gateway.tiers.table("v").put("o", 1, b"\xff", id="i")
-        token = gateway.new_token(verbs=(*VERBS, "issue"))
+        token = gateway.new_token(verbs=(*VERBS, "consume", "issue"))
         item = {"table": "v", "owner": "o", "timestamp": "1", "id": "i", "expires_in_s": 3_600}
         link = gateway.request("POST", "/v1/links", item, token=token).json["path"].rpartition("/")[2]
         (tmp_path / "schemathesis.toml").write_text(SETTINGS.replace("LINK", link))
