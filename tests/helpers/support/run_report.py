@@ -1,10 +1,12 @@
-"""A plugin of pytest for long runs: it names each test as soon as it fails, and can tell where the time went."""
+"""A plugin of pytest for long runs: it names a failed or very slow test at once, and tells where the time went."""
 
 from __future__ import annotations
 
 from collections import defaultdict
 
 import pytest
+
+_VERY_SLOW_S = 100
 
 
 class RunReport:
@@ -18,6 +20,8 @@ class RunReport:
     @pytest.hookimpl(trylast=True)
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
         self._seconds[getattr(report, "worker_id", "main"), report.fspath] += report.duration
+        if self._files and report.duration > _VERY_SLOW_S:  # a run that is ended for its time prints no summary
+            self._terminal.write(f"\n{report.duration:.0f} s in {report.when}: {report.nodeid}\n", flush=True)
         if report.failed:
             crash = getattr(report.longrepr, "reprcrash", None)
             reason = str(crash or report.longrepr).partition("\n")[0]
