@@ -6,11 +6,15 @@ import configparser
 import ipaddress
 import json
 import os
+import re
 import shlex
 import subprocess
+from collections.abc import Callable
 from contextlib import closing, suppress
 from datetime import UTC, datetime, timedelta
+from functools import cache
 from http.client import HTTPConnection, HTTPException, HTTPSConnection
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
@@ -22,6 +26,8 @@ _SOURCES = (
     "AWS_CONTAINER_CREDENTIALS_RELATIVE_URI",
     "AWS_SKIP_SIGNATURE",
 )
+_CONFIG_FILE = "AWS_CONFIG_FILE", "~/.aws/config"
+_CREDENTIALS_FILE = "AWS_SHARED_CREDENTIALS_FILE", "~/.aws/credentials"
 _CONTAINER_URI = "AWS_CONTAINER_CREDENTIALS_FULL_URI"
 _CONTAINER_HOSTS = ("localhost", "169.254.170.2", "169.254.170.23", "fd00:ec2::23")  # the agents of ECS and EKS
 # obstore refreshes credentials five minutes before they expire, so a node picks up rotated keys within a minute.
@@ -34,7 +40,20 @@ _CONTAINER_FAILED = f"{_CONTAINER_URI} has provided none"
 _CONTAINER_UNSAFE = f"{_CONTAINER_URI} must be https, or name this machine or the agent of its containers"
 _PROGRAM_FAILED = "the credential_process of the profile has provided none"
 _SSO_FAILED = "`aws configure export-credentials` has provided none: run `aws sso login`"
-SOURCE_FAILURES = (_CONTAINER_FAILED, _CONTAINER_UNSAFE, _PROGRAM_FAILED, _SSO_FAILED)
+_BOTO3_FAILED = "boto3 has provided none for the profile: `aws sts get-caller-identity` tells why"
+# Settings of a profile that only boto3 understands. They take precedence over its keys.
+_NEEDS_BOTO3 = {
+    name: f"the profile has {name}, which needs boto3: `pip install boto3`"
+    for name in ("source_profile", "credential_source", "login_session", "role_arn")
+}
+SOURCE_FAILURES = (
+    _CONTAINER_FAILED,
+    _CONTAINER_UNSAFE,
+    _PROGRAM_FAILED,
+    _SSO_FAILED,
+    _BOTO3_FAILED,
+    *_NEEDS_BOTO3.values(),
+)
 
 
 class NoAwsKeys(Exception):
@@ -58,6 +77,19 @@ def aws_options(keys: tuple[str, str] | None = None) -> dict[str, Any]:
     return options if any(map(os.environ.get, _SOURCES)) else options | _source(profile)
 
 
+def profile_endpoint() -> str:
+    """Return the server for S3 that the profile names; "" if it names none, or its credentials are not used."""
+    profile = _profile()
+    ignored = os.environ.get("AWS_IGNORE_CONFIGURED_ENDPOINT_URLS") or profile.get(
+        "ignore_configured_endpoint_urls", ""
+    )
+    if ignored.lower() == "true" or any(map(os.environ.get, (*_SOURCES, _CONTAINER_URI))):
+        return ""
+    nested = _section(*_CONFIG_FILE, f"services {profile['services']}").get("s3", "") if "services" in profile else ""
+    own = re.search(r"^endpoint_url *= *(\S+)", nested, re.MULTILINE)
+    return own[1] if own else profile.get("endpoint_url", "")
+
+
 def profile_hash() -> int:
     """Return a number that changes when the profile does."""
     return hash(frozenset(_profile().items()))
@@ -76,17 +108,37 @@ def _source(profile: dict[str, str]) -> dict[str, Any]:
     if os.environ.get(_CONTAINER_URI):  # obstore supports this variable only together with a token file
         has_file = os.environ.get("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE")
         return {} if has_file else {"credential_provider": _from_container}
+    has_web_identity = "web_identity_token_file" in profile and "role_arn" in profile
+    if not has_web_identity and (setting := next((name for name in _NEEDS_BOTO3 if name in profile), "")):
+        return {"credential_provider": _from_boto3(setting)}
     if "aws_access_key_id" in profile:
         return {"credential_provider": _from_profile}
     if "credential_process" in profile:
         return {"credential_provider": lambda: _from_process(profile["credential_process"], _PROGRAM_FAILED)}
-    if "web_identity_token_file" in profile and "role_arn" in profile:
+    if has_web_identity:
         names = ("web_identity_token_file", "role_arn", "role_session_name")
         return {name: profile[name] for name in names if name in profile}
     if "sso_account_id" in profile:
         return {"credential_provider": lambda: _from_process("aws configure export-credentials", _SSO_FAILED)}
     no_metadata = os.environ.get("AWS_PROFILE") or os.environ.get("AWS_EC2_METADATA_DISABLED", "").lower() == "true"
     return {"credential_provider": _from_profile} if no_metadata else {}
+
+
+def _from_boto3(setting: str) -> Callable[[], Any]:
+    @cache
+    def provider() -> Any:
+        from obstore.auth.boto3 import Boto3CredentialProvider
+
+        return Boto3CredentialProvider(ttl=_CREDENTIALS_TTL)
+
+    def credentials() -> Any:
+        if find_spec("boto3") is None:
+            raise NoAwsKeys(_NEEDS_BOTO3[setting])
+        with suppress(Exception):  # its errors may quote secrets
+            return provider()()
+        raise NoAwsKeys(_BOTO3_FAILED)
+
+    return credentials
 
 
 def _from_container() -> dict[str, Any]:
@@ -144,13 +196,13 @@ def _from_profile() -> dict[str, Any]:
 
 def _profile() -> dict[str, str]:
     name = os.environ.get("AWS_PROFILE") or "default"
-    found: dict[str, str] = {}
-    for variable, file, section in (
-        ("AWS_CONFIG_FILE", "~/.aws/config", name if name == "default" else f"profile {name}"),
-        ("AWS_SHARED_CREDENTIALS_FILE", "~/.aws/credentials", name),
-    ):
-        parser = configparser.RawConfigParser(strict=False)
-        with suppress(configparser.Error, ValueError, RuntimeError):  # these errors may quote secrets from the file
-            parser.read(Path(os.environ.get(variable) or file).expanduser())
-            found.update(parser.items(section))
-    return found
+    settings = _section(*_CONFIG_FILE, name if name == "default" else f"profile {name}")
+    return settings | _section(*_CREDENTIALS_FILE, name)
+
+
+def _section(variable: str, usual_file: str, name: str) -> dict[str, str]:
+    parser = configparser.RawConfigParser(strict=False)
+    with suppress(configparser.Error, ValueError, RuntimeError):  # these errors may quote secrets from the file
+        parser.read(Path(os.environ.get(variable) or usual_file).expanduser())
+        return dict(parser.items(name))
+    return {}

@@ -14,23 +14,27 @@ from typing import Any
 
 from ..errors import ConfigError
 from .address import StoreAddress
-from .aws_credentials import aws_options, ca_bundle
+from .aws_credentials import aws_options, ca_bundle, profile_endpoint
 
 _VARIABLES = {"s3": "AWS_", "gs": "GOOGLE_", "az": "AZURE_"}
 
 
 def endpoint_of(address: StoreAddress) -> str:
-    """Return the endpoint from the address or, for S3, from the environment. Return "" for the provider's default."""
+    """Return the endpoint from the address or, for S3, from the environment or the profile; "" for the cloud's."""
     if address.endpoint or address.scheme != "s3":
         return address.endpoint
     names = ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT")
-    return next(filter(None, map(os.environ.get, names)), "").rstrip("/")
+    found = next(filter(None, map(os.environ.get, names)), "")
+    return (found or ("" if address.keys else profile_endpoint())).rstrip("/")
 
 
-def new_client(address: StoreAddress, *, retries: int, read_timeout_s: float | None = None) -> Any:
+def new_client(
+    address: StoreAddress, *, retries: int, read_timeout_s: float | None = None, retry_for_s: float = 0.0
+) -> Any:
     """Return an obstore client for the objects below an address. Sends no request. Raises ConfigError.
 
     `read_timeout_s` limits the wait for each byte of a response. Pass None if the caller has its own time-out.
+    `retry_for_s`: go on after the `retries`, until this time has passed.
     """
     if find_spec("obstore") is None:
         raise ConfigError("object stores need the package obstore, which `pip install timetier` installs")
@@ -46,7 +50,12 @@ def new_client(address: StoreAddress, *, retries: int, read_timeout_s: float | N
         client["root_certificate"] = certificates
     if not address.verifies_certificates:
         client["allow_invalid_certificates"] = True
-    options: dict[str, Any] = {"client_options": client, "retry_config": {"max_retries": retries}}
+    if scheme == "gs":  # else Google unpacks an object with `Content-Encoding: gzip`, and ignores ranges
+        client["default_headers"] = {"Accept-Encoding": "gzip"}
+    retry: dict[str, Any] = {"max_retries": retries}
+    if retry_for_s:
+        retry = {"max_retries": retries + int(retry_for_s * 10), "retry_timeout": timedelta(seconds=retry_for_s)}
+    options: dict[str, Any] = {"client_options": client, "retry_config": retry}
     if scheme == "s3":
         options |= aws_options(address.keys) | {"disable_bulk_delete": True}
         if address.region:

@@ -84,6 +84,8 @@ def diagnose(kind: str, error: BaseException) -> Diagnosis:
     # A bare 404 may come from a proxy, or a wrong endpoint. Azure's answer to a removal has no code.
     if kind in ("get", "remove") and (code in _NO_KEY or 'reason: "The specified blob does not exist' in text):
         return Diagnosis("failed", "has no such object", status, is_missing=True)
+    if kind == "get" and (status == 412 or type(error).__name__ == "PreconditionError"):
+        return Diagnosis("failed", "has another object there by now: it was replaced while it was read", 412)
     if NoAwsKeys.__name__ in text or _TOKEN_REQUEST.search(text):
         why = next((why for why in SOURCE_FAILURES if why in text), "")
         return Diagnosis("credentials", f"needs credentials: {why}") if why else NO_CREDENTIALS
@@ -117,4 +119,4 @@ def _refusal(verb: str, status: int, code: str, text: str) -> tuple[Trouble, str
         return "failed", f"refuses to {verb}" + ("" if code else " and gives no reason; so may a proxy before it")
     if status == 429 or code in ("SlowDown", "SlowDownRead", "SlowDownWrite", "ServerBusy"):
         return "throttled", "is throttling requests"
-    return "away" if status >= 500 else "failed", f"failed to {verb}"
+    return "away" if status >= 500 and status != 501 else "failed", f"failed to {verb}"

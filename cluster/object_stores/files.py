@@ -2,13 +2,18 @@
 
 `BucketFiles` implements the part of pyarrow's file system interface that these jobs use, so they can treat buckets and
 local folders alike. Its paths have the form `BUCKET/KEY`.
+
+Such a job may have run for hours, so a store that throttles or is away is tried again for minutes. Only an address at
+which nothing has ever answered fails at once.
 """
 
 from __future__ import annotations
 
 import io
 import json
+import logging
 import os
+import time
 import urllib.error
 import urllib.request
 from collections.abc import Callable, Iterable, Sequence
@@ -29,12 +34,16 @@ from .client import endpoint_of, new_client
 from .failures import NO_CREDENTIALS, OTHER_REGION, Diagnosis, diagnose
 from .upload import PART_BYTES, upload_in_parts
 
-_RETRIES = 5
+PATIENCE_S = 240.0  # below five minutes, for which a signature holds: obstore does not sign a part again
+_FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.1, 5.0
+_RETRIES = 5  # of obstore, within about a second
 _READ_TIMEOUT_S = 60.0
 _UPLOAD_READ_TIMEOUT_S = 900.0  # a server sends nothing until it has received the upload
 _SMALL_BYTES = 256 << 10
 
 T = TypeVar("T")
+
+log = logging.getLogger(__name__)
 
 
 def open_files(uri: str, known: Sequence[ObjectPrefix] = ()) -> tuple[Any, str]:
@@ -83,8 +92,9 @@ class BucketFiles:
 
     def __init__(self, address: StoreAddress) -> None:
         self._address = replace(address, path="")
-        self._clients: dict[tuple[StoreAddress, float], Any] = {}
+        self._clients: dict[tuple[StoreAddress, float, float], Any] = {}
         self._has_answered = False
+        self._failing_since: float | None = None
         self._client(self._address, _READ_TIMEOUT_S)  # fail early if the settings are unusable
 
     def get_file_info(self, wanted: Any) -> Any:
@@ -94,13 +104,16 @@ class BucketFiles:
         return self._find(wanted) if isinstance(wanted, str) else [self._find(path) for path in wanted]
 
     def open_input_file(self, path: str) -> Any:
-        """Open an object for reading at any position."""
+        """Open an object for reading at any position. If it is replaced meanwhile, further reads fail."""
         key = _key(path)
         if (found := self._head(key)) is None:
             raise FileNotFoundError(f"there is no object {path}")
 
+        same_object = {"if_match": found["e_tag"]} if found["e_tag"] else {}
+
         def read(start: int, end: int) -> Any:
-            return self._request("get", lambda store: store.get_range(key, start=start, end=end))
+            options = {"range": (start, end), **same_object}
+            return self._request("get", lambda store: store.get(key, options=options).bytes())
 
         return pa.PythonFile(io.BufferedReader(_RangeReader(read, found["size"]), _SMALL_BYTES), "r")
 
@@ -120,7 +133,7 @@ class BucketFiles:
             return
         if not self._has_answered:
             self._head(key)  # discover the region first, because `pieces` cannot be replayed
-        store = self._client(self._address, _UPLOAD_READ_TIMEOUT_S)
+        store = self._client(self._address, _UPLOAD_READ_TIMEOUT_S, PATIENCE_S)  # only obstore can send a part again
         if error := upload_in_parts(store, key, chain([bytes(first)], rest)):
             raise _RequestFailed(diagnose("put", error))
 
@@ -178,6 +191,7 @@ class BucketFiles:
         """Send a request. Until the first success, also discover the S3 region and whether the bucket is public."""
         address = self._address
         may_discover = address.scheme == "s3" and not self._has_answered
+        pause_s = _FIRST_PAUSE_S
         while True:
             store = self._client(address, read_timeout_s)
             try:
@@ -185,26 +199,40 @@ class BucketFiles:
             except Exception as error:
                 diagnosis = diagnose(kind, error)
             else:
-                self._address, self._has_answered = address, True
+                self._address, self._has_answered, self._failing_since = address, True, None
                 return answer
             if may_discover and diagnosis == NO_CREDENTIALS and kind in ("get", "list") and not address.is_anonymous:
                 address = replace(address, is_anonymous=True)
             elif may_discover and diagnosis == OTHER_REGION and not address.region and (region := _region_of(address)):
                 address = replace(address, region=region)
+            elif self._is_worth_waiting(diagnosis):
+                time.sleep(pause_s)
+                pause_s = min(2 * pause_s, _LONGEST_PAUSE_S)
             else:
                 raise _RequestFailed(
                     NO_CREDENTIALS if address.is_anonymous and diagnosis.status in (401, 403) else diagnosis
                 )
 
-    def _client(self, address: StoreAddress, read_timeout_s: float) -> Any:
-        if (address, read_timeout_s) not in self._clients:
+    def _is_worth_waiting(self, diagnosis: Diagnosis) -> bool:
+        """Return whether a failure may pass. The time counts from the first of those since the last success."""
+        is_there = self._has_answered or diagnosis.status or self._failing_since is not None
+        if diagnosis.trouble not in ("throttled", "away") or not is_there:
+            return False
+        if self._failing_since is None:
+            self._failing_since = time.monotonic()
+            log.warning("the object store %s: trying again for up to %.0f s", diagnosis.what, PATIENCE_S)
+        return time.monotonic() - self._failing_since < PATIENCE_S
+
+    def _client(self, address: StoreAddress, read_timeout_s: float, retry_for_s: float = 0.0) -> Any:
+        kind = address, read_timeout_s, retry_for_s
+        if kind not in self._clients:
             try:
-                self._clients[address, read_timeout_s] = new_client(
-                    address, retries=_RETRIES, read_timeout_s=read_timeout_s
+                self._clients[kind] = new_client(
+                    address, retries=_RETRIES, read_timeout_s=read_timeout_s, retry_for_s=retry_for_s
                 )
             except ConfigError as error:
                 raise OSError(error.message) from None
-        return self._clients[address, read_timeout_s]
+        return self._clients[kind]
 
 
 def _key(path: str) -> str:

@@ -233,10 +233,19 @@ def _at_address(address: str) -> list[InputPlace]:
 def _remote(filesystem: Any, scheme: str, info: Any) -> InputPlace:
     if isinstance(filesystem, pa.fs.LocalFileSystem):
         return InputPlace.of(Path(info.path))
+
+    def open_unchanged() -> Any:
+        """A load opens a file more than once."""
+        opened, now = filesystem.open_input_file(info.path), filesystem.get_file_info(info.path)
+        if (now.size, now.mtime_ns) != (info.size, info.mtime_ns):
+            opened.close()
+            raise OSError("it was replaced while it was read")
+        return opened
+
     return InputPlace(
         f"{scheme}://{info.path}",
         _constants(info.path.split("/")[:-1]),
-        opener=lambda: filesystem.open_input_file(info.path),
+        opener=open_unchanged,
         found_stamp=(info.size or 0, info.mtime_ns or 0),
     )
 

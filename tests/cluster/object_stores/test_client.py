@@ -14,7 +14,8 @@ import pytest
 from servers.cloud_stores import BUCKET, Cloud, cloud_store, use_dummy_credentials
 from timetier.cluster.backup.target import Target
 from timetier.cluster.errors import ConfigError, Unavailable
-from timetier.cluster.object_stores import client
+from timetier.cluster.object_stores import aws_credentials, client
+from timetier.cluster.object_stores.address import StoreAddress
 from timetier.cluster.object_stores.aws_credentials import aws_options
 from timetier.cluster.object_stores.cloud import open_store
 
@@ -78,6 +79,48 @@ def test_a_program_provides_the_keys_of_a_profile(
     (tmp_path / "aws").write_text("#!/bin/sh\nexit 1\n")
     with pytest.raises(Unavailable, match=words):
         put(keyless)
+
+
+@pytest.mark.parametrize(
+    "setting",
+    ["endpoint_url = URL", "endpoint_url = http://127.0.0.1:9\nservices = a\n[services a]\ns3 =\n endpoint_url = URL"],
+)
+def test_the_keys_of_a_profile_go_to_its_endpoint(
+    keyless: Cloud, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, setting: str
+) -> None:
+    keys = "aws_access_key_id = MINE\naws_secret_access_key = s\nregion = test-1"
+    (tmp_path / "config").write_text(f"[default]\n{keys}\n{setting.replace('URL', keyless.endpoint)}\n")
+    monkeypatch.setenv("AWS_CONFIG_FILE", str(tmp_path / "config"))
+    assert client.endpoint_of(StoreAddress("s3", BUCKET)) == keyless.endpoint  # before anything is sent
+    Target.of(f"s3://{BUCKET}").write("a", [b"a"])
+    assert "Credential=MINE/" in keyless.seen[-1][1]
+    monkeypatch.setenv("AWS_ACCESS_KEY_ID", "OTHER")
+    assert client.endpoint_of(StoreAddress("s3", BUCKET)) == ""
+
+
+def test_boto3_assumes_the_role_of_a_profile_or_is_asked_for(
+    keyless: Cloud, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    role = "role_arn = arn:aws:iam::000000000000:role/backups\nsource_profile = base\nregion = test-1"
+    base = "aws_access_key_id = BASE\naws_secret_access_key = s"
+    (tmp_path / "config").write_text(f"[default]\n{role}\n[profile base]\n{base}\n")
+    monkeypatch.setenv("AWS_CONFIG_FILE", str(tmp_path / "config"))
+    monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "true")
+    keys = "".join(f"<{tag}>{text}</{tag}>" for tag, text in json.loads(KEYS.replace("Token", "SessionToken")).items())
+    with cloud_store() as sts:
+        monkeypatch.setenv("AWS_ENDPOINT_URL_STS", sts.endpoint)
+        sts.refusal = (
+            200,
+            f"<Response><AssumeRoleResult><Credentials>{keys}</Credentials></AssumeRoleResult></Response>",
+        )
+        assert "Credential=LENT/" in put(keyless)
+        assert "Credential=BASE/" in sts.seen[0][1]
+        sts.refusal = 403, ""
+        with pytest.raises(Unavailable, match="boto3 has provided none"):
+            put(keyless)
+        monkeypatch.setattr(aws_credentials, "find_spec", lambda name: None)
+        with pytest.raises(Unavailable, match="the profile has source_profile, which needs boto3"):
+            put(keyless)
 
 
 def private_tls(folder: Path) -> tuple[ssl.SSLContext, Path]:

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import gzip
 import random
 import re
+import threading
 from collections.abc import Iterator
 from pathlib import Path
 
 import pyarrow.fs
 import pytest
 from servers.cloud_stores import BUCKET, cloud_store, error_xml, use_dummy_credentials
-from servers.minio_server import S3Server
+from servers.faulty_proxy import Fault, Proxy
+from servers.minio_server import Minio, S3Server
 from timetier.cluster.backup.target import Target
 from timetier.cluster.cold_placement import ObjectPrefix, prefix_at
 from timetier.cluster.config.cold_tier import ColdConfig
@@ -157,3 +160,54 @@ def test_without_credentials_a_public_bucket_is_read(monkeypatch: pytest.MonkeyP
         cloud.refusal = 403, error_xml("AccessDenied")
         with pytest.raises(InvalidRequest, match="needs credentials"):
             find_places([uri])
+
+
+@pytest.mark.parametrize("fault", ["throttle", "away"])
+def test_a_hiccup_of_the_store_ends_no_job(minio: Minio, minio_proxy: Proxy, fault: Fault) -> None:
+    target = Target.of(f"{minio.new_url()}?endpoint={minio_proxy.endpoint}&region={minio.region}")
+    target.entries()
+    minio_proxy.fail(fault, times=7)  # more than one round of obstore's retries
+    stored = target.write("small", [b"a"])
+    minio_proxy.fail(fault, "GET", times=7)
+    assert target.read(stored) == b"a"
+    minio_proxy.fail(fault, "PUT", times=6)
+    assert target.size(target.write("large", [bytes(PART_BYTES + 1)]).name) == PART_BYTES + 1
+
+
+def test_only_a_store_that_is_there_is_waited_for_and_not_for_ever(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(files, "_RETRIES", 0)
+    with cloud_store() as cloud:
+        uri, cloud.refusal = f"s3://{BUCKET}?endpoint={cloud.endpoint}&region=test-1", (503, error_xml("SlowDown"))
+        threading.Timer(0.5, setattr, (cloud, "refusal", None)).start()
+        Target.of(uri).write("a", [b"a"])
+        cloud.refusal = 503, error_xml("SlowDown")
+        monkeypatch.setattr(files, "PATIENCE_S", 0.2)
+        with pytest.raises(Unavailable, match="is throttling requests"):
+            Target.of(uri).write("a", [b"b"])
+    assert "trying again" in caplog.text
+    caplog.clear()
+    with pytest.raises(Unavailable, match="the connection was refused"):
+        Target.of(uri).size("a")
+    assert "trying again" not in caplog.text
+
+
+def test_a_replaced_object_is_no_mix_of_both(s3_server: S3Server) -> None:
+    url = f"{s3_server.new_url()}/a.csv"
+    s3_server.put(url, b"a" * (1 << 20))
+    (place,) = find_places([s3_server.address(url)])
+    opened = place.open()
+    assert opened.read(1) == b"a"
+    s3_server.put(url, b"b" * (2 << 20))
+    with pytest.raises(OSError, match="replaced while it was read"):
+        opened.read_at(1, 900_000)
+    with pytest.raises(OSError, match="replaced while it was read"):
+        place.open()
+
+
+def test_an_object_that_google_would_unpack_is_read_as_it_is_stored() -> None:
+    with cloud_store() as cloud:
+        cloud.objects["a.csv"], cloud.gzip_encoded = gzip.compress(b"a,b\n"), {"a.csv"}
+        (place,) = find_places([f"gs://{BUCKET}/a.csv?endpoint={cloud.endpoint}"])
+        assert place.open().read() == cloud.objects["a.csv"]

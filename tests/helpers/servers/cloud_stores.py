@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import gzip
 import os
 import re
 import ssl
 import threading
+import zlib
 from collections.abc import Iterator
 from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -31,6 +33,7 @@ class Cloud:
         self.objects: dict[str, bytes] = {}
         self.seen: list[tuple[str, str]] = []
         self.refusal: tuple[int, str] | None = None
+        self.gzip_encoded: set[str] = set()  # as Google does, these are unpacked for a client that accepts no gzip
 
 
 def use_dummy_credentials(monkeypatch: pytest.MonkeyPatch, home: Path) -> None:
@@ -98,20 +101,27 @@ class _Handler(BaseHTTPRequestHandler):
         elif self.command == "DELETE":
             del cloud.objects[key]
             self._send(204)
+        elif key in cloud.gzip_encoded and "gzip" not in self.headers.get("Accept-Encoding", ""):
+            self.send_response(200)
+            self.end_headers()
+            self.wfile.write(b"" if self.command == "HEAD" else gzip.decompress(cloud.objects[key]))
         else:
-            self._get(cloud.objects[key])
+            self._get(cloud.objects[key], {"Content-Encoding": "gzip"} if key in cloud.gzip_encoded else {})
 
     do_GET = do_HEAD = do_PUT = do_POST = do_DELETE = _answer  # noqa: N815
 
-    def _get(self, data: bytes) -> None:
+    def _get(self, data: bytes, headers: dict[str, str]) -> None:
+        headers["ETag"] = f'"{zlib.crc32(data)}"'
         span = re.fullmatch(r"bytes=(\d+)-(\d*)", self.headers.get("Range", ""))
-        if span is None:
-            self._send(200, data)
+        if self.headers.get("If-Match", headers["ETag"]) != headers["ETag"]:
+            self._send(412, error_xml("PreconditionFailed").encode())
+        elif span is None:
+            self._send(200, data, headers)
         elif (first := int(span[1])) >= len(data):
             self._send(416, error_xml("InvalidRange").encode())
         else:
             part = data[first : int(span[2] or len(data)) + 1]
-            self._send(206, part, {"Content-Range": f"bytes {first}-{first + len(part) - 1}/{len(data)}"})
+            self._send(206, part, headers | {"Content-Range": f"bytes {first}-{first + len(part) - 1}/{len(data)}"})
 
     def _list(self, query: dict[str, str]) -> None:
         found = [
