@@ -112,7 +112,7 @@ groups:
         annotations:
           summary: A change of the number of groups has been paused for hours
           description: >-
-            Until it has ended, no other one of that tier can begin. `timetier scale --resume` continues it, `timetier
+            Until it has ended, no other one of that tier can begin. `timetier scale resume` continues it, `timetier
             scale --roll-back` undoes it.
 
       - alert: TimeTierDiskNearlyFull

@@ -22,6 +22,7 @@ from .commands.dashboard import dashboard
 from .commands.data import delete, get, put, timeline
 from .commands.dev import dev
 from .commands.disk import disk
+from .commands.erase import erase
 from .commands.explain import explain
 from .commands.export import export
 from .commands.files import files
@@ -43,7 +44,7 @@ from .demo import demo
 _SECTIONS: dict[str, tuple[click.Command, ...]] = {
     "Try it": (dev, demo, bench),
     "Run a cluster": (up, down, status, logs, dashboard, config, restart, upgrade, scale, token),
-    "Write and read": (load, export, put, get, timeline, delete),
+    "Write and read": (load, export, put, get, timeline, delete, erase),
     "Inspect data and set policies": (tables, owners, changes, consumers, explain, tiers, files, map_command),
     "Maintain data": (sink, backup, restore, verify, repair, scrub, disk, clocks, adopt),
 }

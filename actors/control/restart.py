@@ -37,6 +37,7 @@ from .restart_rules import in_order, why_not_now, why_not_serving
 from .running_config import running_config
 
 _POLL_S = 0.2
+_USUAL_START_S = 60.0
 HOLD_S = 120.0  # longer than any step between two renewals; after a crash the sink's schedule resumes by itself
 
 
@@ -99,6 +100,16 @@ class RollingRestart:
         self._states: dict[str, NodeStatus] = {}
         self._pending: list[str] = []
         self._next = ""
+
+    def _wait_for(self, name: str, obstacle: Callable[[], str]) -> str:
+        """Wait for an actor that was restarted, as `wait_while` does. Its being away is expected at first."""
+        began = time.monotonic()
+
+        def tell(text: str) -> None:
+            waited_s = time.monotonic() - began
+            self._tell(f"{name}: {text}" if waited_s > _USUAL_START_S else f"  it is starting ({waited_s:.0f} s)")
+
+        return wait_while(obstacle, self._timeout_s, tell)
 
     def run(self, nodes: Sequence[str], given: Config | None, *, undo: bool) -> dict[str, list[str]]:
         """See `restart_cluster`."""
@@ -256,9 +267,7 @@ class RollingRestart:
                 return "has not ended yet"
             return "" if state["state"] in {*FINAL_STATES, "absent"} else why_not_serving(state)
 
-        return wait_while(obstacle, self._timeout_s, lambda text: self._tell(f"{name}: {text}")) or why_not_serving(
-            state
-        )
+        return self._wait_for(name, obstacle) or why_not_serving(state)
 
     def _choose_next(self) -> str:
         """Set `_next` to a node that may go now, or "" if none is left. Return the obstacle if all have to wait."""
@@ -300,7 +309,7 @@ class RollingRestart:
                 return ""
             return why_not_serving(state) if was_whole or not is_up else ""
 
-        return wait_while(obstacle, self._timeout_s, lambda text: self._tell(f"{name}: {text}")) or failure
+        return self._wait_for(name, obstacle) or failure
 
     def _end_process(self, name: str) -> float:
         """Stop a node and let Ray restart it, or create it if it is absent. Return a time before its new start.

@@ -26,7 +26,7 @@ def why_not_serving(state: ActorStatus) -> str:
     """Return why a node does not do its full share, "" if it does."""
     reason = state.get("reason") or "no reason given"
     if state["state"] not in SERVING_STATES:
-        return f"is {state['state']}: {reason}"
+        return f"is {state['state']}" + ("" if reason == state["state"] else f": {reason}")
     if not is_node_status(state):
         return ""
     if not state.get("takes_writes", True):

@@ -270,7 +270,7 @@ class _Upgrade(RollingRestart):
             return False
         self._tell(f"restarting {name}")
         self._replace(name, lambda: _HELPERS[name](self._namespace), stop=name == DASHBOARD)  # which frees its port
-        if why := wait_while(obstacle, self._timeout_s, lambda text: self._tell(f"{name}: {text}")):
+        if why := self._wait_for(name, obstacle):
             raise self._stopped_at(name, why)
         return True
 
@@ -320,7 +320,7 @@ class _Upgrade(RollingRestart):
             failure = "" if waits_for_port(state) else why_not_serving(state)
             return "" if self._has_failed(state) else failure
 
-        if why := wait_while(obstacle, self._timeout_s, lambda text: self._tell(f"{name}: {text}")) or failure:
+        if why := self._wait_for(name, obstacle) or failure:
             raise self._stopped_at(name, why)
 
     def _replace(self, name: str, create: Callable[[], Any], *, stop: bool) -> Any:

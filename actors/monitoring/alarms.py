@@ -54,7 +54,6 @@ KINDS = (
     "autoscaler",
     "gateway",
     "processor",
-    "installation",
     "task",
     "erasure",
     "slow",
@@ -239,11 +238,6 @@ def _low_priority(reports: _Reports) -> _Alarms:
         yield "processor", f"{problem}: {_NICENESS_REMEDY}"
 
 
-def _without_c_modules(reports: _Reports) -> _Alarms:
-    if slow := [node["node"] for node in reports.nodes if node.get("native") is False]:
-        yield "installation", f"the modules in C are missing or turned off, so these are slower: {', '.join(slow)}"
-
-
 _RULES = (
     _blocked_groups,
     _object_stores,
@@ -259,7 +253,6 @@ _RULES = (
     _paused_moves,
     _consumers,
     _low_priority,
-    _without_c_modules,
 )
 
 

@@ -169,7 +169,7 @@ def _rows(
 
 def _with_fate(row: RowView, newest: int, found: _ItemState, deletion: _BulkDeletion) -> RowView:
     if row.version <= deletion.version:
-        fate = f"deleted by {deletion.by}, version {deletion.version}"
+        fate = f"deleted by {deletion.by}, with everything up to version {deletion.version}"
     elif row.version < newest:
         fate = f"replaced by version {newest}"
     elif found.state == EXPIRED:

@@ -210,11 +210,12 @@ class ErasureView:
             places.append(f"maybe rows in {count(self.unread_blocks, 'unread block')}")
         since = "" if self.erased_before_us is None else f" since {instant(self.erased_before_us)}"
         within = "erase_within" if self.within_s is None else duration(self.within_s)
-        return [
+        lines = [
             f"still to be erased: {', '.join(places) or 'no row in the storage tier or in a live block'}",
             f"old blocks may keep what was deleted, replaced or has expired{since}",
-            f"with scheduled sinks no file keeps it longer than {within}; `timetier sink --purge` erases it now",
         ]
+        remedy = f"with scheduled sinks no file keeps it longer than {within}; `timetier sink --purge` erases it now"
+        return [*lines, remedy] if places else lines
 
 
 @dataclass(frozen=True, slots=True)

@@ -241,7 +241,12 @@ def decode_part(timelines: bytes, items: bytes, name: str, buckets: int) -> Iter
 
 def buckets_in(timelines: bytes, name: str) -> set[int]:
     """Return the buckets of which a part has anything. Raises Corrupt."""
-    return {facts["bucket"] for facts in _records(timelines, TIMELINES, name)}
+    return {facts["bucket"] for facts in timelines_in(timelines, name)}
+
+
+def timelines_in(timelines: bytes, name: str) -> Iterator[dict[str, Any]]:
+    """Yield the rows of a part's file of timelines, with the columns of `TIMELINES`. Raises Corrupt."""
+    return _records(timelines, TIMELINES, name)
 
 
 def _rows(items: bytes, name: str) -> Iterator[tuple[bytes, bytes, bytes]]:

@@ -499,7 +499,7 @@ def _require_no_rebalancing(growth: Rebalancing | None) -> None:
     if growth is not None and growth.is_under_way:
         raise InvalidRequest(
             f"the number of storage groups is changing between {growth.low} and {growth.high}: restore the backup when "
-            "that is done; `timetier scale --status` shows the progress"
+            "that is done; `timetier scale status` shows the progress"
         )
 
 

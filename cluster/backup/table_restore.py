@@ -26,9 +26,11 @@ from ..keys import item_key, owner_bytes, owner_text, split_timeline, timeline_k
 from ..messages import PUT, WIPE
 from ..scripting.drive import drive
 from ..scripting.view import View
+from ..support.formatting import instant
 from ..timelines.heads import checksum_of, head_of, length_of
 from ..timelines.packed_items import Item
 from .cold_files import rate_limiter
+from .contents import latest_with_items
 from .format import Manifest
 from .reader import ColdSource, require_all
 from .table_items import TableItems
@@ -135,9 +137,14 @@ async def restore_table(
             for start in range(0, len(owners), _GROUP_TIMELINES):
                 await run.restore(owners[start : start + _GROUP_TIMELINES])
                 progress(items.parts_done, len(manifest.parts))
-    if not is_found:
+    if not run.has_seen_items and not report.items_expired:
         whose = "" if owner is None else f" of {owner_text(owner)}"
-        raise InvalidRequest(f"backup {manifest.name} has no timeline{whose} in table {choice.table!r}")
+        lack = f"backup {manifest.name} has no {'item' if is_found else 'timeline'}{whose} in table {choice.table!r}"
+        if other := await asyncio.to_thread(latest_with_items, target, manifest, choice.table, owner):
+            lack += f"; the backup of {instant(other.began_us)} has some: pass --name {other.name}"
+        if not report.restored:
+            raise InvalidRequest(lack)
+        report.warnings.append(lack)
     if report.items_expired:
         report.warnings.append(
             f"{report.items_expired:,} items have expired in table {into!r} since the backup: to get them, restore "
@@ -164,6 +171,7 @@ class _TableRestore:
         self.choice = choice
         self.items = items
         self.report = report
+        self.has_seen_items = False  # in the backup
         self.limiter = rate_limiter(bytes_per_s, view.now)
 
     async def restore(self, owners: list[bytes]) -> None:
@@ -174,6 +182,7 @@ class _TableRestore:
         for owner, key in zip(owners, keys, strict=True):
             one = _Timeline(owner, key, self._chunks(owner, floors[key]), [])
             one.advance()
+            self.has_seen_items |= bool(one.chunk)
             group.append(one)
             count, size = count + len(one.chunk), size + _size(one.chunk)
             if count >= _GROUP_ITEMS or size >= _GROUP_BYTES or owner == owners[-1]:

@@ -37,12 +37,11 @@ _ADVICE = {
     "storage group": "As soon as a majority of its nodes works, so does the group: what each of them lacks is above.",
     "sink": 'The next run does what this one has left; "timetier sink" starts one now.',
     "backup": "Until a backup succeeds, a restore loses everything since the last one.",
-    "move": '"timetier scale --resume" continues it, "timetier scale --roll-back" undoes it.',
+    "move": '"timetier scale resume" continues it, "timetier scale roll-back" undoes it.',
     "task": '"timetier logs" has the traceback; if a restart does not help, report it as a bug.',
     "erasure": 'When the cause is gone, "timetier sink --purge" erases at once, and checks every node.',
     "slow": "Look at that machine and its disk. Calls return to the node by themselves when it keeps up again.",
     "consumer": 'Start its workers, or more of them. "timetier consumers" names failing owners, and removes a group.',
-    "installation": "Install a C compiler and then timetier again, unset TIMETIER_NATIVE, and restart these nodes.",
 }
 _ADVICE_BY_STATE = {
     "unreachable": (

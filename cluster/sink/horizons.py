@@ -37,6 +37,7 @@ def spread_horizon(run: SinkRun, task: TableSink, now_us: int) -> Script[None]:
         if (yield from _raise_all(run, task.table, horizon)):
             others = [(table, at) for table, at in run.epoch.record.horizons.items() if table != name]
             yield from run.epoch.write(horizons=dict([*others, (name, horizon)][-MAX_TABLES:]))
+            run.report.expired_before[name] = horizon / task.policy.per_second
     except TimeTierError as error:
         run.report.add_error(f"items of table {name} may not have expired: {error.message}")
 

@@ -33,6 +33,7 @@ class SinkFigures(TypedDict, total=False):
     skipped_timelines: int
     shortened_timelines: int
     idle_timelines: int
+    expired_before: dict[str, float]  # since 0.5
     deleted_parts: int
     converted_values: int
     removed_chunked_values: int

@@ -154,7 +154,7 @@ class FilePurger:
         rebalancing, quarantine = replica.handover.growth, replica.core.quarantine
         # Until then, two groups have rows of a bucket, and only one of them learns of deletions.
         if rebalancing is not None and (not rebalancing.done or replica.handover.missing):
-            raise Unavailable("the end of the change of the number of storage groups (`timetier scale --status`)")
+            raise Unavailable("the end of the change of the number of storage groups (`timetier scale status`)")
         if len(quarantine):
             raise Unavailable(f"the end of a quarantine: {quarantine.alarms()[0]}")
         return replica

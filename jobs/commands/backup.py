@@ -11,14 +11,24 @@ import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import ExitStack, asynccontextmanager
 from dataclasses import asdict
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
 
-from ...cluster.errors import InvalidRequest
 from ...cluster.support.formatting import count
-from .common import ByteRate, ClusterOptions, cluster_options, note, progress, progress_in_steps, run_async, show
+from .backup_list import list_command
+from .common import (
+    ByteRate,
+    ClusterOptions,
+    WithSubcommands,
+    absolute_uri,
+    cluster_options,
+    note,
+    progress,
+    progress_in_steps,
+    run_async,
+    show,
+)
 
 if TYPE_CHECKING:
     from ...actors.client.connection import ClusterStore
@@ -60,7 +70,7 @@ rate_option = click.option(
 )
 
 
-@click.command()
+@click.command(cls=WithSubcommands)
 @click.argument("uri", required=False)
 @click.option(
     "--copy-cold/--reference-cold",
@@ -98,11 +108,11 @@ def backup(
     address such as s3://bucket/folder?endpoint=https://host:9000, gs://... or az://... Cold files that an earlier
     backup has copied there are not copied again. Without URI: backup.uri of the configuration.
     """
-    uri = None if uri is None else _absolute(uri)
+    uri = None if uri is None else absolute_uri(uri)
     if verify:
         if uri is None or keep is not None or take_over:
             raise click.UsageError("--verify needs the URI of the backups, and takes no --keep or --take-over")
-        return _verify(uri, name, None if cold_from is None else _absolute(cold_from), cluster)
+        return _verify(uri, name, None if cold_from is None else absolute_uri(cold_from), cluster)
     if cold_from is not None:
         raise click.UsageError("--cold-from can only be used with --verify or `timetier restore`")
     cluster.reach()
@@ -130,6 +140,9 @@ def backup(
         note(f"timetier: {warning}")
     show(_report_json(report), _backup_text(report), as_json=cluster.as_json)
     return 0
+
+
+backup.add_command(list_command)
 
 
 def _verify(uri: str, name: str | None, cold_from: str | None, cluster: ClusterOptions) -> int:
@@ -195,7 +208,7 @@ def restore(
             raise click.UsageError("--table needs the URI of the backups")
         cluster.reach()
         return (_abandon if abandon else _trust)(cluster.namespace, cluster.as_json)
-    uri, cold_from = _absolute(uri), None if cold_from is None else _absolute(cold_from)
+    uri, cold_from = absolute_uri(uri), None if cold_from is None else absolute_uri(cold_from)
     cluster.reach()
 
     if table is not None:
@@ -278,13 +291,6 @@ def _trust(namespace: str, as_json: bool) -> int:
     run_async(_run_trust(namespace))
     show({"versions_trusted": True}, "watches resume from plain version numbers again", as_json=as_json)
     return 0
-
-
-def _absolute(uri: str) -> str:
-    """Return a path or URI that stays valid when this command changes to the data folder."""
-    if not uri:
-        raise InvalidRequest("the URI of the backups is empty: pass a folder, or a URI such as s3://bucket/folder")
-    return uri if "://" in uri else str(Path.cwd() / Path(uri).expanduser())
 
 
 # ---------------------------------------------------------------- work
@@ -416,14 +422,16 @@ def _report_json(report: BackupReport | RestoreReport | TableRestoreReport | Che
 
 
 def _backup_text(report: BackupReport) -> str:
-    """Describe a backup: what it holds, and how long it took."""
+    """Describe a backup: what it holds, and how long it took.
+
+    Like the texts below, it has no counts of timelines and items: they include inner records, and no cold items.
+    """
     again = (
         f"; {report.buckets_again} buckets were read again because a sink was running" if report.buckets_again else ""
     )
     removed = f"; removed {count(len(report.removed), 'backup')} and {count(report.cold_files_removed, 'cold file')}"
     return (
-        f"backup {report.name} in {report.uri}: {count(report.timelines, 'timeline')}, "
-        f"{count(report.items, 'item')} in the storage tier ({_size(report.storage_bytes)}), "
+        f"backup {report.name} in {report.uri}: {_size(report.storage_bytes)} of the storage tier, "
         f"{count(report.files, 'cold file')} ({_size(report.cold_bytes)}; "
         f"{report.files_copied:,} copied, {report.files_kept:,} kept){again}\n"
         f"{report.seconds:.1f} s, {report.mb_per_s:.1f} MB/s{removed if report.removed else ''}"
@@ -433,8 +441,7 @@ def _backup_text(report: BackupReport) -> str:
 def _restore_text(report: RestoreReport) -> str:
     """Describe what a restore has written, and how long it took."""
     return (
-        f"restored backup {report.name}: {count(report.timelines, 'timeline')}, "
-        f"{count(report.items, 'item')} in the storage tier, {count(report.files, 'cold file')} "
+        f"restored backup {report.name}: the storage tier and {count(report.files, 'cold file')} "
         f"({report.files_written:,} written); every replica was read back and compared\n"
         f"{_size(report.bytes)} in {report.seconds:.1f} s, {report.mb_per_s:.1f} MB/s"
     )
@@ -470,8 +477,7 @@ def _check_text(report: CheckReport) -> str:
     large = f"{count(report.large_values, 'large value')}, " if report.large_values else ""
     verdict = "is intact" if report.ok else "is DAMAGED"
     lines = [
-        f"backup {report.name} in {report.uri} {verdict}: {count(report.timelines, 'timeline')}, "
-        f"{count(report.items, 'item')}, {count(report.links, 'link')}, {large}{cold}; "
+        f"backup {report.name} in {report.uri} {verdict}: the storage tier, {large}{cold}; "
         f"{_size(report.bytes)} in {report.seconds:.1f} s",
         *report.errors,
     ]

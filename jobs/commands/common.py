@@ -80,6 +80,36 @@ class ByteRate(click.FloatRange):
         return super().convert(number * (_RATE_UNITS[unit] / _RATE_UNITS[self.unit]), param, ctx)
 
 
+class WithSubcommands(click.Command):
+    """A command that works by itself, and also has subcommands. Unlike a group it may take arguments of its own."""
+
+    def __init__(self, *arguments: Any, **named: Any) -> None:
+        super().__init__(*arguments, **named)
+        self.commands: dict[str, click.Command] = {}
+
+    def add_command(self, command: click.Command) -> None:
+        self.commands[str(command.name)] = command
+
+    def make_context(
+        self, info_name: str | None, args: list[str], parent: click.Context | None = None, **extra: Any
+    ) -> click.Context:
+        takes_folder = any(isinstance(one, click.Argument) for one in self.params)
+        if args and args[0] in self.commands and not (takes_folder and Path(args[0]).is_dir()):
+            return self.commands[args[0]].make_context(f"{info_name} {args[0]}", args[1:], parent, **extra)
+        return super().make_context(info_name, args, parent, **extra)
+
+    def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        with formatter.section("Commands"):
+            formatter.write_dl([(name, one.get_short_help_str(sys.maxsize)) for name, one in self.commands.items()])
+
+
+def absolute_uri(uri: str) -> str:
+    """Return a path or URI of backups that stays valid when a command changes to the data folder."""
+    if not uri:
+        raise InvalidRequest("the URI of the backups is empty: pass a folder, or a URI such as s3://bucket/folder")
+    return uri if "://" in uri else str(Path.cwd() / Path(uri).expanduser())
+
+
 def timeout_option(what: str) -> Callable[[F], F]:
     """Return the `--timeout` option. `what`: what the command waits for, for the help text."""
     return click.option(
@@ -301,13 +331,14 @@ def progress_in_steps(first: str) -> Iterator[Callable[[str, int, int | None], N
 
             yield draw
         return
-    printed_at = time.monotonic()
+    printed_at, printed = time.monotonic(), ""
 
     def advance(label: str, done: int, total: int | None) -> None:
-        nonlocal printed_at
-        if time.monotonic() - printed_at >= _LINE_EVERY_S:
-            printed_at = time.monotonic()
-            note(f"{label}: {done:,}" + (f" of {total:,}" if total else ""))
+        nonlocal printed_at, printed
+        line = f"{label}: {done:,}" + (f" of {total:,}" if total else "") if done or total else f"{label} ..."
+        if line != printed and time.monotonic() - printed_at >= _LINE_EVERY_S:
+            printed_at, printed = time.monotonic(), line
+            note(line)
 
     yield advance
 

@@ -8,6 +8,7 @@ from typing import IO, TYPE_CHECKING, Any
 
 import click
 
+from ...cluster.errors import Corrupt, InvalidRequest, Unavailable
 from ...cluster.support import formatting
 from ..time_argument import TIME
 from .common import (
@@ -26,6 +27,7 @@ from .common import (
 
 if TYPE_CHECKING:
     from ...cluster.client.sync_store import Table
+    from ...cluster.client.table import AsyncTable
     from ...cluster.client.types import Item, Page
 
 id_option = click.option(
@@ -35,6 +37,7 @@ if_version_option = click.option(
     "--if-version", type=int, help="Write only if the timeline is at this version; 0: if it was never written."
 )
 _PAGE_ITEMS = 1_000
+_COUNTING_S = 10.0
 
 
 @click.command()
@@ -154,6 +157,7 @@ def timeline(
 @click.option("--after", metavar="TIME", help="Delete all items newer than this timestamp, ISO date or page token.")
 @click.option("--before", metavar="TIME", help="Delete all items older than this; with --after, those between the two.")
 @click.option("--keep-last", type=int, metavar="N", help="Delete all but the newest N items.")
+@click.option("--must-exist", is_flag=True, help="If there is nothing to delete, write nothing and exit with status 1.")
 @yes_option
 @id_option
 @if_version_option
@@ -166,6 +170,7 @@ def delete(
     after: str | None,
     before: str | None,
     keep_last: int | None,
+    must_exist: bool,
     yes: bool,
     item_id: str,
     if_version: int | None,
@@ -174,29 +179,66 @@ def delete(
 ) -> None:
     """Delete one item, a range of items, or a whole timeline.
 
-    It is not an error if there is nothing to delete. It asks first if --after or --before looks like a timestamp in
-    another unit than the table's. Prints the new version of the timeline.
+    Says how many items were there just before, and prints the new version of the timeline. Without --must-exist it is
+    not an error if there is nothing to delete. It asks first if --after or --before looks like a timestamp in another
+    unit than the table's.
     """
     is_span = any(option is not None for option in (after, before, keep_last))
     if [timestamp is not None, everything, is_span].count(True) != 1 or (timestamp is None and item_id):
         raise click.UsageError("pass TIMESTAMP (and --id), or --all, or some of --after, --before and --keep-last")
     with cluster.open() as store:
-        opened = store.table(table)
+        opened, name = store.table(table), os.fsencode(owner)
+        low, high = _bound(after), _bound(before)
+        confirm_units(_unit_warnings(opened, low, high), "delete all the same?", yes=yes, as_json=cluster.as_json)
+        if timestamp is None:
+            found = store.run(count_if_quick(opened.asynchronous, name, after=low, before=high))
+            if found is None and must_exist:  # there are many, or this raises the cause
+                found = None if opened.timeline(name, limit=1, after=low, before=high).items else 0
+            found = None if found is None else max(0, found - (keep_last or 0))
+        else:
+            found = _count_item(opened, name, timestamp, os.fsencode(item_id), is_needed=must_exist)
+        nothing = (
+            f"nothing was deleted: owner {owner!r} has no {'item' if everything else 'such item'} in table {table!r}"
+        )
+        if found == 0 and must_exist:
+            raise InvalidRequest(nothing)
         if is_span:
-            low, high = _bound(after), _bound(before)
-            confirm_units(_unit_warnings(opened, low, high), "delete all the same?", yes=yes, as_json=cluster.as_json)
             with warnings.catch_warnings():
                 warnings.filterwarnings("ignore", "delete_range: ")  # `confirm_units` has printed it
-                version = opened.delete_range(
-                    os.fsencode(owner), after=low, before=high, keep_last=keep_last, if_version=if_version
-                )
+                version = opened.delete_range(name, after=low, before=high, keep_last=keep_last, if_version=if_version)
         elif timestamp is None:
-            version = opened.delete_timeline(os.fsencode(owner), if_version=if_version)
+            version = opened.delete_timeline(name, if_version=if_version)
         else:
-            version = opened.delete(os.fsencode(owner), timestamp, id=os.fsencode(item_id), if_version=if_version)
-    if version == 1 and not is_span:  # the deletion was the first write; that of a span may not be a write at all
-        note(f"timetier: nothing was deleted: owner {owner!r} had no timeline in table {table!r}. Check both names")
-    show({"version": version}, f"version {version}", as_json=cluster.as_json)
+            version = opened.delete(name, timestamp, id=os.fsencode(item_id), if_version=if_version)
+    if found == 0:
+        note(f"timetier: {nothing}")
+    elif not cluster.as_json:
+        note("deleted, without a count of the items" if found is None else f"deleted {formatting.count(found, 'item')}")
+    show({"version": version, "items": found}, f"version {version}", as_json=cluster.as_json)
+
+
+async def count_if_quick(
+    table: AsyncTable, owner: bytes, *, after: str | int | None = None, before: str | int | None = None
+) -> int | None:
+    """Count items that are about to be deleted. None if they are too many, or unreadable: that stops no deletion."""
+    import asyncio
+
+    try:
+        async with asyncio.timeout(_COUNTING_S):
+            return await table.count(owner, after=after, before=before)
+    except (TimeoutError, Unavailable, Corrupt):
+        return None
+
+
+def _count_item(opened: Table, owner: bytes, timestamp: int | str, item_id: bytes, *, is_needed: bool) -> int | None:
+    try:
+        return int(opened.get(owner, timestamp, id=item_id) is not None)
+    except Corrupt:  # it is there
+        return 1
+    except Unavailable:
+        if is_needed:
+            raise
+        return None
 
 
 def _item_fields(item: Item) -> dict[str, Any]:

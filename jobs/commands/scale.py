@@ -11,7 +11,7 @@ from ...cluster.cold_placement import ObjectPrefix, checked_endpoint, checked_re
 from ...cluster.errors import InvalidRequest
 from ...cluster.status.scaling import ActorChanges, BlockMoveStatus, BucketMoveStatus
 from ...cluster.support import formatting
-from .common import ByteRate, ClusterOptions, cluster_options, one_line, progress, show, timeout_option
+from .common import ByteRate, ClusterOptions, WithSubcommands, cluster_options, one_line, progress, show, timeout_option
 
 
 def checked_by(check: Callable[[str], str]) -> Callable[[click.Context, click.Parameter, str | None], str]:
@@ -38,7 +38,7 @@ def cold_prefix(url: str | None, endpoint: str, region: str) -> ObjectPrefix | N
         raise click.BadParameter(str(error), param_hint=["--cold-url"]) from None
 
 
-@click.command()
+@click.command(cls=WithSubcommands)
 @click.option("--cache-nodes", type=click.IntRange(1, 64), help="Number of cache nodes per storage group.")
 @click.option("--gateways", type=click.IntRange(0, 64), help="Number of HTTP gateways per zone, on consecutive ports.")
 @click.option(
@@ -60,10 +60,10 @@ def cold_prefix(url: str | None, endpoint: str, region: str) -> ObjectPrefix | N
     help="Maximum rate at which each node copies data, in MiB/s or with a unit: 10MB/s. Alone, "
     "it changes the limit of the move under way, and 0 removes that limit.",
 )
-@click.option("--status", is_flag=True, help="Show the progress of a change of groups.")
-@click.option("--pause", is_flag=True, help="Pause the move of data.")
-@click.option("--resume", is_flag=True, help="Continue after --pause.")
-@click.option("--roll-back", is_flag=True, help="Move the data back to where it came from.")
+@click.option("--status", is_flag=True, help="The same as `timetier scale status`.")
+@click.option("--pause", is_flag=True, help="The same as `timetier scale pause`.")
+@click.option("--resume", is_flag=True, help="The same as `timetier scale resume`.")
+@click.option("--roll-back", is_flag=True, help="The same as `timetier scale roll-back`.")
 @timeout_option("added nodes")
 @cluster_options
 def scale(
@@ -109,7 +109,6 @@ def scale(
     if gateways is not None:
         return _scale_gateways(gateways, timeout_s, cluster)
     from ...actors.control import scale, scale_cold
-    from ...actors.monitoring import status
 
     if not has_groups:
         order = next(name for name, is_wanted in orders.items() if is_wanted).replace("_", " ")
@@ -127,10 +126,34 @@ def scale(
                 timeout_s=timeout_s,
                 progress=lambda done, total, what: advance(done, total),
             )
+    return _show_moves(cluster)
+
+
+def _order_command(name: str, help_text: str) -> click.Command:
+    @click.command(name, help=help_text)
+    @timeout_option("the cluster")
+    @cluster_options
+    def command(timeout_s: float, cluster: ClusterOptions) -> int:
+        cluster.enter()
+        _control_move(name.replace("-", " "), 0.0, timeout_s, cluster)
+        return _show_moves(cluster)
+
+    return command
+
+
+scale.add_command(_order_command("status", "Show the progress of a change of groups."))
+scale.add_command(_order_command("pause", "Pause the move of data."))
+scale.add_command(_order_command("resume", "Continue a paused move of data."))
+scale.add_command(_order_command("roll-back", "Move the data back to where it came from."))
+
+
+def _show_moves(cluster: ClusterOptions) -> int:
+    from ...actors.monitoring import status
+
     found, cold = status.rebalancing_status(cluster.namespace), status.cold_rebalancing_status(cluster.namespace)
     lines = [_storage_text(found), _cold_text(cold)]
     if "moving" in (found["state"], cold["state"]):
-        lines.append("progress: `timetier scale --status`")
+        lines.append("progress: `timetier scale status`")
     show({**found, "cold": cold}, "\n".join(lines), as_json=cluster.as_json)
     return 0
 

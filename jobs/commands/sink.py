@@ -147,6 +147,10 @@ def report_text(found: SinkResult) -> str:
         lines.append(f"selected: {selection}")
     if has_report:
         lines += _moved_lines(found)
+    lines += [
+        f"table {table}: items from before {formatting.instant(int(at_s * 1e6))} have expired"
+        for table, at_s in found.get("expired_before", {}).items()
+    ]
     counts = cast(Mapping[str, int], found)  # to look up fields by name
     for name, label in _COUNT_LABELS.items():
         if counts.get(name):
@@ -175,7 +179,9 @@ def _moved_lines(found: SinkResult) -> list[str]:
             f"wrote {formatting.count(found['blocks'], 'block')} in {formatting.count(found['files'], 'cold file')}: "
             f"{formatting.size(found['raw_bytes'])} of data, {formatting.size(found['cold_bytes'])} encoded"
         )
-    if not (found["rows"] or found.get("purged") or found.get("errors") or "before" in found):
+    if not (
+        found["rows"] or found.get("purged") or found.get("errors") or found.get("expired_before") or "before" in found
+    ):
         lines.append(
             "an item sinks when its timestamp and its time of writing are both older than the table's cold_after: "
             "`timetier explain TABLE OWNER TIMESTAMP` shows when"

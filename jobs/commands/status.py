@@ -65,6 +65,9 @@ def headline_and_alarms(found: ClusterStatus) -> list[str]:
     for alarm in alarms:
         lines.append(f"ALARM {alarm['actor']}: {one_line(alarm['alarm'])}")
         lines += [f"      {text}" for text, its in last.items() if text and its is alarm]
+    if slow := [node["node"] for node in found["nodes"] if node.get("native") is False]:
+        who = "all nodes" if len(slow) == len(found["nodes"]) else ", ".join(slow)
+        lines.append(f"note: without the modules in C, large calls are slower on {who}; installing needs a C compiler")
     return lines
 
 
@@ -103,6 +106,7 @@ def status_text(found: ClusterStatus, *, figures: bool = False, tasks: bool = Fa
         lines += ["", table_of(SCRUB_HEADINGS, rows)]
     lines += _autoscaler_lines(found.get("autoscaler"))
     lines += _sink_lines(found["router"])
+    lines += _erasure_lines(found)
     lines += _task_lines(found, is_complete=tasks)
     lines += _figures(found["nodes"], gateways) if figures else []
     lines += ["", _SEE_ALSO] if can_manage else []
@@ -216,6 +220,16 @@ def _sink_lines(router: RouterStatus) -> list[str]:
         ]
         lines += ["", table_of(headings, [_run_row(run) for run in runs[-_SHOWN_RUNS:]])]
     return lines
+
+
+def _erasure_lines(found: ClusterStatus) -> list[str]:
+    """Say up to when all files are erased, if every storage node and a recent run of the sink tell it."""
+    storage = [node for node in found["nodes"] if node["node"].startswith("storage-")]
+    until_s = [node.get("space", {}).get("erased_until_us", 0) / 1e6 for node in storage]
+    until_s.append(max((run.get("erased_before", 0.0) for run in found["router"].get("runs", [])), default=0.0))
+    if not storage or not min(until_s):
+        return []
+    return ["", f"no file of the cluster has a value that was deleted or replaced before {_time(min(until_s))}"]
 
 
 def _run_row(run: SinkRun) -> list[str]:

@@ -60,7 +60,10 @@ def tables(context: click.Context, cluster: ClusterOptions) -> None:
 @tables.command("set")
 @click.argument("name")
 @click.option(
-    "--retention", metavar="AGE", help="Age at which items expire, such as 90d or 4y; `never` to keep everything."
+    "--retention",
+    metavar="AGE",
+    help="Age at which items expire, such as 90d or 4y; `never` to keep everything. "
+    "Without --cold-after, a cold_after that is not shorter becomes half of it.",
 )
 @click.option("--cold-after", metavar="AGE", help="Age at which items move to the cold tier, such as 30d.")
 @click.option("--window", metavar="DURATION", help="Span of event time that a cold block covers, such as 30d.")

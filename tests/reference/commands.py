@@ -9,6 +9,7 @@ from collections.abc import Iterator
 
 import click
 from timetier.jobs.command_line import _SECTIONS, commands
+from timetier.jobs.commands.common import WithSubcommands
 
 from .markup import FOLDER, document, either, escaped, paragraph, span, table
 
@@ -65,7 +66,7 @@ def page() -> str:
 def _with_subcommands(*listed: click.Command, prefix: str = "") -> Iterator[tuple[str, click.Command]]:
     for command in listed:
         yield f"{prefix}{command.name}", command
-        if isinstance(command, click.Group):
+        if isinstance(command, click.Group | WithSubcommands):
             yield from _with_subcommands(*command.commands.values(), prefix=f"{prefix}{command.name} ")
 
 

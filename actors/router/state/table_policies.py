@@ -73,7 +73,7 @@ def with_policy(
         raise InvalidRequest(str(error)) from None
     before = effective(config, overrides, name) or TableConfig()
     try:
-        after = TableConfig.model_validate({**before.model_dump(), **changes})
+        after = TableConfig.model_validate({**before.model_dump(), **_with_cold_after(changes, before)})
     except ValidationError as error:
         problems = [(*map(str, one["loc"]), str(one["msg"]).removeprefix("Value error, ")) for one in error.errors()]
         raise InvalidRequest(f"table {name!r}: {'; '.join(': '.join(parts) for parts in problems)}") from None
@@ -85,6 +85,14 @@ def with_policy(
     if len(others) >= MAX_TABLES:
         raise InvalidRequest(f"{len(others)} policies were set: write some of them into the configuration file")
     return {**others, name: PolicyOverride(after.model_dump(), None if configured is None else configured.model_dump())}
+
+
+def _with_cold_after(changes: Mapping[str, Any], before: TableConfig) -> Mapping[str, Any]:
+    """Add a `cold_after` of half the retention, if only a retention is given and items would not sink within it."""
+    if changes.get("retention") is None or "cold_after" in changes:
+        return changes
+    retention = TableConfig(retention=changes["retention"], cold_after=0.0).retention or 0.0
+    return {**changes, "cold_after": retention / 2} if retention <= before.cold_after else changes
 
 
 def changes_after_drop(

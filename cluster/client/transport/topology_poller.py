@@ -16,6 +16,7 @@ POLL_S = 30.0
 PATIENCE_S = 10.0  # beyond POLL_S: then the request is considered lost and repeated
 SHORTEST_PAUSE_S = 0.02  # between two polls: prevents a busy loop if the source responds at once
 LONGEST_PAUSE_S = 10.0
+_QUIET_S = 60.0  # a restart of the Router, as in an upgrade, affects no call and is worth no warning
 
 _log = logging.getLogger(__name__)
 
@@ -62,7 +63,7 @@ class TopologyPoller:
         return True
 
     async def _poll(self) -> None:
-        failures = 0
+        failures, failing_since, told = 0, 0.0, ""
         while True:
             self._wanted.clear()
             pause_s = SHORTEST_PAUSE_S * (1 + 4 * self._view.random.random())  # spreads the requests of many clients
@@ -71,10 +72,12 @@ class TopologyPoller:
                     topology = await self._source.fetch(self._view.routing.topology.epoch, POLL_S)
                 if topology is not None:
                     self.take(topology)
-                failures, self.last_error = 0, ""
+                failures, self.last_error, told = 0, "", ""
             except Exception as error:  # whatever the error, the client continues with its topology
                 reason = str(error) or type(error).__name__
-                if reason != self.last_error:
+                failing_since = failing_since if failures else self._view.now()
+                if reason != told and self._view.now() - failing_since >= _QUIET_S:
+                    told = reason
                     _log.warning("can't update the topology, continuing with epoch %d: %s", self._epoch(), reason)
                 self.last_error = reason
                 pause_s = min(pause_s * 2.0 ** min(failures, 16), LONGEST_PAUSE_S)

@@ -191,22 +191,30 @@ def test_a_paused_move_is_shown_with_the_command_that_continues_it(shape: dict[s
     lines = status_text(assessed({}, **shape)).splitlines()
     if alarm:
         assert lines[1] == f"ALARM move: the change {alarm}"
-        assert "timetier scale --resume" in lines[2]
+        assert "timetier scale resume" in lines[2]
     else:
         assert lines[0].startswith("All is well")
 
 
-def test_an_overdue_backup_and_missing_c_modules_are_alarms_of_their_own_kinds() -> None:
+def test_an_overdue_backup_is_an_alarm_and_missing_c_modules_are_a_note() -> None:
     router = ROUTER | {"backup": {"alarm": "the last backup is 3 days old"}}
     found = assessed({"storage-0-1": {"native": False}, "cache-0-0": {"native": False}}, router)
     assert found["state"] == "serving"
-    assert {kind for kind, count in count_by_kind(found["alarms"]).items() if count} == {"backup", "installation"}
+    assert {kind for kind, count in count_by_kind(found["alarms"]).items() if count} == {"backup"}
     lines = status_text(found).splitlines()
-    assert lines[0].startswith("All data can be read and written, but 2 things need attention")
+    assert lines[0].startswith("All data can be read and written, but 1 thing needs attention")
     assert lines[1] == "ALARM backup: the last backup is 3 days old"
-    assert lines[3].endswith("are slower: storage-0-1, cache-0-0")
-    assert "Install a C compiler" in lines[4]
+    assert lines[3].startswith("note: ") and "slower on storage-0-1, cache-0-0; " in lines[3]
     assert assessed({}, ROUTER | {"backup": {"alarm": ""}})["alarms"] == []
+
+
+def test_status_says_up_to_when_all_files_are_erased() -> None:
+    router = ROUTER | {"runs": [{"run": "sink-1", "state": "succeeded", "erased_before": 2e9}]}
+    found = assessed({}, router)
+    assert "no file of the cluster" not in status_text(found)
+    for node in found["nodes"]:
+        node["space"] = {"erased_until_us": 10**15 if node["node"] == "storage-0-1" else 3 * 10**15}  # type: ignore[typeddict-item]
+    assert "deleted or replaced before 2001-09-0" in status_text(found)
 
 
 def test_cold_items_can_be_read_while_each_disk_serves_on_some_node() -> None:

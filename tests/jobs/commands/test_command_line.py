@@ -282,8 +282,7 @@ def test_deleting_from_a_misspelt_timeline_succeeds_with_a_warning(shell: Shell)
         misspelt = shell.run("delete", owner, *what)
         assert misspelt.returncode == 0
         assert f"nothing was deleted: owner '{owner}'" in misspelt.stderr.decode()
-    for what in (["--keep-last", "5"], ["--all"]):
-        assert b"nothing was deleted" not in shell.run("delete", "dorothy", *what).stderr
+    assert b"deleted 1 item" in shell.run("delete", "dorothy", "--all").stderr
 
 
 def test_a_conditional_write_that_conflicts_fails_with_the_present_version(shell: Shell) -> None:

@@ -35,7 +35,7 @@ def test_the_previous_release_is_upgraded_and_no_call_fails(tmp_path: Path) -> N
             for one in (old, new)
         ]
         assert_no_failure(loads)
-        assert [alarm["actor"] for alarm in new.run("status")["alarms"]] == ["installation"]  # it has no modules in C
+        assert new.run("status")["alarms"] == []
         assert {"router", "storage-0-2", "gateway-0"} <= set(new.run("upgrade")["restarted"])
         assert "upgrade --finish" in new.refusal("token", "rotate", "load")
         assert new.run("upgrade", "--finish")["cluster_version"] == CLUSTER_VERSION

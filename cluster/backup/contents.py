@@ -1,0 +1,98 @@
+"""Tells which backups a folder has, and which tables and owners are in them. All functions block."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import closing
+from dataclasses import dataclass, field
+
+from ..errors import Corrupt, InvalidRequest
+from ..keys import is_internal, is_parts_table
+from .format import COLD_FOLDER, COPIED, MANIFEST, Manifest, timelines_in
+from .reader import ColdSource, complete_backups, read_manifest, require_all
+from .table_items import TableItems
+from .target import Target
+
+WHOLE, INCOMPLETE, DAMAGED = "whole", "incomplete", "damaged"
+
+
+@dataclass(slots=True)
+class ListedBackup:
+    """A folder that is, or was meant to be, a backup.
+
+    `state`: `WHOLE` if all its files are there, by name and size. `problem`: why it is not. `tables`: those that have
+    items, or have lost them other than by `delete_timeline` or a drop. `bytes`: with the cold files that it shares.
+    """
+
+    name: str
+    state: str
+    problem: str = ""
+    cluster_id: str = ""
+    began_us: int | None = None
+    bytes: int = 0
+    has_cold_files: bool = False
+    tables: list[str] = field(default_factory=list)
+
+
+def list_backups(target: Target) -> list[ListedBackup]:
+    """Return the backups in a folder, the oldest first. Raises Unavailable."""
+    names = [name for name in target.entries()[0] if name != COLD_FOLDER]
+    return sorted((_listed(target, name) for name in names), key=lambda one: (one.began_us or 0, one.name))
+
+
+def _listed(target: Target, name: str) -> ListedBackup:
+    if target.size(f"{name}/{MANIFEST}") is None:
+        return ListedBackup(name, INCOMPLETE, "it has no manifest: it is being written, or has failed")
+    listed = ListedBackup(name, WHOLE)
+    try:
+        manifest = read_manifest(target, name)
+        listed.cluster_id, listed.began_us = manifest.cluster_id, manifest.began_us
+        listed.bytes, listed.has_cold_files = manifest.storage_bytes + manifest.cold_bytes, manifest.cold == COPIED
+        require_all(target, manifest)
+        listed.tables = sorted({table for table, _, may_have_items in _timelines(target, manifest) if may_have_items})
+        if listed.has_cold_files:
+            ColdSource(target, manifest, None).require_all()
+    except (Corrupt, InvalidRequest) as error:
+        listed.state, listed.problem = DAMAGED, error.message
+    return listed
+
+
+def tables_of_owner(target: Target, manifest: Manifest, owner: bytes) -> list[str]:
+    """Return the tables in which an owner has a timeline, even an empty one. Raises Corrupt, Unavailable."""
+    return sorted({table for table, other, _ in _timelines(target, manifest) if other == owner})
+
+
+def latest_with_items(target: Target, like: Manifest, table: str, owner: bytes | None) -> Manifest | None:
+    """Return the latest other backup of the same cluster with items of a table or a timeline. Raises Unavailable."""
+    for manifest in complete_backups(target, leave_out_damaged=True):
+        if manifest.cluster_id == like.cluster_id and manifest.name != like.name:
+            try:
+                if _has_items(target, manifest, table, owner):
+                    return manifest
+            except Corrupt:
+                continue
+    return None
+
+
+def _has_items(target: Target, manifest: Manifest, table: str, owner: bytes | None) -> bool:
+    if not any(may and one == table and owner in (None, other) for one, other, may in _timelines(target, manifest)):
+        return False
+    if manifest.cold != COPIED:  # its blocks can't be read from here
+        return True
+    source = ColdSource(target, manifest, None)
+    with closing(source), closing(TableItems(target, manifest, source, [table.encode()], owner)) as items:
+        while timelines := items.next_timelines():
+            if any(next(items.items(timeline), None) for timeline in timelines):
+                return True
+    return False
+
+
+def _timelines(target: Target, manifest: Manifest) -> Iterator[tuple[str, bytes, bool]]:
+    """Yield table and owner of the users' timelines, and whether each may have items. Reads no items."""
+    for part in manifest.parts:
+        for one in timelines_in(target.read(part.timelines), part.timelines.name):
+            table = one["table"].encode()
+            if table and not is_internal(table) and not is_parts_table(table):
+                # Without rows its items may have sunk, unless its last version has deleted all of them.
+                is_wiped = 0 < one["wiped"] >= one["version"] - 1
+                yield one["table"], one["owner"], one["items"] > 0 or not is_wiped
