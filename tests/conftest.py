@@ -53,10 +53,12 @@ if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:  # by a shell that runs th
     signal.signal(signal.SIGINT, signal.default_int_handler)  # the commands that they start and interrupt
 
 _LONG = ("browser", "prometheus", "minio", "native", "release", "own_ray")
-# Groups of tests: what takes longest begins first.
-_FIRST = ("tests/test_real_cluster.py", "ray", "own_ray", "tests/actors/", "tests/simulation/", "tests/cluster/")
-# In one process the tests with the shared Ray would end long after all others. These are about half of their time.
-_SECOND_RAY = ("tests/actors/", "tests/integrations/", "tests/test_")
+# Groups of tests: what takes longest begins first. But three Rays at once starve each other on two processors, so the
+# second shared one begins about when the tests with their own are done.
+_FIRST: tuple[str, ...] = ("tests/test_real_cluster.py", "ray_1", "own_ray", "tests/actors/", "tests/simulation/")
+_FIRST += (*(f"tests/cluster/{letter}" for letter in "abcdefgh"), "ray_2", "tests/cluster/")
+# In one process the tests with the shared Ray would end long after all others. These take a third of their time.
+_SECOND_RAY = ("tests/jobs/commands/", "tests/local_store/", "tests/test_")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

@@ -169,8 +169,14 @@ def reload_until(page: Page, found: Locator) -> None:
         page.reload()
 
 
-@pytest.mark.parametrize("scheme", ["light", "dark"])
-@pytest.mark.parametrize("width", WIDTHS)
+@pytest.mark.parametrize(
+    ("width", "scheme"),
+    [
+        pytest.param(width, scheme, marks=[pytest.mark.release] * ((width == min(WIDTHS)) != (scheme == "dark")))
+        for width in WIDTHS
+        for scheme in ("light", "dark")
+    ],
+)
 def test_every_page_is_readable_on_any_screen(page: Page, width: int, scheme: Any) -> None:
     page.set_viewport_size({"width": width, "height": 800})
     page.emulate_media(color_scheme=scheme)

@@ -241,6 +241,7 @@ def test_a_forked_process_connects_again_and_so_does_its_child(store: Store, loc
     assert run(FORKS, local_ray.address, NAMESPACE, "2") == "True True True\n"
 
 
+@pytest.mark.release
 def test_a_forked_process_connects_again_over_ray_client(store: Store, local_ray: LocalRay) -> None:
     # gRPC remarks on the fork.
     assert run_over_ray_client(FORKS, local_ray, NAMESPACE, "1", quiet=False) == "True True True\n"
@@ -352,6 +353,7 @@ print(during, child_works())
 """
 
 
+@pytest.mark.release
 def test_a_forked_process_finds_the_token_also_after_its_parent_has_left_ray(
     store: Store, bare: dict[str, str | None]
 ) -> None:

@@ -220,6 +220,7 @@ def test_a_router_that_loses_its_folder_recovers_it_from_the_zones(zones: Zones,
     assert (report.wrong, report.failed) == ([], [])
 
 
+@pytest.mark.release
 def test_the_head_is_killed_under_load_and_comes_back_without_a_restart_of_a_node_or_a_failed_call(
     zones: Zones, serving: ClusterStatus
 ) -> None:
