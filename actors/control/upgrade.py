@@ -32,7 +32,7 @@ from ..lifecycle.actor_calls import (
 )
 from ..lifecycle.node_lifecycle import node_spec, start_node
 from ..monitoring.status import STATUS_S, actor_statuses, gateway_statuses
-from ..runtime.environments import Environment, own_environment
+from ..runtime.environments import LOST_ENVIRONMENT_REMEDY, Environment, own_environment
 from ..runtime.names import AUTOSCALER, BLOCK_MOVER, DASHBOARD, MOVER, ROUTER, SERVING, is_gateway
 from ..scaling.autoscaler import start_autoscaler
 from ..scaling.block_mover import start_block_mover
@@ -79,7 +79,7 @@ def upgrade_cluster(
     Return its `version` and `python`, and the actors `restarted`. The other arguments, and errors: as for
     `restart_cluster`.
     """
-    running_router(namespace)
+    _require_environment(running_router(namespace))
     with change_lock(namespace):
         router = running_router(namespace)  # the last holder may have replaced it
         goal = _goal(router, undo=undo)
@@ -100,7 +100,7 @@ def finish_upgrade(
 
     Raises InvalidRequest if an actor runs another release; Unavailable if one can't be asked, or a job does not end.
     """
-    running_router(namespace)
+    _require_environment(running_router(namespace))
     with change_lock(namespace):
         router = running_router(namespace)
         why = wait_while(lambda: _why_not_finish(namespace, router), timeout_s, tell)
@@ -118,6 +118,12 @@ def finish_upgrade(
         if why := wait_while(lambda: _why_not_in_force(namespace, router), timeout_s, tell):
             raise Unavailable(f"the upgrade is finished, but {why}: see `timetier status`")
     return {"version": __version__, "cluster_version": CLUSTER_VERSION}
+
+
+def _require_environment(router: Any) -> None:
+    """Raise Unavailable if Ray could not even start the actor of the `change_lock`."""
+    if lost := call_actor(router, "process_facts").get("lost_environment"):
+        raise Unavailable(f"nothing was changed: {lost}: {LOST_ENVIRONMENT_REMEDY}")
 
 
 def _goal(router: Any, *, undo: bool) -> Environment:

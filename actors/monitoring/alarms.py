@@ -26,6 +26,7 @@ from ...cluster.status.router import RouterStatus
 from ...cluster.status.scaling import AutoscalerStatus
 from ...cluster.status.storage import STALLED
 from ...cluster.support.formatting import count, duration
+from ..runtime.environments import LOST_ENVIRONMENT_REMEDY
 from ..runtime.names import SERVING, SERVING_STATES, STARTING
 from .availability import (
     COLD_ROOM_BYTES,
@@ -54,6 +55,7 @@ KINDS = (
     "autoscaler",
     "gateway",
     "processor",
+    "environment",
     "task",
     "erasure",
     "slow",
@@ -231,6 +233,13 @@ def _consumers(reports: _Reports) -> _Alarms:
             )
 
 
+def _lost_environments(reports: _Reports) -> _Alarms:
+    actors: list[NamedProcess] = [reports.router, *reports.nodes, *reports.gateways]
+    for lost, machine in sorted({(one.get("lost_environment", ""), one.get("machine", "")) for one in actors}):
+        if lost:
+            yield "environment", f"on {machine} {lost}, neither a node that ends nor a job: {LOST_ENVIRONMENT_REMEDY}"
+
+
 def _low_priority(reports: _Reports) -> _Alarms:
     niced = {node["node"]: f"niceness {node['niceness']}" for node in reports.nodes if node.get("niceness", 0) > 0}
     if niced:
@@ -239,6 +248,7 @@ def _low_priority(reports: _Reports) -> _Alarms:
 
 
 _RULES = (
+    _lost_environments,
     _blocked_groups,
     _object_stores,
     _router,

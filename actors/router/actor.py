@@ -33,7 +33,7 @@ from ...cluster.status.router import RouterGreeting, RouterStatus
 from ...cluster.status.sink_runs import RunState, SinkRun, StartedRun
 from ...cluster.version import release_facts
 from ..runtime.actor_log import start_actor_log
-from ..runtime.environments import pinned_python
+from ..runtime.environments import LOST_ENVIRONMENT_REMEDY, lost_environment, pinned_python
 from ..runtime.names import ROUTER
 from ..runtime.process_facts import with_process_facts
 from ..runtime.processes import become_session_leader
@@ -299,6 +299,8 @@ class Router:
 
         Raises Unavailable while another run is active, unless `options.take_over`.
         """
+        if lost := lost_environment():
+            raise Unavailable(f"{lost}: {LOST_ENVIRONMENT_REMEDY}")
         service = await self._startup.confirmed()
         return await service.sinks.start(options, "hand")
 

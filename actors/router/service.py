@@ -24,7 +24,7 @@ from ...cluster.status.router import RouterStatus
 from ...cluster.support.backoff import Backoff
 from ...cluster.support.counters import Counters
 from ...cluster.support.task_runner import TaskRunner
-from ..runtime.environments import EnvironmentRecord, note_environment
+from ..runtime.environments import Environment, EnvironmentRecord, note_environment
 from ..runtime.metrics import CountersExporter, export_metrics
 from ..runtime.names import ROUTER
 from .backup_runs import BackupRuns
@@ -62,7 +62,7 @@ class RouterService:
         self._counters = Counters()
         self._publishing = asyncio.Lock()
         self._supervises_moves = False
-        self._former_version: str | None = None  # the release that `timetier upgrade --undo` returns to
+        self._former: Environment | None = None  # what `timetier upgrade --undo` returns to
         try:
             self.note_environment(state.config.data_dir)
         except OSError as error:
@@ -78,7 +78,7 @@ class RouterService:
     def note_environment(self, folder: Path, *, is_finished: bool = False) -> EnvironmentRecord:
         """Record on disk which Python environment runs the Router. Raises OSError."""
         record = note_environment(folder, is_finished=is_finished)
-        self._former_version = None if record.former is None else record.former.version
+        self._former = record.former
         return record
 
     async def topology(self, known_epoch: int, timeout_s: float, can_wait: bool = False) -> bytes | None:
@@ -91,7 +91,7 @@ class RouterService:
     def status(self) -> RouterStatus:
         """Return the state and the metrics of a Router that serves."""
         state = self.state
-        topology = state.topology()
+        topology, former = state.topology(), self._former
         return {
             "node": ROUTER,
             "state": "serving",
@@ -99,7 +99,7 @@ class RouterService:
             "pid": os.getpid(),
             "cluster_id": state.cluster_id,
             "cluster_version": state.settings.cluster_version,
-            "former_version": self._former_version,
+            "former_version": former.version if former is not None and Path(former.python).exists() else None,
             "epoch": state.epoch,
             "cache_nodes": topology.cache_nodes,
             "gateways": state.scaling.gateways,

@@ -22,6 +22,7 @@ from ...cluster.support.durable_file import write_durably
 from ...cluster.version import __version__
 
 _PINNED = "TIMETIER_PINNED_PYTHON"
+LOST_ENVIRONMENT_REMEDY = "put it back, or restart Ray from an environment that exists: `timetier down`, `timetier up`"
 
 
 class Environment(msgspec.Struct, frozen=True):
@@ -58,6 +59,19 @@ class EnvironmentRecord(msgspec.Struct, frozen=True):
 def own_environment() -> Environment:
     """Return the environment of this process."""
     return Environment(sys.executable, __version__)
+
+
+def lost_environment() -> str:
+    """In an actor, return a sentence if an environment is gone from which Ray would start it again; else "".
+
+    Even a pinned actor begins in a script of Ray's own environment.
+    """
+    script = str(getattr(sys.modules["__main__"], "__file__", ""))
+    needed = (script, sys.executable) if "/ray/" in script else ()  # else this is no worker of Ray
+    if lost := next((path for path in needed if not Path(path).exists()), ""):
+        folder = re.sub(r"/(lib(64)?/python[^/]*/.*|bin/[^/]*)$", "", lost)
+        return f"the environment {folder} is gone, and Ray can start no process without it"
+    return ""
 
 
 def pinned_python() -> str:

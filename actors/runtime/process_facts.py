@@ -10,6 +10,7 @@ from typing import TypeVar, cast
 
 from ...cluster.status.actors import ProcessFacts
 from ...cluster.version import release_facts
+from .environments import lost_environment
 from .ray_nodes import own_actor_id
 
 _STARTED_S = time.monotonic()  # each actor has a process of its own
@@ -29,6 +30,8 @@ def process_facts() -> ProcessFacts:
         "cpus": os.cpu_count(),
         "load_average": round(os.getloadavg()[0], 2),
     }
+    if lost := lost_environment():
+        facts["lost_environment"] = lost
     return cast("ProcessFacts", facts)  # see below
 
 

@@ -18,6 +18,7 @@ class ProcessFacts(ReleaseFacts, total=False):
 
     machine: str  # the host name
     python: str  # the path of the interpreter
+    lost_environment: str  # why Ray could not start it again; only if that is so
     actor_id: str | None  # in Ray
     uptime_s: float
     cpu_s: float  # processor time of all threads

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +16,7 @@ from support.waiting import wait_for
 from timetier.actors.monitoring.alarms import alarms_of, count_by_kind, state_of
 from timetier.actors.monitoring.availability import COLD_ROOM_BYTES
 from timetier.actors.monitoring.status import assess
+from timetier.actors.runtime.environments import lost_environment
 from timetier.cluster.config.model import StorageConfig
 from timetier.cluster.dashboard.summary import advice, headline
 from timetier.cluster.placement.cold_rebalancing import ColdRebalancing
@@ -291,3 +293,15 @@ def test_nodes_of_a_new_group_that_ray_has_yet_to_create_are_no_alarm() -> None:
     assert headline(found) == "All data can be read and written; 7 of 11 nodes work, the others are starting."
     hung = assessed({name: {**AWAY, "restarts": 0} for name in new}, growth=added)
     assert ([alarm["actor"] for alarm in hung["alarms"]], hung["outages"]) == (new, [])
+
+
+def test_a_deleted_environment_is_named_once(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    script = tmp_path / "old/lib/python3.11/site-packages/ray/_private/workers/default_worker.py"
+    script.parent.mkdir(parents=True)
+    script.touch()
+    monkeypatch.setattr(sys.modules["__main__"], "__file__", str(script), raising=False)
+    assert lost_environment() == ""
+    (tmp_path / "old").rename(tmp_path / "elsewhere")
+    facts = {"lost_environment": lost_environment(), "machine": "m"}
+    (alarm,) = assessed({"storage-0-1": facts, "cache-0-0": facts})["alarms"]
+    assert alarm["actor"] == "environment" and f"on m the environment {tmp_path}/old is gone" in alarm["alarm"]
