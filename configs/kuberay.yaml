@@ -64,7 +64,8 @@ spec:
             name: shm           # Ray's object store, and version_cache_mb of each storage node; counts as memory
             emptyDir: {medium: Memory, sizeLimit: 1Gi}
   # One group per zone, each with one Pod, since its data are on volumes of that zone. For several Pods in a zone, add
-  # groups with volumes of their own and the labels {zone: a, host: a2}, and set zones.host_label.
+  # groups with volumes of their own and the labels {zone: a, host: a2}, set zones.host_label, and raise
+  # minAvailable of the disruption budget below.
   workerGroupSpecs:
     - groupName: zone-a
       replicas: 1
@@ -77,6 +78,7 @@ spec:
         spec:
           nodeSelector: {topology.kubernetes.io/zone: zone-a}   # <- zone of your Kubernetes cluster
           securityContext: *security
+          terminationGracePeriodSeconds: 60   # after SIGTERM Ray waits 30 s, and only then begins to end
           containers:
             - &node
               name: ray-worker
@@ -111,6 +113,7 @@ spec:
         spec:
           nodeSelector: {topology.kubernetes.io/zone: zone-b}   # <-
           securityContext: *security
+          terminationGracePeriodSeconds: 60
           containers:
             - *node
           volumes:
@@ -127,6 +130,7 @@ spec:
         spec:
           nodeSelector: {topology.kubernetes.io/zone: zone-c}   # <-
           securityContext: *security
+          terminationGracePeriodSeconds: 60
           containers:
             - *node
           volumes:
@@ -164,7 +168,7 @@ kind: PodDisruptionBudget
 metadata:
   name: timetier
 spec:
-  minAvailable: 2
+  minAvailable: 2               # <- one less than all Pods of the zones; maxUnavailable does not work with KubeRay
   selector:
     matchLabels: {ray.io/cluster: timetier, ray.io/node-type: worker}
 ---

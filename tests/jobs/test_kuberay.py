@@ -47,6 +47,7 @@ VOLUME = {
 }
 TEMPLATE = {
     "spec": {
+        "terminationGracePeriodSeconds": int,
         "nodeSelector": TEXTS,
         "securityContext": {"fsGroup": int},
         "containers": [CONTAINER],
@@ -261,6 +262,13 @@ def test_all_that_must_survive_is_on_volumes_and_no_two_pods_share_one(manifest:
     ]
     assert "persistentVolumeClaim" in mounts(manifest.head)[data_dir], "it holds the Router's state"
     assert sorted(used) == sorted(claim["metadata"]["name"] for claim in manifest.of_kind("PersistentVolumeClaim"))
+
+
+def test_only_one_pod_is_evicted_at_a_time_and_its_ray_gets_time_to_end(manifest: Manifest) -> None:
+    (budget,) = manifest.of_kind("PodDisruptionBudget")
+    assert budget["spec"]["minAvailable"] == sum(zone["replicas"] for zone in manifest.zones) - 1
+    for zone in manifest.zones:
+        assert zone["template"]["spec"]["terminationGracePeriodSeconds"] >= 60
 
 
 def test_the_head_starts_the_cluster_once_ray_runs_and_no_process_is_niced(manifest: Manifest, tmp_path: Path) -> None:
