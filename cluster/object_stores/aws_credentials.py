@@ -14,7 +14,6 @@ from contextlib import closing, suppress
 from datetime import UTC, datetime, timedelta
 from functools import cache
 from http.client import HTTPConnection, HTTPException, HTTPSConnection
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
@@ -132,11 +131,11 @@ def _from_boto3(setting: str) -> Callable[[], Any]:
         return Boto3CredentialProvider(ttl=_CREDENTIALS_TTL)
 
     def credentials() -> Any:
-        if find_spec("boto3") is None:
-            raise NoAwsKeys(_NEEDS_BOTO3[setting])
-        with suppress(Exception):  # its errors may quote secrets
+        try:
             return provider()()
-        raise NoAwsKeys(_BOTO3_FAILED)
+        except Exception as error:  # it is not chained, since it may quote secrets
+            why = _NEEDS_BOTO3[setting] if isinstance(error, ImportError) else _BOTO3_FAILED
+        raise NoAwsKeys(why)
 
     return credentials
 

@@ -7,6 +7,7 @@ import json
 import os
 import ssl
 import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -14,7 +15,7 @@ import pytest
 from servers.cloud_stores import BUCKET, Cloud, cloud_store, use_dummy_credentials
 from timetier.cluster.backup.target import Target
 from timetier.cluster.errors import ConfigError, Unavailable
-from timetier.cluster.object_stores import aws_credentials, client
+from timetier.cluster.object_stores import client
 from timetier.cluster.object_stores.address import StoreAddress
 from timetier.cluster.object_stores.aws_credentials import aws_options
 from timetier.cluster.object_stores.cloud import open_store
@@ -118,7 +119,7 @@ def test_boto3_assumes_the_role_of_a_profile_or_is_asked_for(
         sts.refusal = 403, ""
         with pytest.raises(Unavailable, match="boto3 has provided none"):
             put(keyless)
-        monkeypatch.setattr(aws_credentials, "find_spec", lambda name: None)
+        monkeypatch.setitem(sys.modules, "obstore.auth.boto3", None)
         with pytest.raises(Unavailable, match="the profile has source_profile, which needs boto3"):
             put(keyless)
 
