@@ -2,7 +2,7 @@
 
 Read `keys.py` first (how timelines and items are named), then `placement/` (which nodes serve them) and `errors.py`.
 `version.py` and `gates.py` say which releases work together, and `service.py` is the interface of every node.
-The folders, from the bottom up:
+The folders, in layers from the bottom up; the first two lines are one layer:
 
 - `timelines/`, `placement/`, `identity/`, `blocks/`, `status/`: the model that all parts share;
 - `support/`, `config/`, `messages/`, `carriers/`, `scripting/`, `logs/`, `object_stores/`: what nodes build on;

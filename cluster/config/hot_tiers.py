@@ -26,7 +26,7 @@ class StorageConfig(Section):
         default=defaults.STORAGE_TIMELINES_IN_MEMORY,
         ge=1_000,
         le=100_000_000,
-        description="timelines whose version and log state a node keeps in memory, about 500 bytes each",
+        description="timelines whose version and log state a node keeps in memory, about 2.3 KiB each",
     )
     max_queued_requests: StrictInt = Field(
         default=defaults.STORAGE_MAX_QUEUED_REQUESTS,

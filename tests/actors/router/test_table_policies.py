@@ -73,7 +73,7 @@ def test_what_can_t_be_is_refused_and_changes_nothing(tmp_path: Path) -> None:
     state = open_state(tmp_path, config_in(tmp_path, moments={"retention": "100d"}))
     before = state.topology()
     for changes, reason in (
-        ({"retention": "20d"}, "not longer than cold_after"),
+        ({"retention": "20d", "cold_after": "25d"}, "not longer than cold_after"),
         ({"retention": "soon"}, "retention: this is not a duration"),
         ({"retain": "20d"}, "retain: "),
         ({"window": "1m"}, "window: "),

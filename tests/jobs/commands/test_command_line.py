@@ -427,7 +427,7 @@ def test_tables_and_owners_are_listed_and_policies_change_while_the_cluster_runs
     done = set_policy("--retention", "90d", "--yes")
     assert done.stdout.decode() == "table listed: retention = 90 days (was never)\n", done.stderr
     assert (facts()["policy"]["retention"], facts()["policy_from"]) == (90 * 86_400, "set")
-    assert_one_error_line(set_policy("--retention", "1d"), 1, "not longer than cold_after")
+    assert_one_error_line(set_policy("--retention", "1d", "--cold-after", "2d"), 1, "not longer than cold_after")
     assert_one_error_line(set_policy("--timestamp-unit", "ns"), 1, "can't change")
     assert set_policy("--as-configured").returncode == 0
     assert facts() == before
@@ -529,8 +529,8 @@ def test_a_cache_node_is_added_and_removed_by_one_command_each(shell: Shell) -> 
 def test_the_state_of_storage_groups_is_shown_without_any_change(shell: Shell) -> None:
     cold = {"state": "none", "cold_groups": 1}
     assert shell.json("scale", "--status") == {"state": "none", "storage_groups": 1, "cold": cold}
-    assert shell.run("scale", "--status").stdout == b"1 storage group; nothing moves\n1 cold group; nothing moves\n"
-    assert_one_error_line(shell.run("scale", "--pause"), 1, "no number of groups is changing")
+    assert shell.run("scale", "status").stdout == b"1 storage group; nothing moves\n1 cold group; nothing moves\n"
+    assert_one_error_line(shell.run("scale", "roll-back"), 1, "no number of groups is changing")
     assert_one_error_line(shell.run("scale", "--rate", "0"), 1, "no number of groups is changing")
 
 

@@ -57,8 +57,12 @@ def test_commands_take_dates(tiers: TiersInThread, run: Run) -> None:
     assert run("get --table t alice 2024-01-16")[:2] == (0, "value-1\n")
     assert run("timeline --table t alice --before 2024-01-16")[:2] == (0, f"{stamps[0]}\t\tvalue-0\n")
     assert json.loads(run("explain t alice 2024-01-17 --json")[1])["items"][0]["timestamp"] == stamps[2]
-    assert run("delete --table t alice 2024-01-18") == (0, "version 5\n", "")
-    assert run("delete --table t alice --after 2024-01-15 --before 2024-01-17") == (0, "version 6\n", "")
+    assert run("delete --table t alice 2024-01-18") == (0, "version 5\n", "deleted 1 item\n")
+    assert run("delete --table t alice --after 2024-01-15 --before 2024-01-17") == (
+        0,
+        "version 6\n",
+        "deleted 1 item\n",
+    )
     assert [item.value for item in tiers.table().iterate("alice")] == [b"value-2", b"value-0"]
 
 
@@ -88,7 +92,9 @@ def test_delete_asks_about_a_bound_in_another_unit(tiers: TiersInThread, run: Ru
 
 def test_delete_asks_nothing_about_right_units_and_counters(tiers: TiersInThread, run: Run) -> None:
     for version, before in enumerate((5, DAY_S * 1_000, MAX_TIMESTAMP), 1):
-        assert run(f"delete --table t alice --before {before} --json") == (0, f'{{"version": {version}}}\n', "")
+        status, result, told = run(f"delete --table t alice --before {before} --json")
+        assert (status, json.loads(result)) == (0, {"version": version, "items": 0})
+        assert told == "timetier: nothing was deleted: owner 'alice' has no such item in table 't'\n"
 
 
 def test_sink_asks_if_the_cut_off_is_in_another_unit_than_a_table_to_sink(
