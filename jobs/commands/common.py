@@ -93,10 +93,20 @@ class WithSubcommands(click.Command):
     def make_context(
         self, info_name: str | None, args: list[str], parent: click.Context | None = None, **extra: Any
     ) -> click.Context:
+        at = self._first_word(args)
+        name = "" if at is None else args[at]
         takes_folder = any(isinstance(one, click.Argument) for one in self.params)
-        if args and args[0] in self.commands and not (takes_folder and Path(args[0]).is_dir()):
-            return self.commands[args[0]].make_context(f"{info_name} {args[0]}", args[1:], parent, **extra)
+        if at is not None and name in self.commands and not (takes_folder and Path(name).is_dir()):
+            return self.commands[name].make_context(f"{info_name} {name}", args[:at] + args[at + 1 :], parent, **extra)
         return super().make_context(info_name, args, parent, **extra)
+
+    def _first_word(self, args: list[str]) -> int | None:
+        """Return the place of the first argument that is neither an option nor its value."""
+        options = [one for one in self.params if isinstance(one, click.Option) and not one.is_flag]
+        at = 0
+        while at < len(args) and args[at].startswith("-"):
+            at += 2 if any(args[at] in one.opts for one in options) else 1
+        return at if at < len(args) else None
 
     def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         with formatter.section("Commands"):

@@ -57,7 +57,7 @@ def test_a_restore_of_nothing_fails_and_names_the_backup_that_has_the_items(
 
     (tmp_path / "b/failed").mkdir()
     (tmp_path / "b/third/items-00001.arrow").unlink()
-    listed = json.loads(run("backup list b --json"))["backups"]
+    listed = json.loads(run("backup --json --namespace timetier list b"))["backups"]
     assert [(one["name"], one["state"], one["tables"]) for one in listed] == [
         ("failed", "incomplete", []),
         ("first", "whole", ["moments", "other", "sunk"]),
