@@ -9,6 +9,7 @@ import signal
 import threading
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -190,12 +191,17 @@ def test_a_real_prometheus_has_all_that_the_board_and_the_alerts_ask_for(
 ) -> None:
     """It reads Ray's metrics, whose names depend on the version of Ray's exporter."""
     ray.get(start_dashboard(NAMESPACE).place.remote(), timeout=300)  # it exports the state of the cluster
-    with serve_prometheus(tmp_path, ray_folder / "ray") as server:
+    with (
+        serve_prometheus(tmp_path, ray_folder / "ray") as server,
+        table.consume("watched", start="now", timeout_s=1) as consumer,  # only a group has a lag
+    ):
         missing = {*board_queries(), *rule_queries()}
 
         def found_all() -> bool:
             table.put("metrics", 1, b"value")
             table.get("metrics", 1)
+            with suppress(TimeoutError):
+                next(consumer).done()
             missing.difference_update([query for query in missing if server.has(query)])
             return not missing
 

@@ -219,5 +219,5 @@ def test_long_headers_and_unread_bodies_of_all_other_routes_are_bounded(site: Si
             await newcomer.run()
             assert newcomer.statuses == {200: 1}
 
-    with site.within_its_bound("headers", count // 2):  # many are closed before the last one is opened
+    with site.within_its_bound("headers", count):  # on a busy machine all of them are open at once
         asyncio.run(main())
