@@ -1,8 +1,8 @@
-"""Which tests run, with which seeds, in how many processes; one Ray for all of a process that need one.
+"""Which tests run, with which seeds, in how many processes; one Ray for all that need one.
 
 Plain `pytest` leaves out the long tests, `pytest -m long` runs those. Both use as many processes as the machine has
-CPUs, at most four; the long tests often wait, and use one more. Tests with the shared Ray are in two groups, each
-in one process; so are those that start Rays of their own, and those of a file. Tests that are named on the command
+CPUs, at most four; the long tests often wait, and use one more. Tests with the shared Ray are all in one process,
+those that start Rays of their own in another, and those of a file stay together. Tests that are named on the command
 line or chosen with `-k` run whether they are long or not, in one process unless `-n` says otherwise.
 """
 
@@ -53,12 +53,10 @@ if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:  # by a shell that runs th
     signal.signal(signal.SIGINT, signal.default_int_handler)  # the commands that they start and interrupt
 
 _LONG = ("browser", "prometheus", "minio", "native", "release", "own_ray")
-# Groups of tests: what takes longest begins first. But three Rays at once starve each other on two processors, so the
-# second shared one begins about when the tests with their own are done.
-_FIRST: tuple[str, ...] = ("tests/test_real_cluster.py", "ray_1", "own_ray", "tests/actors/", "tests/simulation/")
-_FIRST += (*(f"tests/cluster/{letter}" for letter in "abcdefgh"), "ray_2", "tests/cluster/")
-# In one process the tests with the shared Ray would end long after all others. These take a third of their time.
-_SECOND_RAY = ("tests/jobs/commands/", "tests/local_store/", "tests/test_")
+# Groups of tests: what takes longest begins first.
+_FIRST = ("tests/test_real_cluster.py", "ray", "own_ray", "tests/actors/", "tests/simulation/", "tests/cluster/")
+# Their tests with the shared Ray wait for many starts of processes, which take far longer beside other tests.
+_ALONE = ("tests/chaos/", "tests/jobs/commands/", "tests/local_store/")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -112,10 +110,9 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             item.add_marker(pytest.mark.minio)
         if with_ray or any(item.get_closest_marker(name) for name in _LONG):
             item.add_marker(pytest.mark.long)
-        if with_ray:
-            group = "ray_2" if path.startswith(_SECOND_RAY) else "ray_1"
-        else:
-            group = "own_ray" if item.get_closest_marker("own_ray") else path
+        if with_ray and path.startswith(_ALONE):
+            item.add_marker(pytest.mark.alone)
+        group = "ray" if with_ray else "own_ray" if item.get_closest_marker("own_ray") else path
         order[item] = next((at for at, name in enumerate(_FIRST) if group.startswith(name)), len(_FIRST))
         if item.config.pluginmanager.hasplugin("xdist"):
             item.add_marker(pytest.mark.xdist_group(group))
