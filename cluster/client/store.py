@@ -431,7 +431,7 @@ class AsyncStore(TableStore):
         return OwnersPage([facts_of(one) for one in listed if one.items], token_of(next_cursor, table))
 
     async def list_changes(
-        self, table: bytes, cursor: str | None, wait_s: float, shares: int = ALL_SHARES
+        self, table: bytes, cursor: str | None, wait_s: float = 0.0, shares: int = ALL_SHARES
     ) -> ChangesPage:
         async def read(after: str | None) -> ChangesPage:
             return await self._read(lambda view, _: changes_page(view, table, after, shares))

@@ -265,7 +265,7 @@ class TableStore(Protocol):
         """Read a page of owners, as bytes."""
 
     @abstractmethod
-    async def list_changes(self, table: bytes, cursor: str | None, wait_s: float) -> ChangesPage:
+    async def list_changes(self, table: bytes, cursor: str | None, wait_s: float = 0.0) -> ChangesPage:
         """Read a page of changed owners, as bytes. `wait_s`: how long to wait for one that is not empty."""
 
     @abstractmethod

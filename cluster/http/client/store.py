@@ -470,7 +470,7 @@ class RemoteStore(TableStore):
         ]
         return OwnersPage(found, page.next)
 
-    async def list_changes(self, table: bytes, cursor: str | None, wait_s: float) -> ChangesPage:
+    async def list_changes(self, table: bytes, cursor: str | None, wait_s: float = 0.0) -> ChangesPage:
         if cursor is not None and not (isinstance(cursor, str) and cursor.isascii()):
             raise bad_cursor(cursor)
         deadline = self._loop.time() + wait_s
