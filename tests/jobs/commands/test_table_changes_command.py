@@ -6,13 +6,12 @@ import json
 from collections.abc import Iterator
 from contextlib import nullcontext
 from pathlib import Path
-from types import SimpleNamespace
+from typing import Any
 
 import pytest
 import timetier
 from servers.gateway import serve_gateway
 from timetier.jobs.command_line import commands
-from timetier.jobs.commands import table_changes
 from timetier.jobs.commands.common import ClusterOptions, run_command
 
 pytestmark = pytest.mark.long
@@ -48,20 +47,17 @@ def test_all_owners_come_first_and_then_the_changes(store: timetier.Store, capsy
 def test_following_outlasts_an_outage_and_ends_with_the_cursor(
     store: timetier.Store, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def fail(*_: object) -> None:
-        raise timetier.Unavailable("down")
-
-    def interrupt() -> None:
-        raise KeyboardInterrupt
-
     changes = timetier.Table.changes
-    steps = [
-        lambda: monkeypatch.setattr(timetier.Table, "changes", fail),
-        lambda: store.table("t").put("alice", AT, b"v"),
-        lambda: monkeypatch.setattr(timetier.Table, "changes", changes),
-        interrupt,
-    ]
-    monkeypatch.setattr(table_changes, "time", SimpleNamespace(sleep=lambda _: steps.pop(0)()))
+    errors = [None, timetier.Unavailable("down"), timetier.Unavailable("down"), None, KeyboardInterrupt()]
+
+    def with_errors(table: timetier.Table, *arguments: Any, **options: Any) -> Any:
+        if (error := errors.pop(0)) is None:
+            return changes(table, *arguments, **options)
+        if len(errors) == 2:
+            table.put("alice", AT, b"v")
+        raise error
+
+    monkeypatch.setattr(timetier.Table, "changes", with_errors)
     run_command(commands, ["changes", "t", "--follow"])
     out, err = capsys.readouterr()
     assert out == "restart\nalice\t1\n"
