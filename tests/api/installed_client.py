@@ -46,7 +46,7 @@ def twin(named: Any, package: str = _THEIRS) -> Any:
 
 
 class Translating:
-    """Stands for a store, table or watch of the installed client, or for one of their methods."""
+    """Stands for a store, table, watch, consumer or work of the installed client, or for one of their methods."""
 
     def __init__(self, inner: Any) -> None:
         self._inner = inner
@@ -58,6 +58,16 @@ class Translating:
     def __call__(self, *arguments: Any, **options: Any) -> Any:
         with _our_errors():
             return _translated(self._inner(*_translated(arguments, _THEIRS), **_translated(options, _THEIRS)), _OURS)
+
+    def __enter__(self) -> Any:
+        return Translating(self._inner.__enter__)()
+
+    def __exit__(self, *error: Any) -> None:
+        with _our_errors():
+            self._inner.__exit__(*error)
+
+    def __next__(self) -> Any:
+        return Translating(self._inner.__next__)()
 
     def __anext__(self) -> Any:
         return _awaited(anext(self._inner))
@@ -75,7 +85,7 @@ def _translated(value: Any, package: str) -> Any:
         return _iterated(value, package)
     if not kind.__module__.startswith((f"{_OURS}.cluster", f"{_THEIRS}.cluster")):
         return value
-    if kind.__name__.endswith(("Store", "Table", "Watch")) and not isinstance(value, tuple):
+    if kind.__name__.endswith(("Store", "Table", "Watch", "Consumer", "Work", "Turn")) and not isinstance(value, tuple):
         return Translating(value)
     other = twin(kind, package)
     if isinstance(value, Exception):  # in place of a value, with bad_values="return"
