@@ -14,8 +14,8 @@ from typing import Protocol
 from ..messages import NO_BALLOT
 from ..replica.queries.reads import MAX_PROBED_VERSIONS, RECORDS_BY_KEY
 from ..replica.state.needs import Need, Part
-from ..replica.state.receipts import INDEX
 from ..replica.state.request_ids import FEW_ENTRIES
+from ..replica.state.row_kinds import RECEIPT_INDEX
 from ..replica.state.rows import (
     TimelineMeta,
     decode_record,
@@ -81,7 +81,7 @@ def first_read(need: Need) -> tuple[bytes, bool]:
         case Part.CHANGES if need.meta is not None:
             return log_key(need.timeline, need.meta.chosen), False
         case Part.RECEIPT:
-            return INDEX + need.timeline + need.key, False
+            return RECEIPT_INDEX + need.timeline + need.key, False
         case _:
             return meta_key(need.timeline), False
 
@@ -91,7 +91,7 @@ def _metas(blocks: Blocks, needs: Sequence[Need]) -> list[TimelineMeta | None]:
     absent = [need.timeline for need in needs if need.meta is None and need.part is not Part.NAMES]
     # Loading a timeline looks for an entry after its meta row. That takes the same Bloom filters as any other entry.
     names = [*map(meta_key, absent), *[log_key(timeline, 0) for timeline in absent]]
-    names += [INDEX + need.timeline + need.key for need in needs if need.part is Part.RECEIPT]
+    names += [RECEIPT_INDEX + need.timeline + need.key for need in needs if need.part is Part.RECEIPT]
     rows = dict(zip(absent, blocks.get_many(names) if names else (), strict=False))
     return [need.meta or (TimelineMeta.decode(row) if (row := rows.get(need.timeline)) else None) for need in needs]
 

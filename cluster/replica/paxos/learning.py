@@ -27,6 +27,7 @@ from ...errors import ProtocolError
 from ...keys import bucket_of, bucket_prefix
 from ...messages import NO_BALLOT, AcceptedList, AskAccepted, Ballot, Value, pack_i64, unpack_i64
 from ..state.core import Core
+from ..state.row_kinds import META, end_of
 from ..state.rows import LEARNING_KEY
 from ..state.timeline import Timeline
 from .acceptor import Acceptor
@@ -71,8 +72,8 @@ class Learning:
         answer = AcceptedList([], b"", [], [], [], DONE, b"", self.core.life)
         chosen: list[int] = []
         size = after = 0
-        start = b"M" + (message.cursor or bucket_prefix(max(message.bucket, 0)))
-        for name, _ in self.core.engine.scan(start, b"N"):
+        start = META + (message.cursor or bucket_prefix(max(message.bucket, 0)))
+        for name, _ in self.core.engine.scan(start, end_of(META)):
             key = name[1:]
             if bucket_of(key) not in owned:
                 continue

@@ -21,6 +21,7 @@ from ...timelines.ages import MAX_BUCKETS, add_to, bin_of, spread
 from ...timelines.erasures import is_erased
 from ..state.core import Core
 from ..state.link_index import LinkIndex, TableLinks
+from ..state.row_kinds import ITEM, LOG, Trait, having
 from ..state.rows import VERSION_BYTES, TimelineMeta, meta_key, prefix_end, row_head_of, version_of
 from ..state.sink_bounds import table_prefix
 from ..state.slice_budget import take_slice
@@ -99,8 +100,7 @@ MAX_EDGES = 64
 ROWS_PER_ANSWER = 50_000  # rows scanned, which bounds the duration of an answer
 _ROW_BYTES = 1_024  # a part of a large value counts as one row scanned for each of these
 _SEEK_ROWS = 8  # cost of a seek, in rows scanned
-_LOG = b"L"
-_BESIDE_ITEMS = (_LOG, b"M", b"V")  # kinds of rows, in order; a cursor among them is a whole name, so it sorts last
+_BESIDE_ITEMS = sorted(having(Trait.COUNTED))  # a cursor among these rows is a whole name, so it sorts last
 _LINKED_BLOCK_BYTES = 80  # in a link, besides its owners
 
 
@@ -193,8 +193,8 @@ class AgeScans:
             if exact_counts is not None:
                 yield from exact_counts.begin_bucket(bucket, links, is_first_part=not cursor)
             rows = _Rows(self.core, bucket, message.table, links, sums, edges, exact_counts)
-            seen, cursor = (0, cursor) if cursor >= _LOG else (yield from rows.read(cursor, left))
-            if message.per_second and (not cursor or cursor >= _LOG):
+            seen, cursor = (0, cursor) if cursor >= _BESIDE_ITEMS[0] else (yield from rows.read(cursor, left))
+            if message.per_second and (not cursor or cursor >= _BESIDE_ITEMS[0]):
                 place = table_prefix(bucket_prefix(bucket), message.table)
                 more, cursor = yield from self._measure_others(place, sums, cursor, left - seen)
                 seen += more
@@ -215,7 +215,7 @@ class AgeScans:
         rows_a_slice = self.core.settings.slice_rows
         seen = 0
         for kind in _BESIDE_ITEMS:
-            size = sums.log if kind == _LOG else sums.timelines
+            size = sums.log if kind == LOG else sums.timelines
             low, high = max(cursor, kind + place), prefix_end(kind + place)
             while low < high:
                 part = list(islice(self.core.engine.scan(low, high), rows_a_slice))
@@ -261,7 +261,7 @@ class _Rows:
     ) -> None:
         self._core = core
         self._census = exact_counts
-        self._prefix = b"R" + bucket_prefix(bucket) + bytes((len(table),)) + table
+        self._prefix = ITEM + bucket_prefix(bucket) + bytes((len(table),)) + table
         self._table = table
         self._links = links
         self._rules: dict[int, list[EvictionRule]] = {}  # of the timeline, by the index of a link
@@ -278,7 +278,7 @@ class _Rows:
 
         An item is not split, so slightly more than `at_most` rows may be scanned.
         """
-        low, high = max(b"R" + cursor, self._prefix), prefix_end(self._prefix)
+        low, high = max(ITEM + cursor, self._prefix), prefix_end(self._prefix)
         has_parts = is_parts_table(self._table)
         seen = 0
         while True:

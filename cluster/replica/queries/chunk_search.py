@@ -6,33 +6,33 @@ from ...keys import is_internal, is_parts_table
 from ...messages import AskChunks, FoundChunks
 from ...timelines.chunks import MIN_CHUNK_KEY_BYTES, REFERENCE, is_chunk_key
 from ..state.core import Core
-from ..state.rows import ROW_HEAD_BYTES, VERSION_BYTES, prefix_end, rows_prefix
+from ..state.row_kinds import ITEM, end_of
+from ..state.rows import ROW_HEAD_BYTES, VERSION_BYTES, prefix_end
 from .slices import Slices
 
 SLICES_PER_ANSWER = 256
 _ANSWER_US = 2_000_000  # on a slow disk time ends an answer instead
 _ROW_BYTES = 4_096  # a larger row counts as several
 _RESERVED_BYTES = ROW_HEAD_BYTES + len(REFERENCE)
-_ROWS = rows_prefix(b"")
-_TABLE_AT = len(_ROWS) + 5  # in the name of a row: after the bucket and the length
+_TABLE_AT = len(ITEM) + 5  # in the name of a row: after the bucket and the length
 
 
 def search_rows(core: Core, message: AskChunks, placed: int) -> Slices[tuple[FoundChunks, int]]:
     """Return the answer, which waits for no engine batch: a timeline too many does no harm."""
     found: list[bytes] = []
-    at, ends_us = _ROWS + message.cursor, core.wall_us() + _ANSWER_US
+    at, ends_us = ITEM + message.cursor, core.wall_us() + _ANSWER_US
     for _ in range(SLICES_PER_ANSWER):
         at = _search_slice(core, at, found)
         if not at or core.wall_us() > ends_us:
             break
         yield
-    return FoundChunks(found, at[len(_ROWS) :], placed, core.incarnations()), 0
+    return FoundChunks(found, at[len(ITEM) :], placed, core.incarnations()), 0
 
 
 def _search_slice(core: Core, start: bytes, found: list[bytes]) -> bytes:
     """Add to `found` at most one timeline. Return the name of the row at which to continue, b"" at the end."""
     left = core.settings.slice_rows
-    for name, row in core.engine.scan_once(start, prefix_end(_ROWS)):
+    for name, row in core.engine.scan_once(start, end_of(ITEM)):
         size = len(row)
         if len(name) > MIN_CHUNK_KEY_BYTES or size > _ROW_BYTES or (size == _RESERVED_BYTES and REFERENCE in row):
             table_end = _TABLE_AT + name[_TABLE_AT - 1]
@@ -40,7 +40,7 @@ def _search_slice(core: Core, start: bytes, found: list[bytes]) -> bytes:
             if not table or is_internal(table) or is_parts_table(table):
                 return prefix_end(name[:table_end])
             if is_chunk_key(name[owner_end:-VERSION_BYTES]) or row[ROW_HEAD_BYTES:] == REFERENCE:
-                found.append(name[len(_ROWS) : owner_end])
+                found.append(name[len(ITEM) : owner_end])
                 return prefix_end(name[:owner_end])
         left -= 1 + size // _ROW_BYTES
         if left <= 0:

@@ -32,6 +32,7 @@ from ...timelines.digest_parts import COUNT_BYTES, IDS_BYTES, ROWS_BYTES
 from ..state.core import Core
 from ..state.held_tails import QUERY
 from ..state.link_index import NO_LINKS, LinkIndex
+from ..state.row_kinds import META, end_of
 from ..state.rows import (
     VERSION_BYTES,
     decode_record,
@@ -112,7 +113,7 @@ class DigestIndex:
 
     def _names(self, low: bytes, high: bytes) -> Iterator[bytes]:
         """Yield the timelines with low <= key < high; b"" for no upper bound."""
-        return (name[1:] for name, _ in self.core.engine.scan(b"M" + low, b"M" + high if high else b"N"))
+        return (name[1:] for name, _ in self.core.engine.scan(META + low, META + high if high else end_of(META)))
 
     def _of_table(self, table: bytes, start: bytes, owned: Set[int]) -> Slices[tuple[list[bytes], bytes]]:
         """Return the timelines of one table and of its parts, and where to continue, b"" at the end.

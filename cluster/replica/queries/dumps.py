@@ -18,6 +18,7 @@ from ..paxos.catch_up import CatchUp
 from ..state.core import Core
 from ..state.held_tails import BACKUP
 from ..state.needs import ScanNeeds
+from ..state.row_kinds import META, end_of
 from ..state.rows import VERSION_BYTES, prefix_end, rows_prefix
 from .digests import NewestRows
 from .slices import MAX_RESTARTS, PinnedTimeline, Slices
@@ -82,9 +83,9 @@ class Dumps:
 
     def _names(self, cursor: bytes) -> Iterable[bytes]:
         """Yield timelines with a meta row, in order; read in small batches, because they change during the dump."""
-        at = b"M" + cursor
+        at = META + cursor
         while True:
-            names = [name for name, _ in islice(self._core.engine.scan(at, b"N"), _NAMES_AT_ONCE)]
+            names = [name for name, _ in islice(self._core.engine.scan(at, end_of(META)), _NAMES_AT_ONCE)]
             yield from (name[1:] for name in names)
             if len(names) < _NAMES_AT_ONCE:
                 return

@@ -28,6 +28,7 @@ from ...messages import ERASE, WIPE, AskOverlay, BucketOverlay, Erased, Overlay,
 from ...timelines.erasures import Erasures
 from ..state.core import Core
 from ..state.link_index import LinkIndex, TableLinks
+from ..state.row_kinds import META
 from ..state.rows import VERSION_BYTES, TimelineMeta, decode_row, log_key, prefix_end, rows_prefix, version_of
 from ..state.timeline import Timeline
 from .slices import PinnedTimeline, Slices, read_pinned
@@ -168,9 +169,9 @@ class Overlays:
         windows = _Windows(part.links.links)
         system = system_timeline(part.bucket)
         prefix = bucket_prefix(part.bucket) + bytes((len(table),)) + table
-        at = b"M" + (cursor or prefix)
+        at = META + (cursor or prefix)
         while self.core.timeline(system).chosen == part.system_version:
-            meta_rows = list(islice(self.core.engine.scan(at, b"M" + prefix_end(prefix)), _META_ROWS_AT_ONCE))
+            meta_rows = list(islice(self.core.engine.scan(at, META + prefix_end(prefix)), _META_ROWS_AT_ONCE))
             for key in self._take_unchanged([(name[1:], meta_row) for name, meta_row in meta_rows], windows, part):
                 reading = _Timeline(self.core, key, windows)
                 self.core.set_subject(key)

@@ -40,6 +40,7 @@ from ...placement.bucket_set import BucketSet, Mask
 from ..state.core import Core
 from ..state.engine import Engine
 from ..state.link_index import LinkIndex
+from ..state.row_kinds import META, end_of
 from ..state.rows import (
     ROW_HEAD_BYTES,
     VERSION_BYTES,
@@ -146,7 +147,7 @@ class OwnerLists:
         """Yield the meta rows of timelines given by key."""
         for start in range(0, len(timelines), _META_ROWS_AT_ONCE):
             keys = timelines[start : start + _META_ROWS_AT_ONCE]
-            rows = self._core.engine.get_many([b"M" + key for key in keys])
+            rows = self._core.engine.get_many([META + key for key in keys])
             meta_rows = [
                 (key, TimelineMeta.decode(row)) for key, row in zip(keys, rows, strict=True) if row is not None
             ]
@@ -162,7 +163,7 @@ class OwnerLists:
             at = max(at, place + bytes((len(prefix),)) + prefix)
             meta_rows: list[_KeyedMeta] = []
             beyond = b""
-            for name, row in scan(b"M" + at, b"N"):
+            for name, row in scan(META + at, end_of(META)):
                 key = name[1:]
                 if not key.startswith(place) or not key.startswith(prefix, len(place) + 1):
                     beyond = key

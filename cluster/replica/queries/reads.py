@@ -55,6 +55,7 @@ from ..state.hidden_spans import LARGE_ROW_BYTES, AscendingScan, DescendingScan,
 from ..state.link_index import NO_LINKS, BucketLinks, LinkIndex, TableLinks
 from ..state.loops import ANSWER_ROW_BYTES
 from ..state.native import loops
+from ..state.row_kinds import META, end_of
 from ..state.rows import (
     VERSION_BYTES,
     TimelineMeta,
@@ -324,8 +325,8 @@ class Reads:
         self.core.save_all_meta()
         names: list[bytes] = []
         chosen: list[int] = []
-        start = b"M" + (message.cursor or bucket_prefix(max(message.bucket, 0)))
-        for seen, (name, row) in enumerate(self.core.engine.scan(start, b"N")):
+        start = META + (message.cursor or bucket_prefix(max(message.bucket, 0)))
+        for seen, (name, row) in enumerate(self.core.engine.scan(start, end_of(META))):
             if seen >= CHOSEN_PER_ANSWER:
                 return ChosenList(names, pack_i64(chosen), bucket_of(name[1:]), name[1:])
             if bucket_of(name[1:]) in owned:

@@ -35,9 +35,9 @@ from ...keys import MAX_TIMESTAMP, MIN_TIMESTAMP, bucket_of, bucket_prefix, is_s
 from ...messages import NO_BALLOT
 from .expiry import Expiry
 from .replica_state import ReplicaState
+from .row_kinds import SUMMARY, TASK, end_of
 from .sink_bounds import table_prefix
 
-_PREFIX = b"B"
 SETTLE_AFTER_S = 0.05  # how long a horizon may stay in doubt while readers ask, before this replica settles it
 
 
@@ -79,12 +79,12 @@ class BucketSummaries:
         self._hash = 0  # of the horizons in `known`
         self._moving: set[int] = set()  # buckets that may have a horizon that `known` lacks
         self._moves = 0
-        for name, row in core.engine.scan(_PREFIX, b"C"):
+        for name, row in core.engine.scan(SUMMARY, end_of(SUMMARY)):
             tables = _decoder.decode(row)
             self._keep(bucket_of(name[1:]), tables)
             for table, horizon, _ in tables:
                 expiry.load(table_prefix(name[1:], table), horizon)
-        for name, _ in core.engine.scan(b"C", b"D"):
+        for name, _ in core.engine.scan(TASK, end_of(TASK)):
             if is_system(name[1:-8]):
                 self.stale[bucket_of(name[1:])] = -1
         self._moving.update(self.stale)
@@ -122,7 +122,7 @@ class BucketSummaries:
         if tables != before:
             row = _encoder.encode(tables)
             self._core.is_half_written = True  # a horizon that is stored is never treated as new again
-            self._core.engine.put(_PREFIX + bucket_prefix(bucket), row)
+            self._core.engine.put(SUMMARY + bucket_prefix(bucket), row)
             self._keep(bucket, tables)
             for table, horizon, _ in tables:
                 self._expiry.moved(table_prefix(bucket_prefix(bucket), table), horizon)

@@ -23,12 +23,12 @@ from ...keys import MIN_TIMESTAMP, bucket_of, system_timeline, timestamp_floor
 from ...messages import PUT
 from .needs import ScanNeeds
 from .replica_state import ReplicaState
+from .row_kinds import EXPIRY, ITEM, end_of
 from .rows import decode_row, prefix_end, rows_prefix, version_of
 from .sink_bounds import SinkBounds, table_prefix_of
 from .slice_budget import SliceBudget
 from .timeline import Timeline
 
-_PREFIX = b"X"
 _SEEKS_PER_SLICE = 30
 
 Delete = Callable[["Timeline", list[bytes]], None]
@@ -50,7 +50,7 @@ class Expiry:
         self._left: set[bytes] = set()  # timelines whose expired rows had to stay, because their entry was open
         self._hurried: set[bytes] = set()  # table prefixes whose sweep a purge is waiting for
         self._now = 0.0
-        for name, _ in core.engine.scan(_PREFIX, b"Y"):
+        for name, _ in core.engine.scan(EXPIRY, end_of(EXPIRY)):
             self._due[name[1:]] = 1
             self._queue.append((0.0, name[1:]))
 
@@ -95,7 +95,7 @@ class Expiry:
 
     def _note(self, place: bytes) -> None:
         if place not in self._due:
-            self._core.engine.put(_PREFIX + place, b"")
+            self._core.engine.put(EXPIRY + place, b"")
         self._due[place] = self._due.get(place, 0) + 1
 
     def put_off(self, place: bytes) -> None:
@@ -119,7 +119,7 @@ class Expiry:
 
     def enter(self, buckets: Set[int]) -> None:
         """Resume the recorded work on buckets that this replica serves again."""
-        for name, _ in self._core.engine.scan(_PREFIX, b"Y"):
+        for name, _ in self._core.engine.scan(EXPIRY, end_of(EXPIRY)):
             if bucket_of(name[1:]) in buckets and name[1:] not in self._due:
                 self._due[name[1:]] = 1
                 heapq.heappush(self._queue, (0.0, name[1:]))
@@ -162,7 +162,7 @@ class Expiry:
     def _sweep(self, place: bytes, now: float, delete: Delete, settle: Settle) -> Iterator[bool]:
         noted, floor = self._due[place], self._floors.get(place)
         is_complete, was_hurried = True, place in self._hurried
-        start = b"R" + place
+        start = ITEM + place
         at, end = start, prefix_end(start)
         ahead = ScanNeeds(self._core.upcoming, self._core.engine, place, floor or b"")
         for seeks in itertools.count(1):
@@ -186,7 +186,7 @@ class Expiry:
             self._hurried.discard(place)
         if is_complete and self._due[place] == noted:
             del self._due[place]
-            self._core.engine.delete(_PREFIX + place)
+            self._core.engine.delete(EXPIRY + place)
             if floor is not None:
                 self._quiet.nothing_below(place, floor)
         else:

@@ -40,10 +40,10 @@ from ...keys import bucket_of
 from ...messages import AskChanged, ChangedList, Position, pack_i64
 from ...timelines.shares import ALL_SHARES, CONSUMERS, has_timeline
 from .replica_state import ReplicaState
-from .rows import prefix_end
+from .row_kinds import FACT, JOURNAL, end_of
 
-JOURNAL_KEY = b"Njournal"
-READ_KEY: Annotated[bytes, CONSUMERS] = b"Njournal-read"
+JOURNAL_KEY = FACT + b"journal"
+READ_KEY: Annotated[bytes, CONSUMERS] = FACT + b"journal-read"
 NOWHERE: Position = (0, 0, 0)
 TIMELINES_PER_ANSWER = 5_000
 READ_BACK_PER_QUERY = 200  # each costs a read of its meta row and a scan of its log
@@ -73,11 +73,11 @@ _encoder = msgspec.msgpack.Encoder()
 
 
 def journal_key(place: JournalOffset) -> bytes:
-    return b"J" + _PLACE.pack(*place)
+    return JOURNAL + _PLACE.pack(*place)
 
 
 def compared_key(peer: int) -> bytes:
-    return b"Ncompared" + bytes((peer,))
+    return FACT + b"compared" + bytes((peer,))
 
 
 class Journal:
@@ -191,7 +191,7 @@ class Journal:
         end = self.end()
         names: dict[bytes, None] = {}
         read = 0
-        for count, (key, row) in enumerate(self._engine.scan(_after(since[1:]), prefix_end(b"J")), 1):
+        for count, (key, row) in enumerate(self._engine.scan(_after(since[1:]), end_of(JOURNAL)), 1):
             if head in row:
                 found = [name for name in _names_decoder.decode(row) if name.startswith(head, 4)]
                 names.update((name, None) for name in found if shares == ALL_SHARES or has_timeline(shares, name))
@@ -216,7 +216,7 @@ class Journal:
             return self._changed_list([], self._position(end), whole=False)
         names: dict[bytes, None] = {}
         reached = end
-        for key, row in self._engine.scan(_after(since), prefix_end(b"J")):
+        for key, row in self._engine.scan(_after(since), end_of(JOURNAL)):
             if len(names) >= TIMELINES_PER_ANSWER:
                 break
             names.update(dict.fromkeys(_names_decoder.decode(row)))
@@ -306,7 +306,7 @@ class Journal:
             return False
         rows: list[tuple[bytes, int]] = []
         read, is_cut = 0, False
-        for key, row in self._engine.scan(_after(self._facts.trimmed), prefix_end(b"J")):
+        for key, row in self._engine.scan(_after(self._facts.trimmed), end_of(JOURNAL)):
             rows.append((key, len(row)))
             read += len(row)
             if is_cut := len(rows) == ROWS_AT_ONCE or read >= BYTES_AT_ONCE:

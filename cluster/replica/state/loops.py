@@ -13,6 +13,7 @@ from typing import NamedTuple
 from ...keys import MIN_ITEM_KEY_BYTES
 from ...messages import DELETE, NO_BALLOT, PUT, Ballot, pack_i64
 from ...timelines.request_stamps import stamp_of
+from .row_kinds import ITEM, LOG, META
 from .rows import (
     AFTER_ID,
     ITEM_KEY_END,
@@ -165,12 +166,12 @@ def accept_all(
         key = timeline.key
         version = (timeline.chosen + 1).to_bytes(VERSION_BYTES, "big")
         record = heads.record + request_id + AFTER_ID[kind][len(item)] + item + VOTE
-        log_names.append(b"L" + key + version)
+        log_names.append(LOG + key + version)
         records.append(record)
-        item_names.append(b"R" + key + item + version)
+        item_names.append(ITEM + key + item + version)
         rows.append(heads[1 + kind] + content)
         if not timeline.chosen:  # every timeline with any state has a meta row, which peers use to find it
-            meta_row_names.append(b"M" + key)
+            meta_row_names.append(META + key)
         timeline.facts = written, request_id, kind, item
         timeline.open_bytes = len(record) + len(content)
         timeline.dirty = batch

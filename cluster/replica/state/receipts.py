@@ -28,11 +28,10 @@ from ...messages import DELETE
 from ...timelines.fences import NO_ITEM_KEY
 from ...timelines.request_stamps import is_keyed, keyed_id_of
 from .engine import Engine
+from .row_kinds import POPPED, RECEIPT, RECEIPT_INDEX
 from .rows import TIMESTAMP_BYTES, VERSION_BYTES, Record, version_of
 from .settings import ReplicaSettings
 from .timeline import PlainEntry, Timeline
-
-RECEIPT, INDEX, POPPED = b"K", b"I", b"P"
 
 # What an entry did, as far as its answer depends on it.
 WROTE, DELETED_ONE, CHANGED_NOTHING = 0, 1, 2
@@ -114,7 +113,7 @@ class Receipts:
             if is_keyed(request_id) and not (copied and timeline.chosen <= copied.get(key, 0)):
                 version = timeline.chosen.to_bytes(VERSION_BYTES)
                 appended = (item,) if is_appended(item, TIMESTAMP_BYTES) else ()
-                indexes.append(INDEX + key + request_id)
+                indexes.append(RECEIPT_INDEX + key + request_id)
                 versions.append(version)
                 names.append(RECEIPT + key + version)
                 rows.append(encode_receipt((max(written, now_us), WROTE, (request_id,), appended)))
@@ -135,7 +134,7 @@ class Receipts:
                 self.may_have_any = True
 
     def _index(self, name: bytes, request_ids: list[bytes]) -> None:
-        prefix, version = INDEX + name[1:-VERSION_BYTES], name[-VERSION_BYTES:]
+        prefix, version = RECEIPT_INDEX + name[1:-VERSION_BYTES], name[-VERSION_BYTES:]
         for request_id in filter(None, request_ids):
             self._engine.put(prefix + keyed_id_of(request_id), version)
         self.may_have_any = True
@@ -149,7 +148,7 @@ class Receipts:
 
     def find(self, requests: Sequence[tuple[bytes, bytes]]) -> list[int]:
         """Return the version that has applied each (timeline, request id); 0 for none, or if its key has expired."""
-        rows = self._engine.get_many([INDEX + timeline + request_id for timeline, request_id in requests])
+        rows = self._engine.get_many([RECEIPT_INDEX + timeline + request_id for timeline, request_id in requests])
         found = [0] * len(rows)
         for index, row in enumerate(rows if any(rows) else ()):
             receipt = self.get(requests[index][0], int.from_bytes(row)) if row else None
@@ -196,7 +195,7 @@ class Receipts:
     def delete(self, receipts: Sequence[tuple[bytes, Receipt]]) -> None:
         """Delete receipts, given with the names of their rows."""
         indexes = [
-            (INDEX + name[1:-VERSION_BYTES] + keyed_id_of(request_id), name[-VERSION_BYTES:])
+            (RECEIPT_INDEX + name[1:-VERSION_BYTES] + keyed_id_of(request_id), name[-VERSION_BYTES:])
             for name, receipt in receipts
             for request_id in filter(None, receipt.request_ids)
         ]

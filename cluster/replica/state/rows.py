@@ -1,25 +1,7 @@
-"""What a replica keeps on disk: keys and values of its engine rows.
-
-| key | value | meaning |
-|---|---|---|
-| `L timeline entry` | `Record` | the entry that was accepted last at this position of the log: no values, only keys |
-| `R timeline item-key version` | written, kind, value | one version of an item; `version` is the entry that wrote it |
-| `M timeline` | `TimelineMeta` | promise, and how far the log was known to be chosen when this was written |
-| `C timeline entry` | b"" | a task (evict, purge) is due once that entry is chosen |
-| `Q bucket table` | three times | bounds that spare the sink from scanning younger rows, see `sink_bounds.py` |
-| `B bucket` | horizons, first windows | summary of the bucket's links, see `bucket_summaries.py` |
-| `V timeline`, `W timeline` | version | wiped once; wiped, and blocks still hold it: see `wipes.py` |
-| `X bucket table` | b"" | may have expired rows, see `expiry.py` |
-| `K`, `I`, `P timeline ...` | | what is remembered of requests with idempotency keys, see `receipts.py` |
-| `S area name`, `U prefix` | | rows of a state that is arriving, or not yet in its place, see `staging.py` |
-| `J boot number` | timeline keys | which timelines an engine batch changed, see `journal.py` |
-| `T boot number` | time, timeline keys | timelines to visit when their changes are old, see `trim_queue.py` |
-| `N name` | | facts of the replica itself: identity, the greatest life seen of each peer |
+"""Keys and values of the main rows of a replica: log records, items and meta rows. `row_kinds.py` lists all kinds.
 
 A value is written once, in its `R` row, at accept time. A row above the chosen version is invisible. `M` may lag: an
 accepted entry e proves that e-1 is chosen, so what `M` does not record yet is found in the log itself.
-
-The column path and its C code assemble `L`, `R` and `M` rows themselves: see docs/internals/safety-rules.md.
 """
 
 from __future__ import annotations
@@ -32,6 +14,7 @@ import msgspec
 from ...messages import DELETE, ERASE, NO_BALLOT, NO_LIFE, PUT, WIPE, Ballot, Life, Value
 from ...timelines.erasures import Erasures, decode_erasures, encode_erasures
 from ...timelines.request_stamps import LAST_STAMP
+from .row_kinds import FACT, ITEM, LOG, META, TASK
 
 _U64 = struct.Struct(">Q")
 _META = struct.Struct("<11q")
@@ -170,11 +153,11 @@ def is_plain_meta(row: bytes) -> bool:
 
 
 def meta_key(timeline: bytes) -> bytes:
-    return b"M" + timeline
+    return META + timeline
 
 
 def log_key(timeline: bytes, entry: int) -> bytes:
-    return b"L" + timeline + _U64.pack(entry)
+    return LOG + timeline + _U64.pack(entry)
 
 
 def log_entry(key: bytes) -> int:
@@ -183,15 +166,15 @@ def log_entry(key: bytes) -> int:
 
 
 def task_key(timeline: bytes, entry: int) -> bytes:
-    return b"C" + timeline + _U64.pack(entry)
+    return TASK + timeline + _U64.pack(entry)
 
 
 def rows_prefix(timeline: bytes) -> bytes:
-    return b"R" + timeline
+    return ITEM + timeline
 
 
 def row_key(timeline: bytes, key: bytes, version: int) -> bytes:
-    return b"R" + timeline + key + _U64.pack(version)
+    return ITEM + timeline + key + _U64.pack(version)
 
 
 def version_of(key: bytes) -> int:
@@ -200,13 +183,13 @@ def version_of(key: bytes) -> int:
 
 
 def life_key(replica: int) -> bytes:
-    return b"Nlife" + bytes((replica,))
+    return FACT + b"life" + bytes((replica,))
 
 
-IDENTITY_KEY = b"Nidentity"
-CLOCK_KEY = b"Nclock"  # the expected time, see `storage/group_clock.py`
-LEARNING_KEY = b"Nlearning"  # how far a learner has copied
-RESTORE_KEY = b"Nrestore"  # which restore this replica takes part in, or has taken part in
+IDENTITY_KEY = FACT + b"identity"
+CLOCK_KEY = FACT + b"clock"  # the expected time, see `storage/group_clock.py`
+LEARNING_KEY = FACT + b"learning"  # how far a learner has copied
+RESTORE_KEY = FACT + b"restore"  # which restore this replica takes part in, or has taken part in
 
 
 def row_head(written: int, kind: int) -> bytes:

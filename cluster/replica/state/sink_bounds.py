@@ -26,10 +26,10 @@ from typing import NamedTuple
 from ...keys import MAX_TIMESTAMP, split_item_key, timestamp_floor
 from .hidden_spans import HiddenSpans
 from .replica_state import ReplicaState
+from .row_kinds import SINK_BOUNDS, end_of
 
 MAX_BOUNDS = 500_000  # about 330 bytes each
 _BOUND = struct.Struct("<qqq")
-_PREFIX = b"Q"
 
 
 class Bound(NamedTuple):
@@ -49,7 +49,7 @@ class SinkBounds:
         self.hidden = HiddenSpans()
         self._scans: dict[bytes, int] = {}  # the last full scan of a table in a bucket, while nothing was written
         self._last_scan = 0
-        for key, row in core.engine.scan(_PREFIX, b"R"):
+        for key, row in core.engine.scan(SINK_BOUNDS, end_of(SINK_BOUNDS)):
             event, written, oldest = _BOUND.unpack(row)
             self.bounds[key[1:]] = Bound(event, written, timestamp_floor(oldest))
 
@@ -123,7 +123,7 @@ class SinkBounds:
         """Drop the bound of a table in a bucket."""
         self._scans.pop(place, None)
         if self.bounds.pop(place, None) is not None:
-            self._core.engine.delete(_PREFIX + place)
+            self._core.engine.delete(SINK_BOUNDS + place)
 
     def put(self, place: bytes, bound: Bound) -> None:
         """Store a bound, in memory and on disk."""
@@ -131,7 +131,7 @@ class SinkBounds:
         event, written, floor = bound
         oldest = split_item_key(floor[:8])[0] if len(floor) == 8 else MAX_TIMESTAMP
         row = _BOUND.pack(min(event, MAX_TIMESTAMP), min(written, MAX_TIMESTAMP), oldest)
-        self._core.engine.put(_PREFIX + place, row)
+        self._core.engine.put(SINK_BOUNDS + place, row)
 
 
 def table_prefix_of(timeline: bytes) -> bytes:

@@ -24,10 +24,10 @@ from operator import attrgetter, itemgetter
 
 from .engine import Engine
 from .replica_state import ReplicaState
+from .row_kinds import REDIRECT, STAGED
 from .rows import prefix_end
 from .slice_budget import SliceBudget, take_slice
 
-STAGED, REDIRECT = b"S", b"U"
 AREA_BYTES = 9  # an area is named by the prefix of its rows: `STAGED` and a number
 
 Row = tuple[bytes, bytes]

@@ -20,8 +20,9 @@ import msgspec
 
 from .journal import Journal
 from .replica_state import ReplicaState
+from .row_kinds import FACT, META, TRIM_QUEUE, end_of
 
-SWEPT_KEY = b"Nswept"
+SWEPT_KEY = FACT + b"swept"
 GENERATIONS = 8  # in `log_keep_s`
 MAX_NOTED = 200_000  # names of the present generation that are remembered as already listed
 _AT_ONCE = 250  # timelines of a batch, unless one row has more
@@ -55,11 +56,12 @@ class TrimQueue:
         self._pending: list[bytes] = []
         self._noted: set[bytes] = set()
         self._generation: tuple[bytes, int] | None = None  # name and time of its first row
-        self._head: tuple[bytes, int] | None = (b"T", 0)  # the same of the oldest row, or before it; None for no row
+        # The same of the oldest row, or before it; None for no row.
+        self._head: tuple[bytes, int] | None = (TRIM_QUEUE, 0)
         self._hurried_to = b""  # rows up to this one are due whatever their age
         swept = core.engine.get(SWEPT_KEY)
-        self._is_new = swept is None and next(core.engine.scan(b"M", b"N"), None) is None
-        self._swept = b"" if self._is_new else b"M" if swept is None else swept
+        self._is_new = swept is None and next(core.engine.scan(META, end_of(META)), None) is None
+        self._swept = b"" if self._is_new else META if swept is None else swept
 
     # ---- what changes
 
@@ -97,7 +99,7 @@ class TrimQueue:
         return self._core.settings.log_keep_s * 1e6 / GENERATIONS
 
     def _last_name(self) -> bytes:
-        return b"T" + _PLACE.pack(self._core.life[2], self._number)
+        return TRIM_QUEUE + _PLACE.pack(self._core.life[2], self._number)
 
     def _limit_generation(self, now_us: int) -> None:
         if self._generation is not None and (
@@ -132,7 +134,7 @@ class TrimQueue:
             return name <= self._hurried_to
         # A row also stands for the changes in the rest of its generation. One more generation allows for clock skew.
         wait_us = (GENERATIONS + 2) * self._generation_us
-        return name == b"T" or abs(now_us - time_us) >= wait_us
+        return name == TRIM_QUEUE or abs(now_us - time_us) >= wait_us
 
     def take(self) -> DueTimelines | None:
         """Return the next timelines that are due, None if there are none. They are returned again until `done`."""
@@ -149,7 +151,8 @@ class TrimQueue:
         timelines: dict[bytes, None] = {}
         rows: list[bytes] = []
         head = None
-        for name, row in self._core.engine.scan(self._head[0], b"U"):  # before the head lie RocksDB's tombstones
+        # Before the head lie RocksDB's tombstones.
+        for name, row in self._core.engine.scan(self._head[0], end_of(TRIM_QUEUE)):
             (time_us,) = _TIME.unpack_from(row)
             head = head or (name, time_us)
             if max(len(timelines), len(rows)) >= _AT_ONCE or not self._is_due(name, time_us, now_us):
@@ -164,7 +167,7 @@ class TrimQueue:
     def _take_meta_rows(self) -> DueTimelines | None:
         if not self._swept:
             return None
-        names = [name for name, _ in islice(self._core.engine.scan(self._swept, b"N"), _AT_ONCE)]
+        names = [name for name, _ in islice(self._core.engine.scan(self._swept, end_of(META)), _AT_ONCE)]
         return DueTimelines([name[1:] for name in names], [], names[-1] + b"\x00" if len(names) == _AT_ONCE else b"")
 
     def done(self, due: DueTimelines) -> None:

@@ -26,10 +26,10 @@ from ...blocks.link import Link
 from ...keys import MAX_TIMESTAMP, MIN_TIMESTAMP, split_timeline, timeline_hash
 from ...timelines.erasures import Erasures, decode_erasures, encode_erasures
 from .replica_state import ReplicaState
+from .row_kinds import HELD, WIPED, end_of
 from .rows import prefix_end
 from .sink_bounds import table_prefix_of
 
-_WIPED, _HELD = b"V", b"W"
 _VERSION_BYTES = 8
 _BYTES_PER_SLICE = 16 << 10
 
@@ -42,22 +42,22 @@ class Wipes:
         self._core = core
         self._visit = visit
         self.held: dict[bytes, int] = {}
-        for name, _ in core.engine.scan(_HELD, b"X"):
+        for name, _ in core.engine.scan(HELD, end_of(HELD)):
             self._count(table_prefix_of(name[1:]), 1)
 
     def note(self, timeline: bytes, wiped: int, erasures: Erasures, links: Sequence[Link]) -> None:
         """Record that a timeline was wiped up to a version, and in some spans."""
         row = wiped.to_bytes(_VERSION_BYTES, "big") + encode_erasures(erasures)
-        self._core.engine.put(_WIPED + timeline, row)
+        self._core.engine.put(WIPED + timeline, row)
         self._check([(timeline, row)], links)
 
     def clear(self, timeline: bytes) -> None:
         """Record that a timeline has no wipe and no deleted span, whatever was recorded before."""
-        noted, held = self._core.engine.get_many([_WIPED + timeline, _HELD + timeline])
+        noted, held = self._core.engine.get_many([WIPED + timeline, HELD + timeline])
         if noted is not None:
-            self._core.engine.delete(_WIPED + timeline)
+            self._core.engine.delete(WIPED + timeline)
         if held is not None:
-            self._core.engine.delete(_HELD + timeline)
+            self._core.engine.delete(HELD + timeline)
             self.forget(timeline)
 
     def check_all(self, place: bytes, links: Sequence[Link]) -> Iterator[bool]:
@@ -65,8 +65,8 @@ class Wipes:
 
         Yields True after each slice.
         """
-        at = _WIPED + place
-        while part := self._notes(at, prefix_end(_WIPED + place)):
+        at = WIPED + place
+        while part := self._notes(at, prefix_end(WIPED + place)):
             notes = [note for note in part if not self._core.quarantine.covers(note[0])]
             try:
                 self._check(notes, links)
@@ -74,7 +74,7 @@ class Wipes:
                 if not self._core.can_contain(error):
                     raise
                 self._check_each(notes, links)
-            at = _WIPED + part[-1][0] + b"\x00"
+            at = WIPED + part[-1][0] + b"\x00"
             yield True
 
     def _notes(self, low: bytes, high: bytes) -> list[tuple[bytes, bytes]]:
@@ -103,19 +103,19 @@ class Wipes:
     def tables_of(self, bucket_bytes: bytes) -> list[bytes]:
         """Return the tables with `W` rows in a bucket, by the bucket as a timeline's key begins with it."""
         tables = []
-        at, end = _HELD + bucket_bytes, prefix_end(_HELD + bucket_bytes)
+        at, end = HELD + bucket_bytes, prefix_end(HELD + bucket_bytes)
         while (row := next(iter(self._core.engine.scan(at, end)), None)) is not None:
             place = table_prefix_of(row[0][1:])
             tables.append(place[5:])
-            at = prefix_end(_HELD + place)
+            at = prefix_end(HELD + place)
         return tables
 
     def next(self, place: bytes, cursor: bytes) -> bytes | None:
         """Return the first timeline from `cursor` (a timeline) on that is to be reported."""
         if place not in self.held:
             return None
-        low = max(_HELD + cursor, _HELD + place)
-        row = next(iter(self._core.engine.scan(low, prefix_end(_HELD + place))), None)
+        low = max(HELD + cursor, HELD + place)
+        row = next(iter(self._core.engine.scan(low, prefix_end(HELD + place))), None)
         return None if row is None else row[0][1:]
 
     def _check(self, notes: Sequence[tuple[bytes, bytes]], links: Sequence[Link]) -> None:
@@ -135,12 +135,12 @@ class Wipes:
         for link in links:
             held = link.hold_wiped(owners, versions) & (firsts < link.window_end) & (lasts >= link.window_start)
             are_held[of[held]] = True
-        rows = self._core.engine.get_many([_HELD + timeline for timeline, _ in notes])
+        rows = self._core.engine.get_many([HELD + timeline for timeline, _ in notes])
         for (timeline, note), is_held, row in zip(notes, are_held.tolist(), rows, strict=True):
             if is_held:
-                self._core.engine.put(_HELD + timeline, note[:_VERSION_BYTES])
+                self._core.engine.put(HELD + timeline, note[:_VERSION_BYTES])
             elif row is not None:
-                self._core.engine.delete(_HELD + timeline)
+                self._core.engine.delete(HELD + timeline)
                 if len(note) > _VERSION_BYTES:
                     self._visit(timeline)
             self._count(table_prefix_of(timeline), is_held - (row is not None))

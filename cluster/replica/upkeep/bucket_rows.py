@@ -17,7 +17,7 @@ from ...keys import bucket_of, bucket_prefix, is_system
 from ...messages import NO_BALLOT, EngineRows
 from ...placement.bucket_set import BucketSet
 from ..state.engine import Engine
-from ..state.receipts import POPPED, RECEIPT
+from ..state.row_kinds import ITEM, META, POPPED, RECEIPT, Trait, having
 from ..state.rows import VERSION_BYTES, TimelineMeta, prefix_end
 
 META_ROWS_PER_SLICE = 250
@@ -25,6 +25,8 @@ WHOLE_PER_ANSWER = 40  # meta rows scanned for one answer of `whole_timelines`
 ROWS_PER_ANSWER = 200  # of each kind
 ROWS_OF_ONE = 16 << 10  # most bytes of a timeline that is copied row by row, so that an answer fits in a frame
 OTHER_ROWS = 16  # rows of other buckets that are passed before seeking instead; a seek costs as much
+# Items first: there are usually more of them, so they decide where an answer ends.
+_COPIED = sorted(having(Trait.COPIED), key=lambda kind: kind != ITEM)
 
 Row = tuple[bytes, bytes]
 
@@ -62,7 +64,7 @@ def meta_rows_from(
     engine: Engine, buckets: Sequence[int], cursor: bytes, most: int = META_ROWS_PER_SLICE
 ) -> tuple[dict[bytes, bytes], bytes]:
     """Return a slice of the meta rows in buckets by timeline, maybe none, and the next cursor: b"" at the end."""
-    rows = list(islice(walk(engine, b"M", buckets, cursor), most + 1))
+    rows = list(islice(walk(engine, META, buckets, cursor), most + 1))
     following = rows.pop()[1][1:] if len(rows) > most else b""
     return {name[1:]: row for is_wanted, name, row in rows if is_wanted}, following
 
@@ -89,15 +91,15 @@ def whole_timelines(engine: Engine, buckets: Sequence[int], cursor: bytes, *, ha
         if meta.chosen and not (meta.wiped or meta.erasures or is_system(key))
     }
     found = {key: _Found() for key in whole}
-    # Items first: there are usually more of them, so they decide where the answer ends.
-    for kind in (b"R", b"L", RECEIPT, POPPED) if has_receipts else (b"R", b"L"):
-        following = _gather(engine, kind, whole, found, following)
+    for kind in _COPIED:
+        if has_receipts or kind not in (RECEIPT, POPPED):
+            following = _gather(engine, kind, whole, found, following)
     answer = EngineRows([], [], following)
     for key, its in found.items():
         if (not following or key < following) and its.size < ROWS_OF_ONE:
             answer.names += its.names
             answer.rows += its.rows
-            answer.names.append(b"M" + key)
+            answer.names.append(META + key)
             answer.rows.append(msgspec.structs.replace(metas[key], promised=NO_BALLOT, promised_entry=0).encode())
     return answer
 

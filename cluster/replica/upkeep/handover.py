@@ -66,13 +66,14 @@ from ..paxos.proposer import Proposer
 from ..state.core import Core
 from ..state.held_tails import OTHER_GROUP
 from ..state.native import fast_bucket_set
+from ..state.row_kinds import FACT, META
 from ..state.rows import LEARNING_KEY, TimelineMeta, log_key
 from ..state.timeline import Timeline
 from .bucket_rows import all_meta_rows, meta_rows_from, prefixes_of, whole_timelines
 from .maintenance import Maintenance
 from .moved_cleanup import MovedCleanup
 
-PLACEMENT_KEY = b"Nplacement"
+PLACEMENT_KEY = FACT + b"placement"
 COPY_BYTES = 8 << 20
 LISTS_KEPT = 256  # cached slices of lists of sealed buckets, about 30 KB each
 LEAVING_PER_SLICE = 100  # timelines; about a millisecond of work, which hot reads wait for
@@ -418,7 +419,7 @@ class Handover:
             self._core.receipts.note_moved(message.names, message.rows)
             self._core.counters.add("moved_bytes", sum(map(len, message.rows)))
             for name in message.names:
-                if name.startswith(b"M"):
+                if name.startswith(META):
                     self._core.trim_queue.note(name[1:])
                     if self._core.sink_bounds.watches:  # bounds from an earlier tenure don't hold for these rows
                         self._core.sink_bounds.forget(name[1:])

@@ -43,6 +43,7 @@ from ..state.core import Core
 from ..state.engine import Engine
 from ..state.link_index import LinkIndex
 from ..state.needs import ScanNeeds
+from ..state.row_kinds import EXPIRY, ITEM, TASK, end_of
 from ..state.rows import (
     ROW_HEAD_BYTES,
     VERSION_BYTES,
@@ -100,16 +101,16 @@ class Maintenance:
 
     def recover(self) -> None:
         """Load the tasks that an earlier life left unfinished, or that have arrived with buckets."""
-        self._unread = b"C"
+        self._unread = TASK
         self._read_more()
 
     def _read_more(self) -> None:
         """Load tasks from disk, as many as memory may hold; each stays recorded there until it is done."""
         if self._unread is None and self._missed:
-            self._unread, self._missed = b"C", False
+            self._unread, self._missed = TASK, False
         if self._unread is None:
             return
-        names = [name for name, _ in itertools.islice(self.core.engine.scan(self._unread, b"D"), MAX_IN_MEMORY)]
+        names = [name for name, _ in itertools.islice(self.core.engine.scan(self._unread, end_of(TASK)), MAX_IN_MEMORY)]
         self._unread = names[-1] + b"\x00" if len(names) == MAX_IN_MEMORY else None
         queued = {*self._ready, *(name for _, name in self._later)}
         self._ready.extend(name for name in names if name not in queued and self._is_served(name))
@@ -131,7 +132,7 @@ class Maintenance:
 
     def leave(self, prefixes: Set[bytes]) -> None:
         """Postpone the tasks of buckets that this replica no longer serves; `recover` finds them again."""
-        if self._running is not None and not self._is_served(self._current or b"X" + self._sweeps):
+        if self._running is not None and not self._is_served(self._current or EXPIRY + self._sweeps):
             self._running = None
             if not self._current:
                 self.core.expiry.put_off(self._sweeps)
@@ -323,7 +324,7 @@ class Maintenance:
 
         A scan finds the next timeline with rows and reads them directly: opening a scan costs as much as many rows.
         """
-        place = b"R" + table_prefix(bucket_prefix(links[0].bucket), links[0].table)
+        place = ITEM + table_prefix(bucket_prefix(links[0].bucket), links[0].table)
         at, stop = place, timestamp_floor(max(map(_evicts_before, links)))
         complete = True
         ahead = ScanNeeds(self.core.upcoming, self.core.engine, place[1:], stop)

@@ -14,13 +14,14 @@ import numpy as np
 from ...keys import bucket_of
 from ...placement.bucket_set import BucketSet
 from ..state.core import Core
+from ..state.row_kinds import EXPIRY, FACT, HELD, META, RECEIPT, SINK_BOUNDS, SUMMARY, TASK, Trait, having
 from ..state.rows import VERSION_BYTES
 from .bucket_rows import prefixes_of, walk
 
-REMAINS_KEY = b"Nremains"
+REMAINS_KEY = FACT + b"remains"
 ROWS_PER_SLICE = 200  # about a millisecond of work, which hot reads wait for
 # Meta rows come last: they show that there is more to delete.
-KINDS = (b"L", b"R", b"C", b"Q", b"B", b"V", b"W", b"X", b"I", b"K", b"P", b"M")
+KINDS = sorted(having(Trait.OF_BUCKET), key=lambda kind: kind == META)
 
 
 class MovedCleanup:
@@ -74,15 +75,15 @@ class MovedCleanup:
         """Drop the copies in memory of deleted rows."""
         core = self._core
         for name in names:
-            if kind == b"Q":
+            if kind == SINK_BOUNDS:
                 core.sink_bounds.bounds.pop(name[1:], None)
-            elif kind == b"C":
+            elif kind == TASK:
                 core.summaries.forget_task(bucket_of(name[1:]))
-            elif kind == b"B":
+            elif kind == SUMMARY:
                 core.summaries.forget(bucket_of(name[1:]))
-            elif kind == b"W":
+            elif kind == HELD:
                 core.wipes.forget(name[1:])
-            elif kind == b"K":
+            elif kind == RECEIPT:
                 core.receipts.forget(name[1:-VERSION_BYTES])
-            elif kind == b"X":
+            elif kind == EXPIRY:
                 core.expiry.put_off(name[1:])

@@ -9,7 +9,8 @@ from __future__ import annotations
 from collections.abc import Generator, Iterator
 
 from ..state.core import Core
-from ..state.receipts import POPPED, RECEIPT, decode_receipt, encode_receipt, popped_at_us
+from ..state.receipts import decode_receipt, encode_receipt, popped_at_us
+from ..state.row_kinds import POPPED, RECEIPT
 from ..state.rows import VERSION_BYTES, prefix_end
 
 SWEEPS = 24  # within `keys_for`

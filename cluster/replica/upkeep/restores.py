@@ -41,6 +41,7 @@ from ..paxos.incoming import add_rows
 from ..queries.digests import NewestRows
 from ..queries.slices import Slices
 from ..state.core import Core
+from ..state.row_kinds import META, end_of
 from ..state.rows import RESTORE_KEY, VERSION_BYTES, decode_record, log_entry, log_key, prefix_end, rows_prefix
 from ..state.timeline import IncomingState, Timeline
 
@@ -116,7 +117,7 @@ class Restores:
 
     def is_empty(self) -> bool:
         """Return whether no timeline but the store's own is in memory or has a meta row."""
-        on_disk = (name[1:] for name, _ in self._core.engine.scan(b"M", b"N"))
+        on_disk = (name[1:] for name, _ in self._core.engine.scan(META, end_of(META)))
         return all(map(_is_own, on_disk)) and all(map(_is_own, self._core.occupied()))
 
     def begin(self, restore: str, epoch: int, *, first: bool) -> int:
@@ -220,13 +221,13 @@ class Restores:
         timelines: list[int] = []
         rows: list[int] = []
         seen = after = 0
-        at = b"M" + bucket_prefix(max(message.bucket, 0))
-        while (found := next(iter(core.engine.scan(at, b"N")), None)) is not None:
+        at = META + bucket_prefix(max(message.bucket, 0))
+        while (found := next(iter(core.engine.scan(at, end_of(META))), None)) is not None:
             bucket = bucket_of(found[0][1:])
             if len(timelines) >= BUCKETS_PER_ANSWER or seen >= ROWS_PER_ANSWER:
                 answer.next_bucket = bucket
                 break
-            at = b"M" + prefix_end(bucket_prefix(bucket))
+            at = META + prefix_end(bucket_prefix(bucket))
             if bucket not in owned:
                 continue
             digest = BucketDigest()
@@ -243,7 +244,7 @@ class Restores:
     def _add_bucket(self, bucket: int, digest: BucketDigest) -> Slices[int]:
         core = self._core
         after = since = 0
-        prefix = b"M" + bucket_prefix(bucket)
+        prefix = META + bucket_prefix(bucket)
         names = [name[1:] for name, _ in core.engine.scan(prefix, prefix_end(prefix))]
         for key in names:
             core.set_subject(key)

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator
 
 from ...keys import bucket_of, is_system
 from ..state.core import Core
+from ..state.row_kinds import TASK, end_of
 from ..state.rows import log_entry, prefix_end
 from ..state.timeline import Timeline
 from .handover import Handover
@@ -119,8 +120,8 @@ class RowPurger:
 
         Those can't be waited for: each may leave its rows to a later one, and writers keep adding tasks.
         """
-        at = b"C"
-        while (row := next(self._core.engine.scan(at, b"D"), None)) is not None:
+        at = TASK
+        while (row := next(self._core.engine.scan(at, end_of(TASK)), None)) is not None:
             at = row[0]
             key, entry = at[1:-8], log_entry(at)
             if self._is_applied(key, entry):
@@ -128,7 +129,7 @@ class RowPurger:
                     yield False
                     continue
                 yield from self._delete_cleared(key, entry)
-            at = prefix_end(b"C" + key)
+            at = prefix_end(TASK + key)
             yield True
 
     def _delete_cleared(self, key: bytes, entry: int) -> Iterator[bool]:

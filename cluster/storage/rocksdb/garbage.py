@@ -13,6 +13,8 @@ from typing import NamedTuple
 
 import msgspec
 
+from ...replica.state.row_kinds import Trait, end_of, having
+
 CELL_BYTES = 5
 MAX_CELLS = 1_024  # beyond that, neighbours are merged
 REWRITTEN_PER_FREED = 10  # a compaction that writes more for each byte that it frees has to wait
@@ -38,13 +40,7 @@ class KeyRange(NamedTuple):
     rows: int = 0
 
 
-_OF_ITEMS = (
-    KeyRange(b"L", b"M"),
-    KeyRange(b"K", b"L"),
-    KeyRange(b"P", b"Q"),
-    KeyRange(b"R", b"T"),
-    KeyRange(b"U", b"V"),
-)  # log records, receipts and cursors have their keys, the others their values: `state/rows.py`
+_OF_ITEMS = [KeyRange(kind, end_of(kind)) for kind in having(Trait.HOLDS_ITEMS)]
 
 
 class GarbageLedger(msgspec.Struct):

@@ -6,6 +6,7 @@ from collections import Counter
 
 from timetier.cluster.keys import bucket_of
 from timetier.cluster.replica.replica import Replica
+from timetier.cluster.replica.state.row_kinds import TRAITS
 from timetier.cluster.replica.state.rows import prefix_end
 from timetier.cluster.replica.state.sink_bounds import table_prefix_of
 from timetier.cluster.replica.upkeep.moved_cleanup import KINDS
@@ -19,6 +20,8 @@ def left_over(replica: Replica, engine: SimEngine) -> str:
     if growth is None or replica.handover.has_moved_rows:
         return ""
     engine.commit()
+    if strange := {name[:1] for name in engine.peek_range(b"", b"\xff")} - set(TRAITS):
+        return f"rows of kinds that the table lacks, so that no move or erasure sees them: {sorted(strange)}"
     rows = {kind: [name[1:] for name in engine.peek_range(kind, prefix_end(kind))] for kind in KINDS}
     if growth.done and not replica.handover.missing:
         for kind, names in (*rows.items(), (b"M", list(core.unsaved))):

@@ -17,8 +17,9 @@ from typing import Any, NamedTuple
 
 from timetier.cluster.errors import Corrupt
 from timetier.cluster.identity.folder_identity import _FIELDS, Identity, Refused, first_fields
+from timetier.cluster.replica.state.row_kinds import REDIRECT, STAGED
 from timetier.cluster.replica.state.rows import prefix_end
-from timetier.cluster.replica.state.staging import AREA_BYTES, REDIRECT, STAGED
+from timetier.cluster.replica.state.staging import AREA_BYTES
 from timetier.cluster.storage.rocksdb.engine import EngineDamaged, EngineFailed, indicates_damage
 from timetier.cluster.storage.rocksdb.wal_recovery import find_gap
 

@@ -1,0 +1,74 @@
+"""The kinds of rows that a replica keeps. The first byte of a row's key says which kind it is (*pure*).
+
+To add a kind, add a line to the table below. Its traits decide whether a move, erasure and the count of bytes see it.
+A kind of which a replica keeps a copy in memory also needs a case in `MovedCleanup._forget`. A new kind is a new
+format: see docs/internals/changing-formats.md.
+
+The column path and its C code assemble `L`, `R` and `M` rows themselves: see docs/internals/safety-rules.md.
+"""
+
+from __future__ import annotations
+
+import enum
+
+
+class Trait(enum.Flag):
+    """What must be done with the rows of a kind."""
+
+    OF_REPLICA = 0  # they stay where they are when buckets move
+    OF_BUCKET = enum.auto()  # the key goes on with a bucket, and the rows are deleted when that has moved away
+    COPIED = enum.auto()  # a small timeline takes them along when it moves; rows of other kinds are made anew
+    HOLDS_ITEMS = enum.auto()  # they have ids or values of items, so that erasure must rewrite their files
+    COUNTED = enum.auto()  # their bytes are added to those of a table's items
+
+
+TRAITS: dict[bytes, Trait] = {}
+"""The traits of each kind, in the order of the table."""
+
+
+def _kind(letter: bytes, traits: Trait) -> bytes:
+    assert letter not in TRAITS, f"two kinds of rows begin with {letter!r}"
+    TRAITS[letter] = traits
+    return letter
+
+
+# `L timeline entry`: the `Record` that was accepted last at this position of the log. It has keys, but no values.
+LOG = _kind(b"L", Trait.OF_BUCKET | Trait.COPIED | Trait.HOLDS_ITEMS | Trait.COUNTED)
+# `R timeline item-key version`: one version of an item, see `rows.py`. `version` is the entry that wrote it.
+ITEM = _kind(b"R", Trait.OF_BUCKET | Trait.COPIED | Trait.HOLDS_ITEMS)
+# `C timeline entry`: a task of `upkeep/maintenance.py` is due once that entry is chosen.
+TASK = _kind(b"C", Trait.OF_BUCKET)
+# `Q bucket table`: bounds that spare the sink from scanning younger rows, see `sink_bounds.py`.
+SINK_BOUNDS = _kind(b"Q", Trait.OF_BUCKET)
+# `B bucket`: a summary of the bucket's links, see `bucket_summaries.py`.
+SUMMARY = _kind(b"B", Trait.OF_BUCKET)
+# `V timeline`: it was wiped once. `W timeline`: and blocks still hold its items. See `wipes.py`.
+WIPED = _kind(b"V", Trait.OF_BUCKET | Trait.COUNTED)
+HELD = _kind(b"W", Trait.OF_BUCKET)
+# `X bucket table`: it may have expired rows, see `expiry.py`.
+EXPIRY = _kind(b"X", Trait.OF_BUCKET)
+# `I`, `K`, `P timeline ...`: what is remembered of requests with idempotency keys, see `receipts.py`.
+RECEIPT_INDEX = _kind(b"I", Trait.OF_BUCKET)
+RECEIPT = _kind(b"K", Trait.OF_BUCKET | Trait.COPIED | Trait.HOLDS_ITEMS)
+POPPED = _kind(b"P", Trait.OF_BUCKET | Trait.COPIED | Trait.HOLDS_ITEMS)
+# `M timeline`: its `TimelineMeta`, with the promise, and how far the log was known to be chosen.
+META = _kind(b"M", Trait.OF_BUCKET | Trait.COUNTED)
+# `S area name`, `U prefix`: rows of a state that is arriving, or is not yet in its place, see `staging.py`.
+STAGED = _kind(b"S", Trait.OF_REPLICA | Trait.HOLDS_ITEMS)
+REDIRECT = _kind(b"U", Trait.OF_REPLICA | Trait.HOLDS_ITEMS)
+# `J boot number`: which timelines an engine batch has changed, see `journal.py`.
+JOURNAL = _kind(b"J", Trait.OF_REPLICA)
+# `T boot number`: timelines to visit when their changes are old, see `trim_queue.py`.
+TRIM_QUEUE = _kind(b"T", Trait.OF_REPLICA)
+# `N name`: facts of the replica itself, such as its identity, and the greatest life seen of each peer.
+FACT = _kind(b"N", Trait.OF_REPLICA)
+
+
+def having(trait: Trait) -> list[bytes]:
+    """Return the kinds with a trait, in the order of the table."""
+    return [kind for kind, traits in TRAITS.items() if traits & trait]
+
+
+def end_of(kind: bytes) -> bytes:
+    """Return the least key above all rows of a kind."""
+    return bytes((kind[0] + 1,))
