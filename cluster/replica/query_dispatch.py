@@ -8,7 +8,6 @@ To add one:
    sent: the greatest `Timeline.dirty` of the timelines that it reports, 0 for none. A handler that reads many rows is a
    generator that yields after each slice (`queries/slices.py`); `queries/owners.py` is a complete example.
 3. Add a row to `QUERIES`, at the end of this file. The storage node serves everything in that table, on all carriers.
-   A query that should yield to clients although it has no slices is listed in `_is_background` (`storage/service.py`).
 
 A handler names the timeline that it reads (`ReplicaState.set_subject`), and an unexpected error then puts that timeline
 into quarantine. An answer that needs it fails with `Unavailable`, and the caller asks another replica. Any other error
@@ -17,6 +16,7 @@ goes to the caller alone: a query proposes no entry, and a bad one must not take
 
 from __future__ import annotations
 
+import enum
 import logging
 from collections.abc import Callable, Sequence, Set
 from typing import Any, NamedTuple, NoReturn, TypeVar
@@ -76,6 +76,14 @@ _ATTEMPTS = 8  # for an answer about many timelines; each attempt excludes the o
 logger = logging.getLogger(__name__)
 
 
+class Priority(enum.Enum):
+    """When a node turns to a message that it answers in one step. Slices are always background work."""
+
+    AT_ONCE = enum.auto()
+    BACKGROUND = enum.auto()  # in its turn, see `support/throttle.py`
+    MOVE = enum.auto()  # background work, except while clients wait for a sealed batch of buckets to be copied
+
+
 class QueryHandler(NamedTuple):
     """How a kind of message is answered.
 
@@ -87,6 +95,7 @@ class QueryHandler(NamedTuple):
     answer: Callable[[Replica, Any, float], Answer] | None = None
     slices: Callable[[Replica, Any], Slices[Answer]] | None = None
     in_restore: bool = False
+    priority: Priority = Priority.AT_ONCE
 
 
 def ask(replica: Replica, now: float, token: int, message: Message) -> None:
@@ -258,19 +267,23 @@ QUERIES: dict[type[Message], QueryHandler] = {
     # peers
     AskChosen: QueryHandler(lambda r, message, _: (r.reads.chosen_list(message, r.owned_set), 0), in_restore=True),
     AskChanged: QueryHandler(lambda r, message, _: (r.core.journal.answer(message), 0), in_restore=True),
-    AskAccepted: QueryHandler(lambda replica, message, _: replica.accepted_list(message), in_restore=True),
+    AskAccepted: QueryHandler(
+        lambda replica, message, _: replica.accepted_list(message), in_restore=True, priority=Priority.BACKGROUND
+    ),
     AskDigests: QueryHandler(slices=_digests, in_restore=True),
     RepairTimelines: QueryHandler(_mend),
     # the sink, and datasets
-    AskTables: QueryHandler(lambda replica, message, _: (replica.scans.tables(message, replica.owned), 0)),
+    AskTables: QueryHandler(
+        lambda replica, message, _: (replica.scans.tables(message, replica.owned), 0), priority=Priority.BACKGROUND
+    ),
     Scan: QueryHandler(slices=_scan),
     AskOverlay: QueryHandler(slices=lambda replica, message: replica.overlays.slices(message)),
     AskItems: QueryHandler(slices=_items),
     AskChunks: QueryHandler(slices=_chunks),
     # other groups, while buckets move
-    AskMoving: QueryHandler(lambda replica, message, _: replica.handover.moving_list(message)),
-    AskRows: QueryHandler(lambda replica, message, _: replica.handover.rows(message)),
-    CopyEntries: QueryHandler(lambda replica, message, _: replica.handover.copy(message)),
+    AskMoving: QueryHandler(lambda replica, message, _: replica.handover.moving_list(message), priority=Priority.MOVE),
+    AskRows: QueryHandler(lambda replica, message, _: replica.handover.rows(message), priority=Priority.MOVE),
+    CopyEntries: QueryHandler(lambda replica, message, _: replica.handover.copy(message), priority=Priority.MOVE),
     AskArrived: QueryHandler(_arrived),
     # inspection
     AskTimeline: QueryHandler(slices=_timeline),

@@ -4,22 +4,10 @@ from __future__ import annotations
 
 from ..errors import Unavailable
 from ..messages import (
-    Message,
-    ReadFeed,
-    ReadItems,
-    ReadPages,
-    ReadSpan,
     RestoreFacts,
-    Settle,
-    WatchChanges,
-    Write,
 )
 from ..placement.topology import BEGINNING, Topology
-from ..replica.query_dispatch import QUERIES
 from ..replica.replica import Replica
-
-REFUSED = frozenset({Write, Settle, ReadFeed, ReadItems, ReadPages, ReadSpan, WatchChanges})
-"""Rejected during a restore, like queries without `in_restore`: no data is read or changed before it is complete."""
 
 _RETRY_AFTER_S = 2.0
 
@@ -28,7 +16,8 @@ class RestoreGate:
     """Decides whether requests are rejected because of a restore.
 
     This depends on the topology and on the restore marker that the replica keeps (`upkeep/restores.py`). `closed`: why
-    the node rejects the messages in `REFUSED`, "" while it accepts them.
+    the node rejects the messages without `in_restore` (`service.py`), "" while it accepts them. So no data is read or
+    changed before the restore is complete.
     """
 
     def __init__(self, name: str) -> None:
@@ -65,9 +54,3 @@ class RestoreGate:
         restoring = topology.restoring
         restore, phase = (restoring.restore, restoring.phase) if restoring is not None else ("", "")
         return RestoreFacts(restore, phase, replica.restores.marker.restore, replica.restores.is_empty())
-
-
-def is_refused(message: Message) -> bool:
-    """Return whether a message is rejected while `closed` is set."""
-    query = QUERIES.get(type(message))
-    return type(message) in REFUSED or (query is not None and not query.in_restore)

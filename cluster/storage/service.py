@@ -13,10 +13,10 @@ import logging
 import random
 import shutil
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from ..blocks.erasure_rounds import POPPED_SHARE
 from ..cache.service import CacheService
@@ -29,22 +29,17 @@ from ..keys import MIN_TIMESTAMP, item_key
 from ..messages import (
     NODE_DELAYS,
     ApplyRebalancing,
-    AskAccepted,
     AskClock,
     AskCompactionTurn,
     AskFolderStamp,
     AskLives,
-    AskMoving,
     AskReads,
     AskRestore,
-    AskRows,
     AskSame,
     AskSpace,
-    AskTables,
     AwaitTableChanges,
     BeginRestore,
     Check,
-    CopyEntries,
     Fetch,
     FolderStamp,
     Lives,
@@ -68,7 +63,7 @@ from ..placement.routing import Routing
 from ..placement.topology import Topology
 from ..replica.paxos.member import LEARNING
 from ..replica.paxos.time_bounds import TimeBounds
-from ..replica.query_dispatch import QUERIES, ask
+from ..replica.query_dispatch import QUERIES, Priority, QueryHandler, ask
 from ..replica.query_dispatch import slices as slices_of
 from ..replica.replica import Replica
 from ..replica.state import native
@@ -98,7 +93,7 @@ from .journal_waits import JournalWaits
 from .life_cycle import REOPEN_S, LifeCycle
 from .pending_requests import weight
 from .prefetcher import Prefetcher
-from .restore_gate import RestoreGate, is_refused
+from .restore_gate import RestoreGate
 from .rocksdb.engine import DurableEngine
 from .stall_detector import LONGEST_PATIENCE_S, PATIENCE_S, StallDetector
 from .steps import Steps
@@ -113,6 +108,7 @@ logger = logging.getLogger(__name__)
 MAINTENANCE_SLICE_S = 0.001
 POLL_S = 0.1  # between two checks for maintenance, of the disk and of the queues
 
+_AT_ONCE = Priority.AT_ONCE  # looking up a member of an enum is slow
 _NO_ITEM = item_key(MIN_TIMESTAMP)
 _DATA_SUFFIXES = (".sst", ".log", ".blob")  # RocksDB's tables, and its write-ahead log
 
@@ -240,68 +236,65 @@ class StorageService:
         self._steps.schedule_end()
 
     async def handle(self, message: Message) -> Message | None:
-        if self._restore_gate.closed and is_refused(message):
+        handling = HANDLING.get(type(message))
+        if handling is None:
+            raise InvalidRequest(
+                f"{self.name} is a storage node: it does not support {type(message).__name__} messages"
+            )
+        if self._restore_gate.closed and not handling.in_restore:
             raise self._restore_gate.refuse()
-        query = QUERIES.get(type(message))
-        if query is not None and query.slices is not None:
-            return await self._answer_in_slices(message)
-        if self._has_to_wait(message):
+        if handling.answer is not None:
+            return await handling.answer(self, message)
+        if self._has_to_wait(handling.priority):
             return await self._answer_in_turn(message)
-        match message:
-            case AskLives():
-                return self._lives()
-            case AskClock():
-                self._require_replica().require_voting()  # only then does it know the clock of a peer
-                return await self._clock_monitor.answer(message)
-            case AskFolderStamp():
-                return FolderStamp(self._folder_stamp(self._node.identity.folder))
-            case AskRestore():
-                replica = self._require_replica()
-                replica.require_voting()
-                return self._restore_gate.facts(self._node.topology, replica)
-            case AskReads():
-                return await self._reader.handle(message)
-            case AskSpace():
-                return await _space_used(self._node.identity.folder, self._life.replica)
-            case AwaitTableChanges():
-                replica = self._require_replica()
-                replica.require_voting()
-                return await self._journal_waits.answer(replica, self._steps.of(replica), message)
-            case Purge() | PurgeRows() | AskCompactionTurn():
-                return self._purger.answer(message)
-            case Ping():
-                return self._pong()
-            case _ if query is not None or type(message) in _HANDLERS:
-                return await call_fast_path(self.begin, message)
-            case _:
-                raise InvalidRequest(
-                    f"{self.name} is a storage node: it does not support {type(message).__name__} messages"
-                )
+        return await call_fast_path(self.begin, message)
 
     def begin(self, message: Message, reply: Reply) -> bool:
         """Handle a message on the fast path, which takes all but background work."""
         return self._prefetcher.delays(message, reply) or self._begin_now(message, reply)
 
     def _begin_now(self, message: Message, reply: Reply) -> bool:
-        if self._restore_gate.closed and is_refused(message):
-            raise self._restore_gate.refuse()
-        handler = _HANDLERS.get(type(message))
-        if handler is not None:
-            return handler(self, message, reply)
-        query = QUERIES.get(type(message))
-        if query is None or query.answer is None or self._has_to_wait(message):
+        handling = HANDLING.get(type(message))
+        if handling is None:
             return False
-        self._submit(ask, message, reply, is_query=True)
-        return True
+        begin, _, in_restore, priority = handling
+        if self._restore_gate.closed and not in_restore:
+            raise self._restore_gate.refuse()
+        if begin is None or (priority is not _AT_ONCE and self._has_to_wait(priority)):
+            return False
+        return begin(self, message, reply)
 
-    def _pong(self) -> Pong:
+    def _has_to_wait(self, priority: Priority) -> bool:
+        replica = self._life.replica
+        if replica is None or priority is _AT_ONCE:
+            return False
+        return priority is Priority.BACKGROUND or not replica.handover.is_sealed
+
+    async def _pong(self, _: Ping) -> Pong:
         node = self._node
         delay_s = max(node.flusher.times.delay_s(), node.read_times.delay_s())
         return Pong(round(delay_s * 1e6) if NODE_DELAYS.is_open(node.topology.cluster_version) else 0)
 
-    def _has_to_wait(self, message: Message) -> bool:
-        replica = self._life.replica
-        return replica is not None and _is_background(message, is_sealed=replica.handover.is_sealed)
+    async def _tell_clock(self, message: AskClock) -> Message:
+        self._require_voter()  # only then does it know the clock of a peer
+        return await self._clock_monitor.answer(message)
+
+    async def _stamp_folder(self, _: AskFolderStamp) -> Message:
+        return FolderStamp(self._folder_stamp(self._node.identity.folder))
+
+    async def _restore_facts(self, _: AskRestore) -> Message:
+        return self._restore_gate.facts(self._node.topology, self._require_voter())
+
+    async def _await_changes(self, message: AwaitTableChanges) -> Message:
+        replica = self._require_voter()
+        return await self._journal_waits.answer(replica, self._steps.of(replica), message)
+
+    async def _purge(self, message: Purge | PurgeRows | AskCompactionTurn) -> Message:
+        return self._purger.answer(message)
+
+    def _query(self, message: Message, reply: Reply) -> bool:
+        self._submit(ask, message, reply, is_query=True)
+        return True
 
     def _check(self, message: Check, reply: Reply) -> bool:
         if _is_client_read(message):
@@ -349,7 +342,7 @@ class StorageService:
         self._submit(Replica.restore, message, reply)
         return True
 
-    def _lives(self) -> Lives:
+    async def _lives(self, _: AskLives) -> Lives:
         if self._life.replica is None or not self._life.votes_allowed:
             return Lives((self.number, 0, 0), False, [])
         return self._life.replica.lives()
@@ -401,8 +394,7 @@ class StorageService:
 
     def _same(self, message: AskSame, reply: Reply) -> bool:
         """Respond before the step ends, since nothing in the response depends on the disk."""
-        replica = self._require_replica()
-        replica.require_voting()
+        replica = self._require_voter()
         self._note_request(self._node.now())
         try:
             answer = replica.reads.same(message)[0]
@@ -539,6 +531,11 @@ class StorageService:
             raise Unavailable(f"{self.name} is joining", retry_after_s=0.2)
         return self._life.replica
 
+    def _require_voter(self) -> Replica:
+        replica = self._require_replica()
+        replica.require_voting()
+        return replica
+
     def _require_working_disk(self) -> None:
         if self._stall_detector.is_disk_hung and (reason := self.why_stalled()):
             raise Unavailable(f"{self.name}: {reason}", retry_after_s=REOPEN_S)
@@ -548,7 +545,7 @@ class StorageService:
 
         `work`: called as `work(replica, now, token, message)`.
         """
-        self._require_replica().require_voting()
+        self._require_voter()
         pending, now = self._node.pending, self._node.now()
         token = pending.enter(message, reply, now)
         try:
@@ -679,22 +676,54 @@ class StorageService:
             self.counters.set("chores", replica.maintenance.pending)
 
 
-_HANDLERS: dict[type[Message], Callable[[StorageService, Any, Reply], bool]] = {
-    AskSame: StorageService._same,
-    Check: StorageService._check,
-    PeerBatch: StorageService._take_batch,
-    Write: StorageService._write,
-    Settle: StorageService._settle,
-    WatchChanges: StorageService._watch_changes,
-    ReadFeed: StorageService._read,
-    ReadItems: StorageService._read,
-    ReadPages: StorageService._read,
-    ReadSpan: StorageService._read,
-    BeginRestore: StorageService._begin_restore,
-    Restore: StorageService._restore,
-    ApplyRebalancing: StorageService._apply_rebalancing,
+class Handling(NamedTuple):
+    """How a storage node handles a kind of message. It has either `begin` or `answer`.
+
+    `begin`: takes it on the fast path, without a task. `answer`: may wait. `in_restore`: whether it is also handled
+    while the cluster is being restored from a backup.
+    """
+
+    begin: Callable[[StorageService, Any, Reply], bool] | None = None
+    answer: Callable[[StorageService, Any], Awaitable[Message | None]] | None = None
+    in_restore: bool = False
+    priority: Priority = _AT_ONCE
+
+
+def _handling_of(query: QueryHandler) -> Handling:
+    if query.slices is not None:
+        return Handling(answer=StorageService._answer_in_slices, in_restore=query.in_restore)
+    return Handling(StorageService._query, in_restore=query.in_restore, priority=query.priority)
+
+
+HANDLING: dict[type[Message], Handling] = {kind: _handling_of(query) for kind, query in QUERIES.items()} | {
+    # Two of those queries are the reads of clients, which background work has to make room for.
+    AskSame: Handling(StorageService._same),
+    Check: Handling(StorageService._check),
+    # clients
+    Write: Handling(StorageService._write),
+    Settle: Handling(StorageService._settle),
+    WatchChanges: Handling(StorageService._watch_changes),
+    **dict.fromkeys((ReadFeed, ReadItems, ReadPages, ReadSpan), Handling(StorageService._read)),
+    AwaitTableChanges: Handling(answer=StorageService._await_changes, in_restore=True),
+    # peers
+    PeerBatch: Handling(StorageService._take_batch, in_restore=True),
+    AskLives: Handling(answer=StorageService._lives, in_restore=True),
+    Ping: Handling(answer=StorageService._pong, in_restore=True),
+    # jobs
+    ApplyRebalancing: Handling(StorageService._apply_rebalancing, in_restore=True),
+    BeginRestore: Handling(StorageService._begin_restore, in_restore=True),
+    Restore: Handling(StorageService._restore, in_restore=True),
+    AskRestore: Handling(answer=StorageService._restore_facts, in_restore=True),
+    **dict.fromkeys((Purge, PurgeRows, AskCompactionTurn), Handling(answer=StorageService._purge, in_restore=True)),
+    # inspection
+    AskClock: Handling(answer=StorageService._tell_clock, in_restore=True),
+    AskFolderStamp: Handling(answer=StorageService._stamp_folder, in_restore=True),
+    AskReads: Handling(answer=lambda service, message: service._reader.handle(message), in_restore=True),
+    AskSpace: Handling(
+        answer=lambda service, _: _space_used(service._node.identity.folder, service._life.replica), in_restore=True
+    ),
 }
-"""Messages that the fast path takes, besides the queries of `replica/query_dispatch.py`."""
+"""All messages that a storage node handles. Queries that the replica answers by itself come from `QUERIES`."""
 
 
 def _new_reader(node: NodeContext, seed: int, wall_us: Callable[[], int]) -> CacheService:
@@ -748,16 +777,6 @@ async def _space_used(folder: Path, replica: Replica | None) -> SpaceUsed:
 
 
 # ------------------------------------------------------------ priorities (see `support/throttle.py`)
-
-
-def _is_background(message: Message, *, is_sealed: bool) -> bool:
-    """Return whether a query that is answered in one step is background work, which waits for its turn.
-
-    `is_sealed`: clients wait until a batch of buckets has been copied from this node.
-    """
-    if isinstance(message, AskMoving | AskRows | CopyEntries):
-        return not is_sealed
-    return isinstance(message, AskAccepted | AskTables)
 
 
 def _is_fetching(batch: PeerBatch) -> bool:
