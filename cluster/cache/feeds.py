@@ -11,15 +11,17 @@ Each timeline's part comes from one read that began after the request, so it is 
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 from ..errors import InvalidRequest
 from ..keys import MAX_BATCH_ITEMS
 from ..messages import OK, FeedPart, ReadFeed, pack_u32, unpack_u32
-from .lookups import NO_PAGE, damages_of, is_page_read, outcome_of, raw
+from .client_reads import ClientRead, checked_count
+from .lookups import NO_PAGE, FeedLookup, damages_of, is_page_read, outcome_of, raw
 from .pages.native import newest_of_all
-from .pages.page import CachedPage
+from .pages.page_cache import PageCache
 from .pages.page_columns import BUCKET_BYTES
+from .read_stats import ReadStats
 from .reader.requests import PartAnswer, Read
 
 MAX_FEED_BYTES = 4 << 20  # items of one response: a slow node has to send it before its caller times out
@@ -30,38 +32,42 @@ _PARTS_BYTES = 16 << 20  # of the parts of all timelines, unless single items ar
 _MAX_HELD_BYTES = 40 << 20  # beyond that, further timelines fail: the client asks for them in another message
 
 
-class FeedRead:
-    """The state of one request. Run `next_reads` and `take` their answers until there are none, then `answer`."""
+class FeedRead(ClientRead):
+    """How deep each timeline has to be read depends on the others, so all reads come after the proof, in rounds."""
 
-    def __init__(self, message: ReadFeed, deadline: float) -> None:
-        """Raises InvalidRequest for a limit or a position that no client sends."""
+    def __init__(self, message: ReadFeed, cache: PageCache, now: float, deadline: float) -> None:
+        self.outcomes = bytearray(checked_count(message.timelines))
         for key, name in ((message.before, message.name), (message.after, message.after_name)):
             if not is_page_read(key, message.limit) or (name and not key):
                 raise InvalidRequest(
                     f"malformed ReadFeed: limit {message.limit} (1 to {MAX_BATCH_ITEMS}), position {key!r}"
                 )
-        self._timelines = message.timelines
+        self.timelines = message.timelines
+        self.lookup = FeedLookup(cache, message.timelines)
         self._before, self._name, self._limit = message.before, message.name, message.limit
         self._after, self._after_name = message.after, message.after_name
         self._deadline = deadline
         self._first_items = max(_MIN_FIRST_ITEMS, 2 * message.limit // max(1, len(message.timelines)))
         self._held_bytes = 0  # of the parts
-        self._pages: list[CachedPage] = []
+        self._pages = self.lookup.pages
         self._unread: list[int] = []
         self._hot: set[int] = set()  # timelines that were read as far as is possible without blocks
         self._ended: set[int] = set()  # timelines that were read as far as one response can hold
         self._cold_timelines = _FIRST_COLD_TIMELINES
-        self._failed: dict[int, int] = {}
+        self._round: dict[int, Read] = {}  # the reads in progress
         self._damaged: dict[int, Read] = {}
         self._merged: tuple[bytes, bytes, bool, list[int]] = (b"", b"", False, [])
 
-    def begin(self, pages: list[CachedPage], rest: Sequence[int], outcomes: Sequence[int]) -> None:
-        """Start with proven pages, `NO_PAGE` for the timelines in `rest`. `outcomes`: OK for those to read."""
-        self._pages = pages
-        self._unread = [index for index in rest if outcomes[index] == OK]
-        self._failed = {index: outcomes[index] for index in rest if outcomes[index] != OK}
+    def reads_of(self, indices: list[int]) -> Collection[Read]:
+        self._unread += indices
+        return ()
 
-    def next_reads(self) -> dict[int, Read]:
+    def next_reads(self) -> Collection[Read]:
+        self._take(self._round)
+        self._round = self._next_round()
+        return self._round.values()
+
+    def _next_round(self) -> dict[int, Read]:
         """Return the reads that the result needs next, by index of their timeline; none if it is complete."""
         if self._unread:
             part, self._unread = self._unread[:_TIMELINES_AT_ONCE], self._unread[_TIMELINES_AT_ONCE:]
@@ -81,14 +87,14 @@ class FeedRead:
 
     def _merge(self, floor: bytes = b"") -> list[int]:
         position = self._before, self._name, self._after, self._after_name, floor
-        self._merged = newest_of_all(self._pages, self._timelines, position, self._limit, MAX_FEED_BYTES)
+        self._merged = newest_of_all(self._pages, self.timelines, position, self._limit, MAX_FEED_BYTES)
         return self._merged[3]
 
     def _reads(self, indices: Sequence[int], *, in_part: bool) -> dict[int, Read]:
         reads = {}
-        max_bytes = _PARTS_BYTES // len(self._timelines)
+        max_bytes = _PARTS_BYTES // len(self.timelines)
         for index in indices:
-            timeline, bound = self._timelines[index], self._before
+            timeline, bound = self.timelines[index], self._before
             if bound and timeline[BUCKET_BYTES:] < self._name:
                 bound += b"\x00"  # include its item with exactly that key
             keys = self._pages[index].keys
@@ -100,7 +106,7 @@ class FeedRead:
             )
         return reads
 
-    def take(self, reads: Mapping[int, Read]) -> None:
+    def _take(self, reads: Mapping[int, Read]) -> None:
         """Record the answers and failures of reads."""
         for index, read in reads.items():
             if isinstance(read.answer, PartAnswer) and self._held_bytes < _MAX_HELD_BYTES:
@@ -111,22 +117,21 @@ class FeedRead:
                     self._ended.add(index)
             else:
                 self._pages[index] = NO_PAGE
-                self._failed[index] = outcome_of(read)
+                self.outcomes[index] = outcome_of(read)
                 self._damaged[index] = read
 
-    def found(self) -> tuple[list[int], bytes]:
-        """Return the index of the timeline of each item of the response, and the items, packed."""
-        return unpack_u32(self._merged[0]), self._merged[1]
+    def count(self, stats: ReadStats) -> None:
+        stats.count_found(self.timelines, unpack_u32(self._merged[0]), self._merged[1])
 
     def answer(self) -> FeedPart:
-        """Return the response."""
         places, items, more, _ = self._merged
-        failed = sorted(self._failed)
+        outcomes = self.outcomes
+        failed = [index for index, outcome in enumerate(outcomes) if outcome != OK] if any(outcomes) else []
         return FeedPart(
             places,
             raw(items),
             more,
             pack_u32(failed),
-            bytes([self._failed[index] for index in failed]),
+            bytes([outcomes[index] for index in failed]),
             damages_of(self._damaged),
         )

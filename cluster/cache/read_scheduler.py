@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection
 
 from ..carriers.base import Reply
 from ..errors import TimeTierError, Unavailable
@@ -112,7 +112,7 @@ class ReadScheduler:
 
     def read_all(
         self,
-        reads: Mapping[int, Read],
+        reads: Collection[Read],
         deadline: float,
         reply: Reply,
         then: Callable[[], None],
@@ -123,7 +123,7 @@ class ReadScheduler:
         `reply` gets errors instead. `wanted`: returns whether the caller still waits.
         """
         if reads:
-            self.close_ticket(self.open_ticket((), deadline, reply, then, wanted), reads.values())
+            self.close_ticket(self.open_ticket((), deadline, reply, then, wanted), reads)
         else:
             then()
 

@@ -7,10 +7,9 @@ import logging
 from collections.abc import Callable, Generator, Mapping, Sequence
 from random import Random
 
-from ..carriers.base import Reply
 from ..errors import InvalidRequest
 from ..keys import bucket_of, item_key
-from ..messages import AskCachedAges, AskReads, CachedAges, Message, ReadAges, pack_i64, unpack_i64, unpack_u32
+from ..messages import AskCachedAges, AskReads, CachedAges, ReadAges, pack_i64, unpack_i64, unpack_u32
 from ..placement.topology import TablePolicy
 from ..timelines.ages import add_to
 from ..timelines.packed_items import unpack_array
@@ -80,24 +79,16 @@ class ReadStats:
 
     def count_pages(
         self,
-        reply: Reply,
         timelines: Sequence[bytes],
         lookup: Lookup,
         before: Sequence[bytes],
         limits: Sequence[int],
         reads: Mapping[int, Read],
-    ) -> Reply:
-        """Return the reply function to use for pages. If the message is sampled, it counts them after replying."""
+    ) -> None:
+        """Count the items of pages."""
         weight = self.read_ages.wants(len(timelines))
-        if not weight:
-            return reply
-
-        def reply_and_count(answer: Message | Exception | None) -> None:
-            reply(answer)
-            if not isinstance(answer, Exception):
-                self._note(self.read_ages.note_pages, weight, timelines, lookup, before, limits, reads)
-
-        return reply_and_count
+        if weight:
+            self._note(self.read_ages.note_pages, weight, timelines, lookup, before, limits, reads)
 
     @staticmethod
     def _note(note: Callable[..., None], *arguments: object) -> None:

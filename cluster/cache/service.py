@@ -11,19 +11,19 @@ import json
 import logging
 import random
 import time
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection
 from functools import partial
+from typing import Any, cast
 
 from ..blocks.block import DecodedBlock
 from ..blocks.block_cache import BlockCache
 from ..carriers.base import Carrier, Reply, call_fast_path, still_wanted
 from ..config import defaults
-from ..errors import InvalidRequest, TooLarge, Unavailable
-from ..keys import MAX_BATCH_ITEMS, MIN_ITEM_KEY_BYTES
+from ..errors import InvalidRequest, Unavailable
+from ..keys import MAX_BATCH_ITEMS
 from ..messages import (
     INVALID,
     MISPLACED,
-    OK,
     AskCachedAges,
     AskReads,
     Message,
@@ -35,7 +35,6 @@ from ..messages import (
     ReadSpan,
     Status,
     StatusRequest,
-    unpack_u32,
 )
 from ..placement.routing import Routing
 from ..placement.topology import TablePolicy, Topology
@@ -45,9 +44,10 @@ from ..status.nodes import CacheStatus
 from ..support.admission import overloaded
 from ..support.counters import Counters
 from ..support.shared_timer import SharedTimer
+from .client_reads import ClientRead, ItemsRead, PagesRead
 from .feeds import FeedRead
 from .liveness import LivenessCarrier
-from .lookups import MAX_ANSWER_BYTES, MAX_KEY_BYTES, FeedLookup, ItemLookup, Lookup, PageLookup, is_page_read
+from .lookups import Lookup
 from .pages import native
 from .pages.page import CachedPage
 from .pages.page_cache import PageCache
@@ -64,9 +64,13 @@ from .spans import SpanRead
 _log = logging.getLogger(__name__)
 
 MAX_TIMEOUT_S = 60.0
-_MIN_PAGE_BYTES = 256 << 10
-_MAX_PAGE_BYTES = 4 << 20  # limit of a page in a response: a slow node has to send it before its caller times out
 _MAX_PROOFS = 16
+_KINDS: dict[type[Message], Callable[[Any, PageCache, float, float], ClientRead]] = {
+    ReadItems: ItemsRead,
+    ReadPages: PagesRead,
+    ReadFeed: FeedRead,
+    ReadSpan: SpanRead,
+}
 
 
 class CacheService:
@@ -154,7 +158,7 @@ class CacheService:
 
     async def handle(self, message: Message) -> Message | None:
         """Respond to a message. Raises Unavailable if overloaded, InvalidRequest for unsupported messages."""
-        if isinstance(message, ReadItems | ReadPages | ReadFeed | ReadSpan):
+        if type(message) in _KINDS:
             return await call_fast_path(self.begin, message)
         if isinstance(message, StatusRequest):
             return Status(json.dumps(self.status()).encode())
@@ -166,19 +170,13 @@ class CacheService:
 
     def begin(self, message: Message, reply: Reply) -> bool:
         """Start reads without a task. Returns False for other messages. Raises what `handle` does."""
-        if isinstance(message, ReadItems):
-            self._begin_items(message, reply)
-            return True
-        if isinstance(message, ReadPages):
-            self._begin_pages(message, reply)
-            return True
-        if isinstance(message, ReadFeed):
-            self._begin_feed(message, reply)
-            return True
-        if isinstance(message, ReadSpan):
-            self._begin_span(message, reply)
-            return True
-        return False
+        kind = _KINDS.get(type(message))
+        if kind is None:
+            return False
+        now = self._clock()
+        deadline = now + _timeout_s(cast("ReadItems", message).timeout_ms)
+        self._read(kind(message, self._cache, now, deadline), deadline, reply)
+        return True
 
     def update(self, topology: Topology) -> None:
         """Use a later topology.
@@ -225,154 +223,41 @@ class CacheService:
 
     # ------------------------------------------------------------ requests
 
-    def _begin_pages(self, message: ReadPages, reply: Reply) -> None:
-        timelines, bounds, limits = message.timelines, message.before, unpack_u32(message.limits)
-        count = self._check_columns(timelines, bounds, limits)
-        deadline = self._deadline(message.timeout_ms)
-        max_bytes = min(max(_MIN_PAGE_BYTES, MAX_ANSWER_BYTES // 2 // max(count, 1)), _MAX_PAGE_BYTES)
-        lookup = PageLookup(self._cache, timelines, bounds, limits)
-        wanted = still_wanted(reply)
-        reads: dict[int, Read] = {}
-        outcomes = bytearray(count)
-        if not message.own:
-            reply = self._stats.count_pages(reply, timelines, lookup, bounds, limits, reads)
-
-        def reads_of(indices: list[int]) -> list[Read]:
-            new = {}
-            for index in self._served(timelines, indices, outcomes):
-                if is_page_read(bounds[index], limits[index]):
-                    new[index] = Read(timelines[index], bounds[index], limits[index], deadline, max_bytes)
-                else:
-                    outcomes[index] = INVALID
-            reads.update(new)
-            return list(new.values())
-
-        self._read(lookup, reads_of, deadline, reply, lambda: reply(lookup.answer(outcomes, reads, max_bytes)), wanted)
-
-    def _begin_items(self, message: ReadItems, reply: Reply) -> None:
-        timelines, keys = message.timelines, message.keys
-        outcomes = bytearray(self._check_columns(timelines, keys))
-        deadline = self._deadline(message.timeout_ms)
-        lookup = ItemLookup(self._cache, timelines, keys)
-        reads: dict[int, Read] = {}
-
-        def reads_of(indices: list[int]) -> list[Read]:
-            new = {}
-            for index in self._served(timelines, indices, outcomes):
-                if MIN_ITEM_KEY_BYTES <= len(keys[index]) <= MAX_KEY_BYTES:
-                    new[index] = Read(timelines[index], keys[index], 0, deadline)
-                else:
-                    outcomes[index] = INVALID
-            reads.update(new)
-            return list(new.values())
-
-        self._read(
-            lookup, reads_of, deadline, reply, lambda: reply(lookup.answer(outcomes, reads)), still_wanted(reply)
-        )
-        if not message.own:
-            self._stats.count_items(timelines, keys)  # while the proof is in progress
-
-    def _read(
-        self,
-        lookup: Lookup,
-        reads_of: Callable[[list[int]], list[Read]],
-        deadline: float,
-        reply: Reply,
-        then: Callable[[], None],
-        wanted: Callable[[], bool],
-    ) -> None:
-        """Prove the pages of a message, read the rest and those that are not proven, and then call `then`.
-
-        `reads_of`: returns the valid reads among those at some indices. Misses share the proof's round trip.
-        """
+    def _read(self, request: ClientRead, deadline: float, reply: Reply) -> None:
+        """Prove the pages of a request, read the rest and those that are not proven, and reply."""
+        lookup, scheduler, wanted = request.lookup, self._scheduler, still_wanted(reply)
         self._admit(lookup)
-        missing, scheduler = len(lookup.rest), self._scheduler
-        ticket = scheduler.open_ticket(reads_of(lookup.rest), deadline, reply, then, wanted) if missing else None
+        missing = len(lookup.rest)
+        go_on = partial(self._go_on, request, deadline, reply, wanted)
+        early = self._reads_of(request, lookup.rest) if missing else ()  # misses share the proof's round trip
+        ticket = scheduler.open_ticket(early, deadline, reply, go_on, wanted) if early else None
 
         def proven() -> None:
+            late = self._reads_of(request, lookup.rest[missing:]) if len(lookup.rest) > missing else ()
             if ticket is not None:
-                scheduler.close_ticket(ticket, reads_of(lookup.rest[missing:]))
-            elif lookup.rest:
-                scheduler.close_ticket(scheduler.open_ticket((), deadline, reply, then, wanted), reads_of(lookup.rest))
+                scheduler.close_ticket(ticket, late)
             else:
-                then()
+                scheduler.read_all(late, deadline, reply, go_on, wanted)
 
-        self._prove(lookup, reply, proven, len(lookup.pages) - missing)
+        self._prove(lookup, reply, proven, len(lookup.pages) - len(early))
 
-    def _begin_feed(self, message: ReadFeed, reply: Reply) -> None:
-        timelines = message.timelines
-        self._check_columns(timelines)
-        deadline = self._deadline(message.timeout_ms)
-        feed = FeedRead(message, deadline)
-        lookup = FeedLookup(self._cache, timelines)
-        wanted = still_wanted(reply)
+    def _go_on(self, request: ClientRead, deadline: float, reply: Reply, wanted: Callable[[], bool]) -> None:
+        """Begin the next round of reads, or reply if none is needed."""
+        if reads := request.next_reads():
+            go_on = partial(self._go_on, request, deadline, reply, wanted)
+            self._scheduler.read_all(reads, deadline, reply, go_on, wanted)
+        else:
+            reply(request.answer())
+            request.count(self._stats)
 
-        def proven() -> None:
-            feed.begin(lookup.pages, lookup.rest, self._validate_timelines(timelines, lookup.rest))
-            read_next()
+    def _reads_of(self, request: ClientRead, indices: list[int]) -> Collection[Read]:
+        return request.reads_of(self._served(request.timelines, indices, request.outcomes))
 
-        def read_next() -> None:
-            reads = feed.next_reads()
-
-            def done() -> None:
-                feed.take(reads)
-                read_next()
-
-            if reads:
-                self._scheduler.read_all(reads, deadline, reply, done, wanted)
-            else:
-                reply(feed.answer())
-                self._stats.count_found(timelines, *feed.found())
-
-        self._admit(lookup)
-        self._prove(lookup, reply, proven, len(timelines))
-
-    def _begin_span(self, message: ReadSpan, reply: Reply) -> None:
-        deadline = self._deadline(message.timeout_ms)
-        span = SpanRead(message, self._clock(), deadline)
-        timelines = [message.timeline]
-        lookup = FeedLookup(self._cache, timelines)
-        if not lookup.rest and not span.read.is_covered_by(lookup.pages[0]):
-            lookup.drop(list(lookup.pages))
-        wanted = still_wanted(reply)
-
-        def answer(outcome: int) -> None:
-            part = span.answer(lookup.pages[0], outcome)
-            reply(part)
-            if not (message.counted or message.own):
-                self._stats.count_found(timelines, [0] * part.count, span.found)
-
-        def proven() -> None:
-            (outcome,) = self._validate_timelines(timelines, lookup.rest)
-            reads = {0: span.read} if lookup.rest and outcome == OK else {}
-            self._scheduler.read_all(reads, deadline, reply, partial(answer, outcome), wanted)
-
-        self._admit(lookup)
-        self._prove(lookup, reply, proven, len(timelines))
-
-    @staticmethod
-    def _check_columns(timelines: list[bytes], *columns: Sequence[object]) -> int:
-        count = len(timelines)
-        if count > MAX_BATCH_ITEMS:
-            raise TooLarge(f"{count} requests in a message, the limit is {MAX_BATCH_ITEMS}", limit=MAX_BATCH_ITEMS)
-        for column in columns:
-            if len(column) != count:
-                raise InvalidRequest(f"the columns of the message differ in length: {count}, {[*map(len, columns)]}")
-        return count
-
-    def _validate_timelines(self, timelines: list[bytes], indices: list[int]) -> bytearray:
-        """Check the timelines at `indices`, and return an outcome for every timeline: OK, INVALID or MISPLACED.
+    def _served(self, timelines: list[bytes], indices: list[int], outcomes: bytearray) -> list[int]:
+        """Return those of `indices` whose timelines this group serves, and set the outcomes of the others.
 
         An invalid one must not get into a batch shared with others.
         """
-        outcomes = bytearray(len(timelines))
-        self._served(timelines, indices, outcomes)
-        return outcomes
-
-    def _served(self, timelines: list[bytes], indices: list[int], outcomes: bytearray) -> list[int]:
-        """Return those of `indices` whose timelines this group serves, and set the outcomes of the others."""
-        if not indices:
-            return []
         valid, served = [], []
         for index in indices:
             if _is_timeline(timelines[index]):
@@ -386,9 +271,6 @@ class CacheService:
             else:
                 outcomes[index] = MISPLACED
         return served
-
-    def _deadline(self, timeout_ms: int) -> float:
-        return self._clock() + _timeout_s(timeout_ms)
 
     def _admit(self, lookup: Lookup) -> None:
         """Count the reads of a message. Raises Unavailable if the node can't take them."""

@@ -2,26 +2,26 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
+
 from ..errors import InvalidRequest
 from ..keys import MAX_BATCH_ITEMS
 from ..messages import OK, ReadSpan, SpanPart
 from ..timelines.packed_items import array_head
-from .lookups import NO_PAGE, damages_of, is_page_read, outcome_of, raw
-from .pages.page import CachedPage
+from .client_reads import ClientRead
+from .lookups import NO_PAGE, FeedLookup, damages_of, is_page_read, outcome_of, raw
+from .pages.page_cache import PageCache
+from .read_stats import ReadStats
 from .reader.requests import PartAnswer, Read
 
 MAX_SPAN_BYTES = 4 << 20  # items of one response: a slow node has to send it before its caller times out
 SEARCH_SHARE = 0.5  # of a request's time, to look for a first item; then the caller is told how far there is none
 
 
-class SpanRead:
-    """The state of one request.
+class SpanRead(ClientRead):
+    """A page in memory answers it only if it has the whole span."""
 
-    `read`: a strong read for it, if no page in memory has the span. `found`: the items of the response, packed.
-    """
-
-    def __init__(self, message: ReadSpan, now: float, deadline: float) -> None:
-        """Raises InvalidRequest for a limit or a bound that no client sends."""
+    def __init__(self, message: ReadSpan, cache: PageCache, now: float, deadline: float) -> None:
         after, before = message.after, message.before
         is_valid = is_page_read(after, message.limit) and is_page_read(before, message.limit)
         if not is_valid or (before and after >= before):
@@ -29,19 +29,26 @@ class SpanRead:
                 f"malformed ReadSpan: limit {message.limit} (1 to {MAX_BATCH_ITEMS}), from {after!r} to {before!r}"
             )
         limit = message.limit
-        self.read = Read(
+        self._read = Read(
             message.timeline, before, limit, deadline, MAX_SPAN_BYTES, part=limit, after=after, oldest=message.oldest
         )
-        self.read.searches_until = now + SEARCH_SHARE * (deadline - now)
-        self.found = array_head(0)
+        self._read.searches_until = now + SEARCH_SHARE * (deadline - now)
+        self.timelines, self.outcomes = [message.timeline], bytearray(1)
+        self.lookup = lookup = FeedLookup(cache, self.timelines)
+        if not lookup.rest and not self._read.is_covered_by(lookup.pages[0]):
+            lookup.drop(list(lookup.pages))
         self._message = message
+        self._count, self._found = 0, array_head(0)  # the items of the response
 
-    def answer(self, page: CachedPage, outcome: int) -> SpanPart:
-        """Return the response from a proven page, or with `NO_PAGE` from the answer of `read`.
+    def reads_of(self, indices: list[int]) -> Collection[Read]:
+        return [self._read] if indices else ()
 
-        `outcome`: why nothing could be read, else OK.
-        """
-        read, message = self.read, self._message
+    def count(self, stats: ReadStats) -> None:
+        if not (self._message.counted or self._message.own):
+            stats.count_found(self.timelines, [0] * self._count, self._found)
+
+    def answer(self) -> SpanPart:
+        read, message, page, outcome = self._read, self._message, self.lookup.pages[0], self.outcomes[0]
         if page is not NO_PAGE:
             part = read.part_of(page)
         elif isinstance(read.answer, PartAnswer):
@@ -55,5 +62,5 @@ class SpanRead:
             end = part.low if part.low > message.after else b""
         if message.counted:
             return SpanPart(OK, part.version, len(part), end, [], horizon=part.horizon)
-        self.found = array_head(len(part)) + part.packed
-        return SpanPart(OK, part.version, len(part), end, raw(self.found), horizon=part.horizon)
+        self._count, self._found = len(part), array_head(len(part)) + part.packed
+        return SpanPart(OK, part.version, len(part), end, raw(self._found), horizon=part.horizon)

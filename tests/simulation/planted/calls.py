@@ -67,16 +67,22 @@ BUGS = [
     Bug(
         "feed of an unproven page",
         "a page in memory is part of a feed only if a majority has confirmed that it is current",
-        [Edit("CacheService._begin_feed", "self._prove(lookup, reply, proven, len(timelines))", "proven()")],
+        [
+            Edit(
+                "CacheService._read",
+                "self._prove(lookup,",
+                "proven() if type(request) is FeedRead else self._prove(lookup,",
+            )
+        ],
         plans="feeds",
     ),
     Bug(
         "feed leaves out older items",
         "a timeline of which only a part was read is read deeper, until it has no further items in the feed",
         [
-            Edit("FeedRead.next_reads", "if index not in self._hot][:_TIMELINES_AT_ONCE]", "if False]"),
-            Edit("FeedRead.next_reads", "if index not in self._ended]", "if False]"),
-            Edit("FeedRead.next_reads", "if short:", "if False:"),
+            Edit("FeedRead._next_round", "if index not in self._hot][:_TIMELINES_AT_ONCE]", "if False]"),
+            Edit("FeedRead._next_round", "if index not in self._ended]", "if False]"),
+            Edit("FeedRead._next_round", "if short:", "if False:"),
         ],
         plans="feeds",
     ),
