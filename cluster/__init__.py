@@ -1,8 +1,8 @@
 """Everything in TimeTier that does not need Ray.
 
 Read `keys.py` first (how timelines and items are named), then `placement/` (which nodes serve them) and `errors.py`.
-`version.py` and `gates.py` say which releases work together, and `service.py` is the interface of every node.
-The folders, in layers from the bottom up; the first two lines are one layer:
+`node_names.py` names the nodes, `service.py` is their interface, and `version.py` and `gates.py` say which releases
+work together. The folders, in layers from the bottom up; the first two lines are one layer:
 
 - `timelines/`, `placement/`, `identity/`, `blocks/`, `status/`: the model that all parts share;
 - `support/`, `config/`, `messages/`, `carriers/`, `scripting/`, `logs/`, `object_stores/`: what nodes build on;

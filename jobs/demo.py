@@ -30,6 +30,7 @@ import click
 from ..cluster.cold_placement import ObjectPrefix, checked_endpoint, checked_region
 from ..cluster.errors import InvalidRequest, Unavailable
 from ..cluster.logs.lines import FOLDER as LOGS
+from ..cluster.node_names import in_tiers
 from ..cluster.status.nodes import NodeStatus
 from ..cluster.support import formatting
 from ..cluster.support.durable_file import make_folder_durably
@@ -421,7 +422,7 @@ def _kill_and_continue(
 ) -> None:
     """Kill a storage and a cold actor with SIGKILL, and meanwhile write, and read old and new items."""
     pids = {node["node"]: node["pid"] for node in _nodes()}
-    report.killed = [rng.choice([name for name in pids if name.startswith(tier)]) for tier in ("storage-", "cold-")]
+    report.killed = [rng.choice(in_tiers(pids, tier)) for tier in ("storage", "cold")]
     note(f"killing {' and '.join(report.killed)}: Ray restarts them")
     for name in report.killed:
         os.kill(pids[name], signal.SIGKILL)

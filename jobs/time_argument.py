@@ -17,7 +17,7 @@ def time(text: str) -> int | str:
     try:
         time_ns = iso_ns(text, "time")
     except InvalidRequest as error:
-        raise click.BadParameter(error.message.removeprefix("time=")) from None
+        raise click.BadParameter(error.fields["problem"]) from None
     if time_ns is None:
         raise click.BadParameter(f"{text!r} is not a timestamp (an integer) or an ISO date such as {EXAMPLES}")
     return text

@@ -17,6 +17,7 @@ from ..cluster.cold.service import ColdService
 from ..cluster.errors import Unavailable
 from ..cluster.identity.folder_identity import Identity, has_identity, open_identity
 from ..cluster.messages import Message, Status, StatusRequest
+from ..cluster.node_names import tier_of
 from ..cluster.placement.address import Address
 from ..cluster.placement.topology import Topology
 from ..cluster.service import Service
@@ -97,7 +98,7 @@ async def _listen(name: str, service: Service, address: Address, secret: bytes, 
     async def handle(message: Message) -> Message | None:
         if not isinstance(message, StatusRequest):
             return await service.handle(message)
-        own = {"node": name, "tier": name.partition("-")[0], "pid": os.getpid(), "figures": service.counters.read()}
+        own = {"node": name, "tier": tier_of(name), "pid": os.getpid(), "figures": service.counters.read()}
         return Status(json.dumps({"state": SERVING, "reason": "", **service.status(), **own}).encode())
 
     server = DirectServer(handle, secret, begin=service.begin, name=name, unix_path=address.unix_path)

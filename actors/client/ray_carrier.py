@@ -15,6 +15,7 @@ from typing import Any
 from ...cluster.carriers.base import CallError, Then, begin_task, decode_answer
 from ...cluster.errors import ProtocolError
 from ...cluster.messages import Message, encode
+from ...cluster.node_names import in_tiers
 from ...cluster.placement.address import Address
 from ...cluster.placement.topology import Topology
 from ...cluster.support.counters import Counters
@@ -225,8 +226,8 @@ async def load_node_classes(topology: Topology, timeout_s: float) -> None:
     """
 
     def look_up() -> None:
-        for tier in ("storage-", "cache-"):
-            for name in [name for name in topology.addresses if name.startswith(tier)][:_TRIED_NODES]:
+        for tier in ("storage", "cache"):
+            for name in in_tiers(topology.addresses, tier)[:_TRIED_NODES]:
                 with contextlib.suppress(Exception):  # Ray raises errors of many unrelated classes here
                     get_actor(topology.addresses[name].actor or name, topology.namespace)
                     break

@@ -12,6 +12,7 @@ from typing import Any
 import ray
 
 from ...cluster.errors import InvalidRequest, Unavailable
+from ...cluster.node_names import NodeName, in_tiers
 from ...cluster.placement.topology import Topology
 from ...cluster.status.nodes import NodeStatus
 from ..lifecycle.actor_calls import call_actor, current_topology, find_actor, running_router, wait_until_gone
@@ -44,10 +45,10 @@ def restart_refused_node(node: str, namespace: str = "timetier", *, timeout_s: f
 
 def check_cold_node(topology: Topology, node: str) -> None:
     """Raises InvalidRequest unless this is the name of a cold node with disks."""
-    names = [name for name in topology.node_names() if name.startswith("cold-")]
+    names = in_tiers(topology.node_names(), "cold")
     if node not in names:
         raise InvalidRequest(f"{node!r} is not a cold node: pass one of {', '.join(names)}")
-    if prefix := topology.prefix_of(int(node.split("-")[1])):
+    if prefix := topology.prefix_of(NodeName.parse(node).group):
         raise InvalidRequest(f"{node} has no disks: its files are in the object store {prefix.url}")
 
 

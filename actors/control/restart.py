@@ -18,6 +18,7 @@ import ray
 from ...cluster.config.changes import changed_keys, check_while_running, fingerprint
 from ...cluster.config.model import Config
 from ...cluster.errors import ConfigError, InvalidRequest, TimeTierError, Unavailable
+from ...cluster.node_names import tier_of
 from ...cluster.placement.topology import Topology
 from ...cluster.status.actors import ActorStatus
 from ...cluster.status.gateways import GatewayStatus
@@ -277,7 +278,7 @@ class RollingRestart:
         reasons = []
         for name in in_order(self._pending, self._states):
             why = why_not_now(name, self._states, self._topology)
-            if sink_run and not name.startswith("cache-") and self._states[name]["state"] in SERVING_STATES:
+            if sink_run and tier_of(name) != "cache" and self._states[name]["state"] in SERVING_STATES:
                 why = why or f"the sink run {sink_run} needs it"
             if not why:
                 self._next = name

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
 
+from ...cluster.node_names import NodeName, group_of, is_node, tier_of
 from ...cluster.placement.topology import Topology
 from ...cluster.status.actors import ActorStatus
 from ...cluster.status.nodes import NodeStatus, is_node_status
@@ -16,8 +17,8 @@ def in_order(names: Iterable[str], states: Mapping[str, NodeStatus]) -> list[str
     """Return the order of a restart: first the nodes that do not serve, then tier by tier."""
 
     def rank(name: str) -> tuple[bool, int, int, int]:
-        tier, group, number = name.split("-")
-        return not why_not_serving(states[name]), _TIERS.index(tier), int(group), int(number)
+        tier, group, number = NodeName.parse(name)
+        return not why_not_serving(states[name]), _TIERS.index(tier), group, number
 
     return sorted(names, key=rank)
 
@@ -44,7 +45,7 @@ def why_not_now(name: str, states: Mapping[str, NodeStatus], topology: Topology,
     own = states[name]
     if own["state"] == AWAY:
         return f"it {why_not_serving(own)}"
-    if name.startswith("cache-"):
+    if tier_of(name) == "cache":
         return ""  # storage nodes serve its reads meanwhile
     if own["state"] not in (*SERVING_STATES, "unreachable"):  # one that does not respond may only be slow
         return ""  # its group has nothing to lose
@@ -54,9 +55,8 @@ def why_not_now(name: str, states: Mapping[str, NodeStatus], topology: Topology,
         return "buckets move between storage groups: let `timetier scale` finish, or roll it back"
     if topology.cold_growth is not None and topology.cold_growth.is_under_way and not topology.cold_growth.paused:
         return "blocks move between cold groups: let `timetier scale` finish, or pause it"
-    group = name.rpartition("-")[0] + "-"
     for peer in states:
-        if peer != name and peer.startswith(group) and peer not in excused:
+        if peer != name and is_node(peer) and group_of(peer) == group_of(name) and peer not in excused:
             # A peer can't complete its comparison while this node is silent.
             why = _why_not_relied_on(
                 states[peer], topology, has_compared=own["state"] == "unreachable" or bool(excused)

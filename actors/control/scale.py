@@ -22,6 +22,7 @@ import secrets
 import time
 
 from ...cluster.config.model import Config
+from ...cluster.node_names import in_tiers
 from ...cluster.status.cluster import ClusterStatus
 from ...cluster.status.scaling import ActorChanges, BucketMoveStatus
 from ..lifecycle.actor_calls import STOP_S, call_actor, running_router
@@ -93,7 +94,7 @@ def scale_storage(
     if topology.storage_groups == groups and (topology.growth is None or topology.growth.done):
         remove_surplus(namespace)  # nodes of groups that had been admitted, but never got a bucket
         return rebalancing_status(namespace)
-    names = [name for name in topology.node_names() if not name.startswith("cold-")]
+    names = in_tiers(topology.node_names(), "storage", "cache")
     start_nodes(namespace, config, topology, names, places, deadline, progress)
     return order_bucket_mover(namespace, "scale", groups, mb_per_s, timeout_s=max(60.0, deadline - time.monotonic()))
 

@@ -12,6 +12,7 @@ from typing import Any, Final, Literal
 from ...cluster.cold_placement import ObjectPrefix
 from ...cluster.config.model import Config
 from ...cluster.errors import InvalidRequest
+from ...cluster.node_names import in_tiers
 from ...cluster.placement.topology import Topology
 from ...cluster.status.scaling import BlockMoveStatus
 from ..lifecycle.actor_calls import call_actor, cluster_python, current_topology, running_router
@@ -62,7 +63,7 @@ def scale_cold(
     if growth is None or ((growth.goal, topology.goal_prefix) == (groups, prefix) and not growth.is_under_way):
         remove_surplus(namespace)  # nodes of groups that had been admitted, but never got a block
         return cold_rebalancing_status(namespace)
-    names = [name for name in topology.node_names() if name.startswith("cold-")]
+    names = in_tiers(topology.node_names(), "cold")
     start_nodes(namespace, config, topology, names, places, deadline, progress)
     if new_prefix and call_actor(router, "check_prefixes", timeout_s=timeout_s).get(new_prefix.url):
         _withdraw(router, namespace)

@@ -17,12 +17,13 @@ import ray
 from ...cluster.config.model import Config, ZonesConfig
 from ...cluster.config.placement import NodePlace, selector
 from ...cluster.errors import ConfigError, TimeTierError, Unavailable
+from ...cluster.node_names import NodeName, in_tiers, is_node, tier_of
 from ...cluster.placement.topology import Topology
 from ...cluster.status.nodes import NodeStatus, StartOutcome
 from ...cluster.status.scaling import ActorChanges
 from ..nodes.node_actor import NodeSpec
 from ..router.stub import check_version
-from ..runtime.names import ROUTER, SERVING_STATES, is_gateway
+from ..runtime.names import ROUTER, SERVING_STATES
 from ..runtime.ray_nodes import alive_machines, nodes_away
 from .actor_calls import (
     CALL_S,
@@ -88,8 +89,8 @@ def start_nodes(
 
 def node_spec(name: str, namespace: str, config: str) -> NodeSpec:
     """Return the spec of a node's actor, without its zone."""
-    _, group, number = name.split("-")
-    return NodeSpec(name, int(group), int(number), namespace, config)
+    _, group, number = NodeName.parse(name)
+    return NodeSpec(name, group, number, namespace, config)
 
 
 def start_node(spec: NodeSpec, zones: ZonesConfig | None, place: NodePlace | None, cpus: int = 0) -> Any:
@@ -111,11 +112,11 @@ def start_node(spec: NodeSpec, zones: ZonesConfig | None, place: NodePlace | Non
 
 def _node_class(name: str) -> type:
     """Return the actor class of a node. Only its own tier is imported: the autoscaler needs no RocksDB, for example."""
-    if name.startswith("storage-"):
+    if tier_of(name) == "storage":
         from ..nodes.storage import StorageNode
 
         return StorageNode
-    if name.startswith("cache-"):
+    if tier_of(name) == "cache":
         from ..nodes.cache import CacheNode
 
         return CacheNode
@@ -229,11 +230,9 @@ def stop_unpublished(namespace: str, deadline: float) -> list[str]:
     """
     router = running_router(namespace)
     topology = current_topology(router)
-    nodes = [name.split("-") for name in running_actors(namespace) if name.startswith("cache-")]
+    nodes = map(NodeName.parse, in_tiers(running_actors(namespace), "cache"))
     surplus = sorted(
-        topology.cache_node(int(group), int(number))
-        for _, group, number in nodes
-        if int(number) >= topology.cache_nodes and int(group) < topology.storage_groups
+        str(node) for node in nodes if node.number >= topology.cache_nodes and node.group < topology.storage_groups
     )
     _drain(namespace, surplus, deadline)
     _stop_nodes(namespace, surplus)
@@ -267,18 +266,12 @@ def _stop_surplus(namespace: str, router: Any) -> list[str]:
     hot = range(topology.storage_groups)
     groups = {"storage": hot, "cache": hot, "cold": topology.all_cold_groups}
     # Compare only the groups. In a group that stays, an unpublished cache node may be starting (`set_cache_nodes`).
-    nodes = [name for name in running_actors(namespace) if _group_of(name) >= 0]
-    surplus = [name for name in nodes if _group_of(name) not in groups.get(name.partition("-")[0], ())]
-    _drain(namespace, [name for name in surplus if name.startswith("cache-")], time.monotonic() + DRAIN_S)
+    nodes = map(NodeName.parse, filter(is_node, running_actors(namespace)))
+    surplus = [str(node) for node in nodes if node.group not in groups[node.tier]]
+    _drain(namespace, in_tiers(surplus, "cache"), time.monotonic() + DRAIN_S)
     _stop_nodes(namespace, surplus, "retire")
     call_actor(router, "forget_absent")
     return surplus
-
-
-def _group_of(name: str) -> int:
-    """Return the number of the group that a node belongs to, -1 for another actor."""
-    parts = name.split("-")
-    return int(parts[1]) if len(parts) == 3 and not is_gateway(name) else -1
 
 
 def _drain(namespace: str, names: list[str], deadline: float) -> None:

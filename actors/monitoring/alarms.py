@@ -3,18 +3,18 @@
 A node that responds may still block work: a replica with a full disk votes but accepts no writes, and a full cold disk
 keeps everything from sinking. What a group can do is decided in `availability.py`; here it is put into words.
 
-To add an alarm, write a rule like `_low_priority` and list it in `_RULES`, by severity. `timetier status`, the
-dashboard and the metric `timetier_alarms` then show it. A problem that a node can describe by itself needs no rule:
-its service lists the text under `alarms` in its `status()`. An alarm about something other than a node or one of
-`KINDS` needs a new kind. The operator's advice is in `cluster/dashboard/summary.py`, and Prometheus's alerts are in
-`configs/alerts.yaml`. docs/reference/alarms.md lists the alarms.
+To add an alarm, write a rule like `_low_priority`, and give it a row in `RULES`, by severity. `timetier status`, the
+dashboard and the metric `timetier_alarms` then show it. A test reminds you to list a new kind in
+docs/reference/alarms.md. A problem that a node can describe by itself needs no rule: its service lists the text under
+`alarms` in its `status()`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
+from ...cluster.node_names import group_of
 from ...cluster.placement.topology import Topology
 from ...cluster.status.actors import ActorStatus, NamedProcess
 from ...cluster.status.cluster import Alarm
@@ -28,6 +28,7 @@ from ...cluster.status.storage import STALLED
 from ...cluster.support.formatting import count, duration
 from ..runtime.environments import LOST_ENVIRONMENT_REMEDY
 from ..runtime.names import SERVING, SERVING_STATES, STARTING
+from .advice import actor_advice, cold_advice, store_advice
 from .availability import (
     COLD_ROOM_BYTES,
     Group,
@@ -44,25 +45,6 @@ from .slow_nodes import slow_node_alarms
 from .task_alarms import erasure_alarms, explains_waits, task_alarms
 
 _NICENESS_REMEDY = "start Ray without `nice`, and with RAY_worker_niceness=0 in its environment, on every machine"
-KINDS = (
-    "storage group",
-    "cold group",
-    "object store",
-    "sink",
-    "backup",
-    "move",
-    "router",
-    "autoscaler",
-    "gateway",
-    "processor",
-    "environment",
-    "task",
-    "erasure",
-    "slow",
-    "consumer",
-    "node",
-)
-"""Kinds of alarms, for the metric. The kind is the prefix of an alarm's `actor`, or "node" if none matches."""
 
 
 def state_of(router: RouterStatus, nodes: Sequence[NodeStatus], topology: Topology | None = None) -> str:
@@ -88,14 +70,18 @@ def alarms_of(
     """Return the alarms, the most severe first. `helpers`: the dashboard and the movers, as far as they run."""
     listed = list(nodes)
     reports = _Reports(router, listed, autoscaler, topology, groups_of(listed, topology), gateways, helpers)
-    return [{"actor": actor, "alarm": alarm} for rule in _RULES for actor, alarm in rule(reports)]
+    return [
+        {"actor": actor, "alarm": text, "kind": rule.kind, "advice": advice[0] if advice else rule.advice}
+        for rule in RULES
+        for actor, text, *advice in rule.find(reports)
+    ]
 
 
 def count_by_kind(alarms: Iterable[Alarm]) -> dict[str, int]:
-    """Return the number of alarms of each of `KINDS`."""
-    counts = dict.fromkeys(KINDS, 0)
+    """Return the number of alarms of each kind that there is."""
+    counts = {rule.kind: 0 for rule in RULES}
     for alarm in alarms:
-        counts[next((kind for kind in KINDS if alarm["actor"].startswith(kind)), "node")] += 1
+        counts[alarm["kind"]] += 1
     return counts
 
 
@@ -114,20 +100,34 @@ class _Reports(NamedTuple):
     helpers: Sequence[NamedProcess]
 
 
-_Alarms = Iterator[tuple[str, str]]
-"""What a rule yields: the actor that an alarm is about, and its text."""
+_Alarms = Iterator[tuple[str, str] | tuple[str, str, str]]
+"""What a rule yields: the actor that an alarm is about, its text, and the advice if it differs from case to case."""
 
 
-def _blocked_groups(reports: _Reports) -> _Alarms:
+class Rule(NamedTuple):
+    """A way to find alarms. `kind`: their label in the metric. `advice`: "" if their texts say what to do."""
+
+    kind: str
+    find: Callable[[_Reports], _Alarms]
+    advice: str = ""
+
+
+def _blocked_storage_groups(reports: _Reports) -> _Alarms:
     for group in reports.groups:
-        if why := _why_blocked(group):
+        if group.tier == "storage" and (why := _why_blocked(group)):
             yield group.name, why
+
+
+def _blocked_cold_groups(reports: _Reports) -> _Alarms:
+    for group in reports.groups:
+        if group.tier == "cold" and (why := _why_blocked(group)):
+            yield group.name, why, cold_advice(group)
 
 
 def _full_cold_groups(reports: _Reports) -> _Alarms:
     for group in reports.groups:
         if _holds_up_the_sink(group):
-            yield group.name, _why_nothing_sinks(group)
+            yield group.name, _why_nothing_sinks(group), cold_advice(group)
 
 
 def _object_stores(reports: _Reports) -> _Alarms:
@@ -141,17 +141,19 @@ def _object_stores(reports: _Reports) -> _Alarms:
             *(a for a in said if a not in reasons.values()),
         ]
         for alarm in dict.fromkeys(filter(None, alarms)):
-            yield f"object store {url}", alarm
+            yield f"object store {url}", alarm, store_advice(groups)
 
 
-def _jobs(reports: _Reports) -> _Alarms:
-    """Yield the alarms about the sink and about backups. Their texts come from the Router."""
+def _sink(reports: _Reports) -> _Alarms:
     stores = _by_store(reports)
     explained = [url for url, groups in stores.items() if _store_reasons(groups) or _why_foreign(reports, url)]
     is_sink_explained = any(_sink_waits(reports, url) for url in explained)  # by the alarm of an object store
     sink = reports.router.get("sink", {})
     if not is_sink_explained and (alarm := sink.get("alarm")) and alarm != sink.get("erasure_alarm"):  # see `_erasure`
         yield "sink", alarm
+
+
+def _backups(reports: _Reports) -> _Alarms:
     if alarm := reports.router.get("backup", {}).get("alarm"):
         yield "backup", alarm
 
@@ -178,25 +180,26 @@ def _paused_moves(reports: _Reports) -> _Alarms:
 
 
 def _router(reports: _Reports) -> _Alarms:
-    if reports.router.get("state", SERVING) not in SERVING_STATES:
-        yield reports.router["node"], _describe(reports.router)
-    if alarm := reports.router.get("copies", {}).get("alarm"):
-        yield reports.router["node"], alarm
+    router = reports.router
+    if router.get("state", SERVING) not in SERVING_STATES:
+        yield router["node"], _describe(router), actor_advice(router)
+    if alarm := router.get("copies", {}).get("alarm"):
+        yield router["node"], alarm
     # With a topology, `_why_foreign` reports this as an alarm of the object store.
-    if not reports.topology and (alarm := reports.router.get("prefix", {}).get("alarm")):
-        yield reports.router["node"], alarm
+    if not reports.topology and (alarm := router.get("prefix", {}).get("alarm")):
+        yield router["node"], alarm
 
 
 def _autoscaler(reports: _Reports) -> _Alarms:
     autoscaler = reports.autoscaler
     if autoscaler is not None and (autoscaler["state"] not in SERVING_STATES or autoscaler["alarm"]):
-        yield autoscaler["node"], autoscaler.get("alarm") or _describe(autoscaler)
+        yield autoscaler["node"], autoscaler.get("alarm") or _describe(autoscaler), actor_advice(autoscaler)
 
 
 def _gateways(reports: _Reports) -> _Alarms:
     for gateway in reports.gateways:
         if not works(gateway) and gateway["reason"] != STARTING:  # a start that is blocked has another reason
-            yield gateway["node"], _describe(gateway)
+            yield gateway["node"], _describe(gateway), actor_advice(gateway)
 
 
 def _single_nodes(reports: _Reports) -> _Alarms:
@@ -204,18 +207,19 @@ def _single_nodes(reports: _Reports) -> _Alarms:
     explained = {node["node"] for group in reports.groups if _why_blocked(group) for node in group.nodes}
     holding_up = filter(_holds_up_the_sink, reports.groups)
     explained |= {node["node"] for group in holding_up for node in group.nodes if not works(node)}
-    empty = {(group.tier, str(group.number)) for group in reports.groups if not group.has_data}
+    empty = {(group.tier, group.number) for group in reports.groups if not group.has_data}
     for node in reports.nodes:
-        tier, number, _ = node["node"].split("-")
-        if _is_starting(node) and (tier.replace("cache", "storage"), number) in empty:
+        tier, number = group_of(node["node"])
+        if _is_starting(node) and ("storage" if tier == "cache" else tier, number) in empty:
             continue  # the group is being added
         own = () if "object_store" in node else node.get("alarms", ())  # see `_object_stores`
         is_stalled = node["state"] == STALLED
         is_unsaid = is_stalled or not own
         if node["node"] not in explained and (not node.get("takes_writes", True) or (not works(node) and is_unsaid)):
-            yield node["node"], _describe(node) + f". Storage group {number} has no redundancy left" * is_stalled
+            text = _describe(node) + f". Storage group {number} has no redundancy left" * is_stalled
+            yield node["node"], text, actor_advice(node)
         for alarm in (*own, *node.get("quarantine", ())):
-            yield node["node"], alarm
+            yield node["node"], alarm, actor_advice(node)
 
 
 def _slow_nodes(reports: _Reports) -> _Alarms:
@@ -247,23 +251,38 @@ def _low_priority(reports: _Reports) -> _Alarms:
         yield "processor", f"{problem}: {_NICENESS_REMEDY}"
 
 
-_RULES = (
-    _lost_environments,
-    _blocked_groups,
-    _object_stores,
-    _router,
-    _gateways,
-    _full_cold_groups,
-    _jobs,
-    _autoscaler,
-    _single_nodes,
-    _slow_nodes,
-    _erasure,
-    _tasks,
-    _paused_moves,
-    _consumers,
-    _low_priority,
+RULES = (
+    Rule("environment", _lost_environments),
+    Rule(
+        "storage group",
+        _blocked_storage_groups,
+        "As soon as a majority of its nodes works, so does the group: what each of them lacks is above.",
+    ),
+    Rule("cold group", _blocked_cold_groups),
+    Rule("object store", _object_stores),
+    Rule("router", _router),
+    Rule("gateway", _gateways),
+    Rule("cold group", _full_cold_groups),
+    Rule("sink", _sink, 'The next run does what this one has left; "timetier sink" starts one now.'),
+    Rule("backup", _backups, "Until a backup succeeds, a restore loses everything since the last one."),
+    Rule("autoscaler", _autoscaler),
+    Rule("node", _single_nodes),
+    Rule(
+        "slow",
+        _slow_nodes,
+        "Look at that machine and its disk. Calls return to the node by themselves when it keeps up again.",
+    ),
+    Rule("erasure", _erasure, 'When the cause is gone, "timetier sink --purge" erases at once, and checks every node.'),
+    Rule("task", _tasks, '"timetier logs" has the traceback; if a restart does not help, report it as a bug.'),
+    Rule("move", _paused_moves, '"timetier scale resume" continues it, "timetier scale roll-back" undoes it.'),
+    Rule(
+        "consumer",
+        _consumers,
+        'Start its workers, or more of them. "timetier consumers" names failing owners, and removes a group.',
+    ),
+    Rule("processor", _low_priority),
 )
+"""All alarms, the most severe first."""
 
 
 # ---------------------------------------------------------------- reasons
@@ -322,8 +341,8 @@ def _store_reasons(groups: Iterable[Group]) -> dict[str, str]:
 
 
 def _sink_waits(reports: _Reports, url: str) -> bool:
-    """Return whether the sink's last run failed because of this store, see `give_up` in `sink/object_calls.py`."""
-    return f"the sink waits for {url}: " in reports.router.get("sink", {}).get("alarm", "")
+    """Return whether the sink's last run failed because of this store."""
+    return reports.router.get("sink", {}).get("waits_for_store") == url
 
 
 def _why_store_fails(groups: Sequence[Group], sink_waits: bool) -> str:

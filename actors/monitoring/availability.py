@@ -15,10 +15,11 @@ No call needs a cache node, since storage nodes serve reads too. No call needs a
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from typing import NamedTuple, cast
 
 from ...cluster.config.defaults import SINK_FILE_MB
+from ...cluster.node_names import group_of
 from ...cluster.placement.rebalancing import moving_buckets
 from ...cluster.placement.routing import Routing
 from ...cluster.placement.topology import Topology
@@ -30,7 +31,6 @@ from ..runtime.names import SERVING, SERVING_STATES
 
 COLD_ROOM_BYTES = SINK_FILE_MB << 20  # default size of a file of the sink
 FAILURES = ("calls", "writes", "timelines", "cold reads", "slow cold reads", "connections")  # see `Outage`
-_IN_QUARANTINE = " is in quarantine"  # follows the timeline or bucket in a replica's alarm
 
 
 class Group(NamedTuple):
@@ -70,8 +70,7 @@ def groups_of(nodes: Iterable[NodeStatus], topology: Topology | None) -> list[Gr
     owners = None if topology is None else _owning_groups(topology, known.values())
     members: dict[tuple[str, int], list[NodeStatus]] = {}
     for name in known if topology is None else dict.fromkeys([*topology.node_names(), *known]):
-        tier, number, _ = name.split("-")
-        members.setdefault((tier, int(number)), []).append(known.get(name) or cast("NodeStatus", absent_status(name)))
+        members.setdefault(group_of(name), []).append(known.get(name) or cast("NodeStatus", absent_status(name)))
     groups = []
     for (tier, index), own in members.items():
         if tier == "storage":
@@ -166,12 +165,8 @@ def lost_by(group: Group) -> str:
         return "calls"
     if sum(map(takes_writes, voting)) < group.majority:
         return "writes"
-    shut_out = Counter(what for node in voting for what in _in_quarantine(node))
+    shut_out = Counter(what for node in voting for what in node.get("in_quarantine", ()))
     return "timelines" if len(voting) - max(shut_out.values(), default=0) < group.majority else ""
-
-
-def _in_quarantine(node: NodeStatus) -> Iterator[str]:
-    return (alarm.partition(_IN_QUARANTINE)[0] for alarm in node.get("quarantine", ()) if _IN_QUARANTINE in alarm)
 
 
 def outages_of(router: RouterStatus, nodes: Sequence[NodeStatus], topology: Topology | None = None) -> list[Outage]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from ...cluster.admin.tiers import Survey, TableTiers
+from ...cluster.node_names import tier_of
 from ...cluster.status.actors import ActorStatus
 from ...cluster.status.cluster import ClusterStatus
 from ...cluster.status.scaling import BlockMoveStatus, BucketMoveStatus
@@ -22,7 +23,7 @@ class ClusterMetrics(TaggedGauges):
         """Export a `cluster_status`, and the progress of the last rebalancing of each tier."""
         actors: list[ActorStatus] = [status["router"], *status["nodes"], *status.get("gateways", ())]
         names = [(actor["node"], float(actor["state"] in SERVING_STATES)) for actor in actors]
-        self.put("serves", [({"tier": name.partition("-")[0], "node": name}, serves) for name, serves in names])
+        self.put("serves", [({"tier": tier_of(name), "node": name}, serves) for name, serves in names])
         self.put("alarms", [({"kind": kind}, count) for kind, count in count_by_kind(status["alarms"]).items()])
         failing = {outage["fails"]: len(outage["actors"]) for outage in status.get("outages", ())}
         self.put("outages", [({"fails": fails}, failing.get(fails, 0)) for fails in FAILURES])

@@ -17,6 +17,7 @@ from ...cluster.cold_placement import name_of
 from ...cluster.config.model import Config, ZonesConfig
 from ...cluster.config.placement import NodePlace
 from ...cluster.errors import TimeTierError
+from ...cluster.node_names import tier_of
 from ...cluster.placement.cold_rebalancing import describe_cold
 from ...cluster.placement.rebalancing import describe, moving_buckets
 from ...cluster.placement.routing import Routing
@@ -86,7 +87,7 @@ def cluster_status(
             topology = None  # the Router's own status has the reason
     expected = [] if topology is None else topology.node_names()
     if follows_load:  # nodes that are being added or removed are not failures
-        running = [name for name in running if not name.startswith("cache-")]
+        running = [name for name in running if tier_of(name) != "cache"]
     names = [*expected, *(name for name in running if name not in {*expected, ROUTER})]
     gateways = _gateway_places(actors)
     places |= gateways

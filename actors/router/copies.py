@@ -24,6 +24,7 @@ from ...cluster.config.model import Config, ZonesConfig
 from ...cluster.config.placement import NodePlace, selector
 from ...cluster.errors import OutcomeUnknown, TimeTierError, Unavailable
 from ...cluster.identity.folder_identity import Refused
+from ...cluster.node_names import node_name
 from ...cluster.status.router import CopiesStatus
 from ...cluster.support.backoff import Backoff
 from ...cluster.support.task_runner import TaskRunner
@@ -293,7 +294,7 @@ class Copies:
     # ------------------------------------------------------------ reaching the keepers
 
     def _keepers(self) -> list[str]:
-        return [f"storage-0-{replica}" for replica in range(self._state.config.storage.replicas)]
+        return [node_name("storage", 0, replica) for replica in range(self._state.config.storage.replicas)]
 
     async def _locate(self) -> None:
         """Find the machine of each keeper."""

@@ -14,6 +14,7 @@ import logging
 from collections.abc import Callable
 
 from ...cluster.carriers.base import Carrier
+from ...cluster.node_names import group_of, is_node
 from ...cluster.placement.topology import Topology
 from ...cluster.scripting.drive import drive
 from ...cluster.scripting.view import View
@@ -56,7 +57,7 @@ class PrefixWatch:
 
     def note_start(self, node: str) -> None:
         """Note that a node has registered: its folder may be a new one."""
-        if node.startswith("storage-0-"):
+        if is_node(node) and group_of(node) == ("storage", 0):
             self._has_started.set()
 
     async def check(self) -> dict[str, str]:

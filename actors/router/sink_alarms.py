@@ -32,6 +32,12 @@ def alarm_of(runs: list[SinkRun], schedule: Schedule | None, since: float, now: 
     return ""
 
 
+def awaited_store(runs: list[SinkRun]) -> str:
+    """Return the URL of the object store because of which the last run has failed."""
+    last = next((run for run in reversed(runs) if run["state"] in (SUCCEEDED, FAILED)), None)
+    return "" if last is None else last.get("waits_for_store", "")
+
+
 def erasure_alarm(runs: list[SinkRun], within_s: float, now: float) -> str:
     """Return an alarm if erasure in cold files is later than `erase_within` allows, even if no run has noticed."""
     last = next((run for run in reversed(runs) if "erased_before" in run and run.get("epoch")), None)

@@ -24,7 +24,7 @@ from ...cluster.support.counters import Counters
 from ...cluster.support.iso_times import iso_ns
 from ..runtime.ray_errors import root_cause
 from .scheduler import POLL_S, JobScheduler, RunOutcome, RunPoll
-from .sink_alarms import alarm_of, erasure_alarm, overdue_alarm
+from .sink_alarms import alarm_of, awaited_store, erasure_alarm, overdue_alarm
 from .sink_jobs import JOB, JobHandle, SinkOptions, find_job, start_sink
 from .state.router_state import RouterState
 
@@ -119,6 +119,7 @@ class SinkRuns:
             "schedule": "" if schedule is None else str(schedule),
             "next_at": self._next_at,
             "alarm": self._alarm(),
+            "waits_for_store": awaited_store(self._state.sink.runs),
             "erasure_alarm": self._erasure_alarm(),
         }
 

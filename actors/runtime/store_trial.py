@@ -45,7 +45,8 @@ def try_object_store(
             why = "it took too long" if isinstance(error, ray.exceptions.GetTimeoutError) else root_cause(error)
             raise Unavailable(f"{where}{prefix.url} could not be tried: {why}") from None
         if failure is not None:
-            raise type(failure)(where + failure.message + _ENVIRONMENT * ("credentials" in failure.message))
+            lacks_credentials = failure.fields.get("trouble") == "credentials"
+            raise type(failure)(where + failure.message + _ENVIRONMENT * lacks_credentials)
 
 
 def _try_here(prefix: ObjectPrefix) -> TimeTierError | None:

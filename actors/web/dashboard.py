@@ -35,7 +35,6 @@ from ...cluster.dashboard.charts import clock
 from ...cluster.dashboard.freshness import SurveySchedule, is_outdated
 from ...cluster.dashboard.history import SPANS_S, History, NodeLoad, node_loads
 from ...cluster.dashboard.jobs import jobs, next_sink
-from ...cluster.dashboard.summary import advice, headline
 from ...cluster.dashboard.tiers import tiers, totals
 from ...cluster.dashboard.timeline import NEWEST, newest, timeline
 from ...cluster.errors import InvalidRequest, TimeTierError, Unavailable
@@ -47,6 +46,7 @@ from ...cluster.scripting.drive import drive
 from ...cluster.status.actors import ActorStatus
 from ...cluster.status.cluster import ClusterStatus
 from ...cluster.status.scaling import BlockMoveStatus, BucketMoveStatus
+from ...cluster.status.summary import headline
 from ...cluster.support.backoff import Backoff
 from ...cluster.support.durable_file import make_folder_durably, write_durably
 from ...cluster.support.task_runner import TaskRunner
@@ -301,14 +301,7 @@ class Dashboard:
             "headline": summary,
             "versions": found.get("versions"),
             "is_well": found["state"] == "serving" and not found["alarms"] and not is_stale,
-            "alarms": [
-                {
-                    **alarm,
-                    "advice": advice(alarm["actor"], found),
-                    "is_node": alarm["actor"] in states,
-                }
-                for alarm in found["alarms"]
-            ],
+            "alarms": [{**alarm, "is_node": alarm["actor"] in states} for alarm in found["alarms"]],
             "as_of": clock(self._status_at_s) if self._status_at_s else "",
             "problem": self._problem,
             "refresh_s": POLL_S,

@@ -10,6 +10,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 from ..messages import AskSpace, SpaceUsed
+from ..node_names import in_tiers
 from ..placement.topology import Topology
 from ..scripting.effects import Call, Script, reason_of
 from ..scripting.view import View
@@ -64,7 +65,7 @@ def cold_groups(topology: Topology, *, in_object_store: bool) -> list[list[str]]
 def ask_space(view: View, silent: dict[str, str] | None = None) -> Script[dict[str, SpaceUsed]]:
     """Return the answers of all storage and cold nodes. `silent` gets the others, each with the reason."""
     topology = view.routing.topology
-    nodes = [node for node in topology.node_names() if not node.startswith("cache-")]
+    nodes = in_tiers(topology.node_names(), "storage", "cold")
     answers = yield [Call(node, AskSpace(), _CALL_TIMEOUT_S, _QUIET_S) for node in nodes]
     found = {}
     for node, answer in zip(nodes, answers, strict=True):

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from ..errors import ConfigError
+from ..node_names import NodeName, group_of, tier_of
 
 if TYPE_CHECKING:
     from .model import ZonesConfig
@@ -62,10 +63,10 @@ def place_nodes(
     for node, place in places.items():
         if node in in_object_store:
             places[node] = NodePlace(place.zone)  # an earlier node of this name may have had disks
-        elif zones.host_label is not None and not place.host and _tier(node) != CACHE:
+        elif zones.host_label is not None and not place.host and tier_of(node) != CACHE:
             places[node] = NodePlace(place.zone, _only_host(node, place.zone, zones, for_data))
     for node in nodes:
-        if node not in places and (_tier(node) == CACHE or node in in_object_store):
+        if node not in places and (tier_of(node) == CACHE or node in in_object_store):
             places[node] = NodePlace(_zone_of(node, zones, for_caches))
         elif node not in places:
             zone = _zone_of(node, zones, for_data)
@@ -90,9 +91,9 @@ def how_to_start(labels: Mapping[str, str]) -> str:
 
 def _zone_of(node: str, zones: ZonesConfig, machines: list[NodePlace]) -> str:
     present = [zone for zone in zones.names if any(machine.zone == zone for machine in machines)]
-    _, group, number = node.split("-")
+    _, group, number = NodeName.parse(node)
     names = present if zones.allow_shared_zones and present else zones.names
-    zone = names[(int(group) + int(number)) % len(names)]
+    zone = names[(group + number) % len(names)]
     if zone not in present:
         wanted = {zones.label: zone, **({zones.host_label: "NAME"} if zones.host_label else {})}
         there = ", ".join(present) or "none of the others"
@@ -117,8 +118,8 @@ def _choose_host(
 
     def burden(host: str) -> tuple[int, int, str]:
         there = [name for name, place in places.items() if place == NodePlace(zone, host)]
-        same_tier = [name for name in there if _tier(name) == _tier(node)]
-        return sum(_group(name) == _group(node) for name in same_tier), len(same_tier), host
+        same_tier = [name for name in there if tier_of(name) == tier_of(node)]
+        return sum(group_of(name) == group_of(node) for name in same_tier), len(same_tier), host
 
     return min(sorted(set(hosts)), key=burden)
 
@@ -136,21 +137,13 @@ def _only_host(node: str, zone: str, zones: ZonesConfig, machines: list[NodePlac
 
 def _check_apart(places: Mapping[str, NodePlace]) -> None:
     """Raise ConfigError if two replicas of a group are in one zone."""
-    taken: dict[tuple[str, str], str] = {}
+    taken: dict[tuple[tuple[str, int], str], str] = {}
     for node, place in sorted(places.items()):
-        if _tier(node) == CACHE:
+        if tier_of(node) == CACHE:
             continue
-        other = taken.setdefault((_group(node), place.zone), node)
+        other = taken.setdefault((group_of(node), place.zone), node)
         if other != node:
             raise ConfigError(
                 f"{other} and {node} are replicas of one group and both in zone {place.zone!r}: they could be lost "
                 "together: keep zones.allow_shared_zones = true for this cluster, or create a new one with more zones"
             )
-
-
-def _tier(node: str) -> str:
-    return node.partition("-")[0]
-
-
-def _group(node: str) -> str:
-    return node.rpartition("-")[0]  # including its tier

@@ -5,14 +5,15 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from ..node_names import NodeName, tier_of
 from ..status.actors import ActorStatus
 from ..status.cluster import ClusterStatus
 from ..status.gateways import is_gateway_status
 from ..status.nodes import NodeStatus, is_node_status
+from ..status.summary import STATES, WORKS, urls_of
 from ..support import formatting
 from .charts import Chart, Formatter, line_chart, milliseconds, percent, rate
 from .history import HOUR, SPANS_S, History, NodeLoad
-from .summary import STATES, WORKS, urls_of
 
 _TIERS = (
     ("cache", "Memory", "pages of recent items, in the memory of cache nodes"),
@@ -77,11 +78,11 @@ def _map(nodes: Sequence[NodeStatus], urls: Mapping[int, str]) -> list[dict[str,
     """Return the nodes by tier, group and zone, in the order in which a read meets them. `urls`: see `urls_of`."""
     tiers = []
     for tier, name, what in _TIERS:
-        own = [node for node in nodes if node["node"].startswith(f"{tier}-")]
+        own = [node for node in nodes if tier_of(node["node"]) == tier]
         zones = sorted({node.get("zone") or "" for node in own})
         groups: dict[int, dict[str, list[dict[str, object]]]] = {}
         for node in own:
-            by_zone = groups.setdefault(int(node["node"].split("-")[1]), {zone: [] for zone in zones})
+            by_zone = groups.setdefault(NodeName.parse(node["node"]).group, {zone: [] for zone in zones})
             by_zone[node.get("zone") or ""].append({**node, "works": node["state"] in WORKS})
         rows = [(number, list(by_zone.values())) for number, by_zone in sorted(groups.items())]
         text = what.format(cold=_cold_places(sorted(groups), urls))

@@ -11,6 +11,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Protocol, TypeVar
 
+from ..node_names import NodeName, node_name
+
 
 class Response(Protocol):
     """A response with the incarnations that its sender has seen, by replica."""
@@ -37,17 +39,16 @@ class Incarnations:
         """Record the incarnations that `node` has `seen`, by replica. Return whether its response counts as a vote."""
         if not seen or self._last_accepted.get(node) == seen:
             return True
-        prefix, _, number = node.rpartition("-")
+        tier, group, number = NodeName.parse(node)
         for replica, incarnation in enumerate(seen):
-            name = f"{prefix}-{replica}"
+            name = node_name(tier, group, replica)
             known = self._greatest.get(name, 0)
             if incarnation > known:
                 self._greatest[name] = incarnation
                 if known:
                     self.generation += 1
                     self._last_accepted.clear()
-        replica = int(number)
-        if replica >= len(seen) or seen[replica] < self._greatest.get(node, 0):
+        if number >= len(seen) or seen[number] < self._greatest.get(node, 0):
             return False
         self._last_accepted[node] = seen
         return True

@@ -14,6 +14,7 @@ from collections.abc import Callable, Collection
 from ..carriers.base import Carrier
 from ..errors import TimeTierError
 from ..messages import Ping, Pong
+from ..node_names import group_of
 from ..placement.topology import Topology
 from ..status.nodes import NodeStatus
 from ..support.formatting import duration
@@ -76,13 +77,13 @@ def _gist(text: str) -> str:
 
 def peers_of(node: str, topology: Topology) -> list[str]:
     """Return the other replicas of a node's group. A cache node has none: its status names the nodes that it lost."""
-    tier, group, _ = node.split("-")
+    tier, group = group_of(node)
     if tier == "cache":
         return []
     if tier == "cold":
-        names = [topology.cold_node(int(group), replica) for replica in range(topology.cold_replicas)]
+        names = [topology.cold_node(group, replica) for replica in range(topology.cold_replicas)]
     else:
-        names = [topology.storage_node(int(group), replica) for replica in range(topology.storage_replicas)]
+        names = [topology.storage_node(group, replica) for replica in range(topology.storage_replicas)]
     return [name for name in names if name != node]
 
 

@@ -75,7 +75,8 @@ def new_client(
     needed = "; AZURE_STORAGE_ACCOUNT_NAME is needed" if scheme == "az" else ""
     raise ConfigError(
         f"the object store {address.url} can't be used with these credentials: check the variables {variables}* and "
-        f"the files that they name (set here: {names}{needed})"
+        f"the files that they name (set here: {names}{needed})",
+        trouble="credentials",
     )
 
 

@@ -53,7 +53,7 @@ async def probe(store: ObjectStore, url: str) -> None:
                 right = _RIGHTS[url.partition("://")[0]][verb]
                 raise ConfigError(f"the right to {verb} is missing: grant {right} for {url} ({error})") from None
             if trouble not in TRANSIENT:
-                raise ConfigError(error.message) from None
+                raise ConfigError(error.message, trouble=trouble) from None
             if attempts == 1 or trouble == "slow":
                 raise
         await asyncio.sleep(_PAUSE_S)

@@ -7,6 +7,7 @@ import msgspec
 from ..cold_placement import ColdPlacement, ObjectPrefix, lowest_free, name_of
 from ..errors import InvalidRequest
 from ..keys import digest_seed, is_internal, is_parts_table, main_table
+from ..node_names import node_name
 from ..version import FIRST_CLUSTER_VERSION
 from .address import Address
 from .cold_rebalancing import ColdRebalancing, resized
@@ -168,16 +169,16 @@ class Topology(msgspec.Struct, frozen=True):
         return self.cold_groups, self.first_cold_groups, self.map_checksum
 
     def storage_node(self, group: int, replica: int) -> str:
-        return f"storage-{group}-{replica}"
+        return node_name("storage", group, replica)
 
     def cold_node(self, group: int, replica: int) -> str:
-        return f"cold-{group}-{replica}"
+        return node_name("cold", group, replica)
 
     def cold_nodes(self, group: int) -> list[str]:
         return [self.cold_node(group, replica) for replica in range(self.cold_replicas)]
 
     def cache_node(self, group: int, number: int) -> str:
-        return f"cache-{group}-{number}"
+        return node_name("cache", group, number)
 
     def node_names(self) -> list[str]:
         """Return the names of all nodes of this topology, whether or not they run."""

@@ -18,6 +18,7 @@ import msgspec
 
 from ..carriers.base import Carrier
 from ..messages import ApplyRebalancing, Arrived, AskArrived, Message, Pong
+from ..node_names import group_of
 from ..placement.rebalancing import Rebalancing, moving_buckets
 from ..scripting.drive import drive
 from ..scripting.effects import Call, Script, Sleep, reason_of
@@ -75,9 +76,9 @@ class Mover:
     @property
     def copied_bytes(self) -> int:
         """Size of what the groups have copied since their nodes started, without the copies within a group."""
-        groups: dict[str, int] = {}
+        groups: dict[tuple[str, int], int] = {}
         for node, copied in self._copied.items():
-            group = node.rpartition("-")[0]
+            group = group_of(node)
             groups[group] = max(copied, groups.get(group, 0))
         return sum(groups.values())
 

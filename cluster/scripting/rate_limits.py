@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from typing import Any, TypeVar
 
 from ..messages import BlockRead, Checked, FileInfo, FileList, FileRemove, FileWrite, Message, Scanned, Write
+from ..node_names import tier_of
 from .effects import Call, CallFailed, Script, Sleep
 
 BURST_S = 1.0
@@ -163,7 +164,7 @@ def _count(traffic: Traffic, call: Call, nbytes: int) -> None:
 
 
 def _is_cold(call: Call) -> bool:
-    return isinstance(call.message, _COLD) or call.node.startswith("cold-")
+    return isinstance(call.message, _COLD) or tier_of(call.node) == "cold"
 
 
 def _operations(message: Message) -> int:

@@ -15,6 +15,7 @@ from collections import deque
 from collections.abc import Mapping, Sequence
 
 from ..messages import Pong
+from ..node_names import NodeName, in_tiers, tier_of
 from ..placement.topology import Topology
 
 FACTOR = 4.0
@@ -35,8 +36,7 @@ Delays = Mapping[str, float]
 
 def group_of(node: str, topology: Topology) -> tuple[str, ...]:
     """Return the nodes that are pinged to judge a node, with itself; none if it has no peers or has left."""
-    tier, number, _ = node.split("-")
-    group = int(number)
+    tier, group, _ = NodeName.parse(node)
     if tier == "cold":
         nodes = topology.cold_nodes(group) if group in topology.all_cold_groups else []
     elif group >= topology.storage_groups:
@@ -64,8 +64,8 @@ class GroupSpeeds:
     def __init__(self, nodes: Sequence[str]) -> None:
         self.slow = ""
         self.returned = 0.0
-        tier = nodes[0].split("-")[0]
-        self._judged = [node for node in nodes if node.startswith(tier)]
+        tier = tier_of(nodes[0])
+        self._judged = in_tiers(nodes, tier)
         self._margin_s = MARGINS_S[tier]
         self._rounds: deque[tuple[float, Delays]] = deque(maxlen=ROUNDS)
         self._last_slow, self._found_at = "", -math.inf  # of the last round that has found a node slow

@@ -131,5 +131,7 @@ def give_up(run: SinkRun, group: int, reasons: Sequence[str] = ()) -> StoreFaile
         reasons = reasons or [run.stores.foreign.get(url, "it does not answer as it should")]
         by_text = {reason.partition(": ")[2]: reason for reason in reasons}  # the nodes mostly say the same
         run.stores.errors[url] = f"the sink waits for {url}: {'; '.join(list(by_text.values())[-_SHOWN_REASONS:])}"
+        if not run.report.errors:
+            run.report.waits_for_store = url
         run.report.add_error(run.stores.errors[url])
     return StoreFailed(run.stores.errors[url])

@@ -6,4 +6,5 @@ it as JSON. Fields may therefore be added, but not renamed or removed. Fields th
 Read `cluster.py` first: it has what `timetier status --json` prints. `actors.py` has the fields of every actor, which
 `nodes.py` (with `storage.py` and `cold.py`), `router.py`, `gateways.py` and `scaling.py` extend. `sink_runs.py`,
 `backups.py` and `job_states.py` describe jobs, `tasks.py` background tasks, and `consumers.py` consumer groups.
+`summary.py` puts a status into words.
 """

@@ -62,7 +62,7 @@ class ActorStatus(NamedProcess, Restarts, total=False):
     the caller makes up a status of these three fields.
     """
 
-    state: Required[str]  # see `actors/runtime/names.py`, and `STATES` in `cluster/dashboard/summary.py`
+    state: Required[str]  # see `actors/runtime/names.py`, and `STATES` in `summary.py`
     reason: Required[str]  # what keeps it from doing all its work, or ""
     pid: int
     figures: dict[str, float]  # counters and gauges, by name

@@ -14,6 +14,8 @@ class Alarm(TypedDict):
 
     actor: str  # what it is about, such as "cold-0-1", "storage group 0" or "sink"
     alarm: str  # the description
+    kind: str  # such as "node" or "sink": see `RULES` in `actors/monitoring/alarms.py`
+    advice: str  # what an operator can do; "" if the description says it
 
 
 class Outage(TypedDict):

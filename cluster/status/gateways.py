@@ -2,6 +2,7 @@
 
 from typing import TypedDict, TypeGuard
 
+from ..node_names import tier_of
 from .actors import ActorStatus
 
 
@@ -25,4 +26,4 @@ class GatewayStatus(ActorStatus, total=False):
 
 def is_gateway_status(actor: ActorStatus) -> TypeGuard[GatewayStatus]:
     """Return whether this is the status of a gateway."""
-    return actor["node"].startswith("gateway-")
+    return tier_of(actor["node"]) == "gateway"

@@ -2,6 +2,7 @@
 
 from typing import Required, TypedDict, TypeGuard
 
+from ..node_names import is_node
 from .actors import ActorStatus, ReleaseFacts
 from .cold import DiskStatus, FileChecks, ObjectStoreStatus
 from .storage import CatchUpStatus, HandoverStatus, RejoinStatus, SpaceStatus, VersionCacheStatus
@@ -46,6 +47,7 @@ class StorageStatus(ServiceStatus, total=False):
     catch_up: CatchUpStatus
     takes_writes: bool  # False while its disk is full, and during a restore
     quarantine: list[str]  # alarms about the timelines and buckets in quarantine
+    in_quarantine: list[str]  # what they are about; since 0.5
     space: SpaceStatus
     rejoin: RejoinStatus  # only while it copies lost data
     growth: HandoverStatus  # only if the number of storage groups has ever changed
@@ -140,4 +142,4 @@ class StartOutcome(ReleaseFacts):
 
 def is_node_status(actor: ActorStatus) -> TypeGuard[NodeStatus]:
     """Return whether this is the status of a node. It goes by the name, since a silent node reports no `tier`."""
-    return actor["node"].startswith(("cache-", "storage-", "cold-"))
+    return is_node(actor["node"])

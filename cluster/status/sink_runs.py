@@ -57,6 +57,7 @@ class SinkFigures(TypedDict, total=False):
     seconds: float
     step_seconds: dict[str, float]
     errors: list[str]
+    waits_for_store: str  # since 0.5
 
 
 class SinkRun(SinkFigures, SinkRunOptions, total=False):
@@ -100,4 +101,5 @@ class SinkStatus(TypedDict):
     schedule: str  # "" if runs are only started manually
     next_at: float | None
     alarm: str  # "" if there is none
+    waits_for_store: NotRequired[str]  # the URL of an object store, if the last run has failed for it; since 0.5
     erasure_alarm: NotRequired[str]  # about cold files, also while `alarm` is about something else; since 0.5

@@ -436,6 +436,7 @@ class StorageService:
             "alarms": [] if replica is None else list(self._clock_monitor.alarms(replica)),
             "disk_delays": self._disk_delays(),
             "quarantine": self._quarantine.alarms(),
+            "in_quarantine": self._quarantine.subjects(),
             "space": self._purger.status(),
             "tasks": self._node.tasks.status(),
         }

@@ -40,7 +40,8 @@ def iso_ns(text: str, name: str) -> int | None:
     try:
         whole = datetime.fromisoformat(f"{found['date']}T{clock}{found['offset'] or 'Z'}")
     except ValueError as error:
-        raise InvalidRequest(f"{name}={text!r} is not a valid time: {error}") from None
+        problem = f"{text!r} is not a valid time: {error}"
+        raise InvalidRequest(f"{name}={problem}", problem=problem) from None
     return datetime_ns(whole) + int((found["fraction"] or "")[:9].ljust(9, "0"))  # `datetime` stops at microseconds
 
 

@@ -7,6 +7,7 @@ import statistics
 from collections.abc import Iterable, Mapping
 from typing import Any
 
+from ...cluster.node_names import tier_of
 from ...cluster.status.nodes import NodeStatus
 from .workloads import Timing
 
@@ -47,7 +48,7 @@ def sample(timing: Timing) -> dict[str, Any]:
 
 def storage_counters(nodes: Mapping[str, NodeStatus]) -> dict[str, dict[str, float]]:
     """Return the metrics of the storage nodes, by node. `nodes`: status of all nodes by name."""
-    return {name: dict(node.get("figures", {})) for name, node in nodes.items() if name.startswith("storage-")}
+    return {name: dict(node.get("figures", {})) for name, node in nodes.items() if tier_of(name) == "storage"}
 
 
 def merging(

@@ -7,6 +7,7 @@ import msgspec
 
 from ...cluster.errors import Unavailable
 from ...cluster.messages import CLOCK_TOLERANCE_US, ClockReading
+from ...cluster.node_names import in_tiers
 from ...cluster.support import formatting
 from .common import ClusterOptions, cluster_options, run_async, show
 
@@ -34,7 +35,7 @@ async def _show_clocks(cluster: ClusterOptions, confirm: bool) -> None:
     from ...cluster.scripting.drive import drive
 
     async with await connect_async(namespace=cluster.namespace) as store:
-        nodes = [name for name in store.view.routing.topology.node_names() if name.startswith("storage-")]
+        nodes = in_tiers(store.view.routing.topology.node_names(), "storage")
         readings = await drive(read_clocks(store.view, nodes, confirm=confirm), store.carrier)
     fields = {
         node: {"error": one} if isinstance(one, str) else msgspec.structs.asdict(one) for node, one in readings.items()

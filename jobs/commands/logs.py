@@ -36,7 +36,7 @@ def _since(text: str) -> int:
     try:
         time_ns = iso_ns(text, "since")
     except InvalidRequest as error:
-        raise click.BadParameter(error.message.removeprefix("since=")) from None
+        raise click.BadParameter(error.fields["problem"]) from None
     if time_ns is None:
         raise click.BadParameter(f"{text!r} is not a duration such as 90s, 15m, 2h or 7d, or a time such as {EXAMPLES}")
     return time_ns // 1_000

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 import click
 
 from ...cluster.errors import InvalidRequest, Unavailable
+from ...cluster.node_names import in_tiers
 from ...cluster.status.cold import FileChecks, ObjectStoreStatus, RepairStatus, RoundFigures, ScrubStatus
 from ...cluster.status.nodes import NodeStatus
 from .common import ByteRate, ClusterOptions, cluster_options, one_line, progress, run_async, show, table_of
@@ -149,7 +150,7 @@ async def scrub_now(
 def _selected_nodes(store: AsyncStore, node: str | None) -> list[str]:
     """Return the names of the selected cold nodes: `node`, or all if None. Raises InvalidRequest if it is unknown."""
     topology = store.view.routing.topology
-    names = [name for name in topology.node_names() if name.startswith("cold-")]
+    names = in_tiers(topology.node_names(), "cold")
     if node is None:
         return names
     if node not in names:

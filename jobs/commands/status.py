@@ -8,7 +8,7 @@ import click
 
 from ...actors.runtime.local_ray import find_local_ray
 from ...actors.runtime.ray_session import default_data_dir
-from ...cluster.dashboard.summary import advice, headline, urls_of
+from ...cluster.node_names import group_of, tier_of
 from ...cluster.status.actors import ActorStatus
 from ...cluster.status.cluster import ClusterStatus, UpgradeStatus
 from ...cluster.status.gateways import GatewayStatus
@@ -16,6 +16,7 @@ from ...cluster.status.nodes import NodeStatus
 from ...cluster.status.router import RouterStatus
 from ...cluster.status.scaling import AutoscalerStatus
 from ...cluster.status.sink_runs import SinkRun
+from ...cluster.status.summary import headline, urls_of
 from ...cluster.status.tasks import OK, WAITING
 from ...cluster.support import formatting
 from .common import ClusterOptions, cluster_options, enter, one_line, require_cluster, show, table_of
@@ -60,7 +61,7 @@ def status(figures: bool, tasks: bool, cluster: ClusterOptions) -> int:
 def headline_and_alarms(found: ClusterStatus) -> list[str]:
     """Return one line on the whole cluster, and one for each alarm; each advice follows the last alarm that has it."""
     alarms = found.get("alarms", ())
-    last = {advice(alarm["actor"], found): alarm for alarm in alarms}
+    last = {alarm["advice"]: alarm for alarm in alarms}
     lines = [headline(found)]
     for alarm in alarms:
         lines.append(f"ALARM {alarm['actor']}: {one_line(alarm['alarm'])}")
@@ -131,7 +132,7 @@ def _store_lines(found: ClusterStatus) -> list[str]:
     """Format each cold group in an object store, with its files by the latest listing of any of its nodes."""
     rows = []
     for group, url in urls_of(found).items():
-        nodes = [node for node in found["nodes"] if node["node"].startswith(f"cold-{group}-") and node.get("listed_at")]
+        nodes = [node for node in found["nodes"] if group_of(node["node"]) == ("cold", group) and node.get("listed_at")]
         last = max(nodes, key=lambda node: node["listed_at"], default=None)
         figures = [f"{last['files']:,}", formatting.size(last["bytes"]), _time(last["listed_at"])] if last else None
         rows.append([str(group), url, *(figures or ["", "", "unknown"])])
@@ -224,7 +225,7 @@ def _sink_lines(router: RouterStatus) -> list[str]:
 
 def _erasure_lines(found: ClusterStatus) -> list[str]:
     """Say up to when all files are erased, if every storage node and a recent run of the sink tell it."""
-    storage = [node for node in found["nodes"] if node["node"].startswith("storage-")]
+    storage = [node for node in found["nodes"] if tier_of(node["node"]) == "storage"]
     until_s = [node.get("space", {}).get("erased_until_us", 0) / 1e6 for node in storage]
     until_s.append(max((run.get("erased_before", 0.0) for run in found["router"].get("runs", [])), default=0.0))
     if not storage or not min(until_s):

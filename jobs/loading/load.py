@@ -183,7 +183,7 @@ class _FirstPass:
                     message += f" ({source.layout})"
                 if len(self._places) > 1:
                     message = message if place.name in message else f"{place.name}: {message}"
-                    if "is not a column of the file" in message:
+                    if "missing_column" in error.fields:
                         message += (
                             ". To leave this file out, name only the others, or a pattern such as 'export/*/*.json'"
                         )

@@ -140,7 +140,9 @@ def cells_in(chunk: ColumnChunk | RecordChunk, name: str) -> list[Any]:
 
 
 def _no_column(option: str, name: str, names: Iterable[str]) -> InvalidRequest:
-    return InvalidRequest(f"--{option} {name!r} is not a column of the file: it has {', '.join(names)}")
+    return InvalidRequest(
+        f"--{option} {name!r} is not a column of the file: it has {', '.join(names)}", missing_column=name
+    )
 
 
 class _ColumnCheck:

@@ -12,14 +12,13 @@ from typing import Any, NamedTuple
 import pytest
 from clusters.in_process import PREFIX
 from support.client_settings import client_settings
-from support.statuses import actor_status
+from support.statuses import actor_status, advice_on, said
 from timetier.actors.monitoring.availability import absent_status
 from timetier.actors.monitoring.status import assess
-from timetier.actors.router.sink_alarms import alarm_of
+from timetier.actors.router.sink_alarms import alarm_of, awaited_store
 from timetier.cluster.client.store import AsyncStore
 from timetier.cluster.cold.file_system import SystemFiles
 from timetier.cluster.cold.service import ColdService
-from timetier.cluster.dashboard.summary import advice, headline
 from timetier.cluster.errors import TimeTierError, Unavailable
 from timetier.cluster.keys import bucket_of, timeline_key
 from timetier.cluster.messages import Message, Ping, Pong
@@ -36,6 +35,7 @@ from timetier.cluster.sink.script import SinkReport, TableSink, sink
 from timetier.cluster.sink.settings import SinkSettings
 from timetier.cluster.status.cluster import ClusterStatus
 from timetier.cluster.status.sink_runs import SinkRun
+from timetier.cluster.status.summary import headline
 from timetier.cluster.storage.service import StorageService
 
 from .cluster import Cluster, Shape
@@ -105,8 +105,8 @@ class Failing(Cluster):
         """Return whether another old item sinks. If not, the Router has its alarm."""
         await self.store.table(TABLE).put("dave", OLD_US, b"x")
         report = await self.sink("second")
-        runs = [SinkRun(run="second", state="failed" if report.errors else "succeeded", errors=report.errors)]
-        self.router["sink"] = {"alarm": alarm_of(runs, None, 0.0, 0.0)}
+        runs = [SinkRun(**report.to_dict(), state="failed" if report.errors else "succeeded")]
+        self.router["sink"] = {"alarm": alarm_of(runs, None, 0.0, 0.0), "waits_for_store": awaited_store(runs)}
         return report.rows == 1
 
     def change_topology(self, **changes: Any) -> None:
@@ -263,7 +263,7 @@ def test_the_headline_is_true(loop: Loop, tmp_path: Path, how: str, names: list[
             await cluster.fail(how, names)
             await check(cluster, outcome)
             if "cold-0-0" in names:
-                assert ("free space" in advice("cold group 0", cluster.status())) == (how == "full")
+                assert ("free space" in advice_on("cold group 0", cluster.status())) == (how == "full")
 
     loop.run(body())
 
@@ -307,8 +307,8 @@ def test_the_headline_is_true_of_an_object_store(
             assert [alarm["actor"] for alarm in found["alarms"]] == actors
             if STORE in actors:
                 assert ("the sink waits" in found["alarms"][0]["alarm"]) != sinks
-            assert ("Recent items don't need it" in advice(STORE, found)) == (STORE in actors)
-            assert ("the sink too" in advice("cold group 0", found)) == bool(killed)
+            assert ("Recent items don't need it" in advice_on(STORE, found)) == (STORE in actors)
+            assert ("the sink too" in advice_on("cold group 0", found)) == bool(killed)
 
     loop.run(body())
 
@@ -323,7 +323,7 @@ def test_a_cluster_that_has_lost_its_prefix_still_reads(loop: Loop, tmp_path: Pa
             cluster.router["prefix"] = {"alarm": raised.value.message}
             assert not await cluster.sinks_more()
             await check(cluster, BORNE)
-            assert cluster.status()["alarms"] == [{"actor": STORE, "alarm": raised.value.message}]
+            assert said(cluster.status()["alarms"]) == [(STORE, raised.value.message)]
 
     loop.run(body())
 

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Mapping
 from ....cluster.config.model import Config
 from ....cluster.config.placement import NodePlace, place_nodes
 from ....cluster.errors import InvalidRequest
+from ....cluster.node_names import tier_of
 from ....cluster.placement.address import Address
 from ....cluster.placement.topology import Topology
 from .store import StateStore
@@ -80,7 +81,7 @@ class NodeRegistry:
     def lose(self, node: str) -> None:
         """Let a cold node that was formatted start with an empty folder. Raises InvalidRequest."""
         self._check_node(node)
-        if not node.startswith("cold-"):
+        if tier_of(node) != "cold":
             raise InvalidRequest(f"{node} is not a cold node: only cold nodes can be refilled by a command")
         if node in object_store_nodes(self._store.topology()):
             raise InvalidRequest(

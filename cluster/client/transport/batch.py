@@ -70,7 +70,7 @@ class Batch(ABC, Generic[Q, R]):
         self.max_requests = MAX_MESSAGE_ITEMS  # per message; reduced after a response was too large
         self.must_wait = False
         self._tried: dict[int, set[str]] = {}
-        self._reasons: dict[int, str] = {}
+        self._reasons: dict[int, tuple[str, str]] = {}  # the node that has failed a request last, and why
         self._causes: dict[int, str] = {}  # what a node said it waited for, which tells more than any later failure
         self._hints: dict[int, float] = {}  # retry hint of the last node, in seconds
         self._retry_at: dict[str, float] = {}  # when each node that gave a hint may be tried again
@@ -244,7 +244,7 @@ class Batch(ABC, Generic[Q, R]):
         self._stayed.update(indices)
         self.mark_unknown(indices)
         for index in indices:
-            self._reasons[index] = f"{node}: {reason}, but it answers pings"
+            self._reasons[index] = node, f"{reason}, but it answers pings"
 
     def _take_failure(self, node: str, indices: list[int], answer: Failure) -> None:
         kind = getattr(errors, answer.kind, None)
@@ -286,12 +286,11 @@ class Batch(ABC, Generic[Q, R]):
 
     def retry(self, node: str, indices: Sequence[int], reason: str, *, wait: bool = False) -> None:
         """Send the requests to another node in the next round; pause before it if all of them were tried."""
-        reason = f"{node}: {reason}"
         self.must_wait = self.must_wait or wait
         for index in indices:
             tried = self._tried.setdefault(index, set())
             tried.add(node)
-            self._reasons[index] = reason
+            self._reasons[index] = node, reason
             self._hints.pop(index, None)
             if tried.issuperset(self.candidates(index)):
                 tried.clear()
@@ -335,7 +334,8 @@ class Batch(ABC, Generic[Q, R]):
     def _give_up(self) -> None:
         for index in self.pending:
             what = describe_timeline(self.requests[index].timeline)
-            detail = self._causes.get(index) or f"last: {self._reasons.get(index, 'no answer yet')}"
+            last = ": ".join(self._reasons[index]) if index in self._reasons else "no answer yet"
+            detail = self._causes.get(index) or f"last: {last}"
             why = "the store was closed" if self.view.closing else f"no answer within {seconds(self.timeout_s)}"
             hint_s = self._hints.get(index, self.view.settings.back_off_max_s)
             self.results[index] = self.timeout_error(index, f"{what}: {why} ({detail})", hint_s)

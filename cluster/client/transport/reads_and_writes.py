@@ -67,6 +67,7 @@ from ...messages import (
     pack_u32,
     unpack_i64,
 )
+from ...node_names import tier_of
 from ...scripting.effects import Call, CallFailed, Script
 from ...scripting.view import View
 from ...support.formatting import instant
@@ -423,7 +424,7 @@ class _WriteBatch(Batch[WriteRequest, int]):
                 self.results[index] = version_conflict(request.timeline, version, request.if_version)
             elif version > self.seen[index]:
                 self.seen[index] = version  # no other node is needed: retry with the same one
-                self._reasons[index] = f"{node}: it had entries that this client had not seen yet"
+                self._reasons[index] = node, "it had entries that this client had not seen yet"
             else:
                 self.retry_outcome(node, index, outcome)
         elif outcome == UNCHANGED:
@@ -432,7 +433,7 @@ class _WriteBatch(Batch[WriteRequest, int]):
                 self.results[index], request.is_unchanged = version, True
         elif outcome == COUNTING:
             self.progress_at = self.view.now()
-            self._reasons[index] = f"{node}: it still counts the items to keep"
+            self._reasons[index] = node, "it still counts the items to keep"
         elif outcome == CORRUPT and request.keep_last:
             self.reject(index, _corrupt(describe_timeline(request.timeline), None))
         elif outcome == INVALID:
@@ -505,9 +506,10 @@ class ReadBatch(Batch[ReadQuery, bool]):
 
     def retry(self, node: str, indices: Sequence[int], reason: str, *, wait: bool = False) -> None:
         # Reads need no cache node, so its failure must not hide that of a storage node.
-        earlier = {index: self._reasons.get(index, "") for index in indices} if node.startswith("cache-") else {}
+        earlier = {index: self._reasons[index] for index in indices if index in self._reasons}
         super().retry(node, indices, reason, wait=wait)
-        self._reasons.update({index: why for index, why in earlier.items() if why.startswith("storage-")})
+        if tier_of(node) == "cache":
+            self._reasons.update({index: why for index, why in earlier.items() if tier_of(why[0]) == "storage"})
 
     def _not_ok(self, node: str, index: int, outcome: int, damage: Damage | None) -> None:
         what = describe_timeline(self.requests[index].timeline)

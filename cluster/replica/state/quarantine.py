@@ -87,12 +87,18 @@ class Quarantine:
             alarms.append(f"{len(self.keys) - ALARMS_SHOWN:,} more timelines or buckets are in quarantine")
         return alarms
 
+    def subjects(self) -> list[str]:
+        """Return the timelines and buckets that `alarms` names."""
+        return [*map(self._subject, islice(self.keys, ALARMS_SHOWN))]
+
+    def _subject(self, key: bytes) -> str:
+        if is_system(key):
+            return f"bucket {bucket_of(key)}"
+        _, table, owner = split_timeline(key)
+        return f"timeline of owner {owner_text(owner)} in table {owner_text(main_table(table))}"
+
     def _about(self, key: bytes) -> str:
-        what = f"bucket {bucket_of(key)}"
-        if not is_system(key):
-            _, table, owner = split_timeline(key)
-            what = f"timeline of owner {owner_text(owner)} in table {owner_text(main_table(table))}"
-        return f"{what} is in quarantine until the node restarts, after an error: {self.keys[key]}"
+        return f"{self._subject(key)} is in quarantine until the node restarts, after an error: {self.keys[key]}"
 
     def _about_task(self, name: str) -> str:
         return f"{name} is suspended until the node restarts, after an error: {self.maintenance[name]}"

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 import pytest
 import yaml
 from on_ray.gateway_calls import ITEMS, assert_serves, new_token
-from support.statuses import actor_status, assert_has_type
+from support.statuses import actor_status, assert_has_type, said
 from support.waiting import until
 from timetier.actors.control.gateways import start_gateways
 from timetier.actors.control.launch import start_cluster, stop_cluster
@@ -183,7 +183,7 @@ def test_status_metrics_and_pages_show_each_and_only_one_in_trouble_is_an_alarm(
     ]
     nodes = [actor_status("storage-0-0", "voting")]
     found = assess(actor_status("router"), nodes, None, None, listed)
-    assert (found["state"], found["alarms"]) == ("serving", [{"actor": "gateway-b-0", "alarm": "away: no machine"}])
+    assert (found["state"], said(found["alarms"])) == ("serving", [("gateway-b-0", "away: no machine")])
     assert "Start a machine of this zone" in status_text(found)
     assert "https://a:1" in pages.nodes(found, {}, {}, {})["nodes"][2]["doing"]
     metrics = ClusterMetrics()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import sys
 from pathlib import Path
 from typing import Any
@@ -10,19 +11,19 @@ from typing import Any
 import pytest
 from clusters.in_process import PREFIX, in_object_store
 from clusters.storage_cluster import StorageCluster
-from support.statuses import actor_status
+from support.statuses import actor_status, advice_on, alarm_about, said
 from support.topologies import small_topology
 from support.waiting import wait_for
-from timetier.actors.monitoring.alarms import alarms_of, count_by_kind, state_of
+from timetier.actors.monitoring.alarms import RULES, alarms_of, count_by_kind, state_of
 from timetier.actors.monitoring.availability import COLD_ROOM_BYTES
 from timetier.actors.monitoring.status import assess
 from timetier.actors.runtime.environments import lost_environment
 from timetier.cluster.config.model import StorageConfig
-from timetier.cluster.dashboard.summary import advice, headline
 from timetier.cluster.placement.cold_rebalancing import ColdRebalancing
 from timetier.cluster.placement.rebalancing import Rebalancing
 from timetier.cluster.status.cluster import ClusterStatus
 from timetier.cluster.status.router import RouterStatus
+from timetier.cluster.status.summary import headline
 from timetier.jobs.commands.status import status_text
 
 ROUTER = actor_status("router")
@@ -129,13 +130,13 @@ def test_a_cold_disk_that_is_out_and_a_cold_node_that_is_away_are_said() -> None
 def test_a_router_that_is_gone_is_an_alarm() -> None:
     router: RouterStatus = {"node": "router", "state": "absent", "reason": "the actor is not running"}
     nodes = list(healthy().values())
-    assert alarms_of(router, nodes) == [{"actor": "router", "alarm": "absent: the actor is not running"}]
+    assert said(alarms_of(router, nodes)) == [("router", "absent: the actor is not running")]
     assert state_of(router, nodes) == "degraded"
     assert headline(assess(router, nodes, None, None)).startswith(
         "Connected clients can read and write all data; new clients can't connect: see router;"
     )
     lagging = actor_status("router", copies={"alarm": "too few copies"})
-    assert alarms_of(lagging, nodes) == [{"actor": "router", "alarm": "too few copies"}]
+    assert alarms_of(lagging, nodes) == [alarm_about("router", "too few copies", "router")]
 
 
 def test_real_replicas_on_full_disks_raise_the_alarm_until_there_is_room(tmp_path: Path) -> None:
@@ -226,7 +227,7 @@ def test_cold_items_can_be_read_while_each_disk_serves_on_some_node() -> None:
     found = assessed({"cold-0-0": first, "cold-0-1": filling, "cold-0-2": AWAY})
     assert headline(found).startswith("Old items that have sunk can't be read: see cold group 0;")
     assert "cold-0-0: disk 0 is failed; cold-0-1: disk 0 is replacing; cold-0-2: unreach" in found["alarms"][0]["alarm"]
-    assert "timetier disk" in advice("cold group 0", found)
+    assert "timetier disk" in advice_on("cold group 0", found)
 
 
 STORE = f"object store {PREFIX.url}"
@@ -256,15 +257,15 @@ def with_store(troubled: list[dict[str, str]], router: RouterStatus = ROUTER) ->
 def test_a_store_has_one_alarm_that_says_what_fails(
     troubled: list[dict[str, str]], alarm: str, fails: list[str]
 ) -> None:
-    waiting = ROUTER | {"sink": {"alarm": f"run r failed: the sink waits for {PREFIX.url}: cold-0-0: it denies"}}
+    waiting = ROUTER | {"sink": {"alarm": "run r failed: it denies", "waits_for_store": PREFIX.url}}
     (with_sink,) = with_store(troubled, waiting)["alarms"]
     assert "the sink waits" in with_sink["alarm"]
     found = with_store(troubled)
-    assert found["alarms"] == [{"actor": STORE, "alarm": alarm}]
+    assert said(found["alarms"]) == [(STORE, alarm)]
     assert [(one["fails"], one["actors"]) for one in found["outages"]] == [(one, [STORE]) for one in fails]
     assert (found["state"] == "degraded") == (fails == ["cold reads"])
     assert count_by_kind(found["alarms"])["object store"] == 1
-    assert "rights" in advice(STORE, found)
+    assert "rights" in advice_on(STORE, found)
     assert [one["actor"] for one in with_store([], waiting)["alarms"]] == ["sink"]
 
 
@@ -279,7 +280,7 @@ def test_a_cold_group_that_is_being_emptied_needs_no_room_but_is_read() -> None:
 
 
 def test_a_timeline_that_a_majority_has_in_quarantine_is_in_the_headline() -> None:
-    alice, bob = ({"quarantine": [f"timeline of owner {who} is in quarantine until"]} for who in ("alice", "bob"))
+    alice, bob = ({"quarantine": ["an error"], "in_quarantine": [who]} for who in ("alice", "bob"))
     assert assessed({"storage-0-0": alice, "storage-0-1": bob})["outages"] == []
     for other in (alice, AWAY):
         found = assessed({"storage-0-0": alice, "storage-0-1": other})
@@ -305,3 +306,19 @@ def test_a_deleted_environment_is_named_once(monkeypatch: pytest.MonkeyPatch, tm
     facts = {"lost_environment": lost_environment(), "machine": "m"}
     (alarm,) = assessed({"storage-0-1": facts, "cache-0-0": facts})["alarms"]
     assert alarm["actor"] == "environment" and f"on m the environment {tmp_path}/old is gone" in alarm["alarm"]
+
+
+def test_alarms_come_with_advice() -> None:
+    found = assessed({"storage-0-1": AWAY, "storage-1-0": AWAY, "storage-1-1": AWAY, "cache-0-0": {"niceness": 5}})
+    assert "majority" in advice_on("storage group 1", found)
+    assert "Ray restarts" in advice_on("storage-0-1", found)
+    assert [(one["kind"], one["advice"]) for one in found["alarms"]][-1] == ("processor", "")
+
+
+def test_the_manual_and_the_alerts_name_the_kinds_that_there_are() -> None:
+    root, kinds = Path(__file__).parents[3], {rule.kind for rule in RULES}
+    table = (root / "docs/reference/alarms.md").read_text().partition("## Alarms")[2]
+    listed = re.findall(r"^\| (?:`([a-z ]*[a-z])|a (\w+)'s name)", table, re.MULTILINE)
+    assert {by_text or by_name for by_text, by_name in listed} == kinds
+    alerted = re.findall(r'timetier_alarms[^}]*kind="([^"]+)"', (root / "configs/alerts.yaml").read_text())
+    assert alerted and set(alerted) <= kinds

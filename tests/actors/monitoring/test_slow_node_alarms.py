@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from support.statuses import actor_status
+from support.statuses import actor_status, said
 from timetier.actors.monitoring.alarms import alarms_of, count_by_kind, state_of
 
 NAMES = [f"storage-0-{number}" for number in range(3)]
@@ -19,12 +19,12 @@ def with_flushes(*seconds: float, for_s: float = 9.0) -> list[Any]:
 
 def test_a_slow_disk_is_named() -> None:
     alarms = alarms_of(ROUTER, with_flushes(0.001, 0.3, 0.002))
-    assert alarms == [
-        {
-            "actor": "slow storage-0-1",
-            "alarm": "the disk of /data has been slow for 9 seconds: flushes take 300 ms, against 2.0 ms on its peers. "
+    assert said(alarms) == [
+        (
+            "slow storage-0-1",
+            "the disk of /data has been slow for 9 seconds: flushes take 300 ms, against 2.0 ms on its peers. "
             "Calls go round it, so storage group 0 has no redundancy left",
-        }
+        )
     ]
     assert count_by_kind(alarms)["slow"] == 1
 

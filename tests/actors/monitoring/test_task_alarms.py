@@ -14,7 +14,7 @@ import ray
 from clusters.storage_cluster import StorageCluster
 from on_ray import gateway_calls
 from support import fast_forward
-from support.statuses import actor_status
+from support.statuses import actor_status, advice_on, said
 from support.topologies import small_topology
 from support.waiting import until
 from timetier.actors.control.gateways import start_gateways
@@ -29,9 +29,9 @@ from timetier.actors.scaling.block_mover import BlockMover
 from timetier.actors.scaling.bucket_mover import start_bucket_mover
 from timetier.actors.web.dashboard import start_dashboard
 from timetier.cluster.config.model import CacheRange, load_config
-from timetier.cluster.dashboard.summary import advice, headline
 from timetier.cluster.placement.rebalancing import Rebalancing
 from timetier.cluster.status.cluster import ClusterStatus
+from timetier.cluster.status.summary import headline
 from timetier.cluster.status.tasks import TaskStatus
 from timetier.cluster.support import task_runner
 from timetier.cluster.support.task_runner import Attempt, TaskRunner
@@ -168,9 +168,9 @@ def test_every_runner_in_every_actor_reaches_the_status(ray_session: None, names
 def test_only_lasting_trouble_is_an_alarm_with_advice_and_a_metric(state: str) -> None:
     found = assess(actor_status("router", tasks=[task(state)]), [], None, None)
     is_alarm = state in ("failing", "hanging", "overdue")
-    assert found["alarms"] == [{"actor": "task router/work", "alarm": "why"}] * is_alarm
+    assert said(found["alarms"]) == [("task router/work", "why")] * is_alarm
     assert count_by_kind(found["alarms"])["task"] == is_alarm
-    assert "timetier logs" in advice("task router/work", found)
+    assert ("timetier logs" in advice_on("task router/work", found)) == is_alarm
     assert ("2 seconds ago: an error" in status_text(found)) == (state not in ("ok", "waiting"))
     assert "2 seconds ago: an error" in status_text(found, tasks=True)
 

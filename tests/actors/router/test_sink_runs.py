@@ -11,7 +11,7 @@ from typing import Any, get_type_hints
 
 import pytest
 from ray.exceptions import RayError
-from support.statuses import actor_status
+from support.statuses import actor_status, said
 from support.waiting import wait_for
 from timetier.actors.monitoring.alarms import alarms_of
 from timetier.actors.router.sink_alarms import alarm_of
@@ -187,7 +187,7 @@ def test_a_run_that_crashes_is_noted_as_failed_and_raises_an_alarm_until_one_suc
         alarm = book.runs.status()["alarm"]
         assert alarm == f"run {run} failed (the last 2 have): MemoryError: too much"
         assert book.counters.read()["sink_alarm"] == 1
-        assert alarms_of(actor_status("router", sink=book.runs.status()), []) == [{"actor": "sink", "alarm": alarm}]
+        assert said(alarms_of(actor_status("router", sink=book.runs.status()), [])) == [("sink", alarm)]
         restarted = Book(tmp_path)
         assert (restarted.runs.status()["alarm"], restarted.counters.read()["sink_alarm"]) == (alarm, 1)
         restarted.runs.stop()

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from support.statuses import status_with
+from support.statuses import alarm_about, status_with
 from timetier.actors.monitoring.cluster_metrics import ClusterMetrics
 from timetier.actors.runtime.metric_texts import METRICS, describe
 from timetier.actors.runtime.metrics import LatencyExporter
@@ -95,7 +95,7 @@ def test_the_end_of_a_certificate_or_its_authority_is_known(
 
 def test_the_state_of_the_cluster_is_exported_and_forgotten_when_it_is_unknown() -> None:
     nodes = [{"node": "storage-0-0", "state": "voting"}, {"node": "cold-0-1", "state": "unreachable"}]
-    alarms = [{"actor": actor, "alarm": "x"} for actor in ("cold-0-1", "storage group 0", "storage group 1", "sink")]
+    alarms = [alarm_about("a", "x", kind) for kind in ("node", "storage group", "storage group", "sink")]
     found = status_with(nodes=nodes, alarms=alarms)
     found["outages"] = [{"fails": "cold reads", "actors": ["cold group 0", "cold group 2"], "everywhere": False}]
     metrics = ClusterMetrics()

@@ -18,11 +18,11 @@ from timetier.cluster.dashboard.history import HOUR, History
 from timetier.cluster.dashboard.jobs import jobs, next_sink
 from timetier.cluster.dashboard.pages import memory, nodes, overview
 from timetier.cluster.dashboard.rendering import Renderer
-from timetier.cluster.dashboard.summary import advice, headline
 from timetier.cluster.dashboard.tiers import AGES, tiers, totals
 from timetier.cluster.dashboard.timeline import timeline
 from timetier.cluster.status.backups import LoggedBackup
 from timetier.cluster.status.cluster import ClusterStatus
+from timetier.cluster.status.summary import headline
 
 NASTY = "<script>alert(1)</script> \x1b[31m \u202e \"'&"
 CONFIG = Config(default_table=TableConfig())
@@ -192,13 +192,6 @@ def test_the_next_run_of_the_sink_is_told() -> None:
     assert next_sink(actor_status("router", sink=sink, runs=[]), 0.0)["value"] == "The sink runs in 2 hours"
     assert next_sink(actor_status("router", sink=sink, runs=[running]), 0.0)["share"] == 0.25
     assert "by hand" in next_sink(actor_status("router"), 0.0)["value"]
-
-
-def test_alarms_come_with_advice() -> None:
-    found = cluster(nodes=[{"node": "storage-0-1", "state": "unreachable"}])
-    assert "majority" in advice("storage group 12", found)
-    assert "Ray restarts" in advice("storage-0-1", found)
-    assert advice("processor", found) == ""
 
 
 def test_the_picture_of_a_timeline_shows_the_age_at_which_items_sink() -> None:

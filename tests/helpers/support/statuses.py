@@ -6,12 +6,26 @@ import json
 from typing import Any, cast
 
 import msgspec
-from timetier.cluster.status.cluster import ClusterStatus
+from timetier.cluster.status.cluster import Alarm, ClusterStatus
 
 
 def actor_status(name: str, /, state: str = "serving", **fields: Any) -> Any:
     """Return the status of an actor of any kind, with only the fields that a test needs."""
     return {"node": name, "state": state, "reason": "", **fields}
+
+
+def alarm_about(actor: str, text: str, kind: str = "node", advice: str = "") -> Alarm:
+    return {"actor": actor, "alarm": text, "kind": kind, "advice": advice}
+
+
+def said(alarms: list[Alarm]) -> list[tuple[str, str]]:
+    """Return the actor and the text of each alarm."""
+    return [(one["actor"], one["alarm"]) for one in alarms]
+
+
+def advice_on(actor: str, found: ClusterStatus) -> str:
+    """Return the advice of the alarms about an actor, "" if there is none."""
+    return " ".join(one["advice"] for one in found["alarms"] if one["actor"] == actor)
 
 
 def status_with(**fields: Any) -> ClusterStatus:

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 from fakes.client_model import open_store
-from support.statuses import status_with
+from support.statuses import alarm_about, status_with
 from timetier.cluster.client.sync_store import Store
 from timetier.cluster.support import formatting
 from timetier.jobs.command_line import commands
@@ -169,7 +169,7 @@ def test_tables_and_alarms_keep_their_lines_and_columns(monkeypatch: pytest.Monk
         assert len(lines) == 3
         assert len({line.index("end") for line in lines[1:]}) == 1
     actor = {"node": "storage-0-0", "state": "failed", "reason": ACTS}
-    alarms = [{"actor": "storage-0-0", "alarm": ACTS}]
+    alarms = [alarm_about("storage-0-0", ACTS)]
     found = status_with(state="degraded", alarms=alarms, router=actor, nodes=[actor])
     seen = on_a_terminal(monkeypatch, lambda: note(status_text(found)))
     assert not HARMFUL & set(seen)

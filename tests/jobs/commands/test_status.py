@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 from clusters.storage_cluster import BUCKETS, StorageCluster
-from support.statuses import actor_status, assert_has_type, status_with
+from support.statuses import actor_status, alarm_about, assert_has_type, status_with
 from support.waiting import wait_for
 from timetier.cluster.keys import timeline_key
 from timetier.cluster.status.cluster import ClusterStatus
@@ -55,11 +55,12 @@ def test_status_shows_a_learner_with_what_it_waits_for_and_how_far_it_is(tmp_pat
 
 def test_what_needs_a_look_comes_first_and_figures_only_on_request() -> None:
     nodes = [{"node": f"storage-0-{n}", "state": "voting", "figures": {"fsyncs": 3, "bytes": 5}} for n in range(3)]
-    alarms = [{"actor": "sink", "alarm": "run r failed"}]
+    alarms = [alarm_about("sink", "run r failed", "sink", "Run it again.")]
     found = status_with(alarms=alarms, nodes=nodes)
     lines = status_text(found).splitlines()
     assert lines[0] == "All data can be read and written, but 1 thing needs attention; 3 of 3 nodes work."
     assert lines[1] == "ALARM sink: run r failed"
+    assert lines[2] == "      Run it again."
     assert "fsyncs" not in status_text(found)
     told = [line.split()[0] for line in status_text(found, figures=True).splitlines() if line]
     assert told[told.index("figure") :][:7] == ["figure", "bytes", "bytes", "bytes", "fsyncs", "fsyncs", "fsyncs"]

@@ -1,0 +1,56 @@
+"""What an operator can do about an alarm, where that depends on a state. Each function returns "" if it has none."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from ...cluster.status.actors import ActorStatus
+from .availability import Group, works
+
+_BY_STATE = {
+    "unreachable": (
+        "Ray restarts a process that has ended, within a minute, but not one that hangs. If this lasts longer, run "
+        '"timetier up"; if that does not help, read its log, and kill the process.'
+    ),
+    "stalled": "Repair or replace that disk. On an empty folder, the replica copies its data from its peers.",
+    "absent": '"timetier up" starts what does not run.',
+    "refused": 'When the cause is gone, run "timetier up".',
+    "away": "Start a machine of this zone; the node follows by itself.",
+    "learning": "Nothing to do: it works again when everything is copied.",
+    "starting": "Nothing to do, unless it lasts for minutes.",
+    "joining": "Nothing to do, unless it lasts for minutes.",
+}
+_BY_TROUBLE = {
+    "denied": "Give the nodes the rights to read, write, list and remove under this prefix.",
+    "credentials": "Renew the nodes' credentials. New variables of the environment need a restart of Ray.",
+    "no bucket": "Check that the bucket exists, and cold.endpoint and cold.region.",
+    "throttled": "If this lasts, read fewer old items at once, or raise cold.block_cache_mb or the store's limits.",
+}
+_FOR_OTHER_TROUBLE = "Check the store, and the network between it and the cold nodes."
+
+
+def actor_advice(actor: ActorStatus) -> str:
+    return _BY_STATE.get(actor["state"], "")
+
+
+def store_advice(groups: Iterable[Group]) -> str:
+    """Return the advice for the object store that these cold groups are in."""
+    stores = [node["object_store"] for group in groups for node in group.nodes if "object_store" in node]
+    trouble = next((store["state"] for store in stores if store["reason"]), "")
+    todo = _BY_TROUBLE.get(trouble, _FOR_OTHER_TROUBLE)
+    return f"{todo} Recent items don't need it, and the next run of the sink catches up." if trouble else ""
+
+
+def cold_advice(group: Group) -> str:
+    """Return the advice for the worst of what the nodes of a cold group lack."""
+    disks = [disk for node in group.nodes for disk in node.get("disks", ())]
+    if any(disk["state"] == "failed" for disk in disks):
+        return 'Bring these disks back, or replace them: see "timetier disk".'
+    if states := [node["state"] for node in group.nodes if not works(node)]:
+        needs = "the sink too" if group.url else "the sink all of them"
+        return f"Reads need one of its nodes, {needs}. {_BY_STATE.get(states[0], '')}".strip()
+    if any(disk["state"] == "absent" for disk in disks):
+        return 'Mount these disks, or replace them: see "timetier disk".'
+    if any(disk["state"] == "replacing" for disk in disks):
+        return "A disk works again when it is filled."
+    return "If disks are full, free space on them, or add a cold group." if disks else ""
