@@ -30,7 +30,7 @@ class CopyCheck:
     damaged: list[Piece]
 
 
-class Copies:
+class DiskCopies:
     """Copies on the disks of one store.
 
     `disk`: returns the disk for a copy of a file; for a file that is on no disk, the one with the given ordinal.

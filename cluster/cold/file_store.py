@@ -28,7 +28,7 @@ from ..errors import Corrupt, InvalidRequest, TooLarge, Unavailable
 from ..messages.cold import DISK_FAILED, DISK_REPLACING, DISK_SERVES
 from ..support.durable_file import rename_durably
 from .cached_reads import CachedReads
-from .copies import Copies
+from .copies import DiskCopies
 from .disk import RETRY_AFTER_S, Disk, PartialFile, StoredFile
 from .disk_lanes import report_progress
 from .disk_markers import DiskOwner
@@ -98,7 +98,7 @@ class FileStore:
         self._bytes = 0
         self._naming: set[str] = set()  # files that are being renamed to their final name
         self.on_failure: Callable[[], None] = lambda: None  # called when a disk is taken out
-        self.copies = Copies(self._system, self._copy_disk, self._name)
+        self.copies = DiskCopies(self._system, self._copy_disk, self._name)
         self._set = DiskSet(self.folder, disks, disk_dirs, owner, self._system, self._disk_failed)
 
     # ------------------------------------------------------------ disks

@@ -98,8 +98,8 @@ class QueryHandler(NamedTuple):
     priority: Priority = Priority.AT_ONCE
 
 
-def ask(replica: Replica, now: float, token: int, message: Message) -> None:
-    """Answer a query; the response is sent to `token`, after what it depends on is durable. Raises Unavailable."""
+def ask(replica: Replica, now: float, reply_id: int, message: Message) -> None:
+    """Answer a query; the response is sent to `reply_id`, after what it depends on is durable. Raises Unavailable."""
     replica.enter(now)
     query = QUERIES[type(message)]
     if query.answer is not None:
@@ -110,7 +110,7 @@ def ask(replica: Replica, now: float, token: int, message: Message) -> None:
             _fail(replica.core, error)
     else:
         answer, after = in_one_slice(slices(replica, message))
-    replica.answer(token, answer, after)
+    replica.answer(reply_id, answer, after)
 
 
 def slices(replica: Replica, message: Message) -> Slices[Answer]:
@@ -118,25 +118,25 @@ def slices(replica: Replica, message: Message) -> Slices[Answer]:
     replica.require_voting()
     query = QUERIES[type(message)]
     assert query.slices is not None, f"a {type(message).__name__} is not answered in slices"
-    return _while_served(replica, _contained(replica.core, query.slices(replica, message)))
+    return _while_served(replica, _isolated(replica.core, query.slices(replica, message)))
 
 
-def _contain(core: Core, error: Exception) -> None:
+def _isolate(core: Core, error: Exception) -> None:
     """Put the subject of a query into quarantine after an unexpected error; raise any other error."""
     is_foreseen = isinstance(error, TimeTierError) and not core.quarantine.covers(core.subject)
     if is_foreseen or not core.subject:
         raise error
-    core.contain(core.subject, error)
+    core.isolate(core.subject, error)
 
 
 def _fail(core: Core, error: Exception) -> NoReturn:
     """Raise the error that the caller is to see."""
-    _contain(core, error)
+    _isolate(core, error)
     core.quarantine.require_free(core.subject)
     raise error
 
 
-def _contained(core: Core, answer: Slices[Answer]) -> Slices[Answer]:
+def _isolated(core: Core, answer: Slices[Answer]) -> Slices[Answer]:
     """Return an answer, or fail as `ask` does. Other queries have their own subjects between two slices."""
     subject = b""
     while True:
@@ -172,7 +172,7 @@ def _votes(replica: Replica, timelines: list[bytes], answer: Callable[[Set[int]]
         try:
             found, after = answer({*foreign, *out} if out else foreign)
         except Exception as error:
-            _contain(core, error)
+            _isolate(core, error)
             continue
         finally:
             core.subject = b""

@@ -1,12 +1,12 @@
 """One replica of a storage group, as a pure object: messages and time in, messages out.
 
-    replica.write(now, token, message)      a client's write batch
-    replica.settle(now, token, message)     a reader's request to determine whether an entry was chosen
-    ask(replica, now, token, message)       any other request (`query_dispatch.py`)
-    replica.peer(now, sender, batch)        a batch of messages from another replica
-    replica.tick(now)                       time passes
-    replica.durable(now, batch)             the engine has fsync'd its batches up to this one
-    replica.take(now) -> Output             what may be sent: responses by token, batches by peer
+    replica.write(now, reply_id, message)      a client's write batch
+    replica.settle(now, reply_id, message)     a reader's request to determine whether an entry was chosen
+    ask(replica, now, reply_id, message)       any other request (`query_dispatch.py`)
+    replica.peer(now, sender, batch)           a batch of messages from another replica
+    replica.tick(now)                          time passes
+    replica.durable(now, batch)                the engine has fsync'd its batches up to this one
+    replica.take(now) -> Output                what may be sent: responses by reply id, batches by peer
 
 For safety, each step must run in this order: hand in the inputs, `take` and send, `engine.commit()`, `engine.sync()`,
 `durable`, `take` and send. Anything that depends on a write stays in the outbox until `durable` has named its batch.
@@ -102,7 +102,7 @@ META_DELAYS = 4
 
 
 class Output(msgspec.Struct):
-    """What may leave this replica: responses by the caller's token, and message batches by peer.
+    """What may leave this replica: responses by the caller's reply id, and message batches by peer.
 
     `reads`: to be answered with `Replica.counted`.
     """
@@ -157,8 +157,8 @@ class Replica(Member):
             quarantine=quarantine,
             deletion_time_us=deletion_time_us,
         )
-        self._contains = self.core.contains
-        self.core.contains &= not learner  # a learner that skipped a timeline would vote on it after a restart
+        self._isolates_errors = self.core.isolates_errors
+        self.core.isolates_errors &= not learner  # a learner that skipped a timeline would vote on it after a restart
         self.core.expiry.is_paused = learner  # the horizon that it has copied so far may have been reset since
         self.core.owned = fast_bucket_set(BucketSet.of(owned, buckets))
         self._owned = self.core.owned, list(owned)  # the same buckets as a set and in order
@@ -225,13 +225,13 @@ class Replica(Member):
         self.require_voting()
         self._now = now
 
-    def write(self, now: float, token: int, message: Write, refused: Set[bytes] = frozenset()) -> None:
-        """Start a write batch; its `Written` is sent to `token` when every request has an outcome."""
+    def write(self, now: float, reply_id: int, message: Write, refused: Set[bytes] = frozenset()) -> None:
+        """Start a write batch; its `Written` is sent to `reply_id` when every request has an outcome."""
         self.enter(now)
-        self.intake.take(now, token, message, refused)
+        self.intake.take(now, reply_id, message, refused)
 
-    def settle(self, now: float, token: int, message: Settle) -> None:
-        """Settle entries for a reader; the `Settled` is sent to `token`."""
+    def settle(self, now: float, reply_id: int, message: Settle) -> None:
+        """Settle entries for a reader; the `Settled` is sent to `reply_id`."""
         self.enter(now)
         entries = unpack_i64(message.entries)
         if len(entries) != len(message.timelines) or not entries:
@@ -240,9 +240,9 @@ class Replica(Member):
                 "timeline, and at least one"
             )
         if self.foreign(message.timelines):
-            self.core.reply(token, Settled(bytes((UNAVAILABLE,)) * len(entries), pack_i64([0] * len(entries))))
+            self.core.reply(reply_id, Settled(bytes((UNAVAILABLE,)) * len(entries), pack_i64([0] * len(entries))))
             return
-        job = WaitingMessage(token, bytearray(len(entries)), [0] * len(entries), len(entries), settle=True)
+        job = WaitingMessage(reply_id, bytearray(len(entries)), [0] * len(entries), len(entries), settle=True)
         for key in message.timelines:
             if not has_right_bucket(key, self.core.buckets):  # before any timeline is started
                 raise InvalidRequest(f"invalid timeline key {key!r}: its bucket does not match its table and owner")
@@ -252,7 +252,7 @@ class Replica(Member):
             try:
                 self.proposer.settle(self.core.timeline(key), SettleWaiter(entry, deadline, job, index), now)
             except Exception as error:
-                self.core.contain(key, error)
+                self.core.isolate(key, error)
                 if not job.outcomes[index]:  # else it was queued, and has its answer
                     self.proposer.answers.finish(job, index, UNAVAILABLE, 0, 0)
 
@@ -262,28 +262,28 @@ class Replica(Member):
         try:
             self.shortening.counted(now, count, found)
         except Exception as error:
-            self.core.contain(count.timeline, error)
+            self.core.isolate(count.timeline, error)
 
-    def follow(self, now: float, token: int, message: WatchChanges) -> None:
-        """Register a watch; the `Followed` is sent to `token` once there are changes."""
+    def follow(self, now: float, reply_id: int, message: WatchChanges) -> None:
+        """Register a watch; the `Followed` is sent to `reply_id` once there are changes."""
         self.enter(now)
-        self.watchers.follow(now, token, message)
+        self.watchers.follow(now, reply_id, message)
 
-    def begin_restore(self, now: float, token: int, message: BeginRestore, epoch: int, first: bool) -> None:
-        """Take part in a restore; the `Pong` is sent to `token` once that is durable. See `Restores.begin`."""
+    def begin_restore(self, now: float, reply_id: int, message: BeginRestore, epoch: int, first: bool) -> None:
+        """Take part in a restore; the `Pong` is sent to `reply_id` once that is durable. See `Restores.begin`."""
         self.enter(now)
-        self.core.reply(token, Pong(), self.restores.begin(message.restore, epoch, first=first))
+        self.core.reply(reply_id, Pong(), self.restores.begin(message.restore, epoch, first=first))
 
-    def restore(self, now: float, token: int, message: Restore) -> None:
-        """Store the states of a backup; the `Pong` is sent to `token` once they are durable."""
+    def restore(self, now: float, reply_id: int, message: Restore) -> None:
+        """Store the states of a backup; the `Pong` is sent to `reply_id` once they are durable."""
         self.enter(now)
-        self.core.reply(token, Pong(), self.restores.take(message))
+        self.core.reply(reply_id, Pong(), self.restores.take(message))
 
-    def answer(self, token: int, answer: Message, after: int) -> None:
-        """Send a response to `token` once batch `after` is durable. Raises Unavailable if the outbox is full."""
+    def answer(self, reply_id: int, answer: Message, after: int) -> None:
+        """Send a response to `reply_id` once batch `after` is durable. Raises Unavailable if the outbox is full."""
         if after > self.core.durable and not self.core.has_room(_answer_bytes(answer), after):
             raise overloaded(f"storage replica {self.core.replica} is overloaded: too many responses wait for the disk")
-        self.core.reply(token, answer, after)
+        self.core.reply(reply_id, answer, after)
 
     def accepted_list(self, message: AskAccepted) -> tuple[Message, int]:
         """Return what this replica has accepted, for a learner whose life it has recorded."""
@@ -306,7 +306,7 @@ class Replica(Member):
         assert self.state == LEARNING, "only a learner can begin to vote this way"
         assert not self.proposer.waits_for_disk, "a learner must not propose"
         self.state, self.reason = VOTING, ""
-        self.core.contains = self._contains
+        self.core.isolates_errors = self._isolates_errors
         self.core.expiry.is_paused = False
 
     def foreign(self, timelines: list[bytes]) -> Set[int]:
@@ -351,7 +351,7 @@ class Replica(Member):
             except Exception as error:
                 if isinstance(message, _OF_FLIGHTS):
                     raise  # in work on columns, which can't be attributed to one timeline
-                self.core.contain(message.timeline, error)
+                self.core.isolate(message.timeline, error)
 
     def settle_doubts(self, now: float) -> None:
         """Settle the system timelines that made the last answers uncertain."""
@@ -364,7 +364,7 @@ class Replica(Member):
             try:
                 self.proposer.settle_in_background(timeline, now)
             except Exception as error:
-                self.core.contain(timeline.key, error)
+                self.core.isolate(timeline.key, error)
 
     def _peer_flight(
         self, now: float, sender: int, incarnation: int, message: Accepts | AcceptedAll | ChosenAll | Unheard
@@ -461,9 +461,9 @@ class Replica(Member):
             try:
                 more |= name not in core.quarantine.maintenance and run()
             except Exception as error:
-                if core.contains and not is_node_failure(error):
+                if core.isolates_errors and not is_node_failure(error):
                     core.quarantine.add_task(name, error)
-                if not core.can_contain(error):
+                if not core.can_isolate(error):
                     raise
         return self.maintenance.run(now) or more
 
@@ -521,7 +521,7 @@ class Replica(Member):
             return []
         core.versions.flush()  # before anything is sent
         durable = core.durable
-        ready = [(token, message) for after, token, message in core.replies if after <= durable]
+        ready = [(reply_id, message) for after, reply_id, message in core.replies if after <= durable]
         if ready:
             core.replies = [reply for reply in core.replies if reply[0] > durable]
         return ready

@@ -122,7 +122,7 @@ def _lacking(replica: Replica, name: bytes, chosen: int) -> int:
     try:
         return chosen - replica.core.timeline(name).chosen
     except Unavailable as error:
-        replica.core.contain(name, error)
+        replica.core.isolate(name, error)
         return 0
 
 

@@ -21,36 +21,36 @@ class _Request(msgspec.Struct):
 
 
 class PendingRequests:
-    """Pending requests by token. Reads have limits of their own: they continue while writes wait for a slow disk."""
+    """Pending requests by reply id. Reads have limits of their own: they continue while writes wait for a slow disk."""
 
     def __init__(self, name: str, counters: Counters, *, max_requests: int, max_bytes: int) -> None:
         """The limits apply to each `AdmissionControl`."""
         self.reads = AdmissionControl(name, counters, max_requests=max_requests, max_bytes=max_bytes)
         self.writes = AdmissionControl(name, counters, max_requests=max_requests, max_bytes=max_bytes)
         self._requests: dict[int, _Request] = {}
-        self._token = 0
+        self._reply_id = 0
 
     def enter(self, message: Message, reply: Reply, now: float) -> int:
-        """Add a request that arrived at time `now` and return its token. Raises Unavailable when there is no room."""
+        """Add a request that arrived at `now`, and return its reply id. Raises Unavailable when there is no room."""
         is_write = isinstance(message, Write)
         gate = self.writes if is_write else self.reads
         requests, nbytes = weight(message)
         gate.enter(requests, nbytes)
-        self._token += 1
-        self._requests[self._token] = _Request(reply, gate, requests, nbytes, is_write, now)
-        return self._token
+        self._reply_id += 1
+        self._requests[self._reply_id] = _Request(reply, gate, requests, nbytes, is_write, now)
+        return self._reply_id
 
-    def leave(self, token: int) -> Reply | None:
+    def leave(self, reply_id: int) -> Reply | None:
         """Remove a request. Return the callback for its response, None if it was answered already."""
-        request = self._requests.pop(token, None)
+        request = self._requests.pop(reply_id, None)
         if request is None:
             return None
         request.gate.leave(request.requests, request.nbytes)
         return request.reply
 
-    def answer(self, token: int, answer: Message) -> None:
+    def answer(self, reply_id: int, answer: Message) -> None:
         """Remove a request and send its response."""
-        reply = self.leave(token)
+        reply = self.leave(reply_id)
         if reply is not None:
             reply(answer)
 
@@ -63,11 +63,11 @@ class PendingRequests:
 
         A failed write may have been applied nevertheless, or may still be.
         """
-        for token, request in list(self._requests.items()):
+        for reply_id, request in list(self._requests.items()):
             if writes_before is not None and not (request.is_write and request.since < writes_before):
                 continue
             kind = OutcomeUnknown if request.is_write else Unavailable
-            reply = self.leave(token)
+            reply = self.leave(reply_id)
             if reply is not None:
                 reply(kind(reason))
 

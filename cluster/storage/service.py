@@ -367,11 +367,11 @@ class StorageService:
             self._apply_now(message, reply)
 
     def _apply_now(self, message: ApplyRebalancing, reply: Reply) -> None:
-        token = self._node.pending.enter(message, reply, self._node.now())
+        reply_id = self._node.pending.enter(message, reply, self._node.now())
         try:
-            self._steps.take(lambda r: r.core.reply(token, Pong(), self._placement.place(r, message.growth)))
+            self._steps.take(lambda r: r.core.reply(reply_id, Pong(), self._placement.place(r, message.growth)))
         except Exception as error:
-            waiting_reply = self._node.pending.leave(token)
+            waiting_reply = self._node.pending.leave(reply_id)
             if waiting_reply is not None:  # otherwise it has already failed with all others
                 waiting_reply(error)
 
@@ -544,15 +544,17 @@ class StorageService:
     def _submit(self, work: Callable[..., None], message: Message, reply: Reply, *, is_query: bool = False) -> None:
         """Pass a request to the replica, whose response goes to `reply`.
 
-        `work`: called as `work(replica, now, token, message)`.
+        `work`: called as `work(replica, now, reply_id, message)`.
         """
         self._require_voter()
         pending, now = self._node.pending, self._node.now()
-        token = pending.enter(message, reply, now)
+        reply_id = pending.enter(message, reply, now)
         try:
-            self._steps.take(work, now, token, message, is_query=is_query)
+            self._steps.take(work, now, reply_id, message, is_query=is_query)
         except Exception as error:
-            if (waiting_reply := pending.leave(token)) is not None:  # otherwise it has already failed with all others
+            if (
+                waiting_reply := pending.leave(reply_id)
+            ) is not None:  # otherwise it has already failed with all others
                 waiting_reply(error)
 
     async def _answer_in_turn(self, message: Message) -> Message:
@@ -587,7 +589,7 @@ class StorageService:
         self._steps.require_life(replica)
         answer: asyncio.Future[Message] = asyncio.get_running_loop().create_future()
         self._submit(
-            lambda r, _now, token, _message: r.answer(token, *found[0]),
+            lambda r, _now, reply_id, _message: r.answer(reply_id, *found[0]),
             message,
             partial(resolve, answer),
             is_query=True,

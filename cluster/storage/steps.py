@@ -61,7 +61,7 @@ class Steps:
     def take(self, work: Callable[..., None], *arguments: Any, is_query: bool = False) -> None:
         """Call `work(replica, *arguments)`.
 
-        The replica contains errors of single timelines (`state/quarantine.py`). Errors of the request go to its
+        The replica isolates errors of single timelines (`state/quarantine.py`). Errors of the request go to its
         sender. All others end this life, because an operation that was interrupted halfway may have left memory ahead
         of the engine. A query changes nothing, so any error except a failed engine or a violated invariant goes to
         its sender.
@@ -107,8 +107,8 @@ class Steps:
         except Exception as error:
             self._life.end_after_error(error)
             return
-        for token, answer in answers:
-            self._node.pending.answer(token, answer)
+        for reply_id, answer in answers:
+            self._node.pending.answer(reply_id, answer)
         if has_work:
             self.schedule_end()
         else:
@@ -160,8 +160,8 @@ class Steps:
 
     def _send(self, replica: Replica, now: float) -> None:
         output = replica.take(now)
-        for token, answer in output.replies:
-            self._node.pending.answer(token, answer)
+        for reply_id, answer in output.replies:
+            self._node.pending.answer(reply_id, answer)
         for peer, batch in output.peers:
             self.shared_flush.announce(peer, batch)
             self._send_to_peer(peer, batch)

@@ -46,7 +46,7 @@ Q = TypeVar("Q", bound=TimelineRequest)
 R = TypeVar("R")
 
 
-class Batch(ABC, Generic[Q, R]):
+class RequestBatch(ABC, Generic[Q, R]):
     """One batch of requests. Subclasses define which nodes a request may go to and how responses are handled.
 
     `timeout_s`: how long the batch continues without a sign of progress from the store; longer while pings are slow. It
@@ -352,7 +352,7 @@ def share_s(view: View, left_s: float, silent: int) -> float:
 
 
 def attempt_times(work_s: float, most_s: float, *, stays: bool) -> tuple[float, int]:
-    """Return the seconds that an attempt may take, and the milliseconds to send to the node. `stays`: see `Batch`.
+    """Return the seconds that an attempt may take, and the milliseconds to tell the node. `stays`: see `RequestBatch`.
 
     A node keeps a write only a little longer than its caller waits: a write whose outcome is unknown should be applied
     soon or never.

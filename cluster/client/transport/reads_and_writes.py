@@ -79,7 +79,7 @@ from .batch import (
     MAX_MESSAGE_ITEMS,
     MAX_TIMEOUT_FACTOR,
     WORK_TIMEOUT_FACTOR,
-    Batch,
+    RequestBatch,
     attempt_times,
     describe_timeline,
     version_conflict,
@@ -252,7 +252,7 @@ def query_status(nodes: Sequence[str], timeout_s: float) -> Script[dict[str, Mes
     return found
 
 
-class _WriteBatch(Batch[WriteRequest, int]):
+class _WriteBatch(RequestBatch[WriteRequest, int]):
     stays = True
 
     def __init__(self, view: View, requests: Sequence[WriteRequest], timeout_s: float, any_time: bool = False) -> None:
@@ -475,7 +475,7 @@ class _WriteBatch(Batch[WriteRequest, int]):
         )
 
 
-class ReadBatch(Batch[ReadQuery, bool]):
+class ReadBatch(RequestBatch[ReadQuery, bool]):
     """A batch of reads. Subclasses keep the results; `results` only marks the requests that have one, or an error."""
 
     slack_s = _READ_SLACK_S

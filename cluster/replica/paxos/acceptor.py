@@ -356,7 +356,7 @@ class Acceptor:
             try:
                 on_chosen(known[index], known[index].chosen, [request_ids[index]])
             except Exception as error:
-                core.contain(keys[index], error)
+                core.isolate(keys[index], error)
         return others
 
     # ---- values, and catching up by log

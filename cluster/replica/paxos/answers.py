@@ -11,7 +11,7 @@ from ..state.receipts import CHANGED_NOTHING, DELETED_ONE
 from ..state.timeline import Timeline, Waiter, WaitingMessage
 from .appends import Appends
 
-NOBODY = -1  # token of a job without a caller
+NOBODY = -1  # reply id of a job without a caller
 
 
 class Answers:
@@ -80,8 +80,8 @@ class Answers:
             self._reply(job)
 
     def _reply(self, job: WaitingMessage) -> None:
-        if job.token != NOBODY:
+        if job.reply_id != NOBODY:
             outcomes, versions = bytes(job.outcomes), pack_i64(job.versions)
             effects = job.appended or [], job.popped or {}, job.differed or []
             answer = Settled(outcomes, versions) if job.settle else Written(outcomes, versions, *effects)
-            self.core.reply(job.token, answer, job.after)
+            self.core.reply(job.reply_id, answer, job.after)

@@ -312,7 +312,7 @@ class CatchUp:
                     self.incoming.forget(timeline)
                     self._release(timeline, now)
                 except Exception as error:
-                    self.core.contain(key, error)
+                    self.core.isolate(key, error)
         if not self._waiting.get(bucket_of(system.key)):
             self._waiting.pop(bucket_of(system.key), None)
 

@@ -394,7 +394,7 @@ class AcceptReceiver:
                 if isinstance(error, InvalidRequest) and not core.is_half_written:
                     core.counters.add("malformed_peer_messages")
                 else:
-                    core.contain(key, error)
+                    core.isolate(key, error)
                 others.append(index)
         self._note(message, _ReceivedFlight(message.timelines, columns.entries, found))
         core.send(sender, AcceptedAll(message.number, life, pack_u32(others)), after)
@@ -441,7 +441,7 @@ class AcceptReceiver:
             except InvalidRequest:
                 self.core.counters.add("malformed_peer_messages")
             except Exception as error:
-                self.core.contain(received.timelines[index], error)
+                self.core.isolate(received.timelines[index], error)
 
 
 class _ReceivedFlight(NamedTuple):

@@ -129,7 +129,7 @@ class IncomingStates:
                 if timeline.incoming is not None:
                     self._check(timeline, timeline.incoming, now)
             except Exception as error:
-                self._core.contain(timeline.key, error)
+                self._core.isolate(timeline.key, error)
 
     def _check(self, timeline: Timeline, incoming: IncomingState, now: float) -> None:
         is_of_peer = incoming.sender in self._core.peers  # a move has its own pace, and drops what it has begun

@@ -121,8 +121,8 @@ class Intake:
         self.proposer = proposer
         self.time_bounds: TimeBounds | None = None
 
-    def take(self, now: float, token: int, message: Write, refused: Set[bytes] = frozenset()) -> None:
-        """Start a write batch; its `Written` is sent to `token` when every request has an outcome.
+    def take(self, now: float, reply_id: int, message: Write, refused: Set[bytes] = frozenset()) -> None:
+        """Start a write batch; its `Written` is sent to `reply_id` when every request has an outcome.
 
         `refused`: timelines for whose requests the disk has no room.
         """
@@ -140,18 +140,18 @@ class Intake:
             and len(message.aliases) in (0, count)
             and len(message.by_item) in (0, count)
         ):
-            core.reply(token, Written(bytes((INVALID,)) * count, pack_i64([0] * count)))
+            core.reply(reply_id, Written(bytes((INVALID,)) * count, pack_i64([0] * count)))
             return
         core.counters.add("write_batches")
         core.counters.add("write_requests", count)
         core.counters.add("items_written", len(message.keys))
         if not count:
-            core.reply(token, Written(b"", b""))
+            core.reply(reply_id, Written(b"", b""))
         deadline = now + min(message.timeout_ms, MAX_TIMEOUT_MS) / 1000
         lows = list(accumulate(counts, initial=0))
         out_of_bounds = self.time_bounds.refusals(message, lows, core.wall_us()) if self.time_bounds else {}
         columns = _Columns(message, seen, conditions, counts, lows, keep_last, deadline, out_of_bounds, guards)
-        job = WaitingMessage(token, bytearray(count), [0] * count, count)
+        job = WaitingMessage(reply_id, bytearray(count), [0] * count, count)
         if APPEND in message.kinds:
             job.appended = [[]] * count
         for index in range(count) if refused else self._propose_fast_path(columns, job, now):
@@ -162,7 +162,7 @@ class Intake:
             try:
                 self._take_one(key, waiter, keep_last[index] if keep_last else 0, message.is_retry, now)
             except Exception as error:
-                core.contain(key, error)
+                core.isolate(key, error)
                 if not (job.outcomes[index] or job.versions[index]):  # else it was queued, and has its answer
                     proposer.answers.refuse(waiter, QUARANTINED)
 
@@ -220,7 +220,7 @@ class Intake:
             if APPEND in kinds:
                 kinds, keys, appends = self._place_appends(columns, found, rights)
         except Exception as error:
-            if not core.can_contain(error):
+            if not core.can_isolate(error):
                 raise
             for timeline in filter(None, found):
                 core.ids.forget(timeline)  # they may be incomplete
@@ -255,7 +255,7 @@ class Intake:
         try:
             applied = core.receipts.find([(timeline.key, ids[index]) for index, timeline in keyed])
         except Exception as error:
-            if not core.can_contain(error):
+            if not core.can_isolate(error):
                 raise
             applied = [1] * len(keyed)  # retry one by one, to find the timeline that fails
         limit, by_item = core.settings.max_keyed_versions, message.by_item

@@ -412,7 +412,7 @@ class Proposer:
         try:
             self.on_accepted(timeline, sender, incarnation, vote, now)
         except Exception as error:
-            self.core.contain(timeline.key, error)
+            self.core.isolate(timeline.key, error)
 
     def _count(self, flight: Flight, sender: int, incarnation: int, now: float) -> None:
         """Count a vote for all entries of a flight; with a majority of them all are chosen."""
@@ -441,7 +441,7 @@ class Proposer:
                     try:
                         self._choose(timeline, open_one)
                     except Exception as error:
-                        self.core.contain(timeline.key, error)
+                        self.core.isolate(timeline.key, error)
             return
         for timeline, proposal in list(flight.waiting()):
             if proposal.votes:  # the proposal's own votes may make a majority with these
@@ -520,7 +520,7 @@ class Proposer:
                     promise = Promise(key, entry, ballot, timeline.accepted, value)
                     self.on_promise(timeline, self.core.replica, incarnation, promise, now)
             except Exception as error:
-                self.core.contain(key, error)
+                self.core.isolate(key, error)
 
     # ---- chosen
 
@@ -577,7 +577,7 @@ class Proposer:
                     self.appends.report_keys(timeline, waiter, entry)
                 except Exception as error:
                     waiting[request_id] = waiter  # so that it gets an answer
-                    self.core.contain(timeline.key, error)
+                    self.core.isolate(timeline.key, error)
                     continue
             answered += 1
             size += waiter.size
@@ -608,7 +608,7 @@ class Proposer:
             self._expire(timeline, now)
             self._advance(timeline, now)
         except Exception as error:
-            self.core.contain(timeline.key, error)
+            self.core.isolate(timeline.key, error)
             return
         dues = [waiter.deadline for waiter in timeline.all_waiters()]
         if timeline.proposal is not None:

@@ -51,16 +51,16 @@ ENTRY_BYTES = 100  # size of an entry and of an item in an answer, apart from ke
 class _Watcher:
     """One watcher. `sent`: by timeline, the last version sent to it. `news`: timelines with something to send.
 
-    `token`: of its waiting request, 0 for none. `due`: when that is answered in any case, else when it is forgotten.
+    `reply_id`: of its waiting request, 0 for none. `due`: when that is answered in any case, else when it is forgotten.
     """
 
-    __slots__ = ("due", "name", "news", "sent", "token")
+    __slots__ = ("due", "name", "news", "reply_id", "sent")
 
     def __init__(self, name: bytes) -> None:
         self.name = name
         self.sent: dict[bytes, int] = {}
         self.news: dict[bytes, None] = {}
-        self.token = 0
+        self.reply_id = 0
         self.due = math.inf
 
 
@@ -83,8 +83,8 @@ class Watchers:
 
     # ---- requests
 
-    def follow(self, now: float, token: int, message: WatchChanges) -> None:
-        """Register a request; the `WatchedChanges` is sent to `token`.
+    def follow(self, now: float, reply_id: int, message: WatchChanges) -> None:
+        """Register a request; the `WatchedChanges` is sent to `reply_id`.
 
         Raises InvalidRequest or TooLarge, and then changes nothing.
         """
@@ -103,21 +103,21 @@ class Watchers:
         found = [self._version_of(key) for key in message.timelines]
         watcher = self._watchers.get(message.watcher)
         if watcher is None and not message.begins:
-            self._core.reply(token, WatchedChanges([], is_known=False))
+            self._core.reply(reply_id, WatchedChanges([], is_known=False))
             return
         self._require_room(watcher, message)
         if watcher is not None and message.begins:
             self._forget(watcher)
             watcher = None
         if message.begins and not found:
-            self._core.reply(token, WatchedChanges([]))
+            self._core.reply(reply_id, WatchedChanges([]))
             return
         if watcher is None:
             watcher = self._watchers[message.watcher] = _Watcher(message.watcher)
         self._answer(watcher, now)  # the request before
         for key, chosen, version in zip(message.timelines, found, versions, strict=True):
             self._set(watcher, key, chosen, version)
-        watcher.token = token
+        watcher.reply_id = reply_id
         watcher.due = now + min(max(message.timeout_ms, 0) / 1_000, MAX_WAIT_S)
         self.due = min(self.due, watcher.due)
         if watcher.news:
@@ -128,7 +128,7 @@ class Watchers:
         try:
             return self._core.timeline(key).chosen
         except Unavailable as error:
-            self._core.contain(key, error)
+            self._core.isolate(key, error)
             return None
 
     def _require_room(self, watcher: _Watcher | None, message: WatchChanges) -> None:
@@ -171,8 +171,8 @@ class Watchers:
 
     def _forget(self, watcher: _Watcher) -> None:
         """Drop a watcher, and answer its request."""
-        if watcher.token:
-            self._core.reply(watcher.token, WatchedChanges([]))
+        if watcher.reply_id:
+            self._core.reply(watcher.reply_id, WatchedChanges([]))
         for key in list(watcher.sent):
             self._leave(watcher, key)
         self._ready.pop(watcher.name, None)
@@ -184,7 +184,7 @@ class Watchers:
         """Record that an entry of a timeline was chosen."""
         for watcher in self.watched.get(key, ()):
             watcher.news[key] = None
-            if watcher.token:
+            if watcher.reply_id:
                 self._ready[watcher.name] = watcher
 
     def note_all(self, timelines: Iterable[Timeline]) -> None:
@@ -213,7 +213,7 @@ class Watchers:
                 try:
                     one = step.read(key, watcher.sent[key])
                 except Exception as error:
-                    self._core.contain(key, error)
+                    self._core.isolate(key, error)
                     one = TimelineChanges(key, MISPLACED, 0, [])  # the watcher goes to another replica
                 if one is None or (one.entries and one.entries[-1].version == self._core.timeline(key).chosen):
                     del watcher.news[key]
@@ -234,9 +234,9 @@ class Watchers:
     def _answer(self, watcher: _Watcher, now: float, sent: list[TimelineChanges] | None = None) -> None:
         """Answer the waiting request of a watcher, if there is one."""
         self._ready.pop(watcher.name, None)
-        if watcher.token:
-            self._core.reply(watcher.token, WatchedChanges(sent or [], is_alone=self._is_alone))
-            watcher.token, watcher.due = 0, now + KEPT_S
+        if watcher.reply_id:
+            self._core.reply(watcher.reply_id, WatchedChanges(sent or [], is_alone=self._is_alone))
+            watcher.reply_id, watcher.due = 0, now + KEPT_S
             self.due = min(self.due, watcher.due)
 
     # ---- time
@@ -250,9 +250,9 @@ class Watchers:
         if now < self.due and not is_alone:
             return
         for watcher in list(self._watchers.values()):
-            if watcher.token and (watcher.due <= now or is_alone) and watcher.name not in self._ready:
+            if watcher.reply_id and (watcher.due <= now or is_alone) and watcher.name not in self._ready:
                 self._answer(watcher, now)
-            elif not watcher.token and watcher.due <= now:
+            elif not watcher.reply_id and watcher.due <= now:
                 self._forget(watcher)
         self.due = min([watcher.due for watcher in self._watchers.values()], default=math.inf)
 

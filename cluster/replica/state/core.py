@@ -41,5 +41,8 @@ class Core(ReplicaState):
             self.trim_queue.write_row()
             self.journal.write_row()
         except Exception:
-            self.contains, self.is_half_written = False, True  # any read commits, so its timeline is not at fault
+            self.isolates_errors, self.is_half_written = (
+                False,
+                True,
+            )  # any read commits, so its timeline is not at fault
             raise

@@ -177,7 +177,7 @@ class Expiry:
                 try:
                     is_complete &= yield from self._free(self._core.timeline(key), prefix + floor, now, delete, settle)
                 except Exception as error:
-                    self._core.contain(key, error)
+                    self._core.isolate(key, error)
                     is_complete = False
             at = prefix_end(prefix)
             if seeks % _SEEKS_PER_SLICE == 0:

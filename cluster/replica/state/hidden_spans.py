@@ -97,7 +97,7 @@ _MOST_LATER = 10_000  # entries and items since a deletion that may be looked up
 
 
 def note_deleted(engine: Engine, hidden: HiddenSpans, timeline: Timeline, key: bytes) -> None:
-    """Record the deleted span around an item as hidden, so that scans need not pass its rows until they are purged.
+    """Record the deleted span around an item as hidden, so that scans need not pass its rows until they are cleared.
 
     What was written into the span later stays out of it. Nothing is recorded if the log no longer has those writes.
     """

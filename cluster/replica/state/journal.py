@@ -265,7 +265,7 @@ class Journal:
                 try:
                     self._core.unsaved[name] = self._core.timeline(name)
                 except Exception as error:
-                    self._core.contain(name, error)
+                    self._core.isolate(name, error)
         self._core.counters.add("timelines_read_back", len(names))
         self._core.save_all_meta()
         return self._unread is not None

@@ -179,7 +179,7 @@ class LinkIndex:
         except ProtocolError:
             raise  # a link of a later format
         except Exception as error:
-            self.core.contain(system, error)
+            self.core.isolate(system, error)
             self.core.quarantine.require_free(system)
 
     def _parse(self, system: Timeline, known: BucketLinks | None) -> BucketLinks:

@@ -124,8 +124,8 @@ class ReplicaState:
     first go to `on_all_chosen(timelines, request_ids, indices)`, which returns the indices of those that it has left.
     If `on_chosen` is `skips_idle`, it is then only called for those, and for long logs: it would do nothing for others.
 
-    `contains`: whether errors lead to a quarantine (`contain`). `is_half_written`: set between writes that must reach
-    the disk together. `subject`: the timeline that a query is reading, b"" for none. `on_quarantine(key,
+    `isolates_errors`: whether errors lead to a quarantine (`isolate`). `is_half_written`: set between writes that must
+    reach the disk together. `subject`: the timeline that a query is reading, b"" for none. `on_quarantine(key,
     timelines)`: ends what is in progress on the timelines in memory that go into quarantine with that key.
     """
 
@@ -179,7 +179,7 @@ class ReplicaState:
         self._timers: list[tuple[float, int, list[Timeline]]] = []
         self._timer_number = 0
         self.messages: list[tuple[int, int, PeerMessage]] = []  # (after, peer, message)
-        self.replies: list[tuple[int, int, Message]] = []  # (after, token, message)
+        self.replies: list[tuple[int, int, Message]] = []  # (after, reply_id, message)
         self._large: list[tuple[int, int]] = []  # (after, bytes) of large messages in the outbox
         self._large_bytes = 0
         self._held: OrderedDict[bytes, tuple[Timeline, int]] = OrderedDict()  # timelines with `held`, and its bytes
@@ -189,7 +189,7 @@ class ReplicaState:
         self.on_touched: Callable[[bytes], None] = lambda _timeline: None
         self.on_meta_saved: Callable[[], None] = lambda: None
         self.quarantine = Quarantine() if quarantine is None else quarantine
-        self.contains = quarantine is not None
+        self.isolates_errors = quarantine is not None
         self.is_half_written = False
         self.subject = b""
         self.on_quarantine: Callable[[bytes, list[Timeline]], None] = lambda _key, _timelines: None
@@ -205,24 +205,24 @@ class ReplicaState:
 
     # ---- errors
 
-    def can_contain(self, error: Exception) -> bool:
+    def can_isolate(self, error: Exception) -> bool:
         """Return whether this life may go on after an error."""
-        return self.contains and not self.is_half_written and not is_node_failure(error)
+        return self.isolates_errors and not self.is_half_written and not is_node_failure(error)
 
-    def contain(self, key: bytes, error: Exception) -> None:
+    def isolate(self, key: bytes, error: Exception) -> None:
         """Put a timeline into quarantine after an error in work for it; raise the error if this life has to end.
 
         Callers must not go on with the timeline's object.
         """
-        if not self.contains or is_node_failure(error) or not have_right_buckets([key], self.buckets)[0]:
+        if not self.isolates_errors or is_node_failure(error) or not have_right_buckets([key], self.buckets)[0]:
             raise error
         added = b"" if self.quarantine.covers(key) else self.quarantine.add(key, error)
         if self.is_half_written:
-            self.contains = False  # so that callers further up don't quarantine their own timelines
+            self.isolates_errors = False  # so that callers further up don't quarantine their own timelines
             raise error
         if not added:
             return
-        self.contains, self.is_half_written = False, True  # an error from here on ends the life
+        self.isolates_errors, self.is_half_written = False, True  # an error from here on ends the life
         if is_system(added):
             keys = [one for one in itertools.chain(dict.keys(self._timelines), self._guests) if one[:4] == added[:4]]
         else:
@@ -232,7 +232,7 @@ class ReplicaState:
         for timeline in found:
             self._drop(timeline)
         self.unsaved.pop(key, None)  # also if it failed while it was loaded
-        self.contains, self.is_half_written = True, False
+        self.isolates_errors, self.is_half_written = True, False
 
     def _drop(self, timeline: Timeline) -> None:
         """Drop a timeline from memory without a meta row. Flights may still hold it, and can do nothing with it."""
@@ -260,9 +260,9 @@ class ReplicaState:
         for peer in self.peers:
             self.messages.append((after, peer, message))
 
-    def reply(self, token: int, message: Message, after: int = 0) -> None:
+    def reply(self, reply_id: int, message: Message, after: int = 0) -> None:
         """Queue the response to a request."""
-        self.replies.append((after, token, message))
+        self.replies.append((after, reply_id, message))
 
     def has_room(self, size: int, after: int = 0) -> bool:
         """Return whether the outbox has room for a large message, and if so count its size until it is sent.
@@ -394,7 +394,7 @@ class ReplicaState:
             meta_rows = self.engine.get_many(list(map(meta_key, absent)))
             return self._read(absent, [row or _NO_META_ROW for row in meta_rows], is_kept=False) if absent else []
         except Exception as error:
-            if not self.can_contain(error):
+            if not self.can_isolate(error):
                 raise
             return []  # they are read again one by one, to find the timeline that fails
 
@@ -480,7 +480,7 @@ class ReplicaState:
             self._keep(loaded)
             self._timelines.update(zip(absent, loaded, strict=True))
         except Exception as error:
-            if not self.can_contain(error):
+            if not self.can_isolate(error):
                 raise
             for key in absent:  # they are loaded again one by one, to find the timeline that fails
                 self.unsaved.pop(key, None)
@@ -571,7 +571,7 @@ class ReplicaState:
                     self.unsaved[key] = timeline
             return timeline
         except Exception as error:
-            self.contain(key, error)
+            self.isolate(key, error)
             self.quarantine.require_free(key)
             raise
 
@@ -670,7 +670,7 @@ class ReplicaState:
         try:
             self.engine.put_all(*loops.meta_rows(timelines))
         except Exception as error:
-            if not self.can_contain(error):
+            if not self.can_isolate(error):
                 raise
             self._save_each(timelines)
             return
@@ -687,7 +687,7 @@ class ReplicaState:
                 if timeline.key in self.unsaved:
                     self.save_meta(timeline)
             except Exception as error:
-                self.contain(timeline.key, error)
+                self.isolate(timeline.key, error)
 
     def touch(self, timeline: Timeline) -> int:
         """Record that the pending engine batch holds state of this timeline; return the batch's number."""

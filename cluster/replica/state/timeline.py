@@ -88,7 +88,7 @@ class WaitingMessage:
     `messages.Written`.
     """
 
-    token: int
+    reply_id: int
     outcomes: bytearray
     versions: list[int]
     open: int

@@ -71,7 +71,7 @@ class Wipes:
             try:
                 self._check(notes, links)
             except Exception as error:
-                if not self._core.can_contain(error):
+                if not self._core.can_isolate(error):
                     raise
                 self._check_each(notes, links)
             at = WIPED + part[-1][0] + b"\x00"
@@ -94,7 +94,7 @@ class Wipes:
             try:
                 self._check([note], links)
             except Exception as error:
-                self._core.contain(note[0], error)
+                self._core.isolate(note[0], error)
 
     def forget(self, timeline: bytes) -> None:
         """Update the count after the `W` row of a timeline was deleted."""

@@ -483,7 +483,7 @@ class Handover:
                 if timeline.incoming is not None:
                     timeline.incoming.source = source
             except Exception as error:
-                core.contain(answer.timeline, error)
+                core.isolate(answer.timeline, error)
                 core.quarantine.require_free(answer.timeline)  # without it, its bucket must not count as copied
         return [fetch for _, fetch in self._queued() if isinstance(fetch, Fetch)]
 

@@ -2,11 +2,11 @@
 
 * trim: deletes log records beyond the kept tail, and with them the rows that newer versions have superseded (short
   logs go by age: `old_entries.py`);
-* purge: deletes rows that a WIPE or an ERASE hides;
+* clear: deletes rows that a WIPE or an ERASE hides;
 * evict: deletes exactly the rows that a committed cold link holds, by the rule in `Link`;
 * expire: deletes rows below a retention horizon; see `state/expiry.py`, which has its own records on disk.
 
-Evictions and purges are *tasks*, recorded on disk when their entry is accepted (`C` rows), so a crash does not lose
+Evictions and clearings are *tasks*, recorded on disk when their entry is accepted (`C` rows), so a crash does not lose
 them. All are idempotent. Each deletes rows and raises the timeline's `floor` in the same write, so the log is never
 asked for a value that is gone.
 
@@ -179,7 +179,7 @@ class Maintenance:
             logger.warning("background work %r is postponed: %s", self._current, error)
             done = False
         except Exception as error:
-            self.core.contain(self._subject(), error)
+            self.core.isolate(self._subject(), error)
             self._abandon_task()
             return bool(self._ready)
         if done is None:
@@ -224,7 +224,7 @@ class Maintenance:
         elif key in self.core.held_versions:
             yield False
         else:
-            yield from self._purge(key, entry)
+            yield from self._clear(key, entry)
             self._note_wipe(key)
 
     def _check_wipes(self, bucket: int) -> Iterator[bool]:
@@ -244,37 +244,37 @@ class Maintenance:
         else:
             self.core.wipes.clear(key)  # of a state that was replaced
 
-    # ---- purge
+    # ---- clear
 
-    def _purge(self, key: bytes, entry: int) -> Iterator[bool]:
+    def _clear(self, key: bytes, entry: int) -> Iterator[bool]:
         """Delete the rows that an entry has hidden. What a later one covers is left to the task of that one."""
         prefix = rows_prefix(key)
         timeline = self.core.timeline(key)
         if timeline.wiped >= entry - 1:
-            yield from self._purge_span(key, prefix, prefix_end(prefix))
+            yield from self._clear_span(key, prefix, prefix_end(prefix))
         for one in timeline.erasures:
             if one.version == entry - 1:
-                yield from self._purge_span(key, prefix + one.low, end_of_rows(prefix, one.high))
+                yield from self._clear_span(key, prefix + one.low, end_of_rows(prefix, one.high))
 
-    def purge_since(self, key: bytes, entry: int) -> Iterator[bool]:
+    def clear_since(self, key: bytes, entry: int) -> Iterator[bool]:
         """Delete the rows that an entry and all later ones have hidden so far, ahead of their tasks."""
         prefix, timeline = rows_prefix(key), self.core.timeline(key)
         if timeline.wiped >= entry - 1:
-            yield from self._purge_span(key, prefix, prefix_end(prefix))
+            yield from self._clear_span(key, prefix, prefix_end(prefix))
             return
         for one in timeline.erasures:
             if one.version >= entry - 1:
-                yield from self._purge_span(key, prefix + one.low, end_of_rows(prefix, one.high))
+                yield from self._clear_span(key, prefix + one.low, end_of_rows(prefix, one.high))
 
-    def _purge_span(self, key: bytes, low: bytes, high: bytes) -> Iterator[bool]:
+    def _clear_span(self, key: bytes, low: bytes, high: bytes) -> Iterator[bool]:
         """Delete the hidden rows with low <= name < high.
 
         Each slice has a scan of its own. One that paused on a full disk would keep the files that compactions replace.
         """
-        while low := self._purge_slice(key, low, high):
+        while low := self._clear_slice(key, low, high):
             yield True
 
-    def _purge_slice(self, key: bytes, low: bytes, high: bytes) -> bytes:
+    def _clear_slice(self, key: bytes, low: bytes, high: bytes) -> bytes:
         """Delete the first hidden rows of a span. Return where the rest begins, b"" if there is none."""
         doomed: list[bytes] = []
         start, budget, rest = len(rows_prefix(key)), SliceBudget(self.core.settings), b""
@@ -339,7 +339,7 @@ class Maintenance:
                 try:
                     complete &= yield from self._evict_timeline(key, links, first, rows, now)
                 except Exception as error:
-                    self.core.contain(key, error)
+                    self.core.isolate(key, error)
                 at = prefix_end(rows_prefix(key))
             yield True
 

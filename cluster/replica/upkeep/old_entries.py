@@ -171,7 +171,7 @@ class OldEntries:
                 logger.warning("trimming a timeline of bucket %d is postponed: %s", bucket_of(key), error)
                 return False
             except Exception as error:
-                core.contain(key, error)
+                core.isolate(key, error)
                 return False
             yield
         return False

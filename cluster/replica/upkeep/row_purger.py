@@ -109,7 +109,7 @@ class RowPurger:
                     elif settles:
                         self._settle(timeline, self._now)
                 except Exception as error:
-                    core.contain(key, error)
+                    core.isolate(key, error)
                 yield True
             again, settles = self._now + SETTLE_AFTER_S, True
             while opens and self._now < again:
@@ -133,18 +133,18 @@ class RowPurger:
             yield True
 
     def _delete_cleared(self, key: bytes, entry: int) -> Iterator[bool]:
-        steps, version = self._maintenance.purge_since(key, entry), self._handover.version
+        steps, version = self._maintenance.clear_since(key, entry), self._handover.version
         try:
             while self._is_served(key) and self._handover.version == version and next(steps, False):
                 yield True
         except Exception as error:
-            self._core.contain(key, error)
+            self._core.isolate(key, error)
 
     def _is_applied(self, key: bytes, entry: int) -> bool:
         try:
             return self._is_served(key) and entry <= self._core.read_only(key).chosen
         except Exception as error:
-            self._core.contain(key, error)
+            self._core.isolate(key, error)
             return False
 
     def _is_served(self, key: bytes) -> bool:

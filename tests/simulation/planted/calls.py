@@ -11,7 +11,7 @@ BUGS = [
         "only silence sends a write elsewhere",
         [
             Edit("attempt_times", "attempt_s = min(work_s", "attempt_s = min(0.3, work_s"),
-            Edit("Batch._take", "if answer.alive and self.stays and", "if False and"),
+            Edit("RequestBatch._take", "if answer.alive and self.stays and", "if False and"),
         ],
         plans="slowness",
     ),
@@ -24,7 +24,7 @@ BUGS = [
     Bug(
         "call ends though the store works on it",
         "a call's time-out is for silence",
-        [Edit("Batch.__init__", "MAX_TIMEOUT_FACTOR * timeout_s", "timeout_s / 4")],
+        [Edit("RequestBatch.__init__", "MAX_TIMEOUT_FACTOR * timeout_s", "timeout_s / 4")],
         plans="slowness",
     ),
     # ---- appends and feeds

@@ -59,7 +59,7 @@ def test_beyond_a_limit_whole_buckets_go_and_the_alarms_stay_few(monkeypatch: py
     for key in keys:
         core.timeline(key)
     for key in keys:
-        core.contain(key, ValueError("x" * 10_000))
+        core.isolate(key, ValueError("x" * 10_000))
     assert (len(core.quarantine), core.in_memory()) == (20 + BUCKETS, 0)
     assert all(map(core.quarantine.covers, keys))
     alarms = core.quarantine.alarms()
@@ -76,7 +76,7 @@ def test_what_was_in_memory_gives_no_vote_and_no_meta_row(key: bytes) -> None:
     replica.durable(0.0, core.engine.commit())
     assert core.versions.look_up([ALICE, BOB]) == [1, 1]
     core.timeline(ALICE).chosen = 7
-    core.contain(key, ERROR)
+    core.isolate(key, ERROR)
     core.save_all_meta()
     assert core.versions.look_up([ALICE, BOB]) == [DIRTY, 1]
     assert core.chosen_of([ALICE, BOB]) == [0, 1]
@@ -106,7 +106,7 @@ def test_an_entry_that_may_have_replaced_a_vote_is_not_written_without_its_meta_
         install(replica, ALICE, ERASE, NO_BALLOT)
     for key in (ALICE, system_timeline(bucket_of(ALICE))):  # the work for the entry, and the work around that
         with pytest.raises(ZeroDivisionError):
-            core.contain(key, ERROR)
+            core.isolate(key, ERROR)
     assert list(core.quarantine.keys) == [ALICE]
 
 
@@ -122,7 +122,7 @@ def test_a_restart_compares_what_the_quarantine_has_left_out() -> None:
     engine = MemoryEngine()
     core = replica_with(Quarantine(), engine).core
     core.journal.compared(1, (1, 1, 5))
-    core.contain(ALICE, ERROR)
+    core.isolate(ALICE, ERROR)
     core.journal.compared(1, (1, 1, 9))
     assert core.journal.question(1).since == (1, 1, 9)
     assert replica_with(Quarantine(), engine).core.journal.question(1).since == (1, 1, 5)
@@ -133,8 +133,8 @@ def test_a_learner_leaves_nothing_out_until_it_votes() -> None:
     kept.add(BOB, ERROR)
     replica = replica_with(kept, learner=True)
     with pytest.raises(ZeroDivisionError):
-        replica.core.contain(ALICE, ERROR)
+        replica.core.isolate(ALICE, ERROR)
     assert not kept
     replica.begin_voting()
-    replica.core.contain(ALICE, ERROR)
+    replica.core.isolate(ALICE, ERROR)
     assert list(kept.keys) == [ALICE]
