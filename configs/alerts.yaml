@@ -113,7 +113,7 @@ groups:
           summary: A change of the number of groups has been paused for hours
           description: >-
             Until it has ended, no other one of that tier can begin. `timetier scale resume` continues it, `timetier
-            scale --roll-back` undoes it.
+            scale roll-back` undoes it.
 
       - alert: TimeTierDiskNearlyFull
         expr: min by (node) (max_over_time({__name__=~"ray_timetier_disk_free_share(_1)?"}[2m])) < 0.1

@@ -29,6 +29,7 @@ import pyarrow.fs
 
 from ..cold_placement import ObjectPrefix, checked_region
 from ..errors import ConfigError
+from ..support.interruption import is_interrupted
 from .address import StoreAddress, parse_address
 from .client import endpoint_of, new_client
 from .failures import NO_CREDENTIALS, OTHER_REGION, Diagnosis, diagnose
@@ -216,7 +217,7 @@ class BucketFiles:
     def _is_worth_waiting(self, diagnosis: Diagnosis) -> bool:
         """Return whether a failure may pass. The time counts from the first of those since the last success."""
         is_there = self._has_answered or diagnosis.status or self._failing_since is not None
-        if diagnosis.trouble not in ("throttled", "away") or not is_there:
+        if diagnosis.trouble not in ("throttled", "away") or not is_there or is_interrupted():
             return False
         if self._failing_since is None:
             self._failing_since = time.monotonic()

@@ -210,7 +210,9 @@ def run_async(work: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine until it ends, and return its result."""
     import asyncio
 
-    return asyncio.run(work)
+    from ...cluster.support.interruption import interruptible
+
+    return asyncio.run(interruptible(work))
 
 
 def enter(data_dir: Path | None, address: str | None) -> None:

@@ -105,7 +105,8 @@ class Failing(Cluster):
         """Return whether another old item sinks. If not, the Router has its alarm."""
         await self.store.table(TABLE).put("dave", OLD_US, b"x")
         report = await self.sink("second")
-        runs = [SinkRun(**report.to_dict(), state="failed" if report.errors else "succeeded")]
+        state = "failed" if report.errors else "succeeded"
+        runs = [SinkRun(run="second", state=state, errors=report.errors, waits_for_store=report.waits_for_store)]
         self.router["sink"] = {"alarm": alarm_of(runs, None, 0.0, 0.0), "waits_for_store": awaited_store(runs)}
         return report.rows == 1
 

@@ -162,6 +162,17 @@ def test_progress_names_the_step_whose_parts_it_counts(monkeypatch: pytest.Monke
     assert "restoring, replicas" in on_a_terminal(monkeypatch, work)
 
 
+def test_progress_does_not_repeat_itself_or_count_nothing(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    def work() -> None:
+        with common.progress("sinking") as tell:
+            for done, total in ((0, None), (0, None), (0, 9), (4, 9), (4, 9)):
+                tell(done, total)
+
+    monkeypatch.setattr(common, "_LINE_EVERY_S", 0.0)
+    told = in_a_file(monkeypatch, tmp_path / "err", work, "stderr").decode()
+    assert told == "sinking ...\nsinking: 0 of 9\nsinking: 4 of 9\n"
+
+
 def test_tables_and_alarms_keep_their_lines_and_columns(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     rows = [["storage-0-0", f"{ACTS}\nnext", "end"], ["short", "", "end"]]
     for text in (table_of(["node", "reason", "last"], rows), on_a_terminal(monkeypatch, lambda: print(table(rows)))):

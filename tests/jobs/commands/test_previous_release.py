@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import contextlib
 import json
+import shutil
 from pathlib import Path
 
 import pytest
 from programs import checked_load
 from programs.releases import ROOT, unpack
 from timetier import __version__
-from timetier.actors.runtime.local_ray import stop_local_ray
+from timetier.actors.runtime.local_ray import find_local_ray, stop_local_ray
 from timetier.cluster.version import CLUSTER_VERSION
 
 from .test_upgrade import COMMAND_S, Release, assert_no_failure
@@ -20,14 +21,21 @@ pytestmark = pytest.mark.own_ray
 PREVIOUS_COMMIT, PREVIOUS_VERSION = "66dd84f4", "0.4.1"
 
 
-def test_the_previous_release_is_upgraded_and_no_call_fails(tmp_path: Path) -> None:
-    data, config = tmp_path / "data", tmp_path / "config.yaml"
-    old, new = Release(tmp_path / "old", PREVIOUS_VERSION, data), Release(tmp_path / "new", __version__, data)
+def both_releases(folder: Path) -> tuple[Release, Release]:
+    data = folder / "data"
+    old, new = Release(folder / "old", PREVIOUS_VERSION, data), Release(folder / "new", __version__, data)
     unpack(PREVIOUS_COMMIT, old.packages / "timetier")
     new.install(ROOT)
+    return old, new
+
+
+@pytest.mark.parametrize("is_undone_once", [False, pytest.param(True, marks=pytest.mark.release)])
+def test_the_previous_release_is_upgraded_and_no_call_fails(tmp_path: Path, is_undone_once: bool) -> None:
+    old, new = both_releases(tmp_path)
+    config = tmp_path / "config.yaml"
     config.write_text("{buckets: 64, default_table: {}, sink: {every: null}, gateway: {port: 0}}")
     with contextlib.ExitStack() as stack:
-        stack.callback(stop_local_ray, data, kill=True)
+        stack.callback(stop_local_ray, old.data, kill=True)
         url = old.run("up", "--config", str(config))["gateways"][0]["url"]
         token = old.run("token", "create", "load", "--table", "moments", "--write", "--read")["token"]
         loads = [
@@ -36,7 +44,17 @@ def test_the_previous_release_is_upgraded_and_no_call_fails(tmp_path: Path) -> N
         ]
         assert_no_failure(loads)
         assert new.run("status")["alarms"] == []
-        assert {"router", "storage-0-2", "gateway-0"} <= set(new.run("upgrade")["restarted"])
+        if is_undone_once:
+            new.run("upgrade")
+            assert new.run("sink", "--before", "2", "--by-event-time")["rows"]  # the old Router will read its record
+            assert new.run("upgrade", "--undo")["python"] == old.python
+            assert {node["version"] for node in old.run("status")["nodes"]} == {old.version}
+            assert_no_failure(loads)
+        with new.begin("upgrade") as command:
+            printed, told = command.communicate(timeout=COMMAND_S)
+        assert command.returncode == 0, told
+        assert {"router", "storage-0-2", "gateway-0"} <= set(json.loads(printed)["restarted"])
+        assert "restarting storage-0-2" in told and "starting: starting" not in told
         assert "upgrade --finish" in new.refusal("token", "rotate", "load")
         assert new.run("upgrade", "--finish")["cluster_version"] == CLUSTER_VERSION
         assert new.run("token", "rotate", "load")["token"] != token  # the applications go on with the old secret
@@ -46,3 +64,21 @@ def test_the_previous_release_is_upgraded_and_no_call_fails(tmp_path: Path) -> N
         reports = [json.loads(load.communicate(timeout=COMMAND_S)[0]) for load in loads]
     print(reports)
     assert [(one["version"], one["failed"]) for one in reports] == [(old.version, []), (new.version, [])]
+
+
+@pytest.mark.release
+def test_a_deleted_environment_is_named_and_no_command_hangs(tmp_path: Path) -> None:
+    _, new = both_releases(tmp_path)
+    doomed = Release(tmp_path / "doomed", __version__, new.data)
+    doomed.install(ROOT)
+    try:
+        doomed.run("up")
+        shutil.rmtree(tmp_path / "doomed")
+        (alarm,) = [one for one in new.run("status")["alarms"] if one["kind"] == "environment"]
+        assert f"the environment {tmp_path}/doomed is gone" in alarm["alarm"]
+        for command in (["sink"], ["upgrade"], ["upgrade", "--undo"], ["upgrade", "--finish"]):
+            assert f"the environment {tmp_path}/doomed is gone" in new.refusal(*command)
+        new.run("down")
+        assert find_local_ray(new.data) is None
+    finally:
+        stop_local_ray(new.data, kill=True)
