@@ -71,14 +71,10 @@ nav:
           - Releases and compatibility: reference/releases.md
       - Clients:
           - Python calls in detail: reference/calls.md
-          - Connecting through Ray: reference/connecting.md
-          - The local store: reference/local-store.md
+          - Connecting from Python: reference/connecting.md
           - The HTTP gateway: reference/gateway.md
-          - Tokens for end users: reference/tokens.md
           - Behind a proxy: reference/proxy.md
-          - The Python client for HTTP: reference/python-client.md
           - The TypeScript client: reference/typescript.md
-          - Agent adapters: reference/integrations.md
       - Data:
           - Loading files: reference/loading.md
           - Whole tables: reference/whole-tables.md
@@ -89,24 +85,19 @@ nav:
           - Backups: reference/backup.md
       - Operation:
           - Running a cluster: reference/running.md
-          - The data folder: reference/data-folder.md
-          - One machine: reference/one-machine.md
-          - Configuration changes: reference/changes.md
+          - Rolling restarts: reference/rolling-restarts.md
           - Security: reference/security.md
           - Clocks: reference/clocks.md
-          - Background work: reference/background.md
       - Monitoring:
           - States and alarms: reference/alarms.md
           - The dashboard: reference/dashboard.md
-          - Logs: reference/logs.md
-          - Metrics: reference/metrics.md
+          - Logs, metrics and tasks: reference/monitoring.md
           - Inspection: reference/inspection.md
       - Storage:
           - Storage replicas: reference/replicas.md
           - Disks of cold nodes: reference/disks.md
-          - Adding and removing nodes: reference/growing.md
+          - Adding and removing nodes: reference/scaling.md
           - Object stores: reference/object-store.md
-          - Addresses and credentials: reference/store-addresses.md
   - Internals:
       - Architecture: internals/architecture.md
       - Glossary: internals/glossary.md

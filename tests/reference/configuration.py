@@ -61,8 +61,8 @@ also sets `default_table`, and lists the table `commits` for the sample data.
 
 ## When a change applies
 
-`timetier restart --config FILE` applies a file to a running cluster, by a [rolling restart](changes.md). The column
-"applies" of each key says when the new value takes effect:
+`timetier restart --config FILE` applies a file to a running cluster, by a [rolling restart](rolling-restarts.md). The
+column "applies" of each key says when the new value takes effect:
 
 | applies | the new value takes effect |
 |---|---|
