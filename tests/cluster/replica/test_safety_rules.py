@@ -36,13 +36,14 @@ def functions_in(path: Path) -> set[str]:
 
 
 def test_every_rule_names_copies_and_tests_that_exist() -> None:
-    rules = [line.split(" | ") for line in PAGE.read_text().splitlines() if line.startswith("| **")]
-    assert len(rules) >= 10
+    sections = PAGE.read_text().split("\n## ")[1:]
+    assert len(sections) >= 10
     functions: dict[Path, set[str]] = {}
-    for rule, _, copies, tests in rules:
-        for cell, folder, least in ((copies, ROOT / "cluster" / "replica", 2), (tests, TESTS, 1)):
-            names = NAME.findall(cell)
-            assert len(names) == cell.count("`") // 2 >= least, rule
+    for section in sections:
+        rule, copies, tests = re.split(r"\n- (?:Copies|Tests): ", section)
+        for listed, folder, least in ((copies, ROOT / "cluster" / "replica", 2), (tests, TESTS, 1)):
+            names = NAME.findall(listed)
+            assert len(names) == listed.count("`") // 2 >= least, rule
             for file, name in names:
                 (path,) = folder.rglob(file)
                 if path not in functions:
