@@ -94,7 +94,7 @@ def _purge(namespace: str, result: _Result) -> None:
     from ...actors.router.sink_jobs import SinkOptions
 
     try:
-        with progress("purging") as advance:
+        with progress("purging, buckets") as advance:
             run = run_async(follow_sink(namespace, SinkOptions(purge=True), advance))
     except TimeTierError as error:
         result.obstacles = [error.message]
