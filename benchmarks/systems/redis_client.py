@@ -5,10 +5,8 @@ Keys, and everything that is the same in every call, are prepared before the clo
 
 from __future__ import annotations
 
-import heapq
 import itertools
-import operator
-from collections.abc import Mapping
+from collections.abc import Awaitable, Mapping, Sequence
 from typing import Any
 
 import redis
@@ -22,6 +20,35 @@ _REPLICAS_ACKNOWLEDGE = 1
 _WAIT_MS = 5_000
 _CONNECTIONS = 64
 _AT_ONCE = 2_000  # items loaded by one call
+
+# Only the authors with the newest heads can be in a page, and only with items as new as the last of these heads.
+_FEED = """#!lua flags=no-writes
+local call, before, limit = redis.call, ARGV[2], tonumber(ARGV[3])
+local heads, oldest = {}, '-inf'
+
+local function keep(rows, row)  -- newest first, and at most `limit`; a row begins with its time
+    local at = #rows + 1
+    while at > 1 and rows[at - 1][1] < row[1] do at = at - 1 end
+    table.insert(rows, at, row)
+    rows[limit + 1] = nil
+end
+
+for owner in string.gmatch(ARGV[1], '%S+') do
+    local head = call('ZREVRANGEBYSCORE', owner, before, oldest, 'WITHSCORES', 'LIMIT', '0', '1')
+    if head[1] then
+        keep(heads, {tonumber(head[2]), head[2], owner})
+        if heads[limit] then oldest = heads[limit][2] end
+    end
+end
+
+local rows, page = {}, {}
+for _, head in ipairs(heads) do
+    local items = call('ZREVRANGEBYSCORE', head[3], before, oldest, 'WITHSCORES', 'LIMIT', '0', ARGV[3])
+    for at = 1, #items, 2 do keep(rows, {tonumber(items[at + 1]), items[at + 1], items[at]}) end
+end
+for at, row in ipairs(rows) do page[2 * at - 1], page[2 * at] = row[2], row[3] end
+return page
+"""
 
 
 class _RedisApi:
@@ -146,54 +173,53 @@ def _check_wait(acknowledged: int) -> None:
 
 
 class RedisFeeds:
-    """Feeds of timelines that are sorted sets: a command for each author, all in one pipeline; the client merges."""
+    """Feeds of timelines that are sorted sets: one call of a Lua script, which merges them inside Redis."""
 
-    def __init__(self, client: Any, *, blocking: bool) -> None:
-        self._redis = client
+    def __init__(self, clients: Sequence[Any], *, blocking: bool) -> None:
+        """`clients`: of the primary, then of its replicas. They take turns, since a server merges on one core."""
+        self._redis, self._replicas = clients[0], len(clients) - 1
+        self._scripts = itertools.cycle([client.register_script(_FEED) for client in clients])
         self.blocking = blocking
 
     def write(self, owner: str, timestamp: int, value: bytes) -> Write:
         return owner, timestamp, value
 
     def put_many(self, writes: list[Write]) -> Any:
-        """Write items whose values are distinct; return when a replica has them, too."""
+        """Write items whose values are distinct; return when the replicas, which serve feeds too, have them."""
         pipeline = self._redis.pipeline(transaction=False)
         for owner, timestamp, value in writes:
             pipeline.zadd(owner, {value: timestamp})
-        pipeline.execute_command("WAIT", _REPLICAS_ACKNOWLEDGE, _WAIT_MS)
+        pipeline.execute_command("WAIT", self._replicas, _WAIT_MS)
         return pipeline.execute()
 
     def feed(self, owners: list[str], before: int | None) -> Any:
-        pipeline = self._redis.pipeline(transaction=False)
-        for owner in owners:
-            if before is None:
-                pipeline.zrange(owner, 0, PAGE - 1, desc=True, withscores=True)
-            else:
-                pipeline.zrange(
-                    owner, f"({before}", "-inf", desc=True, byscore=True, offset=0, num=PAGE, withscores=True
-                )
-        return _merged(pipeline.execute()) if self.blocking else self._merge_later(pipeline)
-
-    async def _merge_later(self, pipeline: Any) -> list[Row]:
-        return _merged(await pipeline.execute())
+        # One argument for all owners: redis-py takes longer to encode 200 of them than Lua to split it.
+        answer = next(self._scripts)(args=[" ".join(owners), "+inf" if before is None else f"({before}", PAGE])
+        return _rows(answer) if self.blocking else _rows_later(answer)
 
 
-def _merged(pages: list[list[tuple[bytes, float]]]) -> list[Row]:
-    newest = heapq.nlargest(PAGE, itertools.chain.from_iterable(pages), key=operator.itemgetter(1))
-    return [(int(score), value) for value, score in newest]
+def _rows(answer: list[bytes]) -> list[Row]:
+    return list(zip(map(int, answer[::2]), answer[1::2], strict=True))
+
+
+async def _rows_later(answer: Awaitable[list[bytes]]) -> list[Row]:
+    return _rows(await answer)
 
 
 class RedisClient:
-    """A client of the primary."""
+    """A client of the primary, and for feeds also of its replicas."""
 
     def __init__(self, where: dict[str, Any]) -> None:
-        """Prepare the connections. `where`: arguments of redis-py's clients."""
+        """Prepare the connections. `where`: arguments of redis-py's clients, for the primary."""
         self._where = where
-        self._blocking = redis.Redis(**where, max_connections=_CONNECTIONS)
-        self._async = redis.asyncio.Redis(**where, max_connections=_CONNECTIONS)
+        with redis.Redis(**where) as primary:
+            state: Any = primary.info("replication")
+        servers = [where, *({"port": state[f"slave{number}"]["port"]} for number in range(state["connected_slaves"]))]
+        self._blocking = [redis.Redis(**server, max_connections=_CONNECTIONS) for server in servers]
+        self._async = [redis.asyncio.Redis(**server, max_connections=_CONNECTIONS) for server in servers]
         self.apis: Mapping[str, Subject] = {
-            "threads": BlockingRedis(self._blocking),
-            "asyncio": AsyncRedis(self._async),
+            "threads": BlockingRedis(self._blocking[0]),
+            "asyncio": AsyncRedis(self._async[0]),
         }
         self.feeds: Mapping[str, FeedSubject] = {
             "threads": RedisFeeds(self._blocking, blocking=True),
@@ -212,5 +238,6 @@ class RedisClient:
             patient.execute_command("DEBUG", "RELOAD", "NOSAVE")
 
     async def close(self) -> None:
-        self._blocking.close()
-        await self._async.aclose()
+        for blocking, asynchronous in zip(self._blocking, self._async, strict=True):
+            blocking.close()
+            await asynchronous.aclose()
