@@ -19,12 +19,13 @@ PAGE = Path(__file__).parents[3] / "docs" / "reference" / "proxy.md"
 
 @contextmanager
 def nginx(folder: Path, ports: Sequence[int], *, tls: bool = True, more: str = "") -> Iterator[int]:
-    """Run the manual's block, with only its addresses and folders replaced. Yields the port.
+    """Run the manual's two blocks, with only addresses and folders replaced. Yields the port.
 
     The certificate is `folder / "proxy.pem"`; without `tls` it speaks plain HTTP/1.1. `more`: lines for the `server`.
     """
     port = _free_port()
     (block,) = re.findall(r"```nginx\n(.*?)```", PAGE.read_text(), re.DOTALL)
+    (main,) = re.findall(r"```text\n(.*?)```", PAGE.read_text(), re.DOTALL)
     for pattern, replacement in {
         r"(?: +server [0-9.:]+(.*)\n)+": "".join(rf"server 127.0.0.1:{one}\1" for one in ports),
         r"listen 443(.*)": f"listen 127.0.0.1:{port}" + (r"\1" if tls else ";"),
@@ -35,7 +36,7 @@ def nginx(folder: Path, ports: Sequence[int], *, tls: bool = True, more: str = "
     folder.mkdir(parents=True, exist_ok=True)
     for name in ("proxy.pem", "proxy.key"):
         (folder / name).write_text(TLS_PEM)
-    with _running(folder, port, block.rstrip().removesuffix("}") + more + "\n}"):
+    with _running(folder, port, block.rstrip().removesuffix("}") + more + "\n}", main):
         yield port
 
 
@@ -55,14 +56,14 @@ def _free_port() -> int:
 
 
 @contextmanager
-def _running(folder: Path, port: int, block: str) -> Iterator[None]:
+def _running(folder: Path, port: int, block: str, main: str = "events {}") -> Iterator[None]:
     program = shutil.which("nginx") or shutil.which("/usr/sbin/nginx")
     assert program, "nginx is not in PATH: it is in Debian's package `nginx`"
     kinds = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
     temporary = "".join(f"{kind}_temp_path {folder}/{kind};\n" for kind in kinds)
     config, log_path = folder / "nginx.conf", folder / "error.log"
     config.write_text(
-        f"daemon off; master_process off; pid {folder}/nginx.pid; error_log stderr; events {{}}\n"
+        f"daemon off; master_process off; pid {folder}/nginx.pid; error_log stderr;\n{main}\n"
         f"http {{\naccess_log {folder}/access.log;\n{temporary}{block}\n}}\n"
     )
     with log_path.open("w") as log:

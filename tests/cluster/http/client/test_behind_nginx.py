@@ -6,7 +6,7 @@ import http.client
 import socket
 import ssl
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 from typing import Any
 from uuid import uuid4
@@ -18,10 +18,12 @@ from servers.nginx import default_nginx, nginx
 from support.waiting import TIMEOUT_S, until
 from timetier import Batch, Forbidden, OutcomeUnknown, Table, TooLarge, Unavailable, WriteManyError
 from timetier.cluster.http.client import gateway as remote_gateway
+from timetier.cluster.http.gateway.connections import allowed_connections
 
 pytestmark = pytest.mark.long
 
 NOW = 1_700_000_000_000_000
+STREAMS = 300  # by default nginx has 512 connections, and a stream takes two
 LOW_LIMIT = "client_max_body_size 4k;"
 
 
@@ -200,3 +202,20 @@ def test_the_block_of_the_manual(gateway: ServedGateway, tmp_path: Path) -> None
         log = tmp_path / "timetier.log"
         until(lambda: "GET /v1/tables/t/watch 200" in log.read_text(), "the stream to be logged")
         assert gateway.token not in log.read_text() + (tmp_path / "access.log").read_text()
+
+
+def test_the_settings_of_the_manual_have_room_for_more_streams_than_the_defaults(
+    gateway: ServedGateway, tmp_path: Path
+) -> None:
+    (owner,) = new_owners(1)
+    allowed_connections(4 * STREAMS)  # this process has both ends, and nginx inherits its limit of open files
+    with nginx(tmp_path, [gateway.port], tls=False) as port, ExitStack() as stack:
+        streams = []
+        for _ in range(STREAMS):
+            watcher = stack.enter_context(closing(http.client.HTTPConnection("127.0.0.1", port, timeout=TIMEOUT_S)))
+            watcher.request("GET", f"/v1/tables/t/watch?access_token={gateway.token}&owner={owner}")
+            streams.append(stack.enter_context(watcher.getresponse()))
+            assert streams[-1].status == 200, f"stream {len(streams)}"
+        with table_at(port, gateway.token) as table:
+            table.append(owner, b"for all")
+        assert all(any(b"for all" in line for line in stream) for stream in streams)
