@@ -115,15 +115,19 @@ class Connection(web.RequestHandler):
     @property
     def buffered_bytes(self) -> int:
         """The memory that is not charged to a call: headers, unread input, and short responses."""
-        requests = [(message, body) for message, body in self._messages if isinstance(message, RawRequestMessage)]
+        requests = [
+            (message.path, message.raw_headers, body)
+            for message, body in self._messages
+            if isinstance(message, RawRequestMessage)
+        ]
         if (request := self._request if self.call is None else self.call.request) is not None:
-            requests.append((request._message, request.content))
+            requests.append((request.raw_path, request.raw_headers, request.content))
         size = self._response_bytes + _HEAD_COPIES * self.head_bytes + len(self._message_tail)
         if self._buffer_paused:
             size += _READ_BYTES  # the parser keeps the rest of the last read
-        for message, body in requests:
-            text = len(message.path) + sum([len(name) + len(value) for name, value in message.raw_headers])
-            size += _HEAD_COPIES * text + _HEADER_BYTES * len(message.raw_headers)
+        for path, headers, body in requests:
+            text = len(path) + sum([len(name) + len(value) for name, value in headers])
+            size += _HEAD_COPIES * text + _HEADER_BYTES * len(headers)
             size += 0 if body is EMPTY_PAYLOAD else body._size
         return size + (0 if self.transport is None else self.transport.get_write_buffer_size())
 

@@ -16,7 +16,7 @@ from ...errors import Corrupt, OutcomeUnknown, TimeTierError, Unavailable
 from ...status.gateways import GatewayFigures
 from ...support.backoff import Backoff
 from ...support.task_runner import TaskRunner
-from . import connections
+from . import aiohttp_internals, connections
 from .api import Api
 from .connections import Listener, allowed_connections
 from .limits import Call, Limits
@@ -60,13 +60,15 @@ class Gateway:
     async def start(self, port: int | None = None) -> int:
         """Listen on `port`, or on the configured port, and return the port number.
 
-        Raises OSError, or ConfigError if the certificate is unusable.
+        Raises OSError, or ConfigError if the certificate or the installed aiohttp is unusable.
         """
+        server = web.Server(self._handle)
+        aiohttp_internals.check(server)
         host, certificate = self._config.host, Certificate(self._config)
         address = host, self._config.port if port is None else port
         idle_ticks, buffer_budget = self._config.idle_timeout_s, self._limits.connection_bytes
         self._listener = Listener(
-            web.Server(self._handle), address, self._max_connections, certificate, idle_ticks, buffer_budget, self.tasks
+            server, address, self._max_connections, certificate, idle_ticks, buffer_budget, self.tasks
         )
         tick_s = connections.TICK_S
         self.tasks.repeat("time-outs", self._count_time, after_s=tick_s, backoff=Backoff(tick_s, tick_s))
