@@ -64,7 +64,8 @@ class GroupedWrites(NamedTuple):
         if len(self.requests) > 1:
             raise InvalidRequest(
                 f"if_version={if_version!r} with items of {len(self.requests)} timelines: each has its own versions, "
-                "so make one call for each"
+                "so make one call for each",
+                reason="several timelines",
             )
         requests = list(self.requests)
         for request in requests:
@@ -104,7 +105,8 @@ def checked_if_version(if_version: int | None) -> int:
         return -1
     version = _as_int(if_version)
     if version is None or not 0 <= version <= MAX_TIMESTAMP:
-        raise InvalidRequest(f"if_version={if_version!r}: pass a version (0: the timeline was never written), or None")
+        message = f"if_version={if_version!r}: pass a version (0: the timeline was never written), or None"
+        raise InvalidRequest(message, reason="not a version")
     return version
 
 
@@ -112,7 +114,7 @@ def checked_limit(limit: int) -> int:
     """Return the limit of a page. Raises InvalidRequest or TooLarge."""
     items = _as_int(limit)
     if items is None or items < 1:
-        raise InvalidRequest(f"limit={limit!r}: pass an int from 1 to {MAX_LIMIT}")
+        raise InvalidRequest(f"limit={limit!r}: pass an integer from 1 to {MAX_LIMIT}")
     if items > MAX_LIMIT:
         raise TooLarge(f"limit={limit}: a page has at most {MAX_LIMIT} items", limit=MAX_LIMIT)
     return items
@@ -503,7 +505,7 @@ def _check_count(count: int) -> None:
 
 
 def _with_position(position: int, error: Rejected) -> Rejected:
-    return type(error)(f"item {position}: {error.message}", **error.fields)
+    return type(error)(f"item {position}: {error.message}", **error.fields | {"position": f"item {position}"})
 
 
 def _as_int(value: Any) -> int | None:

@@ -90,7 +90,8 @@ def batch_request(timeline: bytes, batch: Batch[Any], if_version: int, per_secon
         try:
             mutation = _mutation(operation, per_second)
         except Rejected as error:
-            raise type(error)(f"operation {position}: {error.message}", **error.fields) from None
+            where = f"operation {position}"
+            raise type(error)(f"{where}: {error.message}", **error.fields | {"position": where}) from None
         if mutation is not None:
             kind, key, value = mutation
             kinds.append(kind)

@@ -138,7 +138,9 @@ def _key_or_timestamp(name: str, bound: Any, per_second: int, *, round_up: bool)
     timestamp = timestamp_of(bound, per_second, name, round_up=round_up)
     if timestamp is None:
         what = " is not a page token or a time" if isinstance(bound, str) else ""
-        raise InvalidRequest(f"{name}={bound!r}{what}: pass the `next` of a page, an item, {TIMES}")
+        given = f"{name}={bound!r}"
+        message = f"{given}{what}: pass the `next` of a page, an item, {TIMES}"
+        raise InvalidRequest(message, reason="not a bound", given=given)
     return timestamp
 
 

@@ -184,7 +184,7 @@ def watched_timelines(table: bytes, buckets: int, owners: OwnersLike) -> dict[by
         raise InvalidRequest(f"owners={owners!r} is a {type(owners).__name__}: pass an owner, or a list") from None
     asked = list(islice(each, MAX_BATCH_ITEMS + 1))
     if not asked:
-        raise InvalidRequest("owners is empty: pass at least one")
+        raise InvalidRequest("owners is empty: pass at least one", reason="no owners")
     if len(asked) > MAX_BATCH_ITEMS:
         raise TooLarge(f"owners has more than {MAX_BATCH_ITEMS} elements: use several watches", limit=MAX_BATCH_ITEMS)
     timelines: dict[bytes, str | bytes] = {}

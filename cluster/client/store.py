@@ -213,7 +213,7 @@ class AsyncStore(TableStore):
         except TimeTierError as error:
             raise key.error_for(error) from None
         if answer.refusal:
-            raise InvalidRequest(answer.refusal)
+            raise InvalidRequest(answer.refusal, reason="no table")
         return DroppedTable(answer.timelines, answer.expired_before)
 
     async def _drop_once(self, name: str, progress: OnProgress | None, record: DropRecord) -> DropAnswer:

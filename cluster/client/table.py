@@ -124,7 +124,7 @@ class AsyncTable(Generic[V]):
         if not if_absent:
             return await self.store.write_one(request, key)
         if if_version is not None:
-            raise InvalidRequest("if_absent with if_version: pass one of them")
+            raise InvalidRequest("if_absent with if_version: pass one of them", reason="two conditions")
         if key is not None:
             return await self.store.put_if_absent_once(request, key)
         item, version = await write_if(self.store, request, exists=False)
@@ -319,7 +319,9 @@ class AsyncTable(Generic[V]):
             before_key(before, per_second),
         )
         if after is None and before is None and keep_last is None:
-            raise InvalidRequest("pass after, before or keep_last; delete_timeline deletes a whole timeline")
+            raise InvalidRequest(
+                "pass after, before or keep_last; delete_timeline deletes a whole timeline", reason="no range"
+            )
         if span.before and span.after >= span.before:
             raise InvalidRequest(f"after={after!r} and before={before!r}: there is nothing between them")
         version, keep = arguments.checked_if_version(if_version), arguments.checked_keep_last(keep_last)

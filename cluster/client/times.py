@@ -42,7 +42,8 @@ def checked_timestamp(time: Time, per_second: int = MICROSECONDS, name: str = "t
         return time
     timestamp = timestamp_of(time, per_second, name)
     if timestamp is None:
-        raise InvalidRequest(f"{name}={time!r} is a {type(time).__name__}: pass {TIMES}")
+        given = f"{name}={time!r}"
+        raise InvalidRequest(f"{given} is a {type(time).__name__}: pass {TIMES}", reason="not a time", given=given)
     if not MIN_TIMESTAMP <= timestamp <= MAX_TIMESTAMP:
         raise InvalidRequest(f"{name}={time!r} does not fit in 64 bits in the table's unit")
     return timestamp

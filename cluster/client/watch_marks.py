@@ -63,7 +63,9 @@ def _parsed(after: int | str | None) -> WatchMark | None:
     if version is None:
         raise InvalidRequest(
             f"after={after!r}: pass a mark as text, a version, a mapping from owner to either, or None to begin with "
-            "the next change"
+            "the next change",
+            reason="not a mark",
+            given=f"after={after!r}",
         )
     return WatchMark(version, "" if parts is None else parts[2])
 

@@ -77,7 +77,7 @@ def require_table(view: View, name: str) -> Script[None]:
             return
     similar = similar_names(name, {*configured, *(yield from written_tables(view))})
     hint = f"did you mean {' or '.join(map(repr, similar))}?" if similar else "`timetier tables` lists those that exist"
-    raise InvalidRequest(f"there is no table {name!r}: {hint}")
+    raise InvalidRequest(f"there is no table {name!r}: {hint}", reason="no table")
 
 
 def drop_table(view: View, name: str, progress: OnProgress, record: DropRecord | None = None) -> Script[DroppedTable]:

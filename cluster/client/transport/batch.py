@@ -372,10 +372,16 @@ def describe_timeline(timeline: bytes) -> str:
 
 def version_conflict(timeline: bytes, version: int, if_version: int) -> VersionConflict:
     """Return the error for a timeline that has `version`."""
-    text = f"{describe_timeline(timeline)} has version {version}, not if_version={if_version}"
+    text = conflict_text(describe_timeline(timeline), version, if_version, f"if_version={if_version}")
+    return VersionConflict(text, version=version)
+
+
+def conflict_text(subject: str, version: int, if_version: int, condition: str) -> str:
+    """Return the message of a conflict. `subject`: the timeline in words. `condition`: as the caller has put it."""
+    text = f"{subject} has version {version}, not {condition}"
     if if_version == 0:
         text += (
             ", which means never written: a delete is a write, too. If the timeline is empty now, pass the version of "
             "its empty page"
         )
-    return VersionConflict(text, version=version)
+    return text

@@ -89,7 +89,7 @@ class Api:
                 if isinstance(error, WriteManyError) and request is not None and request.warnings:
                     error.fields["warnings"] = request.warnings
                 if call.request.headers.get("User-Agent") != PYTHON_AGENT:
-                    error = in_http_terms(error, has_if_match="If-Match" in call.request.headers)
+                    error = in_http_terms(error, None if request is None else request.condition())
                 return _with_differed(error_response(error), request)
             _log.exception("the gateway failed in %s", call.route)  # the URL may contain a token, so omit it
             failed = f"the gateway failed with {type(error).__name__}; its log has the cause"

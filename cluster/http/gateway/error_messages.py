@@ -1,38 +1,55 @@
-"""Rewrites error messages for HTTP clients, naming headers and parameters instead of Python arguments (*pure*).
+"""Words errors for HTTP clients, naming headers and parameters instead of Python arguments (*pure*).
 
-`test_error_messages.py` triggers each of these errors, so it fails if an original message changes.
+An error that needs other words says why in its field `reason`. `given` is the refused argument with its value, and
+`position`, such as `item 3`, the part of the call that has it.
 """
 
 from __future__ import annotations
 
-import re
+from typing import NamedTuple
 
-from ...errors import TimeTierError
+from ...client.transport.batch import conflict_text
+from ...errors import TimeTierError, VersionConflict, WriteManyError
+from ...support.iso_times import EXAMPLES
 
-_IF_VERSION = re.compile(r"if_version=(\d+)")
-_PHRASES = [
-    (re.compile(python), http)
-    for python, http in (
-        (r"^if_absent with if_version", "If-None-Match with If-Match"),
-        (r"(was never written\)), or None$", r"\1"),
-        (r"; delete_timeline deletes", "; DELETE of the path without /items deletes"),
-        (r" is a str: pass (?=a timestamp)", " is not a time: pass "),
-        (r"(?:an item, )?a timestamp \(int\), a datetime with a time zone,", "an integer in the table's unit,"),
-        (r"pass an int from", "pass an integer from"),
-        (r"a mark as text, a version, a mapping from owner to either, or None", "a mark, a version, or nothing"),
-        (r"^owners is empty: pass at least one", "no owner is named: pass at least one `owner`"),
-    )
-]
+_TIMES = f"an integer in the table's unit, or an ISO date such as {EXAMPLES}"
+_SENTENCES = {
+    "not a version": "{condition}: pass a version (0: the timeline was never written)",
+    "several timelines": "{condition} with items of several timelines: each has its own versions, so make one call "
+    "for each",
+    "two conditions": "If-None-Match with If-Match: pass one of them",
+    "no range": "pass after, before or keep_last; DELETE of the path without /items deletes a whole timeline",
+    "not a time": "{given} is not a time: pass " + _TIMES,
+    "not a bound": "{given} is not a page token or a time: pass the `next` of a page, " + _TIMES,
+    "not a mark": "{given}: pass a mark, a version, or nothing to begin with the next change",
+    "no owners": "no owner is named: pass at least one `owner`",
+}
 
 
-def in_http_terms(error: TimeTierError, *, has_if_match: bool) -> TimeTierError:
-    """Return a copy of an error with its messages rewritten. Other calls of the same batch may share the original."""
-    condition = r'If-Match: "\1"' if has_if_match else r"unchanged_since=\1"
-    message, fields = _IF_VERSION.sub(condition, error.message), dict(error.fields)
-    for python, http in _PHRASES:
-        message = python.sub(http, message)
+class Condition(NamedTuple):
+    """The version on which a write depends, and how the request has said that, such as `If-Match: "7"`."""
+
+    version: int
+    text: str
+
+
+def in_http_terms(error: TimeTierError, condition: Condition | None) -> TimeTierError:
+    """Return a copy of an error in the words of HTTP. Other calls of the same batch may share the original."""
+    message, fields = _message(error, condition), dict(error.fields)
     if results := fields.get("results"):
         fields["results"] = [
-            in_http_terms(one, has_if_match=has_if_match) if isinstance(one, TimeTierError) else one for one in results
+            in_http_terms(one, condition) if isinstance(one, TimeTierError) else one for one in results
         ]
+        if isinstance(error, WriteManyError):  # its message quotes the first error
+            message = WriteManyError.of(fields["results"]).message
     return type(error)(message, **fields)
+
+
+def _message(error: TimeTierError, condition: Condition | None) -> str:
+    fields = error.fields
+    if condition is not None and isinstance(error, VersionConflict) and "version" in fields:
+        return conflict_text("the timeline", error.version, condition.version, condition.text)
+    if (template := _SENTENCES.get(fields.get("reason", ""))) is None:
+        return error.message
+    sentence = template.format(condition=condition and condition.text, given=fields.get("given"))
+    return f"{fields['position']}: {sentence}" if "position" in fields else sentence

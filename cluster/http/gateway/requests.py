@@ -16,6 +16,7 @@ from ...errors import InvalidRequest
 from ..schema import types
 from ..schema.surrogates import why_invalid
 from .conditional_reads import unchanged_since
+from .error_messages import Condition
 
 if TYPE_CHECKING:
     from ...client.keyed_writes import IdempotencyKey
@@ -121,6 +122,13 @@ class Request:
         assert self.route.verb is not None
         self.rights.require(self.table_name, self.route.verb, owners)
         return owners
+
+    def condition(self) -> Condition | None:
+        """Return the version on which this write depends, if any."""
+        if self.if_version is not None:
+            return Condition(self.if_version, f'If-Match: "{self.if_version}"')
+        since = getattr(self.query, "unchanged_since", None)
+        return Condition(since, f"unchanged_since={since}") if isinstance(since, int) else None
 
     def unchanged_since(self, oldest: int, version: int) -> int | None:
         """Apply the conditions of a read: see `conditional_reads.unchanged_since`."""

@@ -51,10 +51,8 @@ async def drop_table(store: AsyncStore, rights: Rights, name: str, key: str | No
     try:
         return await store.drop_table(name, idempotency_key=key)
     except InvalidRequest as error:
-        missing = f"there is no table {name!r}"
-        # The rest of the message suggests the names of other tables.
-        if ALL_TABLES not in rights.tables and error.message.startswith(missing):
-            raise InvalidRequest(missing) from None
+        if ALL_TABLES not in rights.tables and error.fields.get("reason") == "no table":
+            raise InvalidRequest(f"there is no table {name!r}") from None  # the store's message suggests other tables
         raise
 
 

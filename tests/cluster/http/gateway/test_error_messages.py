@@ -30,7 +30,12 @@ def gateway(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ServedGateway]
         (f"PUT {ITEMS}/1?unchanged_since={'9' * 19}", {}, b"", "unchanged_since"),
         ("POST append", SEVEN, {"items": [{"owner": one, "value": ""} for one in "ab"]}, "If-Match"),
         ("POST append", SEVEN, {"items": [{"owner": "a", "value": ""}]}, "If-Match"),
-        ("POST put", {}, {"items": [{"owner": "a", "timestamp": "soon", "value": ""}]}, "is not a time"),
+        (
+            "POST put",
+            {},
+            {"items": [{"owner": "a", "timestamp": "soon", "value": ""}]},
+            "item 0: timestamp='soon' is not a time",
+        ),
         (f"DELETE {ITEMS}", {}, None, "DELETE of the path without /items"),
         (f"GET {ITEMS}/soon", {}, None, "is not a time: pass an integer in the table's unit"),
         (f"GET {ITEMS}?before=soon!", {}, None, "of a page, an integer"),
@@ -50,6 +55,12 @@ def test_a_conflict_of_one_item_names_its_parameter(gateway: ServedGateway) -> N
     path = "/v1/tables/t/owners/changed/items/1"
     assert [gateway.request("PUT", path, b"").status for _ in range(2)] == [200, 200]
     assert "unchanged_since=1" in gateway.request("PUT", f"{path}?unchanged_since=1", b"").json["message"]
+
+
+def test_what_a_client_has_sent_is_quoted_as_it_is(gateway: ServedGateway) -> None:
+    reply = gateway.request("GET", f"/v1/tables/t/{ITEMS}/if_version=3")
+    assert reply.json["message"].startswith("timestamp='if_version=3' is not a time")
+    assert reply.json.keys() == {"code", "message"}
 
 
 def test_in_python(gateway: ServedGateway) -> None:

@@ -179,8 +179,9 @@ def test_listings_and_errors_name_nothing_of_others(tmp_path: Path, monkeypatch:
             gone = rights(tables=("kepts",))  # no longer configured
             with pytest.raises(InvalidRequest, match=r"^table='kepts' is not configured$"):
                 scoped.open_table(store, gone, "kepts")
-            with pytest.raises(InvalidRequest, match=r"^there is no table 'kepts'$"):
-                await scoped.drop_table(store, gone, "kepts")
+            for key in (None, "once", "once"):  # the last gets the refusal that was recorded
+                with pytest.raises(InvalidRequest, match=r"^there is no table 'kepts'$"):
+                    await scoped.drop_table(store, gone, "kepts", key)
             with pytest.raises(InvalidRequest, match="did you mean 'kept'"):
                 await scoped.drop_table(store, rights(tables=("*",)), "kepts")
 
