@@ -64,8 +64,8 @@ spec:
             name: shm           # Ray's object store, and version_cache_mb of each storage node; counts as memory
             emptyDir: {medium: Memory, sizeLimit: 1Gi}
   # One group per zone, each with one Pod, since its data are on volumes of that zone. For several Pods in a zone, add
-  # groups with volumes of their own and the labels {zone: a, host: a2}, set zones.host_label, and raise
-  # minAvailable of the disruption budget below.
+  # groups with volumes of their own and the labels {zone: a, host: a2}, and set zones.host_label. Kubernetes will not
+  # evict those by itself: see the second disruption budget.
   workerGroupSpecs:
     - groupName: zone-a
       replicas: 1
@@ -78,12 +78,22 @@ spec:
         spec:
           nodeSelector: {topology.kubernetes.io/zone: zone-a}   # <- zone of your Kubernetes cluster
           securityContext: *security
-          terminationGracePeriodSeconds: 60   # after SIGTERM Ray waits 30 s, and only then begins to end
+          terminationGracePeriodSeconds: 60   # for the hook, and for Ray's own end
           containers:
             - &node
               name: ray-worker
               image: *image
-              env: [*patience, *niceness, *monitor, *score]
+              env:
+                - *patience
+                - *niceness
+                - *monitor
+                - *score
+                # Else Ray waits 30 s after SIGTERM for actors to end by themselves, which they never do.
+                - {name: RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S, value: "0"}
+              # Before Ray kills the gateway: wait until the Service sends no new connections, and finish its requests.
+              lifecycle:
+                preStop:
+                  exec: {command: [sh, -c, "sleep 5; python -m timetier.actors.web.drain /var/lib/timetier"]}
               # Ready while its gateway can serve calls, and the zone's storage replicas vote and have caught up. The
               # disruption budget relies on that, so keep a gateway in each zone. With TLS add `scheme: HTTPS`.
               # /healthz is no livenessProbe here: Ray restarts a gateway, and the Pod's nodes should go on meanwhile.
@@ -162,15 +172,30 @@ data:
       allow_plain_http: true
     default_table: {cold_after: 30d, window: 30d}   # <-
 ---
-# Keeps Kubernetes from draining machines of two zones at once, or of a second zone while the first still rejoins.
+# Keeps Kubernetes from draining machines of two zones at once, or of a second zone while the first still rejoins. It
+# counts one Pod of each zone, and lets it go only while the other two are ready.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
   name: timetier
 spec:
-  minAvailable: 2               # <- one less than all Pods of the zones; maxUnavailable does not work with KubeRay
+  minAvailable: 2               # maxUnavailable: 1 does not work with KubeRay
   selector:
     matchLabels: {ray.io/cluster: timetier, ray.io/node-type: worker}
+    matchExpressions: [{key: ray.io/group, operator: In, values: [zone-a, zone-b, zone-c]}]
+---
+# Forbids the eviction of any further Pod of a zone. Only the Pod with the zone's gateway is ever ready, and the budget
+# above would let one that is not ready go even while another zone is down. To drain the machine of such a Pod, delete
+# the Pod yourself while `timetier status` says that all is well.
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: timetier-further-pods
+spec:
+  maxUnavailable: 0
+  selector:
+    matchLabels: {ray.io/cluster: timetier, ray.io/node-type: worker}
+    matchExpressions: [{key: ray.io/group, operator: NotIn, values: [zone-a, zone-b, zone-c]}]
 ---
 # The dashboard, for browsers within the Kubernetes cluster, or with `kubectl port-forward svc/timetier-dashboard 8270`.
 # `timetier dashboard` in the head prints the token that it asks for.

@@ -40,6 +40,7 @@ from ..runtime.process_facts import process_facts
 from ..runtime.processes import become_session_leader
 from ..runtime.ray_errors import root_cause
 from ..runtime.ray_nodes import was_restarted
+from .drain import note_process, remove_note
 
 if TYPE_CHECKING:
     from ...cluster.http.gateway.server import Gateway
@@ -112,6 +113,7 @@ class _Runner:
         self._router = RouterStub(namespace)
         self._places: dict[str, NodePlace] = {}
         self._port_file = Path(data_dir) / "gateways" / name
+        self._process_file = self._port_file.with_name(f"{name}.pid")
         self._facts: GatewayStatus = {"node": name, "tier": GATEWAY, "state": STARTING, "reason": STARTING, "url": ""}
         self._gateway: Gateway | None = None
         self._metrics = TaggedGauges()
@@ -152,8 +154,9 @@ class _Runner:
         try:
             make_folder_durably(self._port_file.parent)
             write_durably(self._port_file, str(port).encode())
+            note_process(self._process_file)
         except OSError as error:
-            logger.warning("can't note its port in %s: %s", self._port_file, error.strerror)
+            logger.warning("can't note its port and process in %s: %s", self._port_file.parent, error.strerror)
         self._facts |= {"state": SERVING, "reason": "", "url": _url(store.config.gateway, port)}
         logger.info("serves at %s", self._facts["url"])
 
@@ -198,6 +201,8 @@ class _Runner:
                 await self._gateway.drain(_DRAIN_S)
         logger.info("stopped: %s", reason)
         await asyncio.to_thread(flush_log)
+        with contextlib.suppress(OSError):
+            remove_note(self._process_file)
 
     async def status(self) -> GatewayStatus:
         figures: dict[str, float] = {}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import re
 import subprocess
 import sys
@@ -30,6 +31,7 @@ CONTAINER = {
     "image": str,
     "command": [str],
     "env": [{"name": str, "value": str}],
+    "lifecycle": {"preStop": {"exec": {"command": [str]}}},
     "readinessProbe": {
         "httpGet": {"path": str, "port": int},
         "timeoutSeconds": int,
@@ -220,8 +222,9 @@ def test_ray_has_the_settings_of_the_page_on_machines_and_its_control_store_on_a
     assert "persistentVolumeClaim" in mounts(manifest.head)[str(store.parent)]
     assert store.name == manifest.cluster["spec"]["rayVersion"]
     assert not store.is_relative_to(manifest.config.data_dir), "a copy of the data must get a new Ray session"
+    shared = {name: value for name, value in head.items() if "gcs_storage" not in name}
     for group in manifest.zones:
-        assert environment(group) == {name: value for name, value in head.items() if "gcs_storage" not in name}
+        assert environment(group) == {**shared, "RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S": "0"}
 
 
 def test_each_zone_gets_its_replicas_and_room_for_them(manifest: Manifest) -> None:
@@ -264,11 +267,41 @@ def test_all_that_must_survive_is_on_volumes_and_no_two_pods_share_one(manifest:
     assert sorted(used) == sorted(claim["metadata"]["name"] for claim in manifest.of_kind("PersistentVolumeClaim"))
 
 
-def test_only_one_pod_is_evicted_at_a_time_and_its_ray_gets_time_to_end(manifest: Manifest) -> None:
-    (budget,) = manifest.of_kind("PodDisruptionBudget")
-    assert budget["spec"]["minAvailable"] == sum(zone["replicas"] for zone in manifest.zones) - 1
+def may_evict(manifest: Manifest, pod: str, ready: set[str]) -> bool:
+    """Return whether Kubernetes evicts a running Pod. Each Pod is named like its group."""
+
+    def selects(budget: dict[str, Any], group: str) -> bool:
+        assert budget["selector"]["matchLabels"] == {"ray.io/cluster": manifest.name, "ray.io/node-type": "worker"}
+        rules = budget["selector"].get("matchExpressions", [])
+        assert all(rule["key"] == "ray.io/group" for rule in rules)
+        return all((group in rule["values"]) == {"In": True, "NotIn": False}[rule["operator"]] for rule in rules)
+
+    (budget,) = [one["spec"] for one in manifest.of_kind("PodDisruptionBudget") if selects(one["spec"], pod)]
+    if "maxUnavailable" in budget:  # it needs the subresource `scale`, which a RayCluster lacks
+        return False
+    return bool(sum(selects(budget, other) for other in ready - {pod}) >= budget["minAvailable"])
+
+
+@pytest.mark.parametrize("suffixes", [[""], ["", "-2"], ["", "-2", "-3"]])
+def test_a_pod_is_evicted_only_while_the_other_zones_are_well(manifest: Manifest, suffixes: list[str]) -> None:
+    zones = [[group["groupName"] + suffix for suffix in suffixes] for group in manifest.zones]
+    # In a zone that is well one Pod is ready, that with the gateway; in any other zone none.
+    for ready in itertools.product(*([*zone, ""] for zone in zones)):
+        for at, zone in enumerate(zones):
+            if any(may_evict(manifest, pod, set(filter(None, ready))) for pod in zone):
+                assert all(ready[:at] + ready[at + 1 :]), ready
+    first = {zone[0] for zone in zones}
+    assert all(may_evict(manifest, pod, first) for pod in first)
+
+
+def test_each_pod_has_time_to_drain_its_gateway(manifest: Manifest) -> None:
+    """`tests/actors/control/test_gateways.py` runs the hook."""
     for zone in manifest.zones:
-        assert zone["template"]["spec"]["terminationGracePeriodSeconds"] >= 60
+        pod = zone["template"]["spec"]
+        assert pod["terminationGracePeriodSeconds"] >= 60
+        assert pod["containers"][0]["lifecycle"]["preStop"]["exec"]["command"][-1].endswith(
+            f" {manifest.config.data_dir}"
+        )
 
 
 def test_the_head_starts_the_cluster_once_ray_runs_and_no_process_is_niced(manifest: Manifest, tmp_path: Path) -> None:

@@ -8,6 +8,8 @@ import json
 import os
 import signal
 import socket
+import subprocess
+import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -115,14 +117,25 @@ def test_ray_restarts_it_on_its_port_and_it_follows_a_new_secret(cluster: Cluste
     assert_serves(before["url"], cluster.token)
 
 
-def test_sigterm_drains_and_ray_starts_it_again(cluster: Cluster) -> None:
+def test_the_hook_of_a_pod_waits_while_sigterm_drains_and_ray_starts_it_again(cluster: Cluster) -> None:
+    manifest = next(yaml.safe_load_all((Path(__file__).parents[3] / "configs/kuberay.yaml").read_text()))
+    (container,) = manifest["spec"]["workerGroupSpecs"][0]["template"]["spec"]["containers"]
+    *shell, line = container["lifecycle"]["preStop"]["exec"]["command"]
+    data = cluster.folder / "data"
+    hook = [*shell, f'sleep() {{ :; }}; python() {{ "{sys.executable}" "$@"; }}; ']
+    hook[-1] += line.replace("/var/lib/timetier", str(data))
     (before,) = start_gateways(NAMESPACE)
-    with cluster.write_under_way() as connection:
-        os.kill(before["pid"], signal.SIGTERM)
-        until(lambda: is_free(cluster.port), "it takes no more connections")
-        assert gateways()[0]["reason"] == "it got SIGTERM"
-        connection.sendall(b"k")
-        assert connection.recv(1_000).startswith(b"HTTP/1.1 200")
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as other:
+        (data / "gateways/gateway-7.pid").write_text(f"{other.pid} in an earlier Pod")
+        with cluster.write_under_way() as connection, subprocess.Popen(hook) as running:
+            until(lambda: is_free(cluster.port), "it takes no more connections")
+            assert gateways()[0]["reason"] == "it got SIGTERM"
+            assert running.poll() is None
+            connection.sendall(b"k")
+            assert connection.recv(1_000).startswith(b"HTTP/1.1 200")
+        assert running.returncode == 0
+        assert "stopped: it got SIGTERM" in (data / "logs/gateway-0.log").read_text()
+        assert other.poll() is None
     until(lambda: (now := gateways()[0])["state"] == "serving" and now["pid"] != before["pid"], "it is back")
     assert_serves(before["url"], cluster.token)
 
