@@ -32,6 +32,8 @@ from .run import FAILED, PASSED, TOO_SLOW, Options, run
 @click.option("--shared-only", is_flag=True, help="No scenarios, jobs or moves: for the latencies of faults alone.")
 @click.option("--grow", is_flag=True, help="Go from one to three, two and one storage groups all the time.")
 @click.option("--ballast", default=80, type=click.IntRange(20), show_default=True, help="Timelines of 48 kB to read.")
+@click.option("--least-faults", default=0, type=click.IntRange(0), help="Go on until there were so many faults.")
+@click.option("--object-store", "objects", is_flag=True, help="Keep the cold tier in a MinIO, which can lose files.")
 @click.option("--list", "as_list", is_flag=True, help="List the kinds of faults.")
 def main(
     seconds: float,
@@ -42,6 +44,8 @@ def main(
     shared_only: bool,
     grow: bool,
     ballast: int,
+    least_faults: int,
+    objects: bool,
     as_list: bool,
 ) -> None:
     if as_list:
@@ -51,12 +55,15 @@ def main(
     unknown = [name for name in only if name not in KINDS]
     if unknown:
         raise click.BadParameter(f"no fault is called {unknown[0]!r}: --list shows them", param_hint="--only")
+    if not objects and (needy := [name for name in only if KINDS[name].objects]):
+        raise click.BadParameter(f"{needy[0]} needs --object-store", param_hint="--only")
     stop_signals()
     # Ray prints remarks on dead nodes: they go to stderr, and the report alone to stdout.
     out = os.fdopen(os.dup(1), "w")
     os.dup2(2, 1)
     chosen = random.randrange(1 << 32) if seed is None else seed
     options = Options(seconds, chosen, only, folder=folder, shared_only=shared_only, ballast=ballast)
+    options = replace(options, least_faults=least_faults, objects=objects)
     options = replace(options, is_paced=True) if per_second is None else replace(options, per_second=per_second)
     if grow:
         options = replace(options, groups=(3, 2, 1), between_moves_s=15.0)

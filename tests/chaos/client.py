@@ -27,6 +27,7 @@ from ..simulation.histories.history import Recorder, Refused
 from .balancer import Balancer
 from .calls import Calls
 from .notices import Notices
+from .outcomes import excusing_lost_files
 from .scenarios.context import Context
 from .scenarios.runner import Runner
 from .settings import TABLE
@@ -250,7 +251,8 @@ def main() -> None:
         ended.set()
 
     threading.Thread(target=wait_for_end, daemon=True).start()
-    asyncio.run(run(task, ended, lambda progress: print(msgspec.json.encode(progress).decode(), file=out, flush=True)))
+    with excusing_lost_files(Notices(Path(task.folder))):
+        asyncio.run(run(task, ended, lambda told: print(msgspec.json.encode(told).decode(), file=out, flush=True)))
 
 
 if __name__ == "__main__":

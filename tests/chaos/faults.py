@@ -16,8 +16,10 @@ import msgspec
 from timetier.benchmarks.harness.busy import BusyProcesses
 from timetier.benchmarks.harness.traced_disk import slow_flushes
 
+from .lost_files import LostFiles
 from .plan import BUSY, Fault
 from .system import System
+from .upgrades import Upgrades
 
 ZONES = ("a", "b", "c")
 HEAL_S = 120.0
@@ -51,9 +53,14 @@ class Faults:
         self._system = system
         self._sink = sink
         self._tell = tell
+        self._upgrades = Upgrades(system)
+        self._lost_files = LostFiles(system, _TURN_TO_RESTART_S, tell)
 
     def inflict(self, fault: Fault) -> Window:
-        """Let a fault happen and pass; the rest is healing. Raises what a broken run raises: TimeoutError and such."""
+        """Let a fault happen and pass; the rest is healing.
+
+        Raises TimeoutError or LookupError if the cluster does not get through it, AssertionError for a wrong result.
+        """
         window = Window(fault.kind.name, self._target(fault), 0.0, passes=not fault.hold_s)
         action = {
             "kill": self._kill,
@@ -61,6 +68,8 @@ class Faults:
             "wipe": self._wipe,
             "restart": self._restart,
             "rolling": self._rolling_restart,
+            "upgrade": self._upgrade,
+            "lose": self._lose_files,
             "slow": self._slow_disk,
             "hung": self._slow_disk,
             "cut": self._cut,
@@ -118,6 +127,16 @@ class Faults:
     def _rolling_restart(self, fault: Fault, window: Window) -> None:
         window.began = time.monotonic()
         window.note = f"{self._system.change_all(_TURN_TO_RESTART_S, self._tell)} nodes"
+
+    def _upgrade(self, fault: Fault, window: Window) -> None:
+        window.began = time.monotonic()
+        window.note = f"to {self._upgrades.switch(_TURN_TO_RESTART_S)}"
+
+    def _lose_files(self, fault: Fault, window: Window) -> None:
+        self._lost_files.lose()
+        window.began = time.monotonic()
+        _WAIT.wait(fault.hold_s)
+        window.note = self._lost_files.repair()
 
     def _pause(self, fault: Fault, window: Window) -> None:
         process = self._system.process(window.target)

@@ -54,6 +54,7 @@ class InProcessSystem:
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self.data_dir = folder / "data"
+        self.data_folders = [self.data_dir]
         tables = {name: TableConfig(**keys).policy() for name, keys in SECTIONS["tables"].items()}
         default = TableConfig(**SECTIONS["default_table"]).policy()
         topology = small_topology(cache_nodes=1, tables=tables, default_table=default)

@@ -35,7 +35,7 @@ class Cluster(Protocol):
     """What the jobs need of a `System`."""
 
     folder: Path
-    data_dir: Path
+    data_folders: list[Path]
 
     def sink(self, purge: bool) -> dict[str, Any]: ...
 
@@ -49,7 +49,7 @@ class Jobs:
         self.outcomes: dict[str, list[str]] = {kind: [] for kind in KINDS}
         self.unfinished = set(KINDS)
         self.wrong: list[str] = []
-        self.may_begin = threading.Event()  # cleared during a rolling restart, which waits for each job and move
+        self.may_begin = threading.Event()  # cleared during a fault that each job and move would hold up
         self.may_begin.set()
         self._cluster = cluster
         self._table = store.table(PRIVATE)
@@ -102,7 +102,7 @@ class Jobs:
         outcome = self._run_sink(purge=True)
         for number in secrets:
             self._secrets.remove(number)
-            files = files_with(self._cluster.data_dir, marker(number))
+            files = [file for folder in self._cluster.data_folders for file in files_with(folder, marker(number))]
             assert not files, f"a deleted value is still in {files}"
         return outcome
 

@@ -22,6 +22,7 @@ class Kind:
     """A kind of fault. `tier`: whom it hits: a tier of nodes, `gateway`, `router`, `zone`, `machine` or `cluster`.
 
     `first`: it belongs to those that every run has, if there is time. `cuts`: it needs a network that can be cut.
+    `objects`: it needs a cold tier in an object store.
     """
 
     name: str
@@ -31,6 +32,7 @@ class Kind:
     what: str
     first: bool = False
     cuts: bool = False
+    objects: bool = False
 
 
 KINDS = {
@@ -56,6 +58,8 @@ KINDS = {
         Kind("kill-router", "router", 0, 0, "kill -9 of the Router; Ray starts it again"),
         Kind("restart-storage", "storage", 0, 0, "Ray ends the actor of a storage node and starts it again"),
         Kind("rolling-restart", "cluster", 0, 0, "a new secret, then `timetier restart` with a changed configuration"),
+        Kind("upgrade", "cluster", 0, 0, "`timetier upgrade` to the next release; every second time, `--undo`"),
+        Kind("lose-files", "cluster", 5, 10, "cold files vanish, then `timetier repair --from-backup`", objects=True),
     )
 }
 
@@ -81,16 +85,22 @@ class Fault:
         return f"{self.kind.name}{where}{length}"
 
 
-def plan(seed: int, seconds: float, *, only: Sequence[str] = (), cuts: bool = True) -> Iterator[Fault]:
+def plan(
+    seed: int, seconds: float, *, only: Sequence[str] = (), cuts: bool = True, objects: bool = False
+) -> Iterator[Fault]:
     """Faults of a run, without end: first those that every run has, then all kinds, then all over again.
 
     `seconds`: of the run, for what comes and goes. `only`: names of the kinds to use; all of them if it is empty.
-    `cuts`: whether the network can be cut. Raises ValueError for an unknown kind, and when none is left.
+    `cuts`: whether the network can be cut. `objects`: whether the cold tier is in an object store. Raises ValueError
+    for an unknown kind, and when none is left.
     """
     unknown = [name for name in only if name not in KINDS]
     if unknown:
         raise ValueError(f"no fault is called {unknown[0]!r}: pass one of {', '.join(KINDS)}")
-    kinds = [kind for kind in KINDS.values() if (not only or kind.name in only) and (cuts or not kind.cuts)]
+    if not objects and (needy := [name for name in only if KINDS[name].objects]):
+        raise ValueError(f"{needy[0]} needs --object-store")
+    kinds = [kind for kind in KINDS.values() if not only or kind.name in only]
+    kinds = [kind for kind in kinds if (cuts or not kind.cuts) and (objects or not kind.objects)]
     if not kinds:
         raise ValueError("this machine can't cut a network, and other faults were not asked for")
     random = Random(seed)

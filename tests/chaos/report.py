@@ -111,7 +111,7 @@ def _fault_figures(
         }
         waits = [t.ended_at - t.called_at for each in its.values() for t in each]
         found[access]["slowest_s"] = round(max(waits, default=0.0), 3)
-        if kind in SLOW or kind == "rolling-restart":
+        if kind in SLOW or kind in ("rolling-restart", "upgrade"):
             found[access]["aim_none_failed"] = all(t.outcome == "ok" for each in its.values() for t in each)
         p99, normal = found[access][AFTER]["p99_ms"], healthy[access]["p99_ms"]
         if met:

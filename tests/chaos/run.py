@@ -28,6 +28,7 @@ from .clients import Clients, read_all
 from .faults import Faults, Window
 from .jobs import Jobs
 from .notices import Notices
+from .outcomes import excusing_lost_files
 from .pace import SLOWEST, Pace, load_now
 from .plan import Fault, plan
 from .report import figures, load_timings, missing_writes
@@ -59,6 +60,7 @@ class Options:
     `least_faults`: so many happen even if the seconds are over.
     `between_moves_s`: a purge can succeed only then. `turns_back`: the chance, each second, that a move does.
     `ballast`: timelines that fill the caches. `shared_only`: no scenarios, and no jobs but the sink of `kill-cold`.
+    `objects`: the cold tier is in an object store.
     """
 
     seconds: float
@@ -76,6 +78,7 @@ class Options:
     turns_back: float = 0.05
     ballast: int = 80
     is_paced: bool = False
+    objects: bool = False
 
 
 def tell(text: str) -> None:
@@ -85,9 +88,9 @@ def tell(text: str) -> None:
 
 def run(options: Options) -> dict[str, Any]:
     """The report of a run, ready for JSON; `ok` says whether all is well. Raises ValueError for wrong options."""
-    plan(options.seed, options.seconds, only=options.only)  # bad names are refused before anything starts
+    plan(options.seed, options.seconds, only=options.only, objects=options.objects)  # refuses bad names early
     tell(f"seed {options.seed}: starting Ray and the cluster")
-    with ZonedSystem(options.folder) as system:
+    with ZonedSystem(options.folder, objects=options.objects) as system:
         if system.no_network:
             tell(f"zones are not cut off: {system.no_network}")
         observed = observe(system, options)
@@ -113,8 +116,8 @@ class Observed:
 
 def observe(system: System, options: Options) -> Observed:
     """Let clients work and faults happen on a cluster that has been started."""
-    faults = plan(options.seed, options.seconds, only=options.only, cuts=not system.no_network)
-    with timetier.connect(namespace=system.namespace) as store:
+    faults = plan(options.seed, options.seconds, only=options.only, cuts=not system.no_network, objects=options.objects)
+    with timetier.connect(namespace=system.namespace) as store, excusing_lost_files(Notices(system.folder)):
         return _Run(options, system, Jobs(system, store, tell)).carry_out(_bounded(faults, options.seconds))
 
 
@@ -268,7 +271,7 @@ class _Run:
                 continue  # a shorter one may fit
             self._now = fault.describe()
             tell(f"fault: {self._now}")
-            if fault.kind.name == "rolling-restart":
+            if fault.kind.tier == "cluster":
                 self._jobs.may_begin.clear()
             try:
                 self._is_loaded_on_purpose = fault.kind.name == "busy"
@@ -278,6 +281,9 @@ class _Run:
                 faults.heal(window)
             except (TimeoutError, LookupError) as error:
                 return f"{fault.describe()}: {error}"
+            except AssertionError as error:
+                self._jobs.wrong.append(f"{fault.describe()}: {error}")
+                return ""
             finally:
                 self._jobs.may_begin.set()
             self._windows.append(window)

@@ -23,11 +23,13 @@ from timetier.cluster.config.model import Config
 from timetier.cluster.http.gateway.rights import VERBS, Rights
 from timetier.cluster.http.gateway.tokens import create_token
 
+from ..helpers.servers.minio_server import BUCKET, S3Server
 from .network import ZoneNetwork
 from .settings import SECTIONS, SINK_BEFORE
 
+COLD_URL = f"s3://{BUCKET}/cold"
 _POLL_S = 0.25
-_VERIFY_S = 180.0
+_COMMAND_S = 180.0
 _TELL_S = 8.0
 _WAIT = threading.Event()  # never set: its `wait` is the pause between two polls
 
@@ -38,15 +40,18 @@ class System:
     `folder`: for data, logs and histories. `environment`: the variables with which processes find this Ray.
     `network`: with it zones can be cut off; without it `no_network` says why not.
     `gateways`: their URLs by name, and `token` for them, after `open_gateways`.
+    `object_store`: has the cold tier at `COLD_URL`, unless that is on disks. `data_folders`: all that have values.
     """
 
     network: ZoneNetwork | None = None
     no_network = "there are no zones"
+    object_store: S3Server | None = None
     buckets = 256  # enough for three groups
 
     def __init__(self, folder: Path, namespace: str, environment: Mapping[str, str]) -> None:
         self.folder = folder
         self.data_dir = folder / "data"
+        self.data_folders = [self.data_dir]
         self.namespace = namespace
         self.environment = dict(environment)
         self.gateways: dict[str, str] = {}
@@ -228,11 +233,15 @@ class System:
 
     def verify(self) -> dict[str, Any]:
         """What `timetier verify` says of the replicas, with its exit status."""
+        return self.command("verify")
+
+    def command(self, *arguments: str) -> dict[str, Any]:
+        """Run a command of `timetier`, and return its JSON with its exit `status`."""
         done = subprocess.run(
-            [sys.executable, "-m", "timetier.jobs.command_line", "verify", "--namespace", self.namespace, "--json"],
+            [sys.executable, "-m", "timetier.jobs.command_line", *arguments, "--namespace", self.namespace, "--json"],
             capture_output=True,
             text=True,
-            timeout=_VERIFY_S,
+            timeout=_COMMAND_S,
             env={**os.environ, **self.environment},
             check=False,
         )

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import math
 import resource
+import time
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
-from timetier import connect_async
+from timetier import Corrupt, connect_async
 from timetier.actors.control.launch import stop_cluster
 from timetier.actors.runtime.local_ray import LocalRay
 from timetier.actors.runtime.processes import process_family
@@ -33,6 +35,8 @@ from ..simulation.histories.history import (
 from .faults import Faults, Window
 from .in_process import sink_all_tables
 from .network import NoNetwork, ZoneNetwork
+from .notices import Notices
+from .outcomes import excusing_lost_files, is_transient
 from .pace import OVERLOAD, SLOWEST, Pace, load_now
 from .plan import BUSY, KINDS, Fault, plan
 from .report import figures, missing_writes
@@ -123,7 +127,7 @@ def test_a_seed_stands_for_one_plan_and_each_run_begins_with_the_kinds_that_matt
     important = {name for name, kind in KINDS.items() if kind.first}
     for seed in range(20):
         assert {fault.kind.name for fault in first(seed, len(important))} == important
-        assert {fault.kind.name for fault in first(seed, len(KINDS))} == set(KINDS)
+        assert {fault.kind.name for fault in first(seed, len(KINDS), objects=True)} == set(KINDS)
 
 
 def test_busy_processes_are_among_the_first_faults_and_take_the_processor_until_the_fault_ends(tmp_path: Path) -> None:
@@ -142,9 +146,11 @@ def test_busy_processes_are_among_the_first_faults_and_take_the_processor_until_
 
 def test_a_machine_that_cuts_no_network_gets_all_other_faults() -> None:
     kinds = {fault.kind.name for fault in first(1, cuts=False)}
-    assert kinds == {name for name, kind in KINDS.items() if not kind.cuts}
+    assert kinds == {name for name, kind in KINDS.items() if not (kind.cuts or kind.objects)}
     with pytest.raises(ValueError, match="can't cut"):
         plan(1, 180, only=["cut-zone"], cuts=False)
+    with pytest.raises(ValueError, match="needs --object-store"):
+        plan(1, 180, only=["lose-files"])
     with pytest.raises(ValueError, match="pause-storage"):
         plan(1, 180, only=["earthquake"])
 
@@ -152,6 +158,16 @@ def test_a_machine_that_cuts_no_network_gets_all_other_faults() -> None:
 def test_a_flap_lasts_a_minute_at_most_and_everything_else_ten_seconds() -> None:
     for fault in first(5, 200):
         assert fault.hold_s <= (60.0 if fault.kind.name.startswith("flap") else 10.0)
+
+
+def test_only_a_file_that_a_fault_has_taken_may_be_missed_and_only_until_it_is_back(tmp_path: Path) -> None:
+    notices = Notices(tmp_path)
+    notices.post_loss("lost", math.inf)
+    notices.post_loss("back", time.monotonic())
+    errors = [Corrupt("no good copy", file=file) for file in ("lost", "back", "other", "")]
+    with excusing_lost_files(notices):
+        assert list(map(is_transient, errors)) == [True, False, False, False]
+    assert not any(map(is_transient, errors))
 
 
 # ---------------------------------------------------------------- a slow machine

@@ -12,12 +12,13 @@ import sys
 import tempfile
 from pathlib import Path
 from types import TracebackType
-from typing import Self
+from typing import Any, Self
 
 from ..helpers.on_ray.ray_zones import HEAD, RayZones
+from ..helpers.servers.minio_server import BUCKET, ENVIRONMENT, serve_minio
 from .faults import ZONES
 from .network import NoNetwork, ZoneNetwork
-from .system import System
+from .system import COLD_URL, System
 
 _HEALTH_CHECK_S = 3.0  # Ray gives a node up after five failed ones: later than any cut of a zone ends
 _RAY_SETTINGS = {"RAY_worker_niceness": "0"}  # else whatever else runs on the machine comes before the store
@@ -26,20 +27,26 @@ _RAY_SETTINGS = {"RAY_worker_niceness": "0"}  # else whatever else runs on the m
 class ZonedSystem(System):
     """Starts with `with`; its end ends every process and removes every file of it, except a folder that was given."""
 
-    def __init__(self, folder: Path | None = None) -> None:
-        """`folder`: for data, logs and histories, kept at the end; None = a temporary one."""
+    def __init__(self, folder: Path | None = None, *, objects: bool = False) -> None:
+        """`folder`: for data, logs and histories, kept at the end; None = a temporary one.
+
+        `objects`: keep the cold tier in a MinIO. Zones can't be cut off then.
+        """
         self._kept = folder is not None
         made = (folder or Path(tempfile.mkdtemp(prefix="tt-chaos-"))).absolute()
         made.mkdir(parents=True, exist_ok=True)
         super().__init__(made, f"chaos-{made.name}".replace("_", "-"), {})
-        self.no_network = ""
+        self.no_network = "the object store listens on loopback" if objects else ""
+        self._has_objects = objects
+        self._servers = contextlib.ExitStack()
         self._zones: RayZones | None = None
 
     def __enter__(self) -> Self:
         try:
             os.environ.update(_RAY_SETTINGS)
+            cold = self._start_object_store() if self._has_objects else {}
             try:
-                self.network = ZoneNetwork(ZONES, self.folder)
+                self.network = None if self.no_network else ZoneNetwork(ZONES, self.folder)
             except NoNetwork as error:
                 self.no_network = str(error)
             self._zones = self._make_zones()
@@ -49,6 +56,7 @@ class ZonedSystem(System):
             self.start(
                 zones={"names": list(ZONES)},
                 cache={"nodes": len(ZONES)},
+                cold=cold,
                 network={"tcp_host": "auto"},
                 # A namespace has a loopback of its own, and no other address than that on the bridge.
                 gateway={"host": "0.0.0.0", "allow_plain_http": True} if self.network else {"port": 0},
@@ -62,6 +70,16 @@ class ZonedSystem(System):
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self.close()
+
+    def _start_object_store(self) -> dict[str, Any]:
+        """Return the keys of the section `cold` that lead to it."""
+        for name in [name for name in os.environ if name.startswith("AWS_")]:
+            del os.environ[name]
+        os.environ.update(ENVIRONMENT, AWS_EC2_METADATA_DISABLED="true")
+        self.object_store = store = self._servers.enter_context(serve_minio(self.folder))
+        self.data_folders.append(self.folder / "objects" / BUCKET)
+        # Without a cache in the cold nodes, clients notice a lost file.
+        return {"url": COLD_URL, "endpoint": store.endpoint, "region": store.region, "block_cache_mb": 0}
 
     def _make_zones(self) -> RayZones:
         folder = self.folder / "ray"
@@ -81,6 +99,7 @@ class ZonedSystem(System):
             self._zones.close()
         if self.network is not None:
             self.network.close()
+        self._servers.close()
         if not self._kept:
             shutil.rmtree(self.folder, ignore_errors=True)
 
